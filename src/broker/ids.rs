@@ -39,9 +39,7 @@ pub enum NameError {
 
 macro_rules! text_id {
     ($(#[$doc:meta])* $name:ident, $what:literal) => {
-        $(#[$doc])*
-        #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
-        pub struct $name(Arc<str>);
+        text_id!($(#[$doc])* $name);
 
         impl $name {
             /// 1 to [`MAX_NAME_BYTES`] bytes of UTF-8.
@@ -54,7 +52,14 @@ macro_rules! text_id {
                 }
                 Ok(Self(Arc::from(text)))
             }
+        }
+    };
+    ($(#[$doc:meta])* $name:ident) => {
+        $(#[$doc])*
+        #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
+        pub struct $name(Arc<str>);
 
+        impl $name {
             /// The name as it was given.
             pub fn as_str(&self) -> &str {
                 &self.0
@@ -88,9 +93,8 @@ text_id!(/// A namespace inside a tenant.
 text_id!(/// A stream's or a cache's name inside a namespace.
     StreamName, "stream or cache name");
 
-/// A broker. Always a valid DNS name, because its certificate must carry it.
-#[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct NodeId(Arc<str>);
+text_id!(/// A broker. Always a valid DNS name, because its certificate must carry it.
+    NodeId);
 
 impl NodeId {
     /// Accepts a DNS name of up to 253 bytes.
@@ -113,23 +117,6 @@ impl NodeId {
         }
         Ok(Self(Arc::from(text)))
     }
-
-    /// The name as it was given.
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
-}
-
-impl fmt::Display for NodeId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl fmt::Debug for NodeId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "NodeId({:?})", &self.0)
-    }
 }
 
 impl serde::Serialize for NodeId {
@@ -144,28 +131,16 @@ impl<'de> serde::Deserialize<'de> for NodeId {
     }
 }
 
-impl std::borrow::Borrow<str> for NodeId {
-    fn borrow(&self) -> &str {
-        &self.0
+named_enum! {
+    /// A stream and a cache may share a name, so every map keyed by a shard carries this.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+    pub enum ShardKind {
+        /// Records in the order in which they were published.
+        Stream = "stream",
+        /// Values and counters by key.
+        Cache = "cache",
     }
-}
-
-/// A stream and a cache may share a name, so every map keyed by a shard carries this.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum ShardKind {
-    /// Records in the order in which they were published.
-    Stream,
-    /// Values and counters by key.
-    Cache,
-}
-
-impl ShardKind {
-    pub(crate) fn word(self) -> &'static str {
-        match self {
-            Self::Stream => "stream",
-            Self::Cache => "cache",
-        }
-    }
+    pub(crate) const fn word;
 }
 
 /// One shard of one stream or cache.
@@ -183,6 +158,13 @@ pub struct ShardId {
     pub shard: u32,
 }
 
+impl ShardId {
+    #[inline]
+    pub(crate) fn names(&self) -> [&str; 3] {
+        [&self.tenant.0, &self.namespace.0, &self.name.0]
+    }
+}
+
 /// What is percent-encoded in the parts of a name, in commands and in the keys of the catalog.
 pub(crate) const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
 
@@ -191,11 +173,7 @@ pub(crate) const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.'
 impl fmt::Display for ShardId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kind = self.kind.word();
-        let parts = [
-            self.tenant.as_str(),
-            self.namespace.as_str(),
-            self.name.as_str(),
-        ];
+        let parts = self.names();
         if f.alternate() {
             return write!(f, "{kind}:{}#{}", parts.join("/"), self.shard);
         }

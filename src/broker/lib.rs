@@ -29,18 +29,18 @@
 /// Declares an enum with a fixed name beside each variant, and the method that returns that name.
 macro_rules! named_enum {
     (
-        $(#[$meta:meta])* pub enum $name:ident { $($(#[$attr:meta])* $variant:ident = $text:literal,)+ }
-        $(#[$doc:meta])* pub const fn $method:ident;
+        $(#[$meta:meta])* $vis:vis enum $name:ident { $($(#[$attr:meta])* $variant:ident = $text:literal,)+ }
+        $(#[$doc:meta])* $method_vis:vis const fn $method:ident;
     ) => {
         $(#[$meta])*
-        pub enum $name { $($(#[$attr])* $variant,)+ }
+        $vis enum $name { $($(#[$attr])* $variant,)+ }
 
         impl $name {
             #[allow(dead_code, reason = "only some of the enums are enumerated")]
             const VARIANTS: [Self; [$($text),+].len()] = [$(Self::$variant),+];
 
             $(#[$doc])*
-            pub const fn $method(self) -> &'static str {
+            $method_vis const fn $method(self) -> &'static str {
                 match self { $(Self::$variant => $text,)+ }
             }
         }

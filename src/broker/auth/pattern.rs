@@ -72,35 +72,10 @@ impl Pattern {
     /// Whether the pattern covers some text that starts with `prefix` and goes on after it.
     pub fn could_match_below(&self, prefix: &[u8]) -> bool {
         // States: the places in the pattern that may be reached after the bytes so far.
-        let pattern = self.text.as_bytes();
-        let mut reached = vec![false; pattern.len() + 1];
-        reached[0] = true;
-        step_over_stars(pattern, &mut reached);
-        for byte in prefix {
-            let mut next = vec![false; pattern.len() + 1];
-            for at in 0..pattern.len() {
-                if !reached[at] {
-                    continue;
-                }
-                if pattern[at] == b'*' {
-                    next[at] = true;
-                } else if pattern[at] == *byte {
-                    next[at + 1] = true;
-                }
-            }
-            step_over_stars(pattern, &mut next);
-            reached = next;
-        }
-        // Whatever is left of the pattern, be it a letter or a star, covers at least one byte.
-        reached[..pattern.len()].contains(&true)
-    }
-}
-
-/// A star may stand for nothing.
-fn step_over_stars(pattern: &[u8], reached: &mut [bool]) {
-    for at in 0..pattern.len() {
-        if reached[at] && pattern[at] == b'*' {
-            reached[at + 1] = true;
+        match self.text.split_once('*') {
+            // The first star takes whatever is left of the prefix.
+            Some((head, _)) => head.bytes().zip(prefix).all(|(a, b)| a == *b),
+            None => self.text.len() > prefix.len() && self.text.as_bytes().starts_with(prefix),
         }
     }
 }

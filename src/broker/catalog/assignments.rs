@@ -3,11 +3,9 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use crate::ids::{Generation, Namespace, NodeId, ShardKind, StreamName, TenantId};
+use crate::ids::{Generation, Namespace, NodeId, ShardId, ShardKind, StreamName, TenantId};
 
-use super::declared::{
-    choice, title, Declared, FullName, MAX_GENERATION, MAX_REPLICAS, MAX_SHARDS,
-};
+use super::declared::{choice, title_of, Declared, MAX_GENERATION, MAX_REPLICAS, MAX_SHARDS};
 use super::document::Document;
 use super::fault::Faults;
 use super::model::{Assignment, NodeIdx, NodeInfo, ShardedSpec};
@@ -33,7 +31,7 @@ pub(super) fn read_assignments(
     root: &mut Section,
     faults: &mut Faults,
     declared: &[Declared],
-    names: &HashMap<FullName, usize>,
+    names: &HashMap<ShardId, usize>,
     nodes: &HashMap<NodeId, NodeIdx>,
 ) -> ByHandMap {
     let mut by_hand = ByHandMap::new();
@@ -59,22 +57,36 @@ pub(super) fn read_assignments(
         else {
             return;
         };
-        let full_name = (kind, tenant, namespace, name);
-        let Some(&at) = names.get(&full_name) else {
-            let cause = format!("[[assignment]] names {}", title(&full_name));
+        let first_shard = ShardId {
+            kind,
+            tenant,
+            namespace,
+            name,
+            shard: 0,
+        };
+        let Some(&at) = names.get(&first_shard) else {
+            let cause = format!("[[assignment]] names {}", title_of(&first_shard));
             faults.at(line, cause, "declare it, or correct the names");
             return;
         };
-        let spec = &declared[at];
+        let Declared { spec, shards, .. } = &declared[at];
         let shard = shard.map_or(0, |found| found.value as u32);
-        check_assignment(
-            faults,
-            line,
-            spec,
-            shard,
-            holders.as_deref(),
-            replicas.as_ref().is_some_and(Vec::is_empty),
-        );
+
+        if shard >= *shards {
+            let cause = format!("{} has no shard {shard}", spec.title());
+            let remedy = format!("use a shard from 0 to {}", shards - 1);
+            faults.at(line, cause, remedy);
+        }
+        let count = holders.as_ref().map_or(0, Vec::len);
+        if count as u64 > MAX_REPLICAS {
+            let cause = format!("{count} nodes hold shard {shard} of {}", spec.title());
+            faults.at(line, cause, format!("name at most {MAX_REPLICAS}"));
+        }
+        if replicas.as_ref().is_some_and(Vec::is_empty) && spec.replicas > 1 {
+            let cause = format!("replicas of shard {shard} of {} is empty", spec.title());
+            let remedy = "name every replica, or remove the key to have the followers chosen";
+            faults.at(line, cause, remedy);
+        }
         let Some(nodes) = holders else { return };
         let entry = ByHand {
             nodes,
@@ -89,31 +101,6 @@ pub(super) fn read_assignments(
         }
     });
     by_hand
-}
-
-fn check_assignment(
-    faults: &mut Faults,
-    line: u32,
-    spec: &Declared,
-    shard: u32,
-    holders: Option<&[NodeIdx]>,
-    is_list_empty: bool,
-) {
-    if shard >= spec.shards {
-        let cause = format!("{} has no shard {shard}", spec.title());
-        let remedy = format!("use a shard from 0 to {}", spec.shards - 1);
-        faults.at(line, cause, remedy);
-    }
-    let count = holders.map_or(0, <[NodeIdx]>::len);
-    if count as u64 > MAX_REPLICAS {
-        let cause = format!("{count} nodes hold shard {shard} of {}", spec.title());
-        faults.at(line, cause, format!("name at most {MAX_REPLICAS}"));
-    }
-    if is_list_empty && spec.replicas > 1 {
-        let cause = format!("replicas of shard {shard} of {} is empty", spec.title());
-        let remedy = "name every replica, or remove the key to have the followers chosen";
-        faults.at(line, cause, remedy);
-    }
 }
 
 /// The nodes of an assignment, leader first. The leader may be listed among the replicas.
@@ -166,14 +153,12 @@ pub(super) fn place(
         .collect();
     let specs = declared.into_iter().enumerate();
     specs
-        .map(|(at, spec)| {
-            let names = [
-                spec.tenant.as_str(),
-                spec.namespace.as_str(),
-                spec.name.as_str(),
-            ];
-            let spec_generation = spec.generation.unwrap_or(default_generation);
-            let assignments = (0..spec.shards)
+        .map(|(at, declared)| {
+            let mut spec = declared.spec;
+            let first_shard = spec.shard_id(0);
+            let names = first_shard.names();
+            let spec_generation = declared.generation.unwrap_or(default_generation);
+            spec.assignments = (0..declared.shards)
                 .map(|shard| {
                     let ranked = rank(shard_hash(spec.kind, names, shard), &hashed, nodes.len());
                     let fixed = by_hand.get(&(at, shard));
@@ -195,18 +180,7 @@ pub(super) fn place(
                     }
                 })
                 .collect();
-            ShardedSpec {
-                kind: spec.kind,
-                tenant: spec.tenant,
-                namespace: spec.namespace,
-                name: spec.name,
-                routing: spec.routing,
-                replicas: spec.replicas,
-                consistency: spec.consistency,
-                retention: spec.retention,
-                assignments,
-                line: spec.line,
-            }
+            spec
         })
         .collect()
 }

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use crate::ids::{Namespace, ShardKind, StreamName, TenantId};
+use crate::ids::{Namespace, ShardId, ShardKind, StreamName, TenantId};
 use crate::limits::{MAX_RETENTION_AGE_S, MAX_RETENTION_BYTES};
 use crate::wire::routing::Routing;
 
 use super::fault::Faults;
-use super::model::{Consistency, StreamRetention};
+use super::model::{Consistency, ShardedSpec, StreamRetention};
 use super::names::plain;
 use super::section::{Located, Section};
 
@@ -20,35 +20,15 @@ pub(super) const MAX_GENERATION: u64 = i64::MAX as u64;
 
 /// A stream or cache before its shards are placed.
 pub(super) struct Declared {
-    pub kind: ShardKind,
-    pub tenant: TenantId,
-    pub namespace: Namespace,
-    pub name: StreamName,
+    /// Without assignments.
+    pub spec: ShardedSpec,
     pub shards: u32,
-    pub routing: Routing,
-    pub replicas: u16,
-    pub consistency: Consistency,
-    pub retention: StreamRetention,
     pub generation: Option<u64>,
-    pub line: u32,
 }
 
-pub(super) type FullName = (ShardKind, TenantId, Namespace, StreamName);
-
-impl Declared {
-    pub(super) fn full_name(&self) -> FullName {
-        let (tenant, namespace) = (self.tenant.clone(), self.namespace.clone());
-        (self.kind, tenant, namespace, self.name.clone())
-    }
-
-    pub(super) fn title(&self) -> String {
-        title(&self.full_name())
-    }
-}
-
-pub(super) fn title((kind, tenant, namespace, name): &FullName) -> String {
-    let kind = kind.word();
-    format!("{kind} {tenant}/{namespace}/{name}")
+/// How messages name the stream or cache of a shard.
+pub(super) fn title_of(id: &ShardId) -> String {
+    format!("{} {}", id.kind.word(), id.names().join("/"))
 }
 
 pub(super) fn choice<T: Copy>(
@@ -89,10 +69,7 @@ pub(super) fn read_sharded(
     let mut retention = StreamRetention::default();
     if kind == ShardKind::Stream {
         let text = section.text(faults, "routing");
-        let maps = [
-            ("modulo", Routing::Modulo),
-            ("jump_hash", Routing::JumpHash),
-        ];
+        let maps = [Routing::Modulo, Routing::JumpHash].map(|it| (it.name(), it));
         routing = choice(faults, "routing", text, &maps);
         retention = read_retention(&mut section, faults);
         let durable = section.flag(faults, "durable");
@@ -105,18 +82,23 @@ pub(super) fn read_sharded(
         }
     }
     section.finish(faults);
-    Some(Declared {
+    let spec = ShardedSpec {
         kind,
         tenant: tenant?,
         namespace: namespace?,
         name: name?,
-        shards: shards.map_or(1, |found| found.value as u32),
+
         routing: routing.unwrap_or(Routing::Modulo),
         replicas: replicas.map_or(1, |found| found.value as u16),
         consistency: consistency.unwrap_or(Consistency::Leader),
         retention,
-        generation: generation.map(|found| found.value),
+        assignments: Box::default(),
         line,
+    };
+    Some(Declared {
+        spec,
+        shards: shards.map_or(1, |found| found.value as u32),
+        generation: generation.map(|found| found.value),
     })
 }
 

@@ -10,7 +10,7 @@ pub const MAX_ERRORS: usize = 50;
 pub const MORE_ERRORS: &str = "only the first 50 errors are shown";
 
 /// One mistake in one file.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub struct CatalogError {
     /// The file the mistake is in.
     pub file: PathBuf,
@@ -32,10 +32,9 @@ impl fmt::Display for CatalogError {
     }
 }
 
-impl std::error::Error for CatalogError {}
-
 /// Every mistake found in one run, in the order of the file.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{}", Vec::from_iter(.0.iter().map(CatalogError::to_string)).join("\n"))]
 pub struct CatalogErrors(pub Vec<CatalogError>);
 
 impl CatalogErrors {
@@ -47,20 +46,6 @@ impl CatalogErrors {
         }
     }
 }
-
-impl fmt::Display for CatalogErrors {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (index, error) in self.0.iter().enumerate() {
-            if index > 0 {
-                f.write_str("\n")?;
-            }
-            write!(f, "{error}")?;
-        }
-        Ok(())
-    }
-}
-
-impl std::error::Error for CatalogErrors {}
 
 /// Collects mistakes while a file is read, so that one run names them all.
 #[derive(Debug)]

@@ -69,16 +69,17 @@ fn read_root(
     let (nodes, node_index) = read_nodes(root, faults);
     let mut policies = NameMap::default();
     let (tenants, tenant_index) = read_tenants(root, path, faults, read, &mut policies);
-    let mut declared = Vec::new();
+    let mut declared: Vec<Declared> = Vec::new();
     let mut names = HashMap::new();
     for (kind, title) in [
         (ShardKind::Stream, "[[stream]]"),
         (ShardKind::Cache, "[[cache]]"),
     ] {
         document.visit(root, faults, title, |section, faults| {
-            let Some(spec) = read_sharded(section, kind, faults) else {
+            let Some(read) = read_sharded(section, kind, faults) else {
                 return;
             };
+            let spec = &read.spec;
             if !tenant_index.contains_key(&spec.tenant) {
                 let cause = format!("{} names tenant {:?}", spec.title(), spec.tenant.as_str());
                 faults.at(spec.line, cause, "add a [[tenant]] with that id");
@@ -88,8 +89,8 @@ fn read_root(
                 let remedy = format!("use at most {}, the number of nodes", nodes.len());
                 faults.at(spec.line, cause, remedy);
             }
-            if let Some(first) = names.insert(spec.full_name(), declared.len()) {
-                let line = declared.get(first).map_or(0, |other: &Declared| other.line);
+            if let Some(first) = names.insert(spec.shard_id(0), declared.len()) {
+                let line = declared[first].spec.line;
                 let cause = format!("{} is declared again", spec.title());
                 faults.at(
                     spec.line,
@@ -97,7 +98,7 @@ fn read_root(
                     format!("remove it or the one on line {line}"),
                 );
             }
-            declared.push(spec);
+            declared.push(read);
         });
     }
     let total: u64 = declared.iter().map(|spec| u64::from(spec.shards)).sum();

@@ -5,25 +5,9 @@
 //! The hash is part of the cluster's agreement: changing it moves every shard.
 
 use crate::ids::{CoreId, NodeId, ShardId, ShardKind};
+use crate::wire::routing::{fnv1a, key_hash, mix, FNV_OFFSET};
 
 use super::model::NodeIdx;
-
-const FNV_OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
-const FNV_PRIME: u64 = 0x0000_0100_0000_01b3;
-
-fn fnv1a(mut hash: u64, bytes: &[u8]) -> u64 {
-    for byte in bytes {
-        hash = (hash ^ u64::from(*byte)).wrapping_mul(FNV_PRIME);
-    }
-    hash
-}
-
-/// Spreads every input bit over the whole word (the finaliser of splitmix64).
-fn mix(mut hash: u64) -> u64 {
-    hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    hash ^ (hash >> 31)
-}
 
 /// The hash of a shard's full name. Names are separated by a byte no UTF-8 text contains.
 pub(super) fn shard_hash(kind: ShardKind, names: [&str; 3], shard: u32) -> u64 {
@@ -41,7 +25,7 @@ pub(super) fn shard_hash(kind: ShardKind, names: [&str; 3], shard: u32) -> u64 {
 
 /// The hash of a node id, computed once a node.
 pub(super) fn node_hash(node: &NodeId) -> u64 {
-    mix(fnv1a(FNV_OFFSET, node.as_str().as_bytes()))
+    key_hash(node.as_str().as_bytes())
 }
 
 /// The `count` best nodes for a shard, best first. Equal scores go to the smaller node id, so
@@ -58,12 +42,7 @@ pub(super) fn rank(hash: u64, nodes: &[(u64, &NodeId)], count: usize) -> Vec<Nod
 }
 
 fn hash_of(shard: &ShardId) -> u64 {
-    let names = [
-        shard.tenant.as_str(),
-        shard.namespace.as_str(),
-        shard.name.as_str(),
-    ];
-    shard_hash(shard.kind, names, shard.shard)
+    shard_hash(shard.kind, shard.names(), shard.shard)
 }
 
 /// A node's weighted score for a shard: the highest of `weight` hashes. With weight 1 it is the score that [`rank`]

@@ -22,28 +22,21 @@ const LATEST_TIME_S: u64 = 253_402_300_799;
 
 /// What a tenant may use in the whole cluster. `None` is no limit; a limit is never 0.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Quotas {
-    #[serde(default, with = "limit", skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "limit", skip_serializing_if = "Option::is_none")]
     pub in_bytes_per_s: Option<u64>,
-    #[serde(default, with = "limit", skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "limit", skip_serializing_if = "Option::is_none")]
     pub out_bytes_per_s: Option<u64>,
-    #[serde(default, with = "limit", skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "limit", skip_serializing_if = "Option::is_none")]
     pub stored_bytes: Option<u64>,
-    #[serde(default, with = "limit", skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "limit", skip_serializing_if = "Option::is_none")]
     pub connections: Option<u64>,
 }
 
 /// Reads 0 as no limit, as the file and the commands do.
-mod limit {
-    use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-    pub(super) fn serialize<S: Serializer>(limit: &Option<u64>, to: S) -> Result<S::Ok, S::Error> {
-        limit.serialize(to)
-    }
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
-        Ok(Option::deserialize(from)?.filter(|limit| *limit > 0))
-    }
+fn limit<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
+    Ok(Option::deserialize(from)?.filter(|limit| *limit > 0))
 }
 
 impl Quotas {

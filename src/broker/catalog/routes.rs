@@ -57,22 +57,15 @@ struct StoredName {
     first: Arc<ShardId>,
 }
 
-struct LookupName<'a> {
-    kind: ShardKind,
-    names: [&'a str; 3],
-}
-
 impl FullName for StoredName {
     fn parts(&self) -> (ShardKind, [&str; 3]) {
-        let id = &self.first;
-        let names = [id.tenant.as_str(), id.namespace.as_str(), id.name.as_str()];
-        (id.kind, names)
+        (self.first.kind, self.first.names())
     }
 }
 
-impl FullName for LookupName<'_> {
+impl FullName for (ShardKind, [&str; 3]) {
     fn parts(&self) -> (ShardKind, [&str; 3]) {
-        (self.kind, self.names)
+        *self
     }
 }
 
@@ -222,9 +215,8 @@ impl RouteTable {
         }
     }
 
-    fn find(&self, kind: ShardKind, names: [&str; 3]) -> Option<&StreamRoute> {
-        let name = LookupName { kind, names };
-        self.routes.get(&name as &dyn FullName)
+    pub(crate) fn find(&self, kind: ShardKind, names: [&str; 3]) -> Option<&StreamRoute> {
+        self.routes.get(&(kind, names) as &dyn FullName)
     }
 
     /// The stream of that name.
@@ -239,15 +231,13 @@ impl RouteTable {
 
     /// One shard by its full name.
     pub fn shard(&self, id: &ShardId) -> Option<&ShardRoute> {
-        let names = [id.tenant.as_str(), id.namespace.as_str(), id.name.as_str()];
-        let route = self.find(id.kind, names)?;
+        let route = self.stream_of(id)?;
         route.shards.get(usize::try_from(id.shard).ok()?)
     }
 
     /// When a write to a shard is acknowledged.
     pub fn consistency(&self, id: &ShardId) -> Option<Consistency> {
-        let names = [id.tenant.as_str(), id.namespace.as_str(), id.name.as_str()];
-        Some(self.find(id.kind, names)?.consistency)
+        Some(self.stream_of(id)?.consistency)
     }
 
     /// Every shard with the stream or cache it belongs to, in no particular order.
@@ -258,8 +248,7 @@ impl RouteTable {
 
     /// The stream or cache a shard belongs to.
     pub fn stream_of(&self, id: &ShardId) -> Option<&StreamRoute> {
-        let names = [id.tenant.as_str(), id.namespace.as_str(), id.name.as_str()];
-        self.find(id.kind, names)
+        self.find(id.kind, id.names())
     }
 
     /// Every shard of every stream and cache, in no particular order.

@@ -59,20 +59,24 @@ impl<'t, 'i> Section<'t, 'i> {
         read: impl FnOnce(&'t DeValue<'i>) -> Option<T>,
     ) -> Option<Located<T>> {
         let found = self.get(key)?;
+        self.convert(faults, key, found, want, read)
+    }
+
+    fn convert<T>(
+        &self,
+        faults: &mut Faults,
+        key: &str,
+        found: &'t Spanned<DeValue<'i>>,
+        want: &str,
+        read: impl FnOnce(&'t DeValue<'i>) -> Option<T>,
+    ) -> Option<Located<T>> {
         let line = faults.line_of(found.span().start);
         let value = read(found.get_ref());
         if value.is_none() {
-            self.wrong_type(faults, line, key, found.get_ref(), want);
+            let cause = format!("{} {key} is {}", self.title, found.get_ref().type_str());
+            faults.at(line, cause, format!("write {want}"));
         }
         value.map(|value| Located { value, line })
-    }
-
-    fn wrong_type(&self, faults: &mut Faults, line: u32, key: &str, value: &DeValue, want: &str) {
-        faults.at(
-            line,
-            format!("{} {key} is {}", self.title, value.type_str()),
-            format!("write {want}"),
-        );
     }
 
     /// Reports that a required key is missing.
@@ -185,15 +189,8 @@ impl<'t, 'i> Section<'t, 'i> {
     ) -> Option<Vec<Located<&'t str>>> {
         let want = "a list: [\"a\", \"b\"]";
         let array = self.typed(faults, key, want, DeValue::as_array)?.value;
-        let mut list = Vec::with_capacity(array.len());
-        for element in array.iter() {
-            let line = faults.line_of(element.span().start);
-            match element.get_ref().as_str() {
-                Some(value) => list.push(Located { value, line }),
-                None => self.wrong_type(faults, line, key, element.get_ref(), "text in quotes"),
-            }
-        }
-        Some(list)
+        let text = |it| self.convert(faults, key, it, "text in quotes", DeValue::as_str);
+        Some(array.iter().filter_map(text).collect())
     }
 
     /// The tables of `[[key]]`, none when the key is absent.
@@ -208,15 +205,9 @@ impl<'t, 'i> Section<'t, 'i> {
         else {
             return Vec::new();
         };
-        let mut sections = Vec::with_capacity(array.len());
-        for element in array.iter() {
-            let line = faults.line_of(element.span().start);
-            match element.get_ref().as_table() {
-                Some(table) => sections.push(Section::new(title, line, table)),
-                None => self.wrong_type(faults, line, key, element.get_ref(), &want),
-            }
-        }
-        sections
+        let table = |it| self.convert(faults, key, it, &want, DeValue::as_table);
+        let section = |it: Located<_>| Section::new(title, it.line, it.value);
+        array.iter().filter_map(table).map(section).collect()
     }
 
     /// Reports every key that was not read as unknown.

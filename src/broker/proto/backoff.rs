@@ -122,7 +122,7 @@ impl Backoff {
     }
 }
 
-fn doubled(base: Duration, max: Duration, times: u32) -> Duration {
+pub(super) fn doubled(base: Duration, max: Duration, times: u32) -> Duration {
     let factor = 1u32.checked_shl(times).unwrap_or(u32::MAX);
     base.saturating_mul(factor).min(max)
 }
@@ -130,10 +130,7 @@ fn doubled(base: Duration, max: Duration, times: u32) -> Duration {
 /// SplitMix64: the next number of a sequence that its seed determines.
 pub(super) fn split_mix(state: &mut u64) -> u64 {
     *state = state.wrapping_add(0x9E37_79B9_7F4A_7C15);
-    let mut z = *state;
-    z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-    z ^ (z >> 31)
+    crate::wire::routing::mix(*state)
 }
 
 #[cfg(test)]

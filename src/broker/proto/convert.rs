@@ -171,30 +171,16 @@ pub fn greeting_of(inbound: &Inbound) -> Option<Incoming<'_>> {
 
 /// The request family of a message kind, which decides the answers that it allows; `None` if the kind is an answer.
 pub fn family_of(kind: Kind) -> Option<Family> {
-    match kind {
-        Kind::Hello => Some(Family::Hello),
-        Kind::ForwardPublish | Kind::AuthorizedForwardPublish => Some(Family::Publish),
-        Kind::ForwardCacheOp | Kind::AuthorizedForwardCacheOp => Some(Family::Cache),
-        Kind::ReplicateRecords
-        | Kind::ReplicateCacheRecords
-        | Kind::ReplicateGroupRecords
-        | Kind::ReplicateDeadLetterRecords
-        | Kind::ReplicateCounterRecords => Some(Family::ReplicateRecords),
-        Kind::ReplicateBootstrap
-        | Kind::ReplicateCacheBootstrap
-        | Kind::ReplicateGroupBootstrap
-        | Kind::ReplicateDeadLetterBootstrap
-        | Kind::ReplicateCounterBootstrap
-        | Kind::ReplicateRebuild => Some(Family::ReplicateControl),
-        Kind::ForwardPublishOk
-        | Kind::ForwardPublishError
-        | Kind::NotLeader
-        | Kind::HelloOk
-        | Kind::ReplicateOk
-        | Kind::ReplicateError
-        | Kind::ForwardCacheOk
-        | Kind::ForwardCacheError => None,
-    }
+    let is_records = |log: &internal::ReplicaLog| Kind::records(*log) == kind;
+    Some(match kind.request_family()? {
+        internal::Family::Handshake => Family::Hello,
+        internal::Family::Publish => Family::Publish,
+        internal::Family::Cache => Family::Cache,
+        internal::Family::Replication => match internal::ReplicaLog::ALL.iter().any(is_records) {
+            true => Family::ReplicateRecords,
+            false => Family::ReplicateControl,
+        },
+    })
 }
 
 /// The family of a forward of this operation.

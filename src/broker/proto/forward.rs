@@ -353,8 +353,9 @@ impl Forward {
             self.phase = Phase::Waiting { until };
             return Step::WaitUntil(until);
         }
-        let factor = 1u32.checked_shl(u32::from(self.waits)).unwrap_or(u32::MAX);
-        let until = (now + self.limits.first_wait.saturating_mul(factor)).max(not_before);
+        let wait =
+            super::backoff::doubled(self.limits.first_wait, Duration::MAX, self.waits.into());
+        let until = (now + wait).max(not_before);
         if self.attempts >= self.limits.max_attempts || until > self.deadline {
             return self.abandon();
         }

@@ -398,7 +398,7 @@ impl SharedState {
         for (index, slot) in self.cores.iter().enumerate() {
             if let Some(published) = lock(slot).as_ref() {
                 let replicas = &published.snapshot.replication.halted;
-                halted.extend(replicas.iter().map(|one| with_core(index, one, None)));
+                halted.extend(replicas.iter().map(|one| with_core(index, one)));
             }
         }
         Value::Array(halted)
@@ -422,17 +422,15 @@ impl SharedState {
                 continue;
             };
             let age_ms = now.saturating_duration_since(published.at).as_millis() as u64;
-            cores.push(with_core(
-                index,
-                &published.snapshot,
-                Some(("age_ms", age_ms)),
-            ));
+            let mut core = with_core(index, &published.snapshot);
+            core["age_ms"] = json!(age_ms);
+            cores.push(core);
             followers.extend_from_slice(&published.followers);
             for peer in &published.snapshot.peers {
-                peers.push(with_core(index, peer, None));
+                peers.push(with_core(index, peer));
             }
             for failure in &published.snapshot.failures {
-                failures.push(with_core(index, failure, None));
+                failures.push(with_core(index, failure));
             }
         }
         followers.sort_by_key(FollowerLag::rank);
@@ -479,12 +477,10 @@ impl SharedState {
 }
 
 /// The fields of `value` behind the number of the core that published it.
-fn with_core<T: serde::Serialize>(core: usize, value: &T, extra: Option<(&str, u64)>) -> Value {
+fn with_core<T: serde::Serialize>(core: usize, value: &T) -> Value {
     let mut object = serde_json::Map::new();
     object.insert("core".into(), json!(core));
-    if let Some((key, number)) = extra {
-        object.insert(key.into(), json!(number));
-    }
+
     if let Ok(Value::Object(fields)) = serde_json::to_value(value) {
         object.extend(fields);
     }

@@ -14,7 +14,7 @@ use crate::catalog::{
 };
 use crate::ids::{Namespace, NodeId, ShardId, ShardKind, StreamName, TenantId};
 use crate::proto::replication::ReplicaView;
-use crate::wire::internal::{ShardRef, Text};
+use crate::wire::internal::ShardRef;
 
 /// Version numbers from here on belong to wrong files, which an operator installed by mistake.
 const WRONG: usize = 1 << 32;
@@ -196,14 +196,8 @@ impl SimCatalog {
     }
 
     pub fn shard_ref(&self, shard: usize, generation: u64) -> ShardRef {
-        let id = &self.shards[shard].id;
-        ShardRef {
-            tenant: Text::from(&id.tenant),
-            namespace: Text::from(&id.namespace),
-            stream: Text::from(&id.name),
-            shard: id.shard,
-            generation: crate::ids::Generation(generation),
-        }
+        let generation = crate::ids::Generation(generation);
+        ShardRef::of(&self.shards[shard].id, generation).expect("short names")
     }
 }
 
@@ -275,10 +269,7 @@ fn draft(catalog: &SimCatalog, version: usize) -> CatalogDraft {
         };
         let name = |node: &usize| catalog.nodes[*node].to_string();
         draft.assignments.push(DraftAssignment {
-            kind: match id.kind {
-                ShardKind::Stream => "stream".to_string(),
-                ShardKind::Cache => "cache".to_string(),
-            },
+            kind: id.kind.word().to_string(),
             tenant: sharded.tenant.clone(),
             namespace: sharded.namespace.clone(),
             name: sharded.name.clone(),

@@ -74,7 +74,7 @@ impl Leader {
             seed: connection,
         };
         let logs = [LogStart { log: LOG, state }];
-        let machine = ShardLeader::begin_unverified(spec, MajorityAlone, &logs);
+        let machine = ShardLeader::begin_unverified(spec, &logs);
         Self {
             machine: machine.expect("its own generation"),
             connection,

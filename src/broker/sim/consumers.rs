@@ -79,7 +79,7 @@ impl Consumers {
     }
 }
 
-fn poll(max_records: usize, wait_ms: u64) -> GroupOp {
+pub(super) fn poll(max_records: usize, wait_ms: u64) -> GroupOp {
     GroupOp::Poll(Poll {
         max_records,
         wait: Duration::from_millis(wait_ms),
@@ -97,10 +97,7 @@ impl World {
         let shard = *self.env.random.upkeep.pick(&streams);
         let group = self.env.random.upkeep.index(GROUPS.len());
         let at = GroupAt { shard, group };
-        let Env {
-            random, consumers, ..
-        } = &mut self.env;
-        let op = consumers.next_op(at, &mut random.upkeep);
+        let op = self.env.consumers.next_op(at, &mut self.env.random.upkeep);
         self.ask_group_of_owner(at, op);
     }
 
@@ -118,14 +115,9 @@ impl World {
 
     fn ask_group_of_owner(&mut self, at: GroupAt, op: GroupOp) {
         let node = self.env.catalog.current(at.shard).leader;
-        if let Some(incarnation) = self.env.incarnation[node] {
+        if let Some(first) = self.core_at(node, 0) {
             let core = self.env.random.upkeep.index(self.env.plan.cores);
-            let owner = CoreAt {
-                node,
-                core,
-                incarnation,
-            };
-            self.env.ask_group(owner, at, op);
+            self.env.ask_group(CoreAt { core, ..first }, at, op);
         }
     }
 }

@@ -152,10 +152,9 @@ impl World {
     }
 
     fn look_again(&mut self, shard: usize, step: Step, looks: u32) {
-        self.go_on(shard, step, 20_000);
-        if let Some(running) = &mut self.figure_eight {
-            running.looks = looks + 1;
-        }
+        let looks = looks + 1;
+        self.figure_eight = Some(FigureEight { shard, step, looks });
+        self.env.schedule(20_000, Event::FigureEight);
     }
 
     /// The shard's replicas, except those in `but`.

@@ -151,33 +151,25 @@ impl Env {
     /// In runs that favour the cache, usually returns the cache's shard; otherwise returns `drawn`.
     pub fn preferred_shard(&mut self, drawn: usize) -> usize {
         let cache = self.catalog.shards.iter().position(Shard::is_cache);
-        match cache.filter(|_| self.plan.prefers_cache && self.random.upkeep.chance(600)) {
-            Some(cache) => cache,
-            None => drawn,
-        }
+        let preferred = cache.filter(|_| self.plan.prefers_cache && self.random.upkeep.chance(600));
+        preferred.unwrap_or(drawn)
     }
 
     /// One write for each log that clients write directly (stream, cache, counters), with ids from `id` on.
     pub fn last_requests(&mut self, id: u64, shard: usize) -> Vec<Arc<Request>> {
-        let key: Arc<str> = Arc::from("last");
+        let value = record(id, 0, shard, 0);
+        let on_last = |operation| {
+            let key = "last".into();
+            Work::Cache(CacheRequest { key, operation })
+        };
+        let (ttl_ms, delta) = (None, delta_of(id + 1));
         let works = match self.catalog.shards[shard].is_cache() {
             false => vec![Work::Publish(
-                Payloads::from_slices([record(id, 0, shard, 0)]).expect("one short record fits"),
+                Payloads::from_slices([value]).expect("one short record fits"),
             )],
             true => vec![
-                Work::Cache(CacheRequest {
-                    key: Arc::clone(&key),
-                    operation: Operation::Put {
-                        value: record(id, 0, shard, 0),
-                        ttl_ms: None,
-                    },
-                }),
-                Work::Cache(CacheRequest {
-                    key,
-                    operation: Operation::CounterAdd {
-                        delta: delta_of(id + 1),
-                    },
-                }),
+                on_last(Operation::Put { value, ttl_ms }),
+                on_last(Operation::CounterAdd { delta }),
             ],
         };
         let numbered = works.into_iter().zip(id..);

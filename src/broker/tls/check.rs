@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use rustls::client::danger::ServerCertVerifier;
 use rustls::client::WebPkiServerVerifier;
-use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::sign::CertifiedKey;
@@ -23,7 +22,7 @@ use super::identity::{dns_names, names_include};
 pub(super) const EXPIRY_WARNING_S: i64 = 30 * 24 * 3600;
 
 /// What a certificate is for, and so what it must be.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Demands {
     /// The DNS name it must carry.
     pub name: Option<String>,
@@ -76,7 +75,7 @@ pub(super) fn judge_pair(
     key_file: &Path,
     bytes: &PairBytes,
     demands: &Demands,
-    provider: &CryptoProvider,
+
     now_s: u64,
 ) -> Result<Accepted, Vec<TlsFault>> {
     let chain = files::certificates(cert_file, &bytes.cert);
@@ -109,7 +108,7 @@ pub(super) fn judge_pair(
             return Err(faults);
         }
     };
-    let certified = match CertifiedKey::from_der(chain, key, provider) {
+    let certified = match CertifiedKey::from_der(chain, key, &super::crypto_provider()) {
         Ok(certified) => Some(certified),
         Err(error) => {
             let fault = key_fault(key_file, cert_file, &error);
@@ -211,14 +210,7 @@ fn check_leaf(
             );
         }
     }
-    check_validity(leaf, now_s as i64, &mut report);
-}
-
-fn check_validity(
-    leaf: &X509Certificate<'_>,
-    now_s: i64,
-    report: &mut impl FnMut(TlsFaultKind, String, &str),
-) {
+    let now_s = now_s as i64;
     let validity = leaf.validity();
     let from_s = validity.not_before.timestamp();
     let until_s = validity.not_after.timestamp();

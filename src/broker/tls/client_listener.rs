@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use rustls::ServerConfig;
 
-use super::check::{judge_pair, read_pair, Demands};
+use super::check::Demands;
 use super::fault::TlsFault;
 use super::peer::{server_config, PeerTls};
 use super::provider::crypto_provider;
@@ -73,30 +73,19 @@ impl ClientTls {
         let (shared, origin, self_signed_pem, warnings) = match source {
             ClientCertSource::Files { cert, key } => {
                 let demands = Demands {
-                    name: None,
                     server: true,
-                    client: false,
-                    issuer: None,
                     for_clients: Some(peers.map(PeerTls::authorities).unwrap_or_default().to_vec()),
+                    ..Demands::default()
                 };
-                let bytes = read_pair(cert, key)?;
-                let accepted = judge_pair(cert, key, &bytes, &demands, &provider, now_s)?;
-                let origin = CertOrigin {
-                    cert: cert.clone(),
-                    key: key.clone(),
-                    demands,
-                    provider: Arc::clone(&provider),
-                    bytes,
-                };
+                let (origin, accepted) = CertOrigin::load(cert, key, demands, now_s)?;
                 let shared = SharedCert::new(accepted.key, accepted.not_after_s);
                 (shared, Some(origin), None, accepted.warnings)
             }
             ClientCertSource::SelfSigned { names } => {
                 let mut all = vec!["localhost".to_string()];
                 all.extend(names.iter().filter(|name| *name != "localhost").cloned());
-                let (key, made) = fresh_self_signed(&all, &provider).map_err(|f| vec![f])?;
-                let shared = SharedCert::new(key, made.not_after_s);
-                (shared, None, Some(made.cert.cert_pem), Vec::new())
+                let (shared, pem) = fresh_self_signed(&all, &provider).map_err(|f| vec![f])?;
+                (shared, None, Some(pem), Vec::new())
             }
         };
         let config = |alpn| server_config(&provider, None, &shared, alpn);

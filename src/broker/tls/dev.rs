@@ -181,27 +181,19 @@ impl DevCa {
     }
 }
 
-/// A self-signed certificate and when it expires.
-#[derive(Debug)]
-pub(super) struct SelfSigned {
-    pub cert: IssuedCert,
-    pub not_after_s: i64,
-}
-
 /// A self-signed certificate that is not an authority's: it works as a server's certificate
 /// and also in the CA file of those who should trust it.
-pub(super) fn self_signed(names: &[String]) -> Result<SelfSigned, TlsFault> {
+/// Also returns the end of its validity, in seconds since the epoch.
+pub(super) fn self_signed(names: &[String]) -> Result<(IssuedCert, i64), TlsFault> {
     let request = IssueRequest::for_broker(names, DEV_DAYS);
     let key = KeyPair::generate().map_err(generation_failed)?;
     let params = request.params().map_err(generation_failed)?;
     let signed = params.self_signed(&key).map_err(generation_failed)?;
-    Ok(SelfSigned {
-        cert: IssuedCert {
-            cert_pem: signed.pem(),
-            key_pem: key.serialize_pem(),
-        },
-        not_after_s: request.not_after.unix_timestamp(),
-    })
+    let cert = IssuedCert {
+        cert_pem: signed.pem(),
+        key_pem: key.serialize_pem(),
+    };
+    Ok((cert, request.not_after.unix_timestamp()))
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use super::check::{judge_pair, read_pair, Demands};
-use super::{crypto_provider, files, TlsFault};
+use super::{files, TlsFault};
 
 /// PEM texts.
 #[doc(hidden)]
@@ -18,16 +18,12 @@ impl EtcdTls {
         let ca = files::read(ca_file)?;
         files::certificates(ca_file, &ca)?;
         let demands = Demands {
-            name: None,
-            server: false,
             client: true,
-            issuer: None,
-            for_clients: None,
+            ..Demands::default()
         };
         let judged = pair.map(|[cert, key]| {
             let bytes = read_pair(cert, key)?;
-            judge_pair(cert, key, &bytes, &demands, &crypto_provider(), now_s)
-                .map(|_| [bytes.cert, bytes.key])
+            judge_pair(cert, key, &bytes, &demands, now_s).map(|_| [bytes.cert, bytes.key])
         });
         let cert_and_key = judged.transpose().map_err(|mut faults| faults.remove(0))?;
         Ok(Self { ca, cert_and_key })

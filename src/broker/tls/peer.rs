@@ -19,7 +19,7 @@ use rustls::{
 
 use crate::ids::NodeId;
 
-use super::check::{judge_pair, read_pair, Demands, Issuer};
+use super::check::{Demands, Issuer};
 use super::fault::{TlsFault, TlsFaultKind};
 use super::files;
 use super::identity::{names_include, peer_names};
@@ -228,12 +228,11 @@ impl PeerTls {
             issuer: issuer.clone(),
             for_clients: None,
         };
-        let pair = read_pair(&paths.cert, &paths.key).and_then(|bytes| {
-            judge_pair(&paths.cert, &paths.key, &bytes, &demands, &provider, now_s)
-                .map(|accepted| (bytes, accepted))
-        });
-        let (bytes, accepted, issuer) = match (pair, issuer) {
-            (Ok((bytes, accepted)), Some(issuer)) if faults.is_empty() => (bytes, accepted, issuer),
+        let pair = CertOrigin::load(&paths.cert, &paths.key, demands, now_s);
+        let (origin, accepted, issuer) = match (pair, issuer) {
+            (Ok((origin, accepted)), Some(issuer)) if faults.is_empty() => {
+                (origin, accepted, issuer)
+            }
             (pair, _) => {
                 faults.extend(pair.err().into_iter().flatten());
                 return Err(faults);
@@ -248,13 +247,7 @@ impl PeerTls {
             client: client_config(&provider, verifier, &shared)?,
             server: server_config(&provider, Some(&issuer.clients), &shared, alpn)?,
             shared,
-            origin: Some(CertOrigin {
-                cert: paths.cert.clone(),
-                key: paths.key.clone(),
-                demands,
-                provider,
-                bytes,
-            }),
+            origin: Some(origin),
             warnings: accepted.warnings,
         })
     }
@@ -264,8 +257,7 @@ impl PeerTls {
     pub fn unauthenticated(node: &NodeId) -> Result<Self, Vec<TlsFault>> {
         let provider = crypto_provider();
         let names = [node.as_str().to_string()];
-        let (key, made) = fresh_self_signed(&names, &provider).map_err(|fault| vec![fault])?;
-        let shared = SharedCert::new(key, made.not_after_s);
+        let (shared, _) = fresh_self_signed(&names, &provider).map_err(|fault| vec![fault])?;
         let verifier = Arc::new(AcceptAnyServer(provider.signature_verification_algorithms));
         let alpn = Some(INTERNAL_ALPN);
         Ok(Self {

@@ -4,13 +4,11 @@
 //! passed. A file that is half written, or a certificate whose key has not arrived yet, is
 //! reported once and tried again.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rustls::crypto::CryptoProvider;
-
-use super::check::{judge_pair, read_pair, Demands, PairBytes};
+use super::check::{judge_pair, read_pair, Accepted, Demands, PairBytes};
 use super::fault::TlsFault;
 use super::shared::SharedCert;
 
@@ -54,11 +52,27 @@ pub(super) struct CertOrigin {
     pub cert: PathBuf,
     pub key: PathBuf,
     pub demands: Demands,
-    pub provider: Arc<CryptoProvider>,
     pub bytes: PairBytes,
 }
 
 impl CertOrigin {
+    pub(super) fn load(
+        cert: &Path,
+        key: &Path,
+        demands: Demands,
+        now_s: u64,
+    ) -> Result<(Self, Accepted), Vec<TlsFault>> {
+        let bytes = read_pair(cert, key)?;
+        let accepted = judge_pair(cert, key, &bytes, &demands, now_s)?;
+        let origin = Self {
+            cert: cert.into(),
+            key: key.into(),
+            demands,
+            bytes,
+        };
+        Ok((origin, accepted))
+    }
+
     pub(super) fn watch(&self, shared: &Arc<SharedCert>, now: Instant) -> CertWatch {
         CertWatch {
             in_use: self.clone(),
@@ -97,7 +111,7 @@ impl CertWatch {
             return None;
         }
 
-        match judge_pair(cert, key, &bytes, &origin.demands, &origin.provider, now_s) {
+        match judge_pair(cert, key, &bytes, &origin.demands, now_s) {
             Ok(accepted) => {
                 self.shared.replace(accepted.key, accepted.not_after_s);
                 self.in_use.bytes = bytes;

@@ -1,15 +1,18 @@
 //! The mode without peer files: links are encrypted, and anybody who reaches the port is a
 //! peer. Kept apart so that nothing here is used by accident.
 
+use std::sync::Arc;
+
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{verify_tls12_signature, verify_tls13_signature, CryptoProvider};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::sign::CertifiedKey;
 use rustls::{DigitallySignedStruct, Error, SignatureScheme};
 
-use super::dev::{self_signed, SelfSigned};
+use super::dev::self_signed;
 use super::fault::TlsFault;
 use super::files;
+use super::shared::SharedCert;
 
 /// Accepts whatever certificate a server shows.
 #[derive(Debug)]
@@ -54,11 +57,11 @@ impl ServerCertVerifier for AcceptAnyServer {
 pub(super) fn fresh_self_signed(
     names: &[String],
     provider: &CryptoProvider,
-) -> Result<(CertifiedKey, SelfSigned), TlsFault> {
-    let made = self_signed(names)?;
+) -> Result<(Arc<SharedCert>, String), TlsFault> {
+    let (made, not_after_s) = self_signed(names)?;
     let generated = std::path::Path::new("(generated)");
-    let chain = files::certificates(generated, made.cert.cert_pem.as_bytes())?;
-    let key = files::private_key(generated, made.cert.key_pem.as_bytes())?;
+    let chain = files::certificates(generated, made.cert_pem.as_bytes())?;
+    let key = files::private_key(generated, made.key_pem.as_bytes())?;
     let certified = CertifiedKey::from_der(chain, key, provider).map_err(|error| {
         TlsFault::new(
             super::TlsFaultKind::Refused,
@@ -67,5 +70,5 @@ pub(super) fn fresh_self_signed(
             "give certificate files instead",
         )
     })?;
-    Ok((certified, made))
+    Ok((SharedCert::new(certified, not_after_s), made.cert_pem))
 }

@@ -26,17 +26,11 @@ impl Name {
     }
 
     pub fn shard(&self, shard: u32) -> ShardId {
-        let Self {
-            kind,
-            tenant,
-            namespace,
-            name,
-        } = self.clone();
         ShardId {
-            kind,
-            tenant,
-            namespace,
-            name,
+            kind: self.kind,
+            tenant: self.tenant.clone(),
+            namespace: self.namespace.clone(),
+            name: self.name.clone(),
             shard,
         }
     }

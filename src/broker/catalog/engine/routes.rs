@@ -4,11 +4,10 @@ use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use base64::prelude::{Engine, BASE64_URL_SAFE_NO_PAD};
-
 use super::key::Name;
 use super::values::{ClusterState, PublicKey, Spec};
 use super::view::View;
+use crate::catalog::jwks::decode_x;
 use crate::catalog::{
     Assignment, Catalog, Consistency, HostPort, NodeIdx, NodeInfo, ShardedSpec, StreamRetention,
     Tenant, TenantKey, TenantPolicy,
@@ -135,13 +134,8 @@ impl Catalog {
 }
 
 fn tenant_key(key: &PublicKey) -> Option<TenantKey> {
-    let x = BASE64_URL_SAFE_NO_PAD
-        .decode(&key.x)
-        .ok()?
-        .try_into()
-        .ok()?;
     Some(TenantKey {
         kid: key.kid.clone(),
-        x,
+        x: decode_x(&key.x)?,
     })
 }

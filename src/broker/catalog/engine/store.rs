@@ -31,6 +31,16 @@ pub struct Entry {
     pub revision: Revision,
 }
 
+impl Entry {
+    pub(crate) fn absent(key: &str, revision: Revision) -> Self {
+        Self {
+            key: key.into(),
+            value: None,
+            revision,
+        }
+    }
+}
+
 fn write_text<S: serde::Serializer>(text: &Option<Arc<str>>, to: S) -> Result<S::Ok, S::Error> {
     text.as_deref().serialize(to)
 }

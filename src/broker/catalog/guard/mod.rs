@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::declared::title;
+use super::declared::title_of;
 use super::engine::values::ClusterState;
 use super::layout::{Layout, Pinned, Shape, ShardChange};
 use super::transition::{faults, generation_fault, shard_fault};
@@ -326,13 +326,4 @@ impl Guard {
         }
         catalog
     }
-}
-
-fn title_of(id: &ShardId) -> String {
-    title(&(
-        id.kind,
-        id.tenant.clone(),
-        id.namespace.clone(),
-        id.name.clone(),
-    ))
 }

@@ -119,13 +119,7 @@ impl Grace {
 
     /// Removes and returns the limits whose grace period is over.
     pub(super) fn take_due(&mut self, now: MonoTime) -> Vec<(String, Limits)> {
-        let mut due = Vec::new();
-        self.pending.retain(|title, (limits, at)| {
-            if *at <= now {
-                due.push((title.clone(), *limits));
-            }
-            *at > now
-        });
-        due
+        let due = self.pending.extract_if(.., |_, (_, at)| *at <= now);
+        due.map(|(title, (limits, _))| (title, limits)).collect()
     }
 }

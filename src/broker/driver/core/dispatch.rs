@@ -105,7 +105,7 @@ impl<H: Host> EventLoop<H> {
         };
         let accepted = match request.work {
             Work::Append(payloads, grant) => {
-                logs.handle_append(cx, ticket, &shard, generation, (payloads, grant))
+                logs.handle_append(cx, ticket, &shard, generation, payloads, grant)
             }
             Work::Stream(op, grant) => {
                 let request = StreamRequest {
@@ -295,7 +295,7 @@ impl<H: Host> EventLoop<H> {
                 } => cx.reply(ticket, logs::watch_reply(&request, read, end)),
                 Reader::Watchers { log, from, end } => {
                     self.logs
-                        .handle_watchers_read(&mut leader.with(cx), log, (from, end), read)
+                        .handle_watchers_read(&mut leader.with(cx), log, from, end, read)
                 }
                 Reader::Index { log, serial } => {
                     self.logs
@@ -312,7 +312,7 @@ impl<H: Host> EventLoop<H> {
                     cx.reply(ticket, reply)
                 }
                 Reader::BeforeStart { led, epoch } => {
-                    leader.handle_before_start(cx, (led, epoch), read)
+                    leader.handle_before_start(cx, led, epoch, read)
                 }
                 Reader::Leader { fetch } => {
                     if let Some((node, request)) = leader.handle_fetched(cx, fetch, read) {

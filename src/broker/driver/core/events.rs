@@ -110,15 +110,16 @@ impl<H: Host> EventLoop<H> {
 
     fn on_closed(&mut self, conn: ConnId, reason: &CloseReason) {
         let cx = &mut self.cx;
+        let (client_end, peer_end) = closed_by(reason);
         if self.clients.owns(conn) {
             tracing::debug!(%reason, "client connection closed");
-            cx.metrics.connections_closed.inc(client_end(reason));
+            cx.metrics.connections_closed.inc(client_end);
             self.clients.handle_closed(cx, conn);
         } else if self.peers.owns(conn) {
-            cx.metrics.connections_closed.inc(peer_end(reason));
+            cx.metrics.connections_closed.inc(peer_end);
             self.peers.handle_closed(conn, reason);
         } else if self.links.handle_closed(cx, conn, reason) {
-            cx.metrics.connections_closed.inc(peer_end(reason));
+            cx.metrics.connections_closed.inc(peer_end);
         }
     }
 
@@ -193,30 +194,19 @@ fn refused_peer(alert: u8) -> &'static str {
     }
 }
 
-fn client_end(reason: &CloseReason) -> ClosedBy {
+/// Why a connection ended, as a client's and as a broker's, when this side did not end it.
+fn closed_by(reason: &CloseReason) -> (ClosedBy, ClosedBy) {
     match reason {
-        CloseReason::ApplicationClosed { .. } => ClosedBy::ClientClosed,
-        CloseReason::TimedOut => ClosedBy::ClientIdle,
-        CloseReason::Reset => ClosedBy::ClientReset,
-        CloseReason::LocallyClosed => ClosedBy::ClientDraining,
+        CloseReason::ApplicationClosed { .. } => (ClosedBy::ClientClosed, ClosedBy::PeerClosed),
+        CloseReason::TimedOut => (ClosedBy::ClientIdle, ClosedBy::PeerIdle),
+        CloseReason::Reset => (ClosedBy::ClientReset, ClosedBy::PeerReset),
+        CloseReason::LocallyClosed => (ClosedBy::ClientDraining, ClosedBy::PeerDraining),
         CloseReason::TlsRefused { .. }
         | CloseReason::Refused
         | CloseReason::VersionMismatch
-        | CloseReason::TransportError { .. } => ClosedBy::ClientTransportError,
-    }
-}
-
-/// Why a connection to or from another broker ended, when this side did not end it.
-fn peer_end(reason: &CloseReason) -> ClosedBy {
-    match reason {
-        CloseReason::ApplicationClosed { .. } => ClosedBy::PeerClosed,
-        CloseReason::TimedOut => ClosedBy::PeerIdle,
-        CloseReason::Reset => ClosedBy::PeerReset,
-        CloseReason::LocallyClosed => ClosedBy::PeerDraining,
-        CloseReason::TlsRefused { .. }
-        | CloseReason::Refused
-        | CloseReason::VersionMismatch
-        | CloseReason::TransportError { .. } => ClosedBy::PeerTransportError,
+        | CloseReason::TransportError { .. } => {
+            (ClosedBy::ClientTransportError, ClosedBy::PeerTransportError)
+        }
     }
 }
 

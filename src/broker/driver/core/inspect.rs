@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use storage_uring::LogKind;
-
 use super::context::{log_name, Inspection};
 use super::host::{Host, Storage};
+use super::replication::log_kind;
 use super::EventLoop;
-use crate::ids::{ShardId, ShardKind};
+use crate::ids::ShardId;
+use crate::proto::replication::types::logs_of;
 use crate::wire::client::messages::ShardInspection;
 
 impl<H: Host> EventLoop<H> {
@@ -29,13 +29,7 @@ impl<H: Host> EventLoop<H> {
     }
 
     fn inspect_shard(&self, shard: &ShardId, view: &mut ShardInspection) {
-        let kind = match shard.kind {
-            ShardKind::Stream => LogKind::Stream,
-            ShardKind::Cache => LogKind::Cache,
-        };
-        let (storage, name) = (&self.cx.storage, log_name(shard, kind));
-        if let Some(Ok(log)) = storage.holds(&name).then(|| storage.open_log(&name)) {
-            let state = storage.state(log);
+        if let Some(state) = self.stored_state(shard) {
             (view.tail, view.accepted_generation) =
                 (Some(state.durable_tail), Some(state.accepted));
         } else if (self.cx.routes.shard(shard)).is_some_and(|it| it.is_local || it.is_follower) {
@@ -43,5 +37,12 @@ impl<H: Host> EventLoop<H> {
             view.tail = Some(0);
         }
         self.leader.inspect(&self.cx, shard, view);
+    }
+
+    /// The state of the shard's main log, if this core's storage holds it.
+    pub(super) fn stored_state(&self, shard: &ShardId) -> Option<storage_uring::LogView> {
+        let name = log_name(shard, log_kind(logs_of(shard.kind)[0]));
+        let storage = Some(&self.cx.storage).filter(|it| it.holds(&name))?;
+        Some(storage.state(storage.open_log(&name).ok()?))
     }
 }

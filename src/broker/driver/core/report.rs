@@ -1,7 +1,6 @@
 //! What a core tells the control threads about itself, about once a second.
 
 use serde_json::{json, Value};
-use storage_uring::LogKind;
 
 use crate::catalog::core_of;
 use crate::driver::core::host::{Host, Network, Storage};
@@ -9,7 +8,7 @@ use crate::ids::{ShardId, ShardKind};
 use crate::shared::lag::{CoreLag, FollowerLag};
 use crate::shared::{CoreSnapshot, HeldSnapshot, ShardFailure, ShardSnapshot, StorageSnapshot};
 
-use super::context::{log_name, shard_of};
+use super::context::shard_of;
 use super::EventLoop;
 
 /// Shards listed in a status report; the rest is in the metrics.
@@ -138,28 +137,16 @@ impl<H: Host> EventLoop<H> {
 
     /// Null if this broker has no log of the shard.
     fn describe_log(&self, shard: &ShardId) -> Option<Value> {
-        let storage = &self.cx.storage;
-        let name = log_name(
-            shard,
-            match shard.kind {
-                ShardKind::Stream => LogKind::Stream,
-                ShardKind::Cache => LogKind::Cache,
-            },
-        );
         (core_of(shard, self.cx.settings.cores).0 == self.cx.index).then(|| {
-            let log = storage
-                .holds(&name)
-                .then(|| storage.open_log(&name).ok())
-                .flatten();
-            log.map(|log| storage.state(log)).map_or(Value::Null, |log| {
-            json!({
-                "generation": log.accepted,
-                "base_offset": log.base,
-                "durable_offset": log.durable_tail,
-                "replicas": self.cx.routes.shard(shard).map(|route| route.replicas.len()),
-                "consistency": self.cx.routes.consistency(shard).map(|level| level.as_str()),
+            self.stored_state(shard).map_or(Value::Null, |log| {
+                json!({
+                    "generation": log.accepted,
+                    "base_offset": log.base,
+                    "durable_offset": log.durable_tail,
+                    "replicas": self.cx.routes.shard(shard).map(|route| route.replicas.len()),
+                    "consistency": self.cx.routes.consistency(shard).map(|level| level.as_str()),
+                })
             })
-        })
         })
     }
 

@@ -1,5 +1,7 @@
 //! The retention limits that one broker has in force.
 
+use crate::wire::routing::{fnv1a, FNV_OFFSET};
+
 /// How much of a stream is kept. `None` leaves a limit to the broker's settings, and 0 is no limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Limits {
@@ -50,7 +52,7 @@ impl LimitTable {
         let words = rows().flat_map(|(key, it)| [key, word_of(it.bytes), word_of(it.age_us)]);
         Self {
             defaults,
-            digest: fnv(words.flat_map(u64::to_be_bytes)),
+            digest: words.fold(FNV_OFFSET, |hash, word| fnv1a(hash, &word.to_be_bytes())),
             has_limits: rows().any(|(_, limits)| limits.deletes()),
             streams,
         }
@@ -76,17 +78,11 @@ impl LimitTable {
 
 /// The hash of a stream's name that brokers exchange. A collision can only retain records longer.
 pub(crate) fn stream_key(names: [&str; 3]) -> u64 {
-    fnv(names.iter().flat_map(|name| name.bytes().chain([0])))
+    let parts = names.iter().flat_map(|name| [name.as_bytes(), &[0]]);
+    parts.fold(FNV_OFFSET, fnv1a)
 }
 
 /// The wire encoding of a limit: `u64::MAX` stands for `None`.
 pub(super) fn word_of(limit: Option<u64>) -> u64 {
     limit.map_or(u64::MAX, |limit| limit.min(u64::MAX - 1))
-}
-
-/// FNV-1a of 64 bits.
-fn fnv(bytes: impl Iterator<Item = u8>) -> u64 {
-    bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
-        (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
-    })
 }

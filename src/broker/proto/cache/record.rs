@@ -180,17 +180,12 @@ impl<'a> CounterRecord<'a> {
     }
 
     pub fn decode(record: &'a [u8]) -> Result<Self, RecordFault> {
-        let Parts {
-            op,
-            number,
-            key,
-            rest,
-        } = decode(record)?;
-        if !rest.is_empty() {
+        let parts = decode(record)?;
+        if !parts.rest.is_empty() {
             return Err(RecordFault::Trailing);
         }
-        let amount = number as i64;
-        match op {
+        let (key, amount) = (parts.key, parts.number as i64);
+        match parts.op {
             OP_DELTA => Ok(Self::Delta { key, delta: amount }),
             OP_CHECKPOINT => Ok(Self::Checkpoint { key, sum: amount }),
             op => Err(RecordFault::Operation(op)),

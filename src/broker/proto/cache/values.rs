@@ -367,7 +367,8 @@ impl CacheIndex {
         let mut staged = Vec::new();
         while staged.len() < most && self.has_expired(now_ms) {
             let first = self.expiries.keys().next().copied();
-            let Some(((_, offset), key)) = first.and_then(|it| Some((it, self.take_expiry(it)?)))
+            let Some(((_, offset), key)) =
+                first.and_then(|it| Some((it, self.take_expiry(it.0, it.1)?)))
             else {
                 break;
             };
@@ -428,7 +429,7 @@ impl CacheIndex {
         self.unstage(&write.key);
         // `stage_expired` may have skipped the entry's expiry while this write was in flight.
         if let Some(entry) = self.entries.get(&write.key) {
-            self.add_expiry((entry.expires_at_ms, entry.offset), &write.key);
+            self.add_expiry(entry.expires_at_ms, entry.offset, &write.key);
         }
     }
 
@@ -496,7 +497,7 @@ impl CacheIndex {
             value_bytes: value.len() as u32,
         };
         self.log_use.added(record_bytes(key, &entry));
-        self.add_expiry((expires_at_ms, offset), key);
+        self.add_expiry(expires_at_ms, offset, key);
         if let Some(old) = self.entries.insert(key, entry) {
             self.forget(key, &old);
         } else if let Some(letters) = &mut self.letters {
@@ -528,7 +529,7 @@ impl CacheIndex {
             self.keep(to, value);
         }
         self.leave_offset(key, &old);
-        self.add_expiry((old.expires_at_ms, to), key);
+        self.add_expiry(old.expires_at_ms, to, key);
     }
 
     /// Takes an entry that is replaced or removed out of the totals.
@@ -542,7 +543,7 @@ impl CacheIndex {
     /// that has not reached its key yet.
     fn leave_offset(&mut self, key: &str, entry: &Entry) {
         if entry.expires_at_ms != 0 {
-            self.take_expiry((entry.expires_at_ms, entry.offset));
+            self.take_expiry(entry.expires_at_ms, entry.offset);
         }
         let (entries, key) = (&self.entries, key.as_bytes());
         if let Some(scan) = self
@@ -554,18 +555,18 @@ impl CacheIndex {
         }
     }
 
-    fn add_expiry(&mut self, place @ (expires_at_ms, _): (u64, u64), key: &str) {
+    fn add_expiry(&mut self, expires_at_ms: u64, offset: u64, key: &str) {
         if expires_at_ms != 0 {
             let key = Key::from(key);
             let bytes = EXPIRY_BYTES + key.heap_bytes();
-            if self.expiries.insert(place, key).is_none() {
+            if self.expiries.insert((expires_at_ms, offset), key).is_none() {
                 self.expiry_bytes += bytes;
             }
         }
     }
 
-    fn take_expiry(&mut self, place: (u64, u64)) -> Option<Key> {
-        let key = self.expiries.remove(&place)?;
+    fn take_expiry(&mut self, expires_at_ms: u64, offset: u64) -> Option<Key> {
+        let key = self.expiries.remove(&(expires_at_ms, offset))?;
         self.expiry_bytes -= EXPIRY_BYTES + key.heap_bytes();
         Some(key)
     }

@@ -182,8 +182,12 @@ impl ListenerHandshake {
                 correlation,
                 node_id,
             } => self.greet(correlation, node_id),
-            Incoming::UndecodableHello { correlation } => malformed(correlation, "hello"),
-            Incoming::UnknownKind { correlation } => unsupported(correlation),
+            Incoming::UndecodableHello { correlation } => {
+                refuse(correlation, PeerCode::Malformed, "hello")
+            }
+            Incoming::UnknownKind { correlation } => {
+                refuse(correlation, PeerCode::UnsupportedKind, "unknown kind")
+            }
             Incoming::Request if self.is_greeted() => ListenerAction::Deliver,
             Incoming::Request => self.close(CloseReason::RequestBeforeHello),
             Incoming::Answer => self.drop_answer(),
@@ -192,7 +196,7 @@ impl ListenerHandshake {
 
     fn greet(&mut self, correlation: CorrelationId, node_id: &str) -> ListenerAction {
         if node_id.is_empty() {
-            return malformed(correlation, "node id is empty");
+            return refuse(correlation, PeerCode::Malformed, "node id is empty");
         }
         if !self.identity.covers(node_id) {
             return self.refuse_and_close(correlation, CloseReason::NameNotInCertificate);
@@ -232,18 +236,10 @@ impl ListenerHandshake {
     }
 }
 
-fn malformed(correlation: CorrelationId, detail: &'static str) -> ListenerAction {
+fn refuse(correlation: CorrelationId, code: PeerCode, detail: &'static str) -> ListenerAction {
     ListenerAction::Refuse {
         correlation,
-        code: PeerCode::Malformed,
+        code,
         detail,
-    }
-}
-
-fn unsupported(correlation: CorrelationId) -> ListenerAction {
-    ListenerAction::Refuse {
-        correlation,
-        code: PeerCode::UnsupportedKind,
-        detail: "unknown kind",
     }
 }

@@ -221,13 +221,7 @@ pub fn route_local(view: Option<ShardView<'_>>, load: Load, is_allowed: bool) ->
                 generation: view.generation,
             },
             (Serving::Ready, Load::Shedding) => LocalRoute::Refuse(RouteRefusal::Shedding),
-            (
-                serving @ (Serving::Opening
-                | Serving::Fenced
-                | Serving::LeaseLapsed
-                | Serving::StorageFailed),
-                _,
-            ) => LocalRoute::Refuse(RouteRefusal::NotServing(serving)),
+            (serving, _) => LocalRoute::Refuse(RouteRefusal::NotServing(serving)),
         },
     }
 }

@@ -53,25 +53,17 @@ pub(crate) enum CarryStep {
     Append(Vec<Vec<u8>>),
 }
 
-/// Why records that retention would trim have to stay.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Obstacle {
-    OldFollower,
-    Replication,
-    Memory,
-    DiskFull,
-}
-
-impl Obstacle {
-    /// A message that names the obstacle's cause and remedy.
-    pub(crate) fn text(self) -> &'static str {
-        match self {
-            Self::OldFollower => "a follower is not known to store copies of state and producers: upgrade or start every broker of the shard",
-            Self::Replication => "the followers have not confirmed the newest commits or copies: bring them back, or replace them",
-            Self::Memory => "the keys of its state do not fit into memory: move shards with state to other brokers",
-            Self::DiskFull => "the disk has no room for copies of its state: add space, or shorten the retention of other streams",
-        }
+named_enum! {
+    /// Why records that retention would trim have to stay.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+    pub(crate) enum Obstacle {
+        OldFollower = "a follower is not known to store copies of state and producers: upgrade or start every broker of the shard",
+        Replication = "the followers have not confirmed the newest commits or copies: bring them back, or replace them",
+        Memory = "the keys of its state do not fit into memory: move shards with state to other brokers",
+        DiskFull = "the disk has no room for copies of its state: add space, or shorten the retention of other streams",
     }
+    /// A message that names the obstacle's cause and remedy.
+    pub(crate) const fn text;
 }
 
 #[derive(Debug, Default)]

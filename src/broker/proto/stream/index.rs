@@ -101,7 +101,7 @@ struct CopyRun {
     bytes: u64,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct StreamIndex {
     limits: IndexLimits,
     scan: Scan,
@@ -165,14 +165,9 @@ impl StreamIndex {
         Self {
             limits,
             scan: Scan::new(end, limits.first_range),
-            producers: Producers::default(),
-            keys: Keys::default(),
-            copies: BTreeMap::new(),
             is_plain: true,
-            last_commit: None,
-            lacks_keys: false,
-            replay: None,
             end,
+            ..Self::default()
         }
     }
 
@@ -342,7 +337,9 @@ impl StreamIndex {
         for found in self.scan.on_records(batch) {
             self.is_plain = false;
             match found {
-                Found::Batch(Some(opens), run) => self.producers.on_found(opens, run),
+                Found::Batch(Some((id, sequence, len)), run) => {
+                    self.producers.on_found(id, sequence, len, run)
+                }
                 Found::Batch(None, _) => {}
                 Found::Commit(at, keys) => {
                     self.last_commit.get_or_insert(at);

@@ -271,7 +271,7 @@ impl Producers {
 
     /// The backward scan found `run`, the stored part of a batch of `len` records, below all records known so
     /// far.
-    pub(super) fn on_found(&mut self, (id, sequence, len): (u64, u64, u32), run: Run) {
+    pub(super) fn on_found(&mut self, id: u64, sequence: u64, len: u32, run: Run) {
         if self.has_forgotten {
             return;
         }

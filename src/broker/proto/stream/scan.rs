@@ -52,7 +52,7 @@ pub(super) enum Found {
     Copy(u64, usize, Box<CopyRecord<Box<str>>>),
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Scan {
     /// The records from this offset on have been scanned.
     pub below: u64,
@@ -66,7 +66,7 @@ pub(super) struct Scan {
     unopened: Option<Run>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct ScanRange {
     from: u64,
     next: u64,
@@ -79,11 +79,9 @@ impl Scan {
     pub(super) fn new(below: u64, range_records: u64) -> Self {
         Self {
             below,
-            done_bytes: 0,
             reached_us: u64::MAX,
             range_records,
-            range: None,
-            unopened: None,
+            ..Self::default()
         }
     }
 
@@ -94,9 +92,7 @@ impl Scan {
         let range = self.range.get_or_insert_with(|| ScanRange {
             from,
             next: from,
-            bytes: 0,
-            first_us: None,
-            found: Vec::new(),
+            ..ScanRange::default()
         });
         range.next
     }

@@ -40,9 +40,8 @@ impl Judge {
         let image = journal.seen(key);
         match change {
             Change::Truncate { to } => {
-                let by = (generation, is_rebuild);
-                self.check_truncation(node, key, by, *to, journal);
-                self.check_compacted_values_stay(node, key, (generation, *to), journal);
+                self.check_truncation(node, key, generation, is_rebuild, *to, journal);
+                self.check_compacted_values_stay(node, key, generation, *to, journal);
             }
             Change::Place { base } => {
                 if image.tail() > image.base() && !is_rebuild {
@@ -69,8 +68,8 @@ impl Judge {
                 self.on_placed(node, key, generation);
             }
             Change::Append { first, records, .. } => {
-                self.check_placed(node, key, (generation, *first), records);
-                self.check_compacted_values_stay(node, key, (generation, *first), journal);
+                self.check_placed(node, key, generation, *first, records);
+                self.check_compacted_values_stay(node, key, generation, *first, journal);
             }
             Change::RaiseBase { .. } => self.on_trimmed_by_leader(node, key, generation),
             Change::Accept { .. } | Change::Begin { .. } => {}
@@ -82,7 +81,8 @@ impl Judge {
         &mut self,
         node: usize,
         key: LogKey,
-        (generation, first): (u64, u64),
+        generation: u64,
+        first: u64,
         records: &[Bytes],
     ) {
         let Some(leader) = self.replication.leaders.get(&(key, generation)) else {
@@ -104,7 +104,8 @@ impl Judge {
         &mut self,
         node: usize,
         key: LogKey,
-        (generation, is_rebuild): (u64, bool),
+        generation: u64,
+        is_rebuild: bool,
         to: u64,
         journal: &Journal,
     ) {
@@ -223,9 +224,9 @@ impl Judge {
             let seen = format!("n{node} {key:?} answers {durable_offset} and begins at {base}");
             self.fail(16, seen);
         }
-        self.equals_leader(node, key, (generation, durable_offset), on_disk);
+        self.equals_leader(node, key, generation, durable_offset, on_disk);
         if let Some(image) = on_disk.filter(|_| !is_rebuild) {
-            self.check_trimmed_were_held(node, key, (generation, durable_offset), image);
+            self.check_trimmed_were_held(node, key, generation, durable_offset, image);
         }
         if catalog.leader_of(key.shard, generation) != Some(node) {
             let of_generation = self
@@ -246,7 +247,8 @@ impl Judge {
         &mut self,
         node: usize,
         key: LogKey,
-        (generation, upto): (u64, u64),
+        generation: u64,
+        upto: u64,
         image: Option<&LogImage>,
     ) {
         let Some(leader) = self.replication.leaders.get(&(key, generation)) else {

@@ -185,10 +185,8 @@ impl Judge {
             let seen = format!("{owner:?} {at:?} hands out {offset} of {tail}; disk: {stored:?}");
             self.fail(48, seen);
         }
-        let cursors = log_of(journal, at.shard, SimLog::GroupCursors);
-        let position = cursors.and_then(|image| position_in(image, image.tail(), at.group));
         let ends = ends_of(journal.on_disk(stream));
-        let position = position.map(|position| position.about(&ends));
+        let position = cursor_on_disk(at, journal).map(|(written, _)| written.about(&ends));
         let group = self.groups.groups.entry(at).or_default();
         group.given.insert((offset, record.payload.clone()));
         if self.groups.finishing.values().any(|it| *it == (at, offset)) {
@@ -304,18 +302,15 @@ impl Judge {
             self.groups.partial.insert(key.shard);
             return self.count("openings_of_partial_companions", 1);
         }
-        let Some(image) = journal.on_disk(key) else {
-            return;
-        };
         for group in 0..2 {
-            let Some(position) = position_in(image, image.tail(), group) else {
-                continue;
-            };
-            self.count("groups_taken_over", 1);
             let at = GroupAt {
                 shard: key.shard,
                 group,
             };
+            let Some((position, _)) = cursor_on_disk(at, journal) else {
+                continue;
+            };
+            self.count("groups_taken_over", 1);
             let ends = ends_of(log_of(journal, key.shard, SimLog::Stream));
             let finished = progress_on_disk(at, journal).finished;
             for passed in finished.iter().chain(Some(0..position.about(&ends))) {
@@ -444,22 +439,20 @@ fn position_of(record: &[u8]) -> Option<(usize, Written, &[u8])> {
     ))
 }
 
+/// The group's newest cursor record on disk, and its value.
+fn cursor_on_disk(at: GroupAt, journal: &Journal) -> Option<(Written, &[u8])> {
+    let image = log_of(journal, at.shard, SimLog::GroupCursors)?;
+    let mut all = image.records.iter().rev().filter_map(|it| position_of(it));
+    all.find(|it| it.0 == at.group).map(|it| (it.1, it.2))
+}
+
 pub(super) fn position_on_disk(at: GroupAt, journal: &Journal) -> u64 {
-    let image = log_of(journal, at.shard, SimLog::GroupCursors);
-    let written = image.and_then(|image| position_in(image, image.tail(), at.group));
-    written.map_or(0, |it| it.offset)
+    cursor_on_disk(at, journal).map_or(0, |(written, _)| written.offset)
 }
 
 fn progress_on_disk(at: GroupAt, journal: &Journal) -> Progress {
-    let image = log_of(journal, at.shard, SimLog::GroupCursors);
-    let records = image
-        .into_iter()
-        .flat_map(|image| image.records.iter().rev());
-    let last = records
-        .filter_map(|it| position_of(it))
-        .find(|it| it.0 == at.group);
     let ends = ends_of(log_of(journal, at.shard, SimLog::Stream));
-    Progress::decode(last.map(|it| it.2), &ends)
+    Progress::decode(cursor_on_disk(at, journal).map(|it| it.1), &ends)
 }
 
 /// A group's last position below `end` of a cursor log.

@@ -8,18 +8,15 @@ use crate::sim::disk::{Journal, LogImage, LogKey};
 
 /// The checker's state for one planned move.
 #[derive(Debug)]
-struct Handover {
+pub(super) struct Handover {
     /// What the leader held durably when it was first seen open with the successor as its one follower.
     noted: Vec<(LogKey, LogImage)>,
     /// The successor's generation and node, once the operator has named it.
     switched: Option<(u64, usize)>,
 }
 
-/// The planned moves, by shard.
-#[derive(Debug, Default)]
-pub(super) struct Handovers {
-    by_shard: BTreeMap<usize, Handover>,
-}
+/// The last one of each shard.
+pub(super) type Handovers = BTreeMap<usize, Handover>;
 
 impl Judge {
     /// Notes the leader's durable logs when the operator first sees it open with the successor as its only
@@ -30,13 +27,13 @@ impl Judge {
             noted: noted.collect(),
             switched: None,
         };
-        self.handovers.by_shard.insert(shard, handover);
+        self.handovers.insert(shard, handover);
     }
 
     /// Checks, when the operator names the successor, that it holds all noted records of the main and companion
     /// logs.
     pub fn on_switch(&mut self, shard: usize, (generation, to): (u64, usize), journal: &Journal) {
-        let Some(handover) = self.handovers.by_shard.get_mut(&shard) else {
+        let Some(handover) = self.handovers.get_mut(&shard) else {
             let seen = format!("shard {shard} goes to n{to}, and its leader was never seen open");
             return self.fail(36, seen);
         };
@@ -57,7 +54,7 @@ impl Judge {
 
     /// Whether a planned move, and not a failover, made `node` the leader of this generation.
     pub(super) fn is_handed_over(&self, shard: usize, generation: u64, node: usize) -> bool {
-        let handover = self.handovers.by_shard.get(&shard);
+        let handover = self.handovers.get(&shard);
         handover.is_some_and(|handover| handover.switched == Some((generation, node)))
     }
 }

@@ -142,8 +142,5 @@ impl Judge {
 }
 
 fn image_of(nodes: &[Vec<Core>], node: usize, key: LogKey) -> Option<&LogImage> {
-    let mut images = nodes[node]
-        .iter()
-        .filter_map(|core| core.journal.on_disk(key));
-    images.next()
+    nodes[node].iter().find_map(|it| it.journal.on_disk(key))
 }

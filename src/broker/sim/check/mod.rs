@@ -185,7 +185,7 @@ impl Judge {
             self.check_append(id, key, node, generation);
         }
         self.appending_to = Some((key, generation, records.len()));
-        self.leader_records((key, generation))
+        self.leader_records(key, generation)
             .for_each(|log| log.extend_from_slice(records));
     }
 
@@ -220,7 +220,7 @@ impl Judge {
     /// Undoes the last `on_append`, because the storage refused the append.
     pub fn on_append_refused(&mut self) {
         if let Some((key, generation, count)) = self.appending_to.take() {
-            self.leader_records((key, generation))
+            self.leader_records(key, generation)
                 .for_each(|log| log.truncate(log.len() - count));
         }
         for id in std::mem::take(&mut self.appending) {
@@ -233,7 +233,9 @@ impl Judge {
     /// The disk had no space for an append, and the storage has undone it.
     pub(crate) fn on_append_undone(
         &mut self,
-        (key, generation, first): (LogKey, u64, u64),
+        key: LogKey,
+        generation: u64,
+        first: u64,
         records: &[Bytes],
     ) {
         self.appending = self.requests_begun(key, records);

@@ -46,14 +46,15 @@ impl Judge {
             self.promises.changes += 1;
         }
         if let Some(generation) = generation {
-            self.on_served(catalog, (shard, generation), watched.started_us, now_us);
+            self.on_served(catalog, shard, generation, watched.started_us, now_us);
         }
     }
 
     pub(crate) fn on_served(
         &mut self,
         catalog: &SimCatalog,
-        (shard, generation): (usize, u64),
+        shard: usize,
+        generation: u64,
         sent_us: u64,
         now_us: u64,
     ) {

@@ -207,7 +207,7 @@ impl Judge {
             let seen = format!("n{node} trims {key:?} below {base}, held {held}: {durable}");
             return self.fail(44, seen);
         }
-        self.check_same_state_from((node, key), image, base..durable);
+        self.check_same_state_from(node, key, image, base..durable);
     }
 
     /// I44: a follower that trims as far as its leader's compaction did must hold the values that were appended again.
@@ -221,7 +221,7 @@ impl Judge {
         match (image.filter(reaches), held) {
             (Some(image), Some(held)) => {
                 self.count("heads_given_up_by_followers", 1);
-                self.check_same_state_from((node, key), image, base..held);
+                self.check_same_state_from(node, key, image, base..held);
             }
             _ => {
                 let tail = image.map_or(0, LogImage::tail);
@@ -233,7 +233,8 @@ impl Judge {
 
     fn check_same_state_from(
         &mut self,
-        (node, key): (usize, LogKey),
+        node: usize,
+        key: LogKey,
         image: &LogImage,
         range: Range<u64>,
     ) {

@@ -128,8 +128,10 @@ impl Judge {
     /// The checker's models of the log that a leader appends to.
     pub(super) fn leader_records(
         &mut self,
-        of: (LogKey, u64),
+        key: LogKey,
+        generation: u64,
     ) -> impl Iterator<Item = &mut Vec<Bytes>> {
+        let of = (key, generation);
         let whole = self.readings.whole.get_mut(&of).map(|it| &mut it.records);
         let log = self.replication.leaders.get_mut(&of);
         whole.into_iter().chain(log.map(|it| &mut it.records))
@@ -225,7 +227,7 @@ impl Judge {
                 format!("n{node} commits {mark} of {key:?} after it was fenced"),
             );
         }
-        self.check_majority(node, key, (generation, mark), replicas, counted);
+        self.check_majority(node, key, generation, mark, replicas, counted);
         let history = journal.seen(key).history().iter();
         if history
             .rev()
@@ -233,7 +235,7 @@ impl Judge {
             .is_some_and(|it| it.leader != node)
             && !self.promises.is_on
         {
-            self.check_inherited(node, key, (generation, mark), replicas);
+            self.check_inherited(node, key, generation, mark, replicas);
         }
         self.commit(node, key, mark, journal);
     }
@@ -244,7 +246,8 @@ impl Judge {
         &mut self,
         node: usize,
         key: LogKey,
-        (generation, commit): (u64, u64),
+        generation: u64,
+        commit: u64,
         replicas: &[usize],
     ) {
         let holds =
@@ -276,7 +279,8 @@ impl Judge {
         &mut self,
         node: usize,
         key: LogKey,
-        (generation, mark): (u64, u64),
+        generation: u64,
+        mark: u64,
         replicas: &[usize],
         counted: &[Counted],
     ) {

@@ -54,7 +54,8 @@ impl Judge {
         &mut self,
         node: usize,
         key: LogKey,
-        (generation, at): (u64, u64),
+        generation: u64,
+        at: u64,
         journal: &Journal,
     ) {
         let base = journal.seen(key).base();
@@ -101,7 +102,8 @@ impl Judge {
         &mut self,
         node: usize,
         key: LogKey,
-        (generation, upto): (u64, u64),
+        generation: u64,
+        upto: u64,
         image: &LogImage,
     ) {
         let Some(leader) = self.replication.leaders.get(&(key, generation)) else {

@@ -12,8 +12,8 @@ use serde_json::{json, Value};
 
 use super::host::{conn_id, event_stream, CLIENT};
 use super::{Core, Work};
-use crate::driver::transport::{ConnId, PumpEvent, StreamId};
-use crate::ids::{Offset, ShardId, ShardKind};
+use crate::driver::transport::{ConnId, StreamId};
+use crate::ids::{Offset, ShardId};
 use crate::proto::cache::{CacheFailure, CacheReply, Operation};
 use crate::proto::group::{Delivered, GroupInfo, GroupOp, GroupRefusal, GroupReply, SeekTo};
 use crate::proto::outcome::Appended;
@@ -59,6 +59,7 @@ fn scoped(shard: &ShardId, kind: &str, mut message: Value) -> Bytes {
     message["type"] = kind.into();
     message["tenant_id"] = shard.tenant.as_str().into();
     message["namespace"] = shard.namespace.as_str().into();
+    message[shard.kind.word()] = shard.name.as_str().into();
     json_frame(&message)
 }
 
@@ -142,7 +143,6 @@ impl Core {
                     Operation::CounterAdd { delta } => ("counter_add", json!({"delta": delta})),
                     Operation::CounterGet => ("counter_get", json!({})),
                 };
-                message["cache"] = shard.name.as_str().into();
                 message["key"] = op.key[..].into();
                 message["request_id"] = request_id.into();
                 self.write(0, stream, scoped(shard, kind, message));
@@ -196,7 +196,6 @@ impl Core {
             }
         };
         let (stream, shard) = (self.stream_for(false, true), &self.shards[at.shard]);
-        message["stream"] = shard.name.as_str().into();
         message["shard"] = shard.shard.into();
         message["group"] = group_name(at.group).into();
         message["request_id"] = ticket.into();
@@ -215,12 +214,7 @@ impl Core {
         mut request: Value,
     ) {
         let (shard, kind) = (&self.shards[shard], request["type"].take());
-        let field = if shard.kind == ShardKind::Cache {
-            "cache"
-        } else {
-            "stream"
-        };
-        request[field] = shard.name.as_str().into();
+
         self.write(
             conn,
             0,
@@ -235,14 +229,8 @@ impl Core {
     }
 
     pub(in crate::sim) fn disconnect(&mut self, env: &mut Env, conn: u32) {
-        let (conn, reason) = (
-            conn_id(conn, CLIENT),
-            crate::driver::transport::CloseReason::Reset,
-        );
-        self.io
-            .borrow_mut()
-            .events
-            .push_back(PumpEvent::Closed { conn, reason });
+        let reason = crate::driver::transport::CloseReason::Reset;
+        self.io.borrow_mut().close(conn_id(conn, CLIENT), reason);
         self.wake_in(env, 1);
     }
 
@@ -262,7 +250,7 @@ impl Core {
         reader.push(frame);
         while let Some(ReadEvent::Frame(frame)) = reader.next() {
             let frame = ToClient::decode(frame).expect("I41: an unreadable answer");
-            self.on_answer(env, (conn, id), std::mem::take(&mut untaken), frame);
+            self.on_answer(env, conn, id, std::mem::take(&mut untaken), frame);
         }
         if reader.finish().is_err() {
             env.judge.fail(41, "a client is sent no frame".into());
@@ -272,7 +260,8 @@ impl Core {
     fn on_answer(
         &mut self,
         env: &mut Env,
-        (conn, id): (ConnId, StreamId),
+        conn: ConnId,
+        id: StreamId,
         untaken: usize,
         frame: ToClient,
     ) {
@@ -307,7 +296,8 @@ impl Core {
                 {
                     env.judge.on_served(
                         &env.catalog,
-                        (at.shard, seen.generation),
+                        at.shard,
+                        seen.generation,
                         sent_us,
                         env.now_us,
                     );

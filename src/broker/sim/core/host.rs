@@ -75,6 +75,10 @@ fn bi_stream(index: usize) -> StreamId {
 }
 
 impl Io {
+    pub(super) fn close(&mut self, conn: ConnId, reason: CloseReason) {
+        self.events.push_back(PumpEvent::Closed { conn, reason });
+    }
+
     fn conn(&mut self, conn: ConnId) -> Result<&mut Conn, StreamError> {
         let found = self.conns.get_mut(&(conn.index, conn.generation));
         found.ok_or(StreamError::ConnectionClosed)
@@ -239,9 +243,7 @@ impl Network for SimHost {
     }
 
     fn close(&mut self, conn: ConnId, _: u32, _: &[u8], _: Instant) {
-        let reason = CloseReason::LocallyClosed;
-        let closed = PumpEvent::Closed { conn, reason };
-        self.io.borrow_mut().events.push_back(closed);
+        self.io.borrow_mut().close(conn, CloseReason::LocallyClosed);
         self.after_turn(move |core, env| core.on_close(env, conn));
     }
 

@@ -507,7 +507,7 @@ impl Core {
             env.judge.on_durable(node, key, *first, records, journal);
         } else if !journal.has_failed() {
             env.judge
-                .on_append_undone((key, *generation, *first), records);
+                .on_append_undone(key, *generation, *first, records);
         }
     }
 }

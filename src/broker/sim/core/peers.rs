@@ -5,7 +5,7 @@ use bytes::Bytes;
 
 use super::host::{conn_id, ACCEPTED, CLIENT, DIALLED};
 use super::Core;
-use crate::driver::transport::{self, CloseReason, PumpEvent};
+use crate::driver::transport::{self, CloseReason};
 use crate::ids::{CorrelationId, Offset};
 use crate::proto::cache::record::CounterRecord;
 use crate::proto::handshake::CloseCause;
@@ -72,7 +72,7 @@ impl Core {
             Arrival::Closed(CloseCause::TimedOut) => CloseReason::TimedOut,
             Arrival::Closed(_) => CloseReason::Reset,
         };
-        io.events.push_back(PumpEvent::Closed { conn, reason });
+        io.close(conn, reason);
     }
 
     pub(super) fn on_close(&mut self, env: &mut Env, conn: transport::ConnId) {

@@ -157,28 +157,16 @@ impl Disk {
         if self.is_full && !self.has_failed() && matches!(operation.change, Change::Append { .. }) {
             return Err(AppendError::DiskFull);
         }
-        let labels: Vec<_> = operation
-            .labels
-            .iter()
-            .map(|(at, it)| (*at, &it[..]))
-            .collect();
-        let (token, time_us) = (operation.token, operation.time_us);
-        self.queue(operation.key, &operation.change, &labels, (token, time_us))?;
+        self.queue(&operation)?;
         self.observed.push_back(Observed::Queued(operation));
         Ok(())
     }
 
-    fn queue(
-        &mut self,
-        key: LogKey,
-        change: &Change,
-        labels: &[(usize, &[u8])],
-        (token, time_us): (u64, Option<u64>),
-    ) -> Result<(), AppendError> {
-        let log = self.sim.log(number(key));
+    fn queue(&mut self, operation: &Operation) -> Result<(), AppendError> {
+        let (log, token) = (self.sim.log(number(operation.key)), operation.token);
         let (machine, now_us) = (&mut self.sim.machine, self.sim.now_us);
         let name;
-        let event = match *change {
+        let event = match operation.change {
             Change::Append {
                 generation,
                 ref records,
@@ -187,7 +175,9 @@ impl Disk {
                 let payloads = records.iter().map(Bytes::as_ref);
                 // Appends without a timestamp get one far in the future, so they age from when retention first sees
                 // them.
-                let time_us = time_us.unwrap_or(1 << 60);
+                let time_us = operation.time_us.unwrap_or(1 << 60);
+                let labels =
+                    &Vec::from_iter(operation.labels.iter().map(|(at, it)| (*at, &it[..])));
                 return machine
                     .append_labelled(log, generation, (time_us, now_us), payloads, labels, token)
                     .map(drop);
@@ -295,7 +285,7 @@ impl Disk {
             first: 0,
             records: vec![ROTTING.into()],
         };
-        if self.queue(key, &record, &[], (0, None)) == Err(AppendError::Damaged) {
+        if self.queue(&Operation::new(key, record, 0)) == Err(AppendError::Damaged) {
             return;
         }
         self.sim.settle();
@@ -315,14 +305,14 @@ impl Disk {
     }
 
     /// The labels of the records that a change appends.
-    fn labels_of(&mut self, key: LogKey, change: &Change) -> Vec<Bytes> {
+    fn labels_of(&mut self, key: LogKey, change: &Change) -> Vec<(usize, Vec<u8>)> {
         let Change::Append { first, records, .. } = change else {
             return Vec::new();
         };
         self.sim.log(number(key));
         let read = |at| self.sim.read_device(number(key), at, 1)?.stamps.pop();
         let stamps = (*first..).take(records.len()).map_while(read);
-        stamps.map(|it| it.label).collect()
+        stamps.map(|it| it.label.to_vec()).enumerate().collect()
     }
 
     /// Replaces the device with a new one that holds `logs`. Logs other than `replaced` keep their commit offsets
@@ -337,13 +327,11 @@ impl Disk {
         let mut logs: Vec<_> = logs.iter().filter(|(_, image)| image.exists).collect();
         for (key, image) in &logs {
             for change in image.changes() {
-                let labels = match **key == replaced || damaged.contains(key) {
-                    true => Vec::new(),
-                    false => old.labels_of(**key, &change),
-                };
-                let labels: Vec<_> = labels.iter().map(Bytes::as_ref).enumerate().collect();
-                self.queue(**key, &change, &labels, (0, None))
-                    .expect("an image is a valid log");
+                let mut operation = Operation::new(**key, change, 0);
+                if **key != replaced && !damaged.contains(key) {
+                    operation.labels = old.labels_of(**key, &operation.change);
+                }
+                self.queue(&operation).expect("an image is a valid log");
             }
             self.sim.settle();
         }

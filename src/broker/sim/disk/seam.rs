@@ -189,10 +189,8 @@ impl Storage for SimStorage {
     }
 
     fn retention_due(&self, log: LogRef) -> u64 {
-        let (disk, tail) = (self.disk(), |disk: &Disk| {
-            disk.sim.machine.durable_tail(log)
-        });
-        disk.due.get(&log).map_or(0, |due| tail(&disk).min(*due))
+        let due = self.disk().due.get(&log).copied();
+        due.map_or(0, |due| self.durable_tail(log).min(due))
     }
 
     fn hold_retention(&self, log: LogRef, from: u64) {
@@ -253,9 +251,8 @@ impl Storage for SimStorage {
     }
 
     fn stats(&self) -> StorageStats {
-        let machine = self.disk().sim.machine.stats().clone();
         StorageStats {
-            machine,
+            machine: self.machine_stats(),
             failure: self.failure(),
             ..StorageStats::default()
         }

@@ -13,7 +13,7 @@ mod transport;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::catalog::{node_index, Assignment};
+use super::catalog::node_index;
 use super::env::{Env, Event};
 use super::random::Choices;
 use super::world::World;
@@ -167,13 +167,10 @@ impl Env {
             };
             self.check_stored(shard);
             let state = self.state(shard);
-            let next = Assignment {
-                generation: state.generation.0,
-                leader: node_index(&state.leader.node),
-                replicas: state.holders().map(node_index).collect(),
-            };
-            if next.generation > self.catalog.current(shard).generation {
-                let version = self.catalog.assign(shard, next.leader, next.replicas);
+            if state.generation.0 > self.catalog.current(shard).generation {
+                let leader = node_index(&state.leader.node);
+                let replicas = state.holders().map(node_index).collect();
+                let version = self.catalog.assign(shard, leader, replicas);
                 self.etcd.versions.insert(entry.revision, version);
             }
         }

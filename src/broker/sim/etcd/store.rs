@@ -26,11 +26,7 @@ pub(crate) struct Store {
 
 impl Store {
     pub(crate) fn get(&self, key: &str) -> Entry {
-        let absent = || Entry {
-            key: key.into(),
-            value: None,
-            revision: 0,
-        };
+        let absent = || Entry::absent(key, 0);
         self.keys.get(key).map_or_else(absent, |it| it.0.clone())
     }
 
@@ -154,17 +150,10 @@ impl Store {
     }
 
     fn delete(&mut self, revision: Revision, matches: impl Fn(&str, Option<LeaseId>) -> bool) {
-        self.keys.retain(|key, (_, lease)| {
-            if matches(key, *lease) {
-                self.history.push(Entry {
-                    key: key.clone(),
-                    value: None,
-                    revision,
-                });
-                self.revision = revision;
-            }
-            !matches(key, *lease)
-        });
+        for (key, _) in self.keys.extract_if(.., |key, it| matches(key, it.1)) {
+            self.history.push(Entry::absent(&key, revision));
+            self.revision = revision;
+        }
     }
 
     fn revoke(&mut self, id: LeaseId) {

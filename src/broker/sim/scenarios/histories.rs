@@ -64,7 +64,7 @@ impl Run<'_> {
         self.programs.on_lost(number);
     }
 
-    fn send(&mut self, (at, conn): (CoreAt, u32), request: Value) {
+    fn send(&mut self, at: CoreAt, conn: u32, request: Value) {
         let is_cached = request["type"]
             .as_str()
             .is_some_and(|it| it.starts_with("cache"));
@@ -88,13 +88,13 @@ impl Run<'_> {
                 self.lines[number].connection = self.w.connect(node);
             }
             let line = &mut self.lines[number];
-            if let (Some(connection), None, false) = (line.connection, line.asked_us, self.is_quiet)
+            if let (Some((at, conn)), None, false) = (line.connection, line.asked_us, self.is_quiet)
             {
                 let requests = self.programs.requests(number);
                 line.asked_us = (!requests.is_empty()).then_some(now_us);
                 requests
                     .into_iter()
-                    .for_each(|request| self.send(connection, request));
+                    .for_each(|request| self.send(at, conn, request));
             }
         }
         if self.has_retention {
@@ -173,10 +173,10 @@ impl Run<'_> {
     fn read_on(&mut self) {
         self.w.disconnect(self.reader.connection.take());
         self.reader.connection = self.w.connect(self.w.leader(STREAM));
-        if let Some(connection) = self.reader.connection {
+        if let Some((at, conn)) = self.reader.connection {
             let from = self.reader.next;
             let read = json!({"type": "stream_read", "shard": 0, "from": from, "request_id": 0});
-            self.send(connection, read);
+            self.send(at, conn, read);
         }
     }
 

@@ -4,8 +4,6 @@ use serde_json::json;
 
 use super::script::{Setup, CACHE, STREAM};
 use crate::proto::group::GroupOp;
-use crate::sim::consumers::GroupAt;
-use crate::sim::core::CoreInput;
 use crate::sim::disk::SimLog::{Cache, Stream};
 use crate::sim::world::World;
 use crate::wire::client::{Answer, ToClient};
@@ -20,14 +18,6 @@ scenarios! {
 fn begin(w: &mut World, records: usize) {
     w.boot_all();
     assert_eq!(w.publish(0, records), records as u64);
-}
-
-/// Acks without advancing time, so that the group's timer has not stored the ack yet.
-fn ack_now(w: &mut World, offset: u64) {
-    let (shard, group, op) = (STREAM, 0, GroupOp::Ack { offset });
-    let (at, ticket) = (GroupAt { shard, group }, offset);
-    w.env.judge.on_group_ask(w.nodes[0][0].at, at, ticket, &op);
-    w.input(0, CoreInput::Group { at, ticket, op });
 }
 
 fn quorum_waits_for_a_second_replica(w: &mut World) {
@@ -88,7 +78,8 @@ fn acks_are_stored_before_a_hand_over(w: &mut World) {
     w.until(|w| w.env.state(STREAM).successor.is_some());
     // Catalogs reach a core 50 ms apart, so this is just before the leader learns of its successor.
     w.pass(35);
-    ack_now(w, 1);
+    // No time passes, so the group's timer has not stored the ack yet.
+    w.send_to_group(0, 1, GroupOp::Ack { offset: 1 });
     w.until(|w| w.leader(STREAM) == next && w.leads_openly(STREAM));
     w.pass(200);
     let acked = w.counted("group_requests_settled");
@@ -104,7 +95,7 @@ fn a_group_goes_on_while_replicas_change(w: &mut World) {
     w.until(|w| w.env.state(STREAM).generation > generation);
     // Each ack advances the position, so some wait for their write while the shard reopens.
     for offset in 0..5 {
-        ack_now(w, offset);
+        w.send_to_group(0, offset, GroupOp::Ack { offset });
         w.pass(1);
     }
     w.until(|w| w.env.state(STREAM).replicas.len() == 4 && w.leads_openly(STREAM));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::ids::ShardKind;
 use crate::proto::cache::{CacheRequest, Operation};
-use crate::proto::group::{GroupOp, Poll};
+use crate::proto::group::GroupOp;
 use crate::proto::outcome::PeerCode;
 use crate::proto::replication::ReplicateBody;
 use crate::sim::catalog::{placed_shard, Acknowledge, Assignment, Shard, SimCatalog};
@@ -105,7 +105,7 @@ impl Setup {
         };
         let catalog = SimCatalog::new(self.nodes, shards.into(), vec![first; 2]);
         let latency_us = vec![vec![200; self.nodes]; self.nodes];
-        let mut world = World::stopped(seed, is_shown, (plan, random), latency_us, catalog);
+        let mut world = World::stopped(seed, is_shown, plan, random, latency_us, catalog);
         world.env.may_inject = false;
         match self.is_on_etcd {
             true => world.env.start_etcd(),
@@ -260,7 +260,12 @@ impl World {
     }
 
     pub(super) fn group(&mut self, op: GroupOp) {
-        let (node, ticket) = (self.leader(STREAM), self.env.now_us);
+        self.send_to_group(self.leader(STREAM), self.env.now_us, op);
+        self.pass(40);
+    }
+
+    /// Sends the request and lets no time pass.
+    pub(super) fn send_to_group(&mut self, node: usize, ticket: u64, op: GroupOp) {
         let at = GroupAt {
             shard: STREAM,
             group: 0,
@@ -269,16 +274,12 @@ impl World {
             .judge
             .on_group_ask(self.nodes[node][0].at, at, ticket, &op);
         self.input(node, CoreInput::Group { at, ticket, op });
-        self.pass(40);
     }
 
     /// Polls the consumer group, and returns how many records it delivered.
     pub(super) fn poll(&mut self, max_records: usize) -> u64 {
         let before = self.counted("group_deliveries");
-        self.group(GroupOp::Poll(Poll {
-            max_records,
-            ..Poll::default()
-        }));
+        self.group(crate::sim::consumers::poll(max_records, 0));
         self.counted("group_deliveries") - before
     }
 }

@@ -88,7 +88,7 @@ impl World {
             .map(|_| (0..nodes).map(|_| shape.between(40, 2_000)).collect())
             .collect();
         let catalog = first_catalog(&mut shape, nodes, plan.cores, is_on_etcd);
-        let mut world = Self::stopped(seed, is_shown, (plan, random), latency_us, catalog);
+        let mut world = Self::stopped(seed, is_shown, plan, random, latency_us, catalog);
         world.env.draw_ageing();
         if is_on_etcd {
             world.env.draw_etcd();
@@ -118,7 +118,8 @@ impl World {
     pub(super) fn stopped(
         seed: u64,
         is_shown: bool,
-        (plan, random): (Plan, Random),
+        plan: Plan,
+        random: Random,
         latency_us: Vec<Vec<u64>>,
         catalog: SimCatalog,
     ) -> Self {

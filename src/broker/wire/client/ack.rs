@@ -139,13 +139,13 @@ impl PublishAck {
         let mut frame = FrameBuilder::with_body_capacity(64);
         match &self.outcome {
             PublishOutcome::Accepted { .. } => {
-                frame.put_u8(STATUS_OK);
-                frame.put_u64(self.request_id);
-                frame.put_u16(0);
+                frame.bytes.put_u8(STATUS_OK);
+                frame.bytes.put_u64(self.request_id);
+                frame.bytes.put_u16(0);
             }
             PublishOutcome::Failed(refusal) => {
-                frame.put_u8(STATUS_FAILED);
-                frame.put_u64(self.request_id);
+                frame.bytes.put_u8(STATUS_FAILED);
+                frame.bytes.put_u64(self.request_id);
                 let end = refusal.message.floor_char_boundary(MAX_MESSAGE_BYTES);
                 frame.put_short("the message", &refusal.message.as_bytes()[..end])?;
                 encode_refusal(refusal, &mut frame)?;
@@ -155,10 +155,10 @@ impl PublishAck {
             frame.put_short("the node id", owner.node_id.as_bytes())?;
             let addr = owner.addr.as_deref().unwrap_or_default();
             frame.put_short("the address", addr.as_bytes())?;
-            frame.put_u64(owner.generation);
+            frame.bytes.put_u64(owner.generation);
         }
         if let PublishOutcome::Accepted { offset: Some(at) } = self.outcome {
-            frame.put_u64(at);
+            frame.bytes.put_u64(at);
         }
         frame.finish(self.shape().flags())
     }
@@ -242,12 +242,14 @@ fn encode_refusal(refusal: &Refusal, frame: &mut FrameBuilder) -> Result<(), Enc
     let Some(number) = refusal.code.as_ref().and_then(WireCode::number) else {
         return Ok(());
     };
-    frame.put_u16(number);
-    frame.put_u8(refusal.class().unwrap_or(RetryClass::Fatal).number());
+    frame.bytes.put_u16(number);
+    frame
+        .bytes
+        .put_u8(refusal.class().unwrap_or(RetryClass::Fatal).number());
     if let Some(detail) = &refusal.detail {
         let reason = detail.reason.as_deref().unwrap_or_default();
         frame.put_short("the reason", reason.as_bytes())?;
-        frame.put_u64(detail.retry_after_ms.unwrap_or(0));
+        frame.bytes.put_u64(detail.retry_after_ms.unwrap_or(0));
     }
     Ok(())
 }

@@ -34,10 +34,7 @@ impl EventBatch {
         let mut fields = Fields::new(body);
         let subscription_id = fields.u64_if(shape.subscription, "the subscription id")?;
         let base_offset = fields.u64_if(shape.offsets, "the base offset")?;
-        let skipped_before = match shape.skipped {
-            true => fields.u64("the skip count")?,
-            false => 0,
-        };
+        let skipped_before = fields.u64_if(shape.skipped, "the skip count")?.unwrap_or(0);
         let publisher = match shape.publisher {
             true => {
                 let len = fields.u8("the publisher")?;

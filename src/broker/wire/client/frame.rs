@@ -88,7 +88,7 @@ pub enum EncodeError {
 
 /// A frame under construction: the header is filled in last, when the length is known.
 pub(super) struct FrameBuilder {
-    bytes: BytesMut,
+    pub bytes: BytesMut,
 }
 
 impl FrameBuilder {
@@ -96,22 +96,6 @@ impl FrameBuilder {
         let mut bytes = BytesMut::with_capacity(HEADER_BYTES + body_bytes);
         bytes.put_bytes(0, HEADER_BYTES);
         FrameBuilder { bytes }
-    }
-
-    pub(super) fn put_u8(&mut self, value: u8) {
-        self.bytes.put_u8(value);
-    }
-
-    pub(super) fn put_u16(&mut self, value: u16) {
-        self.bytes.put_u16(value);
-    }
-
-    pub(super) fn put_u64(&mut self, value: u64) {
-        self.bytes.put_u64(value);
-    }
-
-    pub(super) fn put_slice(&mut self, value: &[u8]) {
-        self.bytes.put_slice(value);
     }
 
     /// A field with a two-byte length.
@@ -126,8 +110,8 @@ impl FrameBuilder {
             len: value.len(),
             max,
         })?;
-        self.put_u16(len);
-        self.put_slice(value);
+        self.bytes.put_u16(len);
+        self.bytes.put_slice(value);
         Ok(())
     }
 

@@ -19,34 +19,24 @@ mod forms;
 
 use forms::BinaryForm;
 
-/// What a reader of requests does about a frame that is refused.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Handling {
-    /// End the stream without an answer: no frame boundary is known.
-    Close,
-    /// So far a proper prefix; broken only if the stream ends here.
-    NeedMoreBytes,
-    /// Answer `unsupported` and go on.
-    AnswerUnsupported,
-    /// Answer `invalid_request`.
-    AnswerMalformed,
-    /// Read it to its end, then answer `limit_exceeded`.
-    DiscardThenAnswer,
-    /// A whole frame and more behind it: fine in a stream, not as one frame.
-    NotOneFrame,
-}
-
-impl Handling {
-    fn name(self) -> &'static str {
-        match self {
-            Handling::Close => "close",
-            Handling::NeedMoreBytes => "need-more-bytes",
-            Handling::AnswerUnsupported => "answer-unsupported-kind",
-            Handling::AnswerMalformed => "answer-malformed",
-            Handling::DiscardThenAnswer => "discard-then-answer",
-            Handling::NotOneFrame => "not-one-frame",
-        }
+named_enum! {
+    /// What a reader of requests does about a frame that is refused.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+    enum Handling {
+        /// End the stream without an answer: no frame boundary is known.
+        Close = "close",
+        /// So far a proper prefix; broken only if the stream ends here.
+        NeedMoreBytes = "need-more-bytes",
+        /// Answer `unsupported` and go on.
+        AnswerUnsupported = "answer-unsupported-kind",
+        /// Answer `invalid_request`.
+        AnswerMalformed = "answer-malformed",
+        /// Read it to its end, then answer `limit_exceeded`.
+        DiscardThenAnswer = "discard-then-answer",
+        /// A whole frame and more behind it: fine in a stream, not as one frame.
+        NotOneFrame = "not-one-frame",
     }
+    const fn name;
 }
 
 struct Refused {

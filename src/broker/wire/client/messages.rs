@@ -39,30 +39,25 @@ pub trait Message: Serialize + Sized {
 /// a namespace.
 macro_rules! message {
     ($(#[$doc:meta])* $tag:literal $name:ident { $($body:tt)* }) => {
-        $crate::wire::client::messages::message!(
-            @ [$(#[$doc])*] $tag $name plain {} $($body)*);
+        message!(@ [$(#[$doc])*] $tag $name plain {} $($body)*);
     };
     ($(#[$doc:meta])* scoped $tag:literal $name:ident { $($body:tt)* }) => {
-        $crate::wire::client::messages::message!(
-            @ [$(#[$doc])*] $tag $name scoped { pub tenant_id: String, pub namespace: String, }
+        message!(@ [$(#[$doc])*] $tag $name scoped { pub tenant_id: String, pub namespace: String, }
             $($body)*);
     };
     (@ $docs:tt $tag:literal $name:ident $scope:ident { $($done:tt)* }
         $(#[$attr:meta])* $field:ident : $ty:ty, $($rest:tt)*) => {
-        $crate::wire::client::messages::message!(
-            @ $docs $tag $name $scope { $($done)* $(#[$attr])* pub $field: $ty, } $($rest)*);
+        message!(@ $docs $tag $name $scope { $($done)* $(#[$attr])* pub $field: $ty, } $($rest)*);
     };
     (@ $docs:tt $tag:literal $name:ident $scope:ident { $($done:tt)* }
         $field:ident ? : $ty:ty, $($rest:tt)*) => {
-        $crate::wire::client::messages::message!(
-            @ $docs $tag $name $scope { $($done)*
+        message!(@ $docs $tag $name $scope { $($done)*
                 #[serde(default, skip_serializing_if = "Option::is_none")]
                 pub $field: Option<$ty>, } $($rest)*);
     };
     (@ $docs:tt $tag:literal $name:ident $scope:ident { $($done:tt)* }
         $field:ident ~ : $ty:ty, $($rest:tt)*) => {
-        $crate::wire::client::messages::message!(
-            @ $docs $tag $name $scope { $($done)*
+        message!(@ $docs $tag $name $scope { $($done)*
                 #[serde(default, skip_serializing_if = "super::messages::is_default")]
                 pub $field: $ty, } $($rest)*);
     };
@@ -76,7 +71,7 @@ macro_rules! message {
             const TYPE: &'static str = $tag;
 
             fn scope_tenant(&self) -> Option<&str> {
-                $crate::wire::client::messages::message!(@tenant self $scope)
+                message!(@tenant self $scope)
             }
         }
     };
@@ -307,7 +302,8 @@ impl<'de> Visitor<'de> for EnvelopeVisitor {
                 }
                 EnvelopeKey::Type => type_name = Some(map.next_value()?),
                 EnvelopeKey::RequestId => {
-                    request_id = map.next_value::<Lenient>()?.0;
+                    // Whether it had to be a number is the message's own matter.
+                    request_id = map.next_value::<serde_json::Value>()?.as_u64();
                 }
                 EnvelopeKey::Other => {
                     map.next_value::<IgnoredAny>()?;
@@ -332,17 +328,6 @@ enum EnvelopeKey {
     RequestId,
     #[serde(other)]
     Other,
-}
-
-/// A request id if it is one, and anything else without complaint: whether it had to be one is
-/// the message's own matter.
-struct Lenient(Option<u64>);
-
-impl<'de> Deserialize<'de> for Lenient {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let value = serde_json::Value::deserialize(deserializer)?;
-        Ok(Lenient(value.as_u64()))
-    }
 }
 
 pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {

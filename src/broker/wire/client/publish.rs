@@ -7,7 +7,7 @@
 //! Invariant: of an acked batch the request id is known even when nothing else can be read, since
 //! an answer is owed to it.
 
-use bytes::Bytes;
+use bytes::{BufMut, Bytes};
 
 use super::body::{BodyError, Fields, Text};
 use super::flags::PublishShape;
@@ -63,17 +63,9 @@ impl PublishBatch {
     /// Reads a body whose flags selected `shape`. Bytes behind the last payload are ignored.
     pub fn decode(shape: PublishShape, body: Bytes) -> Result<PublishBatch, PublishError> {
         let mut fields = Fields::new(body);
-        let mut request_id = None;
-        if shape.acked {
-            let read = fields
-                .u64("the request id")
-                .map_err(|reason| PublishError {
-                    request_id: None,
-                    reason,
-                })?;
-            request_id = Some(read);
-        }
-        Self::decode_rest(shape, request_id, fields)
+        let read = fields.u64_if(shape.acked, "the request id");
+        let request_id = read.unwrap_or(None);
+        read.and_then(|id| Self::decode_rest(shape, id, fields))
             .map_err(|reason| PublishError { request_id, reason })
     }
 
@@ -131,7 +123,7 @@ impl PublishBatch {
     pub fn encode(&self) -> Result<Bytes, EncodeError> {
         let section = self.payloads.as_wire();
         let mut frame = self.encode_front(section.len())?;
-        frame.put_slice(section);
+        frame.bytes.put_slice(section);
         frame.finish(self.shape().flags())
     }
 
@@ -153,15 +145,15 @@ impl PublishBatch {
         let key = self.key.as_ref().map_or(0, Bytes::len);
         let mut frame = FrameBuilder::with_body_capacity(33 + names + key + spare);
         if let Some(ack) = self.ack {
-            frame.put_u64(ack.request_id);
-            frame.put_u8(match ack.granularity {
+            frame.bytes.put_u64(ack.request_id);
+            frame.bytes.put_u8(match ack.granularity {
                 AckGranularity::PerMessage => 1,
                 AckGranularity::PerBatch => 2,
             });
         }
         if let Some(producer) = self.producer {
-            frame.put_u64(producer.producer_id);
-            frame.put_u64(producer.sequence);
+            frame.bytes.put_u64(producer.producer_id);
+            frame.bytes.put_u64(producer.sequence);
         }
         if let Some(key) = &self.key {
             frame.put_short("the key", key)?;

@@ -3,10 +3,10 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::codes::{wire_codes, ReplicaLog};
-use super::decode::Fields;
 use super::encode::put_shard_ref;
 use super::error::BodyError;
 use super::message::ShardRef;
+use super::source::FieldSource;
 use crate::ids::CorrelationId;
 
 wire_codes! {
@@ -51,18 +51,19 @@ pub struct BackupAnswer {
 }
 
 impl BackupRequest {
-    pub(super) fn decode(
+    pub(super) fn read<S: FieldSource>(
         correlation: CorrelationId,
-        fields: &mut Fields,
-    ) -> Result<Self, BodyError> {
+        fields: &mut S,
+    ) -> Result<Self, S::Error> {
+        let unknown = |_| BodyError::BadValue { field: "op" };
         Ok(Self {
             correlation,
             shard: fields.shard_ref()?,
             log: fields.log()?,
-            op: BackupOp::from_code(fields.u8("op")?).ok_or(BodyError::BadValue { field: "op" })?,
+            op: fields.code("op", BackupOp::from_code, unknown)?,
             offset: fields.u64("offset")?,
             argument: fields.u64("argument")?,
-            data: fields.prefixed("data")?,
+            data: fields.bytes("data")?,
         })
     }
 
@@ -78,11 +79,11 @@ impl BackupRequest {
 }
 
 impl BackupAnswer {
-    pub(super) fn decode(fields: &mut Fields) -> Result<Self, BodyError> {
+    pub(super) fn read<S: FieldSource>(fields: &mut S) -> Result<Self, S::Error> {
         Ok(Self {
             base: fields.u64("base_offset")?,
             end: fields.u64("log_end")?,
-            data: fields.prefixed("data")?,
+            data: fields.bytes("data")?,
         })
     }
 

@@ -8,7 +8,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::error::EncodeError;
 use super::header::{Header, CORRELATION_BYTES, HEADER_BYTES};
 use super::kind::Kind;
-use super::message::{CacheOp, Message, Records, Refusal, ShardRef};
+use super::message::{CacheOp, Message, Records, ShardRef};
 use super::payloads::Payloads;
 use super::text::{Credential, Text};
 use super::AckMode;
@@ -201,7 +201,10 @@ fn put_fields(message: &Message, out: &mut BytesMut) {
             out.put_u64(first_offset.0);
             out.put_u64(last_offset.0);
         }
-        Message::ForwardPublishError(m) | Message::CacheError(m) => put_refusal(m, out),
+        Message::ForwardPublishError(m) | Message::CacheError(m) => {
+            out.put_u16(m.code.code());
+            put_text(&m.detail, out);
+        }
         Message::NotLeader(m) => {
             put_text(&m.node_id, out);
             put_text(&m.advertise_addr, out);
@@ -251,11 +254,6 @@ pub(super) fn put_records_head(m: &Records, out: &mut BytesMut) {
     put_shard_ref(&m.shard, out);
     out.put_u64(m.first_offset.0);
     out.put_u64(m.checksum);
-}
-
-fn put_refusal(m: &Refusal, out: &mut BytesMut) {
-    out.put_u16(m.code.code());
-    put_text(&m.detail, out);
 }
 
 pub(super) fn put_shard_ref(shard: &ShardRef, out: &mut BytesMut) {

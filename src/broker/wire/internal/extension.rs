@@ -15,6 +15,7 @@ use super::kind::ExtensionKind;
 use super::marks::Marks;
 use super::message::{Bootstrap, CacheOp, Records, ShardRef};
 use super::multi_publish::{MultiPublish, MultiPublishWriter};
+use super::source::FieldSource;
 use super::text::Text;
 use crate::ids::{CorrelationId, Generation};
 use crate::wire::client::messages::CacheCondition;
@@ -56,21 +57,32 @@ pub struct ConditionalOk {
     pub value: Option<Bytes>,
 }
 
-impl MarkedRecords {
-    fn decode(
+/// The kinds whose JSON form does not follow the frame field by field.
+pub(super) trait ExtensionSource: FieldSource {
+    fn marked_records(
+        &mut self,
         kind: ExtensionKind,
         correlation: CorrelationId,
-        fields: &mut Fields,
-    ) -> Result<Self, BodyError> {
-        let mut records = fields.batch(correlation, ReplicaLog::Stream)?;
+    ) -> Result<MarkedRecords, Self::Error>;
+    fn conditional_op(&mut self, correlation: CorrelationId) -> Result<Extension, Self::Error>;
+    fn multi_publish(&mut self, correlation: CorrelationId) -> Result<Extension, Self::Error>;
+}
+
+impl ExtensionSource for Fields {
+    fn marked_records(
+        &mut self,
+        kind: ExtensionKind,
+        correlation: CorrelationId,
+    ) -> Result<MarkedRecords, Self::Error> {
+        let mut records = self.batch(correlation, ReplicaLog::Stream)?;
         let count = records.payloads.len();
-        let section = fields.take(Marks::measure(fields.rest(), count)?, "marks")?;
+        let section = self.take(Marks::measure(self.rest(), count)?, "marks")?;
         let (mut commit, mut generations, mut times) = (None, None, None);
         if kind != ExtensionKind::MarkedRecords {
-            records.log = fields.log()?;
+            records.log = self.log()?;
             let is_present =
-                kind == ExtensionKind::CommittedRecords || fields.flag("commit_present")?;
-            commit = match (is_present, fields.u64("commit_offset")?) {
+                kind == ExtensionKind::CommittedRecords || self.flag("commit_present")?;
+            commit = match (is_present, self.u64("commit_offset")?) {
                 (true, offset) => Some(offset),
                 (false, 0) => None,
                 (false, _) => {
@@ -81,25 +93,49 @@ impl MarkedRecords {
             };
         }
         if kind >= ExtensionKind::LabelledRecords {
-            let count = fields.u32("labels")?;
+            let count = self.u32("labels")?;
             if count > MAX_GENERATIONS {
                 return Err(BodyError::BadValue { field: "labels" });
             }
-            let label = |_| Ok((fields.u64("generation")?, fields.u64("start_offset")?));
+            let label = |_| Ok((self.u64("generation")?, self.u64("start_offset")?));
             generations = Some((0..count).map(label).collect::<Result<_, BodyError>>()?);
         }
         if kind == ExtensionKind::TimedRecords {
-            times = Some(fields.take(8 * count, "times")?);
+            times = Some(self.take(8 * count, "times")?);
         }
         let marks = Marks::of_frame(kind, section, times);
         records.payloads = records.payloads.with_marks(marks);
-        Ok(Self {
+        Ok(MarkedRecords {
             records,
             commit,
             generations,
         })
     }
 
+    fn conditional_op(&mut self, correlation: CorrelationId) -> Result<Extension, Self::Error> {
+        let mut op = self.bare_cache_op(correlation)?;
+        match self.rest().starts_with(&[0; 4]) {
+            true => _ = self.u32("credential")?,
+            false => op.credential = Some(self.credential()?),
+        }
+        let condition = match self.u8("condition")? {
+            0 => None,
+            1 => Some(CacheCondition::Absent),
+            2 => Some(CacheCondition::Version(self.u64("version")?)),
+            _ => return Err(BodyError::BadValue { field: "condition" }),
+        };
+        Ok(Extension::ConditionalOp(op, condition))
+    }
+
+    fn multi_publish(&mut self, correlation: CorrelationId) -> Result<Extension, Self::Error> {
+        match self.rest().is_empty() {
+            true => Ok(Extension::MultiPublishProbe(correlation)),
+            false => MultiPublish::decode(correlation, self).map(Extension::MultiPublish),
+        }
+    }
+}
+
+impl MarkedRecords {
     /// Writes what follows the payloads, and returns the kind.
     fn put_trailer(&self, out: &mut BytesMut) -> ExtensionKind {
         let (payloads, log) = (&self.records.payloads, self.records.log.code());
@@ -179,39 +215,28 @@ impl Extension {
     /// Decodes a frame's body, which starts with the correlation id.
     pub fn decode(kind: ExtensionKind, body: Bytes) -> Result<Self, BodyError> {
         let mut fields = Fields::new(body);
-        let correlation = CorrelationId(fields.u64("correlation_id")?);
-        let message = match kind {
+        let message = Self::read(kind, &mut fields)?;
+        fields.finish().map(|()| message)
+    }
+
+    pub(super) fn read<S: ExtensionSource>(
+        kind: ExtensionKind,
+        fields: &mut S,
+    ) -> Result<Self, S::Error> {
+        let correlation = fields.correlation()?;
+        Ok(match kind {
             ExtensionKind::MarkedRecords
             | ExtensionKind::CommittedRecords
             | ExtensionKind::LabelledRecords
             | ExtensionKind::TimedRecords => {
-                Self::Records(MarkedRecords::decode(kind, correlation, &mut fields)?)
+                Self::Records(fields.marked_records(kind, correlation)?)
             }
-            ExtensionKind::ConditionalOp => {
-                let mut op = fields.bare_cache_op(correlation)?;
-                match fields.rest().starts_with(&[0; 4]) {
-                    true => _ = fields.u32("credential")?,
-                    false => op.credential = Some(fields.credential()?),
-                }
-                let condition = match fields.u8("condition")? {
-                    0 => None,
-                    1 => Some(CacheCondition::Absent),
-                    2 => Some(CacheCondition::Version(fields.u64("version")?)),
-                    _ => return Err(BodyError::BadValue { field: "condition" }),
-                };
-                Self::ConditionalOp(op, condition)
-            }
+            ExtensionKind::ConditionalOp => fields.conditional_op(correlation)?,
             ExtensionKind::ConditionalOk => Self::ConditionalOk(ConditionalOk {
                 correlation,
                 applied: fields.flag("applied")?,
-                version: fields
-                    .flag("version_present")?
-                    .then(|| fields.u64("version"))
-                    .transpose()?,
-                value: fields
-                    .flag("present")?
-                    .then(|| fields.prefixed("value"))
-                    .transpose()?,
+                version: fields.optional("version_present", "version", S::u64)?,
+                value: fields.optional("present", "value", S::bytes)?,
             }),
             ExtensionKind::Status => Self::Status {
                 correlation,
@@ -226,10 +251,9 @@ impl Extension {
                     tail: fields.u64("log_end")?,
                     commit: fields.u64("commit_offset")?,
                     generation_start: fields.u64("generation_start")?,
-                    generation: match fields.flag("present")? {
-                        true => Some(Generation(fields.u64("generation")?)),
-                        false => None,
-                    },
+                    generation: fields
+                        .optional("present", "generation", S::u64)?
+                        .map(Generation),
                 },
             },
             ExtensionKind::Trim => Self::Trim(Bootstrap {
@@ -244,25 +268,17 @@ impl Extension {
             },
             ExtensionKind::SurveyOk => Self::SurveyOk {
                 correlation,
-                report: fields.prefixed("report")?,
+                report: fields.bytes("report")?,
             },
             ExtensionKind::Fence => Self::Fence {
                 correlation,
                 shard: fields.shard_ref()?,
                 log: fields.log()?,
             },
-            ExtensionKind::Backup => Self::Backup(BackupRequest::decode(correlation, &mut fields)?),
-            ExtensionKind::BackupOk => {
-                Self::BackupOk(correlation, BackupAnswer::decode(&mut fields)?)
-            }
-            ExtensionKind::MultiPublish if fields.rest().is_empty() => {
-                Self::MultiPublishProbe(correlation)
-            }
-            ExtensionKind::MultiPublish => {
-                Self::MultiPublish(MultiPublish::decode(correlation, &mut fields)?)
-            }
-        };
-        fields.finish().map(|()| message)
+            ExtensionKind::Backup => Self::Backup(BackupRequest::read(correlation, fields)?),
+            ExtensionKind::BackupOk => Self::BackupOk(correlation, BackupAnswer::read(fields)?),
+            ExtensionKind::MultiPublish => fields.multi_publish(correlation)?,
+        })
     }
 
     /// The frame in pieces that are sent in order; payloads are not copied. A message without
@@ -388,12 +404,14 @@ impl Extension {
             }
             Self::MultiPublish(m) => {
                 let mut writer = MultiPublishWriter::default();
-                let shared = (m.names.each_ref().map(Text::as_str), &m.credential);
+                let names = m.names.each_ref().map(Text::as_str);
                 for it in &m.publishes {
                     writer.push(
-                        shared,
+                        names,
+                        &m.credential,
                         it.correlation,
-                        (it.shard, it.generation),
+                        it.shard,
+                        it.generation,
                         &it.payloads,
                     );
                 }

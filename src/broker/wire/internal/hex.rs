@@ -17,13 +17,9 @@ pub fn from_hex(text: &str) -> Result<Vec<u8>, HexError> {
             digits: digits.len(),
         });
     }
-    let digit = |at: usize| -> Result<u8, HexError> {
-        match digits.get(at) {
-            Some(d @ b'0'..=b'9') => Ok(d - b'0'),
-            Some(d @ b'a'..=b'f') => Ok(d - b'a' + 10),
-            Some(d @ b'A'..=b'F') => Ok(d - b'A' + 10),
-            _ => Err(HexError::NotHex { at }),
-        }
+    let digit = |at: usize| match char::from(digits[at]).to_digit(16) {
+        Some(value) => Ok(value as u8),
+        None => Err(HexError::NotHex { at }),
     };
     (0..digits.len())
         .step_by(2)

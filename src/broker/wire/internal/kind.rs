@@ -95,6 +95,11 @@ pub enum Family {
 }
 
 impl Kind {
+    /// Whether the body ends with a credential.
+    pub(super) fn is_authorized(self) -> bool {
+        self == Self::AuthorizedForwardPublish || self == Self::AuthorizedForwardCacheOp
+    }
+
     /// Whether this kind asks or answers.
     pub const fn role(self) -> Role {
         match self.request_family() {

@@ -30,6 +30,7 @@ mod multi_publish;
 mod payloads;
 mod reader;
 mod sides;
+mod source;
 mod text;
 
 #[doc(hidden)]

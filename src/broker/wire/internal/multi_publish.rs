@@ -11,6 +11,7 @@ use super::error::BodyError;
 use super::header::{Header, HEADER_BYTES};
 use super::kind::ExtensionKind;
 use super::payloads::Payloads;
+use super::source::FieldSource;
 use super::text::{Credential, Text};
 use crate::ids::{CorrelationId, Generation};
 
@@ -37,23 +38,25 @@ pub struct MultiPublish {
     pub publishes: VecDeque<ShardPublish>,
 }
 
+impl ShardPublish {
+    pub(super) fn read<S: FieldSource>(id: CorrelationId, from: &mut S) -> Result<Self, S::Error> {
+        Ok(Self {
+            correlation: id,
+            shard: from.u32("shard")?,
+            generation: Generation(from.u64("generation")?),
+            payloads: from.payloads()?,
+        })
+    }
+}
+
 impl MultiPublish {
     /// `first` is the frame's correlation id, which is that of its first publish.
     pub(super) fn decode(first: CorrelationId, fields: &mut Fields) -> Result<Self, BodyError> {
-        let names = [
-            fields.text("tenant_id")?,
-            fields.text("namespace")?,
-            fields.text("stream")?,
-        ];
+        let names = fields.names()?;
         let credential = fields.credential()?;
         let (mut publishes, mut correlation) = (VecDeque::with_capacity(32), first);
         loop {
-            publishes.push_back(ShardPublish {
-                correlation,
-                shard: fields.u32("shard")?,
-                generation: Generation(fields.u64("generation")?),
-                payloads: fields.payloads()?,
-            });
+            publishes.push_back(ShardPublish::read(correlation, fields)?);
             if fields.rest().is_empty() {
                 return Ok(Self {
                     names,
@@ -64,7 +67,7 @@ impl MultiPublish {
             if publishes.len() == MAX_PUBLISHES {
                 return Err(BodyError::BadValue { field: "publishes" });
             }
-            correlation = CorrelationId(fields.u64("correlation_id")?);
+            correlation = fields.correlation()?;
         }
     }
 }
@@ -85,9 +88,11 @@ impl MultiPublishWriter {
     /// Adds a publish. The names, of at most `MAX_STR_BYTES` each, and the credential are written with a frame's first.
     pub(crate) fn push(
         &mut self,
-        (names, credential): ([&str; 3], &Credential),
+        names: [&str; 3],
+        credential: &Credential,
         correlation: CorrelationId,
-        (shard, generation): (u32, Generation),
+        shard: u32,
+        generation: Generation,
         payloads: &Payloads,
     ) {
         let frame = &mut self.frame;

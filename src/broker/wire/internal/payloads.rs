@@ -30,9 +30,13 @@ pub struct Payloads {
 impl Payloads {
     /// No payloads.
     pub const fn empty() -> Self {
+        Self::unmarked(Bytes::from_static(&[0; COUNT_BYTES]), 0)
+    }
+
+    const fn unmarked(section: Bytes, count: u32) -> Self {
         Self {
-            section: Bytes::from_static(&[0; COUNT_BYTES]),
-            count: 0,
+            section,
+            count,
             marks: None,
         }
     }
@@ -72,11 +76,7 @@ impl Payloads {
             section.put_slice(payload);
         }
         section[..COUNT_BYTES].copy_from_slice(&(count as u32).to_be_bytes());
-        Ok(Self {
-            section: section.freeze(),
-            count: count as u32,
-            marks: None,
-        })
+        Ok(Self::unmarked(section.freeze(), count as u32))
     }
 
     /// Validates bytes that are one section and nothing else. No copy.
@@ -119,16 +119,7 @@ impl Payloads {
                 .ok_or_else(|| past_end(length, behind.len()))?;
         }
         let end = body.len() - rest.len();
-        let section = body.slice(start..end);
-        let marks = None;
-        Ok((
-            Self {
-                section,
-                count,
-                marks,
-            },
-            end,
-        ))
+        Ok((Self::unmarked(body.slice(start..end), count), end))
     }
 
     /// One section of these payloads and those of `rest`, which the caller keeps within the limits
@@ -142,12 +133,7 @@ impl Payloads {
         let mut section = Vec::with_capacity(all().map(|it| it.section.len()).sum());
         section.put_u32(count);
         all().for_each(|it| section.extend_from_slice(&it.section[COUNT_BYTES..]));
-        let (section, marks) = (section.into(), None);
-        Self {
-            section,
-            count,
-            marks,
-        }
+        Self::unmarked(section.into(), count)
     }
 
     /// The same payloads with these marks, which are as many.

@@ -97,31 +97,21 @@ impl Message {
         if self.error_code() == Some(ErrorCode::UnsupportedKind) {
             return true;
         }
-        match self.kind() {
-            Kind::ForwardPublishOk => family == Family::Publish,
-            Kind::ForwardPublishError => matches!(family, Family::Publish | Family::Handshake),
-            Kind::NotLeader => matches!(family, Family::Publish | Family::Cache),
-            Kind::HelloOk => family == Family::Handshake,
-            Kind::ReplicateOk => family == Family::Replication,
-            Kind::ReplicateError => matches!(family, Family::Replication | Family::Handshake),
-            Kind::ForwardCacheOk => family == Family::Cache,
-            Kind::ForwardCacheError => matches!(family, Family::Cache | Family::Handshake),
-            Kind::ForwardPublish
-            | Kind::Hello
-            | Kind::ReplicateRecords
-            | Kind::ReplicateBootstrap
-            | Kind::ForwardCacheOp
-            | Kind::ReplicateCacheRecords
-            | Kind::ReplicateCacheBootstrap
-            | Kind::ReplicateGroupRecords
-            | Kind::ReplicateGroupBootstrap
-            | Kind::ReplicateDeadLetterRecords
-            | Kind::ReplicateDeadLetterBootstrap
-            | Kind::ReplicateCounterRecords
-            | Kind::ReplicateCounterBootstrap
-            | Kind::AuthorizedForwardPublish
-            | Kind::AuthorizedForwardCacheOp
-            | Kind::ReplicateRebuild => false,
+        match self {
+            Self::ForwardPublishOk { .. } => family == Family::Publish,
+            Self::ForwardPublishError(_) => matches!(family, Family::Publish | Family::Handshake),
+            Self::NotLeader(_) => matches!(family, Family::Publish | Family::Cache),
+            Self::HelloOk(_) => family == Family::Handshake,
+            Self::ReplicateOk { .. } => family == Family::Replication,
+            Self::ReplicateError(_) => matches!(family, Family::Replication | Family::Handshake),
+            Self::CacheOk(_) => family == Family::Cache,
+            Self::CacheError(_) => matches!(family, Family::Cache | Family::Handshake),
+            Self::ForwardPublish(_)
+            | Self::Hello(_)
+            | Self::Records(_)
+            | Self::Bootstrap(_)
+            | Self::Rebuild(_)
+            | Self::CacheOp(_) => false,
         }
     }
 }
@@ -158,11 +148,9 @@ pub fn refusal(
 
 /// The answer to a kind this broker does not know, in the one shape every version reads.
 pub fn unsupported_kind_refusal(correlation: CorrelationId, kind: u16) -> Message {
-    Message::ForwardPublishError(Refusal {
-        correlation,
-        code: ErrorCode::UnsupportedKind,
-        detail: Text::shortened(&format!("kind {kind} is not known here")),
-    })
+    let detail = format!("kind {kind} is not known here");
+    let code = ErrorCode::UnsupportedKind;
+    refusal(Kind::ForwardPublish, correlation, code, Offset(0), &detail)
 }
 
 fn malformed_refusal(request: Kind, error: DecodeError) -> Message {

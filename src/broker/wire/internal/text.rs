@@ -30,10 +30,7 @@ impl Text {
     /// Copies as much of `text` as fits, cut on a character boundary. For a refusal's detail,
     /// which must never keep the refusal from being sent.
     pub fn shortened(text: &str) -> Self {
-        let mut end = text.len().min(MAX_STR_BYTES);
-        while !text.is_char_boundary(end) {
-            end -= 1;
-        }
+        let end = text.floor_char_boundary(MAX_STR_BYTES);
         Self(Bytes::copy_from_slice(&text.as_bytes()[..end]))
     }
 

@@ -227,11 +227,7 @@ impl Keyspace<'_> {
             Some(Err(
                 match nested.responses.first()?.range.as_ref()?.kvs.first() {
                     Some(kv) => self.entry(kv, false),
-                    None => Entry {
-                        key: step.unchanged[0].0.clone(),
-                        value: None,
-                        revision: 0,
-                    },
+                    None => Entry::absent(&step.unchanged[0].0, 0),
                 },
             ))
         });

@@ -21,9 +21,10 @@ const LAG_LIMIT: Duration = Duration::from_secs(1);
 /// long has lost writes.
 const STALE_READS_END: Duration = Duration::from_secs(5);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 enum Stage {
     /// Reading the key `cluster`.
+    #[default]
     Checking,
     /// Reading all keys. The old view stays in force until the new one is complete.
     Loading {
@@ -42,7 +43,7 @@ struct Lag {
     has_asked: bool,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Following {
     stage: Stage,
     /// The highest etcd revision seen in the cluster's current epoch (each cluster recovery starts a new epoch).
@@ -63,14 +64,9 @@ pub(super) struct Following {
 impl Following {
     pub(super) fn new(highest: Revision) -> Self {
         Self {
-            stage: Stage::Checking,
             highest,
-            went_back: false,
-            behind_since: None,
             must_load: true,
-            watch: 0,
-            progress: 0,
-            lag: None,
+            ..Self::default()
         }
     }
 }

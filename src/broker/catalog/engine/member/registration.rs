@@ -17,14 +17,15 @@ use crate::time::MonoTime;
 /// How long a newly registered broker is not suspected, since it may not have been dialled yet.
 const START_GRACE: Duration = Duration::from_millis(1500);
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 enum Life {
+    #[default]
     Running,
     Stopping,
     Released,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Registration {
     lease: Option<LeaseId>,
     /// The lease's lifetime, as granted by the store.
@@ -41,13 +42,8 @@ pub(super) struct Registration {
 impl Registration {
     pub(super) fn new(ttl: Duration) -> Self {
         Self {
-            lease: None,
             ttl,
-            life: Life::Running,
-            has_registered: false,
-            owns_node: false,
-            claimed_at: None,
-            unanswered: BTreeMap::new(),
+            ..Self::default()
         }
     }
 

@@ -275,6 +275,13 @@ impl<'a> Moves<'a> {
     /// zone or rack.
     fn revise_goal(&self, id: &ShardId, state: &ShardState, spec: &Spec) -> Option<ShardState> {
         let (view, target) = (self.facts.view, state.target());
+        let aiming_at = |replicas, first_leads| ShardState {
+            goal: Some(Goal {
+                replicas,
+                first_leads,
+            }),
+            ..state.clone()
+        };
         let is_unwanted =
             |node: &NodeId| self.unwanted.contains(node) || !view.nodes.contains_key(node);
         // A goal set by an operator may lower the replica count before the stream's declaration does.
@@ -287,13 +294,7 @@ impl<'a> Moves<'a> {
             let may_take = |node: &NodeId| view.is_active(node) && !view.is_full(node, id);
             let replicas = view.better_spread(id, target, &state.leader.node, may_take);
             let replicas = replicas.filter(|_| state.goal.is_none())?;
-            return Some(ShardState {
-                goal: Some(Goal {
-                    replicas,
-                    first_leads: false,
-                }),
-                ..state.clone()
-            });
+            return Some(aiming_at(replicas, false));
         }
         let replicas = view.place(id, view.replaced(id, target, is_unwanted), count);
         if replicas
@@ -308,13 +309,7 @@ impl<'a> Moves<'a> {
         }
         let first_leads =
             state.goal.as_ref().is_some_and(|goal| goal.first_leads) && replicas[0] == target[0];
-        (replicas != target).then(|| ShardState {
-            goal: Some(Goal {
-                replicas,
-                first_leads,
-            }),
-            ..state.clone()
-        })
+        (replicas != target).then(|| aiming_at(replicas, first_leads))
     }
 
     fn change_replicas(&mut self, id: &ShardId, state: &ShardState) -> Option<ShardState> {

@@ -158,16 +158,12 @@ impl Caches {
                 self.write(cx, log, generation, staged, Some((ticket, is_versioned)))
             }
             Served::Unmet(version) => {
-                let (applied, value) = (false, None);
-                self.answer(
-                    cx,
-                    done,
-                    CacheReply::Versioned(Versioned {
-                        applied,
-                        version,
-                        value,
-                    }),
-                )
+                let unmet = Versioned {
+                    applied: false,
+                    version,
+                    value: None,
+                };
+                self.answer(cx, done, CacheReply::Versioned(unmet))
             }
             Served::Watch(opened) => self.answer(cx, done, CacheReply::Watch(opened)),
         }
@@ -301,8 +297,8 @@ impl Caches {
             }),
             (reply, _) => reply,
         });
-        let ends = (done.end, self.conditional_end(&done));
-        cx.acknowledge_conditional(done.log, ends, done.ticket, response, done.is_write);
+        let (log, end, conditional) = (done.log, done.end, self.conditional_end(&done));
+        cx.acknowledge_conditional(log, end, conditional, done.ticket, response, done.is_write);
     }
 
     /// Gives a new leader a commit offset, so that a reader need not wait until somebody writes.

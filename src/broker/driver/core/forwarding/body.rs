@@ -84,14 +84,8 @@ impl ForwardBody {
             ForwardWork::Publish(payloads, _) => ("", payloads.as_wire().len()),
             ForwardWork::Cache(request, _) => (&*request.key, request.held_bytes()),
         };
-        let id = &self.shard_id;
-        let texts = [
-            id.tenant.as_str(),
-            id.namespace.as_str(),
-            id.name.as_str(),
-            key,
-        ];
-        let fits = texts.iter().all(|text| text.len() <= MAX_STR_BYTES);
+        let mut texts = self.shard_id.names().into_iter().chain([key]);
+        let fits = texts.all(|text| text.len() <= MAX_STR_BYTES);
         fits.then(|| u32::try_from(FRAME_HEAD_BYTES + bytes).unwrap_or(u32::MAX))
     }
 

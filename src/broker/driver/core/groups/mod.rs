@@ -214,11 +214,8 @@ impl Groups {
         failure: Failure,
         which: impl Fn(&GroupRequest) -> bool,
     ) {
-        for request in std::mem::take(&mut self.waiting) {
-            match which(&request) {
-                true => cx.reply(request.ticket, Err(failure)),
-                false => self.waiting.push(request),
-            }
+        for request in self.waiting.extract_if(.., |it| which(it)) {
+            cx.reply(request.ticket, Err(failure));
         }
     }
 

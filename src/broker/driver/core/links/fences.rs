@@ -16,11 +16,10 @@ use crate::driver::core::context::{Context, Slots};
 use crate::driver::core::host::Host;
 use crate::ids::{CorrelationId, Generation, NodeId};
 use crate::proto::convert::PeerReply;
-use crate::proto::correlation::Family;
-use crate::proto::outcome::{ForwardKind, SendResult};
-use crate::proto::peer::{Request, REPLICATION_SLOT};
+use crate::proto::outcome::SendResult;
+use crate::proto::peer::REPLICATION_SLOT;
 use crate::proto::replication::types::logs_of;
-use crate::wire::internal::{Extension, ShardRef, Text};
+use crate::wire::internal::{Extension, ShardRef};
 
 /// About the size of a request, for the link's bound on bytes.
 const REQUEST_BYTES: u32 = 256;
@@ -44,13 +43,8 @@ pub(super) struct Fences {
 impl Fences {
     pub(super) fn encode(&self, id: u64, correlation: CorrelationId) -> Option<[Bytes; 3]> {
         let round = self.rounds.get(id)?;
-        let shard = ShardRef {
-            tenant: Text::from(&round.name.tenant),
-            namespace: Text::from(&round.name.namespace),
-            stream: Text::from(&round.name.name),
-            shard: round.confirmed_from - 1,
-            generation: round.generation,
-        };
+        let shard = round.name.shard(round.confirmed_from - 1);
+        let shard = ShardRef::of(&shard, round.generation).ok()?;
         let fence = Extension::Fence {
             correlation,
             shard,
@@ -108,13 +102,7 @@ impl Links {
             return;
         };
         round.is_in_flight = true;
-        let request = Request {
-            token: Requester::Fence(id),
-            family: Family::ReplicateRecords,
-            kind: ForwardKind::Authorized,
-            bytes: REQUEST_BYTES,
-            pin: Some(REPLICATION_SLOT),
-        };
+        let request = super::own_request(Requester::Fence(id), REQUEST_BYTES, REPLICATION_SLOT);
         self.request(cx, link, request);
     }
 

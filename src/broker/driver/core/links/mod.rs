@@ -24,6 +24,7 @@ use crate::catalog::NameMap;
 use crate::driver::transport::{CloseReason, ConnId, StreamId};
 use crate::ids::{CorrelationId, NodeId};
 use crate::proto::convert::PeerReply;
+use crate::proto::correlation::Family;
 use crate::proto::outcome::{ForwardKind, NotSentCause, SendResult};
 use crate::proto::peer::{ConnectionEpoch, LinkAction, LinkPhase, LinkReport, Request, StreamSlot};
 use crate::shared::PeerSnapshot;
@@ -77,6 +78,18 @@ pub(super) struct Links {
     surveyor: Option<survey::Surveyor>,
     usage: usage::UsageQuestions,
     fences: fences::Fences,
+}
+
+/// A request that is not a forward.
+fn own_request(token: Requester, bytes: u32, slot: StreamSlot) -> Request<Requester> {
+    Request {
+        token,
+        // `Malformed`, which some peers say of every unknown kind, leaves the link open in this family.
+        family: Family::ReplicateRecords,
+        kind: ForwardKind::Authorized,
+        bytes,
+        pin: Some(slot),
+    }
 }
 
 impl Links {
@@ -149,14 +162,10 @@ impl Links {
             let never = SendResult::NotSent(NotSentCause::UnknownPeer);
             return leader.handle_response(cx, request.id, never);
         };
-        let request = Request {
-            token: Requester::Leader(request.id),
-            family: request.family,
-            kind: ForwardKind::Authorized,
-            bytes: request.bytes,
-            pin: Some(StreamSlot::of_replication(request.tenant)),
-        };
-        self.request(cx, id, request);
+        let slot = StreamSlot::of_replication(request.tenant);
+        let mut sent = own_request(Requester::Leader(request.id), request.bytes, slot);
+        sent.family = request.family;
+        self.request(cx, id, sent);
     }
 
     /// Writes the frame of a request; `None` says that there is none.
@@ -193,40 +202,31 @@ impl Links {
                     stream,
                     correlation,
                     kind,
-                }) => match token {
-                    Requester::Forward(token) => {
-                        return Some((
-                            token,
-                            ForwardEvent::Transmit {
+                }) => {
+                    let survey = |known| Extension::Survey { correlation, known }.parts().ok();
+                    let frame = match token {
+                        Requester::Forward(token) => {
+                            let event = ForwardEvent::Transmit {
                                 link: id,
                                 stream,
                                 correlation,
                                 kind,
-                            },
-                        ))
-                    }
-                    Requester::Leader(token) => {
-                        let frame = leader.encode(cx, token, correlation);
-                        self.write(cx, id, stream, correlation, frame);
-                    }
-                    Requester::Survey => {
-                        let (surveyor, node) = (self.surveyor.as_mut(), link.machine.peer());
-                        let frame = surveyor.and_then(|it| it.encode(cx, node, correlation));
-                        self.write(cx, id, stream, correlation, frame);
-                    }
-                    Requester::Usage => {
-                        let frame = usage::UsageQuestions::encode(cx, correlation);
-                        self.write(cx, id, stream, correlation, frame);
-                    }
-                    Requester::MultiPublishProbe(_) => {
-                        let frame = Extension::MultiPublishProbe(correlation).parts();
-                        self.write(cx, id, stream, correlation, frame.ok());
-                    }
-                    Requester::Fence(token) => {
-                        let frame = self.fences.encode(token, correlation);
-                        self.write(cx, id, stream, correlation, frame);
-                    }
-                },
+                            };
+                            return Some((token, event));
+                        }
+                        Requester::Leader(token) => leader.encode(cx, token, correlation),
+                        Requester::Survey => self.surveyor.as_mut().and_then(|it| {
+                            survey(it.machine.on_sent(link.machine.peer(), cx.agreed.now))
+                        }),
+                        // A peer with the same retention limits leaves them out of its answer.
+                        Requester::Usage => survey(cx.agreed.latest.policy.own.digest),
+                        Requester::MultiPublishProbe(_) => {
+                            Extension::MultiPublishProbe(correlation).parts().ok()
+                        }
+                        Requester::Fence(token) => self.fences.encode(token, correlation),
+                    };
+                    self.write(cx, id, stream, correlation, frame);
+                }
                 Some(LinkAction::Done {
                     token,
                     sent_as,

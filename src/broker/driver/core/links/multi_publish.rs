@@ -68,12 +68,12 @@ impl OpenFrame {
         let (id, credential) = (publish.shard, publish.credential);
         self.head
             .get_or_insert_with(|| (Arc::clone(id), credential.clone()));
-        let names = [id.tenant.as_str(), id.namespace.as_str(), id.name.as_str()];
-        let place = (id.shard, publish.generation);
         self.writer.push(
-            (names, credential),
+            id.names(),
+            credential,
             publish.correlation,
-            place,
+            id.shard,
+            publish.generation,
             publish.payloads,
         );
         ended

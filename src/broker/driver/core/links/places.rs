@@ -62,17 +62,10 @@ impl Links {
         })
     }
 
-    pub(crate) fn release_place(
-        &mut self,
-        LinkPlace {
-            link,
-            tenant,
-            bytes,
-        }: LinkPlace,
-    ) {
-        if let Some(link) = self.links.get_mut(link.0) {
-            link.places.requests.release(tenant, 1);
-            link.places.bytes.release(tenant, bytes);
+    pub(crate) fn release_place(&mut self, place: LinkPlace) {
+        if let Some(link) = self.links.get_mut(place.link.0) {
+            link.places.requests.release(place.tenant, 1);
+            link.places.bytes.release(place.tenant, place.bytes);
         }
     }
 }

@@ -3,19 +3,15 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use bytes::Bytes;
-
 use super::{Links, Requester};
 use crate::catalog::RouteTable;
 use crate::driver::core::context::{key_of_stream, Context};
 use crate::driver::core::host::Host;
-use crate::ids::{CorrelationId, NodeId, ShardKind};
+use crate::ids::{NodeId, ShardKind};
 use crate::proto::agreement::{Concern, LimitTable, Report, Survey};
 use crate::proto::convert::PeerReply;
-use crate::proto::correlation::Family;
-use crate::proto::outcome::{ForwardKind, SendResult};
+use crate::proto::outcome::SendResult;
 use crate::proto::peer::{Request, StreamSlot};
-use crate::wire::internal::Extension;
 
 const QUESTION_BYTES: u32 = 28;
 
@@ -61,15 +57,8 @@ impl Links {
 }
 
 pub(super) fn question(token: Requester) -> Request<Requester> {
-    Request {
-        token,
-        // `Malformed`, which some peers say of every unknown kind, leaves the link open in this family.
-        family: Family::ReplicateRecords,
-        kind: ForwardKind::Authorized,
-        bytes: QUESTION_BYTES,
-        // Not behind replication, which would delay the answer.
-        pin: Some(StreamSlot(0)),
-    }
+    // Not behind replication, which would delay the answer.
+    super::own_request(token, QUESTION_BYTES, StreamSlot(0))
 }
 
 /// With etcd all other brokers. With a file those that share a shard in which something can expire.
@@ -93,16 +82,6 @@ fn peers(cx: &Context<impl Host>) -> Vec<NodeId> {
 }
 
 impl Surveyor {
-    pub(super) fn encode(
-        &mut self,
-        cx: &Context<impl Host>,
-        node: &NodeId,
-        correlation: CorrelationId,
-    ) -> Option<[Bytes; 3]> {
-        let known = self.machine.on_sent(node, cx.agreed.now);
-        Extension::Survey { correlation, known }.parts().ok()
-    }
-
     pub(super) fn handle_answer(
         &mut self,
         cx: &mut Context<impl Host>,

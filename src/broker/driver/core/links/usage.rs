@@ -5,17 +5,14 @@
 
 use std::collections::BTreeSet;
 
-use bytes::Bytes;
-
 use super::{survey, Links, Requester};
 use crate::driver::core::context::Context;
 use crate::driver::core::host::Host;
-use crate::ids::{CorrelationId, NodeId};
+use crate::ids::NodeId;
 use crate::proto::agreement::Report;
 use crate::proto::convert::PeerReply;
 use crate::proto::outcome::SendResult;
 use crate::proto::quota::decode_report;
-use crate::wire::internal::Extension;
 
 /// The brokers with a question in flight.
 #[derive(Default)]
@@ -38,15 +35,6 @@ impl Links {
 }
 
 impl UsageQuestions {
-    pub(super) fn encode(
-        cx: &Context<impl Host>,
-        correlation: CorrelationId,
-    ) -> Option<[Bytes; 3]> {
-        // A peer with the same retention limits leaves them out of its answer.
-        let known = cx.agreed.latest.policy.own.digest;
-        Extension::Survey { correlation, known }.parts().ok()
-    }
-
     pub(super) fn handle_answer(
         &mut self,
         cx: &Context<impl Host>,

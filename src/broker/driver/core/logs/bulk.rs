@@ -217,13 +217,8 @@ impl BulkAppend<(Ticket, Arc<Grant>)> {
             true => Writer::Publish(self.waiter.0, self.first),
             false => Writer::Piece { batch: self.id },
         };
-        let offsets = append_plain(
-            cx,
-            (log, self.generation),
-            self.records(piece),
-            &self.waiter.1,
-            writer,
-        )?;
+        let (records, grant) = (self.records(piece), &self.waiter.1);
+        let offsets = append_plain(cx, log, self.generation, records, grant, writer)?;
         self.first.get_or_insert(Offset(offsets.start));
         self.appended += piece.count;
         Ok(piece.is_last)

@@ -65,7 +65,8 @@ impl Logs {
         ticket: Ticket,
         shard: &Arc<ShardId>,
         generation: Generation,
-        (payloads, grant): (Payloads, Arc<Grant>),
+        payloads: Payloads,
+        grant: Arc<Grant>,
     ) -> Result<(), Failure> {
         cx.check_leads(shard, generation)?;
         if payloads.is_empty() {
@@ -79,13 +80,14 @@ impl Logs {
             return Ok(());
         }
         let writer = Writer::Publish(ticket, None);
-        append_plain(cx, (log, generation), payloads.iter(), &grant, writer).map(drop)
+        append_plain(cx, log, generation, payloads.iter(), &grant, writer).map(drop)
     }
 }
 
 fn append_plain<'a>(
     cx: &mut Leading<impl Host>,
-    (log, generation): (LogRef, Generation),
+    log: LogRef,
+    generation: Generation,
     records: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
     publisher: &Grant,
     writer: Writer,

@@ -266,7 +266,8 @@ impl Logs {
         &mut self,
         cx: &mut Leading<impl Host>,
         log: LogRef,
-        (from, end): (u64, u64),
+        from: u64,
+        end: u64,
         read: ReadResult,
     ) {
         let watchers = self
@@ -284,7 +285,8 @@ impl Logs {
                 for (ticket, (filter, asked)) in
                     self.watchers.remove(&log).unwrap_or_default().by_ticket
                 {
-                    self.read_changes(cx, ticket, &shard, log, (filter, asked.max(from)));
+                    let request = read_of_changes(cx, filter, asked.max(from));
+                    self.read_for_watcher(cx, ticket, &shard, log, request);
                 }
             }
         }
@@ -303,7 +305,6 @@ impl Logs {
         };
         watchers.next = batch.next_offset;
         let (mut further, mut encoded_bytes) = (Vec::new(), 0);
-        let max_bytes = cx.limits.subscriptions.held_back_batch_bytes;
         for ((is_prefix, key), indexes) in watchers.matches(batch) {
             let shared =
                 (encoded_bytes < ENCODED_BYTES).then(|| changes(batch, indexes.into_iter()));
@@ -315,12 +316,7 @@ impl Logs {
                     }
                     (_, Some(shared)) => cx.reply(ticket, run(shared)),
                     (Some((filter, _)), None) => {
-                        let from = batch.first_offset;
-                        let work = Work::Watch(WatchRead::Changes {
-                            filter,
-                            from,
-                            max_bytes,
-                        });
+                        let work = Work::Watch(read_of_changes(cx, filter, batch.first_offset));
                         let request = Request::new(Arc::clone(shard), Generation(0), work);
                         cx.defer_request(ticket, request);
                     }
@@ -329,30 +325,17 @@ impl Logs {
             }
         }
         // They began to wait while the disk was read, and start in or after the batch.
-        for (ticket, asked) in further {
-            self.read_changes(cx, ticket, shard, log, asked);
+        for (ticket, (filter, from)) in further {
+            let request = read_of_changes(cx, filter, from);
+            self.read_for_watcher(cx, ticket, shard, log, request);
         }
     }
+}
 
-    fn read_changes(
-        &mut self,
-        cx: &mut Leading<impl Host>,
-        ticket: Ticket,
-        shard: &Arc<ShardId>,
-        log: LogRef,
-        (filter, from): (WatchFilter, u64),
-    ) {
-        let max_bytes = cx.limits.subscriptions.held_back_batch_bytes;
-        self.read_for_watcher(
-            cx,
-            ticket,
-            shard,
-            log,
-            WatchRead::Changes {
-                filter,
-                from,
-                max_bytes,
-            },
-        );
+fn read_of_changes(cx: &Context<impl Host>, filter: WatchFilter, from: u64) -> WatchRead {
+    WatchRead::Changes {
+        filter,
+        from,
+        max_bytes: cx.limits.subscriptions.held_back_batch_bytes,
     }
 }

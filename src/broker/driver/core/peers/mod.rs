@@ -26,7 +26,7 @@ use crate::proto::handshake::{ListenerAction, ListenerHandshake, PeerIdentity};
 use crate::shared::{AcceptedPeersSnapshot, CertificateConnections};
 use admission::{Holder, PeerAdmission};
 use load::Load;
-use stream::{Stream, StreamState};
+use stream::{PeerStream, StreamState};
 
 /// Close codes of the internal protocol's connections; for people reading a capture.
 const CLOSE_PROTOCOL_FAULT: u32 = 1;
@@ -158,10 +158,10 @@ impl Peers {
         &mut self,
         cx: &mut Context<H>,
         id: (ConnId, StreamId),
-        input: impl FnOnce(&mut Stream<'_, H>),
+        input: impl FnOnce(&mut PeerStream<'_, H>),
     ) -> Option<()> {
         let (conn, streams) = self.conns.get_mut(&id.0)?;
-        let mut stream = Stream {
+        let mut stream = PeerStream {
             cx,
             id,
             conn,

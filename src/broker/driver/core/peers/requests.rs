@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::stream::Stream;
+use super::stream::{PeerRefusal, PeerStream};
 use super::unrouted::shard_id;
 use crate::auth::{Action, Grant, Refused, Resource, Verifier};
 use crate::catalog::{RouteTable, ShardRoute, StreamRoute};
@@ -36,7 +36,6 @@ use crate::wire::internal::{
 
 /// What a credential stands for, if it allows the request.
 type Verified = Result<Arc<Grant>, CredentialVerdict>;
-type Refusal = (PeerCode, &'static str);
 /// The kind it is refused like, its id, and whether it is a conditional cache operation.
 type RequestId = (Kind, CorrelationId, bool);
 
@@ -54,23 +53,19 @@ struct Arrival {
     wall_s: u64,
 }
 
-impl<H: Host> Stream<'_, H> {
+impl<H: Host> PeerStream<'_, H> {
     pub(super) fn handle_request(&mut self, leader: &Leader, message: Message) {
         let kind = message.kind();
         self.count_request(kind);
         match message {
             Message::ForwardPublish(m) => {
                 let work = |grant| Ok(Work::Append(m.payloads, grant));
-                self.serve_forward(
-                    leader,
-                    (kind, m.correlation, false),
-                    &m.shard,
-                    (m.credential, Needed::Publish),
-                    work,
-                )
+                let id = (kind, m.correlation, false);
+                self.serve_forward(leader, id, &m.shard, m.credential, Needed::Publish, work)
             }
             Message::CacheOp(m) => {
-                self.serve_cache_op(leader, (kind, false), CacheRequest::of_forward(&m), m)
+                let id = (kind, m.correlation, false);
+                self.serve_cache_op(leader, id, CacheRequest::of_forward(&m), m)
             }
             Message::Records(m) => self.replicate(RequestFrame::of_records(m, None)),
             Message::Bootstrap(m) => self.replicate(RequestFrame::of_bootstrap(m)),
@@ -83,7 +78,7 @@ impl<H: Host> Stream<'_, H> {
     fn serve_cache_op(
         &mut self,
         leader: &Leader,
-        (kind, is_conditional): (Kind, bool),
+        id: RequestId,
         request: Result<CacheRequest, Failure>,
         m: CacheOp,
     ) {
@@ -96,11 +91,9 @@ impl<H: Host> Stream<'_, H> {
             .ok()
             .filter(|it| *it > 0)
             .unwrap_or(usize::MAX);
-        let (id, work) = ((kind, m.correlation, is_conditional), |_| {
-            request.map(|request| Work::Cache(request, room))
-        });
+        let work = |_| request.map(|request| Work::Cache(request, room));
         let needed = Needed::Key(action, m.key.as_str());
-        self.serve_forward(leader, id, &m.shard, (m.credential, needed), work);
+        self.serve_forward(leader, id, &m.shard, m.credential, needed, work);
     }
 
     fn serve_forward(
@@ -108,7 +101,8 @@ impl<H: Host> Stream<'_, H> {
         leader: &Leader,
         request @ (kind, id, _): RequestId,
         shard: &ShardRef,
-        (credential, needed): (Option<Credential>, Needed<'_>),
+        credential: Option<Credential>,
+        needed: Needed<'_>,
         work: impl FnOnce(Arc<Grant>) -> Result<Work, Failure>,
     ) {
         let routes = Arc::clone(&self.cx.routes);
@@ -123,7 +117,7 @@ impl<H: Host> Stream<'_, H> {
         let verify = |verifier: &mut Verifier, arrival| {
             verify(verifier, arrival, credential.as_ref(), names(shard), needed)
         };
-        self.admit(leader, request, (route, shard.generation), verify, work);
+        self.admit(leader, request, route, shard.generation, verify, work);
     }
 
     /// Serves the publishes of a shared frame as long as the stream may be read.
@@ -158,7 +152,7 @@ impl<H: Host> Stream<'_, H> {
             };
             let work = |grant| Ok(Work::Append(it.payloads, grant));
             let request = (kind, it.correlation, false);
-            self.admit(leader, request, (route, it.generation), verify, work);
+            self.admit(leader, request, route, it.generation, verify, work);
         }
     }
 
@@ -167,7 +161,8 @@ impl<H: Host> Stream<'_, H> {
         &mut self,
         leader: &Leader,
         request @ (kind, id, _): RequestId,
-        (route, generation): (Option<&ShardRoute>, Generation),
+        route: Option<&ShardRoute>,
+        generation: Generation,
         verify: impl FnOnce(&mut Verifier, Arrival) -> Verified,
         work: impl FnOnce(Arc<Grant>) -> Result<Work, Failure>,
     ) {
@@ -194,7 +189,10 @@ impl<H: Host> Stream<'_, H> {
             ForwardAdmission::NotLeader(owner) => self.redirect(id, &owner),
             ForwardAdmission::Refuse { code, detail } => self.refuse(kind, id, (code, detail)),
             ForwardAdmission::Serve => match route.zip(allowed.map(work)) {
-                Some((route, Ok(work))) => self.submit(request, route, generation, work, 0),
+                Some((route, Ok(work))) => {
+                    let asked = Request::new(Arc::clone(&route.shard_id), generation, work);
+                    self.submit(request, route.core.0, asked, 0)
+                }
                 Some((_, Err(failure))) => self.refuse(kind, id, failure.to_peer()),
                 None => self.cx.metrics.internal_faults.inc(),
             },
@@ -227,12 +225,8 @@ impl<H: Host> Stream<'_, H> {
         let detail = match extension {
             Ok(Extension::ConditionalOp(m, condition)) => {
                 self.count_request(kind);
-                return self.serve_cache_op(
-                    leader,
-                    (kind, true),
-                    CacheRequest::of_conditional(&m, condition),
-                    m,
-                );
+                let request = CacheRequest::of_conditional(&m, condition);
+                return self.serve_cache_op(leader, (kind, m.correlation, true), request, m);
             }
             Ok(Extension::Survey { correlation, known }) => {
                 let agreed = &self.cx.agreed;
@@ -285,7 +279,7 @@ impl<H: Host> Stream<'_, H> {
         self.refuse(kind, id, (PeerCode::Malformed, &detail));
     }
 
-    pub(super) fn check_replication_room(&self, bytes: usize) -> Result<(), Refusal> {
+    pub(super) fn check_replication_room(&self, bytes: usize) -> Result<(), PeerRefusal<'static>> {
         // A leader that keeps shipping would keep a stopping broker alive.
         if self.cx.is_draining {
             return Err((PeerCode::Unavailable, "this broker is stopping"));
@@ -315,20 +309,17 @@ impl<H: Host> Stream<'_, H> {
             body: frame.body,
         };
         match find_route(&routes, shard_kind, &frame.shard) {
-            Ok(Some(route)) => self.submit(
-                (kind, id, false),
-                route,
-                frame.shard.generation,
-                work,
-                bytes,
-            ),
+            Ok(Some(route)) => {
+                let asked = Request::new(Arc::clone(&route.shard_id), frame.shard.generation, work);
+                self.submit((kind, id, false), route.core.0, asked, bytes)
+            }
             Ok(None) => self.refuse(kind, id, self.refusal_of_unknown(&frame.shard, shard_kind)),
             Err(refusal) => self.refuse(kind, id, refusal),
         }
     }
 
     /// A shard the catalog does not name may have been here once: its former leader is told to stop.
-    fn refusal_of_unknown(&self, shard: &ShardRef, kind: ShardKind) -> Refusal {
+    fn refusal_of_unknown(&self, shard: &ShardRef, kind: ShardKind) -> PeerRefusal<'static> {
         match shard_id(shard, kind).and_then(|shard| self.cx.state.accepted(&shard)) {
             Some(accepted) if shard.generation < accepted => {
                 (PeerCode::FencedEpoch, "a newer generation is known here")
@@ -337,17 +328,16 @@ impl<H: Host> Stream<'_, H> {
         }
     }
 
-    fn submit(
+    pub(super) fn submit(
         &mut self,
         (kind, correlation, is_conditional): RequestId,
-        route: &ShardRoute,
-        generation: Generation,
-        work: Work,
+        core: u16,
+        request: Request,
         replication_bytes: usize,
     ) {
-        let tenant = match work {
-            Work::Replicate { .. } => Tenant::NONE,
-            _ => self.cx.tenant(&route.shard_id.tenant),
+        let tenant = match request.work {
+            Work::Replicate { .. } | Work::Fence | Work::Backup(_) => Tenant::NONE,
+            _ => self.cx.tenant(&request.shard.tenant),
         };
         if !self.load.take(self.cx, self.state, tenant) {
             return self.refuse(
@@ -366,8 +356,7 @@ impl<H: Host> Stream<'_, H> {
             tenant,
             read_at: self.cx.now,
         };
-        let request = Request::new(Arc::clone(&route.shard_id), generation, work);
-        self.cx.request(route.core.0, request, Waiter::Peer(waiter));
+        self.cx.request(core, request, Waiter::Peer(waiter));
     }
 
     pub(super) fn handle_reply(&mut self, request: &PeerRequest, reply: Reply) {
@@ -475,7 +464,7 @@ fn find_route<'r>(
     routes: &'r RouteTable,
     kind: ShardKind,
     shard: &ShardRef,
-) -> Result<Option<&'r ShardRoute>, Refusal> {
+) -> Result<Option<&'r ShardRoute>, PeerRefusal<'static>> {
     let stream = find_stream(routes, kind, names(shard))?;
     Ok(stream.and_then(|stream| stream.shards.get(shard.shard as usize)))
 }
@@ -484,12 +473,9 @@ fn find_stream<'r>(
     routes: &'r RouteTable,
     kind: ShardKind,
     [tenant, namespace, name]: [&str; 3],
-) -> Result<Option<&'r StreamRoute>, Refusal> {
+) -> Result<Option<&'r StreamRoute>, PeerRefusal<'static>> {
     names_are_complete(tenant, namespace, name).map_err(|detail| (PeerCode::Malformed, detail))?;
-    Ok(match kind {
-        ShardKind::Stream => routes.stream(tenant, namespace, name),
-        ShardKind::Cache => routes.cache(tenant, namespace, name),
-    })
+    Ok(routes.find(kind, [tenant, namespace, name]))
 }
 
 fn verify(

@@ -38,7 +38,7 @@ pub(super) struct StreamState {
 }
 
 /// A stream with everything around it, looked up once for each input.
-pub(super) struct Stream<'a, H: Host> {
+pub(super) struct PeerStream<'a, H: Host> {
     pub cx: &'a mut Context<H>,
     pub id: (ConnId, StreamId),
     pub conn: &'a mut Connection,
@@ -46,7 +46,10 @@ pub(super) struct Stream<'a, H: Host> {
     pub load: &'a mut Load,
 }
 
-impl<H: Host> Stream<'_, H> {
+/// The code and the detail that a refused request is answered with.
+pub(super) type PeerRefusal<'a> = (PeerCode, &'a str);
+
+impl<H: Host> PeerStream<'_, H> {
     pub(super) fn read(&mut self, leader: &Leader) {
         let awaits_greeting = self.state.held.is_some() && self.conn.handshake.peer().is_none();
         // Buffered frames first, or more would be read than is worked on.
@@ -189,7 +192,7 @@ impl<H: Host> Stream<'_, H> {
         &mut self,
         kind: Kind,
         id: CorrelationId,
-        (code, detail): (PeerCode, &str),
+        (code, detail): PeerRefusal<'_>,
     ) {
         self.count_refusal(code);
         self.answer(&refusal(kind, id, code, Offset(0), detail));

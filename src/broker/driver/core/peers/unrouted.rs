@@ -2,15 +2,14 @@
 
 use std::sync::Arc;
 
-use super::stream::Stream;
+use super::stream::PeerStream;
 use crate::backup::BLOCK_BYTES;
 use crate::catalog::core_of;
-use crate::driver::core::context::{PeerRequest, Request, Waiter, Work};
+use crate::driver::core::context::{Request, Work};
 use crate::driver::core::host::{Host, Network};
 use crate::ids::{CorrelationId, Namespace, ShardId, ShardKind, StreamName, TenantId};
 use crate::proto::outcome::PeerCode;
 use crate::proto::replication::types::kind_of;
-use crate::proto::shares::Tenant;
 use crate::wire::internal::{
     BackupAnswer, BackupOp, BackupRequest, Extension, Kind, ReplicaLog, ShardRef,
 };
@@ -29,7 +28,7 @@ pub(super) fn shard_id(shard: &ShardRef, kind: ShardKind) -> Option<ShardId> {
     })
 }
 
-impl<H: Host> Stream<'_, H> {
+impl<H: Host> PeerStream<'_, H> {
     pub(super) fn backup(&mut self, request: BackupRequest) {
         let (id, shard, log) = (request.correlation, request.shard.clone(), request.log);
         // These requests carry no token, and reach the records of every tenant.
@@ -80,19 +79,9 @@ impl<H: Host> Stream<'_, H> {
         let Some(id) = shard_id(shard, kind_of(log)) else {
             return self.refuse(KIND, correlation, (PeerCode::Malformed, "not a name"));
         };
-        self.load.take(self.cx, self.state, Tenant::NONE);
-        self.conn.replication_bytes += replication_bytes;
-        let waiter = Waiter::Peer(PeerRequest {
-            origin: self.id,
-            kind: KIND,
-            correlation,
-            is_conditional: false,
-            replication_bytes,
-            tenant: Tenant::NONE,
-            read_at: self.cx.now,
-        });
+
         let core = core_of(&id, self.cx.settings.cores).0;
         let request = Request::new(Arc::new(id), shard.generation, work);
-        self.cx.request(core, request, waiter);
+        self.submit((KIND, correlation, false), core, request, replication_bytes);
     }
 }

@@ -8,7 +8,7 @@ use crate::proto::client_session::{Incoming, PublishReply, Requested};
 use crate::proto::correlation::Family;
 use crate::proto::MonoTime;
 use crate::wire::client::answers::Unsupported;
-use crate::wire::client::{Answer, ErrorCode, Features, Refusal, WireCode};
+use crate::wire::client::{ErrorCode, Features, Refusal, WireCode};
 
 use super::Reply;
 
@@ -17,10 +17,7 @@ impl StreamSession {
         match self.state {
             State::Ended | State::Verifying => Verdict::Dropped,
             State::Anonymous => self.on_first_frame(frame),
-            State::Open => match self.direction {
-                StreamDirection::Bidirectional => self.on_open_frame(now, frame),
-                StreamDirection::FromClient => self.on_silent_frame(now, frame),
-            },
+            State::Open => self.on_open_frame(now, frame),
         }
     }
 
@@ -36,7 +33,7 @@ impl StreamSession {
                 (RefusedFrame::Request, client_code::draining())
             }
             Incoming::Publish(reply) | Incoming::BadPublish { reply, .. } => {
-                (self.refused_publish(reply), before_auth())
+                (RefusedFrame::of(self.possible(reply)), before_auth())
             }
             Incoming::Request(_) | Incoming::Width | Incoming::Unserved { .. } => {
                 (RefusedFrame::Request, before_auth())
@@ -59,9 +56,7 @@ impl StreamSession {
 
     fn on_open_frame(&mut self, now: MonoTime, frame: Incoming) -> Verdict {
         match frame {
-            Incoming::Publish(reply) => self.take_publish(now, reply),
-            Incoming::Request(class) => self.take_request(class),
-            Incoming::Width => Verdict::Declare,
+            Incoming::Publish(reply) => self.take_publish(now, self.possible(reply)),
             Incoming::BadPublish { reply, why } => {
                 self.refuse_publish(reply, client_code::invalid(why))
             }
@@ -69,43 +64,29 @@ impl StreamSession {
                 let refusal = Refusal::new(ErrorCode::LimitExceeded, "frame too large");
                 self.refuse_publish(PublishReply::Binary { request_id }, refusal)
             }
+            Incoming::Unframeable => {
+                self.end();
+                Verdict::Dropped
+            }
+            _ if self.direction == StreamDirection::FromClient => {
+                self.refuse_rest("only publishes are taken here")
+            }
+            Incoming::Request(class) => self.take_request(class),
+            Incoming::Width => Verdict::Declare,
             Incoming::Unserved {
                 request_type,
                 extension,
                 request_id,
             } => {
-                self.answer_unsupported(request_type, extension, request_id);
+                self.answer_unsupported(Unsupported {
+                    request_type,
+                    extension,
+                    request_id,
+                });
                 Verdict::Refused(RefusedFrame::Request, ErrorCode::InvalidRequest)
             }
             Incoming::Auth(_) => self.refuse_rest("the stream is authenticated already"),
             Incoming::Unreadable { why } => self.refuse_rest(why),
-            Incoming::Unframeable => {
-                self.end();
-                Verdict::Dropped
-            }
-        }
-    }
-
-    /// Handles a frame on a unidirectional stream, which any request but a publish ends.
-    fn on_silent_frame(&mut self, now: MonoTime, frame: Incoming) -> Verdict {
-        match frame {
-            Incoming::Publish(_) => self.take_publish(now, PublishReply::Silent),
-            Incoming::BadPublish { why, .. } => {
-                self.refuse_publish(PublishReply::Silent, client_code::invalid(why))
-            }
-            Incoming::OversizePublish { .. } => {
-                let refusal = Refusal::new(ErrorCode::LimitExceeded, "frame too large");
-                self.refuse_publish(PublishReply::Silent, refusal)
-            }
-            Incoming::Auth(_)
-            | Incoming::Request(_)
-            | Incoming::Width
-            | Incoming::Unserved { .. }
-            | Incoming::Unreadable { .. } => self.refuse_rest("only publishes are taken here"),
-            Incoming::Unframeable => {
-                self.end();
-                Verdict::Dropped
-            }
         }
     }
 
@@ -139,21 +120,21 @@ impl StreamSession {
         verdict
     }
 
-    /// Classifies a refused publish. On a unidirectional stream the client cannot be told.
-    fn refused_publish(&self, reply: PublishReply) -> RefusedFrame {
+    /// A stream from the client alone has no way back.
+    fn possible(&self, reply: PublishReply) -> PublishReply {
         match self.direction {
-            StreamDirection::Bidirectional => RefusedFrame::of(reply),
-            StreamDirection::FromClient => RefusedFrame::SilentPublish,
+            StreamDirection::Bidirectional => reply,
+            StreamDirection::FromClient => PublishReply::Silent,
         }
     }
 
     fn refuse_publish(&mut self, reply: PublishReply, refusal: Refusal) -> Verdict {
-        let placed = self.next_place(reply);
+        let placed = self.next_place(self.possible(reply));
         self.refuse_placed(placed, refusal)
     }
 
-    fn refuse_placed(&mut self, placed: (PublishReply, u64), refusal: Refusal) -> Verdict {
-        let verdict = refused(self.refused_publish(placed.0), &refusal);
+    fn refuse_placed(&mut self, placed: super::PlacedReply, refusal: Refusal) -> Verdict {
+        let verdict = refused(RefusedFrame::of(placed.0), &refusal);
         self.reply_to_publish(placed, Err(refusal));
         verdict
     }
@@ -166,18 +147,9 @@ impl StreamSession {
         verdict
     }
 
-    fn answer_unsupported(
-        &mut self,
-        request_type: String,
-        extension: Option<String>,
-        request_id: Option<u64>,
-    ) {
+    fn answer_unsupported(&mut self, answer: Unsupported) {
         if self.offer.features().contains(Features::UNSUPPORTED) {
-            self.write(Reply::Answer(Answer::Unsupported(Unsupported {
-                request_type,
-                extension,
-                request_id,
-            })));
+            self.write(Reply::Answer(answer.into()));
         } else {
             self.end();
         }

@@ -73,6 +73,9 @@ pub enum StreamDirection {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct OwedId(CorrelationId);
 
+/// How a publish is answered, and its place in the window.
+type PlacedReply = (PublishReply, u64);
+
 /// What the driver does with a frame after the machine has seen it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
@@ -154,7 +157,7 @@ pub struct StreamSession {
     state: State,
     offer: ClientOffer,
     /// Publishes that await their outcome, each with its sequence number in the order of answers.
-    owed: Slots<(PublishReply, u64)>,
+    owed: Slots<PlacedReply>,
     window: Option<Window>,
     serving: usize,
     client_finished: bool,
@@ -417,11 +420,7 @@ impl StreamSession {
         self.finish_if_done();
     }
 
-    fn reply_to_publish(
-        &mut self,
-        (reply, place): (PublishReply, u64),
-        result: Result<Written, Refusal>,
-    ) {
+    fn reply_to_publish(&mut self, (reply, place): PlacedReply, result: Result<Written, Refusal>) {
         let reply = match (reply, result) {
             (PublishReply::Silent, _) => return,
             (PublishReply::Binary { request_id }, result) => {
@@ -456,7 +455,7 @@ impl StreamSession {
     }
 
     /// Gives a new publish its sequence number in the order of answers; 0 if its answer is not ordered.
-    fn next_place(&mut self, reply: PublishReply) -> (PublishReply, u64) {
+    fn next_place(&mut self, reply: PublishReply) -> PlacedReply {
         let window = self
             .window
             .as_mut()

@@ -10,9 +10,9 @@ use crate::proto::replication::types::{
     ReplicaView, ReplicateAnswer, ReplicateBody, DUPLICATE_LEADER,
 };
 
-type Refusal = (PeerCode, &'static str);
+pub(super) type Objection = (PeerCode, &'static str);
 
-const BAD_CHECKSUM: Refusal = (PeerCode::Malformed, "the batch fails its checksum");
+const BAD_CHECKSUM: Objection = (PeerCode::Malformed, "the batch fails its checksum");
 
 impl FollowerLog {
     /// Takes a request through all checks and decides it as far as the log's state allows now.
@@ -52,19 +52,19 @@ impl FollowerLog {
     }
 
     /// Repeats the checks that may fail after a wait. Called before the log is changed.
-    pub(super) fn still_allowed(&self, request: &FollowerRequest) -> Result<(), Refusal> {
+    pub(super) fn still_allowed(&self, request: &FollowerRequest) -> Result<(), Objection> {
         self.authorise(request)?;
         self.usable(&request.body)
     }
 
     /// Checks the request's generation, then the membership of both brokers.
-    fn authorise(&self, request: &FollowerRequest) -> Result<(), Refusal> {
+    fn authorise(&self, request: &FollowerRequest) -> Result<(), Objection> {
         let accepted = (self.health != LogHealth::Opening).then_some(self.at.accepted);
         let (me, view) = (&self.me, self.view.as_ref());
         authority(me, view, accepted, &request.sender, request.generation)
     }
 
-    fn usable(&self, body: &ReplicateBody) -> Result<(), Refusal> {
+    fn usable(&self, body: &ReplicateBody) -> Result<(), Objection> {
         let is_rebuild = matches!(body, ReplicateBody::Rebuild { .. });
         match self.health {
             LogHealth::Open => Ok(()),
@@ -151,7 +151,7 @@ fn authority(
     accepted: Option<Generation>,
     sender: &str,
     generation: Generation,
-) -> Result<(), Refusal> {
+) -> Result<(), Objection> {
     let view = view.map(|view| ReplicaSetView {
         generation: view.generation,
         leader: Some(&view.leader),
@@ -167,7 +167,7 @@ fn authority(
     })
 }
 
-fn numbers_are_sound(body: &ReplicateBody) -> Result<(), Refusal> {
+fn numbers_are_sound(body: &ReplicateBody) -> Result<(), Objection> {
     match body.batch() {
         Some((first, _, payloads)) if first.checked_add(payloads.len() as u64).is_none() => {
             Err((PeerCode::Malformed, "the batch ends past the last offset"))
@@ -176,7 +176,7 @@ fn numbers_are_sound(body: &ReplicateBody) -> Result<(), Refusal> {
     }
 }
 
-fn checksum_holds(body: &ReplicateBody) -> Result<(), Refusal> {
+fn checksum_holds(body: &ReplicateBody) -> Result<(), Objection> {
     match body.fails_checksum() {
         true => Err(BAD_CHECKSUM),
         false => Ok(()),

@@ -501,7 +501,7 @@ impl FollowerLog {
     fn refuse_at(
         &mut self,
         request: &FollowerRequest,
-        (code, detail): (PeerCode, &'static str),
+        (code, detail): checks::Objection,
         expected_offset: u64,
     ) {
         let answer = ReplicateAnswer::Refused {

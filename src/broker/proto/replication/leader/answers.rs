@@ -73,64 +73,58 @@ pub(super) struct Context<'a> {
     pub limits: &'a ShipLimits,
     pub now: MonoTime,
     pub random: &'a mut u64,
+    pub effects: Effects,
 }
 
 impl Cursor {
     /// Applies the answer to request `id`. If that request has been abandoned, only a `FencedEpoch` answer has an
     /// effect.
-    pub(super) fn on_answer(
-        &mut self,
-        id: AskId,
-        answer: Answered,
-        at: &mut Context<'_>,
-    ) -> Effects {
-        let mut effects = Effects::default();
+    pub(super) fn on_answer(&mut self, id: AskId, answer: Answered, at: &mut Context<'_>) {
         if let Answered::Refused {
             code: PeerCode::FencedEpoch,
             expected,
         } = answer
         {
             if expected == DUPLICATE_LEADER {
-                effects.duplicate = true;
-                return effects;
+                at.effects.duplicate = true;
+                return;
             }
             // This applies even to an abandoned request, because a newer generation never goes away.
-            effects.superseded = true;
-            self.halt_for(HaltReason::Fenced, at, &mut effects);
-            return effects;
+            at.effects.superseded = true;
+            self.halt_for(HaltReason::Fenced, at);
+            return;
         }
         let place = self.window.iter().position(|(sent, _)| *sent == id);
         let Some((_, sent)) = place.and_then(|place| self.window.remove(place)) else {
-            return effects;
+            return;
         };
         if let Sent::Records { bytes, .. } = sent {
             self.window_bytes -= bytes;
         }
         if let Sent::Base { base } = sent {
             if self.base_is_refused(base, answer) {
-                return effects;
+                return;
             }
         }
-        if self.on_exchange((id, sent), answer, (at.log, at.generation), &mut effects) {
-            return effects;
+        if self.on_exchange(id, sent, answer, at) {
+            return;
         }
         match answer {
             // The follower acknowledges records that this leader never sent, so the answer is not counted.
-            Answered::Ok { durable } if durable > self.shipped => effects.ahead = Some(durable),
-            Answered::Ok { durable } => self.on_ok(sent, durable, at, &mut effects),
+            Answered::Ok { durable } if durable > self.shipped => at.effects.ahead = Some(durable),
+            Answered::Ok { durable } => self.on_ok(sent, durable, at),
             Answered::Refused { code, expected } => {
                 // Put the request back first, so that `discard` rewinds to its offset too.
                 self.window.push_front((id, sent));
                 self.discard();
-                self.on_refused(sent, code, expected, at, &mut effects);
+                self.on_refused(sent, code, expected, at);
             }
             Answered::NotSent | Answered::Unknown | Answered::Status(_) => {
                 self.window.push_front((id, sent));
                 self.discard();
-                self.on_lost(sent, at, &mut effects);
+                self.on_lost(sent, at);
             }
         }
-        effects
     }
 
     /// Whether the follower harmlessly refused a notice of the leader's base: its log starts elsewhere, or it
@@ -148,11 +142,11 @@ impl Cursor {
         is_refused
     }
 
-    fn on_ok(&mut self, sent: Sent, durable: u64, at: &mut Context<'_>, effects: &mut Effects) {
+    fn on_ok(&mut self, sent: Sent, durable: u64, at: &mut Context<'_>) {
         self.is_started = true;
         self.is_known_to_take_it = true;
         self.forget_faults();
-        effects.is_fencing = true;
+        at.effects.is_fencing = true;
         self.exchange.on_progress(durable, at.now);
         let before = self.position;
         match sent {
@@ -170,7 +164,7 @@ impl Cursor {
                 } else if self.window.is_empty() && self.fetching.is_none() {
                     self.next = durable;
                     let wait = self.stale.next(at.limits.stale_base, at.limits.stale_max);
-                    self.pause_for(PauseCause::Behind, wait, at.now, effects);
+                    self.pause_for(PauseCause::Behind, wait, at);
                 }
             }
             // These answers do not update the follower's acknowledged offset.
@@ -187,34 +181,27 @@ impl Cursor {
                 self.next = durable;
                 // The follower has discarded everything that it acknowledged before.
                 self.position = Some(durable);
-                effects.rebuild = Some(RebuildStep::Started);
+                at.effects.rebuild = Some(RebuildStep::Started);
             }
         }
-        effects.moved = self.position != before;
-        self.finish_rebuild_when_caught_up(at.log, effects);
+        at.effects.moved = self.position != before;
+        self.finish_rebuild_when_caught_up(at);
     }
 
-    pub(super) fn finish_rebuild_when_caught_up(&mut self, log: &LogView, effects: &mut Effects) {
-        let is_caught_up = self.position.is_some_and(|position| position >= log.synced);
-        if self.holds_slot && self.halt.is_none() && is_caught_up && effects.rebuild.is_none() {
+    fn finish_rebuild_when_caught_up(&mut self, at: &mut Context<'_>) {
+        let is_caught_up = self.position >= Some(at.log.synced);
+        if self.holds_slot && self.halt.is_none() && is_caught_up && at.effects.rebuild.is_none() {
             self.refused_rebuilds.reset();
-            effects.rebuild = Some(RebuildStep::Completed);
+            at.effects.rebuild = Some(RebuildStep::Completed);
         }
     }
 
-    fn on_refused(
-        &mut self,
-        sent: Sent,
-        code: PeerCode,
-        expected: u64,
-        at: &mut Context<'_>,
-        effects: &mut Effects,
-    ) {
+    fn on_refused(&mut self, sent: Sent, code: PeerCode, expected: u64, at: &mut Context<'_>) {
         if sent == Sent::Rebuild {
-            return self.on_rebuild_refused(code, at, effects);
+            return self.on_rebuild_refused(code, at);
         }
         match code {
-            PeerCode::LogGap => self.on_gap(sent, expected, at, effects),
+            PeerCode::LogGap => self.on_gap(sent, expected, at),
             PeerCode::LogConflict => {
                 let reason = match sent {
                     Sent::Bootstrap | Sent::Trim => HaltReason::NeedsBootstrap,
@@ -224,7 +211,7 @@ impl Cursor {
                     | Sent::Status { .. }
                     | Sent::Rebuild => HaltReason::Diverged,
                 };
-                self.halt_for(reason, at, effects);
+                self.halt_for(reason, at);
                 if let Some(halt) = &mut self.halt {
                     halt.differs_at = expected;
                 }
@@ -234,40 +221,35 @@ impl Cursor {
                     true => self.stale.next(at.limits.probe_base, at.limits.probe_max),
                     false => self.stale.next(at.limits.stale_base, at.limits.stale_max),
                 };
-                self.pause_for(PauseCause::StaleRoute, wait, at.now, effects);
+                self.pause_for(PauseCause::StaleRoute, wait, at);
             }
-            PeerCode::Unavailable => self.pause_passing(PauseCause::Unavailable, at, effects),
-            PeerCode::Overload => self.pause_passing(PauseCause::Overload, at, effects),
-            PeerCode::Unauthorized => self.halt_for(HaltReason::Unauthorized, at, effects),
-            PeerCode::Malformed => self.on_damaged(sent, at, effects),
+            PeerCode::Unavailable => self.pause_passing(PauseCause::Unavailable, at),
+            PeerCode::Overload => self.pause_passing(PauseCause::Overload, at),
+            PeerCode::Unauthorized => self.halt_for(HaltReason::Unauthorized, at),
+            PeerCode::Malformed => self.on_damaged(sent, at),
             PeerCode::UnsupportedKind | PeerCode::ProtocolVersion => {
-                self.halt_for(HaltReason::Unsupported, at, effects);
+                self.halt_for(HaltReason::Unsupported, at);
             }
             PeerCode::StorageFailed => {
                 // A full disk may have space again at any moment, so keep retrying. The failure is reported once.
-                self.pause_for(
-                    PauseCause::StorageFailed,
-                    at.limits.probe_max,
-                    at.now,
-                    effects,
-                );
+                self.pause_for(PauseCause::StorageFailed, at.limits.probe_max, at);
                 if !std::mem::replace(&mut self.storage_failed, true) {
-                    effects.halted = Some(HaltReason::Storage);
+                    at.effects.halted = Some(HaltReason::Storage);
                 }
             }
             PeerCode::FencedEpoch => {}
         }
     }
 
-    fn on_gap(&mut self, sent: Sent, expected: u64, at: &mut Context<'_>, effects: &mut Effects) {
+    fn on_gap(&mut self, sent: Sent, expected: u64, at: &mut Context<'_>) {
         self.is_known_to_take_it = true;
         self.is_started = true;
-        effects.is_fencing = true;
+        at.effects.is_fencing = true;
         self.damaged = 0;
         // The follower lacks the records from `expected` on, whatever it acknowledged before.
         if self.position.is_some_and(|position| position > expected) {
             self.position = Some(expected);
-            effects.moved = true;
+            at.effects.moved = true;
         }
         // None of the follower's records was compared with this log, and it starts above what this log is known
         // to cover: its trimmed prefix may be another leader's. Shipping from `expected` could leave an
@@ -292,11 +274,11 @@ impl Cursor {
         }
         if self.gaps >= at.limits.patience {
             self.gaps = 0;
-            self.pause_passing(PauseCause::GapLoop, at, effects);
+            self.pause_passing(PauseCause::GapLoop, at);
         }
     }
 
-    fn on_damaged(&mut self, sent: Sent, at: &mut Context<'_>, effects: &mut Effects) {
+    fn on_damaged(&mut self, sent: Sent, at: &mut Context<'_>) {
         if matches!(sent, Sent::Probe { .. }) && !self.probe_refused {
             // Some followers reject an empty batch. A batch with records serves as the probe instead.
             self.probe_refused = true;
@@ -308,24 +290,24 @@ impl Cursor {
         }
         self.damaged = 0;
         if self.is_known_to_take_it {
-            self.halt_for(HaltReason::Malformed, at, effects);
+            self.halt_for(HaltReason::Malformed, at);
         } else {
             // Older peers answer `Malformed` to a message kind that they do not know.
-            self.halt_for(HaltReason::Unsupported, at, effects);
+            self.halt_for(HaltReason::Unsupported, at);
         }
     }
 
-    fn on_lost(&mut self, sent: Sent, at: &mut Context<'_>, effects: &mut Effects) {
+    fn on_lost(&mut self, sent: Sent, at: &mut Context<'_>) {
         if sent == Sent::Rebuild {
-            return self.put_off_rebuild(at, effects);
+            return self.put_off_rebuild(at);
         }
-        self.pause_passing(PauseCause::Unreachable, at, effects);
+        self.pause_passing(PauseCause::Unreachable, at);
         if self.holds_slot {
-            effects.rebuild = Some(RebuildStep::Interrupted);
+            at.effects.rebuild = Some(RebuildStep::Interrupted);
         }
     }
 
-    fn on_rebuild_refused(&mut self, code: PeerCode, at: &mut Context<'_>, effects: &mut Effects) {
+    fn on_rebuild_refused(&mut self, code: PeerCode, at: &mut Context<'_>) {
         let is_shippable =
             self.position >= Some(at.log.base) && self.halted() == Some(HaltReason::NeedsBootstrap);
         let start = self.exchange.status().map_or(0, |it| it.base);
@@ -335,7 +317,7 @@ impl Cursor {
             PeerCode::LogConflict if is_shippable && start > at.log.base => {
                 (self.halt, self.exchange.allowed_start) = (None, start);
                 self.start_over();
-                effects.rebuild = Some(RebuildStep::Refused);
+                at.effects.rebuild = Some(RebuildStep::Refused);
             }
             PeerCode::UnsupportedKind | PeerCode::ProtocolVersion => {
                 // The follower does not support rebuilds, so it stays halted until an operator acts.
@@ -343,16 +325,16 @@ impl Cursor {
                     halt.is_asked = false;
                     halt.rebuild_at = MonoTime::from_micros(u64::MAX);
                 }
-                effects.rebuild = Some(RebuildStep::Refused);
+                at.effects.rebuild = Some(RebuildStep::Refused);
             }
             PeerCode::Unauthorized => {
-                effects.rebuild = Some(RebuildStep::Refused);
-                self.halt_for(HaltReason::Unauthorized, at, effects);
+                at.effects.rebuild = Some(RebuildStep::Refused);
+                self.halt_for(HaltReason::Unauthorized, at);
             }
             PeerCode::StorageFailed => {
                 // The follower's disk may have space again at any moment, so the retry delay does not grow.
                 self.refused_rebuilds.reset();
-                self.put_off_rebuild(at, effects);
+                self.put_off_rebuild(at);
             }
             PeerCode::StaleRoute
             | PeerCode::Unavailable
@@ -360,11 +342,11 @@ impl Cursor {
             | PeerCode::Malformed
             | PeerCode::LogGap
             | PeerCode::LogConflict
-            | PeerCode::FencedEpoch => self.put_off_rebuild(at, effects),
+            | PeerCode::FencedEpoch => self.put_off_rebuild(at),
         }
     }
 
-    fn put_off_rebuild(&mut self, at: &mut Context<'_>, effects: &mut Effects) {
+    fn put_off_rebuild(&mut self, at: &mut Context<'_>) {
         let wait = self
             .refused_rebuilds
             .next(at.limits.failed_base, at.limits.failed_max);
@@ -372,23 +354,18 @@ impl Cursor {
             halt.is_asked = false;
             halt.rebuild_at = at.now + wait;
         }
-        effects.rebuild = Some(RebuildStep::Refused);
+        at.effects.rebuild = Some(RebuildStep::Refused);
     }
 
-    pub(super) fn halt_for(
-        &mut self,
-        reason: HaltReason,
-        at: &mut Context<'_>,
-        effects: &mut Effects,
-    ) {
+    pub(super) fn halt_for(&mut self, reason: HaltReason, at: &mut Context<'_>) {
         self.discard();
         self.pause = None;
         self.must_offer = false;
-        effects.moved |= self.position.is_some();
-        effects.halted = Some(reason);
-        if self.holds_slot && effects.rebuild.is_none() {
+        at.effects.moved |= self.position.is_some();
+        at.effects.halted = Some(reason);
+        if self.holds_slot && at.effects.rebuild.is_none() {
             // The replica was halted again during its rebuild: this attempt ends, so that another rebuild can start.
-            effects.rebuild = Some(RebuildStep::Refused);
+            at.effects.rebuild = Some(RebuildStep::Refused);
         }
         let wait = match self.holds_slot {
             true => self
@@ -404,7 +381,7 @@ impl Cursor {
         });
     }
 
-    fn pause_passing(&mut self, cause: PauseCause, at: &mut Context<'_>, effects: &mut Effects) {
+    fn pause_passing(&mut self, cause: PauseCause, at: &mut Context<'_>) {
         let limits = at.limits;
         let wait = match at.log.is_probing {
             true => self.passing.next(limits.probe_base, limits.probe_max),
@@ -412,21 +389,15 @@ impl Cursor {
                 .passing
                 .next_jittered(limits.passing_base, limits.passing_max, at.random),
         };
-        self.pause_for(cause, wait, at.now, effects);
+        self.pause_for(cause, wait, at);
     }
 
-    fn pause_for(
-        &mut self,
-        cause: PauseCause,
-        wait: std::time::Duration,
-        now: MonoTime,
-        effects: &mut Effects,
-    ) {
+    fn pause_for(&mut self, cause: PauseCause, wait: std::time::Duration, at: &mut Context<'_>) {
         self.pause = Some(Pause {
-            until: now + wait,
+            until: at.now + wait,
             cause,
         });
-        effects.paused = Some(cause);
+        at.effects.paused = Some(cause);
     }
 
     pub(super) fn forget_faults(&mut self) {

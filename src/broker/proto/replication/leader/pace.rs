@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::proto::backoff::split_mix;
+use crate::proto::backoff::{doubled, split_mix};
 
 /// A doubling wait with a ceiling.
 #[derive(Debug, Clone, Copy, Default)]
@@ -13,9 +13,9 @@ pub(super) struct Doubling {
 impl Doubling {
     /// The next wait of a schedule without jitter.
     pub(super) fn next(&mut self, base: Duration, max: Duration) -> Duration {
-        let factor = 1u32.checked_shl(self.times).unwrap_or(u32::MAX);
+        let wait = doubled(base, max, self.times);
         self.times = self.times.saturating_add(1);
-        base.saturating_mul(factor).min(max)
+        wait
     }
 
     /// The next wait, uniformly random below a doubling ceiling and at least a sixteenth of it. The jitter keeps all

@@ -3,9 +3,8 @@
 
 use std::time::Duration;
 
-use super::answers::{Answered, Effects};
-use super::cursor::{AskId, Cursor, LogView, Sent, Want};
-use crate::ids::Generation;
+use super::answers::{Answered, Context};
+use super::cursor::{AskId, Cursor, Sent, Want};
 use crate::proto::outcome::PeerCode;
 use crate::proto::replication::types::ReplicaStatus;
 use crate::proto::MonoTime;
@@ -163,10 +162,10 @@ impl Cursor {
     /// it.
     pub(super) fn on_exchange(
         &mut self,
-        (id, sent): (AskId, Sent),
+        id: AskId,
+        sent: Sent,
         answer: Answered,
-        (log, leading): (&LogView, Generation),
-        effects: &mut Effects,
+        cx: &mut Context<'_>,
     ) -> bool {
         use PeerCode::{LogConflict, Malformed, UnsupportedKind};
         let code = answer.code();
@@ -178,7 +177,7 @@ impl Cursor {
                     true => exchange.must_confirm = false,
                     false => exchange.must_ask = false,
                 }
-                self.on_status(status, log, leading, effects);
+                self.on_status(status, cx);
             }
             (Sent::Status { .. }, Answered::Ok { .. }, _)
             | (Sent::Status { .. }, _, Some(UnsupportedKind | Malformed)) => {
@@ -223,20 +222,14 @@ impl Cursor {
         true
     }
 
-    fn on_status(
-        &mut self,
-        status: ReplicaStatus,
-        log: &LogView,
-        leading: Generation,
-        effects: &mut Effects,
-    ) {
+    fn on_status(&mut self, status: ReplicaStatus, cx: &mut Context<'_>) {
         if !self.is_paused_for_storage() {
             self.forget_faults();
         }
-        effects.moved = true;
-        let is_ours = status.generation == Some(leading);
+        cx.effects.moved = true;
+        let is_ours = status.generation == Some(cx.generation);
         if status.commit > self.shipped || (is_ours && status.tail > self.shipped) {
-            effects.ahead = Some(status.tail);
+            cx.effects.ahead = Some(status.tail);
         }
         if self.position > Some(status.tail) {
             // The follower's log has shrunk, so its disk was replaced or restored.
@@ -244,7 +237,7 @@ impl Cursor {
         }
         // The follower would acknowledge all its records of this generation without comparing them, but a leader that
         // was restored from a backup may have written different records at the same offsets.
-        let first = status.generation_start.max(status.base).max(log.base);
+        let first = status.generation_start.max(status.base).max(cx.log.base);
         let last = status.tail.checked_sub(1).filter(|last| *last >= first);
         self.exchange.compare_at = last.filter(|_| is_ours && !self.is_started);
     }

@@ -9,15 +9,15 @@ use super::{
     decoded, message_to_json, number_of, payloads_to_json, refused, shard_to_json, wrong,
     LineError, Object,
 };
-use crate::ids::{CorrelationId, Generation};
+use crate::ids::CorrelationId;
 use crate::wire::client::messages::CacheCondition;
-use crate::wire::internal::extension::MAX_GENERATIONS;
+use crate::wire::internal::extension::{ExtensionSource, MAX_GENERATIONS};
 use crate::wire::internal::hex::{from_hex, to_hex};
 use crate::wire::internal::multi_publish::{ShardPublish, MAX_PUBLISHES};
+use crate::wire::internal::source::FieldSource;
 use crate::wire::internal::{
-    BackupAnswer, BackupOp, BackupRequest, Bootstrap, ConditionalOk, Credential, DecodeError,
-    Extension, ExtensionKind, Mark, MarkedRecords, Marks, Message, MultiPublish, RecordRole,
-    ReplicaLog, ReplicaStatus,
+    Credential, DecodeError, Extension, ExtensionKind, Mark, MarkedRecords, Marks, Message,
+    MultiPublish, RecordRole, ReplicaLog,
 };
 
 pub(super) fn decode(kind: ExtensionKind, correlation: CorrelationId, body: Bytes) -> Value {
@@ -161,87 +161,7 @@ fn role_to_json(role: RecordRole) -> Value {
     }
 }
 
-pub(super) fn from_json(kind: ExtensionKind, m: &Object<'_>) -> Result<Extension, LineError> {
-    let correlation = CorrelationId(m.number("correlation_id")?);
-    Ok(match kind {
-        ExtensionKind::MarkedRecords
-        | ExtensionKind::CommittedRecords
-        | ExtensionKind::LabelledRecords
-        | ExtensionKind::TimedRecords => Extension::Records(m.marked_records(kind)?),
-        ExtensionKind::ConditionalOp => {
-            let mut op = m.cache_op()?;
-            let credential = Some(m.str("credential")?).filter(|it| !it.is_empty());
-            op.credential = credential.map(Credential::new).transpose()?;
-            Extension::ConditionalOp(op, m.object("condition")?.condition()?)
-        }
-        ExtensionKind::ConditionalOk => Extension::ConditionalOk(ConditionalOk {
-            correlation,
-            applied: m.flag("applied")?,
-            version: m.nullable("version", Object::number)?,
-            value: m.nullable("value", Object::bytes)?,
-        }),
-        ExtensionKind::Status => Extension::Status {
-            correlation,
-            shard: m.shard()?,
-            log: m.log()?,
-            confirm: m.flag("confirm")?,
-        },
-        ExtensionKind::StatusOk => Extension::StatusOk {
-            correlation,
-            status: ReplicaStatus {
-                base: m.number("base_offset")?,
-                tail: m.number("log_end")?,
-                commit: m.number("commit_offset")?,
-                generation: m.nullable("generation", Object::number)?.map(Generation),
-                generation_start: m.number("generation_start")?,
-            },
-        },
-        ExtensionKind::Trim => Extension::Trim(Bootstrap {
-            correlation,
-            shard: m.shard()?,
-            log: m.log()?,
-            base_offset: m.offset("base_offset")?,
-        }),
-        ExtensionKind::Survey => Extension::Survey {
-            correlation,
-            known: m.number("known")?,
-        },
-        ExtensionKind::SurveyOk => Extension::SurveyOk {
-            correlation,
-            report: m.bytes("report")?,
-        },
-        ExtensionKind::Fence => Extension::Fence {
-            correlation,
-            shard: m.shard()?,
-            log: m.log()?,
-        },
-        ExtensionKind::Backup => Extension::Backup(BackupRequest {
-            correlation,
-            shard: m.shard()?,
-            log: m.log()?,
-            op: m.code("op", BackupOp::from_code)?,
-            offset: m.number("offset")?,
-            argument: m.number("argument")?,
-            data: m.bytes("data")?,
-        }),
-        ExtensionKind::BackupOk => Extension::BackupOk(
-            correlation,
-            BackupAnswer {
-                base: m.number("base_offset")?,
-                end: m.number("log_end")?,
-                data: m.bytes("data")?,
-            },
-        ),
-        ExtensionKind::MultiPublish => m.multi_publish(correlation)?,
-    })
-}
-
 impl Object<'_> {
-    fn flag(&self, field: &'static str) -> Result<bool, LineError> {
-        let flag = self.field(field)?.as_bool();
-        flag.ok_or(wrong(field, "true or false"))
-    }
-
     fn list(&self, field: &'static str, len: RangeInclusive<usize>) -> Result<&[Value], LineError> {
         match self.field(field)? {
             Value::Array(list) if len.contains(&list.len()) => Ok(list),
@@ -304,14 +224,31 @@ impl Object<'_> {
         let list = self.list("generations", 0..=MAX_GENERATIONS as usize)?;
         list.iter().map(entry).collect()
     }
+}
 
-    fn marked_records(&self, kind: ExtensionKind) -> Result<MarkedRecords, LineError> {
+impl ExtensionSource for Object<'_> {
+    fn conditional_op(&mut self, correlation: CorrelationId) -> Result<Extension, LineError> {
+        let mut op = self.bare_cache_op(correlation)?;
+        let credential = Some(self.str("credential")?).filter(|it| !it.is_empty());
+        op.credential = credential.map(Credential::new).transpose()?;
+        let condition = self.object("condition")?.condition()?;
+        Ok(Extension::ConditionalOp(op, condition))
+    }
+
+    fn marked_records(
+        &mut self,
+        kind: ExtensionKind,
+        correlation: CorrelationId,
+    ) -> Result<MarkedRecords, LineError> {
         let (log, commit) = match kind {
             ExtensionKind::MarkedRecords => (ReplicaLog::Stream, None),
             ExtensionKind::CommittedRecords => (self.log()?, Some(self.number("commit_offset")?)),
-            _ => (self.log()?, self.nullable("commit_offset", Self::number)?),
+            _ => (
+                self.log()?,
+                self.optional("commit_present", "commit_offset", Self::u64)?,
+            ),
         };
-        let mut records = self.records(log)?;
+        let mut records = self.batch(correlation, log)?;
         let marks = self.marks(kind, records.payloads.len())?;
         records.payloads = records.payloads.with_marks(marks);
         let generations = (kind >= ExtensionKind::LabelledRecords).then(|| self.generations());
@@ -322,16 +259,11 @@ impl Object<'_> {
         })
     }
 
-    fn multi_publish(&self, correlation: CorrelationId) -> Result<Extension, LineError> {
+    fn multi_publish(&mut self, correlation: CorrelationId) -> Result<Extension, LineError> {
         let mut publishes = Vec::new();
         for publish in self.list("publishes", 0..=MAX_PUBLISHES)? {
-            let it = Object::of(publish, "publishes")?;
-            publishes.push(ShardPublish {
-                correlation: CorrelationId(it.number("correlation_id")?),
-                shard: it.number("shard")?,
-                generation: Generation(it.number("generation")?),
-                payloads: it.payloads()?,
-            });
+            let mut it = Object::of(publish, "publishes")?;
+            publishes.push(ShardPublish::read(it.correlation()?, &mut it)?);
         }
         match publishes.first() {
             None => Ok(Extension::MultiPublishProbe(correlation)),
@@ -339,11 +271,7 @@ impl Object<'_> {
                 Err(wrong("correlation_id", "that of the first publish"))
             }
             Some(_) => Ok(Extension::MultiPublish(MultiPublish {
-                names: [
-                    self.text("tenant_id")?,
-                    self.text("namespace")?,
-                    self.text("stream")?,
-                ],
+                names: self.names()?,
                 credential: Credential::new(self.str("credential")?)?,
                 publishes: publishes.into(),
             })),

@@ -9,20 +9,18 @@ mod extension;
 use bytes::Bytes;
 use serde_json::{json, Map, Value};
 
-use super::codes::{AckMode, CacheOpKind, ErrorCode, ReplicaLog};
+use super::codes::ErrorCode;
 use super::decode::decode_frame;
 use super::encode::encode;
-use super::error::{DecodeError, EncodeError};
+use super::error::{BodyError, DecodeError, EncodeError};
+use super::extension::Extension;
 use super::header::HEADER_BYTES;
 use super::hex::{from_hex, to_hex, HexError};
 use super::kind::{ExtensionKind, Kind};
-use super::message::{
-    Bootstrap, CacheOk, CacheOp, ForwardPublish, Hello, Message, NotLeader, Rebuild, Records,
-    Refusal, ReplicateRefusal, ShardRef,
-};
+use super::message::{Message, Records, ShardRef};
 use super::payloads::Payloads;
+use super::source::FieldSource;
 use super::text::{Credential, Text};
-use crate::ids::{CorrelationId, Generation, Offset};
 
 /// One frame in hex to one JSON object: `{"ok":true,"kind":..,"message":{..}}`, with
 /// `checksum_ok` on records frames, or `{"ok":false,"error":..,"handling":..,"detail":..}`. A
@@ -75,12 +73,13 @@ pub fn encode_line(line: &str) -> Result<String, LineError> {
     let line = Object::of(&value, "line")?;
     let kind = line.number::<u16>("kind")?;
     if let Some(kind) = ExtensionKind::from_code(kind) {
-        let message = extension::from_json(kind, &line.object("message")?)?;
+        let message = Extension::read(kind, &mut line.object("message")?)?;
         return Ok(to_hex(&message.parts()?.concat()));
     }
     let kind = Kind::from_code(kind).ok_or(LineError::UnknownKind(kind))?;
-    let message = message_from_json(kind, &line.object("message")?)?;
-    Ok(to_hex(&encode(&message)?))
+    let mut fields = line.object("message")?;
+    let correlation = fields.correlation()?;
+    Ok(to_hex(&encode(&fields.message(kind, correlation)?)?))
 }
 
 /// Why a line gives no frame.
@@ -220,93 +219,6 @@ fn payloads_to_json(payloads: &Payloads) -> Value {
     payloads.iter().map(to_hex).collect()
 }
 
-fn message_from_json(kind: Kind, m: &Object<'_>) -> Result<Message, LineError> {
-    let correlation = CorrelationId(m.number("correlation_id")?);
-    let records = |log| m.records(log).map(Message::Records);
-    let bootstrap = |log| {
-        Ok(Message::Bootstrap(Bootstrap {
-            correlation,
-            log,
-            shard: m.shard()?,
-            base_offset: m.offset("base_offset")?,
-        }))
-    };
-    let refusal = || {
-        Ok::<_, LineError>(Refusal {
-            correlation,
-            code: m.code("code", ErrorCode::from_code)?,
-            detail: m.text("detail")?,
-        })
-    };
-    let hello = || {
-        Ok::<_, LineError>(Hello {
-            correlation,
-            node_id: m.text("node_id")?,
-        })
-    };
-    match kind {
-        Kind::ForwardPublish | Kind::AuthorizedForwardPublish => {
-            Ok(Message::ForwardPublish(ForwardPublish {
-                correlation,
-                shard: m.shard()?,
-                ack: m.code("ack", AckMode::from_code)?,
-                payloads: m.payloads()?,
-                credential: m.credential(kind)?,
-            }))
-        }
-        Kind::ForwardPublishOk => Ok(Message::ForwardPublishOk {
-            correlation,
-            first_offset: m.offset("first_offset")?,
-            last_offset: m.offset("last_offset")?,
-        }),
-        Kind::ForwardPublishError => refusal().map(Message::ForwardPublishError),
-        Kind::NotLeader => Ok(Message::NotLeader(NotLeader {
-            correlation,
-            node_id: m.text("node_id")?,
-            advertise_addr: m.text("advertise_addr")?,
-            generation: Generation(m.number("generation")?),
-        })),
-        Kind::Hello => hello().map(Message::Hello),
-        Kind::HelloOk => hello().map(Message::HelloOk),
-        Kind::ReplicateRecords => records(ReplicaLog::Stream),
-        Kind::ReplicateCacheRecords => records(ReplicaLog::Cache),
-        Kind::ReplicateGroupRecords => records(ReplicaLog::GroupCursors),
-        Kind::ReplicateDeadLetterRecords => records(ReplicaLog::GroupDeadLetters),
-        Kind::ReplicateCounterRecords => records(ReplicaLog::Counters),
-        Kind::ReplicateBootstrap => bootstrap(ReplicaLog::Stream),
-        Kind::ReplicateCacheBootstrap => bootstrap(ReplicaLog::Cache),
-        Kind::ReplicateGroupBootstrap => bootstrap(ReplicaLog::GroupCursors),
-        Kind::ReplicateDeadLetterBootstrap => bootstrap(ReplicaLog::GroupDeadLetters),
-        Kind::ReplicateCounterBootstrap => bootstrap(ReplicaLog::Counters),
-        Kind::ReplicateRebuild => Ok(Message::Rebuild(Rebuild {
-            correlation,
-            shard: m.shard()?,
-            log: m.log()?,
-            base_offset: m.offset("base_offset")?,
-        })),
-        Kind::ReplicateOk => Ok(Message::ReplicateOk {
-            correlation,
-            durable_offset: m.offset("durable_offset")?,
-        }),
-        Kind::ReplicateError => Ok(Message::ReplicateError(ReplicateRefusal {
-            correlation,
-            code: m.code("code", ErrorCode::from_code)?,
-            expected_offset: m.offset("expected_offset")?,
-            detail: m.text("detail")?,
-        })),
-        Kind::ForwardCacheOp | Kind::AuthorizedForwardCacheOp => {
-            let op = m.cache_op()?;
-            let credential = m.credential(kind)?;
-            Ok(Message::CacheOp(CacheOp { credential, ..op }))
-        }
-        Kind::ForwardCacheOk => Ok(Message::CacheOk(CacheOk {
-            correlation,
-            value: m.nullable("value", Object::bytes)?,
-        })),
-        Kind::ForwardCacheError => refusal().map(Message::CacheError),
-    }
-}
-
 fn wrong(field: &'static str, expected: &'static str) -> LineError {
     LineError::WrongType { field, expected }
 }
@@ -338,42 +250,39 @@ impl<'a> Object<'a> {
         self.field(field)?.as_str().ok_or(wrong(field, "a string"))
     }
 
-    fn text(&self, field: &'static str) -> Result<Text, LineError> {
-        Ok(Text::new(self.str(field)?)?)
-    }
-
     /// A number, as itself or as a decimal string.
     fn number<N: TryFrom<u64>>(&self, field: &'static str) -> Result<N, LineError> {
         number_of(self.field(field)?)
             .and_then(|number| N::try_from(number).ok())
             .ok_or(wrong(field, "an unsigned number of its width"))
     }
+}
 
-    fn log(&self) -> Result<ReplicaLog, LineError> {
-        self.code("log", ReplicaLog::from_code)
+impl FieldSource for Object<'_> {
+    type Error = LineError;
+
+    fn u64(&mut self, field: &'static str) -> Result<u64, LineError> {
+        self.number(field)
     }
 
-    fn offset(&self, field: &'static str) -> Result<Offset, LineError> {
-        self.number(field).map(Offset)
+    fn u32(&mut self, field: &'static str) -> Result<u32, LineError> {
+        self.number(field)
     }
 
-    fn code<C: TryFrom<u64> + Copy + Into<u16>, T>(
-        &self,
-        field: &'static str,
-        from_code: impl Fn(C) -> Option<T>,
-    ) -> Result<T, LineError> {
-        let code = self.number::<C>(field)?;
-        from_code(code).ok_or(LineError::UnknownCode {
-            field,
-            code: code.into(),
-        })
+    fn flag(&mut self, field: &'static str) -> Result<bool, LineError> {
+        let flag = self.field(field)?.as_bool();
+        flag.ok_or(wrong(field, "true or false"))
     }
 
-    fn bytes(&self, field: &'static str) -> Result<Bytes, LineError> {
+    fn text(&mut self, field: &'static str) -> Result<Text, LineError> {
+        Ok(Text::new(self.str(field)?)?)
+    }
+
+    fn bytes(&mut self, field: &'static str) -> Result<Bytes, LineError> {
         Ok(Bytes::from(from_hex(self.str(field)?)?))
     }
 
-    fn payloads(&self) -> Result<Payloads, LineError> {
+    fn payloads(&mut self) -> Result<Payloads, LineError> {
         let wrong = wrong("payloads", "a list of hex strings");
         let list = self.field("payloads")?.as_array().ok_or(wrong.clone())?;
         let mut payloads = Vec::with_capacity(list.len());
@@ -383,58 +292,38 @@ impl<'a> Object<'a> {
         Ok(Payloads::from_slices(payloads)?)
     }
 
-    fn nullable<T>(
-        &self,
-        field: &'static str,
-        read: impl Fn(&Self, &'static str) -> Result<T, LineError>,
-    ) -> Result<Option<T>, LineError> {
-        let is_present = !self.field(field)?.is_null();
-        is_present.then(|| read(self, field)).transpose()
-    }
-
-    fn records(&self, log: ReplicaLog) -> Result<Records, LineError> {
-        Ok(Records {
-            correlation: CorrelationId(self.number("correlation_id")?),
-            log,
-            shard: self.shard()?,
-            first_offset: self.offset("first_offset")?,
-            checksum: self.number("checksum")?,
-            payloads: self.payloads()?,
-        })
-    }
-
-    /// Without its credential.
-    fn cache_op(&self) -> Result<CacheOp, LineError> {
-        Ok(CacheOp {
-            correlation: CorrelationId(self.number("correlation_id")?),
-            shard: self.shard()?,
-            op: self.code("op", CacheOpKind::from_code)?,
-            key: self.text("key")?,
-            ttl_ms: self.number("ttl_ms")?,
-            value: self.bytes("value")?,
-            credential: None,
-        })
-    }
-
-    fn shard(&self) -> Result<ShardRef, LineError> {
-        let shard = self.object("shard")?;
-        Ok(ShardRef {
-            tenant: shard.text("tenant_id")?,
-            namespace: shard.text("namespace")?,
-            stream: shard.text("stream")?,
-            shard: shard.number("shard")?,
-            generation: Generation(shard.number("generation")?),
-        })
-    }
-
     /// The kind says whether there must be one; dropping one silently would send a weaker kind.
-    fn credential(&self, kind: Kind) -> Result<Option<Credential>, LineError> {
-        match kind {
-            Kind::AuthorizedForwardPublish | Kind::AuthorizedForwardCacheOp => {
-                Ok(Some(Credential::new(self.str("credential")?)?))
+    fn credential_of(&mut self, kind: Kind) -> Result<Option<Credential>, LineError> {
+        match kind.is_authorized() {
+            true => Ok(Some(Credential::new(self.str("credential")?)?)),
+            false if self.0.contains_key("credential") => {
+                Err(LineError::UnexpectedCredential(kind))
             }
-            _ if self.0.contains_key("credential") => Err(LineError::UnexpectedCredential(kind)),
-            _ => Ok(None),
+            false => Ok(None),
         }
+    }
+
+    fn code<T>(
+        &mut self,
+        field: &'static str,
+        from_code: impl Fn(u8) -> Option<T>,
+        _: impl Fn(u8) -> BodyError,
+    ) -> Result<T, Self::Error> {
+        let byte: u8 = self.number(field)?;
+        let code = byte.into();
+        from_code(byte).ok_or(LineError::UnknownCode { field, code })
+    }
+
+    fn error_code(&mut self) -> Result<ErrorCode, LineError> {
+        let (field, code) = ("code", self.number("code")?);
+        ErrorCode::from_code(code).ok_or(LineError::UnknownCode { field, code })
+    }
+
+    fn is_present(&mut self, _: &'static str, field: &'static str) -> Result<bool, LineError> {
+        Ok(!self.field(field)?.is_null())
+    }
+
+    fn shard_ref(&mut self) -> Result<ShardRef, LineError> {
+        self.object("shard")?.shard_fields()
     }
 }

@@ -50,9 +50,7 @@ impl Follower {
                 next_offset: state.tail,
                 durable_offset: state.durable_tail,
                 matched_offset: state.match_mark,
-                mark: None,
-                opening: None,
-                in_sync: None,
+                ..ShardSnapshot::default()
             }
         })
     }

@@ -406,10 +406,6 @@ impl Leader {
         {
             self.older.forgotten_until = cx.mono + takeover_wait(cx.limits.lease, true);
         }
-        let older = view
-            .nodes
-            .iter()
-            .filter(|(_, it)| !it.features.iter().any(|it| it == SHORT_LEASES));
-        self.older.nodes = older.map(|(id, _)| id.clone()).collect();
+        self.older.nodes = view.lacking(SHORT_LEASES).cloned().collect();
     }
 }

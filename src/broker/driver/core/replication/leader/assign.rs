@@ -13,8 +13,7 @@ use crate::driver::core::context::Context;
 use crate::driver::core::host::{Decision, Host, Storage};
 use crate::ids::{Generation, NodeId, ShardId};
 use crate::proto::replication::leader::{
-    takeover_wait, HaltReason, LogStart, MajorityAlone, OpeningPhase, ShardLeader, ShardSpec,
-    ShownMark,
+    takeover_wait, HaltReason, LogStart, OpeningPhase, ShardLeader, ShardSpec, ShownMark,
 };
 use crate::proto::replication::types::{log_word, logs_of};
 use crate::shared::ShardFailure;
@@ -233,11 +232,10 @@ impl Leader {
             Some((state, facts)) => led
                 .in_sync_spec(cx, state, self.numbers.next_range())
                 .and_then(|in_sync| {
-                    ShardLeader::begin_in_sync(spec, MajorityAlone, &starts, in_sync, facts)
+                    ShardLeader::begin_in_sync(spec, &starts, in_sync, facts)
                         .map_err(|it| it.to_string())
                 }),
-            None => ShardLeader::begin_unverified(spec, MajorityAlone, &starts)
-                .map_err(|it| it.to_string()),
+            None => ShardLeader::begin_unverified(spec, &starts).map_err(|it| it.to_string()),
         };
         match begun {
             Ok(mut machine) => {

@@ -105,11 +105,7 @@ impl<H: Host> Leading<'_, H> {
 
     /// Whether a follower of the log is known to be unable to store marks.
     pub(crate) fn has_old_follower(&self, log: LogRef) -> bool {
-        let led = self
-            .leader
-            .by_log
-            .get(&log)
-            .and_then(|(id, _)| self.leader.shards.get(*id));
+        let led = self.leader.shard_of(log);
         led.and_then(|led| led.machine.as_ref())
             .is_some_and(|it| it.has_old_follower())
     }
@@ -136,15 +132,16 @@ impl<H: Host> Leading<'_, H> {
     ) {
         let is_conditional =
             matches!(&response, Response::Stream(it) if !matches!(it, StreamReply::Produced(_)));
-        let ends = (end, if is_conditional { end } else { 0 });
-        self.acknowledge_conditional(log, ends, ticket, response, is_write);
+        let conditional_end = if is_conditional { end } else { 0 };
+        self.acknowledge_conditional(log, end, conditional_end, ticket, response, is_write);
     }
 
     /// [`Self::acknowledge`] for a reply that rests on the conditional writes below `conditional_end`.
     pub(crate) fn acknowledge_conditional(
         &mut self,
         log: LogRef,
-        (end, conditional_end): (u64, u64),
+        end: u64,
+        conditional_end: u64,
         ticket: Ticket,
         response: Response,
         is_write: bool,
@@ -309,8 +306,11 @@ impl Leader {
     }
 
     fn quorum_shard(&self, log: LogRef) -> Option<&LedShard> {
-        let (id, _) = self.by_log.get(&log)?;
-        self.shards.get(*id).filter(|led| led.needs_quorum(log))
+        self.shard_of(log).filter(|led| led.needs_quorum(log))
+    }
+
+    fn shard_of(&self, log: LogRef) -> Option<&LedShard> {
+        self.shards.get(self.by_log.get(&log)?.0)
     }
 }
 

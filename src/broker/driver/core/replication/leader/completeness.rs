@@ -36,7 +36,10 @@ impl Leader {
                 let reader = Reader::BeforeStart { led: id, epoch };
                 cx.read_disk(&shard, log, start - 1, 1, reader);
             }
-            (is_allowed, _) => self.judge_start(cx, (id, epoch), start, is_allowed),
+            (is_allowed, _) => {
+                let now = cx.mono;
+                self.drive(cx, id, |it| it.on_start_judged(start, is_allowed, now));
+            }
         }
     }
 
@@ -44,10 +47,11 @@ impl Leader {
     pub(crate) fn handle_before_start<H: Host>(
         &mut self,
         cx: &mut Context<H>,
-        led: (u64, u64),
+        id: u64,
+        epoch: u64,
         read: ReadResult,
     ) {
-        let (Some(shard), Ok(read)) = (self.shards.get(led.0).map(|it| &it.shard), read) else {
+        let (Some(shard), Ok(read)) = (self.shards.get(id).map(|it| &it.shard), read) else {
             return;
         };
         let (Some(label), Some(age_us)) = (
@@ -57,18 +61,8 @@ impl Leader {
             return;
         };
         let is_old = label.time_us.saturating_add(age_us) <= cx.agreed.steady_us() + AGE_MARGIN_US;
-        self.judge_start(cx, led, read.first_offset + 1, is_old);
-    }
-
-    fn judge_start<H: Host>(
-        &mut self,
-        cx: &mut Context<H>,
-        (id, epoch): (u64, u64),
-        start: u64,
-        is_allowed: bool,
-    ) {
         if let Some(machine) = self.machine(id, epoch) {
-            machine.on_start_judged(start, is_allowed, cx.mono);
+            machine.on_start_judged(read.first_offset + 1, is_old, cx.mono);
             self.run(cx, id);
         }
     }

@@ -97,21 +97,20 @@ impl Leader {
     /// Sets the gauges and lists the halted replicas.
     pub(crate) fn snapshot<H: Host>(&self, cx: &Context<H>) -> ReplicationSnapshot {
         let m = &cx.metrics;
-        let (mut led, mut open, mut lag, mut rebuilding) = (0, 0, 0, 0);
-        let mut halted = Vec::new();
+        let mut all = ReplicationSnapshot::default();
         let mut halted_count = 0;
         for shard in self.shards.values() {
-            led += 1;
+            all.shards_led += 1;
             let Some(machine) = &shard.machine else {
                 continue;
             };
-            open += u64::from(machine.is_open());
-            lag = lag.max(machine.lag());
-            rebuilding += machine.rebuilding() as u64;
+            all.shards_open += u64::from(machine.is_open());
+            all.lag_records = all.lag_records.max(machine.lag());
+            all.rebuilding += machine.rebuilding() as u64;
             for replica in machine.halted() {
                 halted_count += 1;
-                if halted.len() < MAX_LISTED_HALTS {
-                    halted.push(HaltedSnapshot {
+                if all.halted.len() < MAX_LISTED_HALTS {
+                    all.halted.push(HaltedSnapshot {
                         shard: format!("{:#}", shard.shard),
                         log: log_word(replica.log).to_owned(),
                         node: replica.follower.to_string(),
@@ -124,11 +123,11 @@ impl Leader {
             }
         }
 
-        m.replicated_shards_led.set(led);
-        m.replicated_shards_open.set(open);
-        m.replication_lag_records.set(lag);
+        m.replicated_shards_led.set(all.shards_led);
+        m.replicated_shards_open.set(all.shards_open);
+        m.replication_lag_records.set(all.lag_records);
         m.replicas_halted.set(halted_count);
-        m.replicas_rebuilding.set(rebuilding);
+        m.replicas_rebuilding.set(all.rebuilding);
         m.quorum_waiting.set(self.uncommitted() as u64);
         let behind = self.shards.values().flat_map(|led| {
             let nodes = led.machine.iter().flat_map(|it| it.behind(cx.mono));
@@ -137,15 +136,9 @@ impl Leader {
                 node: node.to_string(),
             })
         });
-        ReplicationSnapshot {
-            behind: behind.take(MAX_LISTED_BEHIND).collect(),
-            shards_led: led,
-            shards_open: open,
-            lag_records: lag,
-            rebuilding,
-            waiting_writes: self.uncommitted() as u64,
-            halted,
-        }
+        all.behind = behind.take(MAX_LISTED_BEHIND).collect();
+        all.waiting_writes = self.uncommitted() as u64;
+        all
     }
 
     pub(crate) fn in_sync(&self, shard: &ShardId) -> Option<Vec<String>> {

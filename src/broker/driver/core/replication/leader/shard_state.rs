@@ -49,7 +49,8 @@ pub(super) fn propose(
     cx: &mut Context<impl Host>,
     shard: &Arc<ShardId>,
     generation: Generation,
-    (number, change): (u64, Proposed),
+    number: u64,
+    change: Proposed,
 ) {
     tracing::debug!(%shard, %generation, ?change, "a change of the shard state is proposed");
     let shard = Arc::clone(shard);
@@ -110,8 +111,8 @@ impl Leader {
             return;
         };
         machine.review(cx.mono, |node| self.shipping.heard_at(node));
-        if let Some(proposal) = machine.poll_proposal() {
-            propose(cx, shard, machine.generation(), proposal);
+        if let Some((number, change)) = machine.poll_proposal() {
+            propose(cx, shard, machine.generation(), number, change);
         }
         if machine.is_draining() {
             self.draining.insert(id);
@@ -230,8 +231,8 @@ impl Leader {
         error: String,
     ) {
         if let Some(generation) = state_of(&cx.routes, shard).map(|state| state.generation) {
-            let refusal = (self.numbers.next_range(), Proposed::Refusal(error.clone()));
-            propose(cx, shard, generation, refusal);
+            let refusal = Proposed::Refusal(error.clone());
+            propose(cx, shard, generation, self.numbers.next_range(), refusal);
         }
         self.refuse_to_lead(cx, shard, error);
     }
@@ -258,8 +259,8 @@ impl Leader {
                     machine.on_log(kind, cx.storage.base(log), cx.storage.durable_tail(log));
                 }
                 machine.on_drained();
-                if let Some(proposal) = machine.poll_proposal() {
-                    propose(cx, &led.shard, machine.generation(), proposal);
+                if let Some((number, change)) = machine.poll_proposal() {
+                    propose(cx, &led.shard, machine.generation(), number, change);
                 }
             }
         }

@@ -300,17 +300,22 @@ impl<G: ReportGate> ShardLeader<G> {
             limits: &limits,
             now,
             random: &mut self.random,
+            effects: Effects::default(),
         };
         let had_answered = cursor.position.is_some();
-        let mut effects = cursor.on_answer(id, answer, &mut context);
-        if let (Answered::Status(status), None, true) = (answer, cursor.position, effects.moved) {
+        cursor.on_answer(id, answer, &mut context);
+        let is_unplaced = cursor.position.is_none() && context.effects.moved;
+        let mut has_shrunk = false;
+        if let (Answered::Status(status), true) = (answer, is_unplaced) {
             if own.is_accepted_loss(&status) {
-                effects.ahead = None;
-                cursor.halt_for(HaltReason::Diverged, &mut context, &mut effects);
+                context.effects.ahead = None;
+                cursor.halt_for(HaltReason::Diverged, &mut context);
             }
-            if had_answered {
-                self.on_shrunk(place);
-            }
+            has_shrunk = had_answered;
+        }
+        let effects = context.effects;
+        if has_shrunk {
+            self.on_shrunk(place);
         }
         self.apply_effects(at, follower, effects, slots);
         if at > 0 && matches!(answer, Answered::Status(_)) {
@@ -329,14 +334,10 @@ impl<G: ReportGate> ShardLeader<G> {
         let place = usize::from(follower.0);
         let log = self.logs[at].log;
         if effects.duplicate || (effects.ahead.is_some() && !self.is_verifying()) {
-            return self.close((place, at), effects.ahead, slots);
+            return self.close(place, at, effects.ahead, slots);
         }
         if let Some(reason) = effects.halted {
-            self.events.push_back(ShardEvent::Halted {
-                follower,
-                log,
-                reason,
-            });
+            self.note_halt(at, place, reason);
             self.free_slot_of_waiting(log, place, slots);
         }
         if let Some(cause) = effects.paused {
@@ -429,6 +430,14 @@ impl<G: ReportGate> ShardLeader<G> {
     /// Stops leading at this generation, and gives the slots of its unfinished rebuilds back to `slots`.
     pub fn retire(mut self, slots: &dyn RebuildSlots) {
         self.give_slots_back(slots);
+    }
+
+    fn note_halt(&mut self, at: usize, place: usize, reason: HaltReason) {
+        self.events.push_back(ShardEvent::Halted {
+            follower: FollowerIdx(place as u16),
+            log: self.logs[at].log,
+            reason,
+        });
     }
 
     fn give_slots_back(&mut self, slots: &dyn RebuildSlots) {

@@ -1,7 +1,7 @@
 //! The log start offsets of a stream's followers. The leader tells them how far they may trim. It rebuilds a
 //! follower that has trimmed too far, or that holds group positions without the dead letters they passed.
 
-use super::{FollowerIdx, ReportGate, ShardEvent, ShardLeader, ShippedLog};
+use super::{ReportGate, ShardLeader, ShippedLog};
 use crate::proto::replication::leader::answers::{Context, Effects};
 use crate::proto::replication::leader::cursor::{Cursor, Want};
 use crate::proto::replication::leader::halt::HaltReason;
@@ -114,14 +114,10 @@ impl<G: ReportGate> ShardLeader<G> {
             limits: &self.spec.limits,
             now,
             random: &mut self.random,
+            effects: Effects::default(),
         };
-        let (reason, shipped) = (HaltReason::NeedsBootstrap, &mut self.logs[at]);
-        shipped.cursors[place].halt_for(reason, &mut context, &mut Effects::default());
-        self.events.push_back(ShardEvent::Halted {
-            follower: FollowerIdx(place as u16),
-            log: shipped.log,
-            reason,
-        });
+        self.logs[at].cursors[place].halt_for(HaltReason::NeedsBootstrap, &mut context);
+        self.note_halt(at, place, HaltReason::NeedsBootstrap);
     }
 
     /// Whether the follower can be rebuilt without taking committed records off a majority. If not, it is kept

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::{FollowerIdx, RebuildSlots, ReportGate, ShardEvent, ShardLeader, ShardSpec};
+use super::{RebuildSlots, ReportGate, ShardEvent, ShardLeader, ShardSpec};
 use crate::proto::replication::leader::cursor::Cursor;
 use crate::proto::replication::leader::halt::HaltReason;
 use crate::proto::replication::leader::opening::{LeadRefusal, LogStart, Opening, OpeningPhase};
@@ -29,15 +29,15 @@ pub(super) struct Verifying {
     must_claim: bool,
 }
 
-impl<G: ReportGate> ShardLeader<G> {
+impl ShardLeader {
     /// As [`Self::begin`], for a leader whose logs may be incomplete. It first requests its
     /// followers' statuses, and stays closed while they show that it lacks committed records.
     pub(crate) fn begin_unverified(
         spec: ShardSpec,
-        gate: G,
+
         logs: &[LogStart],
     ) -> Result<Self, LeadRefusal> {
-        let mut leader = Self::begin(spec, gate, logs)?;
+        let mut leader = Self::begin(spec, super::MajorityAlone, logs)?;
         let followers = leader.spec.followers.len();
         if followers > 0 {
             let records: Vec<ShardEvent> = leader.events.drain(..).collect();
@@ -54,7 +54,9 @@ impl<G: ReportGate> ShardLeader<G> {
         }
         Ok(leader)
     }
+}
 
+impl<G: ReportGate> ShardLeader<G> {
     pub(crate) fn is_verifying(&self) -> bool {
         self.verifying.is_some()
     }
@@ -165,7 +167,8 @@ impl<G: ReportGate> ShardLeader<G> {
     /// that this leader lacks or, with `None`, follows another process with this node id.
     pub(super) fn close(
         &mut self,
-        (place, at): (usize, usize),
+        place: usize,
+        at: usize,
         theirs: Option<u64>,
         slots: &dyn RebuildSlots,
     ) {
@@ -187,12 +190,7 @@ impl<G: ReportGate> ShardLeader<G> {
         });
         if self.dispute != dispute {
             self.dispute = dispute;
-            let follower = FollowerIdx(place as u16);
-            self.events.push_back(ShardEvent::Halted {
-                follower,
-                log,
-                reason,
-            });
+            self.note_halt(at, place, reason);
         }
     }
 

@@ -51,8 +51,7 @@ impl Rig {
         in_sync: InSyncSpec,
         facts: FollowerFacts,
     ) -> Self {
-        let leader =
-            ShardLeader::begin_in_sync(spec, MajorityAlone, logs, in_sync, |_| facts).unwrap();
+        let leader = ShardLeader::begin_in_sync(spec, logs, in_sync, |_| facts).unwrap();
         let empty = ReplicaStatus::default();
         let replica = |&tail| {
             [

@@ -7,7 +7,7 @@ use crate::wire::internal::Payloads;
 fn unverified(start: u64, tail: u64) -> Lead {
     let mut lead = Lead::main(0, start, tail);
     let logs = [main_log(0, start, tail)];
-    lead.leader = ShardLeader::begin_unverified(spec(2, true), MajorityAlone, &logs).unwrap();
+    lead.leader = ShardLeader::begin_unverified(spec(2, true), &logs).unwrap();
     lead
 }
 
@@ -131,7 +131,7 @@ fn positions_that_only_a_follower_holds_are_rebuilt_unless_its_dead_letters_stay
         };
         let logs = [log(MAIN, 10), log(companions[0], 2), log(companions[1], 8)];
         let mut lead = Lead::with(spec(2, true), &logs);
-        lead.leader = ShardLeader::begin_unverified(spec(2, true), MajorityAlone, &logs).unwrap();
+        lead.leader = ShardLeader::begin_unverified(spec(2, true), &logs).unwrap();
         for (generation, tail) in [(1, 10), letters, positions] {
             let (log, asked) = lead.ask(B).expect("a status request");
             lead.answer_log(B, log, asked.id, holds(generation, tail));

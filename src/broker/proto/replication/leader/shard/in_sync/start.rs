@@ -10,11 +10,11 @@ use crate::proto::replication::leader::cursor::Want;
 use crate::proto::replication::leader::opening::{LeadRefusal, LogStart};
 use crate::proto::MonoTime;
 
-impl<G: ReportGate> ShardLeader<G> {
+impl ShardLeader {
     /// Starts leading a shard that has followers and whose state is on etcd. The `ReportGate` is not used.
     pub(crate) fn begin_in_sync(
         mut spec: ShardSpec,
-        gate: G,
+
         logs: &[LogStart],
         in_sync: InSyncSpec,
         facts_of: impl Fn(&NodeId) -> FollowerFacts,
@@ -23,7 +23,7 @@ impl<G: ReportGate> ShardLeader<G> {
         // (*probes*) are retried sooner.
         spec.limits.probe_base /= 8;
         let followers = spec.followers.iter().map(|_| Follower::default()).collect();
-        let mut leader = Self::begin_unverified(spec, gate, logs)?;
+        let mut leader = Self::begin_unverified(spec, logs)?;
         for (log, start) in leader.logs.iter_mut().zip(logs) {
             log.own.accept_loss(in_sync.accepted_loss, &start.state);
         }
@@ -36,7 +36,9 @@ impl<G: ReportGate> ShardLeader<G> {
         leader.on_facts(facts_of);
         Ok(leader)
     }
+}
 
+impl<G: ReportGate> ShardLeader<G> {
     /// Whether enough followers have sent a status to open the shard, and whether another is worth
     /// waiting for. `None` with a catalog file.
     pub(in super::super) fn witnesses(
