@@ -24,12 +24,8 @@ pub(crate) struct BlockingCore {
 
 impl BlockingCore {
     /// Continues the core log of `core`, with segments of the smallest size.
-    pub(crate) fn open(recovered: &RecoveredSet, core: u16) -> Result<Self, StorageError> {
-        Self::open_with(recovered, core, None)
-    }
-
-    /// Like `open`. With `scrub`, also starts the thread that indexes and scrubs the core's segments.
-    pub(crate) fn open_with(
+    /// With `scrub`, also starts the thread that indexes and scrubs the core's segments.
+    pub(crate) fn open(
         recovered: &RecoveredSet,
         core: u16,
         scrub: Option<Arc<ScrubGauges>>,

@@ -104,10 +104,9 @@ impl Layout {
         let root = self.core_logs();
         let mut cores = Vec::new();
         for entry in read_dir(&root)? {
-            let name = entry.to_str();
-            let core: Option<u16> = name.and_then(|name| name.parse().ok());
+            let core: Option<u16> = entry.parse().ok();
             // Ignore other spellings of the number, such as `01`, and entries that are not directories.
-            let Some(core) = core.filter(|core| name == Some(core.to_string().as_str())) else {
+            let Some(core) = core.filter(|core| entry == core.to_string()) else {
                 continue;
             };
             if is_dir(&root.join(&entry))? {
@@ -120,12 +119,8 @@ impl Layout {
 
     /// Sequence numbers of the segment files of a core, ascending.
     pub fn segments(&self, core: u16) -> Result<Vec<u64>, StorageError> {
-        let mut seqs = Vec::new();
-        for entry in read_dir(&self.core(core))? {
-            if let Some(seq) = entry.to_str().and_then(parse_segment_name) {
-                seqs.push(seq);
-            }
-        }
+        let names = read_dir(&self.core(core))?;
+        let mut seqs = Vec::from_iter(names.iter().filter_map(|name| parse_segment_name(name)));
         seqs.sort_unstable();
         Ok(seqs)
     }
@@ -134,8 +129,7 @@ impl Layout {
     /// remove it.
     pub fn check_files(&self, core: u16) -> Result<(), StorageError> {
         let dir = self.core(core);
-        for name in read_dir(&dir)? {
-            let Some(name) = name.to_str() else { continue };
+        for name in &read_dir(&dir)? {
             let path = dir.join(name);
             let found = match std::fs::metadata(&path) {
                 Ok(found) => found,
@@ -157,11 +151,8 @@ impl Layout {
 
     /// The segments of a core that an earlier recovery found shorter than they were created.
     pub fn shortened(&self, core: u16) -> Result<BTreeSet<u64>, StorageError> {
-        let names = read_dir(&self.core(core))?;
-        let names = names.iter().filter_map(|name| name.to_str());
-        Ok(names
-            .filter_map(|name| parse_name(name, ".short"))
-            .collect())
+        let names = read_dir(&self.core(core))?.into_iter();
+        Ok(names.filter_map(|it| parse_name(&it, ".short")).collect())
     }
 
     /// Removes the `.short` files of segments that have since been restored or removed. Otherwise recovery's own
@@ -194,16 +185,8 @@ impl Layout {
     /// The temporary files of a core directory: spares and unfinished rewrites.
     pub fn spares(&self, core: u16) -> Result<Vec<PathBuf>, StorageError> {
         let dir = self.core(core);
-        let names = read_dir(&dir)?;
-        let is_spare = |name: &&std::ffi::OsString| {
-            name.to_str()
-                .is_some_and(|name| name.starts_with("spare-") || name.starts_with("rewrite-"))
-        };
-        Ok(names
-            .iter()
-            .filter(is_spare)
-            .map(|name| dir.join(name))
-            .collect())
+        let spares = read_dir(&dir)?.into_iter().filter(|name| is_spare(name));
+        Ok(spares.map(|name| dir.join(name)).collect())
     }
 }
 
@@ -233,24 +216,23 @@ fn is_dir(path: &Path) -> Result<bool, StorageError> {
     }
 }
 
-fn read_dir(dir: &Path) -> Result<Vec<std::ffi::OsString>, StorageError> {
-    let entries = match std::fs::read_dir(dir) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(StorageError::io("listing", dir, error)),
+/// The names in `dir`, which may be missing. Names that are not UTF-8 are not the broker's and are left out.
+fn read_dir(dir: &Path) -> Result<Vec<String>, StorageError> {
+    let name = |entry: std::fs::DirEntry| entry.file_name().into_string().ok();
+    let names = match std::fs::read_dir(dir) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
+        all => all.and_then(|all| all.filter_map(|it| it.map(name).transpose()).collect()),
     };
-    entries
-        .map(|entry| {
-            entry
-                .map(|entry| entry.file_name())
-                .map_err(|error| StorageError::io("listing", dir, error))
-        })
-        .collect()
+    names.map_err(|error| StorageError::io("listing", dir, error))
 }
 
 /// Whether `name` is that of the `freed` list, a spare or an unfinished rewrite.
 fn is_name_of_file(name: &str) -> bool {
-    name == "freed" || name.starts_with("spare-") || name.starts_with("rewrite-")
+    name == "freed" || is_spare(name)
+}
+
+fn is_spare(name: &str) -> bool {
+    name.starts_with("spare-") || name.starts_with("rewrite-")
 }
 
 fn parse_segment_name(name: &str) -> Option<u64> {
@@ -412,21 +394,24 @@ impl Meta {
 
     fn write(&self, layout: &Layout) -> Result<(), StorageError> {
         let path = layout.meta();
-        let next = layout.dir().join("meta.next");
-        let write = || -> std::io::Result<()> {
-            let mut file = File::create(&next)?;
-            file.write_all(&self.encode())?;
-            file.sync_all()?;
-            std::fs::rename(&next, &path)?;
-            sync_dir(layout.dir())
-        };
-        write().map_err(|error| StorageError::io("writing", &path, error))
+        replace_file(&path, &self.encode())
+            .and_then(|()| sync_dir(layout.dir()))
+            .map_err(|error| StorageError::io("writing", &path, error))
     }
 }
 
 /// Makes a directory's entries durable.
 pub(crate) fn sync_dir(dir: &Path) -> std::io::Result<()> {
     File::open(dir)?.sync_all()
+}
+
+/// Replaces a file atomically. The change is durable once the caller has synced the directory.
+pub(crate) fn replace_file(path: &Path, content: &[u8]) -> std::io::Result<()> {
+    let next = path.with_extension("next");
+    let mut file = File::create(&next)?;
+    file.write_all(content)?;
+    file.sync_all()?;
+    std::fs::rename(&next, path)
 }
 
 /// Makes the entry of `dir` in `parent` durable. If the parent lacks read permission it cannot be opened for a sync,

@@ -92,6 +92,11 @@ pub enum StorageError {
 }
 
 impl StorageError {
+    pub(crate) fn unknown_version(file: impl Into<PathBuf>, found: u32) -> Self {
+        let (file, known) = (file.into(), crate::format::FORMAT_VERSION);
+        Self::UnknownVersion { file, found, known }
+    }
+
     pub(crate) fn io(what: &'static str, path: impl Into<PathBuf>, source: std::io::Error) -> Self {
         Self::Io {
             what,

@@ -107,6 +107,7 @@ pub mod sim;
 #[doc(hidden)]
 pub mod slab;
 pub mod stats;
+mod thread;
 #[doc(hidden)]
 pub mod usage;
 #[doc(hidden)]

@@ -138,6 +138,11 @@ impl LogName {
 }
 
 impl LogId {
+    /// Names the log in a report, by this id if its name is lost.
+    pub(crate) fn title(self, name: Option<&LogName>) -> String {
+        name.map_or_else(|| format!("log {:016x}", self.0), LogName::to_string)
+    }
+
     /// The id of a canonical encoding.
     pub fn of_encoded(encoded: &[u8]) -> Self {
         let digest = Sha256::digest(encoded);

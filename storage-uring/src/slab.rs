@@ -202,30 +202,25 @@ impl SlabWriter {
             len <= self.room(),
             "INV: only bytes of the slab are split off"
         );
-        let draft = Draft {
+        let draft = Draft(Region {
             slab: Arc::clone(&self.slab),
             start: self.used,
             len,
-        };
+        });
         self.used += len;
         draft
     }
 }
 
 /// The exclusive right to a part of a slab, until it is frozen.
-pub struct Draft {
-    slab: Arc<Slab>,
-    start: usize,
-    len: usize,
-}
+pub struct Draft(Region);
 
 impl Draft {
     /// The bytes.
     pub fn bytes_mut(&mut self) -> &mut [u8] {
+        let Region { slab, start, len } = &self.0;
         // SAFETY: a draft's range is split off its writer once and not shared before `freeze` consumes it.
-        unsafe {
-            std::slice::from_raw_parts_mut(self.slab.start.as_ptr().add(self.start), self.len)
-        }
+        unsafe { std::slice::from_raw_parts_mut(slab.start.as_ptr().add(*start), *len) }
     }
 
     /// Address for a kernel that will fill the bytes.
@@ -235,21 +230,17 @@ impl Draft {
 
     /// Number of bytes.
     pub fn len(&self) -> usize {
-        self.len
+        self.0.len()
     }
 
     /// Whether there are no bytes.
     pub fn is_empty(&self) -> bool {
-        self.len == 0
+        self.0.is_empty()
     }
 
     /// Makes the bytes immutable and shareable.
     pub fn freeze(self) -> Region {
-        Region {
-            slab: self.slab,
-            start: self.start,
-            len: self.len,
-        }
+        self.0
     }
 }
 

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use crate::format::extent::EXTENT_HEADER_BYTES;
 use crate::format::freed::FreedRun;
+use crate::format::group::GroupHeader;
 use crate::format::rewritten::{Rewritten, PIECE_HEADER_BYTES};
 use crate::name::LogId;
 use crate::rewrite::RewriteTotals;
@@ -67,6 +68,22 @@ pub struct GroupUse {
     pub time_us: u64,
     /// Length of the segment's file.
     pub file_bytes: u64,
+}
+
+impl GroupUse {
+    pub(crate) fn of(position: u64, header: &GroupHeader, file_bytes: u64) -> Self {
+        Self {
+            group: header.group,
+            link: header.link(),
+            end: position + header.total_len,
+            // A group of events alone must not raise the segment's time, which age-based retention goes by.
+            time_us: match header.records {
+                0 => 0,
+                _ => header.time_us,
+            },
+            file_bytes,
+        }
+    }
 }
 
 /// Caches the position of a log's entry in the current segment's list. The default refers to no segment.

@@ -128,6 +128,21 @@ impl ReadWalk {
         }
     }
 
+    /// Runs the whole walk, with blocking reads.
+    pub(crate) fn run(
+        mut self,
+        mut read: impl FnMut(WantedRead) -> Result<Bytes, ReadError>,
+    ) -> Result<ReadBatch, ReadError> {
+        let mut input = None;
+        loop {
+            match self.step(input)? {
+                WalkStep::Done(batch) => return Ok(batch),
+                WalkStep::Read(wanted) => input = Some((wanted, read(wanted)?)),
+            }
+        }
+    }
+
+    #[cfg(feature = "runtime")]
     pub(crate) fn log(&self) -> LogId {
         self.log
     }

@@ -143,7 +143,7 @@ fn run(dir: &Path, bench: AppendBench) -> Result<AppendReport> {
     }
     let (cpu, shards) = (bench.cpu, bench.shards);
     with_storage(config, cpu, shards, async move |storage, logs| {
-        Load::new(storage, logs, &bench).run().await
+        AppendLoad::new(storage, logs, &bench).run().await
     })
 }
 
@@ -153,7 +153,7 @@ struct Sent {
     appends: u32,
 }
 
-struct Load<'a> {
+struct AppendLoad<'a> {
     storage: &'a Storage,
     bench: &'a AppendBench,
     logs: Vec<LogRef>,
@@ -171,7 +171,7 @@ struct Load<'a> {
     records: u64,
 }
 
-impl<'a> Load<'a> {
+impl<'a> AppendLoad<'a> {
     fn new(storage: &'a Storage, logs: Vec<LogRef>, bench: &'a AppendBench) -> Self {
         Self {
             storage,

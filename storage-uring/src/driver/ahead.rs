@@ -13,6 +13,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::task::Waker;
 
+use super::ring::Slot;
 use crate::error::ReadError;
 use crate::format::record::RECORD_HEADER_BYTES;
 use crate::machine::{LogRef, ReadBatch};
@@ -51,13 +52,9 @@ pub(super) struct Ahead {
 }
 
 /// Receives the result of a read-ahead.
-#[derive(Default)]
-pub(super) struct AheadSlot {
-    pub result: Option<Result<ReadBatch, ReadError>>,
-    pub waker: Option<Waker>,
-}
+pub(super) type AheadSlot = Slot<Result<ReadBatch, ReadError>>;
 
-struct Entry {
+struct AheadEntry {
     ahead: Ahead,
     since_us: u64,
     slot: Rc<RefCell<AheadSlot>>,
@@ -65,7 +62,7 @@ struct Entry {
 
 #[derive(Default)]
 pub(super) struct ReadsAhead {
-    entries: Vec<Entry>,
+    entries: Vec<AheadEntry>,
     /// Log and offset where reads ended, oldest first.
     ends: VecDeque<(LogRef, u64)>,
     /// Number of read-aheads still in flight.
@@ -82,7 +79,7 @@ impl ReadsAhead {
         from: u64,
     ) -> Option<(Ahead, Rc<RefCell<AheadSlot>>)> {
         let at = self.position(version, from)?;
-        let Entry { ahead, slot, .. } = self.entries.swap_remove(at);
+        let AheadEntry { ahead, slot, .. } = self.entries.swap_remove(at);
         Some((ahead, slot))
     }
 
@@ -162,8 +159,8 @@ impl ReadsAhead {
             let stale = self.entries.iter().position(|it| it.is_stale(now_us))?;
             self.entries.swap_remove(stale);
         }
-        let slot = Rc::new(RefCell::new(AheadSlot::default()));
-        self.entries.push(Entry {
+        let slot = Slot::new(None);
+        self.entries.push(AheadEntry {
             ahead,
             since_us: now_us,
             slot: Rc::clone(&slot),
@@ -177,21 +174,17 @@ impl ReadsAhead {
         if !self.has_room(ahead.bytes) {
             return;
         }
-        let slot = AheadSlot {
-            result: Some(Ok(rest)),
-            waker: None,
-        };
-        self.entries.push(Entry {
+        self.entries.push(AheadEntry {
             ahead,
             since_us: now_us,
-            slot: Rc::new(RefCell::new(slot)),
+            slot: Slot::new(Some(Ok(rest))),
         });
     }
 
     /// Reserves `more` bytes for a stretch in flight, and returns whether they fit. A stretch that a reader has taken
     /// is not limited.
     pub(super) fn grow(&mut self, slot: &Rc<RefCell<AheadSlot>>, more: u64) -> bool {
-        let is_it = |entry: &Entry| Rc::ptr_eq(&entry.slot, slot);
+        let is_it = |entry: &AheadEntry| Rc::ptr_eq(&entry.slot, slot);
         let Some(at) = self.entries.iter().position(is_it) else {
             return true;
         };
@@ -217,11 +210,7 @@ impl ReadsAhead {
         result: Result<ReadBatch, ReadError>,
     ) {
         self.running -= 1;
-        let mut slot = slot.borrow_mut();
-        slot.result = Some(result);
-        if let Some(waker) = slot.waker.take() {
-            waker.wake();
-        }
+        slot.borrow_mut().fill(result);
     }
 
     /// Whether no read-ahead is in flight.
@@ -230,7 +219,7 @@ impl ReadsAhead {
     }
 }
 
-impl Entry {
+impl AheadEntry {
     fn is_stale(&self, now_us: u64) -> bool {
         self.slot.borrow().result.is_some() && now_us >= self.since_us + STALE_AFTER_US
     }

@@ -22,14 +22,14 @@ const BLOCK_BYTES: u64 = ALIGN as u64;
 pub(super) type FileId = u64;
 
 /// The cached blocks at both ends of a file range, and the missing part between them.
-pub(super) struct Held {
+pub(super) struct CachedBlocks {
     before: Vec<Bytes>,
     /// The byte range of the file that must be read.
     pub missing: Range<u64>,
     after: Vec<Bytes>,
 }
 
-impl Held {
+impl CachedBlocks {
     /// Joins the cached blocks with `read`, the missing part. A short `read` means end of file, and ends the result.
     pub(super) fn with(self, read: Bytes) -> Bytes {
         let is_whole = read.len() as u64 == self.missing.end - self.missing.start;
@@ -64,7 +64,7 @@ pub(super) struct SharedBlocks {
 
 impl SharedBlocks {
     /// Looks up the cached blocks at both ends of an aligned range.
-    pub(super) fn look_up(&mut self, file: FileId, range: Range<u64>) -> Held {
+    pub(super) fn look_up(&mut self, file: FileId, range: Range<u64>) -> CachedBlocks {
         self.was_used = true;
         let block = |position| self.blocks.get(&(file, position)).cloned();
         let (mut before, mut missing, mut after) = (Vec::new(), range, Vec::new());
@@ -80,7 +80,7 @@ impl SharedBlocks {
             }
         }
         after.reverse();
-        Held {
+        CachedBlocks {
             before,
             missing,
             after,

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use super::ahead::ReadsAhead;
-use super::opener::{Opener, Request};
+use super::opener::{Opener, OpenerRequest};
 use super::reading::Reading;
 use super::retired::RetiredCores;
-use super::rewriting::Rewriting;
+use super::rewriting::PendingRewrite;
 use super::ring::{ring_bell, Done, Op, ReadOp, Ring};
 use crate::config::{StorageConfig, SyncMethod};
 use crate::error::{LogError, StorageError};
@@ -51,7 +51,7 @@ pub(super) struct Core {
     pub(super) pool: SegmentPool,
     pub(super) scrubber: Scrubber,
     pub(super) scrub: Arc<ScrubGauges>,
-    recovered: Arc<RecoveredSet>,
+    pub(super) recovered: Arc<RecoveredSet>,
     faults: Option<FaultState>,
     /// Segments that may still be written to.
     pub(super) files: HashMap<u64, Rc<File>>,
@@ -61,7 +61,7 @@ pub(super) struct Core {
     pub(super) met: super::damage::FoundDamage,
     retired: Option<RetiredCores>,
     requested: usize,
-    has_pool_event: bool,
+    pub(super) has_pool_event: bool,
     done: Vec<Done>,
     /// Results that an injected fault holds back, with the time they are due.
     delayed: Vec<(Instant, Done)>,
@@ -70,9 +70,9 @@ pub(super) struct Core {
     /// The time set by `set_retention_time`, and the monotonic time of that call, in microseconds.
     retention_time: Option<(u64, u64)>,
     timer_armed: bool,
-    stopped: bool,
+    pub(super) stopped: bool,
     leaving: Option<PendingFree>,
-    pub(super) rewriting: Rewriting,
+    pub(super) rewriting: PendingRewrite,
     /// Serial numbers of the reads in flight.
     pub(super) reads_in_flight: BTreeSet<u64>,
     pub(super) next_read: u64,
@@ -116,7 +116,7 @@ impl Core {
             timer_armed: false,
             stopped: false,
             leaving: None,
-            rewriting: Rewriting::default(),
+            rewriting: PendingRewrite::default(),
             reads_in_flight: BTreeSet::new(),
             next_read: 0,
             reads: 0,
@@ -125,18 +125,6 @@ impl Core {
             read_bytes: 0,
             config,
         })
-    }
-
-    pub(super) fn clone_eventfd(&self) -> std::io::Result<OwnedFd> {
-        self.ring.clone_eventfd()
-    }
-
-    pub(super) fn recovered(&self) -> &RecoveredSet {
-        &self.recovered
-    }
-
-    pub(super) fn has_pool_event(&self) -> bool {
-        self.has_pool_event
     }
 
     /// The monotonic time for an append. Only the commit delay uses it, so without one the clock is not read.
@@ -161,14 +149,6 @@ impl Core {
     pub(super) fn stop(&mut self) {
         self.stopped = true;
         self.ring.ring_bell();
-    }
-
-    pub(super) fn is_stopped(&self) -> bool {
-        self.stopped
-    }
-
-    pub(super) fn max_transfer_bytes(&self) -> usize {
-        self.config.max_transfer_bytes
     }
 
     pub(super) fn open_log(&mut self, name: &LogName) -> Result<LogRef, LogError> {
@@ -212,7 +192,7 @@ impl Core {
         self.update_pool_gauges();
         self.submit();
         if let Some(slab) = self.machine.poll_unfaulted() {
-            self.reading.opener.request(Request::FaultIn(slab));
+            self.reading.opener.request(OpenerRequest::FaultIn(slab));
         }
     }
 
@@ -267,21 +247,15 @@ impl Core {
 
     /// Hands the segment that is being freed to the segment thread, once no read can be using it.
     fn give_back(&mut self) {
-        let Some(leaving) = &self.leaving else { return };
-        let oldest_read = self.reads_in_flight.first();
-        if oldest_read.is_some_and(|serial| *serial < leaving.reads_before) {
-            return;
-        }
-        let Some(PendingFree {
-            segment, record, ..
-        }) = self.leaving.take()
-        else {
+        let reads = &self.reads_in_flight;
+        let is_unread = |it: &mut PendingFree| reads.first().is_none_or(|n| *n >= it.reads_before);
+        let Some(leaving) = self.leaving.take_if(is_unread) else {
             return;
         };
-        let core = self.config.core_index;
+        let (core, segment) = (self.config.core_index, leaving.segment);
         self.reading.forget(core, segment);
         self.files.remove(&segment);
-        if !self.pool.request_free(segment, record) {
+        if !self.pool.request_free(segment, leaving.record) {
             self.machine.on_free_failed();
         }
     }
@@ -334,11 +308,7 @@ impl Core {
     fn take_results(&mut self) {
         if !self.delayed.is_empty() {
             let now = Instant::now();
-            let (due, later) = std::mem::take(&mut self.delayed)
-                .into_iter()
-                .partition(|(due, _)| *due <= now);
-            self.delayed = later;
-            let due: Vec<(Instant, Done)> = due;
+            let due = Vec::from_iter(self.delayed.extract_if(.., |(due, _)| *due <= now));
             for (_, done) in due {
                 self.take_result(done);
             }
@@ -366,31 +336,19 @@ impl Core {
 
     fn take_result(&mut self, done: Done) {
         let now = self.now_us();
+        let result = usize::try_from(done.result).map_err(|_| -done.result);
         match done.op {
             Op::Write { action, .. } => {
                 let Action::Write { id, .. } = action else {
                     return;
                 };
-                let result = usize::try_from(done.result).map_err(|_| -done.result);
                 self.machine.on_write_done(id, &action, result, now);
             }
-            Op::Flush { id, .. } => {
-                let result = if done.result < 0 {
-                    Err(-done.result)
-                } else {
-                    Ok(())
-                };
-                self.machine.on_flush_done(id, result, now);
-            }
+            Op::Flush { id, .. } => self.machine.on_flush_done(id, result.map(drop), now),
             Op::Read(ReadOp { draft, slot, .. }) => {
-                let result = usize::try_from(done.result)
-                    .map_err(|_| std::io::Error::from_raw_os_error(-done.result));
+                let result = result.map_err(std::io::Error::from_raw_os_error);
                 self.read_failures += u64::from(result.is_err());
-                let mut slot = slot.borrow_mut();
-                slot.result = Some((draft, result));
-                if let Some(waker) = slot.waker.take() {
-                    waker.wake();
-                }
+                slot.borrow_mut().fill((draft, result));
             }
         }
     }
@@ -422,7 +380,9 @@ impl Core {
                 }
                 PoolEvent::NotFreed => self.machine.on_free_failed(),
                 PoolEvent::Rewritten(rewritten) => self.rewriting.done = Some(rewritten),
-                PoolEvent::NotRewritten { seq, fault } => self.on_not_rewritten(seq, fault),
+                PoolEvent::NotRewritten { seq, fault } => {
+                    self.machine.on_rewrite_failed(seq, fault)
+                }
                 PoolEvent::Failed(reason) => self.machine.fail(reason),
             }
         }
@@ -457,10 +417,7 @@ impl Core {
                             .fail(format!("segment {segment} is not open for a flush"));
                         continue;
                     };
-                    let fault = self
-                        .faults
-                        .as_mut()
-                        .and_then(|faults| faults.next(FaultOp::Flush, false));
+                    let fault = self.next_fault(FaultOp::Flush, false);
                     self.start(Op::Flush { id, file }, fault);
                 }
                 Action::Free { segment, record } => {
@@ -492,10 +449,7 @@ impl Core {
             return;
         };
         let syncs = self.config.sync == SyncMethod::ODsync;
-        let fault = self
-            .faults
-            .as_mut()
-            .and_then(|faults| faults.next(FaultOp::Write, syncs));
+        let fault = self.next_fault(FaultOp::Write, syncs);
         if let Some(FaultEffect::Short(bytes)) = fault {
             len = bytes.min(len);
         }
@@ -522,10 +476,7 @@ impl Core {
 
     /// Starts a disk read of records that are no longer in memory.
     pub(super) fn start_read(&mut self, read: ReadOp) {
-        let fault = self
-            .faults
-            .as_mut()
-            .and_then(|faults| faults.next(FaultOp::Read, false));
+        let fault = self.next_fault(FaultOp::Read, false);
         self.reads += 1;
         self.read_bytes += read.len as u64;
         self.start(Op::Read(read), fault);
@@ -541,8 +492,8 @@ impl Core {
         }
     }
 
-    pub(super) fn read_buffer(&mut self, len: usize) -> Draft {
-        self.reading.buffer(len)
+    fn next_fault(&mut self, op: FaultOp, syncs: bool) -> Option<FaultEffect> {
+        self.faults.as_mut()?.next(op, syncs)
     }
 
     fn ask_for_segments(&mut self) {
@@ -611,11 +562,7 @@ impl Core {
 /// Identifies an operation while it is in the kernel, by the memory or file it works on.
 fn op_key(op: &Op) -> usize {
     match op {
-        Op::Write {
-            action: Action::Write { data, .. },
-            ..
-        } => data.as_ptr() as usize,
-        Op::Write { .. } => 0,
+        Op::Write { action, .. } => action.as_write().map_or(0, |(.., it)| it.as_ptr() as usize),
         Op::Flush { file, .. } => Rc::as_ptr(file) as usize,
         Op::Read(read) => Rc::as_ptr(&read.slot) as usize,
     }

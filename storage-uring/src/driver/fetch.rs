@@ -11,7 +11,7 @@ use std::task::Poll;
 use bytes::Bytes;
 
 use super::reading::OpenSegment;
-use super::ring::{ReadOp, ReadSlot};
+use super::ring::{ReadOp, Slot};
 use super::Shared;
 use crate::error::ReadError;
 use crate::format::ALIGN;
@@ -140,12 +140,12 @@ async fn transfer(
         .map_err(|_| ReadError::Io("a read too large for memory".to_owned()))?;
     let (step, mut draft) = {
         let mut core = shared.core.borrow_mut();
-        (core.max_transfer_bytes(), core.read_buffer(total))
+        (core.config.max_transfer_bytes, core.reading.buffer(total))
     };
     let mut done = 0;
     while done < total {
         let len = step.min(total - done);
-        let slot = Rc::new(RefCell::new(ReadSlot::default()));
+        let slot = Slot::new(None);
         shared.core.borrow_mut().start_read(ReadOp {
             file: Rc::clone(file),
             position: position + done as u64,
@@ -154,7 +154,7 @@ async fn transfer(
             len,
             slot: Rc::clone(&slot),
         });
-        let (back, result) = wait(&slot).await;
+        let (back, result) = poll_fn(|cx| slot.borrow_mut().poll(cx.waker())).await;
         draft = back;
         let read = result.map_err(io)?;
         done += read;
@@ -164,18 +164,4 @@ async fn transfer(
         }
     }
     Ok(Bytes::from_owner(draft.freeze().part(0, done)))
-}
-
-async fn wait(slot: &Rc<RefCell<ReadSlot>>) -> (Draft, std::io::Result<usize>) {
-    poll_fn(|cx| {
-        let mut slot = slot.borrow_mut();
-        match slot.result.take() {
-            Some(result) => Poll::Ready(result),
-            None => {
-                slot.waker = Some(cx.waker().clone());
-                Poll::Pending
-            }
-        }
-    })
-    .await
 }

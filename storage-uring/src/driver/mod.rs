@@ -66,7 +66,7 @@ impl Storage {
         config.check()?;
         let mut core = Core::open(config, recovered)?;
         core.adopt_logs();
-        let eventfd = core.clone_eventfd().and_then(EventFd::new);
+        let eventfd = core.ring.clone_eventfd().and_then(EventFd::new);
         let eventfd = eventfd.map_err(StorageError::Ring)?;
         let shared = Rc::new(Shared {
             core: RefCell::new(core),
@@ -79,8 +79,8 @@ impl Storage {
         spawn_local(reclaim(Rc::downgrade(&shared))).detach();
         let storage = Self { shared };
         loop {
-            storage.turn();
-            if storage.shared.core.borrow().has_pool_event() {
+            storage.kick();
+            if storage.shared.core.borrow().has_pool_event {
                 break;
             }
             storage.shared.progress.wait_take().await;
@@ -90,7 +90,7 @@ impl Storage {
 
     /// What recovery found, over all cores.
     pub fn recovery_report(&self) -> RecoveryReport {
-        self.shared.core.borrow().recovered().report().clone()
+        self.shared.core.borrow().recovered.report().clone()
     }
 
     /// Opens a log; an empty one when it was never written. No I/O.
@@ -101,7 +101,7 @@ impl Storage {
     /// Names of the logs that recovery found, on any core. After the number of cores has changed, each core must open
     /// those that are now its own: until then their segments are kept.
     pub fn recovered_logs(&self) -> Vec<LogName> {
-        self.shared.core.borrow().recovered().log_names()
+        self.shared.core.borrow().recovered.log_names()
     }
 
     /// Open logs that recovery refused or in which a read found damage, each with a description.
@@ -125,7 +125,7 @@ impl Storage {
     pub fn unattributed_loss(&self) -> Option<String> {
         let core = self.shared.core.borrow();
         let seed = core
-            .recovered()
+            .recovered
             .unknown_seed(core.config.core_index, Some(core.config.core_count));
         seed.damage.as_deref().map(str::to_owned)
     }
@@ -203,7 +203,7 @@ impl Storage {
         let range = machine.append_with_reserve(log, generation, times, payloads, labels, token)?;
         if core.has_early_commit() {
             drop(core);
-            self.turn();
+            self.kick();
         }
         Ok(range)
     }
@@ -235,12 +235,12 @@ impl Storage {
 
     /// Starts the commits that are due, as far as `commits_in_flight` allows.
     pub fn kick(&self) {
-        self.turn();
+        turn(&self.shared);
     }
 
     /// Moves the waiting completions to the end of `out`, in append order.
     pub fn poll_completions(&self, out: &mut Vec<Completion>) {
-        self.turn();
+        self.kick();
         self.machine_mut().take_completions(out);
     }
 
@@ -357,9 +357,7 @@ impl Storage {
     /// event.
     pub fn poll_raised(&self, out: &mut Vec<LogRef>) {
         let mut core = self.shared.core.borrow_mut();
-        while let Some(log) = core.machine.poll_raised() {
-            out.push(log);
-        }
+        out.extend(std::iter::from_fn(|| core.machine.poll_raised()));
     }
 
     /// Durable records from memory; `None` when they are not there.
@@ -430,14 +428,14 @@ impl Storage {
     /// restart.
     pub fn fail(&self, reason: String) {
         self.machine_mut().fail(reason);
-        self.turn();
+        self.kick();
     }
 
     /// Commits everything queued and writes the closing group. Completions can still be polled afterwards.
     pub async fn close(&self) -> Result<(), StorageError> {
         self.machine_mut().request_close();
         loop {
-            self.turn();
+            self.kick();
             if self.machine().is_closed() {
                 break;
             }
@@ -445,7 +443,7 @@ impl Storage {
         }
         // Running read-aheads would keep the storage, and its directory's lock, alive.
         while !self.shared.core.borrow().ahead.is_idle() {
-            self.turn();
+            self.kick();
             yield_now().await;
         }
         let watcher = self.shared.watcher.borrow_mut().take();
@@ -465,10 +463,6 @@ impl Storage {
 
     fn machine_mut(&self) -> RefMut<'_, CommitMachine> {
         RefMut::map(self.shared.core.borrow_mut(), |core| &mut core.machine)
-    }
-
-    fn turn(&self) {
-        turn(&self.shared);
     }
 }
 
@@ -499,7 +493,7 @@ fn turn(shared: &Rc<Shared>) {
 /// Runs the reclaim sweep and the read caches' housekeeping every tick, for as long as the storage is open.
 async fn reclaim(shared: Weak<Shared>) {
     while let Some(shared) = shared.upgrade() {
-        if shared.core.borrow().is_stopped() {
+        if shared.core.borrow().stopped {
             break;
         }
         shared.core.borrow_mut().reclaim();
@@ -521,7 +515,7 @@ async fn watch(mut eventfd: EventFd, shared: Weak<Shared>) {
         let Some(shared) = shared.upgrade() else {
             break;
         };
-        if shared.core.borrow().is_stopped() {
+        if shared.core.borrow().stopped {
             break;
         }
         turn(&shared);

@@ -23,7 +23,7 @@ const QUEUE: usize = 1024;
 
 pub(super) type Opened = io::Result<(File, Option<Arc<RewrittenMap>>)>;
 
-pub(super) enum Request {
+pub(super) enum OpenerRequest {
     /// Opens a segment. If it has been rewritten, also passes the last known map from original to new positions.
     Open(Key, Option<Arc<RewrittenMap>>),
     Close(File),
@@ -31,7 +31,7 @@ pub(super) enum Request {
 }
 
 pub(super) struct Opener {
-    requests: Option<Sender<Request>>,
+    requests: Option<Sender<OpenerRequest>>,
     /// One result for each `Open` request, so the number of reads in flight bounds this channel's length.
     pub opened: Receiver<(Key, Opened)>,
     thread: Option<JoinHandle<()>>,
@@ -49,12 +49,11 @@ impl Opener {
         let recovered = Arc::clone(recovered);
         let mut faults = FaultState::new(faults.unwrap_or_default());
         let run = move || {
-            shard_executor::topology::leave_data_cpus();
             for request in inbox {
                 match request {
-                    Request::Close(file) => drop(file),
-                    Request::FaultIn(slab) => slab.fault_in(),
-                    Request::Open(key, map) => {
+                    OpenerRequest::Close(file) => drop(file),
+                    OpenerRequest::FaultIn(slab) => slab.fault_in(),
+                    OpenerRequest::Open(key, map) => {
                         let result = faults
                             .error_of_next(FaultOp::Open)
                             .and_then(|()| open(&recovered, key, map));
@@ -65,45 +64,31 @@ impl Opener {
                 }
             }
         };
-        let thread = std::thread::Builder::new()
-            .name("felix-open".to_owned())
-            .spawn(run);
-        let thread = thread.map_err(|error| StorageError::SegmentThread(error.to_string()))?;
         Ok(Self {
             requests: Some(requests),
             opened,
-            thread: Some(thread),
+            thread: Some(crate::thread::spawn("felix-open", run)?),
         })
     }
 
     /// Queues a request. Returns false if the queue is full.
-    pub(super) fn request(&self, request: Request) -> bool {
+    pub(super) fn request(&self, request: OpenerRequest) -> bool {
         self.requests
             .as_ref()
             .is_some_and(|it| it.try_send(request).is_ok())
     }
 }
 
-fn open(recovered: &RecoveredSet, (core, seq): Key, map: Option<Arc<RewrittenMap>>) -> Opened {
-    let dir = &recovered.data_dir;
-    let map = map.or_else(|| recovered.rewritten_map(core, seq));
-    SegmentFile::open(
-        &dir.layout.segment(core, seq),
-        &dir.meta.uuid,
-        seq,
-        map.as_ref(),
-    )?
-    .into_parts()
+fn open(recovered: &RecoveredSet, key: Key, map: Option<Arc<RewrittenMap>>) -> Opened {
+    let (dir, (core, seq)) = (&recovered.data_dir, key);
+    let map = map.as_ref().or(recovered.maps.get(&key));
+    SegmentFile::open(&dir.layout.segment(core, seq), &dir.meta.uuid, seq, map)?.into_parts()
 }
 
 impl Drop for Opener {
     fn drop(&mut self) {
         self.requests = None;
-        if self
-            .thread
-            .take()
-            .is_some_and(|thread| thread.join().is_err())
-        {
+        if self.thread.take().is_some_and(|it| it.join().is_err()) {
             tracing::error!("the thread that opens segments panicked");
         }
     }

@@ -73,7 +73,7 @@ pub(super) async fn read(
     }
     let made = shared.core.borrow_mut().ahead.take(now, from);
     let batch = match made {
-        Some(made) => answer_of(shared, made, max_bytes).await,
+        Some((ahead, slot)) => answer_of(shared, ahead, &slot, max_bytes).await,
         None => None,
     };
     let was_made = batch.is_some();
@@ -164,20 +164,11 @@ fn version(shared: &Rc<Shared>, log: LogRef) -> Version {
 /// caller then repeats the read and reports that read's error.
 async fn answer_of(
     shared: &Rc<Shared>,
-    (ahead, slot): (Ahead, Rc<RefCell<AheadSlot>>),
+    ahead: Ahead,
+    slot: &RefCell<AheadSlot>,
     max_bytes: usize,
 ) -> Option<ReadBatch> {
-    let result = poll_fn(|cx| {
-        let mut slot = slot.borrow_mut();
-        match slot.result.take() {
-            Some(result) => Poll::Ready(result),
-            None => {
-                slot.waker = Some(cx.waker().clone());
-                Poll::Pending
-            }
-        }
-    })
-    .await;
+    let result = poll_fn(|cx| slot.borrow_mut().poll(cx.waker())).await;
     // The log may have been truncated or emptied during the wait.
     let is_same = version(shared, ahead.version.log) == ahead.version;
     let usable = |batch: &ReadBatch| is_same && batch.next_offset > ahead.from;
@@ -268,7 +259,7 @@ fn stretch_ahead(
         end,
         bytes,
     };
-    let longest = (core.max_transfer_bytes() as u64).saturating_sub(READ_AROUND_BYTES);
+    let longest = (core.config.max_transfer_bytes as u64).saturating_sub(READ_AROUND_BYTES);
     let reach = (max_bytes as u64)
         .saturating_mul(4)
         .max(REACH_MIN_BYTES)
@@ -356,7 +347,8 @@ fn start(
         true => asked - LONGEST_EXTENT_BYTES,
         false => asked,
     };
-    let reach = within.min((core.max_transfer_bytes() as u64).saturating_sub(READ_AROUND_BYTES));
+    let reach =
+        within.min((core.config.max_transfer_bytes as u64).saturating_sub(READ_AROUND_BYTES));
     let stretch = state.index.stretch(from, tail, reach);
     if let Some(stretch) = stretch.filter(|_| many_at_once) {
         let walk = ReadWalk::of_stretch(state.id, from, max_bytes, &stretch);

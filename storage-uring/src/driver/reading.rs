@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::task::{Poll, Waker};
 
 use super::blocks::{FileId, SharedBlocks};
-use super::opener::{Opener, Request};
+use super::opener::{Opener, OpenerRequest};
 use crate::error::ReadError;
 use crate::name::LogId;
 use crate::rewrite::RewrittenMap;
@@ -115,7 +115,7 @@ impl Reading {
     /// Asks the opener thread to open a segment, unless that is pending already.
     pub(super) fn start_opening(&mut self, key: Key) -> Result<Rc<RefCell<Opening>>, ReadError> {
         let map = self.maps.get(&key).cloned();
-        if !self.opening.contains_key(&key) && !self.opener.request(Request::Open(key, map)) {
+        if !self.opening.contains_key(&key) && !self.opener.request(OpenerRequest::Open(key, map)) {
             return Err(ReadError::Overloaded);
         }
         Ok(Rc::clone(self.opening.entry(key).or_default()))
@@ -159,7 +159,7 @@ impl Reading {
             .pop_front()
             .and_then(|(_, open)| Rc::into_inner(open));
         if let Some(file) = open.and_then(|open| Rc::into_inner(open.file)) {
-            self.opener.request(Request::Close(file));
+            self.opener.request(OpenerRequest::Close(file));
         }
     }
 
@@ -203,7 +203,7 @@ impl Reading {
             // Fault in new buffers on the opener thread, so that the core does not stall when slow readers keep the old
             // ones.
             while let Some(slab) = self.buffers.poll_unfaulted() {
-                self.opener.request(Request::FaultIn(slab));
+                self.opener.request(OpenerRequest::FaultIn(slab));
             }
         }
         self.writer.split(len)

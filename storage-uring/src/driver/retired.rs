@@ -12,14 +12,14 @@ use crate::recovery::RecoveredSet;
 use crate::segment_index::scrub::ScrubGauges;
 
 #[derive(Default)]
-struct Shared {
+struct SweepState {
     stop: AtomicBool,
     scrub: Arc<ScrubGauges>,
     totals: [AtomicU64; 3],
 }
 
 pub(super) struct RetiredCores {
-    shared: Arc<Shared>,
+    shared: Arc<SweepState>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -34,18 +34,16 @@ impl RetiredCores {
         if config.core_index != 0 || cores.is_empty() {
             return Ok(None);
         }
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(SweepState {
             scrub: Arc::clone(scrub),
-            ..Shared::default()
+            ..SweepState::default()
         });
         let (recovered, of_thread) = (Arc::clone(recovered), Arc::clone(&shared));
-        let thread = std::thread::Builder::new().name("felix-retired".to_owned()).spawn(move || {
-            shard_executor::topology::leave_data_cpus();
+        let thread = crate::thread::spawn("felix-retired", move || {
             if let Err(error) = sweep(&recovered, &cores, &of_thread) {
                 tracing::error!(%error, "segments of former cores are kept until the next start");
             }
-        });
-        let thread = thread.map_err(|error| StorageError::SegmentThread(error.to_string()))?;
+        })?;
         Ok(Some(Self {
             shared,
             thread: Some(thread),
@@ -62,10 +60,10 @@ impl RetiredCores {
     }
 }
 
-fn sweep(recovered: &RecoveredSet, cores: &[u16], shared: &Shared) -> Result<(), StorageError> {
+fn sweep(recovered: &RecoveredSet, cores: &[u16], shared: &SweepState) -> Result<(), StorageError> {
     let opened = cores
         .iter()
-        .map(|core| BlockingCore::open_with(recovered, *core, Some(Arc::clone(&shared.scrub))));
+        .map(|core| BlockingCore::open(recovered, *core, Some(Arc::clone(&shared.scrub))));
     let mut cores = opened.collect::<Result<Vec<_>, _>>()?;
     let goes_on = || !shared.stop.load(Ordering::Relaxed);
     while goes_on() {

@@ -6,7 +6,7 @@ use crate::rewrite::{RewriteFault, RewritePlan};
 use crate::segment_pool::RewrittenSegment;
 
 #[derive(Default)]
-pub(super) struct Rewriting {
+pub(super) struct PendingRewrite {
     /// Reads are numbered as they begin; those below this number may need the data that the rewrite drops.
     reads_before: u64,
     /// The new file, once it has replaced the old one on disk.
@@ -19,12 +19,8 @@ impl Core {
         let segment = plan.segment;
         self.rewriting.reads_before = self.next_read + 1;
         if !self.pool.request_rewrite(plan) {
-            self.on_not_rewritten(segment, None);
+            self.machine.on_rewrite_failed(segment, None);
         }
-    }
-
-    pub(super) fn on_not_rewritten(&mut self, segment: u64, fault: Option<RewriteFault>) {
-        self.machine.on_rewrite_failed(segment, fault);
     }
 
     /// Switches readers to the new file, once no read in flight may need the dropped data.
@@ -36,17 +32,12 @@ impl Core {
         let Some(rewritten) = self.rewriting.done.take() else {
             return;
         };
-        let RewrittenSegment {
-            seq,
-            file,
-            map,
-            totals,
-        } = *rewritten;
-        let core = self.config.core_index;
+        let (core, seq) = (self.config.core_index, rewritten.seq);
         // The old file may still be open for writing, although nothing is written to it any more.
         self.files.remove(&seq);
-        self.reading.replace(core, seq, file, map);
+        self.reading
+            .replace(core, seq, rewritten.file, rewritten.map);
         self.pool.close_replaced();
-        self.machine.on_segment_rewritten(seq, &totals);
+        self.machine.on_segment_rewritten(seq, &rewritten.totals);
     }
 }

@@ -12,7 +12,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::rc::Rc;
-use std::task::Waker;
+use std::task::{Poll, Waker};
 
 use io_uring::{cqueue, opcode, types, IoUring};
 
@@ -20,14 +20,34 @@ use crate::faults::{FaultOp, FaultState};
 use crate::machine::{Action, IoId};
 use crate::slab::Draft;
 
-/// Where a read leaves its result.
-#[derive(Default)]
-pub(super) struct ReadSlot {
-    /// The buffer, and how many bytes were read into it.
-    pub result: Option<(Draft, io::Result<usize>)>,
-    /// Woken when the result is there.
-    pub waker: Option<Waker>,
+/// Hands the result of a read to the task that waits for it.
+pub(super) struct Slot<T> {
+    pub result: Option<T>,
+    waker: Option<Waker>,
 }
+
+impl<T> Slot<T> {
+    pub(super) fn new(result: Option<T>) -> Rc<RefCell<Self>> {
+        let waker = None;
+        Rc::new(RefCell::new(Self { result, waker }))
+    }
+
+    pub(super) fn fill(&mut self, result: T) {
+        self.result = Some(result);
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
+        }
+    }
+
+    pub(super) fn poll(&mut self, waker: &Waker) -> Poll<T> {
+        if self.result.is_none() {
+            self.waker = Some(waker.clone());
+        }
+        self.result.take().map_or(Poll::Pending, Poll::Ready)
+    }
+}
+
+type ReadSlot = Slot<(Draft, io::Result<usize>)>;
 
 /// A read into a part of a buffer.
 pub(super) struct ReadOp {
@@ -130,11 +150,7 @@ impl Ring {
             self.ops.push(None);
             self.ops.len() - 1
         });
-        self.ops[slot] = Some(op);
-        let Some(op) = self.ops[slot].as_mut() else {
-            return;
-        };
-        let entry = match op {
+        let entry = match self.ops[slot].insert(op) {
             Op::Write { action, file, len } => {
                 let Action::Write { position, data, .. } = action else {
                     unreachable!("INV: only writes become write operations")

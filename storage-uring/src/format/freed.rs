@@ -123,12 +123,7 @@ impl FreedRuns {
 
     /// Decodes the `freed` file, and checks that it belongs to this data directory and core.
     pub fn decode(uuid: &DataUuid, core: u16, bytes: &[u8]) -> Result<Self, HeaderFault> {
-        if bytes.len() < HEADER_BYTES + CRC_BYTES {
-            return Err(HeaderFault::Short);
-        }
-        if get_u64(bytes, 0) != MAGIC {
-            return Err(HeaderFault::Magic);
-        }
+        super::check_magic(bytes, HEADER_BYTES + CRC_BYTES, MAGIC)?;
         let end = bytes.len() - CRC_BYTES;
         if crc32c::crc32c(&bytes[..end]) != get_u32(bytes, end) {
             return Err(HeaderFault::Checksum);

@@ -69,11 +69,7 @@ impl GroupHeader {
     pub(crate) fn seal_summed(mut self, uuid: &DataUuid, group: &mut [u8]) -> Self {
         let used = self.used_len as usize;
         // The header's own sector starts with the magic and is never zero, whatever follows it.
-        self.zero_sectors = if used > super::SECTOR {
-            zero_sectors(&group[super::SECTOR..used])
-        } else {
-            0
-        };
+        self.zero_sectors = zero_sectors(&group[used.min(super::SECTOR)..used]);
         self.encode(uuid, group);
         self
     }
@@ -104,12 +100,7 @@ impl GroupHeader {
 
     /// Decodes a header. The caller must check that the group belongs where it was read.
     pub fn decode(uuid: &DataUuid, bytes: &[u8]) -> Result<Self, HeaderFault> {
-        if bytes.len() < GROUP_HEADER_BYTES {
-            return Err(HeaderFault::Short);
-        }
-        if get_u64(bytes, 0) != GROUP_MAGIC {
-            return Err(HeaderFault::Magic);
-        }
+        super::check_magic(bytes, GROUP_HEADER_BYTES, GROUP_MAGIC)?;
         if header_crc(uuid, bytes) != get_u32(bytes, CRC_AT) {
             return Err(HeaderFault::Checksum);
         }
@@ -145,11 +136,7 @@ impl GroupHeader {
             && self.total_len - self.used_len < ALIGN as u64
             && self.durable_group < self.group
             && self.group < u64::MAX;
-        if sane {
-            Ok(())
-        } else {
-            Err(HeaderFault::Field)
-        }
+        sane.then_some(()).ok_or(HeaderFault::Field)
     }
 
     /// Whether the body of `group` matches the checksum in this header.

@@ -149,6 +149,14 @@ pub(crate) fn record_seed(log: LogId, offset: u64) -> u32 {
     crc32c::crc32c(&seed)
 }
 
+/// Checks that `bytes` has at least `len` bytes and starts with `magic`.
+fn check_magic(bytes: &[u8], len: usize, magic: u64) -> Result<(), HeaderFault> {
+    match get_u64(bytes.get(..len).ok_or(HeaderFault::Short)?, 0) == magic {
+        true => Ok(()),
+        false => Err(HeaderFault::Magic),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

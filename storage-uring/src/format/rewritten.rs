@@ -172,12 +172,7 @@ impl FrameHeader {
 
     /// Decodes a header. The caller must check that the frame belongs where it was read.
     pub fn decode(uuid: &DataUuid, bytes: &[u8]) -> Result<Self, HeaderFault> {
-        if bytes.len() < FRAME_HEADER_BYTES {
-            return Err(HeaderFault::Short);
-        }
-        if get_u64(bytes, 0) != FRAME_MAGIC {
-            return Err(HeaderFault::Magic);
-        }
+        super::check_magic(bytes, FRAME_HEADER_BYTES, FRAME_MAGIC)?;
         if header_crc(uuid, bytes) != get_u32(bytes, CRC_AT) {
             return Err(HeaderFault::Checksum);
         }

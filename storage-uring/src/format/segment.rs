@@ -77,12 +77,7 @@ impl SegmentHeader {
 
     /// Decodes the first block of a segment file.
     pub fn decode(block: &[u8]) -> Result<Self, HeaderFault> {
-        if block.len() < ALIGN {
-            return Err(HeaderFault::Short);
-        }
-        if get_u64(block, 0) != MAGIC {
-            return Err(HeaderFault::Magic);
-        }
+        super::check_magic(block, ALIGN, MAGIC)?;
         if crc32c::crc32c(&block[..CRC_AT]) != get_u32(block, CRC_AT) {
             return Err(HeaderFault::Checksum);
         }

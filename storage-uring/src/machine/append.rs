@@ -6,7 +6,7 @@ use std::ops::Range;
 use super::control::{Change, ControlEvent};
 use super::group::{GroupLists, NewRecord, OpenGroup, Waiter};
 use super::logs::LogRef;
-use super::{CommitMachine, Completion, Health, ReserveUse};
+use super::{CommitMachine, Completion, ReserveUse};
 use crate::error::AppendError;
 use crate::format::body::MAX_LEADER_BYTES;
 use crate::format::extent::EXTENT_HEADER_BYTES;
@@ -85,7 +85,7 @@ impl CommitMachine {
                 label,
                 has_same_label: next.is_none(),
             };
-            self.ensure_room((log, reserve), generation, now_us, record.len());
+            self.ensure_room(log, reserve, generation, now_us, record.len());
             if let Some(open) = self.open.as_mut() {
                 first_group = first_group.or(Some((open.ordinal, open.position)));
                 let bytes = self.writer.tail();
@@ -158,29 +158,20 @@ impl CommitMachine {
 
     fn check_event(&self, log: LogRef, event: ControlEvent<'_>) -> Result<(), AppendError> {
         let state = self.logs.get(log);
-        let accepts = |generation| {
-            if generation < state.accepted {
-                Err(AppendError::StaleGeneration {
-                    accepted: state.accepted,
-                })
-            } else {
-                Ok(())
-            }
-        };
+        let accepted = state.accepted;
         match event {
             ControlEvent::Truncate(offset) | ControlEvent::Base(offset) => {
-                if (state.queued_base..=state.tail).contains(&offset) {
-                    Ok(())
-                } else {
-                    Err(AppendError::OutOfRange)
-                }
+                let is_held = (state.queued_base..=state.tail).contains(&offset);
+                is_held.then_some(()).ok_or(AppendError::OutOfRange)
             }
             ControlEvent::Place(_) => Ok(()),
-            ControlEvent::Accept(generation) => accepts(generation),
             ControlEvent::Begin { leader, .. } if leader.len() > MAX_LEADER_BYTES => {
                 Err(AppendError::OutOfRange)
             }
-            ControlEvent::Begin { generation, .. } => accepts(generation),
+            ControlEvent::Accept(generation) | ControlEvent::Begin { generation, .. } => {
+                let stale = AppendError::StaleGeneration { accepted };
+                (generation >= accepted).then_some(()).ok_or(stale)
+            }
         }
     }
 
@@ -189,7 +180,7 @@ impl CommitMachine {
         self.close_requested = true;
         let has_offsets = !self.commit_offsets.unsaved.is_empty() && !self.ready.is_empty();
         let nothing_written = self.stats.commits == 0 && self.is_idle() && !has_offsets;
-        if nothing_written || matches!(self.health, Health::Failed(_)) {
+        if nothing_written || self.failure.is_some() {
             // No closing group is written: this run wrote nothing for it to confirm, or the core log has failed.
             self.closed = true;
         }
@@ -203,7 +194,7 @@ impl CommitMachine {
     }
 
     fn check_working(&self) -> Result<(), AppendError> {
-        match matches!(self.health, Health::Failed(_)) || self.close_requested {
+        match self.failure.is_some() || self.close_requested {
             true => Err(AppendError::Failed),
             false => Ok(()),
         }
@@ -273,7 +264,8 @@ impl CommitMachine {
     /// Makes sure the open group can take a record of `record_len` bytes of `log`.
     fn ensure_room(
         &mut self,
-        (log, reserve): (LogRef, Option<ReserveUse>),
+        log: LogRef,
+        reserve: Option<ReserveUse>,
         generation: u64,
         now_us: u64,
         record_len: usize,
@@ -367,12 +359,7 @@ impl CommitMachine {
         };
         match newest {
             Some(GroupLists { waiters, .. }) => waiters.push(waiter),
-            None => self.completions.push_back(Completion {
-                token: waiter.token,
-                log: waiter.log,
-                range: waiter.range,
-                result: Ok(()),
-            }),
+            None => self.completions.push_back(waiter.complete(Ok(()))),
         }
     }
 }

@@ -3,7 +3,7 @@
 use super::control::Change;
 use super::group::{ClosedGroup, ExtentMeta, Flight, GroupLists, PendingChange, Waiter};
 use super::recent::PREFETCH_AHEAD;
-use super::{Action, CommitMachine, Completion, CurrentSegment, Health, IoId};
+use super::{Action, CommitMachine, Completion, CurrentSegment, IoId};
 use crate::error::CommitError;
 use crate::format::extent::ExtentKind;
 use crate::format::group::GroupHeader;
@@ -31,14 +31,14 @@ impl CommitMachine {
         let Some(at) = self.flight_index(id) else {
             return;
         };
-        let Action::Write {
-            segment,
-            position,
-            data,
-            ..
-        } = asked
-        else {
+        let Some((segment, position, data)) = asked.as_write() else {
             return;
+        };
+        let write_from = |done: usize| Action::Write {
+            id,
+            segment,
+            position: position + done as u64,
+            data: data.part(done, data.len() - done),
         };
         match result {
             Ok(stored) if stored >= data.len() => {
@@ -60,25 +60,9 @@ impl CommitMachine {
                     return;
                 }
                 // Resume at a block boundary, as O_DIRECT requires; writing part of a block twice does no harm.
-                let done = stored - stored % ALIGN;
-                let rest = data.part(done, data.len() - done);
-                let (segment, position) = (*segment, position + done as u64);
-                self.outbox.push_back(Action::Write {
-                    id,
-                    segment,
-                    position,
-                    data: rest,
-                });
+                self.outbox.push_back(write_from(stored - stored % ALIGN));
             }
-            Err(libc::EINTR | libc::EAGAIN) => {
-                let (segment, position, data) = (*segment, *position, data.clone());
-                self.outbox.push_back(Action::Write {
-                    id,
-                    segment,
-                    position,
-                    data,
-                });
-            }
+            Err(libc::EINTR | libc::EAGAIN) => self.outbox.push_back(write_from(0)),
             Err(libc::ENOSPC | libc::EDQUOT) => self.undo_from(at),
             Err(errno) => self.fail_sync("write", errno),
         }
@@ -106,9 +90,7 @@ impl CommitMachine {
         if let Some(action) = self.outbox.pop_front() {
             return Some(action);
         }
-        if matches!(self.health, Health::Failed(_))
-            || self.flights.len() >= self.config.commits_in_flight
-        {
+        if self.failure.is_some() || self.flights.len() >= self.config.commits_in_flight {
             return None;
         }
         if !self.commit_offsets.unsaved.is_empty() && !self.closed {
@@ -140,7 +122,7 @@ impl CommitMachine {
 
     /// Fails the core log: every pending append fails, and new ones are refused.
     pub fn fail(&mut self, reason: String) {
-        if matches!(self.health, Health::Failed(_)) {
+        if self.failure.is_some() {
             return;
         }
         tracing::error!(
@@ -148,10 +130,13 @@ impl CommitMachine {
             reason,
             "core log failed; writes are refused until a restart"
         );
-        self.health = Health::Failed(reason);
+        self.failure = Some(reason);
         self.outbox.clear();
         let undone = self.take_groups_from(0);
-        self.answer_all(undone, CommitError::StorageFailed);
+        for waiter in undone.into_iter().flat_map(|lists| lists.waiters) {
+            let failed = waiter.complete(Err(CommitError::StorageFailed));
+            self.completions.push_back(failed);
+        }
         self.queued_bytes = 0;
         self.closed = self.close_requested;
     }
@@ -167,11 +152,7 @@ impl CommitMachine {
     /// Advances to the segment with this ordinal (its number among this run's segments, from 1). Returns false if its
     /// file is not ready yet.
     fn enter_segment(&mut self, ordinal: u64, now_us: u64) -> bool {
-        while self
-            .current
-            .as_ref()
-            .is_none_or(|current| current.ordinal < ordinal)
-        {
+        while self.current_ordinal() < ordinal {
             let Some(next) = self.ready.pop_front() else {
                 if self.waiting_for_segment_since_us.is_none() {
                     self.waiting_for_segment_since_us = Some(now_us);
@@ -179,14 +160,8 @@ impl CommitMachine {
                 }
                 return false;
             };
-            let next_ordinal = self
-                .current
-                .as_ref()
-                .map_or(1, |current| current.ordinal + 1);
-            if let Some(done) = self.current.replace(CurrentSegment {
-                seq: next.seq,
-                ordinal: next_ordinal,
-            }) {
+            let (seq, ordinal) = (next.seq, self.current_ordinal() + 1);
+            if let Some(done) = self.current.replace(CurrentSegment { seq, ordinal }) {
                 self.outbox
                     .push_back(Action::SegmentDone { segment: done.seq });
             }
@@ -238,7 +213,6 @@ impl CommitMachine {
             segment,
             ordinal,
             position: closed.position,
-            prev_end: self.sealed_end,
             region: closed.draft.freeze(),
             header,
             payload_bytes: closed.payload_bytes,
@@ -330,32 +304,18 @@ impl CommitMachine {
         self.queued_bytes = self.queued_bytes.saturating_sub(flight.region.len());
         self.closed |= flight.header.flags & crate::format::group::GROUP_FLAG_CLOSE != 0;
         self.count(&flight, now_us);
-        // A group of events alone must not raise the segment's time, which age-based retention goes by.
-        let time_us = match flight.header.records {
-            0 => 0,
-            _ => flight.header.time_us,
-        };
-        let group = GroupUse {
-            group: flight.group,
-            link: flight.prev_end,
-            end: self.durable_end,
-            time_us,
-            file_bytes: self.config.segment_bytes,
-        };
+        let group = GroupUse::of(flight.position, &flight.header, self.config.segment_bytes);
         self.segments.on_group(flight.segment, &group);
         let bytes = flight.region.as_ref();
         self.index.add_group(flight.position, &flight.header, bytes);
-        let GroupLists {
-            mut extents,
-            mut waiters,
-            mut changes,
-        } = flight.lists;
+        let mut lists = flight.lists;
+        let extents = &mut lists.extents;
         let keeps = self.recent.keeps(flight.region.len());
         if keeps {
             self.recent.make_room(flight.region.len(), &mut self.logs);
             self.recent.begin(flight.region.clone());
         }
-        let mut pending = changes.drain(..);
+        let mut pending = lists.changes.drain(..);
         for (at, extent) in extents.iter().enumerate() {
             if let Some(later) = extents.get(at + 2 * PREFETCH_AHEAD) {
                 self.logs.prefetch(later.log);
@@ -383,21 +343,12 @@ impl CommitMachine {
         }
         drop(pending);
         extents.clear();
-        for waiter in waiters.drain(..) {
-            self.completions.push_back(Completion {
-                token: waiter.token,
-                log: waiter.log,
-                range: waiter.range,
-                result: waiter.refused.map_or(Ok(()), Err),
-            });
+        for waiter in lists.waiters.drain(..) {
+            self.completions.push_back(waiter.complete(Ok(())));
         }
         // Recycle the lists at once, so that the next group finds them in the CPU cache.
         if self.spare_lists.len() < SPARE_LISTS {
-            self.spare_lists.push(GroupLists {
-                extents,
-                waiters,
-                changes,
-            });
+            self.spare_lists.push(lists);
         }
     }
 
@@ -480,9 +431,9 @@ impl CommitMachine {
     /// header records where the log really ended.
     pub(super) fn undo_from(&mut self, at: usize) {
         self.stats.undos += 1;
-        let current_ordinal = self.current.as_ref().map_or(0, |current| current.ordinal);
+        let current_ordinal = self.current_ordinal();
         if let Some(flight) = self.flights.get(at) {
-            self.sealed_end = flight.prev_end;
+            self.sealed_end = flight.header.link();
             self.next_group = flight.group;
             self.sealed_plan = (current_ordinal + 1, SEGMENT_HEADER_BYTES);
             // Drop the undone groups' writes that have not been handed to the driver: they would fail too.
@@ -576,23 +527,8 @@ impl CommitMachine {
             if let Some(flight) = self.flights.back_mut() {
                 flight.lists.waiters.push(waiter);
             } else {
-                self.answer(waiter, error);
+                self.completions.push_back(waiter.complete(Err(error)));
             }
         }
-    }
-
-    fn answer_all(&mut self, undone: Vec<GroupLists>, error: CommitError) {
-        for waiter in undone.into_iter().flat_map(|lists| lists.waiters) {
-            self.answer(waiter, error);
-        }
-    }
-
-    fn answer(&mut self, waiter: Waiter, error: CommitError) {
-        self.completions.push_back(Completion {
-            token: waiter.token,
-            log: waiter.log,
-            range: waiter.range,
-            result: Err(waiter.refused.unwrap_or(error)),
-        });
     }
 }

@@ -132,7 +132,7 @@ impl CommitMachine {
         let parts: Vec<_> = self.segments.parts_of(id, base).collect();
         let mut end = base;
         for (segment, time_us, part_end) in parts {
-            if !self.is_expired_in(log, (segment, time_us), wall_us) {
+            if !self.is_expired_in(log, segment, time_us, wall_us) {
                 // Records between the parts in this core's directory may lie in other cores' directories.
                 return self.expired_elsewhere_below(log, end, part_end, wall_us);
             }
@@ -141,16 +141,22 @@ impl CommitMachine {
         self.expired_elsewhere_below(log, end, u64::MAX, wall_us)
     }
 
-    /// Whether the log's records in a segment have reached the age limit. `segment` is its sequence and latest time.
-    pub(super) fn is_expired_in(&mut self, log: LogRef, segment: (u64, u64), wall_us: u64) -> bool {
+    /// Whether the log's records in a segment have reached the age limit. `newest_us` is the segment's latest time.
+    pub(super) fn is_expired_in(
+        &mut self,
+        log: LogRef,
+        segment: u64,
+        newest_us: u64,
+        wall_us: u64,
+    ) -> bool {
         let state = self.logs.get_mut(log);
         if state.retention.age_us == 0 {
             return false;
         }
-        let time_us = state.expiry.time_in(segment.0).unwrap_or(segment.1);
+        let time_us = state.expiry.time_in(segment).unwrap_or(newest_us);
         if time_us > wall_us.saturating_add(FAR_AHEAD_US) {
-            let is_earlier = segment.0 != state.expiry.newest.0;
-            state.expiry.set_time(segment.0, wall_us, is_earlier);
+            let is_earlier = segment != state.expiry.newest.0;
+            state.expiry.set_time(segment, wall_us, is_earlier);
         }
         state.retention.is_expired(time_us, wall_us)
     }
@@ -159,7 +165,8 @@ impl CommitMachine {
     pub(super) fn trim_to(
         &mut self,
         log: LogRef,
-        (end, is_by_age): (u64, bool),
+        end: u64,
+        is_by_age: bool,
         wall_us: u64,
         now_us: u64,
     ) -> Option<u64> {
@@ -192,7 +199,7 @@ impl CommitMachine {
         let Some(segment) = self.segments.get_mut(seq) else {
             return;
         };
-        let (count, segment) = (segment.logs.len(), (seq, segment.newest_time_us));
+        let (count, newest_us) = (segment.logs.len(), segment.newest_time_us);
         for _ in 0..count.min(self.step_entries) {
             let at = self.newest_entry % count;
             self.newest_entry = at + 1;
@@ -211,14 +218,14 @@ impl CommitMachine {
             }
             let is_held = bound <= state.base && state.expiry.due >= entry.end;
             let is_all_here = state.held_bytes <= entry.bytes;
-            if is_held || !self.is_expired_in(log, segment, wall_us) {
+            if is_held || !self.is_expired_in(log, seq, newest_us, wall_us) {
                 continue;
             }
             let end = match is_all_here {
                 true => self.expired_elsewhere_below(log, entry.end, entry.end, wall_us),
                 false => self.expired_below(log, wall_us),
             };
-            self.trim_to(log, (end, true), wall_us, now_us);
+            self.trim_to(log, end, true, wall_us, now_us);
         }
     }
 }

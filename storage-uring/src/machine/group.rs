@@ -10,6 +10,7 @@ use std::sync::Arc;
 use super::control::{number_after, Change};
 use super::logs::{prefetch, LogRef, LogState, LogTable};
 use super::recent::PREFETCH_AHEAD;
+use super::Completion;
 use crate::error::CommitError;
 use crate::format::body;
 use crate::format::crc::BodyCrc;
@@ -106,6 +107,19 @@ pub(crate) struct Waiter {
     /// Set if the append was undone while earlier ones were in flight. The error is held back to keep completions in
     /// order.
     pub refused: Option<CommitError>,
+}
+
+impl Waiter {
+    /// An earlier refusal takes precedence over `result`.
+    #[inline]
+    pub(crate) fn complete(self, result: Result<(), CommitError>) -> Completion {
+        Completion {
+            token: self.token,
+            log: self.log,
+            range: self.range,
+            result: self.refused.map_or(result, Err),
+        }
+    }
 }
 
 /// A group's lists of extents, events and waiters. Their memory is reused for later groups.
@@ -222,15 +236,8 @@ impl OpenGroup {
         logs: &mut LogTable,
         start: ExtentStart,
     ) {
-        let ExtentStart {
-            log,
-            kind,
-            first_offset,
-            generation,
-            time_us,
-        } = start;
-        let name_len = self.name_len(logs, log);
-        let state = logs.get_mut(log);
+        let name_len = self.name_len(logs, start.log);
+        let state = logs.get_mut(start.log);
         let at = self.used;
         let name_at = at + EXTENT_HEADER_BYTES;
         if name_len > 0 {
@@ -238,15 +245,15 @@ impl OpenGroup {
             state.named_in = self.ordinal;
         }
         self.lists.extents.push(ExtentMeta {
-            log,
-            kind,
+            log: start.log,
+            kind: start.kind,
             at: at as u32,
-            first_offset,
+            first_offset: start.first_offset,
             record_count: 0,
             records_len: 0,
             name_len: name_len as u16,
-            generation,
-            time_us,
+            generation: start.generation,
+            time_us: start.time_us,
             latest_time_us: 0,
             changes: state.changes,
             tail_before: state.tail,
@@ -254,7 +261,7 @@ impl OpenGroup {
             place: Place::NONE,
             prev: Place::NONE,
         });
-        state.generation = state.generation.max(generation);
+        state.generation = state.generation.max(start.generation);
         self.used = name_at + name_len;
     }
 
@@ -464,8 +471,6 @@ pub(crate) struct Flight {
     /// Ordinal of the segment.
     pub ordinal: u64,
     pub position: u64,
-    /// Segment and position at which the core log ended before this group.
-    pub prev_end: (u64, u64),
     pub region: Region,
     pub header: GroupHeader,
     pub payload_bytes: u64,

@@ -140,9 +140,8 @@ pub(crate) struct LogState {
 }
 
 impl LogState {
-    fn new(name: &LogName, seed: LogSeed) -> Self {
+    fn new(name: &LogName, mut seed: LogSeed) -> Self {
         let encoded_name = name.encode().into_boxed_slice();
-        let mut seed = seed;
         if seed.damage.is_some() {
             // The damage may have destroyed the event that accepted the newest generation. Record extents carry
             // generations too.

@@ -137,6 +137,21 @@ pub enum Action {
     },
 }
 
+impl Action {
+    /// The segment, position and bytes of a write.
+    pub(crate) fn as_write(&self) -> Option<(u64, u64, &Region)> {
+        match self {
+            Self::Write {
+                segment,
+                position,
+                data,
+                ..
+            } => Some((*segment, *position, data)),
+            _ => None,
+        }
+    }
+}
+
 /// The outcome of one append.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Completion {
@@ -191,11 +206,6 @@ pub struct MachineStats {
     pub rewrite_returned_bytes: u64,
 }
 
-enum Health {
-    Working,
-    Failed(String),
-}
-
 #[derive(Clone, Copy)]
 struct CurrentSegment {
     seq: u64,
@@ -206,7 +216,8 @@ struct CurrentSegment {
 /// documentation](self).
 pub struct CommitMachine {
     config: MachineConfig,
-    health: Health,
+    /// Why the core log refuses writes until a restart.
+    failure: Option<String>,
     logs: LogTable,
     pool: SlabPool,
     writer: SlabWriter,
@@ -270,7 +281,7 @@ impl CommitMachine {
         let mut pool = SlabPool::new(slab_bytes, keep);
         let writer = pool.take();
         Self {
-            health: Health::Working,
+            failure: None,
             logs: LogTable::default(),
             pool,
             writer,
@@ -468,10 +479,7 @@ impl CommitMachine {
 
     /// Why the core log failed, if it did.
     pub fn failure(&self) -> Option<&str> {
-        match &self.health {
-            Health::Working => None,
-            Health::Failed(reason) => Some(reason),
-        }
+        self.failure.as_deref()
     }
 
     #[cfg(feature = "runtime")]

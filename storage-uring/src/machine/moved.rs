@@ -94,8 +94,8 @@ impl CommitMachine {
                 self.restate(log, wall_us, now_us);
             } else {
                 self.release(log);
-                if let Some(end) = self.expired_end(log, wall_us) {
-                    self.trim_to(log, end, wall_us, now_us);
+                if let Some((end, is_by_age)) = self.expired_end(log, wall_us) {
+                    self.trim_to(log, end, is_by_age, wall_us, now_us);
                 }
             }
         }

@@ -198,13 +198,7 @@ impl RecentRing {
                 held = self.group(extent.group).map(|bytes| (extent.group, bytes));
             }
             let Some((_, group)) = &held else { break };
-            if !take_records(
-                group,
-                extent,
-                end,
-                (max_bytes, &mut taken_bytes),
-                &mut batch,
-            ) {
+            if !take_records(group, extent, end, max_bytes, &mut taken_bytes, &mut batch) {
                 break;
             }
         }
@@ -217,7 +211,8 @@ fn take_records(
     group: &Bytes,
     extent: &RecentExtent,
     end: u64,
-    (max_bytes, taken_bytes): (usize, &mut usize),
+    max_bytes: usize,
+    taken_bytes: &mut usize,
     batch: &mut ReadBatch,
 ) -> bool {
     let records_end = (extent.records_at + extent.records_len) as usize;

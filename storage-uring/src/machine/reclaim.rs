@@ -20,7 +20,7 @@ use super::control::Restated;
 use super::logs::LogRef;
 use super::regrouping::ReadCost;
 use super::rewriting::Rewriting;
-use super::{Action, CommitMachine, Health};
+use super::{Action, CommitMachine};
 use crate::format::body::CRC_BYTES;
 use crate::format::extent::EXTENT_HEADER_BYTES;
 use crate::format::freed::{FreedRuns, RUNS_MAX};
@@ -61,10 +61,7 @@ impl Reclaim {
     /// Restarts the sweep's pass over `segment`, whose entries have changed.
     pub(super) fn restart_pass_over(&mut self, segment: u64) {
         if self.cursor.segment == segment {
-            self.cursor = Cursor {
-                segment,
-                ..Cursor::default()
-            };
+            self.cursor = Cursor::at(segment);
         }
     }
 
@@ -100,6 +97,15 @@ struct Cursor {
     /// Estimated size of the segment's needed data after a rewrite.
     kept_bytes: u64,
     read_cost: ReadCost,
+}
+
+impl Cursor {
+    fn at(segment: u64) -> Self {
+        Self {
+            segment,
+            ..Self::default()
+        }
+    }
 }
 
 /// What one log still needs from a segment.
@@ -172,7 +178,7 @@ impl CommitMachine {
 
     pub(super) fn is_too_busy_to_reclaim(&self) -> bool {
         let busy = self.queued_bytes > self.config.max_queued_bytes / 2;
-        matches!(self.health, Health::Failed(_)) || self.close_requested || busy
+        self.failure.is_some() || self.close_requested || busy
     }
 
     fn reclaim_step(&mut self, wall_us: u64, now_us: u64) -> Step {
@@ -191,10 +197,7 @@ impl CommitMachine {
             self.reclaim.has_changed = false;
         }
         if self.reclaim.cursor.segment != segment {
-            self.reclaim.cursor = Cursor {
-                segment,
-                ..Cursor::default()
-            };
+            self.reclaim.cursor = Cursor::at(segment);
         }
         Step::Looked(self.examine_entries(segment, wall_us, now_us))
     }
@@ -302,7 +305,8 @@ impl CommitMachine {
             return (entry.bytes, Need::Unsure);
         }
         if entry.end > state.base {
-            let given_up = self.expire(log, entry, (segment, newest_us), wall_us, now_us);
+            let is_old = self.is_expired_in(log, segment, newest_us, wall_us);
+            let given_up = self.expire(log, entry, is_old, wall_us, now_us);
             // While the raised base is pending, the entry's bytes no longer count, but the segment must stay.
             let is_raising = entry.bytes == 0 && self.logs.get(log).is_in_flux();
             return match (given_up, is_raising) {
@@ -329,12 +333,12 @@ impl CommitMachine {
         &mut self,
         log: LogRef,
         entry: LogUse,
-        segment: (u64, u64),
+        is_old: bool,
         wall_us: u64,
         now_us: u64,
     ) -> bool {
-        let too_old = self.is_expired_in(log, segment, wall_us)
-            && self.expired_elsewhere_below(log, entry.end, entry.end, wall_us) >= entry.end;
+        let too_old =
+            is_old && self.expired_elsewhere_below(log, entry.end, entry.end, wall_us) >= entry.end;
         let (state, sweep) = (self.logs.get(log), self.reclaim.sweep);
         let kept = state.expiry.kept_bytes(state.retention.bytes);
         let (seen_in, overdue) = state.expiry.overdue;
@@ -347,7 +351,7 @@ impl CommitMachine {
         // If the log's expired records in earlier segments could not be trimmed, only note how far it has expired.
         let is_gone = may_go
             && overdue == 0
-            && self.trim_to(log, (entry.end, too_old), wall_us, now_us) == Some(entry.end);
+            && self.trim_to(log, entry.end, too_old, wall_us, now_us) == Some(entry.end);
         let state = self.logs.get_mut(log);
         if !is_gone {
             if may_go && !state.is_in_flux() {
@@ -399,15 +403,8 @@ impl CommitMachine {
     }
 
     fn finish_segment(&mut self, segment: u64, is_regrouping_due: bool) {
-        let Cursor {
-            is_needed,
-            missing,
-            is_unsure,
-            kept_bytes,
-            read_cost,
-            ..
-        } = self.reclaim.cursor;
-        let can_go = !is_needed && missing == 0;
+        let seen = std::mem::replace(&mut self.reclaim.cursor, Cursor::at(segment + 1));
+        let can_go = !seen.is_needed && seen.missing == 0;
         if can_go && self.reclaim.leaving.is_none() && !self.is_being_rewritten(segment) {
             if self.writes_out.reach(segment) {
                 // A write of an undone group is still in flight. The next sweep tries again.
@@ -416,18 +413,10 @@ impl CommitMachine {
                 self.free(segment);
             }
         }
-        if is_needed && !is_unsure {
-            let regroups = self.gains_by_regrouping(segment, read_cost);
-            self.consider_rewriting(segment, kept_bytes, regroups, is_regrouping_due);
+        if seen.is_needed && !seen.is_unsure {
+            let regroups = self.gains_by_regrouping(segment, seen.read_cost);
+            self.consider_rewriting(segment, seen.kept_bytes, regroups, is_regrouping_due);
         }
-        self.go_to(segment + 1);
-    }
-
-    fn go_to(&mut self, segment: u64) {
-        self.reclaim.cursor = Cursor {
-            segment,
-            ..Cursor::default()
-        };
     }
 
     fn free(&mut self, segment: u64) {

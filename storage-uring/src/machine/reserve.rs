@@ -223,7 +223,12 @@ impl CommitMachine {
     }
 
     fn last_ordinal(&self) -> u64 {
-        self.current.as_ref().map_or(0, |current| current.ordinal) + self.ready.len() as u64
+        self.current_ordinal() + self.ready.len() as u64
+    }
+
+    /// 0 until the first segment is entered.
+    pub(super) fn current_ordinal(&self) -> u64 {
+        self.current.map_or(0, |current| current.ordinal)
     }
 
     /// Whether groups are queued for a segment that does not exist yet.

@@ -10,7 +10,7 @@
 //! - INV-S10: a rewrite that does not regroup frees at least as many bytes as it writes, unless a log was deleted from
 //!   the segment.
 
-use super::{Action, CommitMachine, Health};
+use super::{Action, CommitMachine};
 use crate::format::rewritten::{FRAME_BYTES, FRAME_HEADER_BYTES, PIECE_HEADER_BYTES};
 use crate::format::segment::SEGMENT_HEADER_BYTES;
 use crate::format::ALIGN;
@@ -233,7 +233,7 @@ impl CommitMachine {
 
     /// Starts rewriting the next candidate, unless a rewrite is running.
     pub(super) fn rewrite_next(&mut self) {
-        let is_ending = matches!(self.health, Health::Failed(_)) || self.close_requested;
+        let is_ending = self.failure.is_some() || self.close_requested;
         while self.reclaim.rewriting.in_progress.is_none() && !is_ending {
             let Some(noted) = self.reclaim.rewriting.waiting.pop() else {
                 return;

@@ -87,11 +87,8 @@ impl Editor {
     }
 
     fn recover(&self) -> Result<Arc<RecoveredSet>, StorageError> {
-        recover_locked(
-            Arc::clone(&self.data_dir),
-            self.threads,
-            &RecoveryProgress::default(),
-        )
+        let progress = RecoveryProgress::default();
+        recover_locked(Arc::clone(&self.data_dir), self.threads, &progress, None)
     }
 
     fn reduce(
@@ -101,7 +98,7 @@ impl Editor {
         keep: Keep,
     ) -> Result<(), StorageError> {
         for core in self.data_dir.layout.cores()? {
-            let mut writer = BlockingCore::open(recovered, core)?;
+            let mut writer = BlockingCore::open(recovered, core, None)?;
             writer.machine.force_group();
             let here: Logs;
             (here, logs) = logs

@@ -7,7 +7,7 @@ use crate::format::group::{GroupHeader, GROUP_HEADER_BYTES};
 use crate::format::rewritten::{FrameHeader, FRAME_HEADER_BYTES};
 use crate::format::segment::SEGMENT_HEADER_BYTES;
 use crate::format::{HeaderFault, ALIGN};
-use crate::recovery::Window;
+use crate::recovery::{live_header, Window};
 
 /// Every group (or frame) with a readable header.
 pub(super) fn each(
@@ -22,34 +22,26 @@ pub(super) fn each(
     }
     let mut position = SEGMENT_HEADER_BYTES;
     while position < view.file_bytes {
-        match GroupHeader::decode(&meta.uuid, window.get(position, GROUP_HEADER_BYTES)) {
-            Ok(header) if header.segment == view.segment && header.core == view.core => {
-                let group = GroupView {
-                    position,
-                    total_len: header.total_len,
-                    used_len: header.used_len,
-                    group: header.group,
-                    durable_group: header.durable_group,
-                    boot_epoch: header.boot_epoch,
-                    extents: header.extents,
-                    records: header.records,
-                    closing: header.flags & crate::format::group::GROUP_FLAG_CLOSE != 0,
-                    body_matches: header
-                        .body_matches(window.get(position, header.total_len as usize)),
-                };
-                on_group(view, &group);
-                position += header.total_len.max(ALIGN as u64);
-            }
-            Err(HeaderFault::Version(found)) => {
-                let known = crate::format::FORMAT_VERSION;
-                return Err(StorageError::UnknownVersion {
-                    file: view.file.clone(),
-                    found,
-                    known,
-                });
-            }
-            Ok(_) | Err(_) => position += ALIGN as u64,
-        }
+        let bytes = window.get(position, GROUP_HEADER_BYTES);
+        let found = live_header(&meta.uuid, view.core, view.segment, &view.file, bytes)?;
+        let Some(header) = found else {
+            position += ALIGN as u64;
+            continue;
+        };
+        let group = GroupView {
+            position,
+            total_len: header.total_len,
+            used_len: header.used_len,
+            group: header.group,
+            durable_group: header.durable_group,
+            boot_epoch: header.boot_epoch,
+            extents: header.extents,
+            records: header.records,
+            closing: header.flags & crate::format::group::GROUP_FLAG_CLOSE != 0,
+            body_matches: header.body_matches(window.get(position, header.total_len as usize)),
+        };
+        on_group(view, &group);
+        position += header.total_len.max(ALIGN as u64);
     }
     Ok(())
 }

@@ -181,7 +181,8 @@ impl Reader {
 
     /// All logs, sorted by name.
     pub fn logs(&self) -> Vec<OfflineLog> {
-        let mut logs: Vec<OfflineLog> = self.logs.iter().map(|(id, log)| view(*id, log)).collect();
+        let all = self.logs.iter();
+        let mut logs = Vec::from_iter(all.map(|(id, (name, seed))| view(*id, name, seed)));
         logs.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
         logs
     }
@@ -189,7 +190,7 @@ impl Reader {
     /// The log with this name, if the scan found it.
     pub fn log(&self, name: &LogName) -> Option<OfflineLog> {
         let id = name.id();
-        self.logs.get(&id).map(|log| view(id, log))
+        self.logs.get(&id).map(|(name, seed)| view(id, name, seed))
     }
 
     /// The records that [`Editor::accept_loss`] would keep of a log.
@@ -240,31 +241,23 @@ impl Reader {
         let Some(interval) = seed.index.interval(from, seed.tail) else {
             return Ok(empty);
         };
-        let mut walk = ReadWalk::new(LogId(id), from, max_bytes, interval);
-        let mut input = None;
+        let walk = ReadWalk::new(LogId(id), from, max_bytes, interval);
         let given_back = ReadError::Trimmed {
             offset: from,
             base: from.saturating_add(1),
         };
-        loop {
-            let step = match walk.step(input.take()) {
-                // Since the scan, a running broker has rewritten the segment and dropped these records.
-                Err(ReadError::Damaged { core, segment, .. }) if self.is_newer(core, segment) => {
-                    return Err(given_back);
-                }
-                other => other?,
-            };
-            match step {
-                WalkStep::Done(batch) => return Ok(batch),
-                WalkStep::Read(wanted) => match self.fetch(walk.log(), wanted) {
-                    Ok(bytes) => input = Some((wanted, bytes)),
-                    Err(error) if error.kind() == ErrorKind::NotFound => {
-                        return Err(self.why_gone(wanted).unwrap_or(given_back));
-                    }
-                    Err(error) => return Err(ReadError::Io(error.to_string())),
-                },
-            }
-        }
+        let read = walk.run(|wanted| {
+            self.fetch(LogId(id), wanted)
+                .map_err(|error| match error.kind() {
+                    ErrorKind::NotFound => self.why_gone(wanted).unwrap_or(given_back.clone()),
+                    _ => ReadError::Io(error.to_string()),
+                })
+        });
+        read.map_err(|error| match error {
+            // Since the scan, a running broker has rewritten the segment and dropped these records.
+            ReadError::Damaged { core, segment, .. } if self.is_newer(core, segment) => given_back,
+            other => other,
+        })
     }
 
     /// The error for a missing segment. `None` if it existed before the scan, since a running broker has then freed
@@ -306,10 +299,7 @@ impl Reader {
     pub fn verify_with(&mut self, mut on_progress: impl FnMut(&VerifyReport)) -> VerifyReport {
         let mut report = VerifyReport::default();
         for log in self.logs() {
-            let text = log
-                .name
-                .as_ref()
-                .map_or_else(|| format!("log {:016x}", log.id), LogName::to_string);
+            let text = LogId(log.id).title(log.name.as_ref());
             report.logs += 1;
             if let Some(damage) = &log.damage {
                 report.damaged.push((text.clone(), damage.clone()));
@@ -394,7 +384,7 @@ impl Reader {
     }
 }
 
-fn view(id: LogId, (name, seed): &(Option<LogName>, LogSeed)) -> OfflineLog {
+fn view(id: LogId, name: &Option<LogName>, seed: &LogSeed) -> OfflineLog {
     OfflineLog {
         name: name.clone(),
         id: id.0,
@@ -429,11 +419,8 @@ impl Iterator for Records<'_> {
             return Some(Ok((self.offset - 1, payload)));
         }
         match self.reader.read(self.id, self.from, BATCH_BYTES) {
-            Ok(batch) if batch.records.is_empty() => {
-                self.ended = true;
-                None
-            }
             Ok(batch) => {
+                self.ended = batch.records.is_empty();
                 self.offset = batch.first_offset;
                 self.from = batch.next_offset;
                 self.batch = batch.records.into_iter();

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{ErrorKind, Write};
 
-use crate::datadir::{sync_dir, Layout};
+use crate::datadir::{replace_file, sync_dir, Layout};
 use crate::error::StorageError;
 
 const FILE_NAME: &str = "accepted-loss";
@@ -33,15 +33,8 @@ pub(crate) fn read(layout: &Layout, core: u16) -> Result<Places, StorageError> {
 
 pub(crate) fn store(layout: &Layout, core: u16, places: &Places) -> Result<(), StorageError> {
     let path = layout.core(core).join(FILE_NAME);
-    let next = path.with_extension("next");
-    let store = || {
-        let mut file = File::create(&next)?;
-        for (segment, position) in places {
-            writeln!(file, "{segment} {position}")?;
-        }
-        file.sync_all()?;
-        std::fs::rename(&next, &path)?;
-        sync_dir(&layout.core(core))
-    };
-    store().map_err(|error| StorageError::io("writing", &path, error))
+    let line = |(segment, position): &_| format!("{segment} {position}\n");
+    replace_file(&path, String::from_iter(places.iter().map(line)).as_bytes())
+        .and_then(|()| sync_dir(&layout.core(core)))
+        .map_err(|error| StorageError::io("writing", &path, error))
 }

@@ -156,11 +156,7 @@ pub(crate) fn live_header(
 ) -> Result<Option<GroupHeader>, StorageError> {
     match GroupHeader::decode(uuid, bytes) {
         Ok(header) if header.segment == seq && header.core == core => Ok(Some(header)),
-        Err(HeaderFault::Version(found)) => Err(StorageError::UnknownVersion {
-            file: file.to_owned(),
-            found,
-            known: FORMAT_VERSION,
-        }),
+        Err(HeaderFault::Version(found)) => Err(StorageError::unknown_version(file, found)),
         Ok(_)
         | Err(
             HeaderFault::Short | HeaderFault::Magic | HeaderFault::Checksum | HeaderFault::Field,
@@ -309,11 +305,7 @@ fn open_segment(
     let mut fault = (len < SEGMENT_HEADER_BYTES).then_some(SHORTENED);
     let born = match SegmentHeader::decode(window.get(0, ALIGN)) {
         Err(HeaderFault::Version(found)) => {
-            return Err(StorageError::UnknownVersion {
-                file,
-                found,
-                known: FORMAT_VERSION,
-            });
+            return Err(StorageError::unknown_version(file, found));
         }
         Ok(header) if header.uuid != *uuid => {
             chain

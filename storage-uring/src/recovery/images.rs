@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::scan::{scan_core, CoreScan, ScanOptions, Since};
 use super::settle::{self, SettleStep};
 use super::Window;
-use super::{maps_of, merge_scans, Logs, MergedScans, RewrittenMaps};
+use super::{merge_scans, Logs, MergedScans, RewrittenMaps};
 use super::{ImageSource, RecoveryProgress, RecoveryReport, SegmentInput};
 use crate::error::{ReadError, StorageError};
 use crate::format::freed::FreedRuns;
@@ -74,8 +74,9 @@ pub fn recover_images(uuid: &DataUuid, images: &mut Images) -> Result<ImageRecov
     for scan in &scans {
         settle_images(images, scan);
     }
-    let maps = maps_of(&scans);
-    let MergedScans { report, logs, .. } = merge_scans(0, scans);
+    let MergedScans {
+        report, logs, maps, ..
+    } = merge_scans(0, scans);
     Ok(ImageRecovery { report, logs, maps })
 }
 
@@ -124,26 +125,16 @@ impl ImageRecovery {
         let Some((_, seed)) = self.logs.get(&LogId(id)) else {
             return Ok(nothing);
         };
-        if !(seed.base..seed.tail).contains(&from) {
-            return Ok(nothing);
-        }
-        let Some(interval) = seed.index.interval(from, seed.tail) else {
+        let interval = seed.index.interval(from, seed.tail);
+        let Some(interval) = interval.filter(|_| (seed.base..seed.tail).contains(&from)) else {
             return Ok(nothing);
         };
-        let mut walk = ReadWalk::new(LogId(id), from, max_bytes, interval);
-        let mut input = None;
-        loop {
-            match walk.step(input.take())? {
-                WalkStep::Done(batch) => return Ok(batch),
-                WalkStep::Read(wanted) => {
-                    let image = images.get(&(wanted.core, wanted.segment));
-                    let image = image.map_or(&[][..], Vec::as_slice);
-                    let map = self.maps.get(&(wanted.core, wanted.segment));
-                    let bytes = read_image(image, map.map(AsRef::as_ref), LogId(id), wanted);
-                    input = Some((wanted, bytes));
-                }
-            }
-        }
+        ReadWalk::new(LogId(id), from, max_bytes, interval).run(|wanted| {
+            let image = images.get(&(wanted.core, wanted.segment));
+            let image = image.map_or(&[][..], Vec::as_slice);
+            let map = self.maps.get(&(wanted.core, wanted.segment));
+            Ok(read_image(image, map.map(AsRef::as_ref), LogId(id), wanted))
+        })
     }
 }
 

@@ -82,7 +82,7 @@ impl Scanner<'_> {
                     LogName::decode(bytes).map(|name| entry.insert(name));
                 }
             } else if let Ok(extent) = ExtentHeader::decode(bytes) {
-                note_use(&mut out.uses, &mut out.restated, &extent, seq);
+                note_use(out, &extent, seq);
                 // This cannot fail: an index with an unreadable event is rejected when it is decoded.
                 let _ = out
                     .chapters

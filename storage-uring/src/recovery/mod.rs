@@ -37,6 +37,7 @@ pub use progress::{ProgressView, RecoveryProgress};
 pub use scan::{Cut, Damage, ScanCounts, SURVIVORS_MAX};
 pub use settle::{CoreVerdict, SettleStep};
 
+pub(crate) use chain::live_header;
 pub(crate) use repair::records_are_good;
 pub(crate) use source::Window;
 pub use source::{FileSource, ImageSource, SegmentSource};
@@ -102,6 +103,18 @@ struct RecoveredLog {
     taken_by: Option<u16>,
 }
 
+impl RecoveredLog {
+    fn new(name: Option<LogName>, seed: LogSeed) -> Self {
+        Self {
+            name,
+            accepted: seed.control.accepted,
+            has_data: seed.tail > 0 || seed.damage.is_some(),
+            seed,
+            taken_by: None,
+        }
+    }
+}
+
 /// Lost data of unknown content, which may have held the whole of a log that recovery therefore never saw.
 struct BlindSpot {
     core: u16,
@@ -128,7 +141,7 @@ pub struct RecoveredSet {
     /// For logs that span several core directories, the bytes in each.
     held: Held,
     #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
-    maps: RewrittenMaps,
+    pub(crate) maps: RewrittenMaps,
 }
 
 /// How to read the rewritten segments, by core directory and sequence.
@@ -159,7 +172,7 @@ pub fn recover_with(
     check_not_emptied(&data_dir)?;
     let layout = data_dir.layout.clone();
     let load = |core, seq| segment_index::file::load(&layout, core, seq);
-    recover_from(Arc::new(data_dir), threads, progress, Some(&load))
+    recover_locked(Arc::new(data_dir), threads, progress, Some(&load))
 }
 
 pub(crate) fn check_not_emptied(data_dir: &DataDir) -> Result<(), StorageError> {
@@ -186,16 +199,8 @@ fn read_marker(layout: &Layout, core: u16) -> Result<Option<EndMarker>, StorageE
     EndMarker::read(&dir).map_err(|error| StorageError::io("listing", dir, error))
 }
 
-/// As [`recover_with`], but reads every segment; an emptied core directory counts as damage.
+/// As [`recover_with`], but an emptied core directory counts as damage. Without `indexes`, reads every segment.
 pub(crate) fn recover_locked(
-    data_dir: Arc<DataDir>,
-    threads: usize,
-    progress: &RecoveryProgress,
-) -> Result<Arc<RecoveredSet>, StorageError> {
-    recover_from(data_dir, threads, progress, None)
-}
-
-fn recover_from(
     data_dir: Arc<DataDir>,
     threads: usize,
     progress: &RecoveryProgress,
@@ -239,63 +244,26 @@ fn recover_from(
         )?;
         settle::carry_out(layout, scan, data_dir.meta.boot_epoch)?;
     }
-    let maps = maps_of(&scans);
-    let MergedScans {
-        mut report,
-        logs,
-        segments,
-        held,
-        blind_spots,
-    } = merge_scans(data_dir.meta.boot_epoch, scans);
-    report.elapsed_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
-    log_report(&report);
+    let mut merged = merge_scans(data_dir.meta.boot_epoch, scans);
+    merged.report.elapsed_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+    log_report(&merged.report);
     release_free_memory();
-    let logs = logs
-        .into_iter()
-        .map(|(id, (name, seed))| {
-            (
-                id,
-                RecoveredLog {
-                    name,
-                    accepted: seed.control.accepted,
-                    has_data: seed.tail > 0 || seed.damage.is_some(),
-                    seed,
-                    taken_by: None,
-                },
-            )
-        })
-        .collect();
+    let logs = merged.logs.into_iter();
+    let logs = logs.map(|(id, (name, seed))| (id, RecoveredLog::new(name, seed)));
     Ok(Arc::new(RecoveredSet {
         #[cfg(feature = "runtime")]
-        remnants: Mutex::new(moved::remnants(&segments)),
+        remnants: Mutex::new(moved::remnants(&merged.segments)),
         #[cfg(feature = "runtime")]
         releases: Mutex::default(),
         data_dir,
-        report,
+        report: merged.report,
         ends,
-        logs: Mutex::new(logs),
-        segments: Mutex::new(segments),
-        held,
-        blind_spots,
-        maps,
+        logs: Mutex::new(logs.collect()),
+        segments: Mutex::new(merged.segments),
+        held: merged.held,
+        blind_spots: merged.blind_spots,
+        maps: merged.maps,
     }))
-}
-
-/// Logs of a directory as they are, without locking it or changing anything.
-pub(crate) struct ReadOnlyLogs {
-    pub report: RecoveryReport,
-    pub logs: HashMap<LogId, (Option<LogName>, LogSeed)>,
-    pub maps: RewrittenMaps,
-}
-
-fn maps_of(scans: &[CoreScan]) -> RewrittenMaps {
-    let of_core = |scan: &CoreScan| {
-        let core = scan.core;
-        let maps = scan.maps.iter();
-        let maps = maps.map(move |(seq, map)| ((core, *seq), Arc::clone(map)));
-        maps.collect::<Vec<_>>()
-    };
-    scans.iter().flat_map(of_core).collect()
 }
 
 /// Scans a directory that may be in use.
@@ -303,14 +271,10 @@ pub(crate) fn scan_read_only(
     layout: &Layout,
     threads: usize,
     progress: &RecoveryProgress,
-) -> Result<ReadOnlyLogs, StorageError> {
+) -> Result<MergedScans, StorageError> {
     let started = Instant::now();
     let Some(mut meta) = Meta::read(layout)? else {
-        return Ok(ReadOnlyLogs {
-            report: RecoveryReport::default(),
-            logs: HashMap::new(),
-            maps: HashMap::new(),
-        });
+        return Ok(MergedScans::default());
     };
     let mut attempt = 0;
     let scans = loop {
@@ -337,12 +301,9 @@ pub(crate) fn scan_read_only(
             }
         }
     };
-    let maps = maps_of(&scans);
-    let MergedScans {
-        mut report, logs, ..
-    } = merge_scans(meta.boot_epoch, scans);
-    report.elapsed_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
-    Ok(ReadOnlyLogs { report, logs, maps })
+    let mut merged = merge_scans(meta.boot_epoch, scans);
+    merged.report.elapsed_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+    Ok(merged)
 }
 
 pub(crate) fn scan_all(
@@ -455,11 +416,7 @@ pub(crate) fn read_freed(
     };
     match FreedRuns::decode(uuid, core, &bytes) {
         Ok(freed) => Ok((freed, None)),
-        Err(HeaderFault::Version(found)) => Err(StorageError::UnknownVersion {
-            file,
-            found,
-            known: FORMAT_VERSION,
-        }),
+        Err(HeaderFault::Version(found)) => Err(StorageError::unknown_version(file, found)),
         Err(fault) => {
             let damage = Damage {
                 core,
@@ -515,9 +472,11 @@ fn core_end(layout: &Layout, scan: &CoreScan) -> Result<CoreEnd, StorageError> {
 pub(crate) type Logs = HashMap<LogId, (Option<LogName>, LogSeed)>;
 
 /// The merged scans of all core directories.
-struct MergedScans {
-    report: RecoveryReport,
-    logs: Logs,
+#[derive(Default)]
+pub(crate) struct MergedScans {
+    pub report: RecoveryReport,
+    pub logs: Logs,
+    pub maps: RewrittenMaps,
     segments: HashMap<u16, CoreSegments>,
     held: Held,
     blind_spots: Vec<BlindSpot>,
@@ -533,8 +492,12 @@ fn merge_scans(boot_epoch: u64, scans: Vec<CoreScan>) -> MergedScans {
     let mut core_counts = HashMap::new();
     let mut segments = HashMap::new();
     let mut epochs = HashMap::new();
+    let mut maps = HashMap::new();
     for scan in scans {
         report.cores.push(settle::verdict(&scan));
+        for (seq, map) in scan.maps {
+            maps.insert((scan.core, seq), map);
+        }
         let intact = scan.uses.iter().filter(|(_, it)| !it.is_damaged);
         let sealed = intact.map(|(seq, it)| SealedSegment {
             seq,
@@ -580,9 +543,7 @@ fn merge_scans(boot_epoch: u64, scans: Vec<CoreScan>) -> MergedScans {
     report.logs = logs.len() as u64;
     for (id, (name, seed)) in &logs {
         if let Some(detail) = &seed.damage {
-            let text = name
-                .as_ref()
-                .map_or_else(|| format!("log {:016x}", id.0), LogName::to_string);
+            let text = id.title(name.as_ref());
             report.refused.push((text, detail.to_string()));
         }
     }
@@ -594,6 +555,7 @@ fn merge_scans(boot_epoch: u64, scans: Vec<CoreScan>) -> MergedScans {
     });
     MergedScans {
         blind_spots: blind_spots.collect(),
+        maps,
         report,
         logs,
         segments,

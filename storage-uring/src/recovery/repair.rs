@@ -6,13 +6,14 @@
 use std::sync::Arc;
 
 use super::events::UnknownLoss;
-use super::scan::{group_use, note_log, note_name, note_use, Cut, Damage, Scanner};
+use super::scan::{note_log, note_name, note_use, Cut, Damage, Scanner};
 use crate::error::StorageError;
 use crate::format::extent::{ExtentHeader, ExtentKind};
 use crate::format::group::{GroupHeader, GROUP_HEADER_BYTES};
 use crate::format::segment::SEGMENT_HEADER_BYTES;
 use crate::format::{record, Place, ALIGN};
 use crate::machine::control::{Change, Restated};
+use crate::usage::GroupUse;
 
 impl Scanner<'_> {
     pub(super) fn cut(
@@ -58,16 +59,8 @@ impl Scanner<'_> {
     /// group, and any torn write after that group in its own segment.
     pub(super) fn end_before(&mut self, at: usize) {
         let (end_seq, end) = self.out.end;
-        let gone: Vec<u64> = self.segments[..=at]
-            .iter()
-            .map(|segment| segment.seq)
-            .collect();
-        let gone = gone
-            .into_iter()
-            .filter(|seq| *seq > end_seq)
-            .collect::<Vec<_>>();
-        self.out.live.retain(|seq| !gone.contains(seq));
-        self.out.dead.extend(gone);
+        let gone = self.segments[..=at].iter().filter(|it| it.seq > end_seq);
+        self.out.mark_dead(gone);
         let Some(last) = self
             .segments
             .iter()
@@ -133,16 +126,11 @@ impl Scanner<'_> {
             .find_later_groups(at, position, bad_group)?
             .first()
             .copied();
-        let here = next
-            .filter(|later| later.segment_at == at)
-            .map(|later| later.header.boot_epoch);
-        let epoch = self.segments[at]
-            .born
-            .map(|(epoch, _)| epoch)
-            .or(here)
-            .unwrap_or(self.epoch);
-        self.report_damage(at, position, Vec::new(), reason, epoch);
-        match next.filter(|later| later.segment_at == at) {
+        let here = next.filter(|later| later.segment_at == at);
+        let born = self.segments[at].born.map(|(epoch, _)| epoch);
+        let epoch = born.unwrap_or(here.map_or(self.epoch, |later| later.header.boot_epoch));
+        self.report_damage(at, position, reason, epoch);
+        match here {
             Some(later) => {
                 self.expected = Some(later.header.group);
                 Ok(later.position)
@@ -180,7 +168,7 @@ impl Scanner<'_> {
             .get(position, header.used_len as usize)
             .to_vec();
         let core = self.out.core;
-        let used = group_use(position, header, segment.len);
+        let used = GroupUse::of(position, header, segment.len);
         self.out.uses.on_group(seq, &used);
         let detail: Arc<str> =
             format!("{reason} ({} at {position})", segment.file.display()).into();
@@ -190,7 +178,7 @@ impl Scanner<'_> {
             seen += 1;
             note_name(&mut self.out.chapters, &extent, &group[extent_at..]);
             let is_taken = good && {
-                note_use(&mut self.out.uses, &mut self.out.restated, &extent, seq);
+                note_use(&mut self.out, &extent, seq);
                 let place = Place::new(core, seq, (position + extent_at as u64) as u32);
                 let bytes = &group[extent_at..];
                 let chapters = &mut self.out.chapters;
@@ -200,7 +188,7 @@ impl Scanner<'_> {
                 match !good && extent.kind == ExtentKind::Records {
                     // The extent's header names its log, so the segment is kept only while that log needs these
                     // offsets.
-                    true => note_use(&mut self.out.uses, &mut self.out.restated, &extent, seq),
+                    true => note_use(&mut self.out, &extent, seq),
                     false => hides_unknown = true,
                 }
                 self.out
@@ -211,9 +199,9 @@ impl Scanner<'_> {
         }
         self.note_group(seq, position, header);
         if seen < header.extents {
-            self.report_damage(at, position, Vec::new(), reason, header.boot_epoch);
+            self.report_damage(at, position, reason, header.boot_epoch);
         } else if !logs.is_empty() {
-            self.report_known_damage((at, position), logs, reason, hides_unknown);
+            self.report_known_damage(at, position, logs, reason, hides_unknown);
         } else {
             // Only padding or unused header bytes differ; every record matches its own checksum.
             tracing::warn!(file = %self.segments[at].file.display(), position, "a commit group is damaged outside its records");
@@ -224,7 +212,6 @@ impl Scanner<'_> {
         &mut self,
         at: usize,
         position: u64,
-        logs: Vec<String>,
         reason: &'static str,
         epoch: u64,
     ) {
@@ -234,7 +221,7 @@ impl Scanner<'_> {
         let file = self.segments[at].file.display();
         self.note_loss(epoch, &format!("{reason} ({file} at {position})").into());
         self.rescue_generations(at, position, epoch);
-        self.report_known_damage((at, position), logs, reason, true);
+        self.report_known_damage(at, position, Vec::new(), reason, true);
     }
 
     /// Records the position of damage, and keeps its segment as evidence. Returns true if an operator has accepted the
@@ -264,7 +251,8 @@ impl Scanner<'_> {
 
     pub(super) fn report_known_damage(
         &mut self,
-        (at, position): (usize, u64),
+        at: usize,
+        position: u64,
         logs: Vec<String>,
         reason: &'static str,
         hides_unknown: bool,
@@ -301,16 +289,11 @@ pub(crate) fn records_are_good(bytes: &[u8], extent: &ExtentHeader) -> bool {
     let Some(body) = bytes.get(..extent.total_len()) else {
         return false;
     };
-    if extent.kind != ExtentKind::Records {
-        return match extent.kind {
-            ExtentKind::State => Restated::decode(extent, body).is_some(),
-            ExtentKind::Records
-            | ExtentKind::Truncate
-            | ExtentKind::Place
-            | ExtentKind::Base
-            | ExtentKind::Accept
-            | ExtentKind::Begin => Change::decode(extent, body).is_some(),
-        };
+    if extent.kind == ExtentKind::State {
+        return Restated::decode(extent, body).is_some();
+    }
+    if extent.kind.is_change() {
+        return Change::decode(extent, body).is_some();
     }
     let mut at = extent.records_at();
     for offset in extent.first_offset..extent.end_offset() {

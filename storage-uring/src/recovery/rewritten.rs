@@ -23,7 +23,7 @@ struct Pass {
     at: usize,
     seq: u64,
     epoch: u64,
-    end: u64,
+    whole: Rewritten,
     order: PieceOrder,
     /// Sort key of the last extent; keys must ascend.
     last: PieceKey,
@@ -60,12 +60,12 @@ impl Scanner<'_> {
             at,
             seq,
             epoch,
-            end: whole.end,
+            whole: *whole,
             order: PieceOrder::ByPosition,
             last: PieceKey::default(),
         };
         let is_own = self
-            .frame_of(&pass, whole, &self.segments[at].first_header)
+            .frame_of(&pass, &self.segments[at].first_header)
             .is_some();
         if is_own && self.take_indexed_frames(at, epoch).is_some() {
             return true;
@@ -73,12 +73,12 @@ impl Scanner<'_> {
         let mut table = FrameTable::default();
         let (mut position, mut index) = (SEGMENT_HEADER_BYTES, 0);
         loop {
-            let header = match self.frame_at(&pass, whole, position) {
+            let header = match self.frame_at(&pass, position) {
                 Some(header) if header.index == index => header,
                 _ => {
                     let reason = "a frame of a rewritten segment is not readable";
                     self.rewritten_damage(at, position, reason, epoch);
-                    let next = self.next_frame(&pass, whole, position, index);
+                    let next = self.next_frame(&pass, position, index);
                     let Some((next, header)) = next else { break };
                     position = next;
                     header
@@ -121,42 +121,29 @@ impl Scanner<'_> {
 
     fn rewritten_damage(&mut self, at: usize, position: u64, reason: &'static str, epoch: u64) {
         self.out.keeps_tail = true;
-        self.report_damage(at, position, Vec::new(), reason, epoch);
+        self.report_damage(at, position, reason, epoch);
     }
 
     /// The header of the frame at `position`, if it is valid and belongs to this segment.
-    fn frame_at(&mut self, pass: &Pass, whole: &Rewritten, position: u64) -> Option<FrameHeader> {
+    fn frame_at(&mut self, pass: &Pass, position: u64) -> Option<FrameHeader> {
         let window = &mut self.segments[pass.at].window;
         let bytes = window.get(position, FRAME_HEADER_BYTES).to_vec();
-        self.frame_of(pass, whole, &bytes)
+        self.frame_of(pass, &bytes)
     }
 
-    fn frame_of(&self, pass: &Pass, whole: &Rewritten, bytes: &[u8]) -> Option<FrameHeader> {
+    fn frame_of(&self, pass: &Pass, bytes: &[u8]) -> Option<FrameHeader> {
         let core = self.out.core;
         let header = FrameHeader::decode(&self.uuid, bytes).ok()?;
         let is_here = (header.seq, header.core) == (pass.seq, core)
             && header.boot_epoch == pass.epoch
-            && header.whole == *whole;
+            && header.whole == pass.whole;
         is_here.then_some(header)
     }
 
     /// The next valid frame at or after `position` whose number is at least `index`.
-    fn next_frame(
-        &mut self,
-        pass: &Pass,
-        whole: &Rewritten,
-        position: u64,
-        index: u32,
-    ) -> Option<(u64, FrameHeader)> {
-        let mut position = position;
-        while position < self.segments[pass.at].len {
-            let found = self.frame_at(pass, whole, position);
-            if let Some(header) = found.filter(|header| header.index >= index) {
-                return Some((position, header));
-            }
-            position += ALIGN as u64;
-        }
-        None
+    fn next_frame(&mut self, pass: &Pass, position: u64, index: u32) -> Option<(u64, FrameHeader)> {
+        let mut blocks = (position..self.segments[pass.at].len).step_by(ALIGN);
+        blocks.find_map(|at| Some((at, self.frame_at(pass, at).filter(|it| it.index >= index)?)))
     }
 
     fn take_frame(&mut self, pass: &mut Pass, header: &FrameHeader, position: u64) {
@@ -186,7 +173,7 @@ impl Scanner<'_> {
         // Report a checksum mismatch even if no log lost records: the damage may be in a log's name.
         if !faults.logs.is_empty() || (!is_whole && !faults.has_unknown) {
             self.out.keeps_tail = true;
-            self.report_known_damage((pass.at, position), faults.logs, reason, true);
+            self.report_known_damage(pass.at, position, faults.logs, reason, true);
         }
     }
 
@@ -210,19 +197,14 @@ impl Scanner<'_> {
             return;
         };
         let key = pass.order.key(extent.log, piece.position);
-        let follows = key > pass.last && u64::from(piece.position) < pass.end;
+        let follows = key > pass.last && u64::from(piece.position) < pass.whole.end;
         let is_good = follows
             && extent.total_len() == piece.bytes.len()
             && (is_whole || records_are_good(piece.bytes, &extent));
         pass.last = pass.last.max(key);
         note_name(&mut self.out.chapters, &extent, piece.bytes);
         let is_taken = is_good && {
-            note_use(
-                &mut self.out.uses,
-                &mut self.out.restated,
-                &extent,
-                pass.seq,
-            );
+            note_use(&mut self.out, &extent, pass.seq);
             let place = Place::new(self.out.core, pass.seq, piece.position);
             let chapters = &mut self.out.chapters;
             chapters.on_extent(pass.epoch, &extent, place, piece.bytes)

@@ -137,6 +137,14 @@ pub(crate) struct CoreScan {
     pub indexed: BTreeSet<u64>,
 }
 
+impl CoreScan {
+    pub(super) fn mark_dead<'a>(&mut self, segments: impl Iterator<Item = &'a Segment>) {
+        let dead = Vec::from_iter(segments.map(|segment| segment.seq));
+        self.live.retain(|seq| !dead.contains(seq));
+        self.dead.extend(dead);
+    }
+}
+
 /// How a scan is done.
 #[derive(Clone, Copy)]
 pub(crate) struct ScanOptions<'a> {
@@ -205,20 +213,14 @@ pub(crate) fn scan_core(
     freed: FreedRuns,
     options: ScanOptions<'_>,
 ) -> Result<CoreScan, StorageError> {
-    let Chain {
-        live,
-        skipped,
-        given_back,
-        unused,
-        unknown,
-        strays,
-    } = chain::link(uuid, core, inputs, &freed, options.since)?;
+    let chain = chain::link(uuid, core, inputs, &freed, options.since)?;
+    let (live, unknown) = (chain.live, chain.unknown);
     let marker = options.since.marker.unwrap_or_default();
-    let blank = unused.iter().filter(|seq| !unknown.contains(seq));
+    let blank = chain.unused.iter().filter(|seq| !unknown.contains(seq));
     let present = live
         .iter()
         .map(|segment| &segment.seq)
-        .chain(&skipped)
+        .chain(&chain.skipped)
         .chain(blank)
         .copied()
         .collect();
@@ -228,11 +230,11 @@ pub(crate) fn scan_core(
         next_group: 1,
         live: live.iter().map(|segment| segment.seq).collect(),
         shortened: chain::shortened(&live),
-        skipped,
-        given_back,
-        unused,
+        skipped: chain.skipped,
+        given_back: chain.given_back,
+        unused: chain.unused,
         unknown,
-        strays,
+        strays: chain.strays,
         freed,
         ..CoreScan::default()
     };
@@ -267,12 +269,7 @@ pub(crate) fn scan_core(
         segment.window.release();
         options.progress.on_segment(segment.len);
         if !goes_on {
-            let behind: Vec<u64> = scanner.segments[at + 1..]
-                .iter()
-                .map(|segment| segment.seq)
-                .collect();
-            scanner.out.live.retain(|seq| !behind.contains(seq));
-            scanner.out.dead.extend(behind);
+            scanner.out.mark_dead(scanner.segments[at + 1..].iter());
             break;
         }
         at += 1;
@@ -288,20 +285,6 @@ pub(crate) fn scan_core(
         scanner.out.uses.set_file_bytes(seq, bytes);
     }
     Ok(scanner.out)
-}
-
-pub(super) fn group_use(position: u64, header: &GroupHeader, file_bytes: u64) -> GroupUse {
-    GroupUse {
-        group: header.group,
-        link: header.link(),
-        end: position + header.total_len,
-        time_us: if header.records > 0 {
-            header.time_us
-        } else {
-            0
-        },
-        file_bytes,
-    }
 }
 
 impl Scanner<'_> {
@@ -488,7 +471,7 @@ impl Scanner<'_> {
         let core = self.out.core;
         let segment = &mut self.segments[at];
         let seq = segment.seq;
-        let group = group_use(position, header, segment.len);
+        let group = GroupUse::of(position, header, segment.len);
         self.out.uses.on_group(seq, &group);
         let group = segment.window.get(position, header.used_len as usize);
         let mut extent_at = GROUP_HEADER_BYTES;
@@ -501,7 +484,7 @@ impl Scanner<'_> {
             };
             let place = Place::new(core, seq, (position + extent_at as u64) as u32);
             note_name(&mut self.out.chapters, &extent, &group[extent_at..]);
-            note_use(&mut self.out.uses, &mut self.out.restated, &extent, seq);
+            note_use(&mut self.out, &extent, seq);
             let bytes = &group[extent_at..];
             let chapters = &mut self.out.chapters;
             if !chapters.on_extent(header.boot_epoch, &extent, place, bytes) {
@@ -512,12 +495,12 @@ impl Scanner<'_> {
         self.note_group(seq, position, header);
         if unreadable {
             let reason = "a group with a matching checksum holds an extent that cannot be read";
-            self.report_damage(at, position, Vec::new(), reason, header.boot_epoch);
+            self.report_damage(at, position, reason, header.boot_epoch);
         }
         if !unread_events.is_empty() {
             // The event was written in a form that this build does not understand.
             let reason = "a group with a matching checksum holds an event that cannot be read";
-            self.report_known_damage((at, position), unread_events, reason, true);
+            self.report_known_damage(at, position, unread_events, reason, true);
         }
     }
 
@@ -550,33 +533,18 @@ impl Scanner<'_> {
 }
 
 /// Records an extent in the table of what each segment holds of each log.
-pub(super) fn note_use(
-    uses: &mut SegmentTable,
-    restated: &mut HashMap<LogId, u64>,
-    extent: &ExtentHeader,
-    seq: u64,
-) {
-    let mut slot = UseSlot::default();
+pub(super) fn note_use(out: &mut CoreScan, extent: &ExtentHeader, seq: u64) {
+    let (uses, mut slot) = (&mut out.uses, UseSlot::default());
+    if extent.kind == ExtentKind::Records {
+        let bytes = u64::from(extent.records_len);
+        return uses.on_records(extent.log, &mut slot, extent.end_offset(), bytes);
+    }
+    uses.on_event(extent.log, &mut slot, extent.total_len());
     match extent.kind {
-        ExtentKind::Records => {
-            let bytes = u64::from(extent.records_len);
-            uses.on_records(extent.log, &mut slot, extent.end_offset(), bytes);
-        }
-        ExtentKind::State => {
-            uses.on_event(extent.log, &mut slot, extent.total_len());
-            restated.insert(extent.log, seq);
-        }
-        ExtentKind::Truncate => {
-            uses.on_event(extent.log, &mut slot, extent.total_len());
-            uses.on_truncate(extent.log, extent.first_offset);
-        }
-        ExtentKind::Place => {
-            uses.on_event(extent.log, &mut slot, extent.total_len());
-            uses.on_place(extent.log);
-        }
-        ExtentKind::Base | ExtentKind::Accept | ExtentKind::Begin => {
-            uses.on_event(extent.log, &mut slot, extent.total_len())
-        }
+        ExtentKind::State => _ = out.restated.insert(extent.log, seq),
+        ExtentKind::Truncate => _ = uses.on_truncate(extent.log, extent.first_offset),
+        ExtentKind::Place => uses.on_place(extent.log),
+        ExtentKind::Records | ExtentKind::Base | ExtentKind::Accept | ExtentKind::Begin => {}
     }
 }
 
@@ -594,8 +562,7 @@ pub(super) fn note_log(
     name: Option<LogName>,
     logs: &mut Vec<String>,
 ) {
-    let known = name.or_else(|| chapters.names.get(&log).cloned());
-    let text = known.map_or_else(|| format!("log {:016x}", log.0), |name| name.to_string());
+    let text = log.title(name.as_ref().or(chapters.names.get(&log)));
     if !logs.contains(&text) {
         logs.push(text);
     }

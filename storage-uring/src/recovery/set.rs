@@ -102,14 +102,11 @@ impl RecoveredSet {
             has_data: false,
             taken_by: None,
         });
-        match &log.name {
-            Some(held) if held != name => {
-                return Err(LogError::IdCollision {
-                    log: name.to_string(),
-                    other: held.to_string(),
-                });
-            }
-            Some(_) | None => {}
+        if let Some(held) = log.name.as_ref().filter(|held| *held != name) {
+            return Err(LogError::IdCollision {
+                log: name.to_string(),
+                other: held.to_string(),
+            });
         }
         if log.taken_by.is_some() {
             return Err(LogError::OpenElsewhere(name.to_string()));
@@ -154,16 +151,6 @@ impl RecoveredSet {
             .map(|(core, _)| *core)
             .filter(|core| *core >= core_count)
             .collect()
-    }
-
-    /// How to read a segment that was rewritten before this start.
-    #[cfg(feature = "runtime")]
-    pub(crate) fn rewritten_map(
-        &self,
-        core: u16,
-        segment: u64,
-    ) -> Option<std::sync::Arc<crate::rewrite::RewrittenMap>> {
-        self.maps.get(&(core, segment)).cloned()
     }
 
     /// Hands the segments of a core directory to that core.

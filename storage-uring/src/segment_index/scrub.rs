@@ -86,7 +86,7 @@ impl Scrubber {
     ) -> Result<Self, StorageError> {
         let (notices, inbox) = bounded(QUEUE);
         let share = BYTES_PER_S.checked_div(u64::from(config.core_count));
-        let worker = Worker {
+        let worker = ScrubWorker {
             data_dir,
             core: config.core_index,
             bytes_per_s: share.unwrap_or(0).max(CORE_BYTES_PER_S_MIN),
@@ -97,10 +97,7 @@ impl Scrubber {
             unsealed_suspect: None,
             stopped: false,
         };
-        let thread = std::thread::Builder::new()
-            .name("felix-scrub".to_owned())
-            .spawn(move || worker.run(sealed))
-            .map_err(|error| StorageError::SegmentThread(error.to_string()))?;
+        let thread = crate::thread::spawn("felix-scrub", move || worker.run(sealed))?;
         Ok(Self {
             core: config.core_index,
             notices,
@@ -151,7 +148,7 @@ struct Entry {
     is_indexed: bool,
 }
 
-struct Worker {
+struct ScrubWorker {
     data_dir: Arc<DataDir>,
     core: u16,
     bytes_per_s: u64,
@@ -165,10 +162,8 @@ struct Worker {
     stopped: bool,
 }
 
-impl Worker {
+impl ScrubWorker {
     fn run(mut self, mut sealed: Vec<SealedSegment>) {
-        #[cfg(feature = "runtime")]
-        shard_executor::topology::leave_data_cpus();
         // An index file's mtime is when its segment was last verified. Oldest first, so that restarts starve no
         // segment.
         sealed.sort_by_cached_key(|it| {
@@ -176,22 +171,10 @@ impl Worker {
             index.metadata().and_then(|it| it.modified()).ok()
         });
         let mut due = Instant::now();
-        for SealedSegment {
-            seq,
-            end,
-            is_indexed,
-        } in sealed
-        {
+        for it in sealed {
             due += Duration::from_nanos(1);
-            self.set(
-                seq,
-                Some(Entry {
-                    end,
-                    due,
-                    is_indexed,
-                }),
-            );
-            self.urgent.extend((!is_indexed).then_some(seq));
+            self.schedule_at(it.seq, it.end, due, it.is_indexed);
+            self.urgent.extend((!it.is_indexed).then_some(it.seq));
         }
         while !self.stopped {
             if let Some(seq) = self.urgent.pop_first() {
@@ -215,15 +198,16 @@ impl Worker {
     }
 
     fn schedule(&mut self, seq: u64, end: u64, after: Duration, is_indexed: bool) {
-        let due = Instant::now() + after;
-        self.set(
-            seq,
-            Some(Entry {
-                end,
-                due,
-                is_indexed,
-            }),
-        );
+        self.schedule_at(seq, end, Instant::now() + after, is_indexed);
+    }
+
+    fn schedule_at(&mut self, seq: u64, end: u64, due: Instant, is_indexed: bool) {
+        let entry = Entry {
+            end,
+            due,
+            is_indexed,
+        };
+        self.set(seq, Some(entry));
     }
 
     /// Waits until `until` for a notice and handles it. Returns false on a timeout, or if the thread must stop.
@@ -355,7 +339,7 @@ impl Worker {
         let mut window = Window::new(Box::new(FileSource::new(&path)?));
         window.read_ahead = READ_BYTES;
         let (mut since, mut counted, mut paced) = (Instant::now(), 0, 0);
-        let found = verify(&uuid, (self.core, seq), entry.end, &mut window, |bytes| {
+        let found = verify(&uuid, self.core, seq, entry.end, &mut window, |bytes| {
             self.gauges
                 .bytes
                 .fetch_add(bytes - counted, Ordering::Relaxed);

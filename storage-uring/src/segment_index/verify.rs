@@ -23,12 +23,13 @@ pub(crate) enum Unverified {
 /// interrupt.
 pub(crate) fn verify(
     uuid: &DataUuid,
-    (core, seq): (u16, u64),
+    core: u16,
+    seq: u64,
     end: u64,
     window: &mut Window,
     mut goes_on: impl FnMut(u64) -> bool,
 ) -> Result<SegmentIndex, Unverified> {
-    let mut pass = Pass {
+    let mut pass = Verifier {
         uuid,
         last: Place::new(core, seq, 0),
         last_key: PieceKey::default(),
@@ -58,7 +59,7 @@ pub(crate) fn verify(
     Ok(pass.index)
 }
 
-struct Pass<'a> {
+struct Verifier<'a> {
     uuid: &'a DataUuid,
     /// Location of the last extent.
     last: Place,
@@ -67,7 +68,7 @@ struct Pass<'a> {
     open: HashMap<LogId, OpenSpan>,
 }
 
-impl Pass<'_> {
+impl Verifier<'_> {
     fn take_group(
         &mut self,
         first: &GroupHeader,

@@ -117,7 +117,7 @@ struct FillInputs {
 
 /// The next step in zeroing a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Step {
+enum FillStep {
     /// Allocate the rest of the file.
     Allocate,
     /// Write this many bytes of zeros.
@@ -125,7 +125,7 @@ enum Step {
 }
 
 impl FillInputs {
-    fn step(&self) -> Step {
+    fn step(&self) -> FillStep {
         // No client's records can be waiting for the first segment of a run.
         let is_late = self.is_waited_for && self.made > 0;
         let is_bulk = self.load.commit_bytes >= LARGE_COMMIT_BYTES
@@ -135,9 +135,9 @@ impl FillInputs {
             SegmentZeros::Never => true,
         };
         match has_to_allocate && self.can_allocate {
-            true => Step::Allocate,
-            false if self.is_paced() => Step::Zeros(SHORT_STEP_BYTES),
-            false => Step::Zeros(LONG_STEP_BYTES),
+            true => FillStep::Allocate,
+            false if self.is_paced() => FillStep::Zeros(SHORT_STEP_BYTES),
+            false => FillStep::Zeros(LONG_STEP_BYTES),
         }
     }
 
@@ -223,18 +223,18 @@ impl Worker {
             let situation = self.situation(started);
             let left = self.config.segment_bytes - at;
             let step_bytes = match situation.step() {
-                Step::Allocate if allocate_zeros(file, at, left)? => {
+                FillStep::Allocate if allocate_zeros(file, at, left)? => {
                     self.gauges
                         .segments_allocated
                         .fetch_add(1, Ordering::Relaxed);
                     self.device.on_allocated();
                     break;
                 }
-                Step::Allocate => {
+                FillStep::Allocate => {
                     self.can_allocate = false;
                     continue;
                 }
-                Step::Zeros(bytes) => bytes,
+                FillStep::Zeros(bytes) => bytes,
             };
             let len = left.min(step_bytes as u64) as usize;
             file.write_all_at(&ZEROS.as_ref()[..len], at)?;
@@ -318,23 +318,23 @@ mod tests {
     #[test]
     fn zeros_are_written_while_they_pay() {
         let calm = situation(0.0, 0);
-        assert_eq!(calm.step(), Step::Zeros(SHORT_STEP_BYTES));
+        assert_eq!(calm.step(), FillStep::Zeros(SHORT_STEP_BYTES));
         let small = situation(50e6, LARGE_COMMIT_BYTES - 1);
-        assert_eq!(small.step(), Step::Zeros(SHORT_STEP_BYTES));
+        assert_eq!(small.step(), FillStep::Zeros(SHORT_STEP_BYTES));
         let large = situation(50e6, LARGE_COMMIT_BYTES);
-        assert_eq!(large.step(), Step::Allocate);
+        assert_eq!(large.step(), FillStep::Allocate);
         let cannot = FillInputs {
             can_allocate: false,
             is_waited_for: true,
             ..large
         };
-        assert_eq!(cannot.step(), Step::Zeros(SHORT_STEP_BYTES));
+        assert_eq!(cannot.step(), FillStep::Zeros(SHORT_STEP_BYTES));
         let never = FillInputs {
             zeros: SegmentZeros::Never,
             made: 0,
             ..calm
         };
-        assert_eq!(never.step(), Step::Allocate);
+        assert_eq!(never.step(), FillStep::Allocate);
     }
 
     #[test]
@@ -350,7 +350,7 @@ mod tests {
             it
         };
         for it in [on(150, 75e6, 408), on(150, 150e6, 408), on(150, 75e6, 64)] {
-            assert_eq!(it.step(), Step::Allocate, "{it:?}");
+            assert_eq!(it.step(), FillStep::Allocate, "{it:?}");
         }
         for it in [
             on(150, 20e6, 408),
@@ -358,11 +358,11 @@ mod tests {
             on(1000, 400e6, 64),
             on(10, 30e6, 4),
         ] {
-            assert_ne!(it.step(), Step::Allocate, "{it:?}");
+            assert_ne!(it.step(), FillStep::Allocate, "{it:?}");
         }
         let mut stalled_once = on(150, 75e6, 408);
         (0..60).for_each(|_| stalled_once.device.on_allocated());
-        assert_ne!(stalled_once.step(), Step::Allocate);
+        assert_ne!(stalled_once.step(), FillStep::Allocate);
     }
 
     #[test]
@@ -373,8 +373,8 @@ mod tests {
             made,
             ..situation(1e6, 4096)
         };
-        assert_eq!(waited_for(0).step(), Step::Zeros(LONG_STEP_BYTES));
-        assert_eq!(waited_for(1).step(), Step::Allocate);
+        assert_eq!(waited_for(0).step(), FillStep::Zeros(LONG_STEP_BYTES));
+        assert_eq!(waited_for(1).step(), FillStep::Allocate);
     }
 
     #[test]
@@ -398,7 +398,7 @@ mod tests {
                 ..busy
             };
             assert_eq!(short.pause(SHORT_STEP_BYTES, taken), Duration::ZERO);
-            assert_eq!(short.step(), Step::Zeros(LONG_STEP_BYTES));
+            assert_eq!(short.step(), FillStep::Zeros(LONG_STEP_BYTES));
         }
     }
 

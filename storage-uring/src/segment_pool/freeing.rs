@@ -6,6 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::Ordering;
 
 use super::{FreeRequest, NameFault, PoolEvent, Worker};
+use crate::datadir::replace_file;
 
 impl Worker {
     pub(super) fn free_segment(&mut self, request: &FreeRequest) {
@@ -16,12 +17,7 @@ impl Worker {
                     tracing::warn!(core = self.config.core, segment = request.seq, %error, "a segment cannot be freed yet");
                     self.notify(PoolEvent::NotFreed);
                 }
-                NameFault::Directory(error) => {
-                    self.notify(PoolEvent::Failed(format!(
-                        "the segment directory cannot be synced: {error}"
-                    )));
-                    self.stopped = true;
-                }
+                NameFault::Directory(error) => self.on_directory_error(&error),
             };
         }
         if let Err(error) = self.reuse_or_remove(request.seq) {
@@ -34,15 +30,8 @@ impl Worker {
 
     fn store_freed_list(&mut self, record: &[u8]) -> Result<(), NameFault> {
         let path = self.config.data_dir.layout.freed(self.config.core);
-        let next = path.with_extension("next");
-        let stored = || -> io::Result<()> {
-            let mut file = File::create(&next)?;
-            file.write_all(record)?;
-            file.sync_all()?;
-            std::fs::rename(&next, &path)
-        };
-        stored().map_err(NameFault::File)?;
-        self.sync_directory()
+        replace_file(&path, record).map_err(NameFault::File)?;
+        self.sync_directory().map_err(NameFault::Directory)
     }
 
     /// Recycles a freed segment's file as a spare, or removes it. Neither needs a sync: recovery removes any segment

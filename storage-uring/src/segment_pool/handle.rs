@@ -153,10 +153,7 @@ impl SegmentPool {
         let (mut worker, requests, events) = Worker::new(config, Box::new(wake));
         worker.marker = Some(marker);
         let gauges = Arc::clone(&worker.gauges);
-        let thread = std::thread::Builder::new()
-            .name("felix-segments".to_owned())
-            .spawn(move || worker.run())
-            .map_err(|error| StorageError::SegmentThread(error.to_string()))?;
+        let thread = crate::thread::spawn("felix-segments", move || worker.run())?;
         Ok(Self {
             requests,
             events,
@@ -213,10 +210,8 @@ impl Drop for SegmentPool {
         drop(self.requests.send(Request::Stop));
         // Unblocks a thread that is waiting to hand over an event.
         while self.events.try_recv().is_ok() {}
-        if let Some(thread) = self.thread.take() {
-            if thread.join().is_err() {
-                tracing::error!("the segment thread panicked");
-            }
+        if self.thread.take().is_some_and(|it| it.join().is_err()) {
+            tracing::error!("the segment thread panicked");
         }
     }
 }

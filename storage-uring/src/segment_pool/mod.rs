@@ -141,8 +141,6 @@ impl Worker {
     }
 
     fn run(mut self) {
-        #[cfg(feature = "runtime")]
-        shard_executor::topology::leave_data_cpus();
         self.check_free_space();
         while !self.stopped {
             let has_spare_to_hand_over = self.pending > 0 && !self.spares.is_empty();
@@ -196,11 +194,15 @@ impl Worker {
         }
     }
 
-    fn sync_directory(&mut self) -> Result<(), NameFault> {
-        let synced = self.check_fault(FaultOp::SyncDirectory);
-        synced
-            .and_then(|()| self.sync_own_dir())
-            .map_err(NameFault::Directory)
+    fn sync_directory(&mut self) -> io::Result<()> {
+        self.check_fault(FaultOp::SyncDirectory)?;
+        self.sync_own_dir()
+    }
+
+    fn on_directory_error(&mut self, error: &io::Error) {
+        let reason = format!("the segment directory cannot be synced: {error}");
+        self.notify(PoolEvent::Failed(reason));
+        self.stopped = true;
     }
 
     fn sync_own_dir(&self) -> io::Result<()> {

@@ -130,11 +130,7 @@ impl Worker {
                 tracing::warn!(core, segment = seq, %error, "a segment cannot be rewritten yet");
                 None
             }
-            Fault::Directory(error) => {
-                let reason = format!("the segment directory cannot be synced: {error}");
-                self.stopped = true;
-                return self.notify(PoolEvent::Failed(reason));
-            }
+            Fault::Directory(error) => return self.on_directory_error(&error),
         };
         self.notify(PoolEvent::NotRewritten { seq, fault });
     }
@@ -159,11 +155,7 @@ impl Worker {
         }
         std::fs::rename(new, old)?;
         self.replaced = (Some(replaced), None);
-        self.sync_directory().map_err(|fault| match fault {
-            NameFault::File(error) | NameFault::Taken(error) | NameFault::Directory(error) => {
-                Fault::Directory(error)
-            }
-        })?;
+        self.sync_directory().map_err(Fault::Directory)?;
         Ok(RewrittenSegment {
             seq: plan.segment,
             file,

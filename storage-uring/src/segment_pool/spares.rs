@@ -141,12 +141,7 @@ impl Worker {
                 )));
                 self.stopped = true;
             }
-            Err(NameFault::Directory(error)) => {
-                self.notify(PoolEvent::Failed(format!(
-                    "the segment directory cannot be synced: {error}"
-                )));
-                self.stopped = true;
-            }
+            Err(NameFault::Directory(error)) => self.on_directory_error(&error),
         }
     }
 
@@ -181,7 +176,7 @@ impl Worker {
             _ => NameFault::File(error),
         })?;
         let started = Instant::now();
-        self.sync_directory()?;
+        self.sync_directory().map_err(NameFault::Directory)?;
         self.device.on_journal_commit(started.elapsed());
         Ok(file)
     }

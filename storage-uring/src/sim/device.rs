@@ -228,35 +228,21 @@ impl Sim {
     /// Finishes one pending operation.
     pub fn finish(&mut self, at: usize) {
         self.now_us += 10;
-        if let Action::Write { .. } = &self.pending[at].action {
-            if self.options.flush {
-                self.pending[at].written = true;
-                let Action::Write { id, data, .. } = &self.pending[at].action else {
-                    return;
-                };
-                let (id, len) = (*id, data.len());
-                self.machine
-                    .on_write_done(id, &self.pending[at].action, Ok(len), self.now_us);
-            } else {
-                let Pending { action, .. } = self.pending.remove(at);
-                self.store(&action);
-                let Action::Write { id, data, .. } = &action else {
-                    return;
-                };
-                self.machine
-                    .on_write_done(*id, &action, Ok(data.len()), self.now_us);
+        let Pending { action, .. } = self.pending.remove(at);
+        if let Action::Write { id, data, .. } = &action {
+            self.machine
+                .on_write_done(*id, &action, Ok(data.len()), self.now_us);
+            let written = true;
+            match self.options.flush {
+                true => self.pending.insert(at, Pending { action, written }),
+                false => self.store(&action),
             }
         } else {
-            let Pending { action, .. } = self.pending.remove(at);
             let Action::Flush { id, segment } = action else {
                 return;
             };
-            let (covered, rest) = std::mem::take(&mut self.pending)
-                .into_iter()
-                .partition::<Vec<_>, _>(|pending| {
-                    pending.written && segment_of(&pending.action) == segment
-                });
-            self.pending = rest;
+            let is_covered = |it: &mut Pending| it.written && segment_of(&it.action) == segment;
+            let covered = Vec::from_iter(self.pending.extract_if(.., is_covered));
             for pending in covered {
                 self.store(&pending.action);
             }
@@ -267,11 +253,8 @@ impl Sim {
 
     /// Carries out the pending rewrite and those that follow without another sweep. Returns how many succeeded.
     pub fn rewrite_waiting(&mut self) -> u64 {
-        let mut done = 0;
-        while let Some(is_done) = self.rewrite_next() {
-            done += u64::from(is_done);
-        }
-        done
+        let rewrites = std::iter::from_fn(|| self.rewrite_next());
+        rewrites.map(u64::from).sum()
     }
 
     /// Carries out the oldest pending rewrite, if any, and returns whether it succeeded. The old file is durably
@@ -372,16 +355,9 @@ impl Sim {
 
     /// Makes the bytes of a write durable.
     pub fn store(&mut self, action: &Action) {
-        let Action::Write {
-            segment,
-            position,
-            data,
-            ..
-        } = action
-        else {
-            return;
-        };
-        store_bytes(&mut self.durable, *segment, *position, data.as_ref());
+        if let Some((segment, position, data)) = action.as_write() {
+            store_bytes(&mut self.durable, segment, position, data.as_ref());
+        }
     }
 
     /// What a power cut leaves when `survives` decides for every sector of every unfinished write.
@@ -418,23 +394,12 @@ impl Sim {
         mut survives: impl FnMut(usize, usize) -> bool,
     ) -> Images {
         for (at, pending) in self.pending.iter().enumerate() {
-            let Action::Write {
-                segment,
-                position,
-                data,
-                ..
-            } = &pending.action
-            else {
+            let Some((segment, position, data)) = pending.action.as_write() else {
                 continue;
             };
             for (i, sector) in data.as_ref().chunks(SECTOR).enumerate() {
                 if survives(at, i) {
-                    store_bytes(
-                        &mut images,
-                        *segment,
-                        position + (i * SECTOR) as u64,
-                        sector,
-                    );
+                    store_bytes(&mut images, segment, position + (i * SECTOR) as u64, sector);
                 }
             }
         }

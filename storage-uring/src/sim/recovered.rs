@@ -93,10 +93,7 @@ pub const UNKNOWN_EPOCH: u64 = u64::MAX;
 
 /// Runs the real scan over images, with what `since` says about earlier runs.
 pub(crate) fn scan_since(images: &Images, since: Since<'_>) -> CoreScan {
-    let freed = images.get(&FREED).map_or_else(FreedRuns::default, |bytes| {
-        // A damaged `freed` list counts as empty.
-        FreedRuns::decode(&UUID, 0, bytes).unwrap_or_default()
-    });
+    let freed = freed_of(images);
     let segments = images.iter().filter(|(seq, _)| **seq != FREED);
     let inputs = segments.map(|(seq, image)| SegmentInput {
         seq: *seq,
@@ -151,7 +148,7 @@ pub(crate) fn indexes_of(images: &Images, segments: &SegmentTable) -> Images {
     let intact = segments.iter().filter(|(_, it)| !it.is_damaged);
     let indexes = intact.filter_map(|(seq, segment)| {
         let mut window = Window::new(Box::new(ImageSource(images.get(&seq)?.clone())));
-        let index = verify(&UUID, (0, seq), segment.end, &mut window, |_| true).ok()?;
+        let index = verify(&UUID, 0, seq, segment.end, &mut window, |_| true).ok()?;
         Some((seq, index.encode(Stamp::default())))
     });
     indexes.collect()
@@ -180,41 +177,24 @@ pub(crate) fn recover_since(mut images: Images, since: Since<'_>) -> Recovered {
     let steps = settle::steps(&scan);
     let newest = images.keys().last().copied().unwrap_or(0).max(scan.end.0);
     let marker = scan.next_marker(scan.first_unused.max(newest.max(scan.freed.newest()) + 1));
-    let CoreScan {
-        places,
-        chapters,
-        shortened,
-        losses,
-        cuts,
-        damages,
-        end,
-        next_group,
-        core_counts,
-        uses,
-        restated,
-        freed,
-        ..
-    } = scan;
-    let notes = format!(
-        "{cuts:?} {damages:?} {steps:?} end {end:?} next {next_group} {:?}",
-        since.marker
+    let mut notes = format!(
+        "{:?} {:?} {steps:?} end {:?} next {} {:?}",
+        scan.cuts, scan.damages, scan.end, scan.next_group, since.marker
     );
-    let notes = if std::env::var_os("FELIX_MODEL_EVENTS").is_some() {
-        format!("{notes} {freed:?} {chapters:#?}")
-    } else {
-        notes
-    };
+    if std::env::var_os("FELIX_MODEL_EVENTS").is_some() {
+        notes += &format!(" {:?} {:#?}", scan.freed, scan.chapters);
+    }
 
     for step in &steps {
         settle_step(&mut images, *step);
     }
-    let core_counts: HashMap<u64, u16> = core_counts.into_iter().collect();
+    let core_counts: HashMap<u64, u16> = scan.core_counts.into_iter().collect();
     let mut logs = BTreeMap::new();
-    let mut segments = uses.into_finished();
-    let mut assembled = assemble(vec![(0, chapters)], &losses, &core_counts);
+    let mut segments = scan.uses.into_finished();
+    let mut assembled = assemble(vec![(0, scan.chapters)], &scan.losses, &core_counts);
     count_held(&mut segments, &mut assembled);
     for (id, (found, mut seed)) in assembled {
-        seed.restated_in = restated.get(&id).copied().unwrap_or(0);
+        seed.restated_in = scan.restated.get(&id).copied().unwrap_or(0);
         // Damage may have destroyed every extent that carried the name; then find the log by its id.
         let by_id = || (0..100).map(name).find(|name| name.id() == id);
         let found = found.or_else(by_id).expect("a log of these tests");
@@ -224,19 +204,19 @@ pub(crate) fn recover_since(mut images: Images, since: Since<'_>) -> Recovered {
     Recovered {
         images,
         logs,
-        end,
-        next_group,
+        end: scan.end,
+        next_group: scan.next_group,
         next_segment: marker.next_segment,
         marker,
-        places,
-        refuses_unknown: !losses.is_empty(),
-        cuts: cuts.len(),
+        places: scan.places,
+        refuses_unknown: !scan.losses.is_empty(),
+        cuts: scan.cuts.len(),
         notes,
-        damages: damages.len(),
+        damages: scan.damages.len(),
         steps,
         segments,
-        freed,
-        shortened,
+        freed: scan.freed,
+        shortened: scan.shortened,
     }
 }
 
@@ -267,19 +247,12 @@ pub fn read_images(
     from: u64,
     max_bytes: usize,
 ) -> Result<ReadBatch, ReadError> {
-    let mut walk = ReadWalk::new(log.id(), from, max_bytes, interval);
-    let mut input = None;
-    loop {
-        match walk.step(input.take())? {
-            WalkStep::Done(batch) => return Ok(batch),
-            WalkStep::Read(wanted) => {
-                let image = images.get(&wanted.segment).map_or(&[][..], Vec::as_slice);
-                assert_eq!(wanted.position as usize % ALIGN, 0);
-                let map = map_of_image(wanted.segment, image);
-                input = Some((wanted, read_image(image, map.as_ref(), log.id(), wanted)));
-            }
-        }
-    }
+    ReadWalk::new(log.id(), from, max_bytes, interval).run(|wanted| {
+        let image = images.get(&wanted.segment).map_or(&[][..], Vec::as_slice);
+        assert_eq!(wanted.position as usize % ALIGN, 0);
+        let map = map_of_image(wanted.segment, image);
+        Ok(read_image(image, map.as_ref(), log.id(), wanted))
+    })
 }
 
 /// Reads a log through its index; stops at damage.
@@ -318,4 +291,10 @@ pub fn read_all(images: &Images, log: &LogName, seed: &LogSeed) -> Vec<Vec<u8>> 
         from = batch.next_offset;
     }
     all
+}
+
+/// The record of freed segments. One that is missing or damaged counts as empty.
+pub(super) fn freed_of(images: &Images) -> FreedRuns {
+    let decode = |bytes: &Vec<u8>| FreedRuns::decode(&UUID, 0, bytes).ok();
+    images.get(&FREED).and_then(decode).unwrap_or_default()
 }

@@ -96,19 +96,12 @@ impl Rig {
     /// Appends a batch, after making room in the queue if it is full.
     pub fn append(&mut self, shard: u32, batch: &[Vec<u8>]) {
         let log = self.sim.log(shard);
-        let (token, now_us) = (self.next_token, self.sim.now_us);
-        let payloads = || batch.iter().map(Vec::as_slice);
-        let mut taken = self
-            .sim
-            .machine
-            .append(log, 1, 7, now_us, payloads(), token);
+        let (token, payloads) = (self.next_token, || batch.iter().map(Vec::as_slice));
+        let append = |sim: &mut Sim| sim.machine.append(log, 1, 7, sim.now_us, payloads(), token);
+        let mut taken = append(&mut self.sim);
         if taken == Err(AppendError::Overloaded) {
             self.settle();
-            let now_us = self.sim.now_us;
-            taken = self
-                .sim
-                .machine
-                .append(log, 1, 7, now_us, payloads(), token);
+            taken = append(&mut self.sim);
         }
         let range = taken.expect("is taken");
         let tracked = self.logs.entry(shard).or_default();

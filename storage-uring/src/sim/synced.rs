@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::recovered::{Images, FREED};
+use super::recovered::{freed_of, Images, FREED};
 use super::violation::holds;
 use super::{SEGMENT_BYTES, UUID};
 use crate::format::freed::FreedRuns;
@@ -127,12 +127,6 @@ impl Synced {
             );
         }
     }
-}
-
-fn freed_of(images: &Images) -> FreedRuns {
-    let record = images.get(&FREED);
-    let record = record.and_then(|bytes| FreedRuns::decode(&UUID, 0, bytes).ok());
-    record.unwrap_or_default()
 }
 
 fn group_at(image: &[u8], position: u64) -> Option<GroupHeader> {
