@@ -30,20 +30,21 @@ fn color(index: usize) -> RGBColor {
 /// An SVG with rows and columns of panels.
 pub(crate) fn figure(
     title: &str,
-    grid: (usize, usize),
+    rows: usize,
+    columns: usize,
     row_height: u32,
     draw: impl FnOnce(&[Panel]) -> Result<()>,
 ) -> Result<String> {
     let mut svg = String::new();
     {
-        let root = SVGBackend::with_string(&mut svg, (WIDTH, 40 + row_height * grid.0 as u32))
+        let root = SVGBackend::with_string(&mut svg, (WIDTH, 40 + row_height * rows as u32))
             .into_drawing_area();
         root.fill(&WHITE)?;
         draw(
             &root
                 .margin(8, 0, 0, 0)
                 .titled(title, ("sans-serif", 19))?
-                .split_evenly(grid),
+                .split_evenly((rows, columns)),
         )?;
         root.present()?;
     }

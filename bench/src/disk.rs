@@ -261,19 +261,14 @@ pub fn measure_disk(
     let (mut next, mut writes, mut busy) = (0u64, 0u64, Duration::ZERO);
     let mut latency = Latency::new();
     let mut failed = None;
-    let mut sent_at = std::collections::HashMap::new();
     while failed.is_none() && (started.elapsed() < duration || ring.in_kernel() > 0) {
         while started.elapsed() < duration {
             let Some(mut buffer) = spare.pop() else { break };
             // Each write differs, as real ones do.
             buffer.bytes_mut()[..8].copy_from_slice(&next.to_le_bytes());
-            sent_at.insert(next, Instant::now());
-            ring.start(
-                next,
-                buffer,
-                write_bytes,
-                next % places * write_bytes as u64,
-            )?;
+            let at = next % places * write_bytes as u64;
+            // A write's tag is the time at which it started.
+            ring.start(started.elapsed().as_nanos() as u64, buffer, write_bytes, at)?;
             next += 1;
         }
         if ring.in_kernel() > 0 {
@@ -281,9 +276,7 @@ pub fn measure_disk(
         }
         ring.reap(|done| {
             writes += 1;
-            let took = sent_at
-                .remove(&done.tag)
-                .map_or(Duration::ZERO, |at| at.elapsed());
+            let took = started.elapsed() - Duration::from_nanos(done.tag);
             busy += took;
             latency.record(took.as_nanos() as u64);
             failed = done.result.err();

@@ -115,8 +115,7 @@ fn measure(args: &LoseArgs) -> Result<LoseReport> {
     let mut cluster_args = ForwardArgs::of(&[])?;
     cluster_args.serve = args.serve.clone();
     let plan = plan_cpus(&usable_cpus(), 2, 1);
-    let dir = args.output.work_dir(1);
-    let dir = dir.map_err(|e| anyhow::anyhow!(e.message))?;
+    let dir = args.output.work_dir(1)?;
     let mut destination = Destination::start(&cluster_args, dir.path(), &plan)?;
     let run = random_u64();
     let mut ledger = Ledger::new(run, args.batch, destination.shards);

@@ -162,7 +162,7 @@ fn draw_runs(runs: &[(String, RunReport)]) -> anyhow::Result<String> {
         x_ticks: nines.unwrap_or(0) + 2,
         lines,
     };
-    chart::figure(&title(runs), (3, 1), 250, |panels| {
+    chart::figure(&title(runs), 3, 1, 250, |panels| {
         by_percentile.draw_latencies(&panels[0])?;
         over_time("records/s over time, last round", each(rates)).draw_rates(&panels[1])?;
         latency.draw_latencies(&panels[2])

@@ -207,23 +207,15 @@ impl Remote {
 
     /// The stream's replicas and consistency, from a broker that holds a log of it.
     pub(crate) fn replication(&self) -> Option<(u64, String)> {
-        let FelixNames {
-            tenant,
-            namespace,
-            stream,
-            ..
-        } = &self.plan.names;
-        let [tenant, namespace, stream] = [tenant, namespace, stream].map(|name| escape(name));
+        let names = &self.plan.names;
+        let name = [&names.tenant, &names.namespace, &names.stream].map(|it| escape(it));
         self.admins.iter().find_map(|(facts, addr)| {
             let led = self
                 .layout
                 .owners
                 .iter()
                 .position(|owner| owner.as_ref() == Some(&facts.node_id));
-            let path = format!(
-                "/shards/stream/{tenant}/{namespace}/{stream}/{}",
-                led.unwrap_or(0)
-            );
+            let path = format!("/shards/stream/{}/{}", name.join("/"), led.unwrap_or(0));
             // The admin port answers HTTP 202 until the shard's core has responded, which can take a second.
             let answer = (0..100)
                 .map_while(|_| {

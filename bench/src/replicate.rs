@@ -161,9 +161,7 @@ fn measure(args: &ReplicateArgs, plan: &CpuPlan, dir: &WorkDir) -> Result<Replic
         next_writer = report.next_writer;
         anyhow::Ok(report)
     };
-    let open = args.rate.map(|rate| Pace::Open {
-        batches_per_s: rate / f64::from(args.batch),
-    });
+    let open = args.rate.map(|rate| Pace::of_records(rate, args.batch));
     let before = match open {
         Some(pace) => Some(load(&mut destination, pace, args.duration)?),
         None => None,

@@ -19,6 +19,13 @@ pub enum Pace {
     },
 }
 
+impl Pace {
+    pub(crate) fn of_records(per_s: f64, batch: u32) -> Self {
+        let batches_per_s = per_s / f64::from(batch);
+        Self::Open { batches_per_s }
+    }
+}
+
 /// How well an open loop kept its schedule.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct ScheduleReport {

@@ -21,7 +21,7 @@ const KEYS_TO_MEET_A_SHARD: u64 = 16;
 const READERS: usize = 32;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Op {
+pub(super) enum CacheOp {
     Get,
     Put,
     Delete,
@@ -43,12 +43,12 @@ pub(crate) struct Measured {
 }
 
 impl Measured {
-    fn of(&mut self, op: Op) -> &mut Latency {
+    fn of(&mut self, op: CacheOp) -> &mut Latency {
         match op {
-            Op::Get => &mut self.get,
-            Op::Put => &mut self.put,
-            Op::Delete => &mut self.delete,
-            Op::Add => &mut self.add,
+            CacheOp::Get => &mut self.get,
+            CacheOp::Put => &mut self.put,
+            CacheOp::Delete => &mut self.delete,
+            CacheOp::Add => &mut self.add,
         }
     }
 }
@@ -66,15 +66,16 @@ pub(super) struct Worker {
 }
 
 impl Worker {
-    fn choose(&mut self) -> (Op, usize) {
-        let op = [Op::Get, Op::Put, Op::Delete, Op::Add][rand::rng().sample(&self.mix)];
+    fn choose(&mut self) -> (CacheOp, usize) {
+        let op = [CacheOp::Get, CacheOp::Put, CacheOp::Delete, CacheOp::Add]
+            [rand::rng().sample(&self.mix)];
         let count = self.shared.borrow().keys.len();
         let key = rand::rng().sample(&*self.zipf).min(count - 1);
         let own = key - key % self.workers + self.index;
         match op {
-            Op::Get => (op, key),
-            Op::Put | Op::Delete | Op::Add if own < count => (op, own),
-            Op::Put | Op::Delete | Op::Add => (op, self.index),
+            CacheOp::Get => (op, key),
+            CacheOp::Put | CacheOp::Delete | CacheOp::Add if own < count => (op, own),
+            CacheOp::Put | CacheOp::Delete | CacheOp::Add => (op, self.index),
         }
     }
 
@@ -82,7 +83,7 @@ impl Worker {
     pub(super) async fn fill(&mut self, session: &mut Session) -> Result<()> {
         let count = self.shared.borrow().keys.len();
         for key in (self.index..count).step_by(self.workers) {
-            self.operate(session, Op::Put, key).await?;
+            self.operate(session, CacheOp::Put, key).await?;
         }
         Ok(())
     }
@@ -115,23 +116,23 @@ impl Worker {
     }
 
     /// Performs one operation and checks its answer. Returns whether it succeeded.
-    async fn operate(&mut self, session: &mut Session, op: Op, at: usize) -> Result<bool> {
+    async fn operate(&mut self, session: &mut Session, op: CacheOp, at: usize) -> Result<bool> {
         let key = at as u64;
         let low = self.shared.borrow().keys[at].low();
         let mut delta = 0;
         let reply = match op {
-            Op::Get => session.get(key).await,
-            Op::Put => {
+            CacheOp::Get => session.get(key).await,
+            CacheOp::Put => {
                 let number = self.shared.borrow_mut().keys[at].issue(false);
                 session
                     .put(key, value_of(key, number, self.value_bytes))
                     .await
             }
-            Op::Delete => {
+            CacheOp::Delete => {
                 self.shared.borrow_mut().keys[at].issue(true);
                 session.delete(key).await
             }
-            Op::Add => {
+            CacheOp::Add => {
                 delta = rand::random_range(-1000..=1000);
                 session.add(key, delta).await
             }
@@ -139,19 +140,19 @@ impl Worker {
         let shared = &mut *self.shared.borrow_mut();
         let state = &mut shared.keys[at];
         match reply {
-            Ok(Reply::Value(value)) if op == Op::Get => {
+            Ok(Reply::Value(value)) if op == CacheOp::Get => {
                 state.judge(key, low, value.as_deref(), &mut shared.verify);
             }
-            Ok(Reply::Done) if op == Op::Put => {
+            Ok(Reply::Done) if op == CacheOp::Put => {
                 state.answer();
             }
-            Ok(Reply::Value(removed)) if op == Op::Delete => {
+            Ok(Reply::Value(removed)) if op == CacheOp::Delete => {
                 // A delete returns the value that a read just before it would have seen.
                 let before = state.before_newest();
                 before.judge(key, low, removed.as_deref(), &mut shared.verify);
                 state.answer();
             }
-            Ok(Reply::Sum(Some(sum))) if op == Op::Add => {
+            Ok(Reply::Sum(Some(sum))) if op == CacheOp::Add => {
                 state.sum += delta;
                 state.has_sum = true;
                 if !state.is_tainted {
@@ -161,7 +162,7 @@ impl Worker {
             }
             Ok(Reply::Refused(why)) => {
                 // Treat every failed write as of unknown outcome, and stop checking its key.
-                state.is_tainted |= op != Op::Get;
+                state.is_tainted |= op != CacheOp::Get;
                 shared.measured.refused += 1;
                 shared.first_refusal.get_or_insert(why);
                 return Ok(false);
@@ -170,7 +171,7 @@ impl Worker {
                 bail!("the answer does not match the request")
             }
             Err(error) => {
-                state.is_tainted |= op != Op::Get;
+                state.is_tainted |= op != CacheOp::Get;
                 return Err(error);
             }
         }

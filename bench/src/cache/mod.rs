@@ -37,7 +37,7 @@ use crate::report::{describe_host, BrokerFacts, Described};
 use crate::run_args::failed;
 use crate::transport::{measure, ServerProcess, Shape, Side};
 use load::Measured;
-use passes::{effect_of, CompactionEffect, PassWatch};
+use passes::{effect_of, CompactionEffect};
 use report::{CacheMemory, CacheRecovery};
 use session::{connect, CachePlan};
 
@@ -133,14 +133,14 @@ fn on_own_cluster(args: &CacheArgs, plan: &CpuPlan, dir: &Path) -> Result<Descri
     let entry = CachePlan::of(&cluster, if args.direct { owner } else { 0 })?;
     let other = CachePlan::of(&cluster, owner)?;
     let rss_before_bytes = resident_bytes(cluster.node(owner).pid());
-    let watch = args
-        .compaction
-        .then(|| PassWatch::start(cluster.node(owner).admin_addr()));
-    let mut outcome = block_on_cpu(plan.client, async || {
-        drive(args, std::slice::from_ref(&entry), &other).await
-    })?;
-    if let Some(watch) = watch {
-        let spans = watch.finish()?;
+    let entries = std::slice::from_ref(&entry);
+    let run = || block_on_cpu(plan.client, async || drive(args, entries, &other).await);
+    let (outcome, spans) = match args.compaction {
+        true => passes::watch(cluster.node(owner).admin_addr(), run),
+        false => (run(), Vec::new()),
+    };
+    let mut outcome = outcome?;
+    if args.compaction {
         outcome.compaction = Some(effect_of(&outcome.measured.timed, &spans));
     }
     let facts = BrokerFacts::of_all(&cluster)?;

@@ -27,39 +27,27 @@ pub struct CompactionEffect {
     pub copying_s: f64,
 }
 
-/// Watches the owner until it is told to stop.
-pub(super) struct PassWatch {
-    is_over: Arc<AtomicBool>,
-    watching: JoinHandle<Vec<(Instant, u64)>>,
-}
-
-impl PassWatch {
-    pub(super) fn start(admin: SocketAddr) -> Self {
-        let is_over = Arc::new(AtomicBool::new(false));
-        let stop = Arc::clone(&is_over);
-        let watching = std::thread::spawn(move || {
-            let mut seen = Vec::new();
-            while !stop.load(Ordering::Relaxed) {
+/// Polls the owner's metrics while `work` runs. Also returns the spans in which compaction copied records.
+pub(super) fn watch<T>(
+    admin: SocketAddr,
+    work: impl FnOnce() -> T,
+) -> (T, Vec<(Instant, Instant)>) {
+    let (is_over, mut seen) = (AtomicBool::new(false), Vec::new());
+    let result = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_over.load(Ordering::Relaxed) {
                 if let Ok(answer) = admin::get(admin, "/metrics", TIMEOUT) {
                     let copied = metric(&answer.body, "felix_cache_copied_records_total") as u64;
                     seen.push((Instant::now(), copied));
                 }
                 std::thread::sleep(STEP);
             }
-            seen
         });
-        Self { is_over, watching }
-    }
-
-    /// The spans of time in which records were copied.
-    pub(super) fn finish(self) -> anyhow::Result<Vec<(Instant, Instant)>> {
-        self.is_over.store(true, Ordering::Relaxed);
-        let seen = self
-            .watching
-            .join()
-            .map_err(|_| anyhow::anyhow!("the watch of the owner panicked"))?;
-        Ok(spans_of(&seen))
-    }
+        let result = work();
+        is_over.store(true, Ordering::Relaxed);
+        result
+    });
+    (result, spans_of(&seen))
 }
 
 /// The intervals between samples in which the count grew, with adjacent ones merged.

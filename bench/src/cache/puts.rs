@@ -4,7 +4,6 @@
 //! so that any difference comes from the brokers and the protocol. Every put is read back at the end.
 
 use std::collections::BTreeMap;
-use std::fmt::Write;
 use std::path::Path;
 
 use anyhow::{bail, ensure, Result};
@@ -64,7 +63,7 @@ pub struct PutsReport {
 }
 
 /// The result of one round of one kind of request.
-struct Round {
+struct PutsRound {
     per_s: f64,
     cpu_us: [f64; 3],
     latency: Latency,
@@ -105,8 +104,9 @@ pub(super) fn run(args: &CacheArgs, plan: &CpuPlan, dir: &Path) -> Result<PutsRe
     let owner = CachePlan::of(destination.cluster()?, usize::from(args.brokers) - 1)?;
     let read_back = block_on(read_back(owner, run, next_writer, put))?;
     destination.stop()?;
-    let ratio =
-        |a: &[Round], b: &[Round]| Spread::of(a.iter().zip(b).map(|(a, b)| a.per_s / b.per_s));
+    let ratio = |a: &[PutsRound], b: &[PutsRound]| {
+        Spread::of(a.iter().zip(b).map(|(a, b)| a.per_s / b.per_s))
+    };
     Ok(PutsReport {
         schema: SCHEMA.into(),
         value_bytes: args.value_bytes,
@@ -124,7 +124,7 @@ pub(super) fn run(args: &CacheArgs, plan: &CpuPlan, dir: &Path) -> Result<PutsRe
     })
 }
 
-fn one_round(cluster: &Cluster, spec: LoadSpec, next_writer: &mut u32) -> Result<Round> {
+fn one_round(cluster: &Cluster, spec: LoadSpec, next_writer: &mut u32) -> Result<PutsRound> {
     let pids = [0, cluster.nodes().len() - 1].map(|node| cluster.node(node).pid());
     let mut cpu = [[0.0; 2]; 2];
     let at_edge = |edge| {
@@ -140,7 +140,7 @@ fn one_round(cluster: &Cluster, spec: LoadSpec, next_writer: &mut u32) -> Result
     }
     let measured = report.meter.records().max(1) as f64;
     let each = |seconds: f64| seconds * 1e6 / measured;
-    Ok(Round {
+    Ok(PutsRound {
         per_s: measured / report.meter.seconds(),
         cpu_us: [
             each(to[0] - from[0]),
@@ -152,7 +152,7 @@ fn one_round(cluster: &Cluster, spec: LoadSpec, next_writer: &mut u32) -> Result
     })
 }
 
-fn kind_of(rounds: Vec<Round>) -> OneKind {
+fn kind_of(rounds: Vec<PutsRound>) -> OneKind {
     let cpu = |at: usize| Spread::of(rounds.iter().map(|round| round.cpu_us[at]));
     let latency = Latency::of_all(rounds.iter().map(|round| &round.latency));
     OneKind {
@@ -209,11 +209,8 @@ async fn read_back(plan: CachePlan, run: u64, writers: u32, puts: u64) -> Result
 impl PutsReport {
     /// Formats the report as text.
     pub fn render(&self) -> String {
-        let mut out = String::new();
-        // Writing to a string does not fail.
-        let _ = writeln!(
-            out,
-            "puts beside publishes, forwarded: {} bytes, {} connections, {} in flight, {} rounds of {} s",
+        let mut out = format!(
+            "puts beside publishes, forwarded: {} bytes, {} connections, {} in flight, {} rounds of {} s\n",
             self.value_bytes, self.connections, self.in_flight, self.rounds, self.duration_s
         );
         for (name, kind) in [
@@ -221,9 +218,8 @@ impl PutsReport {
             ("publishes", &self.publishes),
             ("puts if", &self.conditional_puts),
         ] {
-            let _ = writeln!(
-                out,
-                "{name:10} {}/s ({} to {})  p50 {}  p99 {}  CPU each: ingress {:.1} us, owner {:.1} us, client {:.1} us",
+            out += &format!(
+                "{name:10} {}/s ({} to {})  p50 {}  p99 {}  CPU each: ingress {:.1} us, owner {:.1} us, client {:.1} us\n",
                 count(kind.per_s.median),
                 count(kind.per_s.min),
                 count(kind.per_s.max),
@@ -234,9 +230,8 @@ impl PutsReport {
                 kind.client_cpu_us.median,
             );
         }
-        let _ = writeln!(
-            out,
-            "ratio      {}; {} keys read back, every acknowledged put accounted for",
+        out += &format!(
+            "ratio      {}; {} keys read back, every acknowledged put accounted for\n",
             self.ratio.text(2),
             self.read_back
         );

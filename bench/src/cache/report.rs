@@ -1,7 +1,5 @@
 //! The report of a cache run: as JSON and as text.
 
-use std::fmt::Write;
-
 use serde::{Deserialize, Serialize};
 
 use super::args::{CacheArgs, Mix};
@@ -155,12 +153,9 @@ pub(super) fn make(args: &CacheArgs, outcome: RunOutcome, host: Host) -> CacheRe
 impl CacheReport {
     /// Formats the report as text.
     pub fn render(&self) -> String {
-        let mut out = String::new();
         let (w, r, v) = (&self.workload, &self.result, &self.verify);
-        // Writing to a string does not fail.
-        let _ = writeln!(
-            out,
-            "cache    {} of {} keys of {} bytes, theta {}, {} in flight: {} operations/s",
+        let mut out = format!(
+            "cache    {} of {} keys of {} bytes, theta {}, {} in flight: {} operations/s\n",
             w.mode,
             w.keys,
             w.value_bytes,
@@ -175,9 +170,8 @@ impl CacheReport {
             ("add", &r.add_us),
         ] {
             if latency.count > 0 {
-                let _ = writeln!(
-                    out,
-                    "{name:8} p50 {}  p99 {}  max {}  ({})",
+                out += &format!(
+                    "{name:8} p50 {}  p99 {}  max {}  ({})\n",
                     micros(latency.p50),
                     micros(latency.p99),
                     micros(latency.max),
@@ -189,9 +183,8 @@ impl CacheReport {
             let peer = probe
                 .echo_peer_us
                 .map_or(String::new(), |us| format!(" + {}", micros(us)));
-            let _ = writeln!(
-                out,
-                "lone get p50 {}  p99 {}, echo {}{peer}: ratio {:.2}",
+            out += &format!(
+                "lone get p50 {}  p99 {}, echo {}{peer}: ratio {:.2}\n",
                 micros(probe.lone_get_us.p50),
                 micros(probe.lone_get_us.p99),
                 micros(probe.echo_client_us),
@@ -199,17 +192,17 @@ impl CacheReport {
             );
         }
         self.render_memory(&mut out);
-        let _ =
-            writeln!(
-            out,
-            "checked  {} answers: {} wrong, {} missing, {} corrupt; {} not judged, {} refused{}",
+        out += &format!(
+            "checked  {} answers: {} wrong, {} missing, {} corrupt; {} not judged, {} refused{}\n",
             v.checked,
             v.wrong,
             v.missing,
             v.corrupt,
             v.unjudged,
             r.refused,
-            r.first_refusal.as_ref().map_or(String::new(), |why| format!(" ({why})"))
+            r.first_refusal
+                .as_ref()
+                .map_or(String::new(), |why| format!(" ({why})"))
         );
         out
     }
@@ -221,26 +214,23 @@ impl CacheReport {
         }
         let (m, keys) = (&self.memory, self.workload.keys.max(1));
         let grown = m.rss_after_bytes.saturating_sub(m.rss_before_bytes);
-        let _ = writeln!(
-            out,
-            "memory   {} bytes a key by the broker's account, {} of its process; values {} MiB",
+        *out += &format!(
+            "memory   {} bytes a key by the broker's account, {} of its process; values {} MiB\n",
             m.index_bytes / keys,
             grown.saturating_sub(m.value_bytes) / keys,
             m.value_bytes >> 20,
         );
         if let Some(recovery) = &self.recovery {
-            let _ = writeln!(
-                out,
-                "reopened ready in {:.2} s, every shard read after {:.2} s more, {} MiB resident",
+            *out += &format!(
+                "reopened ready in {:.2} s, every shard read after {:.2} s more, {} MiB resident\n",
                 recovery.ready_s,
                 recovery.first_answer_s,
                 recovery.rss_bytes >> 20
             );
         }
         if let Some(effect) = &self.compaction {
-            let _ = writeln!(
-                out,
-                "compaction {} passes, {} records copied in {:.1} s: p99 {} during ({}), {} otherwise ({}), ratio {:.2}",
+            *out += &format!(
+                "compaction {} passes, {} records copied in {:.1} s: p99 {} during ({}), {} otherwise ({}), ratio {:.2}\n",
                 m.compactions,
                 m.copied_records,
                 effect.copying_s,

@@ -40,14 +40,14 @@ pub(super) struct WatchersReport {
 
 /// When each put is due. Put number n writes key n modulo `keys`, and its value begins with n.
 #[derive(Clone, Copy)]
-struct Schedule {
+struct PutSchedule {
     begins: Instant,
     gap: Duration,
     puts: u64,
     keys: u64,
 }
 
-impl Schedule {
+impl PutSchedule {
     fn due(self, put: u64) -> Instant {
         self.begins + self.gap.mul_f64(put as f64)
     }
@@ -107,7 +107,7 @@ pub(super) fn run(
             }
         }
         let bytes = resident_bytes(pid).saturating_sub(bytes_before);
-        let schedule = Schedule {
+        let schedule = PutSchedule {
             begins: Instant::now() + LEAD,
             gap: Duration::from_secs(1) / args.changes_per_s,
             puts: (args.duration.as_secs_f64() * f64::from(args.changes_per_s)) as u64,

@@ -67,8 +67,8 @@ impl Encoder {
                 Protocol::PutsIf(names) => {
                     let section = self.maker.section(writer, shard, sequence, self.batch);
                     let version = self.versions.get(&(writer, sequence % KEYS_OF_A_WRITER));
-                    let key = (key_of_put(writer, sequence), version.copied());
-                    out.extend_from_slice(&put_if(names, request, section.freeze(), key)?);
+                    let (key, version) = (key_of_put(writer, sequence), version.copied());
+                    out.extend_from_slice(&put_if(names, request, section.freeze(), key, version)?);
                     return Ok(());
                 }
                 Protocol::Puts(_) => {

@@ -174,7 +174,8 @@ pub(super) fn put_if(
     names: &FelixNames,
     request_id: u64,
     section: Bytes,
-    (key, version): (String, Option<u64>),
+    key: String,
+    version: Option<u64>,
 ) -> Result<Bytes, String> {
     let put = CachePutIf {
         tenant_id: names.tenant.clone(),
@@ -240,8 +241,7 @@ impl ResponseDecoder {
                     return None;
                 }
                 let request_id = partial.get_u64();
-                let offset = Some(partial.get_u64());
-                Some(Response::Accepted { request_id, offset })
+                Some(accepted(request_id, Some(partial.get_u64())))
             }
             Self::Felix {
                 reader,
@@ -257,15 +257,9 @@ impl ResponseDecoder {
                 }
                 match ToClient::decode(frame) {
                     Ok(ToClient::Ack(ack)) => {
-                        let request_id = ack.request_id;
                         return Some(match ack.outcome {
-                            PublishOutcome::Accepted { offset } => {
-                                Response::Accepted { request_id, offset }
-                            }
-                            PublishOutcome::Failed(refusal) => Response::Refused {
-                                request_id,
-                                refusal: Box::new(refusal),
-                            },
+                            PublishOutcome::Accepted { offset } => accepted(ack.request_id, offset),
+                            PublishOutcome::Failed(refusal) => refused(ack.request_id, refusal),
                         });
                     }
                     Ok(ToClient::Answer(answer)) => {
@@ -293,8 +287,18 @@ fn plain_publish_ok(body: &[u8]) -> Option<Response> {
     }
     let (request_id, rest) = number(body.strip_prefix(br#"{"type":"publish_ok","request_id":"#)?)?;
     let (offset, rest) = number(rest.strip_prefix(br#","offset":"#)?)?;
-    let offset = Some(offset);
-    (rest == b"}").then_some(Response::Accepted { request_id, offset })
+    (rest == b"}").then_some(accepted(request_id, Some(offset)))
+}
+
+fn accepted(request_id: u64, offset: Option<u64>) -> Response {
+    Response::Accepted { request_id, offset }
+}
+
+fn refused(request_id: u64, refusal: Refusal) -> Response {
+    Response::Refused {
+        request_id,
+        refusal: Box::new(refusal),
+    }
 }
 
 fn broken(why: impl ToString) -> Response {
@@ -307,22 +311,10 @@ fn classify(answer: Answer, authenticated: &mut bool) -> Option<Response> {
             *authenticated = true;
             Some(Response::Ready)
         }
-        Answer::PublishOk(ok) => Some(Response::Accepted {
-            request_id: ok.request_id,
-            offset: ok.offset,
-        }),
-        Answer::PublishErrorAnswer(error) => Some(Response::Refused {
-            request_id: error.request_id,
-            refusal: Box::new(error.refusal()),
-        }),
-        Answer::CacheOk(ok) => Some(Response::Accepted {
-            request_id: ok.request_id,
-            offset: None,
-        }),
-        Answer::CacheConditionResult(it) if it.applied => Some(Response::Accepted {
-            request_id: it.request_id,
-            offset: it.version,
-        }),
+        Answer::PublishOk(ok) => Some(accepted(ok.request_id, ok.offset)),
+        Answer::PublishErrorAnswer(error) => Some(refused(error.request_id, error.refusal())),
+        Answer::CacheOk(ok) => Some(accepted(ok.request_id, None)),
+        Answer::CacheConditionResult(it) if it.applied => Some(accepted(it.request_id, it.version)),
         Answer::ErrorAnswer(error) => {
             let code = error.code.as_ref().map_or("no code", |code| code.name());
             Some(broken(format!("{code}: {}", error.message)))

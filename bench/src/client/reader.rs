@@ -57,7 +57,7 @@ pub fn fetch_width(plan: &ReadPlan) -> Result<StreamWidth, LoadError> {
     let plan = plan.clone();
     on_core("reader", None, async move || {
         let names = plan.names.clone();
-        let mut session = Session::connect(&plan, plan.addr, PATIENCE).await?;
+        let mut session = ReadSession::connect(&plan, plan.addr, PATIENCE).await?;
         let request = StreamShards {
             tenant_id: names.tenant,
             namespace: names.namespace,
@@ -90,7 +90,7 @@ pub(crate) fn fetch_layout(plan: &ReadPlan, kind: OwnedKind) -> Result<Layout, L
     let plan = plan.clone();
     on_core("reader", None, async move || {
         let names = plan.names.clone();
-        let mut session = Session::connect(&plan, plan.addr, PATIENCE).await?;
+        let mut session = ReadSession::connect(&plan, plan.addr, PATIENCE).await?;
         let request = ShardOwners {
             tenant_id: names.tenant,
             namespace: names.namespace,
@@ -206,10 +206,10 @@ async fn subscribe(
     shard: u32,
     from: u64,
     timeout: Duration,
-) -> Result<(Session, u64), LoadError> {
+) -> Result<(ReadSession, u64), LoadError> {
     let mut addr = plan.addr;
     for _ in 0..MAX_REDIRECTS {
-        let mut session = Session::connect(plan, addr, timeout).await?;
+        let mut session = ReadSession::connect(plan, addr, timeout).await?;
         let request = plan.names.subscribe(shard, StartAt::Offset(from));
         match session.ask(request).await? {
             Answer::Subscribed(answer) => {
@@ -249,7 +249,7 @@ fn unexpected(answer: &Answer) -> LoadError {
 }
 
 /// One connection with one authenticated request stream.
-struct Session {
+struct ReadSession {
     /// Ends the reading of events early.
     is_cancelled: Option<Arc<AtomicBool>>,
     pump: Pump,
@@ -263,7 +263,7 @@ struct Session {
     timeout: Duration,
 }
 
-impl Session {
+impl ReadSession {
     async fn connect(
         plan: &ReadPlan,
         addr: SocketAddr,

@@ -9,6 +9,7 @@ use super::connection::{Pending, Phase, PublishStream};
 use super::load::{Load, Retry};
 use super::protocol::{verdict, Response, Verdict};
 use super::spec::LoadError;
+use crate::relay::net;
 
 /// The most attempts of one operation.
 const MAX_ATTEMPTS: u32 = 8;
@@ -96,17 +97,12 @@ impl Load {
             return;
         };
         let decoder = &mut self.conns[index].lanes[lane].decoder;
-        let end = self
-            .pump
-            .read_each(id, stream, usize::MAX, |chunk| decoder.push(chunk));
+        let is_open = net::read(&mut self.pump, (id, stream), |chunk| decoder.push(chunk));
         while let Some(response) = self.next_answer(index, lane) {
             self.on_answer(index, lane, response, now);
         }
-        match end {
-            ReadEnd::Blocked | ReadEnd::Limit => {}
-            ReadEnd::Finished | ReadEnd::Reset(_) | ReadEnd::Closed => {
-                self.close(id, "the broker ended a publish stream", now);
-            }
+        if !is_open {
+            self.close(id, "the broker ended a publish stream", now);
         }
     }
 

@@ -20,7 +20,7 @@ impl Load {
             };
             if self.is_current(slot) && !self.schedule.is_over(now_ns) {
                 self.tally.retried += 1;
-                self.publish(slot, op, now_ns);
+                self.publish(slot, op.due_ns, op.attempts + 1, now_ns);
             } else {
                 self.tally.failed += 1;
             }
@@ -37,14 +37,7 @@ impl Load {
                 self.free.push_front(slot);
                 break;
             };
-            self.publish(
-                slot,
-                Op {
-                    due_ns,
-                    attempts: 0,
-                },
-                now_ns,
-            );
+            self.publish(slot, due_ns, 1, now_ns);
         }
         for (conn, lane) in self.unflushed.drain(..) {
             let conn = &mut self.conns[conn];
@@ -59,7 +52,7 @@ impl Load {
         conn.life == slot.life && conn.phase == Phase::Ready
     }
 
-    fn publish(&mut self, slot: Slot, op: Op, now_ns: u64) {
+    fn publish(&mut self, slot: Slot, due_ns: u64, attempts: u32, now_ns: u64) {
         let conn = &mut self.conns[slot.conn];
         let Some(id) = conn.id else { return };
         let lane_index = conn.next_lane % conn.lanes.len().max(1);
@@ -90,13 +83,9 @@ impl Load {
         }
         lane.next_request += 1;
         lane.next_sequence[place] += u64::from(self.spec.batch);
-        let op = Op {
-            attempts: op.attempts + 1,
-            ..op
-        };
         lane.pending.push_back(Pending {
             request,
-            op,
+            op: Op { due_ns, attempts },
             shard,
             first_sequence,
             sent_ns: now_ns,

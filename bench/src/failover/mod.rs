@@ -76,7 +76,7 @@ struct Kill {
 }
 
 #[derive(Debug, Serialize)]
-struct Report {
+struct FailoverReport {
     schema: &'static str,
     kills: Vec<Kill>,
     publisher_pause_s: Spread,
@@ -87,7 +87,7 @@ struct Report {
     verify: VerifyCounts,
 }
 
-struct Run {
+struct FailoverRun {
     destination: Destination,
     plan: CpuPlan,
     pace: Pace,
@@ -105,7 +105,11 @@ pub(crate) fn run_failover(args: &FailoverArgs, out: &mut dyn Write) -> Result<E
     Ok(if is_whole { Exit::Done } else { Exit::Damaged })
 }
 
-fn measure(args: &FailoverArgs, dir: &std::path::Path, out: &mut dyn Write) -> Result<Report> {
+fn measure(
+    args: &FailoverArgs,
+    dir: &std::path::Path,
+    out: &mut dyn Write,
+) -> Result<FailoverReport> {
     let cluster = ForwardArgs {
         brokers: args.brokers,
         shards: args.shards,
@@ -121,12 +125,10 @@ fn measure(args: &FailoverArgs, dir: &std::path::Path, out: &mut dyn Write) -> R
         .take(args.brokers.into())
         .map(|cpu| vec![*cpu])
         .collect();
-    let mut run = Run {
+    let mut run = FailoverRun {
         destination: Destination::start_beside(&cluster, dir, &plan, operations::sharded_spec())?,
         plan,
-        pace: Pace::Open {
-            batches_per_s: args.rate / f64::from(BATCH),
-        },
+        pace: Pace::of_records(args.rate, BATCH),
         ledger: Ledger::new(random_u64(), BATCH, args.shards),
         tally: Tally::default(),
         next_writer: 0,
@@ -148,7 +150,7 @@ fn measure(args: &FailoverArgs, dir: &std::path::Path, out: &mut dyn Write) -> R
             Spread::of(kills.iter().map(|kill| kill.operation_pause_s[operation])),
         )
     };
-    Ok(Report {
+    Ok(FailoverReport {
         schema: "felix-bench-failover/1",
         publisher_pause_s: Spread::of(kills.iter().map(|kill| kill.publisher_pause_s)),
         subscriber_pause_s: Spread::of(kills.iter().map(|kill| kill.subscriber_pause_s)),
@@ -160,7 +162,7 @@ fn measure(args: &FailoverArgs, dir: &std::path::Path, out: &mut dyn Write) -> R
     })
 }
 
-impl Run {
+impl FailoverRun {
     fn kill_once(&mut self) -> Result<Kill> {
         let owners = fetch_owners(&self.destination.read_plan())?;
         let addrs: Vec<_> = self
@@ -291,7 +293,7 @@ impl Run {
     }
 }
 
-fn print(report: &Report, out: &mut dyn Write) -> std::io::Result<()> {
+fn print(report: &FailoverReport, out: &mut dyn Write) -> std::io::Result<()> {
     let others = report
         .operation_pause_s
         .iter()
@@ -309,22 +311,13 @@ fn print(report: &Report, out: &mut dyn Write) -> std::io::Result<()> {
             pause.median, pause.max
         )?;
     }
-    let Report {
-        acknowledged,
-        batches,
-        verify,
-        ..
-    } = report;
+    let (batches, verify) = (&report.batches, &report.verify);
     writeln!(
         out,
-        "outcomes      {acknowledged} records acknowledged; batches: {} unknown, {} refused",
-        batches.unknown, batches.refusals
+        "outcomes      {} records acknowledged; batches: {} unknown, {} refused",
+        report.acknowledged, batches.unknown, batches.refusals
     )?;
-    writeln!(
-        out,
-        "verification  {} records checked: {} missing, {} duplicated, {} reordered, {} corrupt",
-        verify.checked, verify.missing, verify.duplicated, verify.reordered, verify.corrupt
-    )?;
+    writeln!(out, "verification  {}", verify.summary())?;
     verify
         .findings
         .iter()

@@ -152,7 +152,7 @@ async fn repeat(operation: Operation, entry: CachePlan, gaps: Arc<Gaps>) {
     let (mut plan, mut client) = (entry.clone(), None);
     loop {
         if client.is_none() {
-            client = timeout(TIMEOUT, Client::connect(&plan))
+            client = timeout(TIMEOUT, OperationClient::connect(&plan))
                 .await
                 .ok()
                 .and_then(Result::ok);
@@ -175,14 +175,14 @@ async fn repeat(operation: Operation, entry: CachePlan, gaps: Arc<Gaps>) {
     }
 }
 
-struct Client {
+struct OperationClient {
     _connection: (quinn::Endpoint, quinn::Connection),
     session: Session,
     request_id: u64,
     condition: CacheCondition,
 }
 
-impl Client {
+impl OperationClient {
     async fn connect(plan: &CachePlan) -> Result<Self> {
         let connection = connect(plan).await?;
         let features = Features::ERROR_CODES | Features::REDIRECT;

@@ -106,10 +106,9 @@ fn measure(args: &BesideArgs) -> anyhow::Result<BesideReport> {
     let mut cluster_args = ForwardArgs::of(&["--shards=2"])?;
     cluster_args.serve = args.serve.clone();
     let plan = plan_cpus(&usable_cpus(), 2, 1);
-    let dir = args.output.work_dir(1);
-    let dir = dir.map_err(|e| anyhow::anyhow!(e.message))?;
+    let dir = args.output.work_dir(1)?;
     let mut destination = Destination::start(&cluster_args, dir.path(), &plan)?;
-    let mut run = Run {
+    let mut run = BesideRun {
         args,
         plan: &plan,
         run: random_u64(),
@@ -159,14 +158,14 @@ fn measure(args: &BesideArgs) -> anyhow::Result<BesideReport> {
     })
 }
 
-struct Run<'a> {
+struct BesideRun<'a> {
     args: &'a BesideArgs,
     plan: &'a CpuPlan,
     run: u64,
     next_writer: u32,
 }
 
-impl Run<'_> {
+impl BesideRun<'_> {
     fn spec(&mut self, destination: &Destination, shard: u32) -> LoadSpec {
         let mut target = destination.targets[0].clone();
         target.shards = vec![shard];

@@ -1,6 +1,8 @@
 //! The rounds of a run. They alternate between the relay probe and the brokers, so that a change in the host's speed
 //! affects both alike.
 
+use std::path::Path;
+
 use anyhow::Result;
 
 use super::accounts::Usage;
@@ -52,7 +54,7 @@ impl<'a> Rounds<'a> {
         placed: &'a Placement,
         work_dir: Option<&'a WorkDir>,
     ) -> Result<Self> {
-        let dir = work_dir.map(WorkDir::path);
+        let dir = work_dir.map(WorkDir::path).filter(|_| !args.no_probe);
         let plan = &placed.plan;
         let owner = plan.brokers.last().and_then(|cpus| cpus.first());
         let relay_plan = RelayPlan {
@@ -71,24 +73,17 @@ impl<'a> Rounds<'a> {
                 .collect(),
             await_replica: args.ack == Ack::Quorum && args.replicas > 1,
         };
-        let relay = match dir {
-            Some(dir) if !args.no_probe => Some(RelayPair::start(&dir.join("relay"), relay_plan)?),
-            _ => None,
-        };
+        let relay = |dir: &Path| RelayPair::start(&dir.join("relay"), relay_plan);
+        let path =
+            |dir| PathProbe::start(dir, &placed.first_hop(args), args.payload_bytes as usize);
+        let path_dir = dir.filter(|_| args.is_one_outstanding());
         Ok(Self {
             args,
             placed,
             work_dir,
             run: random_u64(),
-            relay,
-            path: match dir {
-                Some(dir) if !args.no_probe && args.is_one_outstanding() => Some(PathProbe::start(
-                    dir,
-                    &placed.first_hop(args),
-                    args.payload_bytes as usize,
-                )?),
-                _ => None,
-            },
+            relay: dir.map(relay).transpose()?,
+            path: path_dir.map(path).transpose()?,
             path_samples: Vec::new(),
             relay_rounds: Vec::new(),
             broker_rounds: Vec::new(),
@@ -131,9 +126,7 @@ impl<'a> Rounds<'a> {
             payload_bytes: args.payload_bytes as usize,
             pace: match args.rate {
                 None => Pace::Closed,
-                Some(rate) => Pace::Open {
-                    batches_per_s: rate / f64::from(args.batch),
-                },
+                Some(rate) => Pace::of_records(rate, args.batch),
             },
             warmup: args.warmup,
             duration: args.duration,

@@ -43,7 +43,7 @@ pub(crate) struct PeersArgs {
         value_delimiter = ',',
         default_value = "1x1,16x1,8x64,batches,keyed-8x64,keyed-batches"
     )]
-    shapes: Vec<Shape>,
+    shapes: Vec<LoadShape>,
     /// Servers
     #[arg(
         long,
@@ -73,7 +73,7 @@ pub(crate) struct PeersArgs {
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum Shape {
+enum LoadShape {
     /// One 100 B record at a time
     #[value(name = "1x1")]
     Single,
@@ -174,13 +174,13 @@ pub(crate) fn run_peers(args: &PeersArgs, out: &mut dyn Write) -> Result<Exit, C
             load.connections,
             load.in_flight,
         ) = match shape {
-            Shape::Single => (100, 1, 1, 1),
-            Shape::Concurrent => (100, 1, 16, 1),
-            Shape::Pipelined | Shape::KeyedPipelined => (100, 1, 8, 64),
-            Shape::Batches | Shape::KeyedBatches => (1024, 64, 4, 16),
+            LoadShape::Single => (100, 1, 1, 1),
+            LoadShape::Concurrent => (100, 1, 16, 1),
+            LoadShape::Pipelined | LoadShape::KeyedPipelined => (100, 1, 8, 64),
+            LoadShape::Batches | LoadShape::KeyedBatches => (1024, 64, 4, 16),
         };
         let (shards, keyed) = match shape {
-            Shape::KeyedPipelined | Shape::KeyedBatches => (256, ", 256 shards"),
+            LoadShape::KeyedPipelined | LoadShape::KeyedBatches => (256, ", 256 shards"),
             _ => (1, ""),
         };
         load.shards = shards;

@@ -117,28 +117,17 @@ impl PeersReport {
     pub(crate) fn draw(&self) -> anyhow::Result<String> {
         let title =
             "Records a second, each synced before its answer (median and range of the rounds)";
-        let grid = (
-            self.shapes.len().div_ceil(2).max(1),
-            self.shapes.len().clamp(1, 2),
-        );
-        chart::figure(title, grid, 160, |panels| {
-            panels
-                .iter()
-                .zip(&self.shapes)
-                .try_for_each(|(panel, shape)| {
-                    let bars: Vec<_> = shape
-                        .systems
-                        .iter()
-                        .map(|row| {
-                            (
-                                row.system.name(),
-                                row.records_per_s,
-                                row.system.peer().is_none(),
-                            )
-                        })
-                        .collect();
-                    chart::bars(panel, &shape.shape, &bars)
-                })
+        let count = self.shapes.len();
+        let (rows, columns) = (count.div_ceil(2).max(1), count.clamp(1, 2));
+        chart::figure(title, rows, columns, 160, |panels| {
+            for (panel, shape) in panels.iter().zip(&self.shapes) {
+                let bars = shape.systems.iter().map(|row| {
+                    let is_ours = row.system.peer().is_none();
+                    (row.system.name(), row.records_per_s, is_ours)
+                });
+                chart::bars(panel, &shape.shape, &Vec::from_iter(bars))?;
+            }
+            Ok(())
         })
     }
 }

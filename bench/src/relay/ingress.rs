@@ -9,7 +9,7 @@ use clap::Args;
 use felix_uring::driver::quic::{ConnId, Pump, PumpEvent, ReadEnd, StreamId};
 use shard_executor::rt;
 
-use super::net::{self, ListenerArgs, INGRESS_ID};
+use super::net::{self, End, ListenerArgs, INGRESS_ID};
 use crate::client::wait;
 
 /// Reading from a stream pauses while this many of its bytes wait to be sent.
@@ -42,8 +42,6 @@ pub fn run_ingress(args: IngressArgs) -> Result<()> {
     })?
     .join()?
 }
-
-type End = (ConnId, StreamId);
 
 struct Relay {
     pump: Pump,
@@ -115,16 +113,13 @@ impl Relay {
             return;
         }
         let mut chunks = Vec::new();
-        let end = self
-            .pump
-            .read_each(from.0, from.1, usize::MAX, |chunk| chunks.push(chunk));
+        let is_open = net::read(&mut self.pump, from, |chunk| chunks.push(chunk));
         if !chunks.is_empty() {
             // Fails only if the destination stream has just ended, which a separate event reports.
             let _ = self.pump.send_parts(to.0, to.1, chunks);
         }
-        match end {
-            ReadEnd::Blocked | ReadEnd::Limit => {}
-            ReadEnd::Finished | ReadEnd::Reset(_) | ReadEnd::Closed => self.finish(from),
+        if !is_open {
+            self.finish(from);
         }
     }
 

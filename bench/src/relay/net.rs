@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use anyhow::{anyhow, bail, ensure, Context as _, Result};
 use felix_uring::driver::quic::{
     bind_reuseport, client_config, ConnId, EndpointId, EndpointSpec, Pump, PumpConfig, PumpEvent,
-    ServerSetup, ServerTls, SharedKeys, TransportSettings, UdpIo,
+    ReadEnd, ServerSetup, ServerTls, SharedKeys, TransportSettings, UdpIo,
 };
 use felix_uring::ids::NodeId;
 use felix_uring::tls::{ClientCertSource, ClientTls, PeerTls, PeerTlsPaths};
@@ -108,9 +108,7 @@ pub(crate) fn client_listener(cert: &Path, key: &Path) -> Result<ServerSetup> {
 
 /// Seconds since the epoch.
 pub fn now_s() -> u64 {
-    SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .map_or(0, |since| since.as_secs())
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
 
 /// A QUIC driver for the one core of a relay process.
@@ -208,4 +206,13 @@ pub(crate) fn announce(path: &Path, addr: SocketAddr) -> Result<()> {
     let staged = path.with_extension("tmp");
     std::fs::write(&staged, addr.to_string())?;
     std::fs::rename(&staged, path).with_context(|| format!("{}", path.display()))
+}
+
+/// One end of a QUIC stream.
+pub(crate) type End = (ConnId, quinn_proto::StreamId);
+
+/// Reads all that has arrived on a stream. Returns whether the stream is still open.
+pub(crate) fn read(pump: &mut Pump, end: End, each: impl FnMut(bytes::Bytes)) -> bool {
+    let read = pump.read_each(end.0, end.1, usize::MAX, each);
+    matches!(read, ReadEnd::Blocked | ReadEnd::Limit)
 }

@@ -18,7 +18,7 @@ use shard_executor::rt;
 
 use super::frames::{self, HEADER_BYTES, MAX_BODY_BYTES};
 use super::journal::Journal;
-use super::net::{self, TlsFiles, OWNER_ID};
+use super::net::{self, End, TlsFiles, OWNER_ID};
 use crate::client::{Response, ResponseDecoder};
 use crate::cpu::on_executor;
 
@@ -114,8 +114,7 @@ struct Replica {
 
 /// Where an answer goes.
 struct Answer {
-    conn: ConnId,
-    stream: StreamId,
+    to: End,
     id: u64,
     position: u64,
     /// The batch, kept to be sent to the replicas; empty if there are none.
@@ -124,7 +123,7 @@ struct Answer {
 
 /// A batch that is coming in.
 #[derive(Default)]
-struct Incoming {
+struct PartialBatch {
     header: [u8; HEADER_BYTES],
     header_filled: usize,
     body_left: usize,
@@ -136,7 +135,7 @@ struct Incoming {
 struct Owner {
     pump: Pump,
     journal: Journal<Answer>,
-    streams: HashMap<(ConnId, StreamId), Incoming>,
+    streams: HashMap<End, PartialBatch>,
     records: u64,
     replicas: Vec<Replica>,
     await_replica: bool,
@@ -173,7 +172,7 @@ impl Owner {
             PumpEvent::Readable { conn, stream } => {
                 match self.replicas.iter().position(|r| r.conn == conn) {
                     Some(at) => self.on_replica_answers(at, stream),
-                    None => self.on_readable(conn, stream),
+                    None => self.on_readable((conn, stream)),
                 }
             }
             PumpEvent::Closed { conn, reason } if self.replicas.iter().any(|r| r.conn == conn) => {
@@ -187,29 +186,24 @@ impl Owner {
         }
     }
 
-    fn on_readable(&mut self, conn: ConnId, stream: StreamId) -> Result<()> {
+    fn on_readable(&mut self, end: End) -> Result<()> {
         let mut chunks = Vec::new();
-        let end = self
-            .pump
-            .read_each(conn, stream, usize::MAX, |chunk| chunks.push(chunk));
+        let is_open = net::read(&mut self.pump, end, |chunk| chunks.push(chunk));
         for chunk in chunks {
-            self.take(conn, stream, chunk)?;
+            self.take(end, chunk)?;
         }
-        match end {
-            ReadEnd::Blocked | ReadEnd::Limit => {}
-            ReadEnd::Finished | ReadEnd::Reset(_) | ReadEnd::Closed => {
-                self.streams.remove(&(conn, stream));
-                // Fails only on a connection that has just ended.
-                let _ = self.pump.finish(conn, stream);
-            }
+        if !is_open {
+            self.streams.remove(&end);
+            // Fails only on a connection that has just ended.
+            let _ = self.pump.finish(end.0, end.1);
         }
         Ok(())
     }
 
-    fn take(&mut self, conn: ConnId, stream: StreamId, chunk: Bytes) -> Result<()> {
+    fn take(&mut self, end: End, chunk: Bytes) -> Result<()> {
         let is_replicated = !self.replicas.is_empty();
         let mut bytes = &chunk[..];
-        let incoming = self.streams.entry((conn, stream)).or_default();
+        let incoming = self.streams.entry(end).or_default();
         while !bytes.is_empty() {
             if incoming.header_filled < HEADER_BYTES {
                 let step = (HEADER_BYTES - incoming.header_filled).min(bytes.len());
@@ -242,8 +236,7 @@ impl Owner {
                 incoming.header_filled = 0;
                 let [_, _, _, _, id @ ..] = incoming.header;
                 self.journal.queue_answer(Answer {
-                    conn,
-                    stream,
+                    to: end,
                     id: u64::from_be_bytes(id),
                     position: self.records,
                     body: std::mem::take(&mut incoming.kept),
@@ -278,7 +271,7 @@ impl Owner {
     fn acknowledge(&mut self, answer: &Answer) {
         let frame = frames::ack(answer.id, answer.position);
         // Fails only if the connection has closed, and then no answer is needed.
-        let _ = self.pump.send(answer.conn, answer.stream, frame);
+        let _ = self.pump.send(answer.to.0, answer.to.1, frame);
     }
 
     fn ship(&mut self, id: u64, body: Vec<Bytes>) {
@@ -293,10 +286,7 @@ impl Owner {
     /// Answers a batch's client as soon as the first replica has acknowledged the batch.
     fn on_replica_answers(&mut self, at: usize, stream: StreamId) -> Result<()> {
         let Replica { conn, answers, .. } = &mut self.replicas[at];
-        let end = self
-            .pump
-            .read_each(*conn, stream, usize::MAX, |chunk| answers.push(chunk));
-        if !matches!(end, ReadEnd::Blocked | ReadEnd::Limit) {
+        if !net::read(&mut self.pump, (*conn, stream), |chunk| answers.push(chunk)) {
             bail!("a replica of the relay has ended its stream");
         }
         while let Some(Response::Accepted { request_id, .. }) =

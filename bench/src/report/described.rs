@@ -1,6 +1,5 @@
 //! A report, extended by the settings and status that the brokers give.
 
-use std::fmt::Write;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -88,13 +87,13 @@ impl<R> Described<R> {
     pub(crate) fn render(&self, own: impl Fn(&R) -> String) -> String {
         let mut out = own(&self.report) + "\n";
         if let Some(replay) = self.replay {
-            let _ = writeln!(out, "replay        {replay}");
+            out += &format!("replay        {replay}\n");
         }
         if let Some(tail) = self.tail {
-            let _ = writeln!(out, "p99           {tail}");
+            out += &format!("p99           {tail}\n");
         }
         if let Some(bytes) = self.packet_bytes {
-            let _ = writeln!(out, "load          packets of {bytes} bytes");
+            out += &format!("load          packets of {bytes} bytes\n");
         }
         for broker in &self.cluster {
             let packets = broker.packet_bytes.map_or(String::new(), |bytes| {
@@ -103,14 +102,13 @@ impl<R> Described<R> {
             let depth = broker
                 .queue_depth
                 .map_or("unknown".into(), |depth| depth.to_string());
-            let _ = writeln!(
-                out,
-                "{:<13} cores {}, queue depth {depth}{packets}",
+            out += &format!(
+                "{:<13} cores {}, queue depth {depth}{packets}\n",
                 broker.node_id, broker.cores
             );
         }
         if !self.unknown.is_empty() {
-            let _ = writeln!(out, "unknown       {}", self.unknown.join(", "));
+            out += &format!("unknown       {}\n", self.unknown.join(", "));
         }
         if self.cluster.is_empty() {
             out.push_str("              with --admin the brokers are asked for their settings\n");

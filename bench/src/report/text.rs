@@ -174,11 +174,7 @@ fn write_limits(out: &mut String, report: &RunReport) -> std::fmt::Result {
 fn write_verify(out: &mut String, report: &RunReport) -> std::fmt::Result {
     let v = &report.verify;
     writeln!(out)?;
-    writeln!(
-        out,
-        "verification  {} records checked: {} missing, {} duplicated, {} reordered, {} corrupt",
-        v.checked, v.missing, v.duplicated, v.reordered, v.corrupt
-    )?;
+    writeln!(out, "verification  {}", v.summary())?;
     if let Some(copies) = &report.copies {
         writeln!(
             out,

@@ -27,6 +27,7 @@ use crate::client::{
 };
 use crate::cpu::{cpu_seconds, on_executor, resident_bytes, thread_cpu_seconds};
 use crate::record::RecordMaker;
+use crate::relay::net::End;
 
 /// The longest wait for input.
 const TICK: Duration = Duration::from_millis(10);
@@ -46,8 +47,6 @@ pub(super) fn round(spec: &FanSpec) -> Result<FanReport> {
         Fan::new(spec)?.run().await
     })?
 }
-
-pub(super) type End = (ConnId, StreamId);
 
 /// The phase of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

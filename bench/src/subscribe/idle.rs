@@ -1,6 +1,5 @@
 //! Measures the memory and CPU of idle connections and subscriptions, then checks that they still deliver.
 
-use std::fmt::Write;
 use std::path::Path;
 use std::time::Duration;
 
@@ -96,11 +95,8 @@ impl IdleReport {
     /// Formats the report as text.
     pub fn render(&self) -> String {
         let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
-        let mut out = String::new();
-        // Writing to a string does not fail.
-        let _ = writeln!(
-            out,
-            "idle     {} connections of {} streams: {:.1} KiB each ({:.0} MiB from {:.0}), {:.0} made a second",
+        let mut out = format!(
+            "idle     {} connections of {} streams: {:.1} KiB each ({:.0} MiB from {:.0}), {:.0} made a second\n",
             self.connections,
             self.streams,
             self.bytes_per_connection / 1024.0,
@@ -108,25 +104,22 @@ impl IdleReport {
             mib(self.rss_start_bytes),
             self.connections_per_s,
         );
-        let _ = writeln!(
-            out,
-            "         {} subscriptions: {:.2} KiB each ({:.0} MiB), {:.0} made a second",
+        out += &format!(
+            "         {} subscriptions: {:.2} KiB each ({:.0} MiB), {:.0} made a second\n",
             self.subscriptions,
             self.bytes_per_subscription / 1024.0,
             mib(self.rss_subscribed_bytes),
             self.subscriptions_per_s,
         );
-        let _ = writeln!(
-            out,
-            "quiet    {:.1} s: {:.1} % of a core, {:.0} MiB at its end",
+        out += &format!(
+            "quiet    {:.1} s: {:.1} % of a core, {:.0} MiB at its end\n",
             self.quiet_s,
             self.quiet_cpu_share * 100.0,
             mib(self.rss_quiet_bytes),
         );
         let v = &self.verify;
-        let _ = writeln!(
-            out,
-            "checked  one record to every subscription: {} deliveries in {:.2} s: {} missing, {} duplicated, {} corrupt, {} misplaced",
+        out += &format!(
+            "checked  one record to every subscription: {} deliveries in {:.2} s: {} missing, {} duplicated, {} corrupt, {} misplaced\n",
             v.checked, self.last_delivery_s, v.missing, v.duplicated, v.corrupt, v.misplaced
         );
         out

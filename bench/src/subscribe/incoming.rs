@@ -9,15 +9,14 @@ use felix_uring::wire::client::messages::Answer;
 use felix_uring::wire::client::ToClient;
 
 use super::decode::Delivery;
-use super::fan::{End, Fan, Stage};
+use super::fan::{Fan, Stage};
 use crate::client::{next_frame, Response};
+use crate::relay::net::{self, End};
 
 impl Fan {
     pub(super) fn on_readable(&mut self, end: End, now: Instant) -> Result<()> {
         let mut chunks = Vec::new();
-        let read = self
-            .pump
-            .read_each(end.0, end.1, usize::MAX, |chunk| chunks.push(chunk));
+        let is_open = net::read(&mut self.pump, end, |chunk| chunks.push(chunk));
         if let Some(answers) = self.subscribing.get_mut(&end) {
             chunks.into_iter().for_each(|chunk| answers.push(chunk));
             while let Some(frame) = next_frame(answers)? {
@@ -32,7 +31,6 @@ impl Fan {
             }
         } else if self.listeners.contains_key(&end) {
             self.on_events(end, chunks, now)?;
-            let is_open = matches!(read, ReadEnd::Blocked | ReadEnd::Limit);
             ensure!(is_open, "a subscription has ended");
         } else if let Some(decoder) = self.decoders.get_mut(&end) {
             chunks.into_iter().for_each(|chunk| decoder.push(chunk));

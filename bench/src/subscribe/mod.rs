@@ -67,7 +67,7 @@ pub(crate) fn run_subscribe_on(
         is_shared: true,
         ..spec_of(args, &plan, remote.plan.clone())
     };
-    let mut rounds = Rounds::default();
+    let mut rounds = FanRounds::default();
     for _ in 0..args.rounds {
         rounds.broker.push(round(&spec).map_err(failed)?);
         rounds.lone.push(round(&lone(&spec, args)).map_err(failed)?);
@@ -149,7 +149,7 @@ fn lone(spec: &FanSpec, args: &SubscribeArgs) -> FanSpec {
 
 /// The results of all rounds.
 #[derive(Default)]
-struct Rounds {
+struct FanRounds {
     broker: Vec<FanReport>,
     /// The probe's rounds: before, between and after the broker's.
     bare: Vec<FanReport>,
@@ -175,7 +175,7 @@ fn measure(args: &SubscribeArgs, plan: &CpuPlan, dir: &Path) -> Result<Described
             Some((bare, spec, path))
         }
     };
-    let mut rounds = Rounds::default();
+    let mut rounds = FanRounds::default();
     if let Some((_, bare, _)) = &probes {
         rounds.bare.push(round(bare)?);
     }

@@ -17,6 +17,7 @@ use shard_executor::rt;
 
 use crate::client::wait;
 use crate::relay::frames::{self, HEADER_BYTES, MAX_BODY_BYTES};
+use crate::relay::net::End;
 use crate::relay::net::{self, ListenerArgs};
 use crate::relay::Starter;
 
@@ -41,8 +42,6 @@ pub fn run_fanout(args: ListenerArgs) -> Result<()> {
     })?
     .join()?
 }
-
-type End = (ConnId, StreamId);
 
 struct Fanout {
     pump: Pump,
@@ -77,9 +76,7 @@ impl Fanout {
         let mut input = self.publishers.remove(&end).unwrap_or_default();
         let is_known = self.subscribers.contains(&end);
         let is_new = input.capacity() == 0 && !is_known;
-        let read = self.pump.read_each(end.0, end.1, usize::MAX, |chunk| {
-            input.extend_from_slice(&chunk)
-        });
+        let is_open = net::read(&mut self.pump, end, |it| input.extend_from_slice(&it));
         if is_new && !input.is_empty() && input.get_u8() == SUBSCRIBER {
             self.subscribers.push(end);
             // An empty frame tells the subscriber that it is subscribed.
@@ -103,7 +100,7 @@ impl Fanout {
             }
             self.send(end, frames::ack((&frame[4..]).get_u64(), 0));
         }
-        if matches!(read, ReadEnd::Blocked | ReadEnd::Limit) {
+        if is_open {
             // A buffer with capacity also shows that the stream's first byte has been read.
             input.reserve(HEADER_BYTES);
             self.publishers.insert(end, input);

@@ -1,13 +1,11 @@
 //! The report of a fan-out: as JSON and as text.
 
-use std::fmt::Write;
-
 use serde::{Deserialize, Serialize};
 
 use super::args::SubscribeArgs;
 use super::check::FanoutVerify;
 use super::spec::FanReport;
-use super::Rounds;
+use super::FanRounds;
 use crate::forward::one_outstanding;
 use crate::meter::{Latency, LatencySummary, Spread};
 use crate::report::{count, micros, Host, OneOutstanding};
@@ -97,7 +95,7 @@ fn latency(reports: &[FanReport]) -> LatencySummary {
     Latency::of_all(reports.iter().map(|r| &r.latency)).summary()
 }
 
-pub(super) fn make(args: &SubscribeArgs, all: &Rounds, host: Host) -> SubscribeReport {
+pub(super) fn make(args: &SubscribeArgs, all: &FanRounds, host: Host) -> SubscribeReport {
     let rounds: Vec<FanoutRound> = all
         .broker
         .iter()
@@ -146,7 +144,7 @@ pub(super) fn make(args: &SubscribeArgs, all: &Rounds, host: Host) -> SubscribeR
     }
 }
 
-fn limits(all: &Rounds, rounds: &[FanoutRound]) -> FanoutLimits {
+fn limits(all: &FanRounds, rounds: &[FanoutRound]) -> FanoutLimits {
     if all.bare.is_empty() {
         return FanoutLimits::default();
     }
@@ -167,12 +165,9 @@ fn limits(all: &Rounds, rounds: &[FanoutRound]) -> FanoutLimits {
 impl SubscribeReport {
     /// Formats the report as text.
     pub fn render(&self) -> String {
-        let mut out = String::new();
         let (w, r, l, v) = (&self.workload, &self.result, &self.limits, &self.verify);
-        // Writing to a string does not fail.
-        let _ = writeln!(
-            out,
-            "fan-out  {} subscribers, {} x {} bytes, {} in flight: {} deliveries/s, {:.1} MB/s ({} to {})",
+        let mut out = format!(
+            "fan-out  {} subscribers, {} x {} bytes, {} in flight: {} deliveries/s, {:.1} MB/s ({} to {})\n",
             w.subscribers,
             w.batch,
             w.payload_bytes,
@@ -182,30 +177,26 @@ impl SubscribeReport {
             count(r.deliveries_per_s_spread.min),
             count(r.deliveries_per_s_spread.max),
         );
-        let _ = writeln!(
-            out,
-            "latency  p50 {}  p99 {}  max {}",
+        out += &format!(
+            "latency  p50 {}  p99 {}  max {}\n",
             micros(r.latency_us.p50),
             micros(r.latency_us.p99),
             micros(r.latency_us.max)
         );
         if r.broker_cpu_us_per_delivery > 0.0 {
-            let _ = writeln!(
-                out,
-                "cpu      broker {:.3} us a delivery",
+            out += &format!(
+                "cpu      broker {:.3} us a delivery\n",
                 r.broker_cpu_us_per_delivery
             );
         }
-        let _ = writeln!(
-            out,
-            "lone     one record at a time: p50 {}  p99 {}",
+        out += &format!(
+            "lone     one record at a time: p50 {}  p99 {}\n",
             micros(r.lone_us.p50),
             micros(r.lone_us.p99)
         );
         self.render_limits(&mut out, l);
-        let _ = writeln!(
-            out,
-            "checked  {} deliveries: {} missing, {} duplicated, {} corrupt, {} misplaced",
+        out += &format!(
+            "checked  {} deliveries: {} missing, {} duplicated, {} corrupt, {} misplaced\n",
             v.checked, v.missing, v.duplicated, v.corrupt, v.misplaced
         );
         out
@@ -217,9 +208,8 @@ impl SubscribeReport {
                 .bare_latency_us
                 .as_ref()
                 .map_or(0.0, |latency| latency.p99);
-            let _ = writeln!(
-                out,
-                "bare     {} deliveries/s, p99 {}, {:.3} us of CPU each: ratio {}, CPU {:.2}",
+            *out += &format!(
+                "bare     {} deliveries/s, p99 {}, {:.3} us of CPU each: ratio {}, CPU {:.2}\n",
                 count(bare.median),
                 micros(p99),
                 l.bare_cpu_us_per_delivery.unwrap_or(0.0),
@@ -228,9 +218,8 @@ impl SubscribeReport {
             );
         }
         if let Some(one) = &l.one_outstanding {
-            let _ = writeln!(
-                out,
-                "         lone p50 {} by {} echoes of {} and a write of {}: {}",
+            *out += &format!(
+                "         lone p50 {} by {} echoes of {} and a write of {}: {}\n",
                 micros(one.p50_us.median),
                 one.hops,
                 micros(one.echo_p50_us.median),

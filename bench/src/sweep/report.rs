@@ -228,7 +228,7 @@ impl SweepReport {
                 .map(|curve| curve.line(latency))
                 .collect(),
         };
-        chart::figure(&self.shape, (2, 1), 280, |panels| {
+        chart::figure(&self.shape, 2, 1, 280, |panels| {
             panel("p99 against records/s; the knee is circled", |point| {
                 point.p99_us
             })

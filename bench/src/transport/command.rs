@@ -115,14 +115,14 @@ pub fn run_quic(args: &QuicArgs, out: &mut dyn Write) -> Result<()> {
 }
 
 #[derive(Clone)]
-struct Sample {
+struct MetricSample {
     name: String,
     more_is_better: bool,
     value: f64,
 }
 
-fn figure([felix, tokio]: &[Vec<Vec<Sample>>; 2], metric: usize) -> Figure {
-    let value = |round: &Vec<Sample>| round[metric].value;
+fn figure([felix, tokio]: &[Vec<Vec<MetricSample>>; 2], metric: usize) -> Figure {
+    let value = |round: &Vec<MetricSample>| round[metric].value;
     let pairs = felix.iter().map(value).zip(tokio.iter().map(value));
     Figure {
         name: felix[0][metric].name.clone(),
@@ -138,8 +138,8 @@ fn samples(
     shape: Shape,
     report: &ProbeReport,
     server: &mut ServerProcess,
-) -> Result<Vec<Sample>> {
-    let sample = |what: &str, more_is_better, value| Sample {
+) -> Result<Vec<MetricSample>> {
+    let sample = |what: &str, more_is_better, value| MetricSample {
         name: format!("{name}: {what}"),
         more_is_better,
         value,

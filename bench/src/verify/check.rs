@@ -73,6 +73,13 @@ impl VerifyCounts {
         self.findings.truncate(MAX_FINDINGS);
     }
 
+    pub(crate) fn summary(&self) -> String {
+        format!(
+            "{} records checked: {} missing, {} duplicated, {} reordered, {} corrupt",
+            self.checked, self.missing, self.duplicated, self.reordered, self.corrupt
+        )
+    }
+
     fn find(&mut self, finding: String) {
         if self.findings.len() < MAX_FINDINGS {
             self.findings.push(finding);
