@@ -104,10 +104,7 @@ impl<T> InboxSender<T> {
             }
             Err(error) => {
                 self.shared.0.full.fetch_add(1, Ordering::Relaxed);
-                let (value, closed) = match error {
-                    TrySendError::Full(value) => (value, false),
-                    TrySendError::Disconnected(value) => (value, true),
-                };
+                let (closed, value) = (error.is_disconnected(), error.into_inner());
                 Err(InboxFull { value, closed })
             }
         }

@@ -61,19 +61,11 @@ fn report(info: &PanicHookInfo<'_>) -> String {
     let location = info
         .location()
         .map_or_else(|| "unknown place".into(), ToString::to_string);
-    let message = message(info.payload());
+    let message = info.payload_as_str().unwrap_or("(no message)");
     let backtrace = std::backtrace::Backtrace::capture();
     let trace = match backtrace.status() {
         std::backtrace::BacktraceStatus::Captured => format!("{backtrace}\n"),
         _ => String::new(),
     };
     format!("fatal: panic on {place} at {location}: {message}; the process ends\n{trace}")
-}
-
-fn message(payload: &(dyn std::any::Any + Send)) -> &str {
-    payload
-        .downcast_ref::<&str>()
-        .copied()
-        .or_else(|| payload.downcast_ref::<String>().map(String::as_str))
-        .unwrap_or("(no message)")
 }

@@ -5,7 +5,7 @@ use serde_json::Value;
 /// Of the cluster's problems, `/status` lists this many.
 const MAX_LISTED: usize = 20;
 
-fn items(list: &Value) -> &[Value] {
+pub(crate) fn items(list: &Value) -> &[Value] {
     list.as_array().map_or(&[], Vec::as_slice)
 }
 

@@ -21,27 +21,24 @@ pub(super) fn is_health_check(path: &str) -> bool {
 pub(super) fn answer(path: &str, state: &SharedState) -> Response<String> {
     if let Some(shard) = path.strip_prefix("/shards/").and_then(Name::parse_shard) {
         return match state.inquiries().ask(shard) {
-            Some(log) => json(
-                StatusCode::OK,
-                &json!({ "node_id": state.info().node_id, "log": log }),
-            ),
+            Some(log) => ok(&json!({ "node_id": state.info().node_id, "log": log })),
             None => pending("the shard's core has been asked; ask again within a second\n"),
         };
     }
     match path {
         "/live" => live(state),
         "/ready" => ready(state),
-        "/status" => json(StatusCode::OK, &health::status(state)),
+        "/status" => ok( &health::status(state)),
         "/sizes" => sizes(state),
         "/shards" => shards(state),
         "/usage" => usage(state),
-        "/replication/halted" => json(StatusCode::OK, &state.halted_replicas()),
+        "/replication/halted" => ok( &state.halted_replicas()),
         "/lag" => match state.lag().ask(state.info().cores, Instant::now()) {
-Some(parts) => json(StatusCode::OK, &super::lag::merge(&state.info().node_id, &parts)),
+Some(parts) => ok( &super::lag::merge(&state.info().node_id, &parts)),
 None => pending(CORES_ASKED),
 },
         "/catalog" => match state.catalog_copy() {
-            Some(copy) => json(StatusCode::OK, &copy),
+            Some(copy) => ok( &copy),
             None => text(
                 StatusCode::NOT_FOUND,
                 "this broker has no catalog from etcd\n",
@@ -64,30 +61,21 @@ fn sizes(state: &SharedState) -> Response<String> {
         .map(|(id, bytes)| (id.to_string(), json!(bytes)))
         .collect();
     let (node_id, headroom_bytes) = (&state.info().node_id, state.headroom_bytes());
-    json(
-        StatusCode::OK,
-        &json!({ "node_id": node_id, "headroom_bytes": headroom_bytes, "shards": shards }),
-    )
+    ok(&json!({ "node_id": node_id, "headroom_bytes": headroom_bytes, "shards": shards }))
 }
 
 fn shards(state: &SharedState) -> Response<String> {
     let Some(parts) = state.logs().ask(state.info().cores, Instant::now()) else {
-        return text(
-            StatusCode::ACCEPTED,
-            "the cores have been asked; ask again in a second\n",
-        );
+        return pending(CORES_ASKED);
     };
     let logs = serde_json::Map::from_iter(parts.iter().flat_map(|part| part.iter().cloned()));
-    json(
-        StatusCode::OK,
-        &json!({ "node_id": state.info().node_id, "logs": logs }),
-    )
+    ok(&json!({ "node_id": state.info().node_id, "logs": logs }))
 }
 
 fn usage(state: &SharedState) -> Response<String> {
     let info = state.info();
     match state.usage.ask(&info.node_id, info.cores, Instant::now()) {
-        Some(usage) => json(StatusCode::OK, &usage),
+        Some(usage) => ok(&usage),
         None => pending("the cores are taking a sample; ask again in two seconds\n"),
     }
 }
@@ -107,19 +95,16 @@ fn live(state: &SharedState) -> Response<String> {
 }
 
 fn ready(state: &SharedState) -> Response<String> {
+    let not_ready = |reasons| {
+        let body = json!({ "ready": false, "reasons": reasons });
+        json(StatusCode::SERVICE_UNAVAILABLE, &body)
+    };
     match state.readiness() {
-        Readiness::Ready => json(
-            StatusCode::OK,
-            &json!({ "ready": true, "reasons": [], "log_failures": state.log_failures() }),
-        ),
-        Readiness::NotReady(reasons) => json(
-            StatusCode::SERVICE_UNAVAILABLE,
-            &json!({ "ready": false, "reasons": reasons }),
-        ),
-        Readiness::Draining => json(
-            StatusCode::SERVICE_UNAVAILABLE,
-            &json!({ "ready": false, "reasons": ["draining"] }),
-        ),
+        Readiness::Ready => {
+            ok(&json!({ "ready": true, "reasons": [], "log_failures": state.log_failures() }))
+        }
+        Readiness::NotReady(reasons) => not_ready(json!(reasons)),
+        Readiness::Draining => not_ready(json!(["draining"])),
     }
 }
 
@@ -189,6 +174,10 @@ fn pending(why: &str) -> Response<String> {
 
 fn text(status: StatusCode, body: impl Into<String>) -> Response<String> {
     response(status, "text/plain; charset=utf-8", body.into())
+}
+
+fn ok(value: &serde_json::Value) -> Response<String> {
+    json(StatusCode::OK, value)
 }
 
 fn json(status: StatusCode, value: &serde_json::Value) -> Response<String> {

@@ -61,10 +61,7 @@ pub(super) fn run(args: &CheckArgs, out: &mut dyn Write) -> Result<Exit, Command
 
 /// The first thing that `serve --check-config` objects to.
 fn first_refusal(settings: &ServeArgs, environment: &[(String, String)]) -> Option<String> {
-    let now_s = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .map_or(0, |since| since.as_secs());
-    let refusal = match config::load(settings, environment, now_s) {
+    let refusal = match config::load(settings, environment, super::now_s()) {
         Ok(loaded) => identity::check(&loaded.config, &loaded.catalog.catalog)
             .err()?
             .to_string(),

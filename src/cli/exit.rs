@@ -58,7 +58,8 @@ impl From<Exit> for ExitCode {
 }
 
 /// A command that did not end well: its status and the one message for standard error.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
 pub struct CommandError {
     pub exit: Exit,
     pub message: String,
@@ -78,12 +79,6 @@ impl CommandError {
 
     pub fn usage(message: impl fmt::Display) -> Self {
         Self::new(Exit::Usage, message)
-    }
-}
-
-impl fmt::Display for CommandError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
     }
 }
 

@@ -198,22 +198,10 @@ fn open(dir: &Path) -> Result<Reader, CommandError> {
 }
 
 fn storage_error(error: StorageError) -> CommandError {
-    let exit = match &error {
-        StorageError::MetaDamaged { .. }
-        | StorageError::MetaMissing { .. }
-        | StorageError::CoreMissing { .. }
-        | StorageError::SequencesUsedUp { .. } => Exit::Damaged,
-        StorageError::Config(_)
-        | StorageError::UnknownVersion { .. }
-        | StorageError::CoreEmpty { .. } => Exit::Usage,
-        StorageError::Locked { .. }
-        | StorageError::NotAFile { .. }
-        | StorageError::Io { .. }
-        | StorageError::Ring(_)
-        | StorageError::Failed(_)
-        | StorageError::SegmentThread(_) => Exit::Failed,
-    };
-    CommandError::new(exit, error)
+    match error {
+        StorageError::Config(_) => CommandError::usage(error),
+        other => command_error(crate::driver::recover::storage_error(other)),
+    }
 }
 
 fn read_error(log: &str, error: &ReadError) -> CommandError {

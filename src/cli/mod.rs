@@ -150,6 +150,14 @@ fn dispatch(cli: &Cli) -> Result<Exit, CommandError> {
     Ok(exit)
 }
 
+fn since_epoch() -> std::time::Duration {
+    std::time::UNIX_EPOCH.elapsed().unwrap_or_default()
+}
+
+fn now_s() -> u64 {
+    since_epoch().as_secs()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -20,10 +20,7 @@ pub(super) fn run(
             .map_err(output_error)?;
         return Ok(Exit::Done);
     }
-    let now_s = std::time::SystemTime::now()
-        .duration_since(std::time::UNIX_EPOCH)
-        .map_or(0, |since| since.as_secs());
-    let loaded = config::load(args, &environment, now_s).map_err(CommandError::usage)?;
+    let loaded = config::load(args, &environment, super::now_s()).map_err(CommandError::usage)?;
     log.or_of(&loaded.config).install()?;
     if args.check_config {
         let of_data = driver::identity::check(&loaded.config, &loaded.catalog.catalog)

@@ -118,9 +118,7 @@ impl Cluster {
 
     /// A token with these permissions.
     pub fn token_with(&self, perms: Vec<String>, ttl: Duration) -> Result<String, ClusterError> {
-        let iat = SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .map_or(0, |since| since.as_secs());
+        let iat = crate::driver::core::wall_us() / 1_000_000;
         let request = MintRequest {
             tenant: TENANT.to_string(),
             sub: "local-cluster".to_string(),

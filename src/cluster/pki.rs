@@ -167,10 +167,7 @@ fn write_with_mode(path: &Path, text: &str, mode: u32) -> Result<(), PkiError> {
     let staged = path.with_extension("tmp");
     let result = (|| {
         // The mode only applies to a file that is created, so an old staged one must go.
-        match std::fs::remove_file(&staged) {
-            Err(e) if e.kind() != ErrorKind::NotFound => return Err(e),
-            Ok(()) | Err(_) => {}
-        }
+        crate::driver::identity::files::remove(&staged)?;
         let mut file = OpenOptions::new()
             .write(true)
             .create_new(true)

@@ -12,7 +12,7 @@ pub(crate) mod identity;
 #[cfg(feature = "runtime")]
 mod member;
 #[cfg(feature = "runtime")]
-mod recover;
+pub(crate) mod recover;
 #[cfg(feature = "runtime")]
 mod resolver;
 #[cfg(feature = "runtime")]

@@ -64,7 +64,7 @@ pub(super) fn recover(
     Ok(recovered)
 }
 
-fn storage_error(error: StorageError) -> ServeError {
+pub(crate) fn storage_error(error: StorageError) -> ServeError {
     match error {
         StorageError::MetaDamaged { .. }
         | StorageError::MetaMissing { .. }

@@ -76,7 +76,7 @@ pub(super) fn check_memory(root: &Path, demand: &Demand) -> Check {
         format!("MemoryMax={limit_mib}M or more, and no lower MemoryHigh=, also on its slices"),
         format!("--memory {limit_mib}m or more"),
     );
-    check.bad(Status::Warn, cause, remedy)
+    check.warn(cause, remedy)
 }
 
 fn ram_bytes(root: &Path) -> Option<u64> {
@@ -103,7 +103,7 @@ pub(super) fn check_threads(root: &Path, demand: &Demand) -> Check {
         format!("--pids-limit {needed}"),
     );
     let cause = "the cgroup may not allow enough threads for this many cores";
-    check.bad(Status::Warn, cause, remedy)
+    check.warn(cause, remedy)
 }
 
 /// The data directories on one file system.
@@ -178,7 +178,7 @@ fn judge_space(volume: &Volume, demand: &Demand) -> Check {
         "put the data directory on a larger disk",
         "mount a larger volume",
     );
-    check.bad(Status::Warn, cause, remedy)
+    check.warn(cause, remedy)
 }
 
 fn mib(bytes: u64) -> String {

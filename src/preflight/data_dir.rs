@@ -34,16 +34,12 @@ pub(super) fn check_data_dir(facts: &dyn HostFacts, dir: &Path) -> Check {
             let check = Check::ok("data-directory", describe(dir, &place), needed);
             match volatile_cause(&place.file_system) {
                 None => check,
-                Some(cause) => check.bad(Status::Warn, cause, other_directory()),
+                Some(cause) => check.warn(cause, other_directory()),
             }
         }
         Err(failure) => {
             let (cause, remedy) = explain(dir, &failure);
-            Check::ok("data-directory", describe(dir, &failure.place), needed).bad(
-                Status::Fail,
-                cause,
-                remedy,
-            )
+            Check::ok("data-directory", describe(dir, &failure.place), needed).fail(cause, remedy)
         }
     }
 }

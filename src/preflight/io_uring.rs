@@ -48,25 +48,21 @@ pub(super) fn check_kernel(facts: &dyn HostFacts) -> Check {
     let needed = format!("{MINIMUM_KERNEL} or newer, {RECOMMENDED_KERNEL} or newer recommended");
     let check = Check::ok("kernel", release.trim(), needed);
     let remedy = || {
-        Remedy::new(
+        kernel_remedy(
             "install a newer kernel of your distribution and reboot",
-            "nothing in a unit can help",
             "a container uses the kernel of its host: move it to a newer host",
         )
     };
     match KernelVersion::parse(&release) {
-        None => check.bad(
-            Status::Warn,
+        None => check.warn(
             "the version cannot be read; going by what the kernel can do instead",
             Remedy::default(),
         ),
-        Some(version) if version < MINIMUM_KERNEL => check.bad(
-            Status::Fail,
+        Some(version) if version < MINIMUM_KERNEL => check.fail(
             "the kernel is too old: its io_uring lacks operations the executor needs",
             remedy(),
         ),
-        Some(version) if version < RECOMMENDED_KERNEL => check.bad(
-            Status::Warn,
+        Some(version) if version < RECOMMENDED_KERNEL => check.warn(
             "old kernels charge rings as locked memory and may show idle rings as I/O wait",
             remedy(),
         ),
@@ -85,7 +81,7 @@ pub(super) fn check_io_uring(facts: &dyn HostFacts) -> Check {
                 failure.call,
                 describe_errno(failure.errno)
             );
-            Check::ok("io_uring", current, needed).bad(Status::Fail, cause, remedy)
+            Check::ok("io_uring", current, needed).fail(cause, remedy)
         }
     }
 }
@@ -110,11 +106,7 @@ fn explain(facts: &dyn HostFacts, failure: RingFailure) -> (String, Remedy) {
                 "the kernel knows io_uring but not this use of {}",
                 failure.call
             ),
-            Remedy::new(
-                "run a newer kernel",
-                "nothing in a unit can help",
-                "use a newer host",
-            ),
+            kernel_remedy("run a newer kernel", "use a newer host"),
         ),
         _ => (
             format!(
@@ -131,11 +123,7 @@ fn not_implemented(facts: &dyn HostFacts) -> (String, Remedy) {
     if version.is_some_and(|v| v < MINIMUM_KERNEL) {
         return (
             "this kernel has no usable io_uring".into(),
-            Remedy::new(
-                "install a newer kernel",
-                "nothing in a unit can help",
-                "use a newer host",
-            ),
+            kernel_remedy("install a newer kernel", "use a newer host"),
         );
     }
     if facts.has_seccomp_filter() || facts.container().is_some() {
@@ -146,9 +134,8 @@ fn not_implemented(facts: &dyn HostFacts) -> (String, Remedy) {
     }
     (
         "the kernel was built without io_uring (CONFIG_IO_URING is off)".into(),
-        Remedy::new(
+        kernel_remedy(
             "run a kernel built with CONFIG_IO_URING=y",
-            "nothing in a unit can help",
             "use another host",
         ),
     )
@@ -192,6 +179,10 @@ fn sandbox(facts: &dyn HostFacts) -> String {
         (None, true) => "a system call filter (seccomp) on this process".into(),
         (None, false) => "a security module (SELinux, AppArmor) or sandbox".into(),
     }
+}
+
+fn kernel_remedy(shell: &str, container: &str) -> Remedy {
+    Remedy::new(shell, "nothing in a unit can help", container)
 }
 
 fn switch_remedy() -> Remedy {

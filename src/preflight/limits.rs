@@ -22,7 +22,7 @@ pub(super) fn check_cores(
     let needed = format!("--cores {}", input.cores);
     let fail = |current: &str, cause: String, remedy| {
         let check = Check::ok("cores", current, &needed);
-        (check.bad(Status::Fail, cause, remedy), None)
+        (check.fail(cause, remedy), None)
     };
     let known = facts
         .topology()
@@ -81,7 +81,7 @@ pub(super) fn check_cores(
         "--cpuset-cpus with more CPUs",
     );
     let cause = placement.warnings.join("; ");
-    (check.bad(Status::Warn, cause, remedy), Some(placement))
+    (check.warn(cause, remedy), Some(placement))
 }
 
 fn list(cpus: &[usize]) -> String {
@@ -97,15 +97,13 @@ pub(super) fn check_open_files(facts: &dyn HostFacts, executors: usize) -> Check
     };
     let check = Check::ok("open-files", soft.to_string(), needed.to_string());
     if soft < needed {
-        return check.bad(
-            Status::Fail,
+        return check.fail(
             "the limit on open files (RLIMIT_NOFILE) is too low for this many cores",
             open_files_remedy(OPEN_FILES_COMFORTABLE.max(needed)),
         );
     }
     if soft < OPEN_FILES_COMFORTABLE {
-        return check.bad(
-            Status::Warn,
+        return check.warn(
             "the limit on open files (RLIMIT_NOFILE) is low; many shards may reach it",
             open_files_remedy(OPEN_FILES_COMFORTABLE),
         );

@@ -51,7 +51,7 @@ pub(super) fn check_locked_memory(
             fitting.unwrap_or(0)
         )
     };
-    check.bad(Status::Fail, cause, remedy(&needed_bytes.to_string()))
+    check.fail(cause, remedy(&needed_bytes.to_string()))
 }
 
 /// How to raise the limit to `bytes` (a number, or `unlimited`).

@@ -134,6 +134,14 @@ impl Check {
             ..self
         }
     }
+
+    fn warn(self, cause: impl Into<String>, remedy: Remedy) -> Self {
+        self.bad(Status::Warn, cause, remedy)
+    }
+
+    fn fail(self, cause: impl Into<String>, remedy: Remedy) -> Self {
+        self.bad(Status::Fail, cause, remedy)
+    }
 }
 
 impl Remedy {
@@ -174,7 +182,7 @@ impl PreflightReport {
             Some(why) => {
                 let remedy = Remedy::new("serve --check-config lists every mistake", "", "");
                 let cause = format!("serve would refuse to start: {why}");
-                Check::ok("configuration", "refused", needed).bad(Status::Warn, cause, remedy)
+                Check::ok("configuration", "refused", needed).warn(cause, remedy)
             }
         });
     }

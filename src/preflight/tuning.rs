@@ -29,8 +29,7 @@ pub(super) fn check_udp_buffers(facts: &dyn HostFacts, input: &PreflightInput) -
         return check;
     }
     let sysctls = format!("net.core.rmem_max={wanted} net.core.wmem_max={wanted}");
-    check.bad(
-        Status::Warn,
+    check.warn(
         "the kernel caps UDP socket buffers below what is asked for; bursts are dropped and sent \
          again",
         Remedy::new(
@@ -55,8 +54,7 @@ pub(super) fn check_governor(facts: &dyn HostFacts, placed: Option<&Placement>) 
         None => Check::ok("cpu-governor", needed, needed),
         Some((cpu, governor)) => {
             let current = format!("{} (CPU {cpu})", governor.trim());
-            Check::ok("cpu-governor", current, needed).bad(
-                Status::Warn,
+            Check::ok("cpu-governor", current, needed).warn(
                 "the frequency follows the load with a delay; wakes and tails get slower",
                 Remedy::new(
                     "cpupower frequency-set -g performance, or tuning/tune.sh --apply",
@@ -72,8 +70,7 @@ pub(super) fn check_huge_pages(facts: &dyn HostFacts) -> Check {
     let needed = "madvise or never";
     match facts.huge_pages() {
         None => Check::ok("huge-pages", "not exposed", needed),
-        Some(mode) if mode == "always" => Check::ok("huge-pages", mode, needed).bad(
-            Status::Warn,
+        Some(mode) if mode == "always" => Check::ok("huge-pages", mode, needed).warn(
             "the kernel may stop a core to assemble huge pages for memory that gains nothing",
             Remedy::new(
                 "echo madvise > /sys/kernel/mm/transparent_hugepage/enabled, or tuning/tune.sh \

@@ -164,30 +164,25 @@ fn start(
         .spawn(move || run_core(spec, pulse, ready, main))
         .map_err(|error| StartError::from_glommio(core, error))?;
     match readied.recv_timeout(START_TIMEOUT) {
-        Ok(Ok(())) => {}
+        Ok(Ok(())) => Ok(join),
         Ok(Err(error)) => {
             // The executor ends by itself right after this message.
             drop(join.join());
-            return Err(error);
+            Err(error)
         }
-        Err(RecvTimeoutError::Timeout) => {
-            return Err(StartError::TimedOut {
-                core,
-                seconds: START_TIMEOUT.as_secs(),
-            });
-        }
+        Err(RecvTimeoutError::Timeout) => Err(StartError::TimedOut {
+            core,
+            seconds: START_TIMEOUT.as_secs(),
+        }),
         // `spawn` succeeds even when the executor cannot be made; only joining tells why.
-        Err(RecvTimeoutError::Disconnected) => {
-            return Err(match join.join() {
-                Err(error) => StartError::from_glommio(core, error),
-                Ok(_) => StartError::Executor {
-                    core,
-                    cause: "it ended at once".to_owned(),
-                },
-            });
-        }
+        Err(RecvTimeoutError::Disconnected) => Err(match join.join() {
+            Err(error) => StartError::from_glommio(core, error),
+            Ok(_) => StartError::Executor {
+                core,
+                cause: "it ended at once".to_owned(),
+            },
+        }),
     }
-    Ok(join)
 }
 
 /// glommio checks this limit too, but its error cannot be distinguished from other failures.

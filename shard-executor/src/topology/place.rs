@@ -227,17 +227,9 @@ fn warnings(data: &[usize], control: &[usize], topology: &Topology) -> Vec<Strin
                 .to_owned(),
         );
     }
-    let siblings = |cpu: &usize| {
-        topology
-            .cpu(*cpu)
-            .map(|c| c.siblings.clone())
-            .unwrap_or_default()
-    };
     let pair = data.iter().find_map(|cpu| {
-        siblings(cpu)
-            .into_iter()
-            .find(|s| s > cpu && data.contains(s))
-            .map(|s| (*cpu, s))
+        let mut siblings = topology.cpu(*cpu)?.siblings.iter();
+        Some((cpu, siblings.find(|s| *s > cpu && data.contains(s))?))
     });
     if let Some((a, b)) = pair {
         warnings.push(format!(
@@ -258,7 +250,7 @@ fn warnings(data: &[usize], control: &[usize], topology: &Topology) -> Vec<Strin
     warnings
 }
 
-fn list(cpus: &[usize]) -> String {
+pub(super) fn list(cpus: &[usize]) -> String {
     let text: Vec<String> = cpus.iter().map(ToString::to_string).collect();
     text.join(",")
 }

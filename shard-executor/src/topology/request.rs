@@ -63,10 +63,7 @@ impl fmt::Display for CoreRequest {
             Self::Count(count) => write!(f, "{count}"),
             // A list of one CPU is printed as a range, because a bare number would parse as a count.
             Self::List(cpus) if cpus.len() == 1 => write!(f, "{0}-{0}", cpus[0]),
-            Self::List(cpus) => {
-                let text: Vec<String> = cpus.iter().map(ToString::to_string).collect();
-                f.write_str(&text.join(","))
-            }
+            Self::List(cpus) => f.write_str(&super::place::list(cpus)),
         }
     }
 }
@@ -78,13 +75,8 @@ impl fmt::Display for CoreRequest {
 pub fn parse_cpu_list(text: &str) -> Result<Vec<usize>, CoreRequestError> {
     let mut cpus = Vec::new();
     for part in text.trim().split(',') {
-        let (first, last) = match part.split_once('-') {
-            Some((first, last)) => (parse_number(first, text)?, parse_number(last, text)?),
-            None => {
-                let only = parse_number(part, text)?;
-                (only, only)
-            }
-        };
+        let (first, last) = part.split_once('-').unwrap_or((part, part));
+        let (first, last) = (parse_number(first, text)?, parse_number(last, text)?);
         if last > LARGEST_CPU || first > LARGEST_CPU {
             return Err(CoreRequestError::TooLarge(first.max(last)));
         }

@@ -12,6 +12,7 @@ use quinn::{ClientConfig, Connection, ConnectionError, Endpoint, RecvStream, Sen
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
+use super::cluster::locked;
 use super::workers::{Attempt, Fault};
 use super::{CommandError, Exit};
 use crate::ids::{CorrelationId, Generation, NodeId, ShardId};
@@ -85,12 +86,7 @@ impl Dialler {
             SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
             SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
         };
-        match self
-            .endpoints
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .entry(local)
-        {
+        match locked(&self.endpoints).entry(local) {
             Entry::Occupied(it) => Ok(it.get().clone()),
             Entry::Vacant(place) => {
                 let socket = UdpSocket::bind(local)?;
@@ -200,11 +196,10 @@ impl Link {
         argument: u64,
         data: Bytes,
     ) -> Attempt<()> {
-        let text = |it: &str| Text::new(it).map_err(CommandError::failed);
         let shard = ShardRef {
-            tenant: text(at.shard.tenant.as_str())?,
-            namespace: text(at.shard.namespace.as_str())?,
-            stream: text(at.shard.name.as_str())?,
+            tenant: Text::from(&at.shard.tenant),
+            namespace: Text::from(&at.shard.namespace),
+            stream: Text::from(&at.shard.name),
             shard: at.shard.shard,
             generation: at.generation,
         };

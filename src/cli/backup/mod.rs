@@ -20,6 +20,7 @@ use felix_uring_broker::backup as format;
 
 use super::exit::{output_error, CommandError, Exit};
 use super::manage::seconds;
+use super::now_s;
 use crate::catalog::engine::key::{Key, Name};
 use crate::config::PeerArgs;
 use crate::ids::TenantId;
@@ -167,12 +168,6 @@ fn selector_text(key: &Key) -> String {
         Key::Spec(name) => name.to_string(),
         other => other.to_string(),
     }
-}
-
-fn now_s() -> u64 {
-    SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .map_or(0, |it| it.as_secs())
 }
 
 fn size(bytes: u64) -> String {

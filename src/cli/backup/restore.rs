@@ -319,15 +319,8 @@ impl RestoreArgs {
 
 impl Item<'_> {
     fn describe(&self) -> String {
-        let (
-            Self {
-                source,
-                target,
-                spec,
-                ..
-            },
-            (records, bytes),
-        ) = (self, totals(self.shards));
+        let (source, target, spec) = (&self.source, &self.target, &self.spec);
+        let (records, bytes) = totals(self.shards);
         let name = if source == target {
             source.to_string()
         } else {

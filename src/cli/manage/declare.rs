@@ -11,7 +11,7 @@ use super::moves::{aim, is_moving};
 use super::nesting::refuse_nested;
 use super::removal;
 use super::restore::refuse_restoring;
-use super::session::{expect_state, seconds, Consent, Plan};
+use super::session::{expect_state, seconds, size_up_to, Consent, Plan};
 use super::tenant::TenantSettings;
 use super::Result;
 use crate::catalog::engine::key::{Key, Name};
@@ -64,13 +64,6 @@ pub(super) fn subject(text: &str) -> std::result::Result<Subject, &'static str> 
         _ => {
             Err("write tenant/TENANT, stream/TENANT/NAMESPACE/NAME or cache/TENANT/NAMESPACE/NAME")
         }
-    }
-}
-
-fn retention_bytes(text: &str) -> std::result::Result<u64, String> {
-    match parse_size(text).map_err(|error| error.to_string())? {
-        bytes @ ..=MAX_RETENTION_BYTES => Ok(bytes),
-        _ => Err(format!("must be at most {MAX_RETENTION_BYTES} bytes")),
     }
 }
 
@@ -132,7 +125,7 @@ struct Sharding {
     #[arg(long, value_parser = one_of([("majority", false), ("all", true)]))]
     in_sync: Option<bool>,
     /// Bytes that each shard of a stream keeps at least; 0 is no limit
-    #[arg(long, value_name = "BYTES", value_parser = retention_bytes)]
+    #[arg(long, value_name = "BYTES", value_parser = size_up_to::<MAX_RETENTION_BYTES>)]
     retention_bytes: Option<u64>,
     /// How long a stream keeps records at least; 0s is for ever
     #[arg(long, value_name = "TIME", value_parser = seconds)]
@@ -160,31 +153,25 @@ impl Declaration {
     }
 
     fn applied_to(&self, view: &View, name: &Name, spec: Spec) -> Result<Spec> {
-        let Sharding {
-            replicas,
-            consistency,
-            in_sync,
-            retention_bytes,
-            retention_age,
-        } = self.sharding;
+        let given = &self.sharding;
         usage_unless(
             self.tenant.is_empty(),
             "--jwks-file, other keys, quotas, --suspended and --operator are for tenants",
         )?;
-        let is_plain =
-            retention_bytes.or(retention_age).is_none() && spec.routing == Routing::Modulo;
+        let is_plain = given.retention_bytes.or(given.retention_age).is_none()
+            && spec.routing == Routing::Modulo;
         usage_unless(
             name.kind == ShardKind::Stream || is_plain,
             "retention and routing are for streams",
         )?;
         let brokers = view.nodes.len();
-        usage_unless(usize::from(replicas.unwrap_or(0)) <= brokers, format!("more replicas than the {brokers} brokers that have joined; start more brokers first"))?;
+        usage_unless(usize::from(given.replicas.unwrap_or(0)) <= brokers, format!("more replicas than the {brokers} brokers that have joined; start more brokers first"))?;
         Ok(Spec {
-            replicas: replicas.unwrap_or(spec.replicas),
-            consistency: consistency.unwrap_or(spec.consistency),
-            all_in_sync: in_sync.unwrap_or(spec.all_in_sync),
-            retention_bytes: retention_bytes.or(spec.retention_bytes),
-            retention_age_s: retention_age.or(spec.retention_age_s),
+            replicas: given.replicas.unwrap_or(spec.replicas),
+            consistency: given.consistency.unwrap_or(spec.consistency),
+            all_in_sync: given.in_sync.unwrap_or(spec.all_in_sync),
+            retention_bytes: given.retention_bytes.or(spec.retention_bytes),
+            retention_age_s: given.retention_age.or(spec.retention_age_s),
             ..spec
         })
     }
@@ -339,10 +326,9 @@ fn unchanged(is_alike: bool, name: &str) -> Result<Plan> {
         is_alike,
         "it exists already, with other settings; change it with `felix-uring cluster set`",
     )?;
-    Ok(Plan::new(
-        format!("keep {name}, which exists already with these settings"),
-        Vec::new(),
-    ))
+    Ok(Plan::empty(format!(
+        "keep {name}, which exists already with these settings"
+    )))
 }
 
 #[derive(Debug, Default, PartialEq, Args)]

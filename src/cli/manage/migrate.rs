@@ -128,13 +128,10 @@ impl Import {
             "every broker must run with this file and lead its shards:",
             &faults,
         )?;
-        let mut plan = Plan::new(
-            format!(
-                "import {} brokers and {shards} shards",
-                catalog.nodes().len()
-            ),
-            Vec::new(),
-        );
+        let mut plan = Plan::empty(format!(
+            "import {} brokers and {shards} shards",
+            catalog.nodes().len()
+        ));
         plan.details.push("next, restart one broker at a time with the etcd catalog, then run `felix-uring cluster import --finish`".to_owned());
         if self.consent.confirm(&plan)? {
             store.rewrite(&view, &cluster, |_| Ok(import::steps(&catalog)))?;
@@ -220,14 +217,11 @@ impl Export {
         let view = store.load()?;
         let is_frozen = cluster_of(&view)?.state == ClusterState::Frozen;
         if let Some(path) = &self.snapshot {
-            let plan = Plan::new(
-                format!(
-                    "write revision {} of the catalog to {}",
-                    view.revision,
-                    path.display()
-                ),
-                Vec::new(),
-            );
+            let plan = Plan::empty(format!(
+                "write revision {} of the catalog to {}",
+                view.revision,
+                path.display()
+            ));
             if !self.consent.dry_run {
                 let written = replace_file(path, &json!(view.snapshot()).to_string());
                 written.map_err(|error| {
@@ -239,10 +233,7 @@ impl Export {
         if self.undo {
             return self.thaw(&store, &view, out);
         }
-        let mut plan = Plan::new(
-            "switch failover off and print the catalog as a file",
-            Vec::new(),
-        );
+        let mut plan = Plan::empty("switch failover off and print the catalog as a file");
         let ended = |name| format!("the removal of {name} can no longer be undone");
         plan.details.extend(view.kept_names().map(ended));
         view.restoring_names()
@@ -255,21 +246,11 @@ impl Export {
             }
             // With a file, nothing would end these periods and free the space.
             store.apply(|view| Ok(view.kept_names().map(|it| view.end_grace(it)).collect()))?;
-            store.apply(|view| {
-                Ok(vec![set_state(
-                    expect_state(view, ClusterState::Running)?,
-                    ClusterState::Frozen,
-                )])
-            })?;
+            change_state(&store, ClusterState::Running, ClusterState::Frozen)?;
         }
         let file = export::to_toml(&view).map_err(CommandError::failed)?;
         if !is_frozen && export::to_toml(&store.load()?).ok().as_ref() != Some(&file) {
-            store.apply(|view| {
-                Ok(vec![set_state(
-                    expect_state(view, ClusterState::Frozen)?,
-                    ClusterState::Running,
-                )])
-            })?;
+            change_state(&store, ClusterState::Frozen, ClusterState::Running)?;
             return Err(CommandError::new(
                 Exit::WouldLoseData,
                 "a shard moved during the export; try again",
@@ -322,10 +303,8 @@ impl Export {
     fn thaw(&self, store: &Store, frozen: &View, out: &mut dyn Write) -> Result<()> {
         expect_state(frozen, ClusterState::Frozen)?;
         expect_all_registered(frozen)?;
-        let plan = Plan::new(
-            "switch failover on again; the exported file must not be used any more",
-            Vec::new(),
-        );
+        let plan =
+            Plan::empty("switch failover on again; the exported file must not be used any more");
         if self.consent.confirm(&plan)? {
             // A leader that read the file meanwhile has not waited for its in-sync replicas.
             store.apply(|view| {
@@ -345,15 +324,14 @@ impl Export {
                     })
                     .collect())
             })?;
-            store.apply(|view| {
-                Ok(vec![set_state(
-                    expect_state(view, ClusterState::Frozen)?,
-                    ClusterState::Running,
-                )])
-            })?;
+            change_state(store, ClusterState::Frozen, ClusterState::Running)?;
         }
         self.consent.finish(out, store, &plan, |view| {
             count(view, |state| !state.is_open())
         })
     }
+}
+
+fn change_state(store: &Store, from: ClusterState, to: ClusterState) -> Result<()> {
+    store.apply(|view| Ok(vec![set_state(expect_state(view, from)?, to)]))
 }

@@ -316,7 +316,7 @@ impl Move {
             )));
         }
         let first_leads = self.leader.is_some() || !replicas.contains(&state.leader.node);
-        let mut plan = Plan::new("move one shard", Vec::new());
+        let mut plan = Plan::empty("move one shard");
         plan.details = dangers(view, &self.shard, state, &replicas);
         aim(
             &mut plan,
@@ -356,7 +356,7 @@ impl Rebalance {
                 &away,
             )?;
             let sizes = sizes.get_or_init(|| self.admins.sizes(view));
-            let (mut plan, mut copies, mut bytes) = (Plan::new("", Vec::new()), 0, 0);
+            let (mut plan, mut copies, mut bytes) = (Plan::empty(""), 0, 0);
             for (id, mut goal) in view.rebalance_with(sizes) {
                 let state = state_of(view, &id)?;
                 let new = Vec::from_iter(

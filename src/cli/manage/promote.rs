@@ -126,7 +126,7 @@ impl Promote {
     }
 
     fn plan_many(&self, view: &View, name: Option<&Name>) -> Result<Plan> {
-        let mut plan = Plan::new("", Vec::new());
+        let mut plan = Plan::empty("");
         let chosen = self.chosen.get_or_init(|| {
             let named = view
                 .served_shards()
@@ -251,7 +251,7 @@ impl Promote {
                 state.leader.node
             )));
         }
-        let mut plan = Plan::new(format!("make {to} the leader of {name}"), Vec::new());
+        let mut plan = Plan::empty(format!("make {to} the leader of {name}"));
         let mut next = if can_lead {
             state.next_generation()
         } else if state.in_sync.contains(&leader) {

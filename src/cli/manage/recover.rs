@@ -331,7 +331,7 @@ impl Recover {
             answered.len(),
             view.nodes.len()
         );
-        let (mut plan, mut doubts) = (Plan::new(summary, Vec::new()), Vec::new());
+        let (mut plan, mut doubts) = (Plan::empty(summary), Vec::new());
         for (id, state) in std::mem::take(&mut view.shards) {
             // The logs of a removed name have accepted the generation of its fence, which has no leader.
             let removal = view.gone.get(&Name::of(&id)).filter(|it| it.is_kept());

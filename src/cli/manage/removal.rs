@@ -23,7 +23,7 @@ use crate::ids::TenantId;
 pub(in crate::cli) struct Remove {
     /// tenant/TENANT, stream/TENANT/NAMESPACE/NAME or cache/TENANT/NAMESPACE/NAME
     #[arg(value_parser = subject)]
-    name: Subject,
+    pub(super) name: Subject,
     /// Delete the records at once, also those of an earlier removal; this cannot be undone
     #[arg(long)]
     now: bool,
@@ -32,11 +32,11 @@ pub(in crate::cli) struct Remove {
     undo: bool,
     /// Do not wait for brokers that hold the stream or cache and cannot be reached. With --undo: go on although records may be missing
     #[arg(long)]
-    accept_loss: bool,
+    pub(super) accept_loss: bool,
     #[command(flatten)]
-    admins: Admins,
+    pub(super) admins: Admins,
     #[command(flatten)]
-    consent: Consent,
+    pub(super) consent: Consent,
     #[arg(skip)]
     logs: OnceCell<Logs>,
 }
@@ -48,13 +48,7 @@ fn unknown() -> CommandError {
 impl Remove {
     pub(crate) fn run(&self, out: &mut dyn Write) -> Result<()> {
         if self.undo {
-            return undo::run(
-                &self.name,
-                self.accept_loss,
-                &self.admins,
-                &self.consent,
-                out,
-            );
+            return undo::run(self, out);
         }
         let pending = |view: &View| pending(view, |name| self.name.includes(name));
         // Steps apply one by one, so a plan that is made again may find the tenant removed already.
@@ -78,19 +72,20 @@ impl Remove {
         self.logs.get_or_init(|| self.admins.logs(view))
     }
 
+    fn deletion(&self, view: &View, name: &Name) -> String {
+        self.logs(view).contents(view, name) + "; they are deleted"
+    }
+
     fn tenant(&self, view: &View, id: &TenantId, keys: Option<&TenantKeys>) -> Result<Plan> {
         let owned = view.specs.keys().filter(|name| name.tenant == *id);
         let owned = Vec::from_iter(owned.map(Name::to_string));
         refuse_any(Exit::Usage, "first remove what the tenant owns:", &owned)?;
-        let mut plan = Plan::new(format!("remove tenant/{id}"), Vec::new());
+        let mut plan = Plan::empty(format!("remove tenant/{id}"));
         for name in view.kept_names().filter(|name| name.tenant == *id) {
             let gone = &view.gone[name];
             if self.now {
                 plan.steps.push(view.end_grace(name));
-                plan.details.push(format!(
-                    "{}; they are deleted",
-                    self.logs(view).contents(view, name)
-                ));
+                plan.details.push(self.deletion(view, name));
                 plan.password = Some(format!("tenant/{id}"));
             } else if let Some(mut kept) = gone.kept().filter(|_| keys.is_some()) {
                 kept.tenant = keys.cloned();
@@ -140,29 +135,27 @@ impl Remove {
         let kept = Kept {
             spec: spec.clone(),
             grace_s: cluster.limits.removal_grace_s(),
-            removed_s: tenant::since_epoch().as_secs(),
+            removed_s: crate::cli::now_s(),
             epoch: cluster.epoch,
             written: written.map(|(id, _)| id.shard).collect(),
             tenant: None,
             unknown: Unknown::new(),
         };
         let why_final = self.why_final(view, name, &kept);
-        let (mut plan, fate) = match &why_final {
+        let (summary, fate) = match &why_final {
             Some(why) => (
-                Plan::new(
-                    format!("remove {name} and give up all it holds"),
-                    step(None),
-                ),
+                format!("remove {name} and give up all it holds"),
                 format!("this cannot be undone, because {why}"),
             ),
             None => (
-                Plan::new(format!("remove {name}"), step(Some(&kept))),
+                format!("remove {name}"),
                 format!(
                     "--undo brings it back until {}; then its records are deleted",
                     end_of(&kept)
                 ),
             ),
         };
+        let mut plan = Plan::new(summary, step(why_final.is_none().then_some(&kept)));
         plan.is_final = why_final.is_some();
         plan.details = vec![logs.contents(view, name), fate];
         Ok(plan)
@@ -186,7 +179,7 @@ impl Remove {
 
     /// Ends what is left of an earlier removal: its grace period, or its wait for brokers.
     fn removed(&self, view: &View, name: &Name) -> Result<Plan> {
-        let mut plan = Plan::new(format!("finish the removal of {name}"), Vec::new());
+        let mut plan = Plan::empty(format!("finish the removal of {name}"));
         if self.now && view.is_kept(name) {
             let mut step = view.end_grace(name);
             if self.accept_loss {
@@ -197,10 +190,7 @@ impl Remove {
                 step.changes[0] = Change::put(&Key::Gone(name.clone()), &gone, None);
             }
             plan.steps.push(step);
-            plan.details.push(format!(
-                "{}; they are deleted",
-                self.logs(view).contents(view, name)
-            ));
+            plan.details.push(self.deletion(view, name));
         } else if view.fence(name).is_some() {
             plan.steps
                 .extend(self.accept_loss.then(|| view.set_fence(name, None)));

@@ -63,6 +63,13 @@ pub(in crate::cli) fn seconds(text: &str) -> std::result::Result<u64, &'static s
     seconds.ok_or("use a whole number with its unit: 90s, 30m, 12h or 7d")
 }
 
+pub(super) fn size_up_to<const MAX: u64>(text: &str) -> std::result::Result<u64, String> {
+    match crate::units::parse_size(text).map_err(|error| error.to_string())? {
+        bytes if bytes <= MAX => Ok(bytes),
+        _ => Err(format!("must be at most {MAX} bytes")),
+    }
+}
+
 pub(super) fn shard_id(text: &str) -> std::result::Result<ShardId, &'static str> {
     Name::parse_shard(text)
         .ok_or("write stream/TENANT/NAMESPACE/NAME/SHARD, or the same with cache")
@@ -91,14 +98,9 @@ pub(super) fn expect_state(view: &View, wanted: ClusterState) -> Result<&Version
 }
 
 pub(super) fn set_state(cluster: &Versioned<Cluster>, state: ClusterState) -> Step {
-    Step::put(
-        &Key::Cluster,
-        cluster.revision,
-        &Cluster {
-            state,
-            ..Cluster::clone(cluster)
-        },
-    )
+    let mut next = Cluster::clone(cluster);
+    next.state = state;
+    Step::put(&Key::Cluster, cluster.revision, &next)
 }
 
 /// A heading, and the first lines of a list under it.
@@ -137,6 +139,7 @@ pub(super) fn refuse_any(exit: Exit, heading: &str, lines: &[String]) -> Result<
 }
 
 /// What a command will do.
+#[derive(Default)]
 pub(super) struct Plan {
     /// Completes "would ...".
     pub summary: String,
@@ -155,12 +158,13 @@ impl Plan {
     pub(super) fn new(summary: impl Into<String>, steps: Vec<Step>) -> Self {
         Self {
             summary: summary.into(),
-            details: Vec::new(),
             steps,
-            password: None,
-            is_final: false,
-            goals: Vec::new(),
+            ..Self::default()
         }
+    }
+
+    pub(super) fn empty(summary: impl Into<String>) -> Self {
+        Self::new(summary, Vec::new())
     }
 
     /// The moves that have ended otherwise than planned.

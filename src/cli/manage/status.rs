@@ -76,9 +76,6 @@ fn broker(view: &View, id: &NodeId, node: &Node) -> Value {
         (_, Intent::Draining) => "draining",
         (_, Intent::Leaving) => "leaving",
     };
-    let now_s = std::time::UNIX_EPOCH
-        .elapsed()
-        .map_or(0, |time| time.as_secs());
     json!({
         "node": id, "zone": node.zone, "rack": node.rack, "weight": node.weight, "state": state,
         "client": node.client, "admin": node.admin,
@@ -86,7 +83,7 @@ fn broker(view: &View, id: &NodeId, node: &Node) -> Value {
         "in_sync": count(view, |it| it.is_in_sync(id)),
         "holds": count(view, |it| it.holders().any(|node| node == id)),
         "used_percent": live.map(|live| live.disks.used_percent),
-        "uptime_s": live.map(|live| now_s.saturating_sub(live.started_s)),
+        "uptime_s": live.map(|live| crate::cli::now_s().saturating_sub(live.started_s)),
     })
 }
 

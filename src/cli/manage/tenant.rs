@@ -9,7 +9,7 @@ use bytesize::ByteSize;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{value_parser, Args};
 
-use super::session::{cluster_of, expect_state, names, refuse_any, Consent, Plan};
+use super::session::{cluster_of, expect_state, names, refuse_any, size_up_to, Consent, Plan};
 use super::Result;
 use crate::catalog::engine::import::tenant_keys;
 use crate::catalog::engine::key::Key;
@@ -21,18 +21,12 @@ use crate::catalog::engine::view::View;
 use crate::catalog::policy::{format_time, MAX_QUOTA, MAX_REVOKED_SUBJECTS};
 use crate::catalog::{parse_jwks, Quotas, MAX_KEYS_PER_TENANT};
 use crate::cli::exit::{CommandError, Exit};
+use crate::cli::since_epoch;
 use crate::ids::TenantId;
 use crate::units::parse_size;
 
 /// Of a tenant's value, well below what etcd takes in one request.
 const MAX_VALUE_BYTES: usize = 512 << 10;
-
-fn quota_bytes(text: &str) -> std::result::Result<u64, String> {
-    match parse_size(text).map_err(|error| error.to_string())? {
-        bytes @ ..=MAX_QUOTA => Ok(bytes),
-        _ => Err(format!("must be at most {MAX_QUOTA} bytes")),
-    }
-}
 
 #[derive(Debug, Default, PartialEq, Args)]
 pub(super) struct TenantSettings {
@@ -52,13 +46,13 @@ pub(super) struct TenantSettings {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     operator: Option<bool>,
     /// Bytes a second that a tenant may send to the cluster; 0 is no limit
-    #[arg(long, value_name = "BYTES", value_parser = quota_bytes)]
+    #[arg(long, value_name = "BYTES", value_parser = size_up_to::<MAX_QUOTA>)]
     in_bytes_per_s: Option<u64>,
     /// Bytes a second that a tenant may receive from the cluster; 0 is no limit
-    #[arg(long, value_name = "BYTES", value_parser = quota_bytes)]
+    #[arg(long, value_name = "BYTES", value_parser = size_up_to::<MAX_QUOTA>)]
     out_bytes_per_s: Option<u64>,
     /// Bytes that a tenant may store in the cluster; 0 is no limit
-    #[arg(long, value_name = "BYTES", value_parser = quota_bytes)]
+    #[arg(long, value_name = "BYTES", value_parser = size_up_to::<MAX_QUOTA>)]
     stored_bytes: Option<u64>,
     /// Client connections that a tenant may have to the cluster; 0 is no limit
     #[arg(long, value_name = "N", value_parser = value_parser!(u64).range(..=MAX_QUOTA))]
@@ -268,11 +262,6 @@ pub(in crate::cli) struct Revoke {
     undo: bool,
     #[command(flatten)]
     consent: Consent,
-}
-
-pub(super) fn since_epoch() -> Duration {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    now.unwrap_or_default()
 }
 
 impl Revoke {

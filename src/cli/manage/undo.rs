@@ -8,6 +8,7 @@ use std::io::Write;
 
 use super::brokers::{Admins, Logs};
 use super::declare::{expect_room, Subject};
+use super::removal::Remove;
 use super::session::{cluster_of, expect_state, refuse_any, Consent, Plan, Store};
 use super::{tenant, Result};
 use crate::catalog::engine::dormant::Kept;
@@ -33,16 +34,11 @@ struct Undo<'a> {
     accept_loss: bool,
 }
 
-pub(super) fn run(
-    subject: &Subject,
-    accept_loss: bool,
-    admins: &Admins,
-    consent: &Consent,
-    out: &mut dyn Write,
-) -> Result<()> {
+pub(super) fn run(args: &Remove, out: &mut dyn Write) -> Result<()> {
+    let (subject, consent) = (&args.name, &args.consent);
     let (store, view) = consent.open()?;
     expect_state(&view, ClusterState::Running)?;
-    let logs = &admins.logs(&view);
+    let logs = &args.admins.logs(&view);
     let chosen = view.kept_names().filter(|name| subject.includes(name));
     let undos = Vec::from_iter(chosen.filter_map(|name| {
         let gone = &view.gone[name];
@@ -51,7 +47,7 @@ pub(super) fn run(
             kept: gone.kept()?,
             fenced_at: gone.generation,
             logs,
-            accept_loss,
+            accept_loss: args.accept_loss,
         })
     }));
     let owner = &undos.first().ok_or_else(too_late)?.name.tenant;

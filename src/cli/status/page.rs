@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use serde_json::Value;
 
-use crate::admin::health::problems;
+use crate::admin::health::{items, problems};
 use crate::catalog::engine::key::Name;
 use crate::logging::one_line;
 
@@ -169,10 +169,6 @@ pub(in crate::cli) fn table(fields: &[&str], rows: &[Value]) -> String {
         .map(|line| line.trim_end())
         .collect::<Vec<_>>()
         .join("\n")
-}
-
-fn items(list: &Value) -> &[Value] {
-    list.as_array().map_or(&[], Vec::as_slice)
 }
 
 pub(super) fn lag_text(lag: &Value) -> String {

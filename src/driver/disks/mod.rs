@@ -63,17 +63,14 @@ fn open_in_place(path: &Path) -> Result<File> {
 /// The lock that a broker's storage takes.
 fn lock(dir: &Path) -> Result<File> {
     let file = open_in_place(&dir.join("lock"))?;
-    // SAFETY: flock on a descriptor we own.
-    if unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } == 0 {
-        return Ok(file);
-    }
-    Err(match io::Error::last_os_error() {
-        error if error.kind() == io::ErrorKind::WouldBlock => ServeError::Start(format!(
+    match file.try_lock() {
+        Ok(()) => Ok(file),
+        Err(fs::TryLockError::WouldBlock) => Err(ServeError::Start(format!(
             "{} is in use by another broker; stop it first",
             dir.display()
-        )),
-        error => failed(dir)(error),
-    })
+        ))),
+        Err(fs::TryLockError::Error(error)) => Err(failed(dir)(error)),
+    }
 }
 
 impl Disks {

@@ -104,7 +104,7 @@ pub(crate) fn read_if_present(path: &Path) -> Result<Option<Vec<u8>>, ServeError
     }
 }
 
-pub(super) fn remove(path: &Path) -> io::Result<()> {
+pub(crate) fn remove(path: &Path) -> io::Result<()> {
     match std::fs::remove_file(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,
