@@ -1,7 +1,6 @@
 //! `check`: can this host run the broker?
 
 use std::io::Write;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::Args;
 

@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 use std::path::Path;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use serde_json::{json, Value};
 
@@ -282,6 +282,8 @@ fn affinity(spec: &ClusterSpec, index: usize) -> Vec<usize> {
 #[cfg(test)]
 mod tests {
     use super::super::spec::{BrokerProgram, NodeSite};
+    use std::time::{SystemTime, UNIX_EPOCH};
+
     use super::*;
 
     /// A "broker" that is a shell script.

@@ -11,7 +11,7 @@ use storage_uring::datadir::Layout;
 use storage_uring::segment_pool::free_bytes;
 
 use super::cgroup::lowest_limit;
-use super::{Check, Remedy, Status};
+use super::{Check, Remedy};
 
 // `docs/tuning.md` gives the same figures.
 const BASE_BYTES: u64 = 40 << 20;
@@ -188,6 +188,7 @@ fn mib(bytes: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::preflight::Status;
 
     const MIB: u64 = 1 << 20;
 

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use super::facts::HostFacts;
-use super::{Check, Remedy, Status};
+use super::{Check, Remedy};
 
 /// Where a directory is and what its file system can do.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::facts::{HostFacts, RingFailure};
-use super::{Check, Remedy, Status};
+use super::{Check, Remedy};
 
 /// Below this the executor cannot even ask which operations the kernel has.
 pub const MINIMUM_KERNEL: KernelVersion = KernelVersion { major: 5, minor: 8 };

@@ -3,7 +3,7 @@
 use shard_executor::topology::{place, place_oversubscribed, Placement};
 
 use super::facts::{HostFacts, Limit, Resource};
-use super::{requested, system, Check, PreflightInput, Remedy, Status};
+use super::{requested, system, Check, PreflightInput, Remedy};
 
 /// A connection id has one byte for the core.
 const MAX_CORES: usize = 256;

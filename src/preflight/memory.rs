@@ -3,7 +3,7 @@
 use shard_executor::memlock::{required_bytes, EXECUTOR_MINIMUM_BYTES};
 
 use super::facts::{HostFacts, Resource};
-use super::{Check, PreflightInput, Remedy, Status};
+use super::{Check, PreflightInput, Remedy};
 
 pub(super) fn check_locked_memory(
     facts: &dyn HostFacts,

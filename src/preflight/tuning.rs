@@ -3,7 +3,7 @@
 use shard_executor::topology::Placement;
 
 use super::facts::HostFacts;
-use super::{Check, PreflightInput, Remedy, Status};
+use super::{Check, PreflightInput, Remedy};
 
 pub(super) fn check_udp_buffers(facts: &dyn HostFacts, input: &PreflightInput) -> Check {
     let wanted = input.udp_buffer_bytes;

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use felix_uring::driver::quic::{ConnId, PumpEvent, ReadEnd, StreamId};
+use felix_uring::driver::quic::{ConnId, PumpEvent, StreamId};
 use felix_uring::wire::client::{ErrorCode, Refusal, WireCode};
 
 use super::connection::{Pending, Phase, PublishStream};

@@ -12,7 +12,7 @@ use anyhow::{bail, Context, Result};
 use bytes::{Bytes, BytesMut};
 use clap::Args;
 use felix_uring::driver::quic::{
-    ConnId, Pump, PumpEvent, ReadEnd, ServerSetup, ServerTls, StreamId, TransportSettings,
+    ConnId, Pump, PumpEvent, ServerSetup, ServerTls, StreamId, TransportSettings,
 };
 use shard_executor::rt;
 

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{bail, Context, Result};
 use bytes::{Bytes, BytesMut};
-use felix_uring::driver::quic::{ConnId, EndpointId, Pump, PumpEvent, StreamId};
+use felix_uring::driver::quic::{ConnId, EndpointId, Pump, PumpEvent};
 use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::{encode_message, Features, FrameReader, ReadLimits};
 use quinn_proto::ClientConfig;

@@ -4,7 +4,6 @@ use std::time::Instant;
 
 use anyhow::{bail, ensure, Result};
 use bytes::Bytes;
-use felix_uring::driver::quic::ReadEnd;
 use felix_uring::wire::client::messages::Answer;
 use felix_uring::wire::client::ToClient;
 

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::{bail, Result};
 use bytes::{Buf, Bytes, BytesMut};
 use felix_uring::cluster::{Authority, ChildProcess};
-use felix_uring::driver::quic::{ConnId, Pump, PumpEvent, ReadEnd, StreamId};
+use felix_uring::driver::quic::{Pump, PumpEvent};
 use shard_executor::rt;
 
 use crate::client::wait;

@@ -12,7 +12,6 @@ mod workers;
 
 use std::io::Write;
 use std::path::PathBuf;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytesize::ByteSize;
 use clap::{Args, Subcommand};

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use bytesize::ByteSize;
 use clap::builder::NonEmptyStringValueParser;
@@ -23,7 +23,6 @@ use crate::catalog::{parse_jwks, Quotas, MAX_KEYS_PER_TENANT};
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::since_epoch;
 use crate::ids::TenantId;
-use crate::units::parse_size;
 
 /// Of a tenant's value, well below what etcd takes in one request.
 const MAX_VALUE_BYTES: usize = 512 << 10;

@@ -6,10 +6,10 @@
 use std::collections::BTreeSet;
 use std::io::Write;
 
-use super::brokers::{Admins, Logs};
+use super::brokers::Logs;
 use super::declare::{expect_room, Subject};
 use super::removal::Remove;
-use super::session::{cluster_of, expect_state, refuse_any, Consent, Plan, Store};
+use super::session::{cluster_of, expect_state, refuse_any, Plan, Store};
 use super::{tenant, Result};
 use crate::catalog::engine::dormant::Kept;
 use crate::catalog::engine::key::{Key, Name};

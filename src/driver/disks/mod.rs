@@ -12,7 +12,6 @@ mod spread;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
 use storage_uring::datadir::Layout;

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
-use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::sync::Arc;
@@ -22,7 +21,6 @@ use crate::name::LogName;
 use crate::recovery::RecoveredSet;
 use crate::segment_index::scrub::{ScrubGauges, Scrubber};
 use crate::segment_pool::{PoolEvent, SegmentPool};
-use crate::slab::Draft;
 use crate::stats::StorageStats;
 
 /// How many segments are requested before they are needed.

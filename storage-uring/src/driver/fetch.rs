@@ -1,12 +1,11 @@
 //! Fetches the bytes that a `ReadWalk` (a *walk*: one read of one log) requests: from an ordinary or a rewritten
 //! segment, or from the shared block cache.
 
-use std::cell::{RefCell, RefMut};
+use std::cell::RefMut;
 use std::fs::File;
 use std::future::poll_fn;
 use std::ops::Range;
 use std::rc::Rc;
-use std::task::Poll;
 
 use bytes::Bytes;
 
@@ -17,7 +16,6 @@ use crate::error::ReadError;
 use crate::format::ALIGN;
 use crate::name::LogId;
 use crate::segment_index::scrub::Notice;
-use crate::slab::Draft;
 use crate::walk::WantedRead;
 
 /// How many overlapping reads of other readers a read waits for before it goes to the device itself.

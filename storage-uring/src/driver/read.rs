@@ -4,7 +4,7 @@
 use std::cell::RefCell;
 use std::future::{poll_fn, Future};
 use std::rc::Rc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Waker};
 
 use shard_executor::rt::spawn_local;
 

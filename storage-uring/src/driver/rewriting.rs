@@ -2,7 +2,7 @@
 //! have ended.
 
 use super::core::Core;
-use crate::rewrite::{RewriteFault, RewritePlan};
+use crate::rewrite::RewritePlan;
 use crate::segment_pool::RewrittenSegment;
 
 #[derive(Default)]

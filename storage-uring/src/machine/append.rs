@@ -6,7 +6,7 @@ use std::ops::Range;
 use super::control::{Change, ControlEvent};
 use super::group::{GroupLists, NewRecord, OpenGroup, Waiter};
 use super::logs::LogRef;
-use super::{CommitMachine, Completion, ReserveUse};
+use super::{CommitMachine, ReserveUse};
 use crate::error::AppendError;
 use crate::format::body::MAX_LEADER_BYTES;
 use crate::format::extent::EXTENT_HEADER_BYTES;

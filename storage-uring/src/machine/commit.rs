@@ -1,9 +1,9 @@
 //! Sealing commit groups, tracking their writes, and handling writes that fail.
 
 use super::control::Change;
-use super::group::{ClosedGroup, ExtentMeta, Flight, GroupLists, PendingChange, Waiter};
+use super::group::{ClosedGroup, ExtentMeta, Flight, GroupLists, PendingChange};
 use super::recent::PREFETCH_AHEAD;
-use super::{Action, CommitMachine, Completion, CurrentSegment, IoId};
+use super::{Action, CommitMachine, CurrentSegment, IoId};
 use crate::error::CommitError;
 use crate::format::extent::ExtentKind;
 use crate::format::group::GroupHeader;

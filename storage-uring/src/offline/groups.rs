@@ -3,10 +3,10 @@
 use super::{GroupView, SegmentView};
 use crate::datadir::Meta;
 use crate::error::StorageError;
-use crate::format::group::{GroupHeader, GROUP_HEADER_BYTES};
+use crate::format::group::GROUP_HEADER_BYTES;
 use crate::format::rewritten::{FrameHeader, FRAME_HEADER_BYTES};
 use crate::format::segment::SEGMENT_HEADER_BYTES;
-use crate::format::{HeaderFault, ALIGN};
+use crate::format::ALIGN;
 use crate::recovery::{live_header, Window};
 
 /// Every group (or frame) with a readable header.

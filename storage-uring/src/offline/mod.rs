@@ -24,7 +24,7 @@ use crate::name::{LogId, LogName};
 use crate::recovery::{
     scan_read_only, FileSource, RecoveryProgress, RecoveryReport, RewrittenMaps, Window,
 };
-use crate::walk::{ReadWalk, WalkStep, WantedRead};
+use crate::walk::{ReadWalk, WantedRead};
 pub use edit::{Editor, Keep};
 use segment_file::SegmentFile;
 

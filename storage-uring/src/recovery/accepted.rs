@@ -4,8 +4,7 @@
 //! Lines that cannot be parsed are ignored.
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::{ErrorKind, Write};
+use std::io::ErrorKind;
 
 use crate::datadir::{replace_file, sync_dir, Layout};
 use crate::error::StorageError;

@@ -14,7 +14,7 @@ use crate::format::freed::FreedRuns;
 use crate::format::group::{resembles_header, GroupHeader, GROUP_HEADER_BYTES};
 use crate::format::rewritten::{FrameHeader, Rewritten, FRAME_HEADER_BYTES};
 use crate::format::segment::{SegmentHeader, SEGMENT_HEADER_BYTES};
-use crate::format::{is_zero, DataUuid, HeaderFault, ALIGN, FORMAT_VERSION};
+use crate::format::{is_zero, DataUuid, HeaderFault, ALIGN};
 
 /// A segment to scan.
 pub struct SegmentInput {

@@ -15,7 +15,7 @@ use crate::format::DataUuid;
 use crate::machine::ReadBatch;
 use crate::name::LogId;
 use crate::rewrite::{read_back, RewriteFault, RewritePlan, RewriteTotals, Rewriter, RewrittenMap};
-use crate::walk::{ReadWalk, WalkStep, WantedRead};
+use crate::walk::{ReadWalk, WantedRead};
 
 /// Segment files by core directory and sequence number.
 pub type Images = BTreeMap<(u16, u64), Vec<u8>>;

@@ -46,7 +46,7 @@ use crate::datadir::{sync_dir, DataDir, Layout, Meta, SEQUENCE_MAX};
 use crate::end_marker::EndMarker;
 use crate::error::StorageError;
 use crate::format::freed::FreedRuns;
-use crate::format::{DataUuid, HeaderFault, FORMAT_VERSION};
+use crate::format::{DataUuid, HeaderFault};
 use crate::machine::LogSeed;
 use crate::name::{LogId, LogName};
 use crate::rewrite::RewrittenMap;

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use serde::Serialize;
 
 use super::accepted::Places;
-use super::chain::{self, Chain, Segment, SegmentInput};
+use super::chain::{self, Segment, SegmentInput};
 use super::events::{Chapters, UnknownLoss};
 use super::progress::RecoveryProgress;
 use super::verdict::Verdict;

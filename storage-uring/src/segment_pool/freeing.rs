@@ -1,7 +1,6 @@
 //! Frees a segment: stores the `freed` list that names it, then recycles or removes its file.
 
-use std::fs::File;
-use std::io::{self, Write};
+use std::io::{self};
 use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::Ordering;
 

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use super::{NameFault, PoolEvent, RewrittenSegment, Worker, TICK};
+use super::{PoolEvent, RewrittenSegment, Worker, TICK};
 use crate::error::StorageError;
 use crate::faults::FaultOp;
 use crate::format::segment::SEGMENT_HEADER_BYTES;

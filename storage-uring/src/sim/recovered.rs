@@ -23,7 +23,7 @@ use crate::recovery::{ImageSource, RecoveryProgress, SegmentInput, Window};
 use crate::rewrite::{FrameTable, RewrittenMap};
 use crate::segment_index::{file::Stamp, verify::verify, SegmentIndex};
 use crate::usage::SegmentTable;
-use crate::walk::{ReadWalk, WalkStep};
+use crate::walk::ReadWalk;
 
 /// Segment images by sequence.
 pub type Images = BTreeMap<u64, Vec<u8>>;

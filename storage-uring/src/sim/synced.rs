@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::recovered::{freed_of, Images, FREED};
 use super::violation::holds;
 use super::{SEGMENT_BYTES, UUID};
-use crate::format::freed::FreedRuns;
 use crate::format::group::GroupHeader;
 use crate::format::is_zero;
 use crate::format::segment::{SegmentHeader, SEGMENT_HEADER_BYTES};
