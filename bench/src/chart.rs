@@ -1,4 +1,4 @@
-//! The look that all plots share.
+//! SVG drawing helpers for all plots: colours, panel layout, bar charts and line charts.
 
 use std::path::Path;
 
@@ -56,7 +56,8 @@ pub(crate) fn save(path: &Path, svg: Result<String>) -> Result<(), CommandError>
         .map_err(|error| CommandError::failed(format!("{}: {error}", path.display())))
 }
 
-/// Labelled horizontal bars from zero to the median, with a line over the range. Those marked `true` stand out.
+/// Draws a labelled horizontal bar for each median, with a line from minimum to maximum. `true` colours a bar; the rest
+/// are grey.
 pub(crate) fn bars(panel: &Panel, caption: &str, bars: &[(&str, Spread, bool)]) -> Result<()> {
     let end = bars
         .iter()

@@ -148,12 +148,12 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
     let cli = match parse_and_record(with_default(args)) {
         Ok(cli) => cli,
         Err(error) => {
-            // Help and version are errors to clap, with status 0; a closed pipe is nothing to report.
+            // clap reports help and version as errors with status 0. A failed print (a closed pipe) is ignored.
             let _ = error.print();
             return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(Exit::Usage.code()));
         }
     };
-    // Not locked: a command may print from threads of its own.
+    // Do not lock stdout, because a command may also print from other threads.
     let mut out = std::io::stdout();
     let ran = set_mtu(cli.mtu, has_no_arguments).and_then(|()| dispatch(&cli.command, &mut out));
     let ended = ran.and_then(|exit| {
@@ -208,7 +208,7 @@ fn parse_and_record(args: Vec<OsString>) -> Result<Cli, clap::Error> {
     Ok(cli)
 }
 
-/// Puts `forward` in front of flags that name no command.
+/// Inserts the default command, `forward`, if `args` name none. Without any argument, also selects a short run.
 fn with_default(mut args: Vec<OsString>) -> Vec<OsString> {
     if args.len() == 1 {
         args.extend(["--rounds=1", "--duration=1s", "--warmup=250ms"].map(OsString::from));

@@ -1,4 +1,4 @@
-//! `compare`: two reports, by their headline figures and then field by field.
+//! The `compare` command: compares two JSON reports, first by throughput, p99 and CPU, then field by field.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -31,7 +31,7 @@ pub struct CompareArgs {
 /// One field, with its value in each report.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Field {
-    /// Its path, with dots.
+    /// The field's path in the JSON, such as `brokers.0.cpu_s`.
     pub path: String,
     /// The value in the first report, if it has the field.
     pub a: Option<Value>,

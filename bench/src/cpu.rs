@@ -1,4 +1,4 @@
-//! CPU time of threads and processes, and where the processes of a run are placed.
+//! Reads the CPU time and memory of threads and processes, and assigns CPUs to brokers and the load generator.
 
 use std::collections::BTreeSet;
 
@@ -33,7 +33,7 @@ pub enum CpuShare {
 }
 
 impl CpuShare {
-    /// Takes effect for the calling thread.
+    /// Applies this policy to the calling thread.
     pub fn apply(self) -> std::io::Result<()> {
         match self {
             Self::Usual => Ok(()),
@@ -105,7 +105,7 @@ pub(crate) fn on_executor<T: Send + 'static>(
 /// The CPUs on which the processes of a run are placed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CpuPlan {
-    /// By broker, the CPUs of its cores. Broker 0 is the one that forwards.
+    /// For each broker, the CPUs of its cores. Broker 0 is the ingress, which forwards the publishes.
     pub brokers: Vec<Vec<usize>>,
     /// The load generator's CPU.
     pub client: usize,

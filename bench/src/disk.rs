@@ -1,7 +1,7 @@
 //! Disk I/O without a broker: aligned buffers, one pre-written file, durable writes through a private io_uring.
 //!
-//! Used by the relay probe's owner and by the disk measurements, so that both write the way the broker's
-//! storage does: O_DIRECT, O_DSYNC, multiples of 4096 bytes, over blocks that were written before.
+//! Used by the relay probe's stand-in for a shard's leader and by the disk measurements, so that both write the way the
+//! broker's storage does: O_DIRECT, O_DSYNC, multiples of 4096 bytes, over blocks that were written before.
 //!
 //! Invariant: a buffer handed to the kernel belongs to the ring until its completion is reaped; dropping
 //! the ring waits for that.
@@ -20,12 +20,12 @@ use crate::meter::Latency;
 
 /// Offsets and lengths are multiples of this.
 pub const ALIGN_BYTES: usize = 4096;
-/// Bytes written at once while a file is made.
+/// The size of each write with which a new file is filled with zeros.
 const FILL_BYTES: usize = 4 << 20;
 
 /// A buffer that is aligned for O_DIRECT.
 pub struct AlignedBuffer {
-    /// One block longer than `len`, so that an aligned range fits wherever it lies.
+    /// One block longer than `len`, so that it contains `len` aligned bytes at any allocation address.
     memory: Vec<u8>,
     len: usize,
 }
@@ -97,7 +97,7 @@ pub struct WriteRing {
 }
 
 impl WriteRing {
-    /// At most `depth` writes at once.
+    /// Creates a ring for `file` that allows at most `depth` writes in flight.
     pub fn new(file: File, depth: usize) -> io::Result<Self> {
         let depth = depth.clamp(1, 1024);
         let ring = IoUring::new(depth.next_power_of_two() as u32)?;
@@ -233,15 +233,15 @@ pub struct DiskRate {
     pub writes_per_s: f64,
     /// Bytes a second, in MB.
     pub mb_per_s: f64,
-    /// Mean time of one write, with `depth` at once.
+    /// Mean latency of a write at the measured queue depth.
     pub mean_us: f64,
-    /// Median time of one write, with `depth` at once.
+    /// Median latency of a write at the measured queue depth.
     pub median_us: f64,
     /// CPU seconds of the writing thread per GB.
     pub cpu_s_per_gb: f64,
 }
 
-/// Writes `write_bytes` at a time, `depth` at once, over and over a file of `file_bytes` for `duration`.
+/// Overwrites a file of `file_bytes` cyclically for `duration`, with `depth` writes of `write_bytes` in flight.
 pub fn measure_disk(
     path: &Path,
     file_bytes: u64,
@@ -264,7 +264,7 @@ pub fn measure_disk(
     while failed.is_none() && (started.elapsed() < duration || ring.in_kernel() > 0) {
         while started.elapsed() < duration {
             let Some(mut buffer) = spare.pop() else { break };
-            // Each write differs, as real ones do.
+            // Stamp a counter into the buffer, so that no two writes have the same content.
             buffer.bytes_mut()[..8].copy_from_slice(&next.to_le_bytes());
             let at = next % places * write_bytes as u64;
             // A write's tag is the time at which it started.

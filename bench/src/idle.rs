@@ -18,7 +18,7 @@ use crate::units::parse_duration;
 
 /// How long all shards may take to open.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// The wait before measuring, in which leaders finish opening their shards and send their first reports.
+/// The wait between all shards being open and the measurement, so that start-up work is not counted.
 const SETTLE: Duration = Duration::from_secs(5);
 
 /// Measure the CPU and traffic of idle replicated shards
@@ -53,7 +53,7 @@ pub struct BrokerIdle {
     pub node: String,
     /// CPU seconds of all its threads during the measurement.
     pub cpu_s: f64,
-    /// That time in percent of one CPU.
+    /// `cpu_s` as a percentage of the measurement's length.
     pub cpu_percent: f64,
     /// Datagram bytes sent.
     pub sent_bytes: u64,

@@ -1,4 +1,4 @@
-//! The command line of this process: which flags have no effect, and the settings that its report records.
+//! Warns of command-line flags that have no effect, and records the effective flags for the report.
 
 use std::sync::OnceLock;
 
@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 
 static SETTINGS: OnceLock<Map<String, Value>> = OnceLock::new();
 
-/// Each entry is a flag, whether it is present or absent, and the flags that have no effect in that case.
+/// `(flag, is_given, ignored)`: if the presence of `flag` equals `is_given`, the flags in `ignored` have no effect.
 const IGNORED: [(&str, bool, &str); 10] = [
     (
         "addr",

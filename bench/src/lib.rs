@@ -1,6 +1,6 @@
 //! felix-bench: the load tool of felix-uring.
 //!
-//! It publishes as a client does, measures latency without hiding stalls, verifies every acknowledged record, and
+//! It publishes as a client does, measures latency from when a batch was due, verifies every acknowledged record, and
 //! compares the results with *probes*: the same disk and network work without a broker.
 //!
 //! * [`schedule`], [`meter`], [`record`] and [`verify`] do no I/O. They decide when a batch is due, measure latency,

@@ -1,7 +1,8 @@
 //! `--mtu`: a network namespace for this process and all it starts, with a loopback device of that MTU.
 //!
-//! The host's loopback device carries packets six times as large as Ethernet does, which doubles the rate of
-//! batches. A namespace narrows the path for brokers of any release, for the probes and for other servers alike.
+//! The host's loopback device carries packets six times as large as Ethernet does, which doubles the measured
+//! throughput of batched publishes. A namespace limits the packet size for brokers of any release, for the probes and
+//! for other servers alike.
 
 use std::io;
 use std::os::fd::AsRawFd;
@@ -45,7 +46,8 @@ pub(crate) fn mtu_of(matches: &ArgMatches) -> Option<u16> {
 ///
 /// If the host allows no namespace. The process then stays where it was.
 pub(crate) fn enter(mtu: u16) -> io::Result<()> {
-    // Some hosts grant a namespace and no rights in it, and there is no way back, so a child tries first.
+    // Some hosts allow creating a namespace but not configuring it. Entering is irreversible, so try in a child process
+    // first.
     let mut trial = std::process::Command::new(std::env::current_exe()?);
     // SAFETY: with one thread, no lock is held at the fork, so the child may allocate.
     unsafe { trial.pre_exec(move || unshare(mtu)) };
@@ -60,7 +62,7 @@ fn unshare(mtu: u16) -> io::Result<()> {
     if unsafe { libc::unshare(libc::CLONE_NEWNET) } != 0 {
         // SAFETY: as above.
         os_result(unsafe { libc::unshare(libc::CLONE_NEWUSER | libc::CLONE_NEWNET) })?;
-        // The same ids inside as outside, so that files keep their owner.
+        // Map the user and group ids to themselves in the new user namespace, so that files keep their owner.
         std::fs::write("/proc/self/setgroups", "deny")?;
         std::fs::write("/proc/self/uid_map", format!("{user} {user} 1"))?;
         std::fs::write("/proc/self/gid_map", format!("{group} {group} 1"))?;

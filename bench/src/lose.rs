@@ -26,7 +26,7 @@ const INGRESS: usize = 0;
 const OWNER: usize = 1;
 /// The load runs this long before the kill.
 const LEAD: Duration = Duration::from_secs(1);
-/// How often the ingress's metrics are polled for the loss.
+/// The polling interval of `wait_until`.
 const STEP: Duration = Duration::from_millis(2);
 /// The timeout of [`wait_until`], which must exceed the brokers' idle timeout.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
@@ -189,7 +189,7 @@ fn lose_once(
     let ready = Instant::now();
     acked(progress.records(), "records taken again")?;
     let back = ready.elapsed();
-    // Read the metrics again: the scrape that first showed the loss may lack its other counters.
+    // Read the metrics again: when `LOSSES` first rose, `RELEASE` and `RELEASED` may not have been updated yet.
     let text = cluster.node(INGRESS).metrics()?;
     let now = [LOSSES, RELEASE, RELEASED].map(|name| metric(&text, name));
     std::thread::sleep(after);

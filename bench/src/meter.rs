@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 const LONGEST_NS: u64 = 3_600_000_000_000;
 /// Width of a point of the time series.
 pub(crate) const POINT_NS: u64 = 250_000_000;
-/// Points kept; a longer run keeps its first ones.
+/// The most points in the time series. Later points of a longer run are dropped.
 const MAX_POINTS: usize = 20_000;
 
 /// Latencies of a run.
@@ -50,7 +50,7 @@ impl Latency {
         let _ = self.0.add(&other.0);
     }
 
-    /// The latency below which the fraction `quantile` lies, in microseconds; 0 when there is none.
+    /// The latency at `quantile` (0 to 1), in microseconds; 0 if there are no samples.
     pub fn at(&self, quantile: f64) -> f64 {
         if self.0.is_empty() {
             return 0.0;
@@ -138,7 +138,7 @@ pub struct Meter {
     point: Latency,
     point_records: u64,
     point_index: u64,
-    /// The largest UDP payload that a connection had reached at the end.
+    /// The largest UDP payload that path MTU discovery had allowed any connection by the end of the run.
     pub(crate) packet_bytes: Option<u16>,
 }
 
@@ -182,7 +182,7 @@ impl Meter {
         self.point_records += if in_time { records } else { 0 };
     }
 
-    /// Adds another core's measurements of the same time. A point of the series keeps the higher percentiles.
+    /// Merges in another load thread's meter of the same period. Coinciding series points keep the higher percentiles.
     pub(crate) fn absorb(&mut self, other: &Self) {
         self.latency.absorb(&other.latency);
         self.records += other.records;

@@ -1,7 +1,7 @@
-//! Where a run keeps its data while it runs.
+//! The temporary directory that holds a benchmark run's data.
 //!
-//! Invariants: only a directory that allows direct I/O is used for logs; what was made here is removed at
-//! the end unless it is to be kept, and what a killed run left behind is removed by the next.
+//! Invariants: only a directory that allows direct I/O is used for logs; a run's directory is removed at the end unless
+//! `keep` was called, and a killed run's directory is removed by the next run.
 
 use std::path::{Path, PathBuf};
 
@@ -11,7 +11,7 @@ use felix_uring::preflight::{self, PreflightInput, Status};
 use shard_executor::topology::CoreRequest;
 
 const PREFIX: &str = "felix-bench-";
-/// What a run leaves free: a little more than the reserve at which brokers refuse writes.
+/// The disk space that a run leaves free: a little more than the reserve at which brokers refuse writes.
 const RESERVE_BYTES: u64 = 320 << 20;
 const SPACE_REMEDY: &str = "name another --data-dir, or lower --duration, --rounds or --rate";
 
@@ -61,7 +61,7 @@ impl WorkDir {
         Err(CommandError::new(Exit::HostUnfit, why))
     }
 
-    /// Creates a directory that needs no direct I/O, for certificates, addresses and output.
+    /// Creates a directory that needs no direct I/O, for helper processes' certificates, address files and output.
     pub fn anywhere() -> Result<Self> {
         let base = std::env::temp_dir();
         Self::make(&base).map_err(|error| anyhow::anyhow!(error))
@@ -157,7 +157,7 @@ fn usual_places() -> Vec<PathBuf> {
         .collect()
 }
 
-/// Removes directories of processes that have ended.
+/// Removes the work directories under `base` whose process, named by the pid in the name, has ended.
 fn remove_leftovers(base: &Path) {
     for entry in std::fs::read_dir(base).into_iter().flatten().flatten() {
         let name = entry.file_name();

@@ -1,7 +1,7 @@
-//! One record of a run: who wrote it, where it stands in its writer's sequence, and a checksum.
+//! The load tool's record format: a unique id (run, writer, shard, sequence), a checksum, and filler.
 //!
 //! Every record of every run differs from every other, so a reader can tell a lost record from a repeated, moved or
-//! damaged one. Invariant: the checksum covers every other byte of the payload, and so its length too.
+//! damaged one. Invariant: the checksum covers all remaining bytes of the payload, and so its length too.
 
 use bytes::{Buf, BufMut, BytesMut};
 
@@ -101,8 +101,8 @@ impl RecordMaker {
         out.put_slice(&self.filler);
     }
 
-    /// Appends a payload section (`u32 count`, then `u32 length` and bytes each) of records that
-    /// follow one another from `first_sequence` on.
+    /// Returns a publish's payload section (`u32 count`, then each record's `u32 length` and bytes) with `count`
+    /// consecutive records from `first_sequence` on.
     pub fn section(&self, writer: u32, shard: u32, first_sequence: u64, count: u32) -> BytesMut {
         let mut out = BytesMut::with_capacity(self.section_bytes(count));
         self.put_section(&mut out, writer, shard, first_sequence, count);
@@ -129,7 +129,7 @@ impl RecordMaker {
     }
 }
 
-/// Reads a record back.
+/// Verifies a record's checksum and returns its identity.
 pub fn parse_record(payload: &[u8]) -> Result<RecordId, RecordFault> {
     let Some((header, filler)) = payload.split_first_chunk::<RECORD_HEADER_BYTES>() else {
         return Err(RecordFault::TooShort(payload.len()));

@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::client::{fetch_layout, trust, FelixNames, LoadError, ReadPlan, Target};
 use crate::report::{BrokerFacts, Described};
 
-/// `HOST:PORT`. Of several addresses IPv4 is preferred, which brokers listen on by default.
+/// Resolves `HOST:PORT`. Prefers an IPv4 address, because brokers listen on IPv4 by default.
 pub(crate) fn resolve(text: &str) -> Result<SocketAddr, String> {
     let found = text
         .trim()
@@ -114,7 +114,7 @@ impl Layout {
 pub(crate) struct Remote {
     pub plan: ReadPlan,
     pub layout: Layout,
-    /// The given addresses that answered.
+    /// The addresses of `--addr` at which a broker answered.
     addrs: Vec<SocketAddr>,
     pub admins: Vec<(BrokerFacts, SocketAddr)>,
 }
@@ -179,7 +179,7 @@ impl Remote {
         })
     }
 
-    /// With `direct`, each owner with its own shards; otherwise each given address with all shards.
+    /// The brokers to send to: with `direct`, each owner for its own shards; otherwise each of `addrs` for all shards.
     pub(crate) fn targets(&self, direct: bool) -> Result<Vec<Target>, LoadError> {
         if !direct {
             let shards = 0..self.layout.owners.len() as u32;
@@ -205,7 +205,7 @@ impl Remote {
         cores.reduce(|a, b| if a == b { a } else { 0 }).unwrap_or(0)
     }
 
-    /// The stream's replicas and consistency, from a broker that holds a log of it.
+    /// The stream's replica count and consistency, from the admin port of a broker that holds one of its shards.
     pub(crate) fn replication(&self) -> Option<(u64, String)> {
         let names = &self.plan.names;
         let name = [&names.tenant, &names.namespace, &names.stream].map(|it| escape(it));

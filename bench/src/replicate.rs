@@ -1,7 +1,8 @@
 //! `replicate`: how fast a restarted follower catches up, and how that affects publish latency.
 //!
 //! Three brokers hold replicas of one stream. One follower is stopped, records are published, and the follower is
-//! started again; meanwhile the same load may go on. At the end the replicas are compared byte for byte.
+//! started again; with `--rate`, publishing continues during the catch-up. At the end the replicas are compared byte
+//! for byte.
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -28,7 +29,7 @@ const FOLLOWER: usize = 2;
 /// How long the follower may take to catch up.
 const PATIENCE: Duration = Duration::from_secs(600);
 const POLL: Duration = Duration::from_millis(50);
-/// Length of each probe.
+/// How long each baseline, raw disk writes and a bare QUIC hop, is measured.
 const PROBE: Duration = Duration::from_secs(1);
 
 /// Let a follower fall behind, and measure how it catches up
@@ -75,7 +76,7 @@ pub struct ReplicateReport {
     pub mb_per_s: Option<f64>,
     /// The rate of raw durable 1 MiB writes, measured after the catch-up, in 10^6 bytes a second.
     pub disk_mb_per_s: f64,
-    /// The rate of one QUIC hop between the same CPUs without a broker, in 10^6 bytes a second.
+    /// The rate of one QUIC hop without a broker, from the leader's CPU to the follower's, in 10^6 bytes a second.
     pub link_mb_per_s: f64,
     /// The catch-up rate divided by the lower of the disk and link rates, over all rounds. The other fields are of the
     /// median round.
@@ -214,8 +215,8 @@ fn records_taken(follower: SocketAddr) -> Result<u64> {
     taken.context("the follower does not count its records")
 }
 
-/// Waits until a follower receives no more records. After a saturating load the running follower lags too, and its
-/// catch-up would compete for CPU with the measured one.
+/// Waits until `follower` receives no more records. After a saturating load even the follower that was not stopped
+/// lags, and its catch-up would compete for CPU with the measured catch-up.
 fn wait_until_idle(follower: SocketAddr) -> Result<()> {
     loop {
         let before = records_taken(follower)?;
@@ -226,8 +227,8 @@ fn wait_until_idle(follower: SocketAddr) -> Result<()> {
     }
 }
 
-/// The time until the leader sees no lag, and the records a second at which the follower received the `missing`
-/// records.
+/// Returns the time from `ready` until the leader sees no lag, and the rate (records/s) at which the follower got the
+/// `missing` records.
 fn watch(
     leader: SocketAddr,
     follower: SocketAddr,

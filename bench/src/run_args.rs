@@ -10,7 +10,7 @@ use serde::Serialize;
 use crate::place::WorkDir;
 use crate::report::write_json;
 
-/// A core needs at least one segment, by default of this size.
+/// A broker's default segment size, and so the least disk space that each core needs.
 pub(crate) const SEGMENT_BYTES: u64 = 64 << 20;
 
 /// Where the data of a run lies and its report goes.
@@ -32,7 +32,7 @@ impl OutputArgs {
         Ok(dir)
     }
 
-    /// Ends a command: prints `text`, saves the report, and exits by whether the verification was clean.
+    /// Ends a command: saves the report, prints `text`, and returns `Exit::Damaged` unless verification was clean.
     pub(crate) fn finish(
         &self,
         out: &mut dyn Write,
@@ -64,7 +64,7 @@ pub struct ServeArgs {
     pub serve_flags: Vec<String>,
 }
 
-/// A failure with all its causes.
+/// Converts an error into a `CommandError` whose message includes the whole chain of causes.
 pub(crate) fn failed(error: anyhow::Error) -> CommandError {
     CommandError::failed(format!("{error:#}"))
 }

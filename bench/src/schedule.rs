@@ -1,11 +1,11 @@
-//! When the next batch is due.
+//! Decides when the load generator's next batch is due.
 //!
 //! Sans-IO: time comes in as nanoseconds since the start of the run. A closed loop sends whenever it
 //! may; an open loop sends on a fixed schedule and a batch's latency counts from the moment it was due,
 //! so that a stall of the system under test is seen by every batch that fell due in it.
 //!
-//! Invariants: batch `k` of an open loop is due at `k` intervals whatever happened to those before it;
-//! what could not be sent in time is never skipped; memory does not grow with the backlog.
+//! Invariants: batch `k` of an open loop is due at `k` intervals whatever happened to those before it; an overdue batch
+//! is sent late, never skipped; memory does not grow with the backlog.
 
 /// How a run is paced.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -81,8 +81,8 @@ impl Schedule {
         }
     }
 
-    /// Takes the next batch if it is due, and returns the time from which its latency counts. Call it only when another
-    /// batch may be in flight.
+    /// Takes the next batch if it is due, and returns the time from which its latency counts. Call it only while below
+    /// the limit of batches in flight.
     pub fn take(&mut self, now_ns: u64) -> Option<u64> {
         if now_ns >= self.end_ns {
             return None;
@@ -105,7 +105,7 @@ impl Schedule {
         Some(due_ns)
     }
 
-    /// Nothing more may be sent until an answer comes in.
+    /// Notes that the limit of batches in flight is reached, so that the wait is not counted in `self_late`.
     pub fn on_full(&mut self) {
         self.free_since_ns = None;
     }
@@ -237,7 +237,7 @@ mod tests {
             assert!(latency.at(0.5) < 1_000.0, "{} us", latency.at(0.5));
             assert_eq!((report.offered, report.unsent), (10_000, 0));
             assert_eq!(report.self_late, 0, "the server was late, not the tool");
-            // One batch in ten is late, by delays spread evenly from 0 to 1 s.
+            // The stall covers 1 s of 10, so a tenth of the batches wait between 0 and 1 s, and p95 is about 0.5 s.
             let p95_s = latency.at(0.95) / 1e6;
             assert!((0.4..0.6).contains(&p95_s), "p95 {p95_s} s");
         }
@@ -263,7 +263,7 @@ mod tests {
             meter.records()
         );
         assert!(report.unsent > 85_000, "{report:?}");
-        // What was answered at the end had been due seconds before.
+        // The last batches to be answered had been due more than 8 s earlier.
         assert!(meter.latency().at(1.0) > 8e6);
         let series = meter.series();
         let (early, late) = (&series[1], &series[series.len() - 2]);

@@ -1,5 +1,5 @@
-//! Wrappers of system calls. All load generators wait for their sockets with [`wait`], so that waiting costs each the
-//! same.
+//! Wrappers of system calls. The QUIC and the TCP load generator both block in [`wait`], so that their overhead is
+//! comparable.
 
 use std::os::fd::AsRawFd;
 use std::time::Instant;
@@ -12,7 +12,7 @@ pub(crate) fn readable(socket: &impl AsRawFd) -> libc::pollfd {
     }
 }
 
-/// Keeps the kernel from delaying the calling thread's timeouts, which an open loop would count as latency.
+/// Minimises this thread's timer slack. Late wake-ups would delay an open loop's sends, and count as latency.
 pub(crate) fn use_exact_timeouts() {
     // SAFETY: the call takes no pointers.
     unsafe { libc::prctl(libc::PR_SET_TIMERSLACK, 1 as libc::c_ulong) };

@@ -158,13 +158,13 @@ fn two_broker_programs_run_in_turns() {
     use std::os::unix::fs::PermissionsExt;
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let (script, program) = (dir.path().join("script"), dir.path().join("baseline"));
-    // The baseline is the same program, with one setting changed to tell them apart.
+    // The baseline is the same broker with `--spin-us 7`, by which the report's configs can be told apart.
     let bench = env!("CARGO_BIN_EXE_felix-bench");
     let lines = format!("#!/bin/sh\nshift\nexec '{bench}' broker \"$@\" --spin-us 7\n");
     std::fs::write(&script, lines).unwrap();
     std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755)).unwrap();
-    // Let `cp` create the executable. A file that this process wrote may still be open for writing in another test's
-    // child, and could not be run then.
+    // Let `cp` create the executable. If this process wrote it, a child that another test forks could inherit the open
+    // descriptor, and running the file would fail with ETXTBSY.
     assert!(Command::new("cp")
         .args([&script, &program])
         .status()
@@ -207,9 +207,9 @@ fn keys_spread_records_evenly_over_shards() {
     assert_eq!(per_shard.len(), 8);
     let least = *per_shard.iter().min().unwrap();
     let most = *per_shard.iter().max().unwrap();
-    // Each of the four connections publishes to the shards in turn, with sixteen batches in flight. The start and the
-    // end of the measured time can each cut off up to two batches per shard and connection. That many batches in flight
-    // also test that a stream which feeds several owners stays in order.
+    // Each of the 4 connections publishes to the shards round-robin; allow it an imbalance of 4 batches of 4 records.
+    // With 16 batches in flight, the run's verification also tests that a QUIC stream whose batches go to several
+    // owners stays in order.
     assert!(most - least <= 4 * 4 * 4 && least > 0, "{per_shard:?}");
     let owners = report["brokers"].as_array().unwrap();
     for owner in &owners[1..] {
@@ -357,7 +357,7 @@ fn a_cache_run_checks_every_answer_and_comes_back_after_a_kill() {
     for found in ["wrong", "missing", "corrupt", "unjudged"] {
         assert_eq!(report["verify"][found], 0, "{report}");
     }
-    // Each key is read back, and its counter.
+    // The read-back alone checks 600 answers: the value and the counter of each of the 300 keys.
     assert!(
         report["verify"]["checked"].as_u64().unwrap() >= 600,
         "{report}"
@@ -383,8 +383,8 @@ fn small_publishes_run_beside_large_ones() {
         assert!(count > Some(0), "{path}: {report}");
         measured += count.unwrap_or(0);
     }
-    // On a busy host the large publishes may make no progress while the small ones are measured, but the first large
-    // batch was acknowledged before that.
+    // Expect only one large batch (15 records), which is acknowledged before the small publishes start. On a busy host,
+    // no further large batch may complete.
     assert!(
         report["checked"].as_u64() >= Some(measured + 15),
         "{report}"
@@ -400,7 +400,7 @@ fn a_killed_owner_s_waiters_are_released() {
     let losses = report["losses"].as_array().unwrap();
     assert_eq!(losses.len(), 2, "{report}");
     for loss in losses {
-        // A closed loop always has at least one batch in flight, and at most its limit.
+        // At the kill, the closed loop had between 1 and 2 x 16 batches in flight.
         let released = loss["released"].as_u64().unwrap();
         assert!((1..=32).contains(&released), "{report}");
         assert!(loss["release_ms"].as_f64() > Some(0.0), "{report}");
@@ -450,13 +450,13 @@ fn replicated_shards_that_are_left_alone_say_nothing_to_each_other() {
         .sum();
     assert_eq!((brokers.len(), led), (3, 200), "{report}");
     for broker in brokers {
-        // A heartbeat per second, shard and follower would be about 25 KB.
+        // One heartbeat per second for each shard and follower would add up to about 25 KB, above this limit.
         let sent = broker["sent_bytes"].as_u64().unwrap();
         assert!(sent < 15_000, "{report}");
     }
 }
 
-/// Exit status and output.
+/// Runs `felix-bench` with the arguments in `line`, and returns its exit status and output.
 fn outcome(line: &str) -> (Option<i32>, String) {
     let output = bench(&line.split_whitespace().collect::<Vec<_>>());
     (output.status.code(), text(&output))
@@ -522,7 +522,7 @@ fn a_running_cluster_is_reported_as_it_is() {
             ["mode", "brokers", "replicas", "ack"].map(|key| report["workload"][key].clone()),
         )
     };
-    // Until the shards are open, a run may have nothing acknowledged.
+    // Retry while the run exits with status 1 (nothing acknowledged), as it may until the shards are open.
     let (_, said) = (0..20)
         .map(|_| {
             outcome(&format!(

@@ -1,4 +1,4 @@
-//! A broker that is frozen for a second must show in the latencies of a fixed schedule.
+//! Tests that an open-loop run's latency percentiles reveal a broker that was suspended for a second.
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -62,8 +62,8 @@ fn owner_of(parent: u32) -> u32 {
     }
 }
 
-/// Waits until the owner's CPU use shows that the load has begun. Neither idling nor zeroing the first segments uses as
-/// much CPU, for a whole second, as a thousand publishes a second.
+/// Waits until the owner's CPU use shows that the load has begun: at least 4 ticks in each of three consecutive half
+/// seconds. A broker that is idle or zeroing its first segments does not sustain that.
 fn wait_for_load(owner: u32) {
     let give_up = Instant::now() + Duration::from_secs(60);
     let (mut last, mut busy) = (cpu_ticks(owner), 0);
@@ -91,7 +91,7 @@ fn a_frozen_second_is_not_hidden() {
     assert!(status.success(), "{report:#}");
     let result = &report["result"];
     let us = |name: &str| result["latency_us"][name].as_f64().unwrap();
-    // One batch in six was due during the stall, and is late by 0 to 1 s.
+    // The stall covers 1 s of the 6, so a sixth of the batches are delayed by between 0 and 1 s.
     assert!(us("p90") > 200_000.0, "{result:#}");
     assert!(us("p99") > 750_000.0, "{result:#}");
     assert!((950_000.0..3_000_000.0).contains(&us("max")), "{result:#}");

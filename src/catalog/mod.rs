@@ -1,4 +1,4 @@
-//! Nodes, tenants, streams, caches and who owns each shard.
+//! The cluster's metadata: nodes, tenants, streams, caches, and each shard's leader and replicas.
 //!
 //! The catalog is a TOML file or a set of keys in etcd. This module parses and reloads the file,
 //! reports all its mistakes at once, and builds the [`RouteTable`] in which the data path looks up

@@ -142,7 +142,7 @@ impl FromArgMatches for ServeArgs {
     }
 }
 
-/// The settings of `serve` as flags of `check`. Its help shows only the usual ones.
+/// The flags of `felix-uring check`: all settings of `serve`, of which the help shows only the most used.
 #[cfg(feature = "runtime")]
 #[derive(Debug, Default)]
 pub(crate) struct HostArgs(pub ServeArgs);

@@ -100,7 +100,7 @@ fn check_storage(config: &Config, rules: &mut Rules) {
         ),
         format!("raise it to {least} or more"),
     );
-    // After a start on a full disk, the trims that free space must themselves be written to a new segment.
+    // Freeing space after a start on a full disk needs a new segment, in which the trims are recorded.
     rules.require(
         storage.reserve_bytes >= storage.segment_bytes,
         "reserve-bytes",
@@ -130,8 +130,7 @@ pub(super) fn warnings(config: &Config) -> Option<String> {
     let cores = config.executor.cores.count() as u64;
     let wanted = storage.segment_bytes.saturating_mul(cores);
     let is_short = (storage.segment_bytes..wanted).contains(&storage.reserve_bytes);
-    // Only a warning: space that one core frees also serves the others, unless that core has
-    // nothing to free.
+    // Only a warning: with one segment in reserve, a core that has records to trim can free space for the others.
     is_short
         .then(|| {
             format!(

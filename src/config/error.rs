@@ -66,7 +66,7 @@ pub(super) fn shown(value: &str) -> String {
     value.to_string()
 }
 
-/// The catalog's own mistakes, each with its file and line.
+/// Converts the errors in the catalog file to errors of the `catalog` setting, each with its file and line.
 pub(super) fn from_catalog(errors: CatalogErrors) -> impl Iterator<Item = ConfigError> {
     errors.0.into_iter().map(|error| {
         let line = error
@@ -82,7 +82,7 @@ pub(super) fn from_catalog(errors: CatalogErrors) -> impl Iterator<Item = Config
     })
 }
 
-/// A certificate's fault as a mistake of the setting that names the file.
+/// Converts an error in a TLS file to an error of the setting `key`, which names that file.
 pub(super) fn from_tls(key: &str, fault: TlsFault) -> ConfigError {
     ConfigError {
         key: key.to_string(),

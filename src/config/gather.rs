@@ -94,7 +94,7 @@ pub(super) fn gather(
     values
 }
 
-/// A missing `broker.toml` may be there as `felix-uring.toml`, the name in older service units.
+/// Falls back from a missing `broker.toml` to `felix-uring.toml` beside it, the name that older systemd units use.
 fn or_other_name(file: PathBuf) -> PathBuf {
     let other = file.with_file_name("felix-uring.toml");
     match file.ends_with("broker.toml") && file.symlink_metadata().is_err() && other.exists() {
@@ -233,7 +233,7 @@ fn shown_value(value: &DeValue) -> String {
     }
 }
 
-/// The value as the command line would spell it, or how to write it instead.
+/// Converts a TOML value to its command-line text. For a wrong type, the error tells the operator what to write.
 fn value_text(setting: &Setting, value: &DeValue) -> Result<String, &'static str> {
     let has_unit = setting.unit() != Unit::Count;
     match (setting.kind, value) {

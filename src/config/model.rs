@@ -10,7 +10,7 @@ use crate::tls::PeerTlsPaths;
 use super::cores::CoreSelection;
 use super::gather::Values;
 
-/// How a commit reaches stable storage.
+/// How a commit group reaches stable storage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SyncMethod {
     /// The file is open with O_DSYNC.
@@ -26,7 +26,7 @@ pub struct ExecutorSettings {
     pub cores: CoreSelection,
     /// Submission queue entries of the io_uring that a core uses for storage.
     pub queue_depth: u32,
-    /// Has no effect.
+    /// Has no effect; the setting is still accepted so that existing configurations stay valid.
     pub io_memory_bytes: usize,
     /// Time slice of a busy core.
     pub preempt: Duration,
@@ -80,7 +80,7 @@ pub struct PeerSettings {
     pub inbound_in_flight: usize,
     /// Connections of other brokers a core accepts.
     pub connections: usize,
-    /// Most of those connections under one certificate.
+    /// Most connections that a core accepts from one broker, as identified by its certificate.
     pub connections_per_node: usize,
     /// How long an answer may take.
     pub request_timeout: Duration,
@@ -144,7 +144,7 @@ pub struct ClientSettings {
     pub stream_window_bytes: u32,
     /// Receive window of a connection.
     pub connection_window_bytes: u32,
-    /// A publish that asks for an acknowledgement is answered within this time.
+    /// The longest that a client waits for a publish's acknowledgement or error.
     pub publish_answer_timeout: Duration,
     /// How long a quorum publish waits for a majority.
     pub quorum_timeout: Duration,
@@ -172,7 +172,7 @@ pub struct Config {
     pub catalog: PathBuf,
     /// How long retention lowered in the catalog waits before it takes effect.
     pub retention_grace: Duration,
-    /// Longest orderly stop.
+    /// The time limit for a clean shutdown.
     pub shutdown_deadline: Duration,
     /// Where clients connect.
     pub client_listen: SocketAddr,
@@ -190,7 +190,7 @@ pub struct Config {
     pub forward: ForwardSettings,
     /// Clients.
     pub client: ClientSettings,
-    /// Where the certificate made at start is written for clients.
+    /// The file to which the self-signed certificate is written, so that clients can trust it.
     pub tls_cert_export: Option<PathBuf>,
     /// Set if `catalog` is an etcd URL.
     pub(crate) etcd: Option<crate::catalog::etcd::Settings>,

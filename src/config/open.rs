@@ -236,8 +236,8 @@ Some(format!("{side}-listen = {listen} has another {part} than the catalog's {si
     }
 }
 
-/// Which part of `declared`, "port" or "host", cannot reach the listener without address
-/// translation.
+/// Compares a listener with its address in the catalog, `declared`. Returns "port" or "host" if that part differs, so
+/// that the address could work only through NAT.
 fn contradiction(listen: SocketAddr, declared: &HostPort) -> Option<&'static str> {
     let is_other_host = match declared.as_socket_addr() {
         Some(addr) if listen.ip().is_unspecified() => listen.is_ipv4() && addr.is_ipv6(),
@@ -324,7 +324,7 @@ fn load_client_tls(
     }
 }
 
-/// The names clients may know this broker by.
+/// The host names and addresses to put into the self-signed certificate for clients.
 fn own_names(config: &Config, catalog: Option<&Catalog>) -> Vec<String> {
     let mut names = vec![config.node_id.as_str().to_string()];
     let node = catalog.and_then(|catalog| {

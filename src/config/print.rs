@@ -1,4 +1,4 @@
-//! The effective configuration, in a form that can be fed back in.
+//! Prints the effective configuration as a valid configuration file, and the manual's table of settings.
 
 use std::fmt::Write;
 
@@ -25,7 +25,7 @@ impl Config {
                 continue;
             };
             let value = match setting.kind {
-                // As TOML writes numbers: without a sign or leading zeros.
+                // Print the parsed number: the given text may have a unit or leading zeros, which TOML does not allow.
                 Kind::Whole(..) => setting
                     .number(&found.text)
                     .map_or_else(|| shown(&found.text), |number| number.to_string()),

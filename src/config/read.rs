@@ -100,7 +100,7 @@ impl<'a> ValueReader<'a> {
     }
 
     fn size(&self, name: &'static str) -> usize {
-        // The ranges fit a 64-bit machine, the only kind this runs on.
+        // Every setting's range fits a 64-bit `usize`, and only 64-bit machines are supported.
         usize::try_from(self.whole(name)).unwrap_or(usize::MAX)
     }
 
@@ -328,7 +328,7 @@ fn check_logging(reader: &ValueReader) {
         found.text.trim(),
         "write error, warn, info, debug or trace, or module=level pairs",
     );
-    // The log filter takes a single word that is not a level for a module name, so "warning" would turn logging off.
+    // `EnvFilter` reads any word that is not a level as a module name, so "warning" would turn logging off.
     let is_stray_word = !text.contains(['=', ',']) && text.parse::<LevelFilter>().is_err();
     if let Err(error) = EnvFilter::try_new(text) {
         reader.wrong("log", &format!("is not a filter: {error}"), remedy);

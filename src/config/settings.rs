@@ -15,7 +15,7 @@ pub enum Kind {
     Path,
     /// `address:port` to listen on.
     Address,
-    /// A whole number from the first to the second, both included.
+    /// A whole number between a minimum and a maximum, both inclusive.
     Whole(u64, u64),
     /// `true` or `false`; a flag without a value means `true`.
     Switch,
@@ -28,7 +28,7 @@ pub enum Kind {
 /// What happens when a setting is not given.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Absent {
-    /// The broker does not start; the text is an example.
+    /// The broker does not start. The text is an example value for the help and the error message.
     Required(&'static str),
     /// The setting stays unset.
     Unset,
@@ -51,7 +51,7 @@ pub struct Setting {
     pub help: &'static str,
 }
 
-/// What a number counts, as the last word of its setting's name says.
+/// The unit of a numeric setting, given by the suffix of its name, such as `-bytes` or `-ms`.
 #[derive(PartialEq)]
 pub(super) enum Unit {
     Count,

@@ -1,4 +1,4 @@
-//! `FELIX_` variables that name no setting.
+//! Classifies `FELIX_` environment variables that name no setting.
 //!
 //! The prefix is not ours alone: Felix's clients and felixctl use it, and Kubernetes sets variables for
 //! every service whose name begins with `felix`. Those draw a warning; a misspelt setting is an error.
@@ -34,7 +34,7 @@ fn stem(name: &str) -> &str {
         .unwrap_or(name)
 }
 
-/// The variable of ours that `name` is a misspelling of.
+/// The known variable that `name` is probably a misspelling of, if any.
 pub(super) fn misspelling_of(name: &str) -> Option<String> {
     if !is_unknown(name) || is_service_link(name) {
         return None;
@@ -46,7 +46,7 @@ pub(super) fn misspelling_of(name: &str) -> Option<String> {
         .min_by_key(mistakes)
 }
 
-/// Names the variables that are ignored; never their values, which may be tokens.
+/// A warning that lists the ignored variables by name. It omits their values, which may be tokens.
 pub(super) fn ignored_warning(environment: &[(String, String)]) -> Option<String> {
     let names = environment.iter().map(|(name, _)| name.as_str());
     let ignored: Vec<&str> = names.filter(|name| is_unknown(name)).collect();

@@ -30,7 +30,8 @@ impl BlockingCore {
         core: u16,
         scrub: Option<Arc<ScrubGauges>>,
     ) -> Result<Self, StorageError> {
-        // A core count of 0 tells recovery that this directory says nothing about which core a log belongs to.
+        // The last argument, the core count, is 0. Recovery then does not infer from this core log which core owns a
+        // log.
         let config = StorageConfig {
             segment_bytes: MIN_SEGMENT_BYTES,
             commits_in_flight: 1,

@@ -23,8 +23,8 @@ pub enum SyncMethod {
 /// Whether a new segment file is filled with zeros or only allocated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SegmentZeros {
-    /// Zeros are written in advance while the device has spare time, so that a commit is a single write. They are
-    /// skipped while commits are large, or while one waits for the segment.
+    /// Zeros are written in advance while the device has spare time, so that a commit needs no update of file system
+    /// metadata. Zeroing is skipped while commits are large, or while a commit waits for the segment.
     WhileTheyPay,
     /// Segments are only allocated, so each commit also costs a commit of the file system's journal.
     Never,
@@ -70,8 +70,8 @@ pub struct StorageConfig {
     pub max_reads: usize,
     /// Size of the io_uring: the most reads, writes and flushes in the kernel at once.
     pub queue_depth: u32,
-    /// Disk space, in bytes, that creating an ordinary segment must leave free. Only rewrites and reserve segments,
-    /// which take the writes that free space, may use it.
+    /// Disk space, in bytes, that creating an ordinary segment must leave free. Only rewrites, and segments that are
+    /// created for the writes that free space, may use this reserve.
     pub reserve_bytes: u64,
     /// Free space below which the low-space warning is given.
     pub low_space_bytes: u64,

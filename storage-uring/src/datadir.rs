@@ -5,15 +5,15 @@
 //! <data>/meta                            uuid, format version, boot epoch
 //! <data>/core-log/<core>/seg-<seq>.fxl   segments, sequence in 16 hex digits
 //! <data>/core-log/<core>/freed           list of freed segments
-//! <data>/core-log/<core>/end-<numbers>   what the last start is known to have written
+//! <data>/core-log/<core>/end-<numbers>   end marker: how far this core log reached
 //! <data>/core-log/<core>/accepted-loss   damage that an operator has accepted
 //! <data>/core-log/<core>/spare-<n>.fxs   zeroed files, ready to become segments
 //! <data>/core-log/<core>/seg-<seq>.short   a start found this segment shorter than it was made
 //! <data>/core-log/<core>/rewrite-<seq>.fxs  a rewritten segment that has not taken its place yet
 //! ```
 //!
-//! The boot epoch is raised and made durable before anything is written, so that what a former start left
-//! half done can be distinguished from what this one writes.
+//! The boot epoch is raised and made durable before anything is written, so that recovery can tell an earlier run's
+//! unfinished writes from this run's writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, OpenOptions};
@@ -53,8 +53,7 @@ impl Layout {
         }
     }
 
-    /// Resolves symbolic links once, so that a core on another disk keeps working if the disk that holds its link
-    /// fails.
+    /// Resolves symbolic links once, so that a core directory on another disk survives a failure of the symlink's disk.
     fn with_links_resolved(mut self) -> Result<Self, StorageError> {
         for core in self.cores()? {
             if let Ok(target) = self.core(core).read_link() {
@@ -155,8 +154,8 @@ impl Layout {
         Ok(names.filter_map(|it| parse_name(&it, ".short")).collect())
     }
 
-    /// Removes the `.short` files of segments that have since been restored or removed. Otherwise recovery's own
-    /// truncation of such a segment would later look like damage.
+    /// Removes the `.short` files of segments that have since been restored or removed. A stale file would make a
+    /// segment look damaged once recovery has cut a torn tail off it.
     pub fn forget_restored(&self, core: u16) -> Result<(), StorageError> {
         let dir = self.core(core);
         for seq in self.shortened(core)? {
@@ -207,7 +206,7 @@ fn is_short(path: &Path) -> std::io::Result<bool> {
     Ok(SegmentHeader::decode(&block).map_or(true, |header| len < header.segment_bytes))
 }
 
-/// Whether `path` is a directory. If it cannot be examined that is an error, since it may be one.
+/// Whether `path` is a directory. A path that cannot be examined is an error, since it may be a directory.
 fn is_dir(path: &Path) -> Result<bool, StorageError> {
     match std::fs::metadata(path) {
         Ok(found) => Ok(found.is_dir()),
@@ -430,7 +429,7 @@ fn sync_entry(parent: &Path, dir: &Path) -> std::io::Result<()> {
     }
 }
 
-/// A locked data directory with this start's epoch.
+/// A locked data directory, with the boot epoch of this start.
 #[derive(Debug)]
 pub struct DataDir {
     /// The paths inside the directory.
@@ -451,7 +450,7 @@ impl DataDir {
     }
 
     /// Creates the directory if need be, locks it, and picks the next boot epoch. No log may be written until `raise`
-    /// has stored it.
+    /// has stored that epoch.
     pub(crate) fn lock(dir: &Path) -> Result<Self, StorageError> {
         let layout = Layout::new(dir);
         std::fs::create_dir_all(dir).map_err(|error| StorageError::io("creating", dir, error))?;
@@ -478,7 +477,7 @@ impl DataDir {
         })
     }
 
-    /// Makes the epoch of this start durable.
+    /// Makes the boot epoch of this start durable.
     pub(crate) fn raise(&self) -> Result<(), StorageError> {
         // Sync first, so that after a power cut `meta` never exists without the `core-log` directory.
         let dir = self.layout.dir();

@@ -180,7 +180,7 @@ fn max_transfer(dir: &Path) -> usize {
         libc::major(device),
         libc::minor(device)
     );
-    // A partition has no `queue` of its own; that of its disk is in the parent directory.
+    // A partition has no `queue` directory in sysfs, so also try the parent directory, which is the whole disk's.
     let candidates = [
         format!("{node}/queue/max_sectors_kb"),
         format!("{node}/../queue/max_sectors_kb"),

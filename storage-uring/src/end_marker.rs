@@ -3,7 +3,7 @@
 //!
 //! It is an empty file whose name holds the numbers. A rename replaces it atomically and needs no free space.
 //!
-//! Invariant: it never names a segment or a group before that is durable. It may lag.
+//! Invariant: the marker names only durable segments and commit groups. It may lag behind the core log.
 
 use std::fs::File;
 use std::io;
@@ -24,7 +24,8 @@ pub(crate) struct EndMarker {
 }
 
 impl EndMarker {
-    /// Stands in for the marker of a directory that lost all its files.
+    /// Stands in for the marker of a directory that lost all its files. It claims a durable group, so recovery sees a
+    /// loss.
     pub(crate) const OF_EMPTIED: Self = Self::at_start(1, 1);
 
     /// The marker of a broker run that has created no segment yet.

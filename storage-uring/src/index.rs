@@ -1,8 +1,8 @@
 //! Sparse index of one log: an entry every `INDEX_EVERY_BYTES` of records.
 //!
-//! The extents from one entry up to the next form an *interval*. They are found by walking the back pointers in their
-//! headers, so memory stays small however fragmented a log is among its neighbours. A log without records holds no
-//! entries.
+//! The extents from one entry up to the next form an *interval*. Each extent's header has a *back pointer* to the log's
+//! previous extent. Readers *walk* these pointers, so the index stays small even if a log has many small extents. A log
+//! without records holds no entries.
 //!
 //! Invariants: entries ascend by offset; the first entry's offset is at or below the log's base.
 
@@ -59,15 +59,15 @@ pub struct Interval {
 }
 
 impl LogIndex {
-    /// Notes a record extent that became durable. If its back pointer `prev` is not the newest extent in the index, it
-    /// leads to truncated data that may be unreadable by now. A new entry then keeps readers from following it.
+    /// Notes a record extent that became durable. If its back pointer `prev` is not the newest extent in the index,
+    /// `prev` leads to truncated data that may be unreadable. A new entry then keeps readers from following `prev`.
     #[inline]
     pub fn on_extent(&mut self, offset: u64, place: Place, prev: Place, record_bytes: u64) {
         let before = self.last.unwrap_or(prev);
         let is_full = self.bytes_since_entry >= INDEX_EVERY_BYTES;
         if self.entries.is_empty() || is_full || before != prev {
             if self.entries.len() == self.entries.capacity() {
-                // Doubling would leave up to half of a long log's index unused.
+                // Grow by a quarter: `Vec`'s doubling would leave up to half of a long log's index unused.
                 let len = self.entries.len();
                 self.entries.reserve_exact(len.clamp(4, 64).max(len / 4));
             }
@@ -96,7 +96,7 @@ impl LogIndex {
             return;
         }
         if let (Some(first), Some(last)) = (later.entries.first_mut(), self.last) {
-            // The extent's own back pointer may lead to a truncated extent that can no longer be read.
+            // Point to this index's last extent: the stored back pointer may lead to a truncated, unreadable extent.
             first.prev = last;
         }
         self.entries.extend(later.entries);

@@ -72,7 +72,7 @@
 //! ```
 
 #![warn(unreachable_pub, missing_docs)]
-// Items that only the simulated device uses.
+// Some items are used only by the `sim` module, which this combination of features leaves out.
 #![cfg_attr(all(feature = "broker-only", not(feature = "sim")), allow(dead_code))]
 
 #[cfg(feature = "runtime")]

@@ -1,8 +1,8 @@
 //! Names and identities of logs.
 //!
-//! A log is known on disk by a 64-bit id derived from its full name, so that an extent header has a fixed
-//! size. The full name is written the first time a log appears in a segment; two names with one id are
-//! refused when the second is opened, never merged.
+//! A log is known on disk by a 64-bit id derived from its full name, so that an extent header has a fixed size. The
+//! full name is written the first time a log appears in a segment; if two names have the same id, opening the second
+//! log fails.
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};

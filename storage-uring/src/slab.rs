@@ -1,8 +1,8 @@
 //! Aligned memory for group buffers and reads.
 //!
-//! A slab is one 4096-aligned allocation. Its single writer fills it front to back and freezes what it has
-//! filled into regions (through a draft, which is still writable); a region is immutable and shared, so the same bytes are written to disk, served to
-//! readers and reused, with one copy of the payload in all. A slab goes back to its pool when the last
+//! A slab is one 4096-aligned allocation. Its single writer fills it front to back and freezes what it has filled into
+//! regions (through a draft, which is still writable); a region is immutable and shared, so the same bytes are written
+//! to disk, served to readers and reused, and a payload is copied only once. A slab goes back to its pool when the last
 //! region is gone.
 //!
 //! Invariants: bytes below the writer's position are never written again while any region of the slab
@@ -20,11 +20,11 @@ use crate::format::ALIGN;
 /// kernel then pins one page instead of 256.
 const HUGE_PAGE: usize = 2 << 20;
 
-/// Slabs that a growing pool has faulted in ahead of need.
+/// How many new slabs a growing pool keeps ready, with their pages already faulted in.
 #[cfg(feature = "runtime")]
 const PREPARED_SLABS: usize = 2;
 
-/// A pool faults in no slabs ahead until it has filled this many, which an idle broker never does.
+/// A pool prepares no slabs ahead until this many are filled and retired, so an idle broker uses no memory for them.
 const SLABS_BEFORE_PREPARING: usize = 3;
 
 /// Slabs of huge pages made by this process so far.
@@ -88,7 +88,7 @@ impl Slab {
         }
         let raw = raw.cast::<u8>();
         let before = raw.align_offset(HUGE_PAGE);
-        // SAFETY: the offset is below HUGE_PAGE and the mapping is longer by that than what is kept.
+        // SAFETY: `before` is below `HUGE_PAGE`, and the mapping is `len + HUGE_PAGE` bytes long.
         let start = unsafe { raw.add(before) };
         // SAFETY: the unmapped ends are whole pages of the mapping that nothing points into. The advice changes no
         // contents, and a system without huge pages uses small ones.
@@ -223,7 +223,7 @@ impl Draft {
         unsafe { std::slice::from_raw_parts_mut(slab.start.as_ptr().add(*start), *len) }
     }
 
-    /// Address for a kernel that will fill the bytes.
+    /// The address of the bytes, to pass to the kernel as the buffer of a read.
     pub fn as_mut_ptr(&mut self) -> *mut u8 {
         self.bytes_mut().as_mut_ptr()
     }

@@ -41,7 +41,7 @@ pub struct StorageStats {
     pub no_space: bool,
     /// Whether a commit is waiting for a segment.
     pub waiting_for_segment: bool,
-    /// Reads of older data handed to the device.
+    /// Device reads, for records that were no longer in memory.
     pub reads: u64,
     /// Bytes of the device reads that `reads` counts.
     pub read_bytes: u64,
@@ -83,7 +83,7 @@ impl StorageStats {
 pub struct ScrubStatus {
     /// Bytes read and verified.
     pub bytes: u64,
-    /// Sealed segments without an index yet, which a start would have to read.
+    /// Sealed segments without an index file yet, which recovery would have to read in full.
     pub unindexed_segments: u64,
     /// What is wrong with each damaged segment that is still kept.
     pub damaged_segments: Vec<String>,

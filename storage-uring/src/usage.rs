@@ -4,8 +4,8 @@
 //! rebuilds it from disk.
 //!
 //! A log needs a segment while its base is below the entry's end offset. A truncation lowers that end to the new tail
-//! and no further: truncated extents are no longer data, but the back pointers of later appends lead through them
-//! until the base passes that offset.
+//! and no further: each extent points back to its log's previous one, so reads of older records pass through the
+//! truncated extents until the base reaches that tail.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -47,7 +47,7 @@ impl LogUse {
             kept += self.bytes + u64::from(self.extents) * around;
         }
         if keeps_events {
-            // An event is at least an extent header long, which bounds the number of piece headers.
+            // Add a piece header for each event. Their number is at most `events / EXTENT_HEADER_BYTES`.
             let events = u64::from(self.event_bytes);
             kept += events + events / EXTENT_HEADER_BYTES as u64 * PIECE_HEADER_BYTES as u64;
         }
@@ -114,7 +114,7 @@ pub struct SegmentUse {
     pub is_damaged: bool,
     /// The damage may hide any log's data, so `logs` may be incomplete and the segment is never freed.
     pub(crate) hides_unknown: bool,
-    /// A rewrite found damage in needed data. It is retried after a *place* event has emptied some log.
+    /// A rewrite found damage in needed data. It is retried after any *place* event, which may have dropped that data.
     pub(crate) has_failed_rewrite: bool,
     /// The segment has records of a log that was emptied after the file was written.
     pub(crate) has_deleted_log: bool,
@@ -305,7 +305,8 @@ impl SegmentTable {
         segment.logs.retain_mut(|entry| {
             let kept = totals.kept.get(&entry.log).copied();
             let left = kept.unwrap_or_default();
-            // Records trimmed since the plan was made are no longer in `entry.bytes`.
+            // Saturating: the new file may hold records that were trimmed during the rewrite and have left
+            // `entry.bytes`.
             let gone = entry.bytes.saturating_sub(left.bytes);
             if gone > 0 {
                 on_dropped(entry.log, gone);
@@ -409,8 +410,8 @@ impl SegmentTable {
     }
 
     /// The log was truncated to `tail`. Returns the bytes that no longer count towards its size: all bytes of each
-    /// entry that reached past `tail`. How many of them remain is unknown, and truncated bytes must not make retention
-    /// by size trim older records.
+    /// entry that ended above `tail`. The surviving share is unknown, and overcounting would make the byte limit trim
+    /// too much.
     pub fn on_truncate(&mut self, log: LogId, tail: u64) -> u64 {
         let mut given_up = 0;
         self.each_of(log, |entry| {
@@ -419,7 +420,7 @@ impl SegmentTable {
                 given_up += std::mem::take(&mut entry.bytes);
                 entry.end = tail;
             }
-            // The log's entries in older segments end at lower offsets, so they are unaffected.
+            // Stop at an entry that the truncation does not reach: those in older segments end at still lower offsets.
             !reaches_below
         });
         self.held_bytes -= given_up;
@@ -438,7 +439,7 @@ impl SegmentTable {
 
     /// The log was emptied: nothing of it is needed.
     pub fn on_place(&mut self, log: LogId) {
-        // The damage that stopped a rewrite may have been in this log.
+        // Allow failed rewrites again: the damage that stopped them may have been in this log's records.
         for (seq, segment) in &mut self.segments {
             segment.has_failed_rewrite = false;
             let slot = match *seq == self.current {
@@ -520,7 +521,7 @@ mod tests {
             let kept = totals.kept.entry(log).or_default();
             (kept.bytes, kept.extents) = (bytes, 1);
         }
-        // Trimmed while the new file was being written: its bytes must not be subtracted twice.
+        // Log `b` is trimmed during the rewrite: its bytes must not be subtracted twice.
         table.set_bytes(1, 1, 0);
         let mut dropped = Vec::new();
         table.on_rewritten(1, &totals, |log, bytes| dropped.push((log, bytes)));

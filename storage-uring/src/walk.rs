@@ -1,10 +1,11 @@
 //! Reading a range of one log through its sparse index, without doing the reads itself.
 //!
-//! Starts at the newest extent of an *interval* (the extents between two index entries), walks the back pointers until
-//! the wanted offset is covered, then returns records forwards. The caller carries out the reads, synchronously or not.
+//! A *walk* starts at the newest extent of an *interval* (the extents between two index entries), follows each extent's
+//! *back pointer* to the log's previous extent until the wanted offset is covered, then returns records forwards. The
+//! caller carries out the reads, synchronously or not.
 //!
-//! Invariants: every record returned passed its own checksum, which binds log and offset; memory is bounded
-//! by one interval plus one extent.
+//! Invariants: every record returned passed its own checksum, which also covers its log id and offset; memory is
+//! bounded by one interval plus one extent.
 
 use bytes::Bytes;
 
@@ -110,7 +111,7 @@ impl ReadWalk {
         }
     }
 
-    /// A read of extents that lie close together, in one read of the device.
+    /// Like `new`, for a `Stretch`: extents that lie close enough together to be fetched in one device read.
     pub fn of_stretch(log: LogId, from: u64, max_bytes: usize, stretch: &Stretch) -> Self {
         let first = u64::from(stretch.first.position);
         let position = first / ALIGN as u64 * ALIGN as u64;
@@ -304,7 +305,7 @@ impl ReadWalk {
             ));
         }
         let mut offset = found.header.first_offset;
-        // The last record that stores a label: its position, offset and label.
+        // The last record that stores a label, which later records may share: its position, offset and label range.
         let mut holder = (usize::MAX, 0, 0..0);
         let mut is_holder_checked = false;
         while offset < end {

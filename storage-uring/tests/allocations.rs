@@ -152,11 +152,10 @@ fn an_append_allocates_nothing() {
     }
 }
 
-/// Each sleep and wake-up of the executor allocates, and a slow device causes more of them. So the best of several
-/// attempts counts.
+/// How often to measure; the best attempt counts. Each sleep and wake-up of the executor allocates, and a slow device
+/// causes more of them.
 const ATTEMPTS: usize = 10;
-/// Allocations tolerated beyond the smaller run. A log's index gains an entry every 32 KiB, and only seldom
-/// reallocates.
+/// How many more allocations the larger run may make, for example for the logs' growing offset indexes.
 const FEW: u64 = 400;
 
 /// Returns the allocations of 4,000 appends, those of 40,000, and the index entries that both added.
@@ -190,7 +189,7 @@ fn an_idle_log_takes_little_memory() {
         storage.close().await.expect("closes");
         held / i64::from(SHARDS)
     });
-    // This figure includes everything else that a core allocates.
+    // The figure for recovered logs also includes everything else that the core allocates.
     let before = held_bytes();
     let recovered = on_core(dir.path(), move |storage| async move {
         let logs: Vec<LogRef> = (0..SHARDS).map(|shard| log(&storage, shard)).collect();

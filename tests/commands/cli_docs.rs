@@ -17,7 +17,7 @@ fn read(path: impl AsRef<Path>) -> String {
     std::fs::read_to_string(in_project(path)).expect("a text file")
 }
 
-/// The pages and sources at or below `path`.
+/// The Markdown and Rust files at or below `path`.
 fn texts_below(path: PathBuf) -> Vec<PathBuf> {
     match std::fs::read_dir(&path) {
         Ok(entries) => entries
@@ -28,7 +28,7 @@ fn texts_below(path: PathBuf) -> Vec<PathBuf> {
     }
 }
 
-/// With `UPDATE_DOCS=1` the table is written instead of compared.
+/// Asserts that the text after `MARK` in `page` equals `wanted`. With `UPDATE_DOCS=1`, writes it there instead.
 fn assert_ends_with_table(page: &str, wanted: &str) {
     let text = read(page);
     let (before, table) = text.split_once(MARK).expect("the page has the mark");
@@ -182,7 +182,7 @@ fn commands_quoted_in_the_manual_and_in_messages_exist() {
             program.ends_with("felix-uring").then_some(rest)
         });
         for line in text.split("`felix-uring ").skip(1).chain(in_blocks) {
-            // The first line of the identity file, not a command.
+            // This quotes the first line of a data directory's identity file; it is not a command.
             if line.starts_with("identity VERSION") {
                 continue;
             }

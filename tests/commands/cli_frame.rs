@@ -142,7 +142,7 @@ fn valid_client_vectors_decode_to_their_messages_and_back() {
     for (at, vector) in vectors.iter().enumerate() {
         let name = vector["name"].as_str().unwrap();
         assert_eq!(json(&lines[at])["message"], vector["message"], "{name}");
-        // The `odd.` vectors can be decoded, but no encoder produces them.
+        // Skip the re-encoding check for vectors named `odd.*`: they decode, but no encoder produces those bytes.
         if !name.starts_with("odd.") {
             assert_eq!(vector["frame_hex"], encoded[at].as_str(), "{name}");
         }

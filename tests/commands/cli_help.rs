@@ -93,7 +93,7 @@ fn a_host_that_cannot_run_it_is_status_6() {
     let expected = if report["ok"] == true { 0 } else { 6 };
     assert_eq!(fine.status.code(), Some(expected), "{report}");
 
-    // procfs takes no O_DIRECT files.
+    // procfs does not support O_DIRECT, so it is unfit as a data directory on every host.
     let unfit = felix(&["check", "--data-dir", "/proc/self"]);
     assert_eq!(unfit.status.code(), Some(6), "{}", text(&unfit.stdout));
 }

@@ -27,7 +27,7 @@ fn json_lines(out: &Output) -> Vec<Value> {
         .collect()
 }
 
-/// Two logs of 300 records each, on a file system where O_DIRECT works.
+/// Creates a data directory with two logs of 300 records each, on a file system where O_DIRECT works.
 fn written() -> tempfile::TempDir {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let config = StorageConfig {
@@ -183,7 +183,7 @@ fn a_directory_without_data_is_a_usage_error() {
     assert_eq!(out.status.code(), Some(2));
 }
 
-/// Every file with its bytes.
+/// The contents of every file below `dir`, by path.
 fn snapshot(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut found = BTreeMap::new();
     let mut dirs = vec![dir.to_owned()];

@@ -1,5 +1,4 @@
-//! Configuration mistakes: each is named with its key, value, rule and remedy, all in one run,
-//! and nothing is created while checking.
+//! Tests configuration checking: one run reports every error with its key, value, rule and remedy, and creates no file.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -96,7 +95,7 @@ impl Site {
         loaded
     }
 
-    /// The text of every mistake.
+    /// Loads the configuration, which must fail, and returns the message of every error.
     fn faults(&self) -> Vec<String> {
         let errors = self.load().expect_err("refused");
         let list = errors.0.iter();
@@ -110,7 +109,7 @@ impl Site {
         .collect()
     }
 
-    /// The text of the only mistake.
+    /// Like `faults`, but asserts that there is exactly one error.
     fn only_fault(&self) -> String {
         let faults = self.faults();
         assert_eq!(faults.len(), 1, "{faults:#?}");
@@ -279,7 +278,7 @@ fn required_settings_are_asked_for() {
 
 #[test]
 fn values_that_are_wrong_together() {
-    /// What is set, the setting that is blamed, and a part of the message.
+    /// The settings to apply, the expected start of the error message, and a text that the message must contain.
     type Case = (
         &'static [(&'static str, &'static str)],
         &'static str,
@@ -606,7 +605,7 @@ fn sizes_and_times_have_units_wherever_they_are_given() {
             "stall-ms = 1500 ",
         ],
     );
-    // Rounded down to 0 seconds, this would mean "keep for ever".
+    // 500 ms must be refused: rounded down to 0 seconds, it would mean "keep for ever".
     site.set("retention-age-s", "500ms");
     assert_has(&site.only_fault(), &["500ms", "whole number"]);
 }

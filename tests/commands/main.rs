@@ -1,4 +1,4 @@
-//! The commands of the program, and the files that they read.
+//! Tests of the `felix-uring` subcommands, its configuration checks and its manual.
 #![cfg(feature = "runtime")]
 
 mod cli_certs_token;

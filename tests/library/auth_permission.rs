@@ -1,5 +1,5 @@
-//! Tests of permissions: a table of patterns, how a grant for some consumer groups narrows a grant for their stream,
-//! and the pattern matcher against a naive one.
+//! Tests permission patterns, also against a naive matcher, and *narrowing*: once a token names some consumer groups of
+//! a stream, its stream-wide grant no longer covers that stream's other groups.
 
 use std::time::Duration;
 
@@ -264,8 +264,8 @@ fn group_grants_narrow_stream_grants() {
         both.allows(Action::StreamSubscribe, &stream("s")),
         "other actions are not"
     );
-    // A grant on a group also narrows the stream's grant if its action only implies `group.consume`, or if it names the
-    // stream by a wildcard.
+    // A group grant narrows even if its action (`stream.subscribe`) only implies `group.consume`, and its stream is a
+    // wildcard.
     let implied = grant(&[on_all, "stream.subscribe:group:t1/ns/*/g"]);
     assert!(!implied.allows(Action::GroupConsume, &group("s", "h")));
     assert!(implied.allows(Action::GroupConsume, &group("s", "g")));
@@ -351,7 +351,8 @@ proptest! {
         pattern in "[ab*]{0,6}",
         prefix in "[ab]{0,4}",
     ) {
-        // If a pattern of n bytes matches any extension of the prefix, it matches one that adds at most n bytes.
+        // Trying suffixes of up to `pattern.len()` bytes suffices: if any suffix gives a match, one that short does
+        // too.
         let mut below = vec![Vec::new()];
         let mut expected = false;
         for _ in 0..pattern.len().max(1) {
@@ -420,7 +421,7 @@ fn a_remembered_token_and_its_permission_cost_well_under_a_microsecond() {
     let grant = verifier.verify(&token, "t1", 10).expect("verifies");
     let allowed = best(&mut || assert!(grant.allows(Action::StreamPublish, &stream("orders"))));
     println!("remembered check {cached:?}, permission check {allowed:?}");
-    // Generous: this is a debug build on a shared machine.
+    // The limit is 5 us rather than 1 us, because tests run unoptimised on a shared machine.
     assert!(cached < Duration::from_micros(5), "{cached:?}");
     assert!(allowed < Duration::from_micros(5), "{allowed:?}");
 }

@@ -1,4 +1,4 @@
-//! Tokens: every rule of the client protocol's token section, one bad token each.
+//! Tests token minting, verification and caching, with one invalid token for each validation rule.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! The checks every request passes allocate nothing: finding the stream, the cached token, the permission.
+//! Tests that the per-request checks do not allocate: stream lookup, cached token verification and permission check.
 
 use std::path::Path;
 use std::sync::Arc;

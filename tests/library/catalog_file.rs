@@ -1,4 +1,4 @@
-//! The catalog file: what is accepted, and every mistake with its line.
+//! Tests the catalog file's parser: valid files, and the line number and message of each kind of error.
 
 use std::path::Path;
 use std::time::Duration;
@@ -112,7 +112,7 @@ fn an_assignment_may_name_fewer_or_more_replicas_than_its_stream_has() {
     }
 }
 
-/// The lines and causes of what is wrong with the good file after one replacement.
+/// Parses `good()` with the first `from` replaced by `to`, and returns the line and message of each error.
 fn faults(from: &str, to: &str) -> Vec<(u32, String)> {
     let text = good();
     assert!(text.contains(from), "{from}");

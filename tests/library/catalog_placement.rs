@@ -1,4 +1,5 @@
-//! Placement of shards on nodes and cores, and catalog lookups: even, stable, fast, and the same on every broker.
+//! Tests that shards are placed on nodes and cores evenly and deterministically, and that catalog lookups are correct
+//! and fast.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -62,7 +63,7 @@ fn a_new_node_takes_its_share_and_moves_nothing_else() {
             moved += 1;
         }
     }
-    // One sixth of 12,000 is 2,000.
+    // The sixth node should take 2,000 of the 12,000 shards, within four standard deviations.
     assert!((1_837..=2_163).contains(&moved), "{moved}");
 }
 

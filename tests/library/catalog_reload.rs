@@ -1,4 +1,4 @@
-//! A catalog file that changes under a running broker.
+//! Tests which changes of the catalog file a running broker loads, and which it refuses.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! The library through its public items, without a broker process.
+//! Tests of the library's public API that need no broker process.
 
 mod allocator;
 mod auth_permission;

@@ -1,6 +1,7 @@
-//! Checks that each text that a case of `tests/mutations` replaces occurs exactly once in its source file.
+//! Each case in `tests/mutations` injects a bug by replacing source text. This checks that the text still occurs
+//! exactly once.
 //!
-//! Checking that a mutation is detected takes minutes, and is left to `tests/mutations/run.sh`.
+//! Checking that tests catch each bug takes minutes, and is left to `tests/mutations/run.sh`.
 
 use std::path::Path;
 
@@ -29,7 +30,7 @@ fn changes() -> Vec<Change> {
                 file: file.clone(),
                 text: text.join("\n"),
             });
-            // Skip the replacement text, whose lines may look like keywords.
+            // Skip the replacement text, so that none of its lines is parsed as a `case` or `file` line.
             let _ = lines.by_ref().find(|line| *line == ">>>");
         }
     }

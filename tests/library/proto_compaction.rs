@@ -1,5 +1,6 @@
-//! Compaction against plain models: random histories of writes with passes running through them, failed writes, refused
-//! reads, and a crash and a replay after every step. However far the log is trimmed, its replay must equal the model.
+//! Compaction against plain models: random histories of writes, interleaved with compaction passes, failed writes,
+//! refused reads, and a crash and a replay after every step. However far the log is trimmed, its replay must equal the
+//! model.
 //!
 //! `FELIX_COMPACTION_HISTORIES` is the number of histories of each kind (100 unless set),
 //! `FELIX_COMPACTION_SEED` the first seed. A failure names its seed.
@@ -206,7 +207,7 @@ impl World {
         pass.on_records(self.now, from, records);
     }
 
-    /// Starts a compaction pass if the log exceeds its bound, and performs the running pass's next steps.
+    /// Starts a compaction pass if the log is larger than `LIMITS` allow, and performs the running pass's next step.
     fn compact(&mut self) {
         if self.pass.is_none() && self.index.log_use().wants_compaction(&LIMITS) {
             let cut = self.index.begin_compaction();
@@ -311,7 +312,7 @@ impl World {
         }
     }
 
-    /// Compacts without faults or writes, until the log is within its bound.
+    /// Compacts without faults or writes, until the log is as small as `LIMITS` require.
     fn settle(&mut self) {
         for _ in 0..10_000 {
             while !self.flights.is_empty() {
@@ -402,7 +403,7 @@ fn a_put_wins_over_the_copy_of_what_it_replaces() {
     }
     let new = Lookup::Value(Bytes::from_static(b"new"));
     assert_eq!(rebuilt.get(&key, 0), new);
-    // No crash.
+    // Without a crash, the running index must arrive at the same value.
     index.applied(copy, 1, 0);
     assert_eq!(index.log_use().live_below_cut(), Some(0));
     index.applied(put, 2, 0);

@@ -1,4 +1,4 @@
-//! The in-flight table against a plain model, over every short sequence and long random ones.
+//! Checks `Slots`, the table that matches answers to requests in flight, against a plain model.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -134,7 +134,7 @@ enum Op {
 
 const TIMEOUT: Duration = Duration::from_micros(3);
 
-/// Runs the table beside a map that holds what must be in flight.
+/// Applies `ops` to a `Slots` table and to a map of the requests in flight, and checks that the two agree.
 fn run(ops: &[Op], capacity: usize) {
     let mut slots = Slots::new(capacity);
     let mut model: HashMap<CorrelationId, (usize, MonoTime)> = HashMap::new();

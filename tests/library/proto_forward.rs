@@ -84,7 +84,7 @@ fn classify(step: &Step<R>) -> Row {
     }
 }
 
-/// The table of the protocol document, extended by the rules for cache operations.
+/// Checks the step that `Forward` takes after each result of a first attempt, for publishes and cache operations.
 #[test]
 fn every_row_of_the_retry_table() {
     use ForwardKind::{Authorized, Legacy};
@@ -298,7 +298,7 @@ fn a_read_may_be_refused_after_a_lost_answer() {
     assert_eq!(classify(&step), Row::RefusedFatal);
 }
 
-/// The time for which an owner holds a request while its shard moves does not count towards the retry deadline.
+/// Up to `hold_allowance`, the time for which an owner delays its answer does not count towards the retry deadline.
 #[test]
 fn a_hold_is_not_counted_against_the_span_up_to_its_allowance() {
     for (held_ms, follows) in [(100, true), (1_900, true), (2_240, true), (2_300, false)] {

@@ -289,8 +289,8 @@ fn offsets_go_to_clients_that_read_them() {
     assert_eq!((answer.requested, answer.available), (1, 2));
 }
 
-/// A restarted leader's commit offset can be below what subscribers have already read. One that resumes there is asked
-/// to wait, and gets no cursor error.
+/// A restarted leader's commit offset can be below what subscribers have already read. A subscriber that resumes
+/// between the commit offset and the tail gets `NotShownYet`, not an error that calls its offset invalid.
 #[test]
 fn an_offset_between_commit_offset_and_tail_is_no_cursor_error() {
     let held = Readable {

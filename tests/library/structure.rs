@@ -1,6 +1,7 @@
-//! Modules, and the parts of a core, use each other only in the order that `docs/architecture.md` gives.
+//! Modules, and the submodules (*parts*) of `driver::core`, use each other only in the order that
+//! `docs/architecture.md` gives.
 //!
-//! The order is total, so any circle between parts contains an import against it.
+//! The order is total, so any dependency cycle contains an import that violates the order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -8,7 +9,7 @@ use std::path::Path;
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 const CORE: [&str; 3] = ["crate", "driver", "core"];
 
-/// The row of each module in the first table under `heading`, lowest first.
+/// Maps each module to its row in the first table under `heading`. A module may import only from earlier rows.
 fn documented_order(heading: &str) -> BTreeMap<String, usize> {
     let page = std::fs::read_to_string(Path::new(ROOT).join("docs/architecture.md")).unwrap();
     let (_, section) = page.split_once(heading).expect("the section");
@@ -36,7 +37,7 @@ fn sources(path: &Path, module: &str) -> Vec<(String, String)> {
     below.collect()
 }
 
-/// Every path of a file, in imports or elsewhere, with `{}` groups expanded. Unit tests are left out.
+/// Every Rust path in `text`, in imports or elsewhere, with `{}` groups expanded. Unit tests are left out.
 fn paths(text: &str) -> Vec<Vec<String>> {
     let lines = text.lines().take_while(|line| *line != "mod tests {");
     let code: Vec<&str> = lines.filter_map(|line| line.split("//").next()).collect();
@@ -61,7 +62,7 @@ fn paths(text: &str) -> Vec<Vec<String>> {
     paths
 }
 
-/// The absolute form of a path that is written in `module`. Both packages count as `crate`.
+/// The absolute form of a path written in `module`. `felix_uring` and `felix_uring_broker` count as `crate`.
 fn resolve<'a>(module: &[&'a str], path: &'a [String]) -> Vec<&'a str> {
     let mut full = module.to_vec();
     for segment in path {
@@ -82,7 +83,7 @@ fn place<'a>(map: &'a BTreeMap<String, usize>, path: &[&str]) -> Option<(&'a Str
         .find_map(|len| map.get_key_value(&path[1..len].join("::")))
 }
 
-/// A module's imports from its own row of the documented order or a higher one. Its own submodules are allowed.
+/// The imports of `module` from another entry in the same or a later row of `map`, except from its own submodules.
 fn map_violations(map: &BTreeMap<String, usize>, module: &str, text: &str) -> Vec<String> {
     let segments: Vec<&str> = module.split("::").collect();
     let (own, own_row) = place(map, &segments).unwrap_or_else(|| panic!("the map lacks {module}"));
@@ -100,7 +101,7 @@ fn map_violations(map: &BTreeMap<String, usize>, module: &str, text: &str) -> Ve
     found
 }
 
-/// The imports of a module from higher parts of the core. Items of the core's `mod.rs` count as the highest part.
+/// The imports of `module` from later rows of `order`. Items of `driver/core/mod.rs` count as the last row.
 fn violations(order: &BTreeMap<String, usize>, module: &str, text: &str) -> Vec<String> {
     let rank = |path: &[&str]| {
         let name = path.strip_prefix(&CORE)?.first()?;

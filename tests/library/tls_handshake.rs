@@ -308,7 +308,7 @@ fn a_renewed_certificate_is_shown_in_the_next_handshake() {
     let start = Instant::now();
     let mut watch = a.watch(start).expect("files");
     let before = shake(a.client_config(), b.server_config(), "broker-b").server_saw;
-    // The same paths, a new certificate.
+    // Overwrite broker-a's files with a renewed certificate.
     peer(
         dirs[0].path(),
         &ca,

@@ -1,4 +1,4 @@
-//! The client codec against the published vectors and against generated input.
+//! Checks the client protocol's codec against the golden vectors and against generated input.
 
 #[path = "../../fuzz/src/client_wire.rs"]
 mod fuzzed;
@@ -40,7 +40,7 @@ fn read_as_either(bytes: &[u8]) -> Vec<ReadEvent> {
     let mut events = Vec::new();
     while let Some(event) = reader.next() {
         if let ReadEvent::Frame(frame) = &event {
-            // Neither may panic, whatever the frame is.
+            // Neither decoder may panic, whatever the frame holds.
             let _ = ToBroker::decode(frame.clone());
             let _ = ToClient::decode(frame.clone());
         }

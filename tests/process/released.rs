@@ -1,4 +1,5 @@
-//! The flags, variables, metrics and status fields of released builds still exist. The load tool tests its own.
+//! Every flag, environment variable, metric and status field of an earlier release must still exist. They are listed in
+//! `tests/fixtures/interfaces.txt`. The load tool's names are checked in its own tests.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -13,7 +14,7 @@ use crate::support::brokers::Brokers;
 use crate::support::command::run;
 use crate::support::replica_set::{replicated, LATER};
 
-/// The released names that follow `prefix` in the list.
+/// The rest of each line of `interfaces.txt` that starts with `prefix`.
 fn released(prefix: &str) -> BTreeSet<String> {
     let lines = include_str!("../fixtures/interfaces.txt").lines();
     let names: BTreeSet<_> = lines
@@ -72,7 +73,7 @@ fn released_variables_exist() {
     assert_none_gone(wanted, today);
 }
 
-/// Adds the paths below `at`, like `.cores[].core`.
+/// Adds the path of every field in `value`, such as `.cores[].core`, to `fields`. `at` is the path of `value`.
 fn add_fields(at: &str, value: &Value, fields: &mut BTreeSet<String>) {
     for (key, value) in value.as_object().into_iter().flatten() {
         let path = format!("{at}.{key}");
@@ -107,7 +108,7 @@ fn released_metrics_and_status_fields_exist() {
     assert_none_gone(wanted, fields);
 }
 
-/// No released test or tool names these variants, so compiling those would not notice their removal.
+/// Stops compiling if one of these public variants is removed. No test or tool of an earlier release uses them.
 #[test]
 #[allow(deprecated)]
 fn released_core_messages_keep_their_variants() {

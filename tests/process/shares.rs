@@ -124,7 +124,7 @@ fn resident_mib(brokers: &Brokers, node: usize) -> u64 {
         >> 10
 }
 
-/// Waits until the brokers have done what they can for a client that does not read.
+/// Waits until neither broker sends any more bytes to clients.
 async fn until_still(brokers: &Brokers) {
     let sent = || [0, 1].map(|node| brokers.metric(node, "felix_client_sent_bytes_total"));
     let mut before = [-1.0; 2];
@@ -133,7 +133,7 @@ async fn until_still(brokers: &Brokers) {
     }
 }
 
-/// 64 requests for 2 MiB each, whose answers are not read at first.
+/// Leaves 64 answers of 2 MiB unread, and checks that memory stays bounded and that another tenant is still served.
 async fn unread_answers_are_bounded(node: usize, name: &str, request: impl Fn(usize) -> Value) {
     let brokers = start(&["--client-queued-bytes=16MiB"]);
     let (value, leader) = (text_of(2 * MIB), Client::connect(&brokers, 0).await);
@@ -212,8 +212,8 @@ async fn unread_pages_state_and_polls_are_bounded() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unread_answer_that_exceeds_a_share_leaves_room_to_another_tenant() {
-    // The budget for answers is 8 MiB. The client's flow-control window of 16 MiB takes the first answer, and leaves
-    // over 8 MiB of the second queued at the broker.
+    // Answers may use half of `--client-queued-bytes`, 8 MiB. The client's flow-control window of 16 MiB takes the
+    // first answer, and leaves over 8 MiB of the second queued at the broker.
     let brokers = start(&["--client-queued-bytes=16MiB"]);
     let get = json!({"type": "cache_get", "key": "k"});
     let put = |bytes| json!({"type": "cache_put", "key": "k", "value": text_of(bytes)});
@@ -327,8 +327,8 @@ async fn prefix_watches_of_a_large_cache_hold_up_no_other_tenant() {
             assert_eq!(session.stream.answers.json().await["retained_count"], 10);
         }
     });
-    // Count requests instead of timing them, since times depend on the host. If the scans ran in one turn, hardly any
-    // request would overtake them.
+    // Each watch scans the cache for its prefix. If the scans ran in one turn, hardly any request of the other tenant
+    // would be served meanwhile. Count those requests, since times depend on the host.
     let mut served = 0;
     while !watching.is_finished() {
         other.must(FIRST, shards.clone()).await;
@@ -439,8 +439,8 @@ async fn a_tenant_leaves_room_in_the_append_queue_to_another() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn beside_another_tenant_large_writes_do_not_pile_up_in_one_commit() {
-    // Each commit group is delayed by a second. One group could hold all six records, but only two may wait for the
-    // disk at once.
+    // Each commit group is delayed by a second and could hold all six records. But while another tenant is active, only
+    // two of them may wait for the disk at once, so they take three seconds.
     let brokers = start(&[
         "--commit-max-bytes=4MiB",
         "--peer-request-timeout-ms=9000",

@@ -20,8 +20,7 @@ pub const SECOND: &str = "second";
 /// The program under test.
 pub const BROKER: &str = env!("CARGO_BIN_EXE_felix-uring");
 
-/// A directory on the disk the build is on: the system's own may be in memory, where direct
-/// writes do not work everywhere.
+/// A temporary directory under Cargo's target directory. `/tmp` may be a tmpfs, which can lack direct I/O.
 pub fn scratch() -> TempDir {
     tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory")
 }
@@ -66,8 +65,8 @@ impl Brokers {
         Self { cluster, dir }
     }
 
-    /// Starts a broker on each of the first `nodes` hosts of a network. This call and all later ones must run in the
-    /// network's hub.
+    /// Starts a broker on each of the first `nodes` hosts of `net`. This call and all later ones must run inside
+    /// `Net::run` or `Net::block_on`, from where those hosts are reachable.
     pub fn start_in(net: &Net, nodes: usize, adapt: impl FnOnce(&mut ClusterSpec)) -> Self {
         Self::start_with(nodes, |spec| {
             spec.sites = net.sites();
@@ -75,7 +74,7 @@ impl Brokers {
         })
     }
 
-    /// Writes files and starts nothing.
+    /// Like `start_with`, but only writes the cluster's files and starts no broker.
     pub fn prepare_with(nodes: usize, adapt: impl FnOnce(&mut ClusterSpec)) -> Self {
         let dir = scratch();
         let mut spec = Self::spec(&dir, nodes);
@@ -122,7 +121,7 @@ impl Brokers {
         std::fs::rename(&fresh, path).expect("a rename");
     }
 
-    /// Has the other brokers dial `node` somewhere else than it listens.
+    /// Changes the internal address of `node` in the catalog, so that its peers dial `addr`. Its listener is unchanged.
     pub fn set_internal_addr(&self, node: &str, addr: std::net::SocketAddr) {
         self.edit_catalog(|catalog| {
             let nodes = catalog
@@ -144,7 +143,7 @@ impl Brokers {
         token.unwrap_or_else(|e| panic!("{e}"))
     }
 
-    /// A token of the tenant's own key with the claims of `adapt`.
+    /// A token signed with the tenant's key. It allows only publishing, unless `adapt` changes its claims.
     pub fn token_of(&self, adapt: impl FnOnce(&mut MintRequest)) -> String {
         let now_s = std::time::SystemTime::now()
             .duration_since(std::time::UNIX_EPOCH)
@@ -199,8 +198,8 @@ impl Brokers {
         }
     }
 
-    /// Waits until a node has reloaded its catalog file `count` times. Its cores get the new catalog only after the
-    /// metric has counted the reload.
+    /// Waits until a node has reloaded its catalog file `count` times. The metric rises before the cores get the new
+    /// catalog, so this also waits for each core's next status.
     pub fn wait_reloads(&self, index: usize, count: f64) {
         self.wait_metric_for(
             index,
@@ -242,7 +241,7 @@ impl Drop for Brokers {
     }
 }
 
-/// Adds up the lines of `name`; with labels given only the lines that carry them all.
+/// Sums the samples of the metric `name` in Prometheus text. If `name` has labels, only matching samples count.
 pub fn sum_of(text: &str, name: &str) -> f64 {
     let (family, labels) = match name.split_once('{') {
         None => (name, Vec::new()),

@@ -18,7 +18,7 @@ use super::brokers::Brokers;
 use super::transport::{dial, Dial};
 use super::{within, SOON};
 
-/// The protocol flags that the published client offers.
+/// The protocol flags that the `felix-client` crate offers.
 const FLAGS: u16 = 0x1FFF;
 const FEATURES: u32 = 0xFB77_FFFF;
 const FEATURES_HI: u32 = 0xF;
@@ -113,7 +113,7 @@ impl Client {
     }
 }
 
-/// The first frame of a stream.
+/// The `auth` frame, with which a client must begin each QUIC stream.
 pub fn auth(tenant: &str, token: &str) -> Bytes {
     auth_offering(tenant, token, FEATURES)
 }
@@ -299,7 +299,7 @@ impl Answers {
         }
     }
 
-    /// The body of the next frame. A debug build takes long to decode a large one.
+    /// The next frame's raw body, for large frames that a debug build would be slow to decode.
     pub async fn undecoded(&mut self) -> Bytes {
         loop {
             if let Some(ReadEvent::Frame(frame)) = self.reader.next() {
@@ -378,7 +378,7 @@ impl Events {
     }
 }
 
-/// Where a client finds its broker.
+/// The address, CA and token that a client needs to connect to one broker.
 #[derive(Clone)]
 pub struct Way {
     addr: SocketAddr,

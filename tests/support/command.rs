@@ -29,7 +29,7 @@ impl Ran {
     }
 }
 
-/// The program with these arguments, and without any setting of the caller's environment.
+/// A command that runs `felix-uring` with these arguments, and inherits no `FELIX_*` environment variable.
 pub fn felix<S: AsRef<std::ffi::OsStr>>(args: &[S]) -> Command {
     let mut command = Command::new(BROKER);
     command.args(args).stdin(Stdio::null());

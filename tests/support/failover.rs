@@ -80,11 +80,11 @@ impl CopiedShard {
         });
     }
 
-    /// Replaces a dead leader by the follower with the higher tail, and waits until it has opened the shard. Every
-    /// majority includes one of the two followers.
+    /// Replaces a dead leader by the follower with the higher tail, and waits until it has opened the shard. That
+    /// follower holds every committed record, since every majority includes one of the two followers.
     pub async fn replace(self, brokers: &Brokers, gone: usize, generation: u64) -> usize {
         let others: Vec<usize> = (0..3).filter(|node| *node != gone).collect();
-        // With a stale status the shorter replica might be chosen, which the brokers refuse.
+        // A stale `/status` could make us choose the shorter replica, which would refuse to open the shard.
         tokio::join!(
             brokers.wait_fresh_status(others[0]),
             brokers.wait_fresh_status(others[1])

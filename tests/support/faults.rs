@@ -97,7 +97,7 @@ impl Drop for SmallDisk {
     }
 }
 
-/// Mounts a small disk. If the host cannot, reports the test as skipped, or fails where mounting is required.
+/// Mounts a small disk. If the host cannot, reports the test as skipped, or fails in CI.
 pub fn small_disk(bytes: u64) -> Option<SmallDisk> {
     match SmallDisk::mount(bytes) {
         Ok(disk) => Some(disk),
@@ -111,7 +111,7 @@ pub fn small_disk(bytes: u64) -> Option<SmallDisk> {
     }
 }
 
-/// The wall clock of the processes that are started with its environment.
+/// An adjustable wall clock (libfaketime) for the processes that are started with the variables from `env`.
 pub struct WallClock {
     library: String,
     dir: tempfile::TempDir,

@@ -1,6 +1,6 @@
 //! Is a recorded history of one key linearizable?
 //!
-//! The rules of caches and counters, for the simulator's [`search`].
+//! This file models a cache key and a counter. The simulator's [`search`] looks for an order of operations that fits.
 //!
 //! A write that only the leader holds may be lost with it, but in one way only: the next leader continues from a prefix
 //! of the old leader's log. [`Call::Lose`] models such a change of leader as an operation that returns the key to an
@@ -80,8 +80,8 @@ impl Held {
 
 /// A key's state, and the earlier states to which later `Lose` operations will return it, oldest first.
 ///
-/// The search decides whether to keep a state when a write replaces it. Keeping all of them would make each order of
-/// concurrent writes a separate search state.
+/// At each write, the search branches on whether a `Lose` will return to the replaced state. Remembering all earlier
+/// states would make each order of concurrent writes a separate search state.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 struct State {
     now: Held,
@@ -120,8 +120,8 @@ impl Operation {
     }
 }
 
-/// The history in the order of sending, with as few unknown outcomes as give the same verdict: each of
-/// them may double the search.
+/// Sorts the history by send time, and drops or resolves operations of unknown outcome where that cannot change the
+/// verdict. Each one that remains may double the search.
 fn prepared(history: &[Operation]) -> Vec<Operation> {
     let first_seen = |value| {
         let saw = history

@@ -1,13 +1,13 @@
 //! Network namespaces: hosts on a switch of their own, whose links can be cut in one direction.
 //!
-//! Every host is a namespace with one interface, all of them on the bridge of one more namespace, the hub. The
-//! hub reaches every host whatever is cut between hosts, so that a test there can go on asking brokers
-//! how they are. The namespaces have no names: they live as long as the descriptors held here and the processes
-//! inside, so nothing is left behind by a test that is killed.
+//! Every host is a namespace with one interface, all of them on the bridge of one more namespace, the hub. The hub
+//! reaches every host whatever is cut between hosts, so that a test there can still query every broker's status. The
+//! namespaces have no names: they live as long as the descriptors held here and the processes inside, so nothing is
+//! left behind by a test that is killed.
 //!
-//! A cut is a wrong hardware address for the other host: packets leave and arrive nowhere, and the sender is told
-//! nothing, as when a cable or a switch fails. It needs neither packet filters nor queueing modules of
-//! the kernel. Loss and delay are the business of `udp_relay`.
+//! A cut puts a wrong MAC address for the other host into the sender's neighbour table: packets leave and arrive
+//! nowhere, and the sender is told nothing, as when a cable or a switch fails. It needs neither packet filters nor
+//! queueing modules of the kernel. Loss and delay are the business of `udp_relay`.
 //!
 //! Making namespaces takes privileges. [`Net::or_skip`] says on standard error why a test does not run; with
 //! `FELIX_NETNS=required` it fails instead.
@@ -190,7 +190,7 @@ impl Net {
 
     /// From now on nothing that `from` sends arrives at `to`; the other direction is left as it is.
     pub fn cut(&self, from: usize, to: usize) {
-        // No interface has this address.
+        // No interface has this MAC address, so packets sent to it are lost.
         self.know(from, number(to), "02:00:00:00:00:ff");
     }
 
@@ -219,7 +219,7 @@ impl Net {
         done.unwrap_or_else(|e| panic!("host {host}: {e}"));
     }
 
-    /// Brings the interface up again, without any cut towards others.
+    /// Brings a host's interface up again, and heals the cuts from that host to the others.
     pub fn plug(&self, host: usize) {
         let done = self.hosts[host].ip("link set eth0 up\n");
         // Taking the link down flushed the neighbour table.

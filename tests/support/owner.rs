@@ -30,7 +30,7 @@ pub struct ScriptedOwner {
 /// A forwarded publish that waits for its answer.
 pub struct Request {
     pub publish: ForwardPublish,
-    /// The stream of the connection it came on.
+    /// The QUIC stream on which the request arrived.
     pub stream: quinn::StreamId,
     send: Arc<tokio::sync::Mutex<quinn::SendStream>>,
 }
@@ -213,7 +213,7 @@ pub enum Asked {
 }
 
 impl Asked {
-    /// The shard it names.
+    /// The shard that the request is for.
     pub fn shard(&self) -> &ShardRef {
         match self {
             Self::Publish(request) => &request.publish.shard,
@@ -236,7 +236,7 @@ impl Asked {
         }
     }
 
-    /// Writes any bytes on the stream it came on.
+    /// Writes raw bytes on the QUIC stream on which the request arrived.
     pub async fn write(&self, bytes: impl AsRef<[u8]>) {
         let send = match self {
             Self::Publish(request) => &request.send,
@@ -246,7 +246,7 @@ impl Asked {
         let _ = send.lock().await.write_all(bytes.as_ref()).await;
     }
 
-    /// Answers with success: offset 0, a value, or a sum of one.
+    /// Answers with a fixed success: offset 0 for a publish, "value" for a get or delete, and 1 for a counter.
     pub async fn done(&self) {
         match self {
             Self::Publish(request) => request.stored_at(0).await,
@@ -277,7 +277,7 @@ impl Asked {
         self.write(bytes_of(&answer)).await;
     }
 
-    /// Names another owner.
+    /// Answers with a redirect to another owner.
     pub async fn redirect(&self, node: &str, addr: SocketAddr, generation: u64) {
         self.write(redirect_of(self.correlation(), node, addr, generation))
             .await;

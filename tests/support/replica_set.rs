@@ -65,7 +65,7 @@ impl Copy {
     }
 }
 
-/// A stream or cache of one shard with a replica on each of the first `replicas` nodes.
+/// A stream or cache of one shard, led by node 0, with `replicas` replicas.
 pub fn replicated(name: &str, replicas: u16, consistency: &str) -> ShardedSpec {
     ShardedSpec {
         replicas,
@@ -133,13 +133,13 @@ pub fn equal_replicas(brokers: &Brokers, nodes: &[usize], log: Log) -> Copy {
     first
 }
 
-/// How a node reports one log of a shard, as its leader or one of its followers.
+/// A log's entry in a node's `/status`, as leader or follower; `Null` if it is not listed.
 pub fn status_of(brokers: &Brokers, node: usize, log: Log) -> serde_json::Value {
     let status = brokers.cluster.node(node).status();
     log_in(&status.unwrap_or_else(|e| panic!("{e}")), log)
 }
 
-/// One log's part of a status. Conditions that must hold together are judged on one status.
+/// A log's entry in a `/status` that the caller has fetched, so that it can check other fields of the same snapshot.
 fn log_in(status: &serde_json::Value, log: Log) -> serde_json::Value {
     let (kind, word) = match log.kind {
         LogKind::Stream => ("stream", "stream"),
@@ -254,7 +254,7 @@ pub async fn wait_mark_past_all(brokers: &Brokers, leader: usize, log: Log, gene
     }
 }
 
-/// Gives shard 0 of a stream or cache (`kind` says which) a leader and replicas at a generation.
+/// Edits the catalog file: assigns shard 0 of the stream or cache `name` to `nodes`, leader first, at `generation`.
 pub fn assign(brokers: &Brokers, kind: &str, name: &str, generation: u64, nodes: &[usize]) {
     let id = |node: &usize| format!("node-{}", node + 1);
     brokers.edit_catalog(|catalog| {

@@ -83,7 +83,7 @@ impl UdpRelay {
         self.addr
     }
 
-    /// Changes the path for what comes from now on.
+    /// Sets the faults to apply to the datagrams that arrive from now on.
     pub fn set(&self, path: Path) {
         *self.shared.path.lock().expect("no panic") = path;
     }
@@ -93,7 +93,7 @@ impl UdpRelay {
         self.shared.change_ports.store(true, Ordering::Release);
     }
 
-    /// Datagrams passed on and dropped.
+    /// The numbers of datagrams relayed and dropped so far.
     pub fn counts(&self) -> (u64, u64) {
         let of = |count: &AtomicU64| count.load(Ordering::Relaxed);
         (of(&self.shared.relayed), of(&self.shared.dropped))

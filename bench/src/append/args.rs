@@ -148,7 +148,7 @@ impl AppendArgs {
         }
         let mut shapes = Vec::new();
         for bytes in GROUP_BYTES {
-            // A commit group of one block holds one record; larger groups hold many.
+            // Size the records so that a 4 KiB commit group holds one record, and a larger group many.
             let payload = if bytes < 8 << 10 { 3 << 10 } else { 1 << 10 };
             for shards in GROUP_SHARDS {
                 let records = bytes / payload * 3 * u64::from(self.commits_in_flight);
@@ -162,7 +162,7 @@ impl AppendArgs {
         shapes
     }
 
-    /// Rows of the table with readers at the tail.
+    /// The workloads of `--tail-reads`.
     pub(super) fn tail_shapes(&self) -> Vec<AppendBench> {
         vec![
             self.shape(1, 100, MATRIX_BATCH),
@@ -171,7 +171,7 @@ impl AppendArgs {
         ]
     }
 
-    /// Rows of the table of reads.
+    /// The workloads of `--cold-reads`.
     pub(super) fn read_shapes(&self, cpu: Option<usize>) -> Vec<ReadBench> {
         let shape = |shards, batch, read_bytes| ReadBench {
             shards,
@@ -204,7 +204,7 @@ impl AppendArgs {
             cpu,
         };
         vec![
-            // The fixed cost of a start, which is subtracted from the rows below.
+            // The baseline: its memory is subtracted from that of the other rows to get the memory per shard.
             shape(1, 0, 100),
             shape(10_000, 0, 100),
             shape(10_000, COLD_BYTES, 1024),

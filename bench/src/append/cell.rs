@@ -10,7 +10,7 @@ use anyhow::Result;
 use serde::{Deserialize, Serialize};
 use storage_uring::bench::{bench_append, AppendReport};
 
-/// When the segments written to are zeroed.
+/// When the segment files that a workload writes to are filled with zeros in preparation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FileState {
@@ -29,7 +29,7 @@ pub struct AppendCell {
     pub payload_bytes: u64,
     /// Records of one append.
     pub batch: u32,
-    /// Appends outstanding.
+    /// The most appends that are submitted but not yet durable.
     pub outstanding: u32,
     /// The size at which a commit group takes no further record.
     pub commit_max_bytes: u64,

@@ -27,9 +27,9 @@ use cell::{Bench, FileState};
 
 /// Unmeasured time before each measurement.
 const WARM_UP: Duration = Duration::from_millis(300);
-/// As large as a broker's segments are by default.
+/// The size of each file for raw writes, which equals a broker's default segment size.
 const FILE_BYTES: u64 = 64 << 20;
-/// The most raw files, and the most zeroed segments, that are prepared: 4 GiB.
+/// The most files that are prepared for raw writes, and the most spare segments: 4 GiB of each.
 const FILES_MAX: usize = 64;
 
 /// The report of `append`.

@@ -32,7 +32,7 @@ pub struct TailCell {
 /// Reads of records that are no longer in memory.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ReadCell {
-    /// Logs, written in turn and read one after the other.
+    /// The number of logs. They are written round-robin and then read one after the other.
     pub shards: u32,
     /// Records of one append.
     pub batch: u32,
@@ -44,7 +44,7 @@ pub struct ReadCell {
     pub device_read_bytes: f64,
     /// Bytes read from the device per byte of payload.
     pub amplification: f64,
-    /// Device throughput divided by that of raw reads of the same size, both with one read in flight.
+    /// Device throughput divided by that of plain file reads of the same size, both with one read in flight.
     pub ratio_to_raw: Spread,
     /// The fraction of a CPU that the core used.
     pub cpu_share: f64,

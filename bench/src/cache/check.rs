@@ -1,9 +1,9 @@
 //! Checks cache answers against the writes that were made.
 //!
 //! Each key is written by one worker, one write at a time, and its writes are numbered; a value carries its key and
-//! number. So a read that began when write `low` was answered and ended when write `high` was sent must see one of the
-//! writes from `low` to `high`, and a counter's sum after an add is known exactly. A key with a write of unknown
-//! outcome is no longer checked; answers about it are only counted.
+//! number. So if `low` is the last write answered before a read began, and `high` the last sent before it ended, the
+//! read must see one of the writes from `low` to `high`, and a counter's sum after an add is known exactly. A key with
+//! a write of unknown outcome is no longer checked; answers about it are only counted.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -39,7 +39,7 @@ impl CacheVerify {
 pub(crate) struct KeyState {
     /// Writes sent.
     issued: u64,
-    /// Writes answered: `issued`, or one less.
+    /// Writes answered: equal to `issued`, or one less while a write is in flight.
     answered: u64,
     /// Which of the last writes were deletes; the newest in the lowest bit.
     deletes: u64,
@@ -77,14 +77,14 @@ fn read_value(value: &[u8]) -> Option<(u64, u64)> {
 }
 
 impl KeyState {
-    /// The number of the write that is about to be sent.
+    /// Records a write that is about to be sent, and returns its number.
     pub(crate) fn issue(&mut self, is_delete: bool) -> u64 {
         self.issued += 1;
         self.deletes = self.deletes << 1 | u64::from(is_delete);
         self.issued
     }
 
-    /// The write was answered.
+    /// Records that the write in flight was answered.
     pub(crate) fn answer(&mut self) {
         self.answered = self.issued;
     }

@@ -15,9 +15,9 @@ use super::session::{connect, CachePlan, Reply, Session};
 use super::RunOutcome;
 use crate::meter::Latency;
 
-/// Keys read per shard after a kill: enough that some key hashes to every shard.
+/// `first_answers` reads this many keys per shard, so that very likely some key hashes to every shard.
 const KEYS_TO_MEET_A_SHARD: u64 = 16;
-/// Keys read back at once at the end.
+/// Concurrent sessions that read back or delete the keys after the load.
 const READERS: usize = 32;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,7 +79,7 @@ impl Worker {
         }
     }
 
-    /// Writes every key of its own once.
+    /// Puts a first value into each of this worker's keys.
     pub(super) async fn fill(&mut self, session: &mut Session) -> Result<()> {
         let count = self.shared.borrow().keys.len();
         for key in (self.index..count).step_by(self.workers) {
@@ -309,7 +309,7 @@ pub(super) async fn lone_gets(
     Ok(())
 }
 
-/// Reads keys of every shard until none is refused, which means that all indexes are loaded.
+/// Waits until a restarted broker serves every shard, by retrying gets for as long as they are refused.
 pub(super) async fn first_answers(plan: CachePlan, shards: u32) -> Result<()> {
     let (_endpoint, connection) = connect(&plan).await?;
     let mut session = Session::open(&plan, &connection).await?;

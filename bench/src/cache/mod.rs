@@ -1,5 +1,5 @@
-//! `cache`: a checked load of gets, puts, deletes and adds, and the latency of a single get compared with QUIC echoes.
-//! Flags select two other measurements: puts compared with publishes, and watchers.
+//! The `cache` command: runs gets, puts, deletes and counter adds, checks the answers, and compares a get's latency
+//! with bare QUIC round trips (echoes). Flags select two other measurements: puts against publishes, and watch latency.
 
 mod args;
 mod check;
@@ -159,7 +159,7 @@ fn on_own_cluster(args: &CacheArgs, plan: &CpuPlan, dir: &Path) -> Result<Descri
 }
 
 fn memory_of(cluster: &Cluster, owner: usize, rss_before_bytes: u64) -> Result<CacheMemory> {
-    // Brokers update their gauges once a second.
+    // Brokers update their gauges once a second, so wait for the next update.
     std::thread::sleep(Duration::from_millis(1500));
     let node = cluster.node(owner);
     let metrics = node.metrics()?;

@@ -1,4 +1,4 @@
-//! Finds when the owner compacts, by polling its count of copied records during the load.
+//! Finds when a cache's leader compacts, by polling its metric of the records that compaction has copied.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -24,7 +24,7 @@ use crate::report::{count, describe_host, micros, Host};
 
 const SCHEMA: &str = "felix-bench-cache-puts/1";
 
-/// One kind of request over all rounds.
+/// The results of one request type (publish, put or conditional put) over all rounds.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct OneKind {
     /// Requests acknowledged a second, over the rounds.
@@ -49,12 +49,13 @@ pub struct PutsReport {
     pub duration_s: f64,
     pub puts: OneKind,
     pub publishes: OneKind,
-    /// The put rate divided by the publish rate of the adjacent round.
+    /// The put rate divided by the publish rate of the same round.
     pub ratio: Spread,
-    /// Not measured if a connection has more requests in flight than it has keys.
+    /// Left empty if a connection has more requests in flight than keys: a put needs the version from the key's last
+    /// answer.
     #[serde(default)]
     pub conditional_puts: OneKind,
-    /// The conditional put rate divided by the put rate of the adjacent round.
+    /// The conditional put rate divided by the put rate of the same round.
     #[serde(default)]
     pub conditional_ratio: Spread,
     /// Puts read back: the newest of each key.
@@ -165,7 +166,8 @@ fn kind_of(rounds: Vec<PutsRound>) -> OneKind {
     }
 }
 
-/// Checks that every key holds the newest of its puts, and together they account for all that were acknowledged.
+/// Checks that every key holds its newest put, and that the writers' last sequence numbers add up to the `puts`
+/// acknowledged puts. Returns the number of keys found.
 async fn read_back(plan: CachePlan, run: u64, writers: u32, puts: u64) -> Result<u64> {
     let (_endpoint, connection) = connect(&plan).await?;
     let mut session = Session::open(&plan, &connection).await?;

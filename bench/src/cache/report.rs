@@ -57,11 +57,11 @@ pub struct CacheResult {
     pub put_us: LatencySummary,
     pub delete_us: LatencySummary,
     pub add_us: LatencySummary,
-    /// CPU seconds of the load generator, filling included.
+    /// CPU seconds of the load generator, including the initial put of every key.
     pub client_cpu_s: f64,
 }
 
-/// The latency of a single get, compared with QUIC echoes of its size over the same hops.
+/// The latency of a get without other load, and of bare QUIC round trips (echoes) over the same hops.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct CacheProbe {
     pub lone_get_us: LatencySummary,
@@ -73,7 +73,7 @@ pub struct CacheProbe {
     pub ratio: f64,
 }
 
-/// The memory that the keys take at the owner of shard 0.
+/// The memory that the keys take in the cluster's last broker, which by default leads every shard.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct CacheMemory {
     /// Resident bytes before the first key.
@@ -94,9 +94,9 @@ pub struct CacheMemory {
 pub struct CacheRecovery {
     /// Seconds from its start until it was ready.
     pub ready_s: f64,
-    /// Seconds from readiness to the first answered get, which waits for the whole index.
+    /// Seconds from readiness until every shard has loaded its key index and answered a get.
     pub first_answer_s: f64,
-    /// Resident bytes after that answer.
+    /// Resident bytes once every shard has answered.
     pub rss_bytes: u64,
 }
 

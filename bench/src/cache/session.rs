@@ -1,6 +1,7 @@
 //! A client stream for cache requests.
 //!
-//! It uses quinn on one tokio thread, so that the QUIC driver under test is not at both ends.
+//! It uses quinn on one tokio thread, so that the broker's own QUIC driver, which is under test, is not also the
+//! client.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +25,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// The most watches on one connection: fewer than the streams that a broker allows it by default.
 pub(crate) const WATCHES_OF_A_CONNECTION: usize = 200;
 
-/// A broker, and the keys to use there.
+/// The broker and cache to send requests to, and the prefix of the keys.
 #[derive(Clone)]
 pub(crate) struct CachePlan {
     pub broker: ReadPlan,
@@ -183,7 +184,8 @@ impl Session {
         request!(self, CounterAdd, self.name_of(key), delta: delta)
     }
 
-    /// Watches a key; from then on the answers are its changes. One watch of a connection may start at a time.
+    /// Watches a key; `answer` then returns its changes. Start a connection's watches one at a time, because each takes
+    /// the next incoming stream.
     pub(crate) async fn watch(&mut self, connection: &quinn::Connection, key: u64) -> Result<()> {
         let request = CacheWatch {
             tenant_id: self.plan.broker.names.tenant.clone(),

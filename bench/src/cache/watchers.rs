@@ -1,4 +1,4 @@
-//! `cache --watchers`: the delay from a put to its watchers, and the CPU that they cost the owner.
+//! `cache --watchers`: the delay from a put to its watchers, and the leader's CPU cost of serving them.
 //!
 //! Puts follow a schedule and delays count from when a put was due. Every watcher must see every put of
 //! its key, once and in order.
@@ -32,7 +32,7 @@ pub(super) struct WatchersReport {
     changes_per_s: u32,
     delivered: u64,
     delay_us: LatencySummary,
-    /// CPUs that the owner kept busy, puts included.
+    /// The leader's CPU seconds per second, including its work for the puts.
     owner_cpus: f64,
     owner_bytes_per_watcher: u64,
     host: Host,

@@ -1,4 +1,4 @@
-//! The connections and streams of the load generator, and what is outstanding on each.
+//! The load generator's connections and QUIC streams, and the batches in flight on each.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -44,14 +44,14 @@ pub(super) struct PublishStream {
     pub next_shard: usize,
     /// Batches in flight, in the order of their request ids.
     pub pending: VecDeque<Pending>,
-    /// The requests of this turn.
+    /// Requests that were encoded in this turn and not yet flushed.
     pub out: BytesMut,
 }
 
 impl PublishStream {
     pub(super) fn flush(&mut self, pump: &mut Pump, conn: ConnId) {
         if !self.out.is_empty() {
-            // If the send fails, the connection's close follows, and its pending batches are counted then.
+            // A failed send means that the connection is closing; `Conn::on_end` then counts the pending batches.
             let _ = pump.send(conn, self.stream, self.out.split().freeze());
         }
     }
@@ -73,19 +73,19 @@ impl PublishStream {
 pub(super) enum Phase {
     /// Closed; to be dialled at this time of the run.
     Down { dial_at_ns: u64 },
-    /// Dialled; some stream is not ready.
+    /// Dialled, but not all publish streams are open and authenticated yet.
     Starting,
     /// All streams are authenticated.
     Ready,
 }
 
-/// One connection, through its reconnects.
+/// The state of one connection of the load, which is kept across reconnects.
 pub(super) struct Conn {
     pub target: usize,
     pub endpoint: EndpointId,
     pub id: Option<ConnId>,
     pub phase: Phase,
-    /// Incremented whenever the connection closes, so that references to its earlier instance are seen to be stale.
+    /// Incremented whenever the connection closes, which invalidates every `Slot` issued before.
     pub life: u32,
     pub lanes: Vec<PublishStream>,
     pub next_lane: usize,
@@ -129,7 +129,7 @@ impl Conn {
         }
     }
 
-    /// Forgets the connection; returns how many batches were outstanding.
+    /// Marks the connection as down and schedules a redial. Returns how many batches were in flight.
     pub(super) fn on_end(&mut self, now_ns: u64, why: String) -> usize {
         self.id = None;
         self.life += 1;

@@ -1,4 +1,4 @@
-//! One load on several cores: they divide connections and rate, start together, and their reports are merged.
+//! Runs the load generator on several threads (cores), which split the connections and the rate and start together.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -8,7 +8,7 @@ use super::load::{run_core, TICK};
 use super::spec::{LoadError, LoadReport, LoadSpec, Progress};
 use crate::schedule::Pace;
 
-/// What the cores of a load share.
+/// The barrier with which the cores agree on a start time.
 pub(super) struct Cores {
     pub count: u32,
     connected: AtomicU32,
@@ -24,7 +24,7 @@ impl Cores {
         })
     }
 
-    /// The last core to connect sets the start, late enough for the others to see it in time.
+    /// Counts a core as connected. The last core sets the start two ticks ahead, so that every core sees it in time.
     pub(super) fn on_connected(&self, now: Instant) {
         if self.connected.fetch_add(1, Ordering::Relaxed) + 1 == self.count {
             self.start.get_or_init(|| now + 2 * TICK);

@@ -80,7 +80,7 @@ impl Encoder {
         out.extend_from_slice(&self.headers[shard as usize]);
         out[id_at..][..8].copy_from_slice(&request.to_be_bytes());
         if let Protocol::Idempotent(_) = self.protocol {
-            // The producer and its sequence follow the request id and the ack mode.
+            // Patch the producer id and sequence, which follow the request id (8 bytes) and the ack mode (1 byte).
             let (producer, batches) = (
                 self.run ^ u64::from(writer),
                 sequence / u64::from(self.batch),

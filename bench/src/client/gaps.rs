@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// By shard: its last progress, and its longest gap.
+/// For each shard: the time of its last successful operation, and the longest gap between two.
 #[derive(Debug, Default)]
 pub(crate) struct Gaps(Mutex<BTreeMap<u32, (Instant, Duration)>>);
 
@@ -19,7 +19,7 @@ impl Gaps {
         (*last, *longest) = (now, (now - *last).max(*longest));
     }
 
-    /// How many shards have made progress since `then`.
+    /// How many shards have had a successful operation since `then`.
     pub(crate) fn moved_since(&self, then: Instant) -> usize {
         self.lock()
             .values()

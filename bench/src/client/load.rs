@@ -1,10 +1,10 @@
-//! The load loop: one core, many connections, every batch accounted for.
+//! The load generator's event loop, which publishes batches over many connections from one thread.
 //!
-//! A turn reads what came in, sends what is due, and flushes once, so that small publishes of a turn share packets.
-//! Outcomes are only recorded in the ledger here; [`crate::verify`] checks them after the run.
+//! A turn reads answers, sends the batches that are due, and flushes once, so that small publishes of a turn share
+//! packets. Outcomes are only recorded here, in a `Ledger`; [`crate::verify`] checks them after the run.
 //!
 //! Invariants: a connection never has more than `in_flight` batches outstanding; a batch ends in exactly one of
-//! acknowledged, refused or unknown; a retry carries fresh records, so a refused record must never be found later.
+//! acknowledged, refused or unknown; a retry carries fresh records, so a refused record must never appear in a log.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -108,7 +108,7 @@ impl Load {
         let is_v4 = |socket: usize| spec.targets[socket % spec.targets.len()].addr.is_ipv4();
         let mut sockets = spec.sockets.clamp(1, spec.connections.max(1));
         if (1..spec.targets.len()).any(|target| is_v4(target) != is_v4(0)) {
-            // Each socket then serves one target, and so one address family.
+            // The targets mix IPv4 and IPv6. Rounding up gives each socket one target, and so one address family.
             sockets = sockets.next_multiple_of(spec.targets.len());
         }
         let (mut pump, dial, _) = load_pump(&spec.tls, std::iter::empty())?;
@@ -199,7 +199,7 @@ impl Load {
         }
     }
 
-    /// Nanoseconds since the run started. Before that, the value serves only to schedule dialling.
+    /// Nanoseconds since the run started or, before the start, since `born` (used only to schedule dialling).
     pub(super) fn at_ns(&self, now: Instant) -> u64 {
         let zero = self.started.unwrap_or(self.born);
         now.saturating_duration_since(zero).as_nanos() as u64
@@ -223,7 +223,7 @@ impl Load {
                 .get()
                 .map_or(tick, |start| tick.min(*start));
         };
-        // With the most batches in flight, only an answer can let the next one go, so no timer is needed.
+        // While every connection is at its `in_flight` limit, the next batch waits for an answer, not for a timer.
         let due = (!self.free.is_empty())
             .then(|| self.schedule.next_due_ns())
             .flatten();
@@ -368,7 +368,7 @@ pub fn load_pump(
     Ok((pump, dial, endpoints))
 }
 
-/// Any port of every interface.
+/// The wildcard address with port 0, so that the kernel picks the port.
 pub(crate) fn any_local(is_v4: bool) -> SocketAddr {
     match is_v4 {
         true => SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),

@@ -1,6 +1,6 @@
 //! Encodes the load generator's requests and decodes the answers, in the client protocol or that of the relay probe.
 //!
-//! Sans-IO. The load loop does not know which of the two it drives, so that both cost it the same.
+//! Sans-IO. The load loop does not know which protocol it uses, so its own overhead is the same for both.
 
 use bytes::{Buf, Bytes, BytesMut};
 use felix_uring::wire::client::messages::{
@@ -18,13 +18,13 @@ use crate::relay::frames::{self, ACK_BYTES};
 /// The kind of server and request that the load uses.
 #[derive(Debug, Clone)]
 pub enum Protocol {
-    /// Brokers, with publishes.
+    /// Plain publishes to brokers.
     Felix(FelixNames),
-    /// Brokers, with one cache put per record. [`FelixNames::stream`] names the cache, and a batch is one record.
+    /// One cache put per record, sent to brokers. [`FelixNames::stream`] names the cache, and a batch is one record.
     Puts(FelixNames),
-    /// Brokers that own the shards, with each QUIC stream acting as an idempotent producer.
+    /// Idempotent publishes, sent directly to the shards' leaders. Each QUIC stream is one producer.
     Idempotent(FelixNames),
-    /// As [`Self::Puts`], on the condition that the key has the version that the last answer gave it.
+    /// Like [`Self::Puts`], but each put is conditional on the version that the key's previous put returned.
     PutsIf(FelixNames),
     /// The relay probe.
     Relay,
@@ -121,7 +121,7 @@ impl Protocol {
         }
     }
 
-    /// Encodes a batch as two parts: the header and the payload section.
+    /// Encodes a batch as two parts: the request header, and `section` (a count, then length-prefixed records).
     pub fn publish(
         &self,
         request_id: u64,
@@ -190,7 +190,7 @@ pub(super) fn put_if(
     encode_message(&put).map_err(|error| error.to_string())
 }
 
-/// The number of keys that each writer cycles through.
+/// The number of cache keys that each writer (a QUIC stream that sends requests) cycles through.
 pub const KEYS_OF_A_WRITER: u64 = 256;
 /// The count and the length that precede the first record of a payload section.
 const SECTION_HEAD_BYTES: usize = 8;
@@ -202,7 +202,7 @@ pub fn key_of_put(writer: u32, sequence: u64) -> String {
 
 /// The `auth` message that a QUIC stream begins with.
 pub fn auth_message(names: &FelixNames, features: Features) -> Auth {
-    // Offer the same flags as the Felix client library, except ACK_OWNER: this tool does not switch to a shard's owner.
+    // Offer the Felix client library's flags, except ACK_OWNER (acks name the leader): this tool never switches broker.
     let flags = 0x1FFF & !Flags::ACK_OWNER.bits();
     Auth {
         tenant_id: names.tenant.clone(),
@@ -319,13 +319,13 @@ fn classify(answer: Answer, authenticated: &mut bool) -> Option<Response> {
             let code = error.code.as_ref().map_or("no code", |code| code.name());
             Some(broken(format!("{code}: {}", error.message)))
         }
-        // Later protocol versions may add messages; none of them answers a publish.
+        // Ignore unknown messages: later protocol versions may add some, but not as answers to a publish.
         Answer::Unknown { .. } => None,
         other => Some(broken(format!("an unexpected {}", other.type_name()))),
     }
 }
 
-/// What a refusal means for the records of its batch and for the operation.
+/// Whether a refused batch may have been written, and whether to retry it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verdict {
     /// Nothing was written; worth another attempt.

@@ -1,7 +1,7 @@
 //! Reading a shard back from a running cluster, as any subscriber would.
 //!
 //! Follows `not_leader` to the owner, subscribes from the run's first acknowledged offset, and stops at the tail that
-//! the broker reports on subscribing. All acknowledged records lie before it.
+//! the broker reports on subscribing. All acknowledged records lie below that tail.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,7 +25,7 @@ use crate::remote::{resolve, Layout};
 
 /// The read fails if the broker is silent for this long.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// The shorter timeout of a subscriber that expects a steady flow of records.
+/// Replaces `PATIENCE` in `follow_shard`, where records flow steadily and silence suggests a lost leader.
 const FOLLOW_TIMEOUT: Duration = Duration::from_millis(250);
 /// The most redirects that are followed.
 const MAX_REDIRECTS: usize = 4;
@@ -168,7 +168,8 @@ pub(crate) fn replay_shard(
     })
 }
 
-/// Reads a shard from `next` on, across changes of leader, until the run has ended and no more records arrive.
+/// Reads a shard from `next` on, across changes of leader, and notes each arrival in `gaps`. Ends once `run` is ending
+/// and records stop.
 pub(crate) fn follow_shard(
     plan: ReadPlan,
     shard: u32,

@@ -11,7 +11,7 @@ use super::protocol::{verdict, Response, Verdict};
 use super::spec::LoadError;
 use crate::relay::net;
 
-/// The most attempts of one operation.
+/// The most attempts to publish one batch.
 const MAX_ATTEMPTS: u32 = 8;
 
 impl Load {

@@ -62,12 +62,12 @@ pub struct LoadSpec {
     pub request_timeout: Duration,
     /// UDP sockets the connections share.
     pub sockets: usize,
-    /// The CPU of the core; `None` leaves it to the scheduler.
+    /// The CPU to pin the load generator's thread to; `None` leaves the choice to the scheduler.
     pub cpu: Option<usize>,
-    /// The core's scheduling priority.
+    /// The scheduling priority of the load generator's thread.
     pub share: CpuShare,
-    /// The writer id of the first publishing QUIC stream. Each round of a run continues the numbering of the one
-    /// before.
+    /// The first writer id to use. Each publishing QUIC stream puts its own id in its records, unique across a run's
+    /// rounds.
     pub first_writer: u32,
 }
 
@@ -83,13 +83,13 @@ impl LoadSpec {
 pub struct Tally {
     /// Batches acknowledged.
     pub acked: u64,
-    /// Answers that promise nothing was written.
+    /// Refusals which guarantee that the batch was not written.
     pub refusals: u64,
     /// Retries after a refusal, each with fresh records.
     pub retried: u64,
     /// Batches that failed: refused permanently, or too often.
     pub failed: u64,
-    /// Batches of unknown outcome: the connection was lost, the request timed out, or the broker said so.
+    /// Batches of unknown outcome: the connection was lost, the request timed out, or the refusal left it open.
     pub unknown: u64,
     /// Answers that arrived after their batch had timed out.
     pub late_answers: u64,
@@ -185,7 +185,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Also records the time of each acknowledgement in `gaps`.
+    /// Creates counters with which the load also records the time of each acknowledgement in `gaps`.
     pub(crate) fn with_gaps(gaps: Arc<Gaps>) -> Self {
         Self {
             gaps: Some(gaps),

@@ -8,7 +8,7 @@ use felix_uring::tls::{crypto_provider, CLIENT_ALPN};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::CertificateDer;
 
-/// Trusts the authorities of a PEM file, with the cipher order of the brokers.
+/// Builds a TLS client config that trusts the CAs in the PEM file `ca`, and orders ciphers as the brokers do.
 pub fn trust(ca: &Path) -> Result<Arc<rustls::ClientConfig>> {
     let mut roots = rustls::RootCertStore::empty();
     let certificates = CertificateDer::pem_file_iter(ca).with_context(|| {

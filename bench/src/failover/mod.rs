@@ -27,11 +27,11 @@ use operations::{Operation, Pauses};
 
 const BATCH: u32 = 10;
 const PAYLOAD_BYTES: usize = 100;
-/// With more shards, the load goes to about this many, evenly spaced.
+/// If the stream has more shards than this, the load goes to only about this many, evenly spaced.
 const LOADED_SHARDS: usize = 64;
-/// The load runs this long before a kill, and up to as long again at random.
+/// The least time that the load runs before a kill. A random delay of up to the same length is added.
 const LEAD: Duration = Duration::from_millis(500);
-/// After this long, everything that a killed broker sent has arrived.
+/// Successes within this time of a kill do not count as recovery: the killed broker may still have sent them.
 const AFTERMATH: Duration = Duration::from_millis(300);
 
 #[derive(Debug, Args)]
@@ -71,7 +71,7 @@ struct Kill {
     publisher_pause_s: f64,
     subscriber_pause_s: f64,
     operation_pause_s: BTreeMap<Operation, f64>,
-    /// Seconds until every shard was open and had an in-sync replica.
+    /// Seconds from the kill until every shard was open and had an in-sync replica.
     all_open_s: f64,
 }
 
@@ -204,7 +204,7 @@ impl FailoverRun {
             batch: BATCH,
             payload_bytes: PAYLOAD_BYTES,
             pace: self.pace,
-            // Only an upper bound: the load is stopped when the round is over.
+            // Only an upper bound: the load is stopped once the killed broker is back.
             duration: 10 * PATIENCE,
             first_writer: self.next_writer,
             ..self.destination.load_spec(self.ledger.run(), &self.plan)
@@ -260,7 +260,7 @@ impl FailoverRun {
         })
     }
 
-    /// Returns how long it took until all shards were open again.
+    /// Kills and restarts broker `victim`. Returns the time from the kill until all shards were open again.
     fn kill_and_restart(
         &mut self,
         victim: usize,

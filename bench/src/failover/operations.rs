@@ -1,6 +1,6 @@
-//! Measures the failover pause of requests other than publishes. For each kind, one client repeats the request.
+//! Measures the failover pause of requests other than publishes. For each `Operation`, one client repeats the request.
 //!
-//! They use a stream and a cache of their own, so that the verified stream holds only the load's records.
+//! These clients use their own stream and cache, so they add no records to the stream that `failover` verifies.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -25,7 +25,7 @@ use crate::tenants::kinds::request;
 
 /// The name of both the stream and the cache.
 const NAME: &str = "operations";
-/// Every value and payload, in base64.
+/// The value or payload of every request, in base64.
 const VALUE: &str = "dmFsdWU=";
 const PERIOD: Duration = Duration::from_millis(50);
 /// The timeout of a handshake or request, after which the client reconnects to the surviving broker.
@@ -115,7 +115,7 @@ impl Pauses {
         Self(Operation::ALL.map(|it| (it, Arc::default())).into())
     }
 
-    /// An operation that has not succeeded since then.
+    /// Returns an operation that has not succeeded since `then`, if there is any.
     pub(super) fn waiting_since(&self, then: Instant) -> Option<Operation> {
         let mut all = self.0.iter();
         all.find_map(|(operation, gaps)| (gaps.moved_since(then) == 0).then_some(*operation))
@@ -127,7 +127,7 @@ impl Pauses {
             .collect()
     }
 
-    /// Runs the clients until the run ends. The plan names a broker that survives.
+    /// Runs the clients until `run` ends. `plan` must name a broker that will not be killed.
     pub(super) fn measure(&self, plan: &CachePlan, run: &Progress) -> Result<()> {
         block_on(async {
             for (operation, gaps) in &self.0 {
@@ -143,7 +143,7 @@ impl Pauses {
 
 enum Outcome {
     Done,
-    /// The same broker is asked again.
+    /// The operation has not succeeded; retry it at the same broker.
     Again,
     Redirected(SocketAddr),
 }
@@ -228,8 +228,8 @@ impl OperationClient {
                 let ack = json!({"shard": 0, "group": "group", "offset": record.offset});
                 self.send("group_ack", ack).await?
             } else {
-                // The consumer group's client publishes its own records, so that it does not depend on the client that
-                // sends commits.
+                // The poll was empty. Publish more records, so that this client does not depend on the `Commit`
+                // client's.
                 let batch = json!({"payloads": vec![VALUE; BACKLOG], "ack": "per_batch"});
                 self.send("publish_batch", batch).await?
             };

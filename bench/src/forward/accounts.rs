@@ -31,7 +31,7 @@ pub(crate) fn status(addr: SocketAddr) -> Result<Value> {
     serde_json::from_str(&answer.body).context("/status is not JSON")
 }
 
-/// The sum of a metric over a broker's cores. `name` is as `/metrics` prints it; labels given must all be there.
+/// Sums a metric over all cores in the `/metrics` output `text`. `name` may select by label: `a_total{why="x"}`.
 pub fn metric(text: &str, name: &str) -> f64 {
     let (family, labels) = match name.split_once('{') {
         None => (name, ""),

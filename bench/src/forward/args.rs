@@ -194,7 +194,7 @@ struct FlagsOnly {
 }
 
 impl ForwardArgs {
-    /// Parses `flags`; all others keep their defaults.
+    /// Parses `flags`; flags that are not given keep their defaults.
     pub fn of(flags: &[&str]) -> Result<Self, clap::Error> {
         let words = std::iter::once("forward").chain(flags.iter().copied());
         Ok(FlagsOnly::try_parse_from(words)?.args)
@@ -246,7 +246,7 @@ impl ForwardArgs {
         Ok(())
     }
 
-    /// The running cluster; `more` are the addresses of `--addr` after the first.
+    /// The flags for connecting to a running cluster. `more` holds the addresses of `--addr` after the first.
     pub(super) fn remote(&self, more: &[SocketAddr]) -> RemoteArgs {
         RemoteArgs {
             addr: self.addr.iter().chain(more).copied().collect(),
@@ -268,7 +268,7 @@ impl ForwardArgs {
         })
     }
 
-    /// The brokers' `--spin-us`, which the relay probe must use too.
+    /// How long the brokers busy-poll before they sleep. The relay probe uses the same value, for fairness.
     pub fn broker_spin_us(&self) -> u64 {
         broker_spin_us(&self.serve.serve_flags)
     }

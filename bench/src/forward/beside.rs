@@ -1,5 +1,5 @@
-//! `beside`: small forwarded publishes alone, then beside batches of nearly 16 MiB that keep the same link
-//! between the same two brokers busy.
+//! The `beside` command: measures the latency of small forwarded publishes, first alone and then while batches of
+//! nearly 16 MiB saturate the same link between the two brokers.
 
 use std::io::Write;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -76,9 +76,9 @@ pub struct BesideRound {
     pub large_mb_per_s: f64,
     /// Acknowledged records of large batches, over the whole length of their load.
     pub large_records: u64,
-    /// The small publishes' latency by stage, without other load.
+    /// The small publishes' latency split into client, ingress, link and owner, without other load.
     pub alone_stages: Stages,
-    /// Their latency by stage while large batches are sent.
+    /// The same split of the small publishes' latency while large batches are sent.
     pub beside_stages: Stages,
 }
 
@@ -169,7 +169,7 @@ impl BesideRun<'_> {
     fn spec(&mut self, destination: &Destination, shard: u32) -> LoadSpec {
         let mut target = destination.targets[0].clone();
         target.shards = vec![shard];
-        // Writer ids must be unique across both loads.
+        // Records carry the id of the QUIC stream that wrote them. Give each load its own range of these ids.
         let first_writer = self.next_writer;
         self.next_writer += 16;
         LoadSpec {

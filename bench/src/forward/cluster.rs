@@ -23,7 +23,7 @@ use crate::cpu::{CpuPlan, CpuShare};
 use crate::remote::{direct_targets, Remote};
 use crate::schedule::Pace;
 
-/// The stream or cache of a cluster of our own.
+/// The name of the stream or cache in a cluster that this tool starts.
 pub(crate) const OWN_STREAM: &str = "bench";
 /// The token's lifetime, which must outlast any run.
 const TOKEN_TTL: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -44,7 +44,7 @@ pub struct Destination {
     pub shards: u32,
     /// For each shard, a key that routes to it.
     pub keys: Vec<Option<Bytes>>,
-    /// By shard, the broker that owns it, counted from 0; only of a cluster of our own.
+    /// For each shard, the index of the broker that leads it. Empty unless this tool started the cluster.
     pub owner_of: Vec<usize>,
     /// Brokers' names and admin addresses.
     pub admins: Vec<(String, SocketAddr)>,
@@ -82,7 +82,7 @@ fn oversubscribe(spec: &mut ClusterSpec, cores: usize) {
     eprintln!("felix-bench: warning: {cores} cores of a broker share fewer CPUs; the run is a test, not a measurement");
     spec.cpus.fill(Vec::new());
     spec.cores_per_node = cores;
-    // With the defaults every core would write 384 MiB of zeros before the first record.
+    // Use small segments and one spare: by default, every core writes 384 MiB of zeros at start.
     let settings = [
         ("FELIX_OVERSUBSCRIBE", "true"),
         ("FELIX_SEGMENT_BYTES", "12MiB"),
@@ -135,7 +135,7 @@ pub(crate) fn manage(cluster: &Cluster, args: &[&str]) -> Result<()> {
 }
 
 impl Destination {
-    /// Publishes to all shards through the broker of `plan`.
+    /// A destination that reaches all shards through the broker that `plan` names.
     fn through(plan: ReadPlan, shards: u32, routing: Routing) -> Self {
         Self {
             own: None,
@@ -153,7 +153,7 @@ impl Destination {
         }
     }
 
-    /// Publishes to all shards through broker `node` of a cluster that this tool started.
+    /// A destination that reaches all shards through broker `node` of a cluster that this tool started.
     pub(crate) fn of_own(cluster: Cluster, node: usize, shards: u32) -> Result<Self> {
         let mut it = Self::through(ReadPlan::of(&cluster, node)?, shards, Routing::Modulo);
         let admin = |node: &BrokerNode| (node.node_id().to_string(), node.admin_addr());
@@ -186,7 +186,8 @@ impl Destination {
 
     pub(super) fn start_placed(args: &ForwardArgs, dir: &Path, placed: &Placement) -> Result<Self> {
         let (mut spec, owners) = spec_of_own(dir, &placed.plan, args.brokers.into())?;
-        // A broker avoids the CPUs of all other entries of `spec.cpus`, so an extra entry keeps every broker off these.
+        // A broker avoids the CPUs of all other entries of `spec.cpus`, so this entry keeps all brokers off
+        // `placed.reserved`.
         spec.cpus.push(placed.reserved.clone());
         if let Some(program) = &placed.program {
             ensure!(
@@ -272,7 +273,7 @@ impl Destination {
         }
     }
 
-    /// How records are read back over the network.
+    /// The address and credentials with which records are read back over the network.
     pub fn read_plan(&self) -> ReadPlan {
         ReadPlan {
             addr: self.targets[0].addr,
@@ -282,7 +283,7 @@ impl Destination {
         }
     }
 
-    /// Fails, quoting the end of its log, if a broker that this tool started has exited.
+    /// Fails if a broker that this tool started has exited. The error quotes the end of that broker's log output.
     pub fn check_alive(&mut self) -> Result<()> {
         for node in self.own.iter_mut().flat_map(|own| own.nodes_mut()) {
             node.check_alive()?;
@@ -290,7 +291,7 @@ impl Destination {
         Ok(())
     }
 
-    /// Like [`Self::check_alive`], but only for the broker that takes the publishes: others may be stopped on purpose.
+    /// Like [`Self::check_alive`], but only for the leader of shard 0: other brokers may be stopped on purpose.
     pub fn check_leader(&mut self) -> Result<()> {
         let leader = self.owner_of.first().copied();
         if let (Some(own), Some(leader)) = (&mut self.own, leader) {
@@ -311,7 +312,7 @@ impl Destination {
         Some(own.node(owner).data_dir().to_path_buf())
     }
 
-    /// What a broker does on the path of a publish.
+    /// A broker's role in the report: `ingress`, `owner`, `both` or `idle`.
     pub fn role_of(&self, broker: usize, direct: bool) -> &'static str {
         let owns = self.owner_of.contains(&broker);
         match (owns, broker == 0 && !direct) {
@@ -323,7 +324,7 @@ impl Destination {
     }
 }
 
-/// By shard, the first key that routes to it. A stream of one shard needs none.
+/// Finds a routing key for each shard by trying `key-0`, `key-1` and so on. A stream of one shard needs no key.
 pub fn keys_for(shards: u32, routing: Routing) -> Vec<Option<Bytes>> {
     if shards <= 1 {
         return vec![None; shards as usize];

@@ -9,7 +9,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use crate::client::{run_load_on, LoadError, LoadReport, LoadSpec, Progress};
 use crate::report::count;
 
-/// The polling interval. It is long because this thread wakes on a CPU that is being measured.
+/// How often the load's progress is polled. Kept long, because each wake-up takes CPU from the measurement.
 const STEP: Duration = Duration::from_millis(20);
 const REDRAW: Duration = Duration::from_millis(200);
 

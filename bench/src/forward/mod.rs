@@ -55,12 +55,12 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 const LIMITS_DURATION: Duration = Duration::from_secs(2);
 /// The size of each file that the relay probe or the disk measurement writes.
 const PROBE_FILE_BYTES: u64 = 256 << 20;
-/// The write rate assumed for a slow disk.
+/// The write rate that `least_bytes` assumes when it estimates the disk space that a run needs.
 const SLOW_BYTES_PER_S: f64 = 100e6;
 const SLOW_COMMITS_PER_S: f64 = 100.0;
 /// The write size of the disk measurement if no broker reports its commit group size.
 const USUAL_GROUP_BYTES: u64 = 256 << 10;
-/// Durable writes in flight at once, as in a broker.
+/// The writes that the disk measurement keeps in flight: as many as a broker's commit groups.
 const GROUPS_IN_FLIGHT: usize = 2;
 
 #[deprecated(since = "0.2.0", note = "renamed to `compare_replicas`")]
@@ -203,7 +203,8 @@ fn has_retention(args: &ForwardArgs) -> bool {
     flags.any(|flag| flag.starts_with("--retention"))
 }
 
-/// The disk space that a run needs even on a slow host. A faster host writes more, which is checked during the run.
+/// The disk space that a run needs even on a slow host. A faster host writes more, so free space is also checked during
+/// the run.
 fn least_bytes(args: &ForwardArgs) -> u64 {
     let segments = u64::from(args.brokers) * u64::from(args.cores_per_broker) * SEGMENT_BYTES;
     let probes = if args.no_probe {

@@ -1,7 +1,7 @@
 //! The lower bound on the latency of a single publish: its network hops and its durable write, each measured separately
 //! between the rounds of the run.
 //!
-//! A hop is one echo of the record through the broker's own transport with both ends asleep in between; the write is
+//! A hop is one echo of the record through the broker's own transport without busy-polling at either end; the write is
 //! one O_DIRECT, O_DSYNC write of the blocks the record fills. Any further latency is the broker's overhead.
 
 use std::path::{Path, PathBuf};
@@ -15,21 +15,21 @@ use crate::meter::Spread;
 use crate::report::OneOutstanding;
 use crate::transport::{measure, ServerProcess, Shape, Side};
 
-/// Length of each of the two measurements; they are made once a round.
+/// How long the echoes, and then the writes, are measured in each round.
 const PROBE_DURATION: Duration = Duration::from_millis(500);
-/// Size of the file written over and over.
+/// The size of the file that the write measurement overwrites cyclically.
 const FILE_BYTES: u64 = 32 << 20;
 /// A commit group is written in blocks of this size, its header included.
 const BLOCK_BYTES: usize = 4096;
 /// An upper bound on the headers of a commit group and its one record.
 const GROUP_OVERHEAD_BYTES: usize = 256;
 
-/// One round of both measurements.
+/// The echo and write latencies that were measured after one round of publishes.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct PathSample {
-    /// Median of an echo.
+    /// The median round-trip time of an echo.
     pub echo_us: f64,
-    /// Median of a durable write.
+    /// The median latency of a durable write.
     pub write_us: f64,
 }
 

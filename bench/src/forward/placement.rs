@@ -30,9 +30,9 @@ pub(crate) struct Launch {
 
 pub(crate) struct Placement {
     pub plan: CpuPlan,
-    /// The load generator's CPUs, beginning with that of the plan.
+    /// The load generator's CPUs. The first is `plan.client`.
     pub load: Vec<usize>,
-    /// CPUs that a broker uses only if it has a core there.
+    /// CPUs that a broker's helper threads must avoid, unless one of that broker's cores is pinned there.
     pub reserved: Vec<usize>,
     pub program: Option<PathBuf>,
     /// Subscribers replay the stream during every other round.

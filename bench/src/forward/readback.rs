@@ -15,7 +15,8 @@ use crate::verify::{Ledger, ShardCheck, VerifyCounts};
 
 /// Bytes of payload read at once.
 pub(super) const READ_BYTES: usize = 4 << 20;
-/// Shards that are read back at once by subscribing. Their broker then reads a block once for all of them.
+/// How many shards are read back concurrently by subscribing. Shards share disk blocks, so one block read then serves
+/// several.
 const SUBSCRIBERS: usize = 16;
 
 /// Reads every shard back and checks it. The brokers must be stopped for [`Verify::Log`] and running for

@@ -1,4 +1,5 @@
-//! Subscribers that read the stream from its start, over and over, during every other round of a load.
+//! `forward --replay`: subscribers reread the stream from its start during every second round of publishing, to show
+//! how much that slows the publishers.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
@@ -40,7 +41,7 @@ impl std::fmt::Display for Replay {
     }
 }
 
-/// Runs `round` beside a replay. Returns its result and the replay's MB/s.
+/// Runs `round` while subscribers replay the stream. Returns its result and the subscribers' MB/s.
 pub(super) fn beside<T>(
     plan: &ReadPlan,
     shards: u32,

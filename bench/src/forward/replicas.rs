@@ -19,8 +19,8 @@ impl Destination {
         self.wait_caught_up(timeout)
     }
 
-    /// Waits until every leader reports no replication lag. The gauge can be a second old, so it must stay zero for
-    /// longer than that.
+    /// Waits until every leader reports no replication lag. The reported lag can be a second old, so it must stay zero
+    /// for `STABLE`.
     pub fn wait_caught_up(&self, timeout: Duration) -> Result<()> {
         let Some(own) = &self.own else {
             return Ok(());
@@ -57,7 +57,8 @@ pub fn compare_replicas(destination: &Destination) -> Result<ReplicaCounts> {
     compare(destination, false)
 }
 
-/// With retention, brokers trim at different times, so only the records that both replicas still hold are compared.
+/// Like `compare_replicas`. With `has_retention`, brokers trim at different times, so only records that both still hold
+/// are compared.
 pub(super) fn compare(destination: &Destination, has_retention: bool) -> Result<ReplicaCounts> {
     let mut counts = ReplicaCounts::default();
     let Some(own) = &destination.own else {

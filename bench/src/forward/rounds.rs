@@ -20,8 +20,8 @@ use crate::report::{Limits, Round, RunReport, RunResult};
 use crate::schedule::Pace;
 use crate::verify::Ledger;
 
-/// Sockets the connections of the load generator share, when brokers have several cores: the kernel
-/// spreads connections over a broker's cores by socket.
+/// The load generator's UDP sockets if brokers may have several cores. With one socket, and so one source port, the
+/// kernel would steer all connections to the same core.
 const SOCKETS: usize = 16;
 
 struct RelayRound {
@@ -48,7 +48,7 @@ pub(super) struct Rounds<'a> {
 }
 
 impl<'a> Rounds<'a> {
-    /// Prepares a run. Given a directory, it starts the relay probe there, unless probes are turned off.
+    /// Prepares a run. Starts the relay probe in `work_dir`, if that is given and `--no-probe` is not.
     pub(super) fn new(
         args: &'a ForwardArgs,
         placed: &'a Placement,
@@ -213,7 +213,7 @@ impl<'a> Rounds<'a> {
         Ok(())
     }
 
-    /// The outcome of each record.
+    /// Merges all rounds' ledgers, which record whether each batch was acknowledged or refused.
     pub(super) fn ledger(&self, shards: u32) -> Ledger {
         let mut all = Ledger::new(self.run, self.args.batch, shards);
         for round in &self.broker_rounds {
@@ -222,7 +222,7 @@ impl<'a> Rounds<'a> {
         all
     }
 
-    /// The largest UDP payload that the load's connections to the brokers reached.
+    /// The largest UDP payload that path MTU discovery allowed on the load's connections to the brokers.
     pub(super) fn packet_bytes(&self) -> Option<u16> {
         let rounds = self.broker_rounds.iter();
         rounds.filter_map(|round| round.meter.packet_bytes).max()
@@ -314,7 +314,8 @@ impl<'a> Rounds<'a> {
         }
         let seconds = self.args.duration.as_secs_f64() * rounds.len() as f64;
         let rates = Spread::of(rounds.iter().map(|r| r.records_per_s));
-        // Scheduling noise makes a few batches late. More than one in a thousand means that the tool did not keep up.
+        // `self_late` counts batches that the tool itself sent late. Up to one in a thousand is taken as scheduling
+        // noise.
         result.schedule_kept = result.self_late * 1000 <= tally.acked;
         result.offered_per_s = self
             .args

@@ -1,8 +1,8 @@
 //! The latency of forwarded publishes by stage, from the brokers' histograms before and after a load.
 //!
 //! The figures are estimates. Quantiles are interpolated linearly within coarse buckets, and a stage's time is its
-//! median minus that of the stage nested in it, although medians are not additive. The histograms also count concurrent
-//! large batches, which are too few to move a median much.
+//! median minus that of the stage nested in it, although medians are not additive. The histograms also count the large
+//! batches of the `beside` command, which are too few to move a median much.
 
 use std::time::Duration;
 
@@ -10,9 +10,10 @@ use anyhow::{Context, Result};
 use felix_uring::cluster::Cluster;
 use serde::{Deserialize, Serialize};
 
-/// A broker updates its metrics once a second.
+/// A wait that covers one update of a broker's metrics, which happens once a second.
 pub(super) const SETTLE: Duration = Duration::from_millis(1100);
-/// The three nested stages: a publish at the ingress, the round trip of its forward, and the forward at the owner.
+/// The histograms of the three nested stages: a publish at the ingress, its forward's round trip, and its time at the
+/// owner.
 pub(super) const INGRESS: &str = "felix_publish_ack_seconds";
 const LINK: &str = "felix_forward_round_trip_seconds";
 const OWNER: &str = "felix_peer_publish_seconds";
@@ -26,7 +27,7 @@ pub struct Stages {
     pub ingress_us: f64,
     /// Between the brokers, both ways, including the wait until each side reads the message.
     pub link_us: f64,
-    /// At the owner, until it is durable and answered.
+    /// At the owner, until the records are durable and the forward is answered.
     pub owner_us: f64,
 }
 

@@ -1,4 +1,5 @@
-//! Tail latency by stage in a run at a fixed rate, compared with raw durable writes on the same schedule.
+//! The p99 latency inside the brokers during a fixed-rate run, compared with plain durable file writes on the same
+//! schedule.
 
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -19,7 +20,7 @@ const FILE_BYTES: u64 = 64 << 20;
 /// The approximate size of the headers in a commit group of one batch.
 const HEADER_BYTES: usize = 256;
 
-/// 99th percentiles in microseconds. The brokers' include the warm-up, and are those of the slowest broker.
+/// 99th percentiles in microseconds. Those from broker metrics include the warm-up, and are the highest of any broker.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub(crate) struct Tail {
     /// From reading a publish to writing its answer.

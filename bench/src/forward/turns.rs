@@ -53,7 +53,7 @@ pub(super) fn run(
     let run_with = |launch| measure(&one_round, launch);
     let mut pairs = Vec::new();
     for nth in 1..=args.rounds {
-        // Each program goes first in every other pair: a run leaves the file system work that slows the next.
+        // Alternate which program goes first, because a run leaves background file system work that slows the next run.
         let pair = match nth % 2 {
             1 => Pair {
                 baseline: run_with(&baseline)?,

@@ -1,4 +1,4 @@
-//! What a hop costs without QUIC and without any code of the broker: the kernel's UDP, and the cipher.
+//! Measures the unavoidable CPU cost of a network hop, without QUIC or broker code: kernel UDP, and encryption.
 
 use std::io;
 use std::net::UdpSocket;
@@ -13,10 +13,10 @@ use crate::sys::os_result;
 
 /// The UDP payload of an Ethernet frame.
 pub(super) const PACKET_BYTES: usize = 1472;
-/// As many packets as one system call can send.
+/// The size of a batch: as many packets as one system call can send with UDP segmentation offload.
 const BATCH_BYTES: usize = 44 * PACKET_BYTES;
 
-/// CPU seconds of the calling thread for 10^9 bytes, where `step` handles one batch.
+/// Repeats `step`, which handles `BATCH_BYTES`, and returns this thread's CPU seconds per 10^9 bytes.
 fn cpu_s_per_gb(duration: Duration, mut step: impl FnMut() -> Result<()>) -> Result<f64> {
     let (end, cpu_before, mut bytes) = (Instant::now() + duration, thread_cpu_seconds(), 0);
     while bytes == 0 || Instant::now() < end {
@@ -33,7 +33,7 @@ fn set_udp_option(socket: &UdpSocket, option: libc::c_int, value: libc::c_int) -
     os_result(unsafe { libc::setsockopt(fd, libc::SOL_UDP, option, value, len) })
 }
 
-/// Sending and receiving over loopback, with segmentation and receive offload.
+/// CPU seconds per GB to send and receive over loopback, with segmentation and receive offload.
 pub(super) fn udp(duration: Duration) -> Result<f64> {
     let (sender, receiver) = (
         UdpSocket::bind("127.0.0.1:0")?,
@@ -54,11 +54,11 @@ pub(super) fn udp(duration: Duration) -> Result<f64> {
     })
 }
 
-/// Sealing and opening each packet with AES-128-GCM.
+/// CPU seconds per GB to encrypt and decrypt each packet with AES-128-GCM.
 pub(super) fn cipher(duration: Duration) -> Result<f64> {
     let failed = |_| anyhow!("the cipher refused its own packet");
     let key = LessSafeKey::new(UnboundKey::new(&AES_128_GCM, &[7; 16]).map_err(failed)?);
-    // Nothing leaves this function, so one nonce will do.
+    // Reusing one nonce is harmless here, because no ciphertext leaves this function.
     let nonce = || Nonce::assume_unique_for_key([0; 12]);
     let mut batch = vec![0x5a; BATCH_BYTES];
     cpu_s_per_gb(duration, || {

@@ -1,4 +1,5 @@
-//! The host's limits: the disk's durable writes, and the CPU cost of a hop with QUIC and without it.
+//! The `limits` command: measures this host's rate of durable writes, and the CPU cost of a network hop with and
+//! without QUIC.
 
 mod bare;
 
@@ -21,7 +22,7 @@ use crate::units::{parse_bytes, parse_duration};
 
 /// Durable writes in flight at once, as in a broker.
 const DEPTH: usize = 2;
-/// Size of the file written over and over.
+/// The size of the file that the disk measurement overwrites cyclically.
 const FILE_BYTES: u64 = 256 << 20;
 
 /// Flags of `limits`.
@@ -55,9 +56,9 @@ pub struct LimitsReport {
     pub schema: String,
     /// Size of a durable write.
     pub disk_write_bytes: u64,
-    /// Durable writes of that size, two at once, in 10^6 bytes a second.
+    /// Throughput of durable writes of `disk_write_bytes`, two at once, in 10^6 bytes a second.
     pub disk_append_mb_per_s: f64,
-    /// Those writes a second.
+    /// Durable writes of `disk_write_bytes` completed per second.
     pub disk_writes_per_s: f64,
     /// Mean latency of a write, with two in flight.
     pub disk_write_mean_us: f64,
@@ -65,7 +66,7 @@ pub struct LimitsReport {
     pub disk_single_4k_us: f64,
     /// CPU seconds per 10^9 bytes over one QUIC hop, both ends together.
     pub quic_cpu_s_per_gb: f64,
-    /// Rate of that hop.
+    /// Throughput of one QUIC hop, in 10^6 bytes a second.
     pub quic_mb_per_s: f64,
     /// The number of CPUs that the throughput bounds assume.
     pub cpus: u64,
@@ -75,7 +76,7 @@ pub struct LimitsReport {
     pub forward_bound_mb_per_s: f64,
 }
 
-/// What `limits` saves. The costs are CPU seconds of both ends per 10^9 bytes.
+/// The JSON output of `limits`. The UDP and cipher costs are CPU seconds of both ends per 10^9 bytes.
 #[derive(Serialize)]
 struct FullReport {
     #[serde(flatten)]
@@ -94,7 +95,7 @@ pub struct HopCost {
     pub mb_per_s: f64,
 }
 
-/// Measures the disk under a directory.
+/// Measures durable writes to a temporary file in `dir`.
 pub fn disk(dir: &Path, write_bytes: u64, depth: usize, duration: Duration) -> Result<DiskRate> {
     let path = dir.join("disk-probe");
     let rate = measure_disk(&path, FILE_BYTES, write_bytes as usize, depth, duration);

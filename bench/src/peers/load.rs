@@ -1,5 +1,5 @@
-//! A closed-loop load over TCP, with the same records and measurements as `forward`. Each turn makes one write per
-//! connection.
+//! A closed-loop load on a Redis or NATS server, with the same records and measurements as the `forward` command. Each
+//! pass of the loop makes one TCP write per connection.
 
 use std::collections::VecDeque;
 use std::io::{ErrorKind, Read, Write};
@@ -79,7 +79,7 @@ impl Connection {
     }
 }
 
-/// Counts the records in the first `streams` streams, creating them where the server needs that.
+/// Counts the records in the first `streams` streams. On NATS, the request also creates a missing stream.
 pub(super) fn stored(peer: Peer, addr: SocketAddr, streams: u32, timeout: Duration) -> Result<u64> {
     let mut conn = Connection::open(peer, addr, usize::MAX)?;
     let mut length_of = |stream| {
@@ -114,7 +114,7 @@ pub(super) fn run(server: &Server, args: &ForwardArgs) -> Result<Sample> {
         u64::from(args.batch),
         RecordMaker::new(random_u64(), args.payload_bytes as usize),
     );
-    // Creates the streams.
+    // Called only for its side effect: it creates the streams on NATS.
     stored(server.peer, server.addr, args.shards, args.request_timeout)?;
     let mut streams = (0..args.shards as usize).cycle();
     let (mut writers, mut sockets) = (Vec::new(), Vec::new());
@@ -185,8 +185,8 @@ pub(super) fn run(server: &Server, args: &ForwardArgs) -> Result<Sample> {
     let acked: u64 = writers.iter().map(|writer| writer.acked).sum();
     let (mut records, mut seconds, mut latency) =
         (meter.records(), meter.seconds(), meter.latency().clone());
-    // NATS acknowledges a long queue in bursts, which the measured time can miss. In that case measure the whole run,
-    // warm-up included.
+    // NATS acknowledges a long queue in rare bursts, which can fall outside the measured time. So if there are no
+    // samples, or the median latency exceeds a tenth of that time, measure the whole run, warm-up included.
     if latency.count() == 0 || latency.at(0.5) / 1e6 > seconds / 10.0 {
         (records, seconds) = (acked, start.elapsed().as_secs_f64());
         cpu = vec![cpu_at_start, cpu_now()];

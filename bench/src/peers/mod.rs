@@ -1,4 +1,4 @@
-//! `peers`: the same durable publishes to Redis Streams, NATS JetStream and this broker, in turns.
+//! The `peers` command: compares durable publishes to Redis Streams, NATS JetStream and this broker, run in turn.
 
 mod load;
 mod protocol;

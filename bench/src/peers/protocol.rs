@@ -17,7 +17,7 @@ pub(super) enum Incoming<'a> {
 }
 
 impl Peer {
-    /// What a connection sends first.
+    /// The handshake of connection number `conn`. On NATS it subscribes to the subject for replies.
     pub(super) fn hello(self, conn: usize) -> String {
         match self {
             Self::Redis => String::new(),
@@ -25,7 +25,7 @@ impl Peer {
         }
     }
 
-    /// What precedes a record; CRLF follows it.
+    /// The part of an append request that precedes a record of `bytes` bytes. The caller adds the record and CRLF.
     pub(super) fn append_header(self, conn: usize, stream: u32, bytes: usize) -> String {
         let name = format!("s{stream}");
         match self {
@@ -37,7 +37,8 @@ impl Peer {
         }
     }
 
-    /// Asks for a stream's length. Creating a JetStream stream is idempotent and replies with its state.
+    /// The request for a stream's length. On NATS it is a create request, which is idempotent and returns the stream's
+    /// state.
     pub(super) fn length_request(self, conn: usize, stream: u32) -> String {
         let config = format!(r#"{{"name":"s{stream}","subjects":["s{stream}"],"storage":"file"}}"#);
         match self {

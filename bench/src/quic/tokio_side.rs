@@ -1,7 +1,8 @@
-//! The transport probe over tokio and quinn, for comparison with `felix_uring::driver::quic::probe`.
+//! QUIC bulk, echo and handshake benchmarks over tokio and quinn, for comparison with
+//! `felix_uring::driver::quic::probe`.
 //!
-//! Same certificate, cipher order, transport settings, message shapes and reports; one current-thread runtime, as that
-//! probe runs on one core.
+//! Both use the same certificate, cipher order, transport settings, messages and reports. The runtime here has one
+//! thread, because that module runs on one core.
 
 use std::collections::VecDeque;
 use std::net::{SocketAddr, UdpSocket};
@@ -17,7 +18,7 @@ use felix_uring::driver::quic::probe::{
 use felix_uring::driver::quic::{ConnStats, TransportSettings};
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 
-/// Runs a future on a runtime of this thread. It may call `spawn_local`.
+/// Runs `future`, which may call `spawn_local`, on a new current-thread tokio runtime.
 pub fn block_on<T>(future: impl std::future::Future<Output = Result<T>>) -> Result<T> {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -39,8 +40,8 @@ pub(crate) fn block_on_cpu<T: Send>(
         .map_err(|_| anyhow::anyhow!("the load generator panicked"))?
 }
 
-/// By default quinn advertises a UDP payload limit of 1472 bytes. This raises it, but to 4096 at most: at 6550 and 8952
-/// quinn measured less than half as fast.
+/// Creates an endpoint whose UDP payload limit is raised from quinn's default of 1472 bytes to at most 4096. With
+/// limits of 6550 and 8952 bytes, quinn measured less than half as fast.
 fn endpoint(socket: UdpSocket, settings: &TransportSettings) -> Result<quinn::Endpoint> {
     let mut config = quinn::EndpointConfig::default();
     config
@@ -221,7 +222,7 @@ impl Client {
         })
     }
 
-    /// Connects and closes, one after the other.
+    /// Measures handshakes: opens and closes one connection after another for `duration`.
     pub async fn handshakes(&self, duration: Duration) -> Result<ProbeReport> {
         let span = Span::start();
         let end = Instant::now() + duration;

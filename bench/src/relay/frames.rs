@@ -8,7 +8,7 @@ use bytes::Bytes;
 pub const HEADER_BYTES: usize = 12;
 /// Length of an answer.
 pub const ACK_BYTES: usize = 16;
-/// Longest body the owner takes; as large as a client's frame.
+/// The longest body that the relay probe accepts, which equals a broker's limit on client frames.
 pub const MAX_BODY_BYTES: u32 = 16 << 20;
 
 pub(crate) fn header(body_bytes: usize, id: u64) -> Bytes {

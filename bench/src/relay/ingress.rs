@@ -1,4 +1,5 @@
-//! The relay's ingress: copies bytes from stream to stream, both ways, and looks at none of them.
+//! The relay probe's stand-in for a forwarding broker: copies bytes both ways between clients and the probe's owner,
+//! unparsed.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;

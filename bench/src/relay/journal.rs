@@ -1,7 +1,7 @@
-//! The relay owner's disk: group commit and nothing else.
+//! The relay probe's storage: group commit to a single file.
 //!
 //! Bytes that arrive while earlier groups are in flight form the next group. Answers are released in order, once their
-//! bytes are durable. The same policy as the broker's storage, without records, logs, shards, segments or recovery.
+//! bytes are durable. This is the policy of the broker's storage, without records, logs, shards, segments or recovery.
 
 use std::collections::VecDeque;
 use std::io;

@@ -1,4 +1,4 @@
-//! Network set-up that the relay's processes share: certificates, sockets and the QUIC driver.
+//! Network set-up that the relay probe's processes share: certificates, sockets and the QUIC driver.
 
 use std::future::poll_fn;
 use std::net::{SocketAddr, UdpSocket};
@@ -116,7 +116,7 @@ pub(crate) fn pump() -> Result<Pump> {
     Ok(Pump::new(PumpConfig::new(0, 1, SharedKeys::generate()))?)
 }
 
-/// Binds the way a broker's core does.
+/// Binds a UDP socket with `SO_REUSEPORT`, as a broker's core does.
 pub(crate) fn bind(addr: SocketAddr) -> Result<UdpSocket> {
     bind_reuseport(addr, 1)
         .with_context(|| format!("cannot bind {addr}"))?
@@ -124,7 +124,7 @@ pub(crate) fn bind(addr: SocketAddr) -> Result<UdpSocket> {
         .context("no socket was bound")
 }
 
-/// A QUIC driver that listens at `addr`, and the address that it was given.
+/// Returns a QUIC driver that listens at `addr`, and the bound address with its actual port.
 pub(crate) fn listen(addr: SocketAddr, server: ServerSetup) -> Result<(Pump, SocketAddr)> {
     let (mut pump, socket) = (pump()?, bind(addr)?);
     let addr = socket.local_addr()?;
@@ -132,7 +132,8 @@ pub(crate) fn listen(addr: SocketAddr, server: ServerSetup) -> Result<(Pump, Soc
     Ok((pump, addr))
 }
 
-/// Connects to owner processes. Call it before [`announce`], because it discards the events of other connections.
+/// Connects to the relay's owner processes. It discards other connections' events, so call it before [`announce`] lets
+/// clients in.
 pub(crate) async fn dial(
     pump: &mut Pump,
     tls: &PeerTls,
@@ -201,7 +202,7 @@ pub(crate) async fn wait(
 /// The longest sleep of a probe's server.
 pub(crate) const TICK: Duration = Duration::from_millis(100);
 
-/// Tells the parent that the process serves, and where.
+/// Tells the parent process that this one is ready, by atomically writing `addr` to the file `path`.
 pub(crate) fn announce(path: &Path, addr: SocketAddr) -> Result<()> {
     let staged = path.with_extension("tmp");
     std::fs::write(&staged, addr.to_string())?;

@@ -1,4 +1,5 @@
-//! The relay's owner: reads batches, checksums them, makes them durable, answers.
+//! The relay probe's stand-in for a shard's leader (its *owner*): reads batches, checksums them, makes them durable,
+//! answers.
 //!
 //! With replicas, which are further owner processes, it sends them every durable batch and can wait for the first
 //! acknowledgement before it answers. That gives the hops of a replicated publish without the replication protocol.
@@ -22,7 +23,7 @@ use super::net::{self, End, TlsFiles, OWNER_ID};
 use crate::client::{Response, ResponseDecoder};
 use crate::cpu::on_executor;
 
-/// As large as the broker's commit group.
+/// The most bytes in one durable write, as in a broker's commit group.
 const GROUP_BYTES: usize = 1 << 20;
 /// Durable writes in flight at once, as in a broker.
 const GROUPS_IN_FLIGHT: usize = 2;
@@ -112,7 +113,7 @@ struct Replica {
     answers: ResponseDecoder,
 }
 
-/// Where an answer goes.
+/// A batch's pending acknowledgement, and the stream to send it on.
 struct Answer {
     to: End,
     id: u64,
@@ -128,7 +129,7 @@ struct PartialBatch {
     header_filled: usize,
     body_left: usize,
     crc: u32,
-    /// What arrived of the body, for the replicas.
+    /// The chunks of the body received so far, kept to be sent to the replicas.
     kept: Vec<Bytes>,
 }
 

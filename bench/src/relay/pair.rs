@@ -1,4 +1,4 @@
-//! Starts the relay's processes: the ingress, the owner and any replicas.
+//! Starts the relay probe's processes, which stand in for the ingress, the owner and any followers.
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
@@ -12,7 +12,7 @@ use felix_uring::ids::NodeId;
 use super::net::{INGRESS_ID, OWNER_ID};
 use crate::cpu::process_cpu_seconds_of;
 
-/// The start-up timeout. Most of a start is spent pre-writing the journal.
+/// The start-up timeout. An owner spends most of its start filling its data file with zeros.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The CPUs of the relay's processes, and their settings for acknowledging and polling.
@@ -103,7 +103,7 @@ impl RelayPair {
         [self.ingress.as_ref().map_or(0.0, of), of(&self.owner)]
     }
 
-    /// Fails, quoting the end of its log, if one of the processes has exited.
+    /// Fails if one of the processes has exited. The error quotes the end of that process's output.
     pub fn check_alive(&mut self) -> Result<()> {
         let ingress = self.ingress.as_mut().map(|child| ("ingress", child));
         let replicas = self.replicas.iter_mut().map(|child| ("replica", child));
@@ -166,7 +166,7 @@ impl Starter<'_> {
 /// Runs this program with `args`, logging to `home/log`, and waits until it writes its address to `home/ready`.
 pub(crate) fn start_server(args: Vec<OsString>, home: &Path) -> Result<(ChildProcess, SocketAddr)> {
     let ready = home.join("ready");
-    // An earlier server in this directory leaves its address behind.
+    // Remove the address file of an earlier server, which would be mistaken for this server's.
     if ready.exists() {
         std::fs::remove_file(&ready)?;
     }

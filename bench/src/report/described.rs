@@ -1,4 +1,4 @@
-//! A report, extended by the settings and status that the brokers give.
+//! Wraps a benchmark report with the brokers' settings and versions, read from their `/status`.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -67,7 +67,7 @@ pub(crate) struct Described<R> {
     /// For a run with `--replay`: how subscribers that reread the stream affected the publishers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replay: Option<crate::forward::Replay>,
-    /// Fields that could not be found out. Numbers among them are 0.
+    /// The paths of report fields whose value could not be determined. Such a field is 0 if it is numeric.
     pub unknown: Vec<&'static str>,
 }
 
@@ -83,7 +83,7 @@ impl<R> Described<R> {
         }
     }
 
-    /// The report's own text, followed by the brokers and what is unknown.
+    /// Formats the inner report with `own`, then adds the optional measurements, the brokers and the unknown fields.
     pub(crate) fn render(&self, own: impl Fn(&R) -> String) -> String {
         let mut out = own(&self.report) + "\n";
         if let Some(replay) = self.replay {

@@ -10,7 +10,7 @@ use procfs::{CpuInfo, Current, Meminfo};
 use super::model::Host;
 use crate::cpu::{usable_cpus, CpuPlan};
 
-/// Describes this machine; what cannot be found out stays empty.
+/// Describes this host. A field that cannot be determined stays empty.
 pub fn describe_host(data_dir: &Path, plan: &CpuPlan) -> Host {
     let mut placement = plan.brokers.clone();
     placement.push(vec![plan.client]);

@@ -117,19 +117,19 @@ pub struct RunResult {
     pub failed: u64,
     /// Records of unknown outcome, warm-up included.
     pub unknown: u64,
-    /// Records that were refused and sent again as fresh ones.
+    /// Records of refused batches that were retried. A retry carries new record ids.
     pub retried: u64,
-    /// Records a second that fell due; null for a closed loop.
+    /// Records a second that the open loop's schedule called for; null for a closed loop.
     pub offered_per_s: Option<f64>,
-    /// Records due and never sent, because too many answers were outstanding.
+    /// Scheduled records that were never sent, because the limit of batches in flight held them back.
     pub unsent: u64,
-    /// Whether the tool itself kept the schedule.
+    /// Whether the load generator kept up: `self_late` is at most one in a thousand acknowledged batches.
     pub schedule_kept: bool,
     /// Batches that the tool sent over a millisecond late although it was below its limit of batches in flight.
     pub self_late: u64,
     /// The longest such delay.
     pub self_late_max_us: f64,
-    /// Latency of a batch: from the moment it was due.
+    /// Latency of a batch, from its scheduled send time (in a closed loop, its actual one) to its acknowledgement.
     pub latency_us: LatencySummary,
     /// Records sent to each shard, warm-up included.
     pub per_shard: Vec<u64>,
@@ -216,7 +216,7 @@ pub struct Limits {
 pub struct OneOutstanding {
     /// Median latency of a publish, over the rounds.
     pub p50_us: Spread,
-    /// Network hops of its path.
+    /// Network hops of a publish: 1 if direct, 2 if forwarded.
     pub hops: u64,
     /// Median round-trip time of a message of the record's size, with both ends sleeping while they wait.
     pub echo_p50_us: Spread,
@@ -245,9 +245,9 @@ pub struct Host {
     pub data_dir: String,
     /// The commit that the tool was built from.
     pub commit: String,
-    /// Start of the run, UTC.
+    /// When this description was taken, in UTC. For most commands that is at the end of the run.
     pub started_at: String,
-    /// CPUs of the brokers, and of the load generator last.
+    /// The CPUs of each broker; the last entry holds those of the load generator.
     pub placement: Vec<Vec<usize>>,
     /// Whether this is an optimised build.
     pub optimised: bool,

@@ -32,7 +32,7 @@ pub fn write_json(path: &Path, report: &impl Serialize) -> Result<()> {
         .with_context(|| format!("{} cannot be written", path.display()))
 }
 
-/// The directory of recorded runs of today, this host and this commit.
+/// The directory in which `--record` keeps reports: `bench/runs/DATE-HOST-COMMIT`.
 pub fn record_dir() -> PathBuf {
     let day: String = utc_now().chars().take(10).collect();
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();

@@ -26,7 +26,7 @@ impl Row {
         self.cell(heading, width, format!("{value:.decimals$}"))
     }
 
-    /// The first row of a table is preceded by the headings.
+    /// Formats the row, with the line of headings above it if `is_first`.
     pub(crate) fn render(&self, is_first: bool) -> String {
         match is_first {
             true => format!("{}\n{}", self.headings.join(" "), self.cells.join(" ")),

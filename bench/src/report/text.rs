@@ -6,7 +6,7 @@ use super::model::RunReport;
 use super::Row;
 use crate::meter::{LatencySummary, Spread};
 
-/// With more shards than this, the text gives only the least and the most records of a shard.
+/// With more shards than this, the text gives only the lowest and highest per-shard record count.
 const LISTED_SHARDS: usize = 16;
 
 /// Formats the report as text.
@@ -205,7 +205,7 @@ fn write_verify(out: &mut String, report: &RunReport) -> std::fmt::Result {
     Ok(())
 }
 
-/// `p50 1.2 ms  p90 ...`
+/// Formats the percentiles on one line, as `p50 1.20 ms p90 ...`.
 pub fn percentiles(l: &LatencySummary) -> String {
     format!(
         "p50 {}  p90 {}  p99 {}  p99.9 {}  p99.99 {}  max {}",
@@ -218,7 +218,7 @@ pub fn percentiles(l: &LatencySummary) -> String {
     )
 }
 
-/// A time with a unit that suits it.
+/// Formats a number of microseconds in us, ms or s, depending on its size.
 pub fn micros(us: f64) -> String {
     match us {
         us if us < 1_000.0 => format!("{us:.0} us"),

@@ -47,7 +47,8 @@ pub(super) struct DeliveryCheck {
 }
 
 impl DeliveryCheck {
-    /// On a shared stream the records of others are skipped, and damage shows as a missing record.
+    /// With `is_shared` (other clients also publish), unrecognised records are skipped, so a corrupt record counts as
+    /// missing.
     pub(super) fn new(is_shared: bool) -> Self {
         Self {
             is_shared,
@@ -55,7 +56,7 @@ impl DeliveryCheck {
         }
     }
 
-    /// The number of records that the subscriber has received or skipped.
+    /// The next expected sequence number: every earlier record was received or counted as missing.
     pub(super) fn position(&self) -> u64 {
         self.next_sequence
     }

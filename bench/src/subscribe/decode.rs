@@ -1,4 +1,4 @@
-//! Decodes what a subscriber receives: a broker's event stream, or the frames of the fan-out probe.
+//! Decodes what a subscriber receives: a broker's event stream, or the frames of the fan-out probe (a baseline server).
 //!
 //! Sans-IO, so that both formats share the load generator's receive path.
 
@@ -32,7 +32,7 @@ pub(super) enum EventDecoder {
 }
 
 impl EventDecoder {
-    /// An event stream of a broker.
+    /// A decoder for a broker's event stream.
     pub(super) fn felix() -> Self {
         Self::Felix(FrameReader::new(ReadLimits::AUTHENTICATED))
     }

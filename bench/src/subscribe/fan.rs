@@ -1,8 +1,8 @@
-//! The load: one publisher, many subscribers, one core, every delivery checked.
+//! The load of the `subscribe` command: one thread runs a publisher and many subscribers, and checks every delivery.
 //!
-//! A turn reads what came in, publishes what may be published, and flushes once. A batch is in flight until every
-//! subscriber has it, and batches in flight are limited. So delivery sets the pace, for a broker and for the fan-out
-//! probe alike.
+//! A turn reads input, publishes further batches, and flushes once. A batch is in flight until every subscriber has it,
+//! and batches in flight are limited. So delivery sets the pace, for a broker and for the fan-out probe (a baseline
+//! server without broker logic) alike.
 //!
 //! Invariants: nothing is published before every subscriber is subscribed; a batch's latency is counted once for each
 //! subscriber, from sending it to the arrival of its last record.
@@ -82,7 +82,7 @@ pub(super) struct Fan {
     /// The number of connections whose streams are all authenticated.
     ready: usize,
     publisher: Option<End>,
-    /// Each connection's first stream, and further streams until they are authenticated.
+    /// Answer decoders: for each connection's first stream, and for its other streams until they are authenticated.
     pub(super) decoders: HashMap<End, ResponseDecoder>,
     /// Subscribe requests in flight.
     pub(super) subscribing: HashMap<End, FrameReader>,

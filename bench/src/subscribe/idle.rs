@@ -53,7 +53,7 @@ pub(super) fn measure(
     plan: &CpuPlan,
     dir: &Path,
 ) -> Result<IdleReport> {
-    // One more for the publisher.
+    // Allow one extra connection, for the publisher.
     let most_connections = format!("--max-connections={}", connections.saturating_add(1));
     let most_subscriptions = format!("--max-subscriptions={subscriptions}");
     let flags = [most_connections.as_str(), most_subscriptions.as_str()];

@@ -52,7 +52,7 @@ pub fn run_subscribe(args: &SubscribeArgs, out: &mut dyn Write) -> Result<Exit, 
     finish(args, &report, out)
 }
 
-/// The command with `--addr`. Subscriptions are not forwarded, so all connections go to the shard's owner.
+/// Runs `subscribe` on the cluster at `--addr`. Subscriptions are not forwarded, so it connects to shard 0's owner.
 pub(crate) fn run_subscribe_on(
     args: &SubscribeArgs,
     remote: &RemoteArgs,
@@ -134,7 +134,7 @@ fn spec_of(args: &SubscribeArgs, plan: &CpuPlan, broker: ReadPlan) -> FanSpec {
     }
 }
 
-/// The same load with one subscriber and one record in flight.
+/// A copy of `spec` with one subscriber and one record in flight, to measure latency without load.
 fn lone(spec: &FanSpec, args: &SubscribeArgs) -> FanSpec {
     FanSpec {
         connections: 1,

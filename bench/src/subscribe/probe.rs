@@ -1,8 +1,8 @@
 //! The fan-out probe: a baseline that delivers the same bytes on the same host, without a broker.
 //!
 //! One process with the broker's QUIC driver. A stream says with its first byte whether it publishes or subscribes;
-//! every whole frame of a publisher goes, as one piece of shared memory, to every subscriber, and is answered. Nothing
-//! is stored, routed or parsed.
+//! every whole frame of a publisher goes, as one shared `Bytes`, to every subscriber, and is answered. Nothing is
+//! stored, routed or parsed.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -101,7 +101,7 @@ impl Fanout {
             self.send(end, frames::ack((&frame[4..]).get_u64(), 0));
         }
         if is_open {
-            // A buffer with capacity also shows that the stream's first byte has been read.
+            // Keep the capacity above zero: `is_new` takes zero to mean that the stream's first byte is still unread.
             input.reserve(HEADER_BYTES);
             self.publishers.insert(end, input);
         }

@@ -1,4 +1,5 @@
-//! The report of a fan-out: as JSON and as text.
+//! The report of the `subscribe` command, as JSON and as text. `bare` fields are of the fan-out probe, a baseline
+//! without a broker.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,7 +13,7 @@ use crate::report::{count, micros, Host, OneOutstanding};
 
 /// The name and version of the report's format.
 const SCHEMA: &str = "felix-bench-subscribe/1";
-/// A record comes in over one hop and goes out over another.
+/// The network hops of a record: publisher to broker, and broker to subscriber.
 const HOPS: u32 = 2;
 
 /// A run of `subscribe`.

@@ -1,4 +1,4 @@
-//! The parameters and results of a load run.
+//! The parameters and results of a fan-out run, in which one publisher feeds many subscribers.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,13 +11,13 @@ use crate::meter::Latency;
 
 #[derive(Clone)]
 pub(super) struct FanSpec {
-    /// Whether the server is a broker or the fan-out probe.
+    /// Whether the server is a broker or the fan-out probe, a baseline server without broker logic.
     pub protocol: Protocol,
     /// The server's address.
     pub addr: SocketAddr,
     /// The name in its certificate.
     pub server_name: String,
-    /// Whether others may publish to the stream too.
+    /// Whether clients other than this tool may also publish to the stream.
     pub is_shared: bool,
     /// The TLS configuration, with the trusted CA.
     pub tls: Arc<rustls::ClientConfig>,

@@ -1,4 +1,4 @@
-//! `sweep`: verified runs of one broker over cores, queue depths and offered rates.
+//! The `sweep` command: benchmarks one broker with varying core counts, io_uring queue depths and offered rates.
 
 mod report;
 
@@ -194,7 +194,7 @@ pub(crate) fn run_sweep(args: &SweepArgs, out: &mut dyn Write) -> Result<Exit, C
     }
     let mut crossing = Vec::new();
     if let [1, _, ..] = sweep.cores[..] {
-        // Turn polling off, since it would count as CPU time per record.
+        // These runs compare CPU time per record across core counts. Turn off busy-polling, which would inflate it.
         let flags = &mut sweep.load.serve.serve_flags;
         if !flags.iter().any(|flag| flag.starts_with("--spin-us")) {
             flags.push("--spin-us=0".into());

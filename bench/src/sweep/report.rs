@@ -11,7 +11,7 @@ use crate::report::{count, micros, Host, RunReport};
 
 pub(crate) const SCHEMA: &str = "felix-bench-sweep/1";
 const DEFAULT_DEPTH: u32 = 128;
-/// A rate counts as reaching another if it is at least this fraction of it.
+/// A measured rate counts as reaching the offered or the highest rate if it is at least this fraction of that rate.
 const NEARLY: f64 = 0.95;
 /// The highest p99 allowed at the knee, as a multiple of the lowest p99 of its curve.
 const KNEE_FACTOR: f64 = 3.0;
@@ -60,7 +60,7 @@ impl Point {
         }
     }
 
-    /// False for a run so overloaded that it never sent a batch that was due after the warm-up.
+    /// False if a run was so overloaded that it only sent batches due in the warm-up, whose latency is not recorded.
     fn has_latency(&self) -> bool {
         self.p99_us > 0.0
     }
@@ -162,8 +162,8 @@ pub(crate) struct SweepReport {
     pub host: Host,
 }
 
-/// The extra CPU microseconds of a record that is passed between cores. Every connection publishes to every shard, so
-/// with n cores that is (n - 1) / n of the records. Includes the cost of the smaller commit groups and packets that
+/// The extra CPU microseconds per record that is passed between cores. Every connection publishes to every shard, so
+/// with n cores (n - 1) / n of the records are passed. Includes the cost of the smaller commit groups and packets that
 /// more cores bring.
 fn crossing_us(one: &Point, more: &Point) -> f64 {
     (more.cpu_us_per_record.median - one.cpu_us_per_record.median)

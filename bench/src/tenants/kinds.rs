@@ -1,4 +1,4 @@
-//! The kinds of requests with which the noisy tenant overloads the brokers.
+//! The request types with which the `tenants` command's *noisy* tenant overloads the brokers.
 
 use base64::prelude::{Engine, BASE64_STANDARD};
 use bytes::Bytes;
@@ -7,7 +7,7 @@ use felix_uring::wire::client::{AckGranularity, AckRequest, PublishBatch};
 use felix_uring::wire::internal::Payloads;
 use serde_json::{json, Value};
 
-/// Each names a stream and a cache: `STORED` is filled before the run, `FLOODED` is written during it.
+/// Each name is used for a stream and a cache: `STORED` is filled before the run, `FLOODED` is written during it.
 pub(super) const STORED: &str = "stored";
 pub(super) const FLOODED: &str = "flooded";
 /// The number of large values, and of large records, that are stored before the run.
@@ -19,7 +19,7 @@ pub(super) struct Kind {
     pub name: &'static str,
     /// Whether a broker that does not lead the shard forwards the request.
     pub is_forwardable: bool,
-    /// Whether each request gets its own QUIC stream, as with the published clients.
+    /// Whether each request gets its own QUIC stream, as it does in the Felix client libraries.
     pub is_one_shot: bool,
     /// Encodes the nth request.
     pub frame: fn(&Data, u64) -> Bytes,
@@ -68,7 +68,7 @@ pub(super) fn json_frame(message: &Value) -> Bytes {
         .into()
 }
 
-/// A JSON request of type `kind` for the stream or cache `name` of the standard tenant.
+/// Encodes a JSON request of type `kind` for the stream or cache `name` in `TENANT` and `NAMESPACE`.
 pub(crate) fn request(kind: &str, name: &str, mut fields: Value) -> Bytes {
     let is_for_cache = kind.starts_with("cache_") || kind.starts_with("counter_");
     let of = if is_for_cache { "cache" } else { "stream" };
@@ -142,7 +142,8 @@ fn large_key(n: u64) -> String {
     format!("large-{}", n % LARGE_COUNT)
 }
 
-/// The kinds that leave work behind for the brokers, such as compaction, come last.
+/// All request types, in running order. Those that cause background work, such as compaction, come last so as not to
+/// skew the rest.
 pub(super) const KINDS: [Kind; 18] = [
     forwardable("get", |data, n| {
         stored("cache_get", json!({"key": small_key(n % data.keys)}))

@@ -1,4 +1,5 @@
-//! `tenants`: one tenant overloads the brokers with each kind of request, while another publishes at a fixed rate.
+//! The `tenants` command: a *noisy* tenant overloads the brokers with one request type at a time, while a *quiet*
+//! tenant publishes at a fixed rate and measures its latency.
 
 pub(crate) mod kinds;
 mod noise;
@@ -33,7 +34,7 @@ use scene::{BROKERS, LEADER};
 const WARMUP: Duration = Duration::from_millis(300);
 /// The time that the brokers get after a round to finish the noisy tenant's requests.
 const SETTLE: Duration = Duration::from_millis(100);
-/// The longest wait for the noisy tenant's first answer. Until then it may only be filling its send buffers.
+/// The longest wait for the noisy tenant's first answer, which proves that its requests are reaching a broker.
 const FIRST_ANSWER: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
@@ -133,7 +134,7 @@ pub(crate) fn run_tenants(args: &TenantsArgs, out: &mut dyn Write) -> Result<Exi
 fn measure(args: &TenantsArgs, dir: &std::path::Path, out: &mut dyn Write) -> Result<Report> {
     let cpus = usable_cpus();
     let mut plan = plan_cpus(&cpus, BROKERS, 1);
-    // The leader of the noisy tenant's shards has most to do, so it is the last to share a CPU.
+    // Broker 0 leads the noisy tenant's shards and is the busiest, so it gets its own CPU if there is more than one.
     let others = || cpus.iter().skip(usize::from(cpus.len() > 1)).cycle();
     plan.brokers = cpus
         .iter()

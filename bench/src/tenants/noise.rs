@@ -1,4 +1,5 @@
-//! The noisy tenant's client: it sends without waiting for answers, and one of its connections never reads any.
+//! The client of the *noisy* tenant, which overloads the brokers: it never waits for answers, and one connection never
+//! reads any.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -27,7 +28,7 @@ const RUN_BYTES: usize = 16 << 10;
 const FILL_WINDOW: usize = 1000;
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// What the noisy tenant achieved, which shows that the brokers worked on its requests.
+/// Counts of the answers that the noisy tenant received, as evidence that the brokers worked on its requests.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Achieved {
     pub answers: u64,
@@ -73,7 +74,7 @@ fn auth_frame(plan: &CachePlan) -> Bytes {
     )
 }
 
-/// Stores the data that the requests read.
+/// Stores the keys and records that the noisy tenant's read requests will ask for.
 pub(super) fn fill(plan: &CachePlan, data: &Data) -> Result<()> {
     block_on(async {
         let (_endpoint, connection) = connect(plan).await?;
@@ -106,7 +107,7 @@ pub(super) fn fill(plan: &CachePlan, data: &Data) -> Result<()> {
 }
 
 /// Sends requests numbered from `first` until `is_over`, and signals `answered` once it has an answer. The thread runs
-/// only while nothing else wants its CPU, so that it delays the other tenant through the brokers alone.
+/// at idle priority, so that it delays the measured tenant only by loading the brokers, not by taking their CPU.
 pub(super) fn make(
     plan: &CachePlan,
     kind: Kind,
@@ -129,7 +130,8 @@ pub(super) fn make(
             connections.push(connect(plan).await?);
         }
         for (index, (_, connection)) in connections.iter().enumerate() {
-            // Only one connection leaves its answers unread. Two would fill the tenant's share of memory and stall it.
+            // Only one connection leaves answers unread: two would use up the tenant's buffer quota in the broker and
+            // stall all four.
             let reads = index > 0;
             for _ in 0..STREAMS {
                 spawn_local(Rc::clone(&noise).send(connection.clone(), reads));
@@ -141,7 +143,7 @@ pub(super) fn make(
         while !is_over.load(Ordering::Relaxed) {
             tokio::time::sleep(Duration::from_millis(20)).await;
             if noise.achieved.borrow().answers > 0 {
-                // Only the first signal is waited for.
+                // A failed send is harmless: the receiver waits only for the first signal.
                 let _ = answered.try_send(());
             }
         }
@@ -149,7 +151,7 @@ pub(super) fn make(
             connection.close(0u32.into(), b"");
         }
         for (endpoint, _) in &connections {
-            // A close that is lost only leaves the connection to its idle timeout.
+            // Ignore a timeout: if the close is lost, the broker's idle timeout ends the connection.
             let _ = tokio::time::timeout(Duration::from_millis(100), endpoint.wait_idle()).await;
         }
         Ok(noise.achieved.take())
@@ -162,7 +164,7 @@ impl Noise {
         (self.kind.frame)(&self.data, self.next.replace(self.next.get() + 1))
     }
 
-    /// Opens stream after stream, until the connection ends or allows no more.
+    /// Sends requests on one QUIC stream after another until the connection ends. Answers are read only if `reads`.
     async fn send(self: Rc<Self>, connection: quinn::Connection, reads: bool) {
         let mut unread = Vec::new();
         while let Ok((mut send, recv)) = connection.open_bi().await {
@@ -199,8 +201,8 @@ impl Noise {
     }
 }
 
-/// Yields the CPU at most every 50 us. Linux also schedules an idle-priority thread now and then, and leaves it running
-/// until the next tick: a broker on the same CPU would wait milliseconds for this client.
+/// Yields the CPU, at most once in 50 us. Linux occasionally runs even an idle-priority thread until the next scheduler
+/// tick, so without yielding, a broker on the same CPU would wait milliseconds for this client.
 fn yield_cpu() {
     thread_local!(static LAST: Cell<Instant> = Cell::new(Instant::now()));
     if LAST.get().elapsed() >= Duration::from_micros(50) {
@@ -217,7 +219,7 @@ async fn drain(mut recv: quinn::RecvStream, achieved: &RefCell<Achieved>) {
         achieved.received_bytes += chunk.bytes.len() as u64;
         reader.push(chunk.bytes);
         while let Some(ReadEvent::Frame(frame)) = reader.next() {
-            // The first frame only accepts the token, or names the subscription.
+            // Do not count a stream's first frame: it is the answer to `auth`, or a subscription's hello.
             if std::mem::replace(&mut is_greeted, true) {
                 achieved.count(&frame.body);
             }

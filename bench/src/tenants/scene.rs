@@ -1,4 +1,5 @@
-//! Starts three brokers on etcd with two tenants, and limits and measures the brokers' memory.
+//! Starts three brokers on etcd with a *noisy* (overloading) and a *quiet* (measured) tenant, and caps and measures
+//! their memory.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -23,7 +24,8 @@ const QUIET_TENANT: &str = "quiet";
 const QUIET_STREAM: &str = "steady";
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// `client-queued-bytes` and `client-buffered-bytes`: low enough for the noisy tenant to reach.
+/// The value of the broker limits `client-queued-bytes` and `client-buffered-bytes`, low enough for the noisy tenant to
+/// reach.
 const CLIENT_MIB: u64 = 64;
 /// The memory allowed for the noisy tenant's keys, producers and groups.
 const DATA_MIB: u64 = 256;
@@ -109,7 +111,7 @@ fn pids(cluster: &Cluster) -> impl Iterator<Item = i32> + '_ {
         .filter_map(|node| node.pid()?.try_into().ok())
 }
 
-/// A broker that allocates more than `bytes` fails, and the run with it.
+/// Limits each broker's memory (`RLIMIT_DATA`) to `bytes`, so that a broker that exceeds it fails the run.
 pub(super) fn cap_memory(cluster: &Cluster, bytes: u64) -> Result<()> {
     let limit = libc::rlimit {
         rlim_cur: bytes,
@@ -123,7 +125,7 @@ pub(super) fn cap_memory(cluster: &Cluster, bytes: u64) -> Result<()> {
     Ok(())
 }
 
-/// The most that any broker has had resident since it started.
+/// The highest peak resident memory of any broker, in bytes.
 pub(super) fn peak_bytes(cluster: &Cluster) -> u64 {
     let peak = |pid| {
         procfs::process::Process::new(pid)

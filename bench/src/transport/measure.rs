@@ -1,4 +1,4 @@
-//! The client half of a transport measurement.
+//! The client side of a QUIC benchmark without a broker, on the broker's QUIC driver or on tokio with quinn.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ pub enum Shape {
     Handshakes,
 }
 
-/// Drives one measurement from a CPU of this process.
+/// Runs one measurement against `server`, on a new thread that is pinned to `cpu`.
 pub fn measure(
     side: Side,
     server: &ServerProcess,

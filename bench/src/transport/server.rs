@@ -1,4 +1,4 @@
-//! The server half of a transport measurement, in a process of its own.
+//! The server side of a QUIC benchmark without a broker. It runs in its own process.
 
 use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -70,7 +70,7 @@ pub struct ServedConnection {
     pub lost_packets: u64,
 }
 
-/// Serves until the process is ended. Prints one line a connection.
+/// Serves until the process is killed. Prints a `ServedConnection` as a JSON line whenever a connection ends.
 pub fn run_server(args: ServerArgs) -> Result<()> {
     static NEVER: AtomicBool = AtomicBool::new(false);
     let identity = ProbeIdentity::generate()?;
@@ -97,7 +97,7 @@ fn print_report(report: ProbeReport) {
         lost_packets: report.stats.lost_packets,
     };
     if let Ok(line) = serde_json::to_string(&served) {
-        // Fails only if the parent process has exited.
+        // A failed write is ignored here; the parent then times out waiting for the line.
         let _ = writeln!(std::io::stdout(), "{line}");
     }
 }

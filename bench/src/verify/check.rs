@@ -1,8 +1,8 @@
 //! Checks the records in a log against the publish outcomes in the run's `Ledger`.
 //!
-//! Every acknowledged record must be there exactly once, unchanged, and in the order its writer sent
-//! it; a record whose outcome is not known may be there or not, but also once and in order; a record
-//! that was refused must not be there.
+//! Every acknowledged record must be there exactly once, unchanged, and in the order its writer (the publishing QUIC
+//! stream) sent it; a record whose outcome is not known may be there or not, but also once and in order; a record that
+//! was refused must not be there.
 
 use std::borrow::Borrow;
 use std::collections::HashMap;
@@ -32,7 +32,7 @@ pub struct VerifyCounts {
     /// Refused, but found.
     #[serde(default)]
     pub refused_present: u64,
-    /// Shards in which a batch does not lie at the offset its answer named.
+    /// Shards in which a batch is not stored at the offset that its acknowledgement gave.
     #[serde(default)]
     pub misplaced: u64,
     /// Of unknown outcome and found, which is allowed.
@@ -98,7 +98,8 @@ struct Seen {
 pub struct ShardCheck<L> {
     ledger: L,
     shard: u32,
-    /// Whether records of other runs are expected. A damaged record then looks like one of them, and counts as missing.
+    /// Whether other clients also write to the stream. A corrupt record is then taken for theirs, and so counts as
+    /// missing.
     shared: bool,
     counts: VerifyCounts,
     seen: HashMap<u32, Seen>,
@@ -186,7 +187,8 @@ impl<L: Borrow<Ledger>> ShardCheck<L> {
         seen.next = seen.next.max(sequence + 1);
     }
 
-    /// Counts the missing records at the end of the log, and returns the result.
+    /// Call this after the log's last record: it counts the acknowledged records that were not seen, and returns the
+    /// result.
     pub fn finish(mut self) -> VerifyCounts {
         let none = RangeSet::default();
         let ledger: &Ledger = self.ledger.borrow();
@@ -227,7 +229,7 @@ mod tests {
 
     const BATCH: u64 = 4;
 
-    /// Two writers, ten acknowledged batches each; the log as it should be.
+    /// Builds a ledger of two writers with ten acknowledged batches each, and the correct log for it.
     fn run() -> (Ledger, Vec<Vec<u8>>) {
         let mut ledger = Ledger::new(77, BATCH as u32, 1);
         let maker = RecordMaker::new(77, 64);

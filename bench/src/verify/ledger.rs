@@ -1,7 +1,8 @@
 //! The outcome of each record of a run: acknowledged at an offset, refused, or unknown.
 //!
-//! Invariant: a sequence number is used for one record only, so a record that was refused must never
-//! be found, and one that was acknowledged must be found once.
+//! A *writer* is a publishing QUIC stream; it numbers its records per shard. Invariant: no sequence number is reused,
+//! even by a retry, so a refused record must never be found in the log, and one that was acknowledged must be found
+//! once.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +19,7 @@ pub struct WriterLedger {
     pub refused: RangeSet,
 }
 
-/// What is known of one shard.
+/// A summary of one shard's acknowledgements.
 #[derive(Debug, Clone, Default)]
 pub struct ShardLedger {
     /// The lowest acknowledged offset.
@@ -29,8 +30,8 @@ pub struct ShardLedger {
     pub acked_records: u64,
     /// Batches whose answer carried an offset.
     pub placed_batches: u64,
-    /// The sum of `placement` over those batches. It shows whether each lies at its acknowledged offset, without
-    /// keeping every answer.
+    /// The sum of the `placement` hashes of the `placed_batches`. Recomputed from the log, it shows whether each batch
+    /// is at its acknowledged offset, without keeping every answer.
     pub placement_sum: u64,
 }
 
@@ -65,7 +66,7 @@ impl Ledger {
         self.batch
     }
 
-    /// What is known of each shard.
+    /// The summary of each shard's acknowledgements.
     pub fn shards(&self) -> &[ShardLedger] {
         &self.shards
     }
@@ -127,7 +128,7 @@ impl Ledger {
         self.shards.iter().map(|s| s.acked_records).sum()
     }
 
-    /// Joins the outcomes of another part of the same run; writers must differ.
+    /// Merges in the ledger of another part of the same run. The two ledgers must have no writer id in common.
     pub fn absorb(&mut self, other: Ledger) {
         for (mine, theirs) in self.shards.iter_mut().zip(other.shards) {
             mine.first_offset = match (mine.first_offset, theirs.first_offset) {

@@ -1,7 +1,7 @@
-//! Proof that what was acknowledged is in the log: the ledger of a run and the check against it.
+//! Verifies that acknowledged records are stored: `Ledger` records publish outcomes, and `ShardCheck` compares a log
+//! with them.
 //!
-//! Pure; where the records are read from (a stopped broker's files, or a subscription) is decided by
-//! the caller.
+//! This module does no I/O. The caller reads the records, from a stopped broker's files or from a subscription.
 
 mod check;
 mod ledger;

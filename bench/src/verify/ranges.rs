@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 /// Ranges that neither touch nor overlap.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RangeSet {
-    /// Start to end, the end not included.
+    /// Maps each range's start to its exclusive end.
     ranges: BTreeMap<u64, u64>,
 }
 
 impl RangeSet {
-    /// Adds `start..end`; what is there already stays.
+    /// Adds `start..end`, merging it with the ranges that it touches or overlaps.
     pub fn insert(&mut self, mut start: u64, mut end: u64) {
         if start >= end {
             return;
@@ -38,12 +38,12 @@ impl RangeSet {
             .is_some_and(|(_, &end)| n < end)
     }
 
-    /// How many numbers there are.
+    /// How many numbers the set contains.
     pub fn len(&self) -> u64 {
         self.ranges.iter().map(|(s, e)| e - s).sum()
     }
 
-    /// Whether there are none.
+    /// Whether the set is empty.
     pub fn is_empty(&self) -> bool {
         self.ranges.is_empty()
     }

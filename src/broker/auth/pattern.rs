@@ -71,7 +71,6 @@ impl Pattern {
 
     /// Whether the pattern covers some text that starts with `prefix` and goes on after it.
     pub fn could_match_below(&self, prefix: &[u8]) -> bool {
-        // States: the places in the pattern that may be reached after the bytes so far.
         match self.text.split_once('*') {
             // The first star takes whatever is left of the prefix.
             Some((head, _)) => head.bytes().zip(prefix).all(|(a, b)| a == *b),

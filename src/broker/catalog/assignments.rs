@@ -17,7 +17,7 @@ use super::section::{Located, Section};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ByHand {
     pub nodes: Vec<NodeIdx>,
-    /// `nodes` is the whole replica set, whatever `replicas` of the stream says.
+    /// The table has a `replicas` list, so `nodes` is the whole replica set and overrides the stream's replica count.
     pub names_replicas: bool,
     pub generation: Option<u64>,
     pub line: u32,
@@ -140,7 +140,7 @@ fn read_holders(
     Some(holders)
 }
 
-/// Chooses each shard's replicas: those of its assignment, then the nodes that rank highest.
+/// Chooses each shard's replicas: the nodes that its `[[assignment]]` names, then others by rendezvous hashing.
 pub(super) fn place(
     declared: Vec<Declared>,
     nodes: &[NodeInfo],

@@ -1,4 +1,4 @@
-//! What differs between two catalogs, in sentences for the log.
+//! Describes the differences between two catalogs, for the broker's log messages.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -6,7 +6,7 @@ use std::fmt::Debug;
 use super::model::{Assignment, Catalog, ShardedSpec, Tenant, TenantKey};
 use super::policy::{format_time, TenantPolicy};
 
-/// Describes the differences. Changes to access come first, since the log truncates a long list.
+/// Returns one line for each difference. Tenants' keys and policies come first, as only the first lines are logged.
 pub(crate) fn describe_changes(old: &Catalog, new: &Catalog) -> Vec<String> {
     let mut lines = Vec::new();
     for tenant in new.tenants() {

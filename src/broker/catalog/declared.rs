@@ -15,7 +15,7 @@ use super::section::{Located, Section};
 pub const MAX_SHARDS: u64 = 16_384;
 /// Most nodes that hold one shard.
 pub const MAX_REPLICAS: u64 = 9;
-/// TOML's own largest whole number.
+/// The largest integer that TOML can express.
 pub(super) const MAX_GENERATION: u64 = i64::MAX as u64;
 
 /// A stream or cache before its shards are placed.

@@ -57,7 +57,7 @@ pub struct DraftKey {
     pub x: String,
 }
 
-/// One stream or cache. What is `None` takes the default of the file format.
+/// One stream or cache. A field that is `None` is left out of the file, so its default applies.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct DraftSharded {
     /// The tenant.

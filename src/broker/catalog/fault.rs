@@ -1,4 +1,4 @@
-//! What is wrong in a file an operator wrote: where, why, and what to do about it.
+//! Errors in a file that an operator wrote, each with its line, cause and remedy.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ pub const MORE_ERRORS: &str = "only the first 50 errors are shown";
 pub struct CatalogError {
     /// The file the mistake is in.
     pub file: PathBuf,
-    /// Line, counted from 1, when the mistake has a place.
+    /// The line, counted from 1; `None` for a mistake of the file as a whole.
     pub line: Option<u32>,
     /// What is wrong, with the offending value.
     pub cause: String,

@@ -1,4 +1,4 @@
-//! The part of a catalog that says where data lives, by name, so that it can be stored and compared.
+//! A catalog's shard placement, with node ids instead of indices, so that it can be stored and compared.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -67,7 +67,7 @@ impl std::fmt::Display for Placement {
     }
 }
 
-/// A shard that two layouts both have.
+/// A shard whose nodes or generation differ between the old layout (`was`) and the new catalog (`is`).
 #[derive(Debug)]
 pub struct ShardChange<'a> {
     pub spec: &'a ShardedSpec,
@@ -103,8 +103,8 @@ impl Layout {
         }
     }
 
-    /// The shards to which `next` gives other nodes or another generation. A stream whose shard count
-    /// differs has no shard in common with its former self.
+    /// The shards to which `next` gives other nodes or another generation. Skips streams and caches whose shard count
+    /// has changed.
     pub fn changes<'a>(&'a self, next: &'a Catalog) -> Vec<ShardChange<'a>> {
         let nodes_changed = self.nodes != node_ids(next);
         let mut changes = Vec::new();

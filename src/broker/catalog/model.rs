@@ -57,7 +57,7 @@ impl HostPort {
             Some(ip) if ip.is_unspecified() => return Err(HostPortError::Unspecified),
             Some(_) => {}
             None if host.is_empty() => return Err(HostPortError::Shape),
-            // A node id is checked to be a DNS name; a host obeys the same rule.
+            // `NodeId::new` is used only for its check that the text is a DNS name.
             None => drop(NodeId::new(host).map_err(|_| HostPortError::Host)?),
         }
         if port == 0 {
@@ -133,13 +133,13 @@ pub struct Tenant {
 }
 
 named_enum! {
-    /// When an acknowledged write counts as done.
+    /// Which replicas must have a write on disk before it is acknowledged.
     #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
     #[serde(rename_all = "snake_case")]
     pub enum Consistency {
-        /// The leader has it on disk.
+        /// The leader alone.
         Leader = "leader",
-        /// A majority of the replicas has it on disk.
+        /// A majority of the replicas.
         Quorum = "quorum",
     }
     /// The name used in the catalog file.
@@ -184,13 +184,13 @@ pub struct ShardedSpec {
     pub name: StreamName,
     /// How keys find their shard. Caches always use modulo.
     pub routing: Routing,
-    /// How many nodes hold each shard whose assignment does not name them.
+    /// The number of replicas of each shard, unless the shard's `[[assignment]]` lists its replicas.
     pub replicas: u16,
     /// When a write is acknowledged.
     pub consistency: Consistency,
     /// How long a stream keeps its records. It does not apply to caches.
     pub retention: StreamRetention,
-    /// One entry a shard, in order.
+    /// The assignment of each shard, indexed by shard number.
     pub assignments: Box<[Assignment]>,
     /// The line of the file that declared it.
     pub line: u32,
@@ -241,7 +241,7 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    /// The view of etcd that this catalog was built from. It lacks leaders' later reports.
+    /// The view of etcd that this catalog was built from. Its in-sync replicas may have changed since.
     #[doc(hidden)]
     pub fn view(&self) -> Option<&View> {
         self.view.as_deref()

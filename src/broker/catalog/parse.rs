@@ -1,4 +1,4 @@
-//! From the text of a catalog file to a [`Catalog`], with every mistake named.
+//! Parses the text of a catalog file into a [`Catalog`], collecting all errors instead of stopping at the first.
 
 use std::collections::{HashMap, HashSet};
 use std::path::Path;
@@ -198,7 +198,7 @@ fn read_nodes(
     (nodes, index)
 }
 
-/// A certificate verifier reads a name of four numbers as an address, never as a DNS name.
+/// Parses a node id. IP addresses are refused: TLS would never match one against a certificate's DNS name.
 fn node_id(text: &str) -> Result<NodeId, NameError> {
     if text.parse::<std::net::IpAddr>().is_ok() {
         return Err(NameError::NotDns {
@@ -297,7 +297,7 @@ fn read_keys(
         );
     }
     for (at, (key, line)) in keys.iter().enumerate() {
-        // A key set need not name its keys: they are tried in turn.
+        // Empty key ids may repeat: a key set need not name its keys, as a token is then tried against each.
         if !key.kid.is_empty() && keys[..at].iter().any(|(other, _)| other.kid == key.kid) {
             let cause = format!("key id {:?} is used twice", key.kid);
             faults.at(*line, cause, "give every key its own kid");

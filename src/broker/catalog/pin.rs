@@ -20,7 +20,7 @@ pub fn pin(before: &Layout, next: &Catalog, text: &str) -> String {
         if !change.is_drift || asks_other_leader || !was.replicas.iter().all(is_declared) {
             continue;
         }
-        // The edit may also have changed the replica count.
+        // Keep the old replicas, but cut or extend the list to the replica count in `next`.
         let added = is.replicas.iter().filter(|node| !was.holds(node));
         let replicas = was.replicas.iter().chain(added).take(is.replicas.len());
         let replicas = Value::from(replicas.cloned().collect::<Vec<_>>());

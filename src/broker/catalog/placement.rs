@@ -1,8 +1,8 @@
 //! Which nodes hold a shard, and which core of a node owns it.
 //!
-//! Placement is rendezvous hashing: every node gets a score for the shard, the highest leads,
-//! the next ones follow. A node that joins or leaves moves only the shards it wins or loses.
-//! The hash is part of the cluster's agreement: changing it moves every shard.
+//! Placement is rendezvous hashing: every node gets a score for the shard, the highest leads, the next ones follow. A
+//! node that joins or leaves moves only the shards it wins or loses. All brokers must compute the same hash, and
+//! changing it moves every shard.
 
 use crate::ids::{CoreId, NodeId, ShardId, ShardKind};
 use crate::wire::routing::{fnv1a, key_hash, mix, FNV_OFFSET};
@@ -23,7 +23,7 @@ pub(super) fn shard_hash(kind: ShardKind, names: [&str; 3], shard: u32) -> u64 {
     mix(fnv1a(hash, &shard.to_be_bytes()))
 }
 
-/// The hash of a node id, computed once a node.
+/// The hash of a node id, which callers compute once and reuse for all shards.
 pub(super) fn node_hash(node: &NodeId) -> u64 {
     key_hash(node.as_str().as_bytes())
 }

@@ -17,7 +17,7 @@ use crate::ids::TenantId;
 pub const MAX_QUOTA: u64 = i64::MAX as u64;
 /// The most revoked token subjects of one tenant. In etcd they must all fit in one value.
 pub const MAX_REVOKED_SUBJECTS: usize = 4096;
-/// The end of the year 9999. A time in milliseconds, given by mistake, is later.
+/// The end of the year 9999. This limit catches a time that was given in milliseconds by mistake.
 const LATEST_TIME_S: u64 = 253_402_300_799;
 
 /// What a tenant may use in the whole cluster. `None` is no limit; a limit is never 0.
@@ -34,7 +34,7 @@ pub struct Quotas {
     pub connections: Option<u64>,
 }
 
-/// Reads 0 as no limit, as the file and the commands do.
+/// Deserializes a quota of 0 as `None` (no limit), which is what 0 means in the catalog file and the commands.
 fn limit<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
     Ok(Option::deserialize(from)?.filter(|limit| *limit > 0))
 }
@@ -50,9 +50,9 @@ pub struct TenantPolicy {
     pub quotas: Quotas,
     /// No token of the tenant is accepted.
     pub is_suspended: bool,
-    /// Its `node.view` tokens see every tenant.
+    /// This tenant's tokens with the `node.view` permission may inspect all tenants, not only their own.
     pub is_operator: bool,
-    /// For each subject, the second since the epoch before which its tokens are void.
+    /// For each token subject, a Unix time in seconds. Its tokens that were issued before then are refused.
     pub revoked: BTreeMap<String, u64>,
 }
 
@@ -224,7 +224,7 @@ mod tests {
             });
         }
         assert!(view.tenants.values().all(|it| it.unknown.is_empty()));
-        // Commands of older releases compare this JSON text to decide whether an identical tenant exists.
+        // A default policy must add no JSON fields: older releases compare this text to recognise an identical tenant.
         assert!(view.tenants["plain"].text.ends_with("\"}]}"));
         let exported = parse_whole(&export::to_toml(&view).unwrap()).unwrap();
         for other in [view.catalog("etcd".into()), exported] {

@@ -1,7 +1,7 @@
 //! Looking up where a record goes, on the data path: names to shard, leader and core.
 //!
-//! Lookups do not allocate and hash each name once. One table serves a whole broker, but a
-//! core that clones its `Arc`s often should have a table of its own.
+//! Lookups do not allocate and hash each name once. One table serves a whole broker, but a core that clones its `Arc`s
+//! often should build its own table, to avoid contention on the reference counts.
 
 use std::borrow::Borrow;
 use std::collections::HashMap;
@@ -21,7 +21,7 @@ pub struct ShardRoute {
     pub shard_id: Arc<ShardId>,
     /// The node that takes writes.
     pub leader: NodeIdx,
-    /// Whether that is this node, and it may serve the shard.
+    /// Whether this node is the leader and may serve the shard.
     pub is_local: bool,
     /// Whether this node holds the shard without leading it.
     pub is_follower: bool,

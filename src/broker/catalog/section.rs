@@ -1,7 +1,7 @@
-//! Reading one TOML table key by key: right type, known keys, and a line for every mistake.
+//! Reads one TOML table key by key, and reports each wrong type and unknown key with its line number.
 //!
-//! Serde stops at the first mistake; an operator wants all of them at once. So the parsed table
-//! is taken apart here, and what was not taken at the end is an unknown key.
+//! Serde stops at the first mistake; an operator wants all of them at once. So the caller reads each key that it knows,
+//! and `Section::finish` reports the remaining keys as unknown.
 
 use std::ops::RangeInclusive;
 
@@ -181,7 +181,7 @@ impl<'t, 'i> Section<'t, 'i> {
         self.typed(faults, key, "true or false", DeValue::as_bool)
     }
 
-    /// A list of strings, when the key is there. One bad element is one mistake.
+    /// A list of strings, if the key is present. Each element of another type is reported separately.
     pub fn text_list(
         &mut self,
         faults: &mut Faults,

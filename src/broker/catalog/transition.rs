@@ -1,5 +1,5 @@
-//! Changes from one catalog to the next that would let two leaders write one shard, send a key to another
-//! shard than before, or move a shard away from its data.
+//! Detects changes between two catalogs that would let two leaders write one shard, map a key to a different shard, or
+//! move a shard away from its data.
 
 use std::collections::HashSet;
 
@@ -91,7 +91,7 @@ pub fn shard_fault(change: &ShardChange, node: Option<&str>) -> Option<Fault> {
                 .into(),
         ));
     }
-    // A broker that had no part in a move may have been down during its intermediate steps.
+    // A safe move in several steps looks like one unsafe jump to an uninvolved broker that was down meanwhile.
     let is_bystander = node.is_some_and(|node| !was.holds(node) && is.leader() != node);
     let may_have_missed_steps = is_bystander && is.generation.saturating_sub(was.generation) > 1;
     let keeps_a_replica = was.replicas.iter().any(|replica| is.holds(replica));

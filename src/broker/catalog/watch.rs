@@ -80,7 +80,7 @@ impl Catalog {
 }
 
 impl CatalogFile {
-    /// Stands in for a catalog on etcd, which is read only once the broker starts.
+    /// An empty placeholder for when the catalog is in etcd, which is not read until the broker starts.
     #[doc(hidden)]
     pub fn empty(source: &Path) -> Self {
         Self {

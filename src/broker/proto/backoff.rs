@@ -83,7 +83,7 @@ impl Backoff {
                     self.refusals,
                 );
                 self.refusals = self.refusals.saturating_add(1);
-                // Wait at least half of the ceiling, because full jitter could redial at once.
+                // Jitter only the upper half of the delay: a delay drawn from zero upwards could redial at once.
                 now + ceiling / 2 + self.below(ceiling / 2)
             }
         }

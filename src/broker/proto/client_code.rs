@@ -1,4 +1,4 @@
-//! What a client is told about a failure: code, class, reason.
+//! The error code, retry class and reason that a client gets for each failure.
 //!
 //! These functions map a failure to a [`Refusal`]. Clients retry by its retry class, so a class that means "nothing was
 //! applied" is used only where that is certain.
@@ -63,7 +63,7 @@ pub fn of_route_refusal(refusal: RouteRefusal) -> Refusal {
     }
 }
 
-/// What a client is told about a forward that surely was not applied.
+/// The error for a request that had to be forwarded to the leader and is certain not to have been applied.
 pub fn of_refused(refused: &Refused) -> Refusal {
     match refused {
         Refused::Peer(error) => match error.code {
@@ -89,8 +89,7 @@ pub fn of_refused(refused: &Refused) -> Refusal {
                 Refusal::new(ErrorCode::Internal, "the owner speaks an older protocol")
                     .with_class(RetryClass::Fatal)
             }
-            // Forwarding never reports these codes as a refusal; the error makes no promise about
-            // the outcome.
+            // Not expected: forwarding treats these codes as an unknown outcome, never as `Refused`.
             PeerCode::StorageFailed
             | PeerCode::LogGap
             | PeerCode::LogConflict
@@ -177,7 +176,7 @@ fn overloaded(message: &'static str) -> Refusal {
     Refusal::new(ErrorCode::Overloaded, message).with_retry_after_ms(OVERLOAD_WAIT_MS)
 }
 
-/// Converts the reason of a `publish_refused` answer to an ordinary error, for clients that do not read that answer.
+/// Converts the reason of a `publish_refused` answer to an ordinary error, for clients that do not support that answer.
 pub(crate) fn of_refused_batch(reason: &RefusedReason) -> Refusal {
     match reason {
         RefusedReason::SequenceGap { expected } => {

@@ -1,4 +1,4 @@
-//! From the internal codec's messages to the machines' inputs, and back.
+//! Converts between broker-to-broker wire messages and the state machines' inputs and outputs.
 //!
 //! Tables only: no decision is made here.
 
@@ -23,12 +23,11 @@ use crate::wire::internal::{
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PeerReply {
     Appended(Appended),
-    /// The value of a cache operation; `None` for a miss and for every put. Also carries a peer's encoded clocks and
-    /// retention limits.
+    /// The value of a cache operation; `None` for a miss or a put. Reused for the encoded report in a `SurveyOk`.
     Cached(Option<Bytes>),
     /// One past the follower's last durable record.
     Durable(Offset),
-    /// What a follower holds of a log.
+    /// A follower's answer to a status request: its offsets and generation for one log.
     Status(Box<internal::ReplicaStatus>),
     /// The answer to a conditional cache operation.
     Versioned(Versioned),
@@ -183,7 +182,7 @@ pub fn family_of(kind: Kind) -> Option<Family> {
     })
 }
 
-/// The family of a forward of this operation.
+/// The request family under which `op` is forwarded, which decides the answers that it allows.
 pub(crate) fn family_of_op(op: ForwardOp) -> Family {
     match op {
         ForwardOp::Publish => Family::Publish,

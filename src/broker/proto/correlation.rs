@@ -6,7 +6,7 @@
 //! Invariants:
 //! * An id is a slot's index and its reuse counter. The counter grows each time a slot is freed, so a late or repeated
 //!   answer never reaches another request (48 bits: no wrap in the life of a connection).
-//! * Each reserved context comes out exactly once: by `complete`, `take`, `expire` or `fail_all`.
+//! * Each context passed to `reserve` is returned exactly once: by `complete`, `take`, `expire` or `fail_all`.
 //! * All operations are O(1) apiece: the occupied slots form a list in the order of their deadlines.
 //! * Id 0 is never handed out; the Hello handshake uses it.
 
@@ -32,8 +32,8 @@ pub enum Family {
     ReplicateControl,
     /// The handshake of a connection (message kind 5).
     Hello,
-    /// A forwarded cache operation without a value. A peer that refuses it as malformed is faulty, whereas a
-    /// `Cache` request may be refused so for its client's value.
+    /// A forwarded cache operation with a key but no value. It is separate from `Cache` because a `Malformed` refusal
+    /// cannot be due to a client's value, and so shows a faulty peer.
     CacheKey,
 }
 
@@ -86,12 +86,11 @@ pub struct InFlightFull {
 /// The result of matching an answer to the requests in flight.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Completion<C> {
-    /// The answer of this request.
+    /// The answer belongs to the request with this context.
     Matched(C),
     /// Nothing in flight has that id: a late or repeated answer. Drop it.
     Late,
-    /// The answer is of a family the request does not allow. The request is indeterminate and the
-    /// connection must close.
+    /// The request's family does not allow this answer. The request's outcome is unknown; the connection must close.
     Violation(C),
 }
 
@@ -177,8 +176,8 @@ impl<C> Slots<C> {
 
     /// Takes a slot for a request.
     ///
-    /// Timeouts are uniform, so deadlines arrive in order. One that is earlier than the newest in
-    /// flight counts as equal to it: a request may expire late by that much, never early.
+    /// Timeouts are uniform, so deadlines arrive in order. A `deadline` earlier than that of the newest request is
+    /// raised to it: a request may expire late by that much, never early.
     pub fn reserve(
         &mut self,
         context: C,

@@ -9,7 +9,7 @@
 //!   again, and no later answer turns it into "not applied".
 //! * FWD-3: at most [`ForwardLimits::max_attempts`] attempts, none begun later than `span` plus the used part of
 //!   `hold_allowance`. Attempts made while waiting for a failover do not count.
-//! * FWD-4: a redirect to a (broker, generation) already sent to is never followed.
+//! * FWD-4: a redirect is not followed if the request was already sent to that broker at that generation.
 
 use std::time::Duration;
 
@@ -63,12 +63,12 @@ impl ForwardOp {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ForwardLimits {
-    /// The most attempts, including redirects, a resend in the legacy format, and attempts refused for overload.
+    /// The most attempts. Redirects, overload refusals and a resend in an older peer's message format all count.
     pub max_attempts: u8,
     /// No attempt begins later than this after the first, not counting `hold_allowance`.
     pub span: Duration,
-    /// An owner may hold a request while its shard moves, and then refuse it. The time owners
-    /// took to answer is added to the span, up to this in all.
+    /// The most by which time spent awaiting answers extends `span`. A leader may hold a request while its shard moves
+    /// and then refuse it, which would otherwise leave no time to retry.
     pub hold_allowance: Duration,
     /// The first wait before asking the same owner again; doubles with each wait.
     pub first_wait: Duration,
@@ -87,7 +87,7 @@ impl Default for ForwardLimits {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step<R> {
-    /// Send the request, resolved for `target`, and report with [`Forward::on_result`].
+    /// Send the request to the broker in `target`, with its generation, and report with [`Forward::on_result`].
     Send { target: Target, kind: ForwardKind },
     /// Call [`Forward::on_time`] at this time.
     WaitUntil(MonoTime),
@@ -157,7 +157,7 @@ impl Forward {
         (forward, Step::Send { target, kind })
     }
 
-    /// The cluster replaces leaders by itself, so the request waits for that instead of failing.
+    /// Makes the request wait up to `FAILOVER_WAIT` for a new leader. For clusters with automatic failover.
     pub(crate) fn expect_failover(&mut self) {
         self.failover_until = self.sent_at + FAILOVER_WAIT;
     }
@@ -181,8 +181,8 @@ impl Forward {
         self.phase == Phase::Finished
     }
 
-    /// Takes the result of an attempt. `sent_as` is the message kind that was really sent, since a link to an older
-    /// peer uses the legacy kind at once.
+    /// Takes the result of an attempt. `sent_as` can differ from the kind in `Step::Send`, because a link that knows
+    /// its peer to be of an older release sends `ForwardKind::Legacy` instead.
     pub fn on_result<R>(
         &mut self,
         now: MonoTime,
@@ -212,8 +212,8 @@ impl Forward {
         }
     }
 
-    /// The wait is over. `current` is where the route points now, if the caller knows: a newer
-    /// generation replaces the target, an equal or older one changes nothing.
+    /// Ends a wait. `current` is the shard's leader in the catalog now, if known. It replaces the target only if its
+    /// generation is newer.
     pub fn on_time<R>(&mut self, now: MonoTime, current: Option<&Target>) -> Step<R> {
         match self.phase {
             Phase::Finished | Phase::Sending => Step::Nothing,
@@ -244,8 +244,8 @@ impl Forward {
         }
     }
 
-    /// Cancels the attempt that was just requested, because a later request of the same client stream may
-    /// have been applied meanwhile. The previous refusal becomes the outcome.
+    /// Cancels the retry that `Step::Send` just requested: a later request on the client's QUIC stream may have been
+    /// applied, so the retry would break their order. The previous refusal becomes the outcome.
     pub fn on_overtaken<R>(&mut self) -> Step<R> {
         match self.phase {
             Phase::Sending => {
@@ -395,7 +395,7 @@ impl Forward {
     /// Ends without success: refused when every attempt is known to have changed nothing.
     fn abandon<R>(&mut self) -> Step<R> {
         let outcome = match self.last.take() {
-            // A read has no effect, so its last refusal counts even after a lost answer.
+            // A read has no effect, so it can be reported as refused even if an earlier attempt's answer was lost.
             Some(refused) if self.doubt.is_none() || !self.op.is_write() => {
                 Outcome::Refused(refused)
             }

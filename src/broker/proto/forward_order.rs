@@ -1,12 +1,11 @@
-//! The order of one client stream's forwarded publishes to one shard, kept across retries.
+//! Keeps a *chain*, the forwarded publishes from one client QUIC stream to one shard, in order across retries.
 //!
-//! The client protocol promises that a stream's publishes are applied, per shard, in the order in which
-//! they were sent. One peer stream preserves that order, but a refused request that is resent would be
-//! applied after later ones. So a retry waits until the later requests in flight have ended, and is
-//! abandoned if any of them may have been applied; the client then gets the refusal. New requests wait for
-//! the retry.
+//! The client protocol promises that a stream's publishes are applied, per shard, in the order in which they were sent.
+//! A single QUIC stream to the leader preserves that order, but a refused request that is resent would be applied after
+//! later ones. So a retry waits until the later requests in flight have ended, and is abandoned if any of them may have
+//! been applied; the client then gets the refusal. New requests wait for the retry.
 //!
-//! It does not send and does not count attempts: that is [`super::forward::Forward`].
+//! Attempts are scheduled and counted not here but by [`super::forward::Forward`].
 //!
 //! Invariants:
 //! * ORD-1: nothing is sent while an earlier request of the chain waits to be resent.
@@ -21,7 +20,7 @@ use std::collections::{BTreeSet, VecDeque};
 pub enum Turn {
     /// Send it now.
     Send,
-    /// Keep it; [`OrderChain::next_release`] says when.
+    /// Hold the request until [`OrderChain::next_release`] returns it.
     Hold,
     /// A later request may have been applied: fail this one with its last refusal.
     GiveUp,
@@ -105,8 +104,8 @@ impl OrderChain {
         turn
     }
 
-    /// Whether a request that is never retried may use route `way` without joining the chain. If so, the
-    /// requests in flight may no longer be retried.
+    /// Whether a request that is never retried may use route `way` without joining the chain. If so, the requests in
+    /// flight are marked overtaken, because their retries would arrive after it.
     pub(crate) fn try_bypass(&mut self, way: u64) -> bool {
         let may = self.unsent.is_empty() && self.entries.back().is_none_or(|last| last.way == way);
         if may {
@@ -186,8 +185,8 @@ impl OrderChain {
         }
         let entry = &self.entries[at];
         let is_first_unsent = self.unsent.first() == Some(&entry.sequence);
-        // If this is the first unsent request, all earlier ones are in flight, so any further sent ones
-        // are later.
+        // For the first unsent request, all `at` earlier ones are in flight; a higher count means that a later one is
+        // too.
         let later_sent = self.sent() > at;
         let goes_along = at == 0 || self.entries[0].way == entry.way;
         match is_first_unsent && goes_along && !later_sent {

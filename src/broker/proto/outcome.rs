@@ -1,8 +1,7 @@
 //! How a request to a peer can end, and what each end proves.
 //!
-//! The one question behind every type here: *could the peer already have applied it?*
-//! [`SendResult`] is what one attempt came to, [`Outcome`] what the whole request came to.
-//! Nothing here decides; [`super::forward`] does.
+//! The one question behind every type here: *could the peer already have applied it?* [`SendResult`] is the result of
+//! one attempt, [`Outcome`] that of the whole request. [`super::forward`] decides on retries.
 //!
 //! Invariant: `NotSent`, `NotLeader` and `Error` (but for `StorageFailed`) prove that nothing was
 //! applied; `Unknown` proves nothing.
@@ -12,7 +11,7 @@ use std::sync::Arc;
 use super::MonoTime;
 use crate::ids::{Generation, NodeId, Offset};
 
-/// The typed refusals of the internal protocol.
+/// The error codes of the broker-to-broker protocol.
 pub use crate::wire::internal::ErrorCode as PeerCode;
 
 /// The destination of a forward: a broker, and the generation at which it is thought to lead.
@@ -22,15 +21,15 @@ pub struct Target {
     pub generation: Generation,
 }
 
-/// A routing answer: who owns the shard, as its sender sees it.
+/// A redirect: the shard's leader according to the peer that answered.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NotLeader {
     pub owner: Target,
-    /// Where the owner takes internal connections, as the answer says; not parsed.
+    /// The address of the leader's internal port, as the peer sent it; not parsed.
     pub internal_addr: Arc<str>,
 }
 
-/// A typed refusal as it arrived.
+/// An error answer from a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerError {
     pub code: PeerCode,
@@ -55,7 +54,7 @@ impl PeerError {
 /// Why not one byte of a request left this broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum NotSentCause {
-    /// The peer refused connections a moment ago; nobody dials before `until`.
+    /// The last connection to the peer failed, and the link does not redial before `until`.
     Backoff { until: MonoTime },
     /// The connection could not be set up, or went away before the request was written.
     Unreachable,
@@ -143,7 +142,7 @@ pub enum Refused {
     Peer(PeerError),
     /// The request was never sent.
     NotSent(NotSentCause),
-    /// The owner named a broker that was already asked at that generation.
+    /// A redirect named a broker that had already been tried at that generation.
     RedirectLoop(Target),
     /// Redirects used up the attempts.
     RedirectsExhausted(Target),

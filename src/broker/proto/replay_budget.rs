@@ -48,8 +48,8 @@ impl ReplayBudget {
         }
         let elapsed = now.since(std::mem::replace(&mut self.period_start, now));
         let received = received - std::mem::replace(&mut self.received_before, received);
-        // Two thirds of the time in turns means saturation: storage tasks and the I/O reactor need the rest between
-        // turns.
+        // The core is saturated once turns take two thirds of its time, since storage tasks and the I/O reactor, which
+        // run between turns, need the last third.
         let is_saturated = std::mem::take(&mut self.busy) * 3 >= elapsed * 2;
         let least = received / LEAST_SHARE;
         self.rate = match is_saturated {
@@ -83,7 +83,7 @@ mod tests {
 
     const BATCH: u64 = 1 << 20;
 
-    /// Simulates two seconds of a subscriber that always wants more, and counts its batches in the last one.
+    /// Simulates two seconds of a subscriber with an endless backlog, and counts its batches in the last second.
     fn replayed(budget: &mut ReplayBudget, busy_ms: u64, received_per_period: u64) -> usize {
         let mut batches = 0;
         for period in 0..200 {

@@ -12,13 +12,14 @@ use super::pacing::Pacer;
 
 const HELD_TO_FREE: usize = 3;
 
-/// A tenant's time for one [`Activity`] in a turn, while other tenants use the core.
+/// The time slice that a tenant gets for each [`Activity`] in a turn, while other tenants use the core.
 const CONTENDED_SLICE: Duration = Duration::from_micros(100);
 /// The slice of a tenant that has the core to itself. It is bounded so that heartbeats and leases are still served.
 const SOLE_SLICE: Duration = Duration::from_millis(10);
 /// How long after its last work a tenant counts as using the core.
 const ACTIVE_FOR: Duration = Duration::from_secs(1);
-/// The most time that a tenant can owe. A longer overrun of its slice probably means that the process was suspended.
+/// The most time that a tenant must pay back after overrunning its slice. A longer overrun probably means that the
+/// process was suspended.
 const MAX_DEBT: Duration = Duration::from_millis(50);
 
 /// A tenant's number on one core.
@@ -68,13 +69,13 @@ impl Pool {
         self.by_tenant.get(index).copied().unwrap_or(0)
     }
 
-    /// Whether the tenant may take something more. What it then takes may exceed its share.
+    /// Whether the tenant is below its share. It may then take one item, even if that item exceeds the share.
     pub(crate) fn has_room(&self, tenant: Tenant, cap: Cap) -> bool {
         self.fits(tenant, 1, cap)
     }
 
-    /// [`Self::has_room`] for a limit that one item can overshoot. What other tenants hold beyond their shares is not
-    /// counted, so that they cannot shut this one out.
+    /// Like [`Self::has_room`], but counts other tenants only up to their shares, so that one oversized item of theirs
+    /// cannot shut `tenant` out.
     pub(crate) fn has_room_despite_overshoot(&self, tenant: Tenant, cap: Cap) -> bool {
         let own = self.held_by(tenant);
         let share = |free: usize| free - free.div_ceil(HELD_TO_FREE + 1);
@@ -107,7 +108,7 @@ impl Pool {
         self.replace(tenant, amount, 0);
     }
 
-    /// Something that the tenant holds has changed its size.
+    /// Records that an item which the tenant holds has changed its size from `old` to `new`.
     #[inline]
     pub(crate) fn replace(&mut self, tenant: Tenant, old: usize, new: usize) {
         if old != new {
@@ -212,7 +213,7 @@ pub(crate) enum Activity {
     Serving,
     /// Encoding answers.
     Answering,
-    /// Encoding events.
+    /// Encoding records for delivery to subscribers.
     Delivering,
     /// Handling completed disk reads for clients.
     Reading,
@@ -222,7 +223,7 @@ pub(crate) enum Activity {
 
 #[derive(Debug, Default)]
 struct Account {
-    /// By activity, the time used and not yet covered by a slice.
+    /// The time used for each activity. Every turn subtracts one slice.
     spent: [Duration; Activity::Scanning as usize + 1],
     turn: u64,
 }

@@ -1,8 +1,9 @@
 //! A subscriber's place in a log: where it starts, what it may be sent next, why it ends.
 //!
-//! The machine does not hold records. It is told when records become readable and when the client can take more, and
-//! says what to fetch: records just written are taken from memory while the subscriber keeps up, and read from the log
-//! once it does not. A slow subscriber therefore costs one cursor, never a queue, and never holds up a publisher.
+//! `Subscription` is a state machine that holds no records. It is told when records become readable and when the client
+//! can take more, and says what to fetch: records just written are taken from memory while the subscriber keeps up, and
+//! read from the log once it does not. A slow subscriber therefore costs one cursor, never a queue, and never holds up
+//! a publisher.
 //!
 //! Invariants:
 //! * SUB-1: offsets are delivered in order, each once, without a gap the client is not told of.
@@ -116,7 +117,7 @@ pub enum SubscriptionStep {
 /// What to do with fetched records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Delivery {
-    /// Send the records, and tell the client that the `skipped_before` offsets just below them hold no event.
+    /// Send the records, and tell the client that the `skipped_before` offsets just below them are hidden records.
     Send { skipped_before: u64 },
     /// Drop the records: they are not the requested ones, or the subscription ended meanwhile.
     Discard,
@@ -165,7 +166,7 @@ impl SubscriptionLimits {
 pub struct Subscription {
     limits: SubscriptionLimits,
     next: Offset,
-    /// How many offsets just below `next` hold no event and have not been reported to the client as skipped.
+    /// The number of hidden records (such as copy records) just below `next` that the client has yet to be told of.
     skipped: u64,
     readable_end: Offset,
     in_flight_bytes: usize,
@@ -323,12 +324,12 @@ impl Subscription {
         Delivery::Send { skipped_before }
     }
 
-    /// What was fetched is not sent, and will be fetched again.
+    /// Abandons the fetch without advancing the cursor, so the same records will be fetched again.
     pub(crate) fn cancel_fetch(&mut self) {
         self.fetching = false;
     }
 
-    /// Counts offsets just below the cursor that hold no event. The next delivery reports them as skipped.
+    /// Notes that `offsets` records just below the cursor are hidden from readers. The next delivery reports them.
     pub(crate) fn on_no_events(&mut self, offsets: u64) {
         self.skipped = offsets;
     }

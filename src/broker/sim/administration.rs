@@ -1,8 +1,9 @@
-//! An operator's edits and mix-ups against the real catalog rules: one history for each seed.
+//! Simulates an operator's mistakes with catalog files and data directories, in a random sequence for each seed.
 //!
 //! Catalogs are text that goes through the real parser, [`Guard`], pinning of shards to their brokers, and route table.
 //! A log is modelled only by its length at its leader. So the checks cover which broker serves a shard and which
-//! retention applies (CAT-1 to CAT-4), and that the documented remedy for each mistake brings every shard back.
+//! retention applies (CAT-1 to CAT-4 in `catalog::guard`), and that the documented remedy for each mistake brings every
+//! shard back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -75,7 +76,7 @@ struct Broker {
 struct History {
     choices: Choices,
     now: MonoTime,
-    /// Distinguishes the addresses and keys of two clusters.
+    /// The number of this cluster, which gives it different addresses and keys from a second simulated cluster.
     site: u64,
     rotations: u64,
     shards: u64,
@@ -200,7 +201,7 @@ impl History {
         self.settle()
     }
 
-    /// A broker that was first started in the home directory is started in another one.
+    /// Restarts a broker in another working directory. It was first started in the home directory.
     fn start_elsewhere(&mut self, node: usize) -> Verdict {
         let home = Path::new("/home/operator");
         let expand = |setting: &Path, exists: &dyn Fn(&Path) -> bool| {

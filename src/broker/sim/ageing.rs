@@ -1,7 +1,8 @@
-//! Retention by age and TTLs under wrong clocks and differing settings, judged by the true time (I65 to I67).
+//! Simulates retention by age and TTLs under wrong clocks. Checks, by the true time, that no record is trimmed too
+//! young (I65), no follower trims beyond its leader (I66), and TTLs use the right time (I67).
 //!
-//! Any wall clock may step while its broker runs. One broker of a seed may also start with a wrong clock, and one may
-//! have a shorter default age than the others.
+//! Any wall clock may step while its broker runs. In each run, one broker may also start with a wrong clock, and one
+//! may have a shorter default age than the others.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -63,7 +64,8 @@ impl Ageing {
 
 impl Env {
     pub(super) fn draw_ageing(&mut self) {
-        // Without peers that answer, a broker has only its own clock and settings.
+        // Inject nothing without replication or with older brokers: no peer could then correct a wrong clock or
+        // setting.
         if !self.catalog.is_replicated(0) || self.plan.legacy_nodes.contains(&true) {
             return;
         }
@@ -84,8 +86,8 @@ impl Env {
         }
     }
 
-    /// Returns the state that the cores of a process share. The first core to start sets the wall clock, perhaps
-    /// wrongly.
+    /// Returns the clock and retention state that a broker's cores share, and its time origin. The first core to start
+    /// sets the broker's wall clock, perhaps wrongly.
     pub(super) fn process_of(&mut self, at: CoreAt) -> (Arc<SharedAgreement>, Instant) {
         let ageing = &mut self.ageing;
         let known = ageing.processes.get(&at.node);

@@ -16,7 +16,7 @@ use crate::ids::{Namespace, NodeId, ShardId, ShardKind, StreamName, TenantId};
 use crate::proto::replication::ReplicaView;
 use crate::wire::internal::ShardRef;
 
-/// Version numbers from here on belong to wrong files, which an operator installed by mistake.
+/// The first version number of the catalog files that the simulated operator installs by mistake.
 const WRONG: usize = 1 << 32;
 
 /// Who leads and who follows, at one generation.
@@ -221,9 +221,8 @@ pub(super) fn placed_shard(kind: ShardKind, index: usize, cores: usize) -> Shard
     on_core.nth(nth).expect("names without end")
 }
 
-/// The `index`-th shard of a stream and a cache that share their name.
+/// The id of shard `index` of the stream or cache `t/ns/same`.
 pub fn shard_id(kind: ShardKind, index: u32) -> ShardId {
-    // These literals are valid names.
     let ok = "a literal that is a name";
     ShardId {
         kind,

@@ -1,6 +1,6 @@
-//! A leader's disk is copied, and the copy started beside it under the same node id.
+//! Simulates a cloned leader: a second broker starts from a copy of the leader's disk, with the same node id.
 //!
-//! A `World` has one process for each node, so this simulation runs separately: two leader and two
+//! The main simulator (`World`) has one process for each node, so this simulation runs separately: two leader and two
 //! follower state machines, whose requests, answers and writes the seed interleaves.
 
 use std::collections::VecDeque;
@@ -119,8 +119,8 @@ impl Leader {
         Ok(())
     }
 
-    /// Delivers one request or one answer, and checks that the committed records agree with
-    /// `acked`.
+    /// Delivers one request or one answer. Checks this leader's committed records against `acked`, the records that
+    /// either leader has committed so far.
     fn step(
         &mut self,
         followers: &mut [Follower],

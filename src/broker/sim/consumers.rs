@@ -201,7 +201,7 @@ impl Env {
         if offsets.is_empty() {
             return;
         }
-        // Dead-letter the first record, so that all three logs of the shard get a final write.
+        // Dead-letter the first record, so that the dead-letter log gets a final write like the shard's other logs.
         for (nth, offset) in offsets.into_iter().enumerate() {
             let op = match nth {
                 0 => GroupOp::DeadLetter { offset },

@@ -80,7 +80,7 @@ pub enum GroupEnd {
 pub struct Journal {
     storage: SimStorage,
     disk: BTreeMap<LogKey, LogImage>,
-    /// The logs including pending changes; a missing entry equals the one in `disk`. Cleared by a restart.
+    /// The logs including pending changes. A log without an entry equals its image in `disk`. Cleared by a restart.
     seen: BTreeMap<LogKey, LogImage>,
     pending: VecDeque<Operation>,
     /// Operations that failed; the next recovery may find some of them.
@@ -195,7 +195,8 @@ impl Journal {
         })
     }
 
-    /// Starts to write what is queued; the machine decides how much. False when there is nothing to do.
+    /// Starts to write the next commit group, whose size the commit machine decides. False if there is nothing to
+    /// start.
     pub fn start_group(&mut self, _most: usize) -> bool {
         self.storage.disk().start_writes()
     }
@@ -251,7 +252,7 @@ impl Journal {
         log.map_or(0, |log| disk.sim.machine.expired_below(log, time_us))
     }
 
-    /// Notes that the retention limits allow a trim to `end`. The event loop may still hold the records back.
+    /// Notes that the retention limits allow a trim to `end`. The event loop may still forbid that trim.
     pub(crate) fn note_due(&mut self, key: LogKey, end: u64) {
         let mut disk = self.storage.disk();
         if let Some(log) = disk.find(key) {
@@ -397,7 +398,7 @@ impl Journal {
         }
     }
 
-    /// Restarts the machine. Each log must hold what was synced, and then a prefix of what was not.
+    /// Restarts the machine, and checks that each log holds all its synced changes and a prefix of the unsynced ones.
     fn recover(&mut self, sector_survives: impl FnMut() -> bool) {
         self.replay(false);
         self.storage.disk().restart(sector_survives);
@@ -436,7 +437,8 @@ impl Journal {
                     format_args!("{key:?} is recovered as {found:?}, not {image:?}"),
                 );
             };
-            // The first change that a damaged log accepts is the one that rebuilds it.
+            // A damaged log accepts no change before the `Place` that rebuilds it, so any surviving change ends the
+            // damage.
             self.damaged.remove(&key);
             self.disk.entry(key).or_default().apply(&change);
         }

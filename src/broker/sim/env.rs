@@ -217,13 +217,13 @@ pub struct Env {
     pub lives: Vec<u32>,
     /// Messages in each cross-core queue, by (node, sending core, receiving core).
     pub lane_load: BTreeMap<(usize, usize, usize), usize>,
-    /// When the last message in each of those queues arrives.
+    /// When the last message in each cross-core queue arrives; keyed like `lane_load`.
     pub lane_ready_us: BTreeMap<(usize, usize, usize), u64>,
     /// The sum of the jumps of each broker's wall clock so far, in microseconds.
     pub wall_offset_us: Vec<i64>,
     /// False once faults have stopped.
     pub may_inject: bool,
-    /// The broker that crashes after the current input, because of a planned crash at its disk.
+    /// The broker that crashes after the current input, because its entry in `disk_crash` has come due.
     pub crash_wanted: Option<usize>,
 }
 

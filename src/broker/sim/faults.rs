@@ -9,7 +9,7 @@ use super::operator::Replacement;
 use super::random::Choices;
 use super::world::World;
 
-/// Longest span a fault lasts; longer than every timeout of a link.
+/// The longest duration of a fault; longer than every timeout of a link.
 const LONGEST_US: u64 = 6_000_000;
 
 /// The point of a disk write at which a broker crashes.
@@ -77,8 +77,8 @@ impl Env {
         }
     }
 
-    /// Sometimes stops and replaces a leader that is compacting a companion log, before all followers have the
-    /// re-appended values.
+    /// Sometimes stops and replaces a leader that is compacting a companion log, before all followers have the live
+    /// values that the compaction appended again.
     pub(super) fn maybe_lose_the_leader(&mut self, old: usize, LogKey { shard, log }: LogKey) {
         if !log.is_main() && self.may_inject && self.random.heirs.chance(500) {
             self.judge
@@ -202,8 +202,8 @@ impl World {
             (Acknowledge::Leader, _) => durable,
             (Acknowledge::Quorum, _) if leads => owner.may_forget_below(key),
             (Acknowledge::Quorum, Some((_, matched))) => matched,
-            // Trimming to the checker's commit offset is safe too, and goes further than a follower in a large replica
-            // set can know to be committed.
+            // Trim up to the true commit offset, which the checker knows. That is safe, and tests further trims than a
+            // follower in a large replica set would make by itself.
             (Acknowledge::Quorum, None) => self.env.judge.committed_tail(key),
         };
         let base = self
@@ -220,8 +220,8 @@ impl World {
         self.core_input(at, CoreInput::Trim { key, base });
     }
 
-    /// Sometimes corrupts a log of a broker that is starting. It picks only followers, and one replica of a shard
-    /// at a time, because more could lose a majority.
+    /// Sometimes corrupts a log of a broker that is starting. It picks only followers, and one replica of a shard at a
+    /// time, because damage to several replicas could destroy committed records.
     pub fn maybe_rot(&mut self, node: usize, journals: &mut [Journal]) {
         if !self.env.may_inject || !self.env.random.faults.chance(80) {
             return;
@@ -265,7 +265,7 @@ impl World {
         is_mended
     }
 
-    /// Whether a replica that was rebuilt without a majority's agreement has not caught up yet.
+    /// Whether a replica that was emptied for a rebuild is still short of its former end offset in `Judge::refilled`.
     pub(super) fn is_refilling(&self, shard: usize, node: usize) -> bool {
         let key = logs_of_shard(&self.env, shard)[0];
         let tail = self.nodes[node][shard % self.env.plan.cores]

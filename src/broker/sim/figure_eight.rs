@@ -6,10 +6,11 @@
 //! 1. The first leader writes a record that only one follower gets.
 //! 2. The second leader lacks that record, and writes another at its offset.
 //! 3. The third leader has the first record, ships it to a majority, and writes nothing.
-//! 4. The operator then reaches the second leader and, of that majority, only the replica that had the record
-//!    already and so has no history entry for the third generation.
+//! 4. To choose a fourth leader, the operator can reach the second leader and, of that majority, only the replica that
+//!    had the record already and so has no history entry for the third generation.
 //!
-//! The operator follows the documented rule throughout. The script only chooses which replicas it can reach.
+//! The operator always promotes by the rule in `docs/replication.md`. The script only chooses which replicas it can
+//! reach.
 
 use super::core::CoreInput;
 use super::env::{Event, Fault};
@@ -92,7 +93,8 @@ impl World {
                     return self.look_again(shard, step, looks);
                 }
                 self.part(shard, &[second]);
-                // Usually write more than the first leader did, because a shorter log is not promoted.
+                // Write twice, so that this log is usually longer than the first leader's: a shorter log is not
+                // promoted.
                 self.write_at(shard, second);
                 self.write_at(shard, second);
                 self.go_on(shard, Step::Alone { apart, second }, 150_000);

@@ -1,7 +1,7 @@
-//! Lost disks, disks restored from a backup, and leaders that are named without comparing the replicas. The
-//! operator then applies the remedies that `/replication/halted` lists.
+//! Injects *incidents*: lost disks, disks restored from a backup, and leaders that are named without comparing the
+//! replicas. The operator then applies the remedies that `/replication/halted` lists.
 //!
-//! A shard has one incident at a time, because more could lose a majority's disks.
+//! A shard has one incident at a time, because several could destroy the data of a majority of its replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -106,7 +106,7 @@ impl World {
     }
 
     /// Restarts a broker with a shard's logs replaced by `left`. Does nothing unless every replica now holds more than
-    /// `left`, because a loss that no reachable replica can witness is undetectable.
+    /// `left`, because brokers can detect the loss only by comparing with a replica that still has the lost records.
     fn lose(&mut self, shard: usize, node: usize, left: Vec<LogImage>, fault: Fault) {
         let current = self.env.catalog.current(shard).clone();
         let is_witness = |other: &usize| {
@@ -173,8 +173,8 @@ impl World {
             let mut halts = self.nodes[current.leader][shard % self.env.plan.cores].halts(shard);
             halts.retain(|halt| halt.generation.0 == current.generation);
             if self.env.etcd.is_on {
-                // With etcd the operator is needed only for a conflict within a generation, which takes a faulty
-                // peer.
+                // With etcd, brokers repair halted replicas themselves, except after an injected false `LogConflict`
+                // answer.
                 let has_lied = self.env.faults.contains_key(&Fault::FalseConflict);
                 halts.retain(|halt| has_lied && halt.reason == HaltReason::Diverged);
             }
@@ -191,10 +191,11 @@ impl World {
                 && current.replicas.iter().any(|node| is_whole(self, *node));
             if is_stuck || with(HaltReason::LeaderBehind).is_some() {
                 self.env.judge.count("leaders_refused", 1);
-                // When every replica is refused as leader in turn, delete the damaged or restored one.
+                // Count the leaders that cannot open. If one after another cannot, delete the damaged or restored
+                // replica.
                 self.incidents.refusals += u32::from(!self.env.may_inject);
-                // Delete it only while the most complete of the other replicas leads: a lagging leader could form a
-                // majority with the emptied replica and open.
+                // Delete that replica only while the most complete of the other replicas leads: a lagging leader could
+                // form a majority with the emptied replica and open.
                 let merit = |node| (is_whole(self, node), self.images(shard, node)[0].rank());
                 let may_delete = |spoiled: &usize| {
                     let mut others = current.replicas.iter().filter(|node| *node != spoiled);

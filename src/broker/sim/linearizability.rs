@@ -1,8 +1,8 @@
 //! The search for a sequential order of a history's operations that respects real time. The caller supplies the rules
-//! of the object: the simulator those of a lock, the process tests those of caches and counters.
+//! of the object: a lock in the simulator, caches and counters in the tests with real brokers.
 //!
-//! It is the search of Wing and Gong with Lowe's memoization: try each operation that no unordered one must precede,
-//! and never visit the same set of operations in the same state twice.
+//! It is the search of Wing and Gong with Lowe's memoization: extend the order by each operation whose predecessors in
+//! time are all in it, and never visit the same set of operations in the same state twice.
 
 use std::collections::HashSet;
 use std::hash::Hash;
@@ -46,8 +46,8 @@ pub enum Verdict {
 
 /// Searches from the default state. `spans` holds the time of each operation, sorted by start.
 ///
-/// `successors` lists the ready operations whose answers fit a state, each with the state that it leads to. The last is
-/// tried first.
+/// `successors` lists the ready operations whose answers fit a state, each with the state that it leads to. The last
+/// entry of that list is tried first.
 pub fn search<S: Clone + Default + Eq + Hash>(
     spans: &[Range<u64>],
     max_steps: usize,

@@ -10,10 +10,10 @@ use super::world::World;
 use crate::catalog::{check_accepted, check_transition};
 use crate::ids::{Generation, ShardId};
 
-/// The share of runs with such files, in thousandths, and the most files in one run.
+/// The share of runs with invalid catalog files, in thousandths, and the most such files in one run.
 const RUNS_PER_MILLE: u64 = 250;
 const MOST: u64 = 3;
-/// The latest time at which such a file arrives.
+/// The latest virtual time at which an invalid file arrives.
 const LATEST_US: u64 = 6_000_000;
 
 /// What is wrong with a file.
@@ -41,7 +41,7 @@ impl World {
         }
     }
 
-    /// Gives a running broker an invalid file for one reload. The right file is back before its next one.
+    /// Gives a running broker an invalid file for one reload. The right file is back before the next reload.
     pub fn put_wrong_file(&mut self, node: usize) {
         let view = self.nodes[node].first().and_then(|core| core.view);
         let Some(running) = view.filter(|_| self.is_up(node) && self.env.may_inject) else {

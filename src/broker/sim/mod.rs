@@ -62,7 +62,7 @@ pub struct SeedReport {
     pub seed: u64,
     /// The first broken invariant, or the message of a panic.
     pub failure: Option<String>,
-    /// Equal for two runs of one seed.
+    /// A hash of the run's events, which is equal for two runs of one seed.
     pub trace_hash: u64,
     pub events: u64,
     pub virtual_ms: u64,

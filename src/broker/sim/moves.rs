@@ -28,7 +28,7 @@ pub struct PlannedMove {
     all: Vec<usize>,
     /// The replica set before the current step, as long as a failover must still compare its members' logs.
     former: Vec<usize>,
-    /// The generation last polled, and in `held` its leader's end offset when it was first seen open.
+    /// The shard's generation at the last poll. `held` is the end offset of its leader when first seen open.
     generation: u64,
     held: Option<u64>,
     /// Whether some poll at this generation found the followers caught up in every log.
@@ -47,8 +47,8 @@ enum Step {
 }
 
 impl PlannedMove {
-    /// The replica sets whose logs a failover must compare. The logs that it reads must overlap every majority of each
-    /// set.
+    /// The replica sets from which a failover must compare logs. The compared replicas must overlap every majority of
+    /// each set.
     pub fn sets(&self, current: &[usize]) -> Vec<Vec<usize>> {
         let mut sets = vec![self.former.clone(), current.to_vec(), self.all.clone()];
         sets.retain(|set| !set.is_empty());

@@ -1,4 +1,4 @@
-//! The network between brokers: connections with ordered streams, over links that fail.
+//! The network between brokers: connections with ordered streams, over network paths that can fail.
 //!
 //! It keeps QUIC's guarantees. The bytes of one stream and direction arrive in order and undamaged,
 //! or not at all. Streams may overtake each other. The two ends learn of a close at different
@@ -39,7 +39,7 @@ impl Side {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum EndState {
-    /// Not yet told that the connection exists.
+    /// This end has not completed the handshake yet.
     Pending,
     Open,
     Closed,
@@ -86,7 +86,7 @@ pub enum NetworkEvent {
         conn: ConnId,
         until_us: u64,
     },
-    /// One chunk may arrive at `to`.
+    /// The next chunk of a stream's bytes arrives at the end `to`, unless a network partition blocks it.
     Chunk {
         conn: ConnId,
         to: Side,
@@ -121,10 +121,10 @@ pub enum NetworkEvent {
 pub struct Network {
     conns: Vec<Conn>,
     pub(super) is_paused: Vec<bool>,
-    /// Until when packets from one node do not reach another; 0 is not cut.
+    /// By sending and receiving node: the time until which packets are blocked, or 0 if there is no cut.
     cut_until_us: Vec<Vec<u64>>,
     cut_since_us: Vec<Vec<u64>>,
-    /// Latency of each link, one way.
+    /// One-way latency, by sending and receiving node.
     latency_us: Vec<Vec<u64>>,
     /// Number of cores of each node, from which the core that accepts a connection is chosen.
     cores: usize,
@@ -203,7 +203,7 @@ impl Env {
         (base + jitter) * slow
     }
 
-    /// Opens a connection to a core of `to` that the kernel chooses.
+    /// Opens a connection to a random core of broker `to`, as a real kernel may steer it to any core.
     pub fn dial(&mut self, from: CoreAt, to: usize) -> ConnId {
         let cores = self.network.cores;
         let target = CoreAt {
@@ -267,7 +267,7 @@ impl Env {
         vec![bytes.slice(..at), bytes.slice(at..)]
     }
 
-    /// Closes one end. The other end is notified, or times out if the link is cut.
+    /// Closes one end. The other end is notified, or times out if a network partition is between them.
     pub fn close(&mut self, id: ConnId, side: Side) {
         let end = self.network.end(id, side);
         if end.state == EndState::Closed {

@@ -1,8 +1,8 @@
-//! The operator of a cluster whose catalog is a file: replaces leaders by the documented rule.
+//! The operator of a cluster whose catalog is a file: replaces leaders by the rule in `docs/replication.md`.
 //!
-//! The operator stops the old leader, and reads enough replicas' logs to overlap every majority. It promotes one
-//! that must hold every acknowledged write, and gives the new generation to every broker, the stopped one first. If
-//! no log qualifies, nobody is promoted.
+//! The operator stops the old leader, and reads enough replicas' logs to overlap every majority. It promotes a replica
+//! that is certain to hold every acknowledged write, and gives the new generation to every broker, the stopped one
+//! first. If no log qualifies, nobody is promoted.
 
 use std::collections::BTreeSet;
 
@@ -29,7 +29,8 @@ impl World {
         let shards = self.env.catalog.shards.len();
         let drawn = self.env.random.schedule.index(shards);
         let drawn = self.env.preferred_shard(drawn);
-        // Often pick the same shard again, so that one leader's uncommitted records meet a much later leader.
+        // Often pick the same shard again, so that a replica still has uncommitted records several leader changes
+        // later.
         let is_same = self.env.random.schedule.chance(500);
         let shard = self.last_moved.filter(|_| is_same).unwrap_or(drawn);
         self.last_moved = Some(shard);
@@ -201,7 +202,7 @@ impl World {
                 Some(reached) => reached.contains(&node),
                 None => self.env.random.schedule.chance(reached_per_mille),
             };
-            // A replica that is being rebuilt does not count.
+            // Skip a replica that is being rebuilt: it may lack records that it had confirmed.
             let is_mending =
                 !self.mended(shard) && self.mending.get(&shard).is_some_and(|it| it.0 == node);
             if !is_reached || is_mending || self.is_refilling(shard, node) {

@@ -62,7 +62,7 @@ pub struct Random {
     pub schedule: Choices,
     pub workload: Choices,
     pub faults: Choices,
-    /// For consumer groups, and for the choice of runs that favour the cache.
+    /// For consumer groups, and for choosing the runs in which the cache gets extra requests and leader changes.
     pub upkeep: Choices,
     /// For faults that are injected during a compaction.
     pub heirs: Choices,
@@ -83,8 +83,7 @@ impl Random {
             faults: Choices::new(seed, 5),
             upkeep: Choices::new(seed, 6),
             heirs: Choices::new(seed, 7),
-            // These stream numbers are fixed: others would change the runs of the seeds in
-            // `seeds.txt`.
+            // Keep these stream numbers: changing them would change the runs of the regression seeds in `seeds.txt`.
             reports: Choices::new(seed, 16),
             mistakes: Choices::new(seed, 25),
             subscribers: Choices::new(seed, 9),

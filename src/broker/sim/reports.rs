@@ -26,12 +26,12 @@ pub struct Draft {
     pub named: Vec<usize>,
 }
 
-/// A leader's reports that are unsent, or that may be the stored one.
+/// One leader's reports: those not sent yet, and those that the catalog may currently hold.
 #[derive(Debug, Default)]
 pub struct Desk {
     last_id: u64,
     unsent: Vec<Draft>,
-    /// Reports that may be the stored one.
+    /// The in-sync replicas of each report that the catalog may currently hold.
     perhaps_stored: BTreeMap<ReportId, Vec<usize>>,
 }
 
@@ -204,7 +204,7 @@ impl World {
         if !self.env.reports.is_on || !is_quorum || !self.env.random.reports.chance(600) {
             return false;
         }
-        // While a replica is being repaired, the report may name one that has lost its records.
+        // Promote nobody while a replica is being repaired: the report may name a replica that has lost its records.
         let is_whole = self.mended(shard);
         let stored = self.env.reports.of(shard, current.generation);
         let named = stored.map_or(&[][..], |draft| &draft.named[..]);

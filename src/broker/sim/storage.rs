@@ -1,6 +1,7 @@
 //! Tests the on-disk format: for each seed, a random history of one core's storage, checked by `storage-uring`.
 //!
-//! It runs beside the seed's cluster, whose disks hold too little for segments to be freed or rewritten.
+//! This is separate from the seed's cluster simulation, whose disks hold too little for segments to be freed or
+//! rewritten.
 
 use storage_uring::sim::{run_history, HistoryCounts};
 

@@ -48,7 +48,7 @@ impl World {
         for number in 0..self.env.random.subscribers.between(2, 5) as usize {
             let choices = &mut self.env.random.subscribers;
             self.subscribers.all.push(Subscriber {
-                // The last shard is the cache.
+                // Pick a stream: the last shard, which is left out, is the cache.
                 shard: choices.index(self.env.catalog.shards.len() - 1),
                 is_slow: choices.chance(300),
                 ..Subscriber::default()

@@ -21,7 +21,7 @@ pub(crate) struct BlockingClient {
 }
 
 impl BlockingClient {
-    /// Connects at the first call.
+    /// Creates the client without connecting; the first request connects.
     pub(crate) fn new(settings: Settings) -> std::io::Result<Self> {
         Self::around(Client::new(settings))
     }
@@ -67,7 +67,7 @@ impl BlockingClient {
         Ok(view)
     }
 
-    /// The prefixes of the clusters that lie inside this prefix, or around it.
+    /// The key prefixes of other clusters in this etcd that extend this cluster's prefix, or that it extends.
     pub(crate) fn nested_clusters(&self) -> Result<Vec<String>, StoreError> {
         let prefix = &self.client.settings.url.prefix;
         let (mut found, _) = self.fold(|found: &mut Vec<String>, entry| {
@@ -119,7 +119,7 @@ impl BlockingClient {
         Ok((all, revision))
     }
 
-    /// Asks each endpoint once.
+    /// Requests the health of each etcd endpoint, without retries.
     pub(crate) fn health(&self) -> Vec<(HostPort, Result<Health, StoreError>)> {
         let settings = &self.client.settings;
         let ask = |endpoint| async move {

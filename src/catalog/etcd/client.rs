@@ -115,7 +115,7 @@ impl Client {
         self.call_current(request, may_probe).await
     }
 
-    /// Waits for the whole timeout. For a request that will not be retried, failing early gains nothing.
+    /// Like `call`, but sends no liveness probes: failing early gains nothing for a request that will not be retried.
     pub(super) async fn call_without_probe(
         &self,
         request: &Request,
@@ -138,7 +138,7 @@ impl Client {
             }
         };
         match &result {
-            // The health check may need permissions that brokers lack.
+            // Stay on this endpoint: the health check may simply need permissions that brokers lack.
             Err(StoreError::Denied(_)) if *request == Request::Health => {}
             Err(error) => self.on_error(&connection, error),
             Ok(_) => {}

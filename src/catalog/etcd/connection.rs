@@ -1,4 +1,4 @@
-//! gRPC to one member of etcd: TLS, the password, and what each error means.
+//! A gRPC connection to one etcd server: TLS, password login, and the mapping of its errors to `StoreError`.
 
 use std::error::Error;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -24,14 +24,14 @@ use crate::tls::EtcdTls;
 /// The largest message accepted from etcd. A watch that catches up gets a thousand transactions in one message.
 const MAX_RESPONSE_BYTES: usize = 256 << 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// etcd hashes the password, which takes seconds with a high bcrypt cost or on a busy member.
+/// Long, because etcd's password hashing can take seconds with a high bcrypt cost or on a busy server.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The authentication token. A client's connections share it, because every etcd member accepts it.
 #[derive(Default)]
 pub(super) struct Login {
     token: Mutex<Option<AsciiMetadataValue>>,
-    /// Calls that are refused together share one login.
+    /// Held during a login, so that concurrent calls whose token was refused cause only one login.
     in_flight: tokio::sync::Mutex<()>,
 }
 
@@ -50,7 +50,7 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Connects at the first call.
+    /// Sets up the channel without connecting; the first call connects.
     pub(super) fn new(
         settings: &Arc<Settings>,
         login: &Arc<Login>,
@@ -159,7 +159,7 @@ impl Connection {
         result.map_err(|status| self.error(&status))
     }
 
-    /// Returns when the etcd member hangs. A refused probe also proves it alive, so the probe needs no token.
+    /// Repeats the call `probe` and returns once the server hangs. A refusal also proves it alive, so no token is sent.
     pub(super) async fn monitor(&self, probe: Call) {
         let send = || self.exchange(probe.clone(), None);
         self.liveness.monitor(send).await;

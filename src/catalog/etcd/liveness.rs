@@ -1,4 +1,5 @@
-//! Distinguishes an etcd member that hangs, as on a lost host, from one that is waiting for its cluster.
+//! Distinguishes an etcd server that hangs, as on a lost host, from one that is waiting for its cluster. While a call
+//! is pending, the server is sent *probes*: reads that it can answer by itself.
 
 use std::future::Future;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -7,19 +8,19 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-/// How long a call is pending before its member is probed.
+/// How long a call is pending before the server is probed.
 const PROBE_AFTER: Duration = Duration::from_millis(250);
 const MIN_PROBE_TIMEOUT: Duration = Duration::from_millis(400);
-/// The probe timeout for a distant member, in round trips.
+/// The probe timeout in round trips, used if that is longer than `MIN_PROBE_TIMEOUT`.
 const PROBE_ROUND_TRIPS: u32 = 4;
-/// The timeout passes in steps, so that a stall of this thread uses up only one of them.
+/// The probe timeout is split into this many sleeps, so that a stall of this thread uses up only one of them.
 const TIMEOUT_STEPS: u32 = 4;
 
 /// The liveness state of one connection.
 #[derive(Default)]
 pub(super) struct Liveness {
     answers: Mutex<Option<Answers>>,
-    /// Pending calls share one probe.
+    /// Held while a probe is in flight, so that all pending calls share one probe.
     probing: tokio::sync::Mutex<()>,
     is_hung: watch::Sender<bool>,
 }

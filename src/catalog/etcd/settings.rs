@@ -12,9 +12,9 @@ const DEFAULT_PREFIX: &str = "felix-uring";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Url {
     pub has_tls: bool,
-    /// Never empty.
+    /// The etcd servers; never empty.
     pub endpoints: Vec<HostPort>,
-    /// Begins and ends with a slash.
+    /// The prefix of the cluster's keys. It begins and ends with a slash.
     pub prefix: String,
 }
 

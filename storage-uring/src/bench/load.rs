@@ -14,7 +14,7 @@ use crate::driver::Storage;
 use crate::error::StorageError;
 use crate::machine::{Completion, LogRef};
 
-/// Most commit sizes recorded for a raw probe to replay.
+/// The most entries in `AppendReport::sizes`.
 const SIZES_MAX: usize = 1 << 16;
 /// The most bytes that a reader at the tail requests at once.
 const TAIL_READ_BYTES: usize = 1 << 20;
@@ -40,7 +40,7 @@ pub struct AppendBench {
     pub commits_in_flight: usize,
     /// Size in bytes at which a commit group takes no further record.
     pub commit_max_bytes: usize,
-    /// Queued bytes at which a commit starts while more are being appended.
+    /// Queued bytes at which a commit starts early, without waiting for the caller to finish appending.
     pub early_commit_bytes: usize,
     /// Segments zeroed before the load starts; no more are created unless these run out. With 0 the storage zeroes
     /// segments during the load, as it does by default.
@@ -96,7 +96,7 @@ pub struct AppendReport {
     pub segments_zeroed: u64,
     /// Records read at the tails.
     pub tail_records: u64,
-    /// Sizes of the commits, in order, for a probe to repeat.
+    /// Sizes of the commits, in order, so that the baseline (`RawFiles::write`) can make writes of the same sizes.
     #[serde(skip)]
     pub sizes: Vec<u32>,
 }
@@ -347,7 +347,7 @@ impl<'a> AppendLoad<'a> {
     fn read_tails(&mut self, done: &[Completion]) {
         let mut last = None;
         for log in done.iter().map(|done| done.log) {
-            // One log often has many completions in a row.
+            // Skip consecutive completions of the same log: the first read has already reached its tail.
             if last.replace(log) == Some(log) {
                 continue;
             }

@@ -28,7 +28,7 @@ pub struct RawReport {
     pub writes_per_s: f64,
     /// Megabytes (10^6) a second.
     pub mb_per_s: f64,
-    /// Records a second; only where writes carry records.
+    /// Records a second. Only `per_shard_probe` sets this; otherwise it is 0.
     pub records_per_s: f64,
     /// Latency of one write, in microseconds; for `per_shard_probe`, of one round of writes.
     pub latency_us: Percentiles,
@@ -128,8 +128,8 @@ impl Writer {
         }
     }
 
-    /// Waits for at least one operation, and calls `on_done` with the tag and byte count of each. If that returns
-    /// false, the transfer was short and the probe fails.
+    /// Waits for at least one operation, and calls `on_done` with the tag and byte count of each. `on_done` returns
+    /// false for a short transfer, which fails the probe.
     fn wait(&mut self, mut on_done: impl FnMut(u64, usize) -> bool) -> Result<()> {
         loop {
             match self.ring.submit_and_wait(1) {
@@ -298,8 +298,9 @@ fn run(
     Ok(report(started, cpu, bytes, operations, &samples))
 }
 
-/// Measures the rejected layout with one pre-written O_DSYNC file per shard. Each round makes one write for every
-/// active shard, with one record for each of its share of `producers`. A round ends when all its writes are durable.
+/// Measures a layout that the storage does not use: one pre-written O_DSYNC file per shard. The `producers` are spread
+/// evenly over the shards. Each round writes one record per producer, in one write per shard, and ends when all those
+/// writes are durable.
 #[deprecated(since = "0.2.0", note = "the layout that it measures was rejected")]
 pub fn per_shard_probe(
     dir: &Path,

@@ -51,7 +51,8 @@ fn run(dir: &Path, records: u64) -> Result<[ReplayReport; 2]> {
     })?;
     let segment = Layout::new(dir).segment(0, 1);
     let rewritten = on_core(dir, &one, async move |storage, logs, one| {
-        // Seals the first segment, which is mostly padding.
+        // The first write after reopening seals the first segment, which the sweep then rewrites as it is mostly
+        // padding.
         write(storage, &logs[1..], one).await?;
         until_rewritten(storage, 1).await?;
         replay(storage, logs[0], segment.metadata().map_err(failed)?.len()).await

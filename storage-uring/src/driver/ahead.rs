@@ -1,9 +1,9 @@
 //! Read-ahead for sequential readers of data that is no longer in memory.
 //!
 //! A reader that starts where an earlier read ended counts as sequential. The next *stretches* (offset ranges) of its
-//! log are then read while it processes the last one, several at once if they are short, so that the disk and the
-//! reader do not wait for each other. What a stretch holds beyond the requested bytes is kept for the next request. A
-//! single read starts no read-ahead.
+//! log are then read while the reader processes the previous stretch, several at once if they are short, so that the
+//! disk and the reader do not wait for each other. What a stretch holds beyond the requested bytes is kept for the next
+//! request. A single read starts no read-ahead.
 //!
 //! Invariants: at most `READS_AHEAD_MAX` stretches and `BYTES_AHEAD_MAX` bytes are held; a stretch is returned only
 //! for the offset it begins at, and only while no event has changed the log since.
@@ -23,8 +23,8 @@ const READS_AHEAD_MAX: usize = 32;
 const BYTES_AHEAD_MAX: u64 = 8 << 20;
 /// How many end offsets of earlier reads are remembered, to recognise sequential readers.
 const ENDS_MAX: usize = 64;
-/// How many recent results are cached for readers that consume only a part, and the most record bytes in one (about the
-/// distance between two entries of a log's sparse index).
+/// How many recent read results are cached for readers that consume only a part, and the most record bytes in each
+/// result (about the distance between two entries of a log's sparse index).
 const ANSWERS_MAX: usize = 4;
 const ANSWER_BYTES_MAX: usize = 64 << 10;
 /// After this long, a stretch that no reader has taken may be evicted.
@@ -66,7 +66,7 @@ pub(super) struct ReadsAhead {
     ends: VecDeque<(LogRef, u64)>,
     /// Number of read-aheads still in flight.
     running: usize,
-    /// The latest short read results, cached until the next tick.
+    /// The latest small read results, cached until the next periodic call of `on_tick`.
     answers: VecDeque<(Version, ReadBatch)>,
 }
 
@@ -102,8 +102,8 @@ impl ReadsAhead {
         known.is_some()
     }
 
-    /// Caches a short result. A consumer group takes a few of its records and then reads the rest again, which can
-    /// cost a block per record.
+    /// Caches a small read result. A consumer group takes a few of its records and then requests the rest again, which
+    /// without this cache can cost a disk block per record.
     pub(super) fn keep_answer(&mut self, version: Version, batch: &ReadBatch) {
         let mut sizes = batch
             .records

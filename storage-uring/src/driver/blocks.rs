@@ -1,10 +1,10 @@
-//! Blocks that the readers of different logs share.
+//! A cache of disk blocks, shared by the readers of different logs.
 //!
 //! A block of a core log holds small records of many logs. When these logs are replayed side by side, the first reader
 //! that needs a block reads it, and the others wait for that read or find the block here.
 //!
-//! Invariants: at most `BLOCKS_MAX` blocks are held, and none of them can still be written; nobody waits for another's
-//! read beyond the next tick.
+//! Invariants: at most `BLOCKS_MAX` blocks are held, and none of them can still be written; no reader waits for another
+//! reader's read beyond the next tick (the periodic call of `on_tick`).
 
 use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
@@ -14,7 +14,8 @@ use bytes::Bytes;
 
 use crate::format::ALIGN;
 
-/// 16 MiB of blocks. With 256 logs of small records, reading each from one index entry to the next covers about 11 MiB.
+/// The cache's capacity, 16 MiB. Readers of 256 interleaved logs of small records need about 11 MiB to get from one
+/// entry of their sparse indexes to the next.
 const BLOCKS_MAX: usize = 4096;
 const BLOCK_BYTES: u64 = ALIGN as u64;
 
@@ -118,7 +119,8 @@ impl SharedBlocks {
         Poll::Pending
     }
 
-    /// Announces a read of `range`. What lies at or above `written_end` may change, and will not be kept.
+    /// Registers a read of `range` for other readers to wait for. Blocks from `written_end` on may still change, so
+    /// they will not be cached.
     pub(super) fn claim(&mut self, file: FileId, range: Range<u64>, written_end: u64) -> Claim {
         let range = range.start..range.end.min(written_end).max(range.start);
         let claim = Claim { file, range };

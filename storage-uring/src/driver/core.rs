@@ -29,8 +29,8 @@ const SEGMENTS_AHEAD: usize = 2;
 const RESUBMIT_AFTER: Duration = Duration::from_millis(1);
 /// How long appends may wait for a segment on a full disk. Chosen so that they fail within a second.
 const SPACE_WAIT_US: u64 = 400_000;
-/// Usage entries (one per log and segment) that the reclaim sweep examines per call, normally and when space is short.
-/// Each takes tens of nanoseconds.
+/// How many (log, segment) pairs the sweep examines per call of `reclaim`, normally and when space is short. Each takes
+/// tens of nanoseconds.
 const RECLAIM_ENTRIES: usize = 4096;
 const RECLAIM_ENTRIES_URGENT: usize = 32_768;
 
@@ -125,7 +125,7 @@ impl Core {
         })
     }
 
-    /// The monotonic time for an append. Only the commit delay uses it, so without one the clock is not read.
+    /// The monotonic time for an append. Only `commit_max_delay_us` needs it, so if that is 0 the clock is not read.
     pub(super) fn append_time_us(&self) -> u64 {
         if self.config.commit_max_delay_us == 0 {
             return 0;
@@ -133,8 +133,8 @@ impl Core {
         self.now_us()
     }
 
-    /// Whether a commit should start before the caller has finished appending: enough bytes are queued, and another
-    /// commit may be in flight or an I/O has just completed.
+    /// Whether a commit should start before the caller has finished appending: enough bytes are queued, and either
+    /// `commits_in_flight` allows another commit or an I/O has just completed.
     pub(super) fn has_early_commit(&mut self) -> bool {
         self.machine.has_early_commit()
             && (self.machine.has_free_slot() || self.ring.has_completions())
@@ -243,7 +243,7 @@ impl Core {
         self.machine.reclaim(wall_us, now_us, entries)
     }
 
-    /// Hands the segment that is being freed to the segment thread, once no read can be using it.
+    /// Asks the `SegmentPool` thread to free the segment in `leaving`, once no read can be using that segment.
     fn give_back(&mut self) {
         let reads = &self.reads_in_flight;
         let is_unread = |it: &mut PendingFree| reads.first().is_none_or(|n| *n >= it.reads_before);
@@ -481,7 +481,7 @@ impl Core {
         self.submit();
     }
 
-    /// The position below which no block of a segment changes any more.
+    /// The file position below which no block of a segment changes any more.
     pub(super) fn written_end(&self, core: u16, segment: u64) -> u64 {
         match core == self.config.core_index {
             true => self.machine.written_end(segment),

@@ -1,7 +1,7 @@
 //! Damage that is found while the storage runs, by a reader or by the scrub.
 //!
-//! The scrub knows only the segment. Reading that segment's records again, log by log, shows which logs are affected,
-//! so that a replicated log can be rebuilt.
+//! The scrub reports only which segment is damaged. Reading that segment's records again, log by log, shows which logs
+//! are affected, so that a replicated log can be rebuilt.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

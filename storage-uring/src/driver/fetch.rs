@@ -21,8 +21,7 @@ use crate::walk::WantedRead;
 /// How many overlapping reads of other readers a read waits for before it goes to the device itself.
 const WAITS_MAX: usize = 4;
 
-/// Asks the scrub to verify a segment now. Recovery will not trust the segment's index until the segment has passed
-/// that check.
+/// Asks the scrub to verify a segment now. Until the segment passes, recovery will not rely on its index file.
 pub(super) fn suspect(shared: &Shared, core: u16, segment: u64) {
     shared
         .core
@@ -69,7 +68,7 @@ pub(super) async fn fetch(
     };
     let mut gathered = map.zeros(wanted.position, wanted.len);
     for range in map.file_ranges(log, wanted.position, wanted.len).rev() {
-        // A walk reads backwards, so the previous read may already hold the end of the range, or all of it.
+        // A walk visits a log's extents newest first, so the previous read may hold the end of the range, or all of it.
         let held = frames.take().filter(|it| {
             Rc::ptr_eq(&it.segment, &segment)
                 && it.start < range.end
@@ -98,8 +97,8 @@ pub(super) async fn fetch(
     Ok(gathered.into())
 }
 
-/// Reads `range` through the shared block cache, waiting for overlapping reads in flight. `written_end` must be taken
-/// before the read.
+/// Reads `range` through the shared block cache, waiting for overlapping reads in flight. Only blocks below
+/// `written_end` are cached; it must be sampled before the read, so that those blocks were already final.
 async fn read_shared(
     shared: &Rc<Shared>,
     segment: &OpenSegment,

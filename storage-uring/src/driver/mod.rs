@@ -99,7 +99,7 @@ impl Storage {
     }
 
     /// Names of the logs that recovery found, on any core. After the number of cores has changed, each core must open
-    /// those that are now its own: until then their segments are kept.
+    /// the logs that it now owns: a log's segments cannot be freed until it is open.
     pub fn recovered_logs(&self) -> Vec<LogName> {
         self.shared.core.borrow().recovered.log_names()
     }
@@ -121,7 +121,7 @@ impl Storage {
     }
 
     /// Describes lost data that recovery could not attribute to a log, if there is any. This core then refuses every
-    /// log of which recovery found no trace.
+    /// log that recovery did not find, because the lost data may have been that log's.
     pub fn unattributed_loss(&self) -> Option<String> {
         let core = self.shared.core.borrow();
         let seed = core
@@ -135,9 +135,9 @@ impl Storage {
         self.shared.core.borrow().ring.depth
     }
 
-    /// Queues records and returns their offsets. Never blocks; copies each payload once, and starts a commit when much
-    /// is queued and the device could take it. `now_us` is the append time stored with the records (microseconds since
-    /// 1970). The outcome comes as a completion with `token`; call `kick` after a batch of appends.
+    /// Queues records and returns their offsets. Never blocks; copies each payload once, and starts a commit if
+    /// `early_commit_bytes` are queued and `commits_in_flight` allows. `now_us` is the time stored with the records
+    /// (microseconds since 1970). The outcome comes as a completion with `token`; call `kick` after a batch of appends.
     pub fn append<'a, I>(
         &self,
         log: LogRef,
@@ -228,7 +228,7 @@ impl Storage {
         self.machine_mut().note_commit(log, offset);
     }
 
-    /// The commit offset of a log, as noted or recovered. After a crash it may be lower than it was.
+    /// The commit offset of a log, from `note_commit` or from recovery. After a crash it may be lower than before.
     pub fn commit_offset(&self, log: LogRef) -> u64 {
         self.machine().commit_offset(log)
     }
@@ -327,8 +327,8 @@ impl Storage {
         self.shared.core.borrow_mut().set_retention_time(time_us);
     }
 
-    /// The offset below which the age and byte limits would trim a log if nothing held retention back, as far as the
-    /// sweep has found.
+    /// The offset up to which the age and byte limits alone would trim a log, as of the latest sweep. Ignores
+    /// `Retention::below` and `hold_retention`.
     pub fn retention_due(&self, log: LogRef) -> u64 {
         self.machine().retention_due(log)
     }
@@ -407,7 +407,7 @@ impl Storage {
         self.machine().max_queued_bytes()
     }
 
-    /// See [`SegmentPool::hurry`](crate::segment_pool::SegmentPool::hurry).
+    /// Sets whether spares are zeroed at the device's full speed, or with pauses for other writers.
     pub(crate) fn hurry_zeroing(&self, is_hurried: bool) {
         self.shared.core.borrow().pool.hurry(is_hurried);
     }
@@ -441,7 +441,7 @@ impl Storage {
             }
             self.shared.progress.wait_take().await;
         }
-        // Running read-aheads would keep the storage, and its directory's lock, alive.
+        // Wait for read-aheads in flight, which would keep the storage alive and its directory locked.
         while !self.shared.core.borrow().ahead.is_idle() {
             self.kick();
             yield_now().await;

@@ -1,5 +1,5 @@
-//! The thread that opens and closes segment files for a core's readers, and faults in its new buffers: all three can
-//! block.
+//! The thread that opens and closes segment files for a core's readers, and pre-faults the pages of new buffers: all
+//! three can block.
 //!
 //! It reads the header of each file it opens, because any core may have rewritten the segment since it was last open.
 
@@ -24,7 +24,7 @@ const QUEUE: usize = 1024;
 pub(super) type Opened = io::Result<(File, Option<Arc<RewrittenMap>>)>;
 
 pub(super) enum OpenerRequest {
-    /// Opens a segment. If it has been rewritten, also passes the last known map from original to new positions.
+    /// Opens a segment. For a rewritten segment, carries the last known map from original to new positions.
     Open(Key, Option<Arc<RewrittenMap>>),
     Close(File),
     FaultIn(Unfaulted),

@@ -18,16 +18,17 @@ use crate::machine::logs::LogState;
 use crate::machine::{LogRef, ReadBatch};
 use crate::walk::{ReadWalk, WalkStep, EXTENT_BYTES as LONGEST_EXTENT_BYTES};
 
-/// How much a read of several extents may exceed the distance between them: a block before and an extent after.
+/// Allowance for the bytes that a read of several extents covers beyond the distance from the first to the last: block
+/// alignment before the first, and the length of the last.
 const READ_AROUND_BYTES: u64 = 128 * 1024;
-/// Limits of one reader's read-ahead, in bytes and in stretches. They include the stretch that it is waiting for.
+/// Limits of one reader's read-ahead, in bytes and in stretches, including the stretch that the reader waits for.
 const BYTES_OF_A_READER: u64 = 2 << 20;
 const READS_OF_A_READER: usize = 8;
 /// The least size of a read-ahead, however little the reader requests at a time.
 const REACH_MIN_BYTES: u64 = 256 * 1024;
 
-/// Registers a read until it is dropped, also if the read's future is cancelled. It must be taken with no await after
-/// the walk is chosen: from then on, no segment that the walk may visit is freed.
+/// Registers a read until the permit is dropped, also if the read's future is cancelled. Meanwhile no segment that the
+/// read's walk may visit is freed, so there must be no await between planning the walk and taking the permit.
 struct Permit {
     shared: Rc<Shared>,
     serial: u64,
@@ -190,12 +191,12 @@ async fn answer_of(
 /// tail, or at the reader's limits.
 fn read_ahead(shared: &Rc<Shared>, log: LogRef, from: u64, max_bytes: usize) {
     if shared.core.borrow().machine.log_state(log).is_in_flux() {
-        // A pending event would soon make the result stale.
+        // Do not read ahead: the log has a pending event, such as a truncation, which would make the result stale.
         return;
     }
     if shared.core.borrow().reading.blocks.saves_most_reads() {
-        // Skip read-ahead while the block cache serves most reads. It has room for only a few readers, who would outrun
-        // the others and make them miss the cache.
+        // Skip read-ahead while the block cache serves most reads. The read-ahead limits admit only a few readers,
+        // which would run ahead and evict blocks that the other readers still need.
         return;
     }
     let version = version(shared, log);

@@ -14,8 +14,8 @@ use crate::name::LogId;
 use crate::rewrite::RewrittenMap;
 use crate::slab::{Draft, SlabPool, SlabWriter};
 
-/// Size of a pooled buffer: one huge page, which fits two of the largest transfers. A read into small pages needs a
-/// scatter-gather entry for each, which costs a virtual machine's disk a third of its throughput.
+/// Size of a pooled buffer: one huge page, which fits two of the largest transfers. A read into 4 KiB pages needs a
+/// scatter-gather entry per page, which costs a virtual machine's disk a third of its throughput.
 const BUFFER_BYTES: usize = 2 << 20;
 /// How many idle buffers are kept.
 const BUFFERS: usize = 8;
@@ -23,7 +23,8 @@ const BUFFERS: usize = 8;
 const POOLED_BYTES_MIN: usize = 64 << 10;
 /// Most segment files kept open.
 const FILES: usize = 64;
-/// Ticks after which an unused file is closed: another core may have removed it, and it keeps its space while open.
+/// Ticks (calls of `on_tick`) after which an unused file is closed: another core may have deleted the file, and its
+/// disk space is not released while it is open.
 const IDLE_TICKS: u32 = 10;
 /// A segment bypasses the block cache again after this many ticks in which only one log was read from it. For a lone
 /// reader, caching only costs a copy.
@@ -78,7 +79,7 @@ pub(super) struct Reading {
     files: VecDeque<(Key, Rc<OpenSegment>)>,
     pub opener: Opener,
     opening: HashMap<Key, Rc<RefCell<Opening>>>,
-    /// The known maps of rewritten segments.
+    /// For each rewritten segment opened so far, the map from original positions to positions in its new file.
     maps: HashMap<Key, Arc<RewrittenMap>>,
     /// A buffer is reused once no record refers to it.
     buffers: SlabPool,
@@ -192,7 +193,7 @@ impl Reading {
         self.maps.remove(&(core, segment));
     }
 
-    /// Memory for a read; a small one is not worth a pooled buffer.
+    /// Allocates the memory for a read of `len` bytes: from a pooled buffer, unless the read is too small or too large.
     pub(super) fn buffer(&mut self, len: usize) -> Draft {
         if !(POOLED_BYTES_MIN..=BUFFER_BYTES).contains(&len) {
             return SlabWriter::new(len).split(len);
@@ -200,8 +201,8 @@ impl Reading {
         if self.writer.room() < len {
             let full = std::mem::replace(&mut self.writer, self.buffers.take());
             self.buffers.retire(full);
-            // Fault in new buffers on the opener thread, so that the core does not stall when slow readers keep the old
-            // ones.
+            // Pre-fault new buffers on the opener thread, so that page faults do not stall the core. New buffers are
+            // needed while slow readers hold on to the old buffers.
             while let Some(slab) = self.buffers.poll_unfaulted() {
                 self.opener.request(OpenerRequest::FaultIn(slab));
             }

@@ -1,4 +1,4 @@
-//! The thread that frees and rewrites segments in the directories of cores that no longer exist.
+//! The thread that frees and rewrites segments in the directories of *former cores*, left by a run with more cores.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::Arc;

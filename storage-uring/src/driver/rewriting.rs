@@ -14,7 +14,7 @@ pub(super) struct PendingRewrite {
 }
 
 impl Core {
-    /// Hands a segment to the segment thread to be rewritten.
+    /// Asks the `SegmentPool` thread to rewrite a segment.
     pub(super) fn start_rewriting(&mut self, plan: Box<RewritePlan>) {
         let segment = plan.segment;
         self.rewriting.reads_before = self.next_read + 1;
@@ -33,7 +33,7 @@ impl Core {
             return;
         };
         let (core, seq) = (self.config.core_index, rewritten.seq);
-        // The old file may still be open for writing, although nothing is written to it any more.
+        // Drop the write handle of the old file, if there still is one, so that its disk space can be released.
         self.files.remove(&seq);
         self.reading
             .replace(core, seq, rewritten.file, rewritten.map);

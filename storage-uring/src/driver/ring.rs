@@ -184,7 +184,7 @@ impl Ring {
         self.unsubmitted
     }
 
-    /// Hands queued operations to the kernel. What it has no room for stays queued for the next call.
+    /// Hands queued operations to the kernel. Operations that the kernel has no room for stay queued for the next call.
     pub(super) fn submit(&mut self, mut faults: Option<&mut FaultState>) -> io::Result<()> {
         if !self.unsubmitted {
             return Ok(());

@@ -1,7 +1,7 @@
 //! Fast CRC-32C for records and headers.
 //!
 //! A record's checksum covers its log, its offset and all its bytes but the checksum itself. Records are often small,
-//! and there are millions a second: for a small one, the general routine spends more on set-up, alignment and calls
+//! and there are millions a second: for a small record, the `crc32c` crate spends more on set-up, alignment and calls
 //! than on arithmetic. All code paths give the same value.
 
 use super::record::RECORD_HEADER_BYTES;
@@ -11,7 +11,7 @@ use crate::name::LogId;
 /// Above this length the `crc32c` crate, which interleaves three streams, is faster.
 #[cfg(target_arch = "x86_64")]
 const SHORT_MAX: usize = 4096;
-/// From this length on, checksumming three thirds in parallel saves more than combining them costs.
+/// From this length on, `in_thirds` is faster than one sequential pass, despite the cost of combining its three CRCs.
 #[cfg(target_arch = "x86_64")]
 const THIRDS_FROM: usize = 256;
 
@@ -46,7 +46,7 @@ pub(super) fn of_few(bytes: &[u8]) -> u32 {
     crc32c::crc32c(bytes)
 }
 
-/// Computes the CRC-32C of a group's body without reading long payloads again. A CRC is linear, so a payload's
+/// Computes the CRC-32C of a commit group's body without reading long payloads again. A CRC is linear, so a payload's
 /// contribution can be derived from its record's checksum.
 pub(crate) struct BodyCrc {
     crc: u32,
@@ -55,7 +55,7 @@ pub(crate) struct BodyCrc {
 }
 
 impl BodyCrc {
-    /// Below this average record size, checksumming the payloads is faster than skipping them.
+    /// Below this average record size, checksumming the payloads is faster than deriving their contribution.
     const SKIP_FROM_BYTES: usize = 256;
 
     pub(crate) fn new(at: usize) -> Self {

@@ -25,7 +25,7 @@ pub enum ExtentKind {
     Accept = 5,
     /// From `first_offset` on, records are appended under `generation`; the body names its leader.
     Begin = 6,
-    /// A snapshot of the log's state: its tail is `first_offset`, and the body holds the rest.
+    /// A snapshot of the log's state: its tail is `first_offset`, and the extent's body holds the rest of that state.
     State = 7,
 }
 

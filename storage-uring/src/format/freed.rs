@@ -1,9 +1,9 @@
 //! The `freed` file: lists the segments of a core log that were freed.
 //!
-//! One small file per core directory, replaced as a whole. It lets recovery follow the chain of segments across freed
-//! ones, and distinguish them from segments that were lost.
+//! One small file per core directory, replaced as a whole. Each segment links to its predecessor; the file lets
+//! recovery follow this chain across freed segments, and tell them from lost segments.
 //!
-//! Invariants: runs ascend, and runs that are adjacent in the chain are merged.
+//! Invariants: *runs* (of consecutive freed segments) ascend, and runs that are adjacent in the chain are merged.
 
 use super::{
     get_u16, get_u32, get_u64, put_u16, put_u32, put_u64, DataUuid, HeaderFault, FORMAT_VERSION,
@@ -23,7 +23,7 @@ pub struct FreedRun {
     pub first_seq: u64,
     /// Sequence of the newest segment.
     pub last_seq: u64,
-    /// Segment (0 if none) and position at which the core log ended before the oldest segment.
+    /// Segment (0 if none) and position at which the core log ended before the run's oldest segment.
     pub link: (u64, u64),
     /// Number of the first commit group in the oldest segment.
     pub first_group: u64,

@@ -1,9 +1,9 @@
 //! The header of a commit group: what one aligned synced write stores.
 //!
-//! A group is valid only at the place it names (segment, boot epoch, group sequence), under the checksum seed of its
-//! data directory. `durable_group` is the highest group known durable when this one was built; the group *vouches* for
-//! all groups up to it. `prev_segment`/`prev_end` say where the log ended before this group, which makes every earlier
-//! truncation of the core log permanent.
+//! A group is valid only at the place it names (segment, boot epoch, group sequence), and in the data directory whose
+//! uuid seeds its checksum. `durable_group` is the highest group known durable when this one was built; the group
+//! *vouches* for all groups up to it. `prev_segment`/`prev_end` say where the log ended before this group, so that
+//! recovery never revives groups that were cut off or undone after that position.
 
 use super::{
     get_u16, get_u32, get_u64, is_known_version, put_u16, put_u32, put_u64, zero_sectors, DataUuid,
@@ -47,7 +47,7 @@ pub struct GroupHeader {
     pub core: u16,
     /// `GROUP_FLAG_*`.
     pub flags: u16,
-    /// All-zero sectors among the used bytes; more of them on disk means a write that did not finish.
+    /// Number of all-zero sectors among the used bytes. If recovery finds more than this, the write did not finish.
     pub zero_sectors: u32,
     /// CRC-32C of the used bytes after the header.
     pub body_crc: u32,
@@ -68,7 +68,8 @@ impl GroupHeader {
     /// As [`Self::seal`], with the body checksum filled in already.
     pub(crate) fn seal_summed(mut self, uuid: &DataUuid, group: &mut [u8]) -> Self {
         let used = self.used_len as usize;
-        // The header's own sector starts with the magic and is never zero, whatever follows it.
+        // Leave out the first sector: the header is about to be written there, so that sector is never all zeros on
+        // disk.
         self.zero_sectors = zero_sectors(&group[used.min(super::SECTOR)..used]);
         self.encode(uuid, group);
         self
@@ -145,7 +146,8 @@ impl GroupHeader {
         group.len() >= used && crc32c::crc32c(&group[GROUP_HEADER_BYTES..used]) == self.body_crc
     }
 
-    /// Whether `group` (its header readable) shows sectors that were never written.
+    /// Whether the bytes `group` look like an unfinished write: too short, or with more zero sectors than this header
+    /// says.
     pub fn shows_unwritten_sectors(&self, group: &[u8]) -> bool {
         let used = self.used_len as usize;
         if group.len() < used {

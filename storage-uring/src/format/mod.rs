@@ -3,8 +3,8 @@
 //! Pure encoding and decoding: no files, no clocks. Every integer is little-endian. Decoders take bytes that
 //! came from a disk, so they answer with a typed fault and never panic.
 //!
-//! Invariants: a header never fills a 512-byte sector with zeros; everything a decoder returns was covered by
-//! a CRC that matched.
+//! Invariants: the 512-byte sector in which a header starts is never all zeros; everything a decoder returns was
+//! covered by a CRC that matched.
 
 pub(crate) mod body;
 pub(crate) mod crc;
@@ -123,7 +123,7 @@ pub struct Place {
 }
 
 impl Place {
-    /// The back pointer of a log's first extent.
+    /// No location. A log's first extent has this as the pointer to its previous extent.
     pub const NONE: Place = Place::new(0, 0, 0);
 
     pub(crate) const fn new(core: u16, segment: u64, position: u32) -> Self {
@@ -140,8 +140,8 @@ impl Place {
     }
 }
 
-/// Seed of the checksum of an event's body. It binds the body to its log and offset, so that one read from the wrong
-/// place is never accepted. A record's checksum is seeded the same way.
+/// Seed of the checksum of an event's body. It covers the log id and offset, so that a body read from the wrong place
+/// fails its checksum. A record's checksum is seeded the same way.
 pub(crate) fn record_seed(log: LogId, offset: u64) -> u32 {
     let mut seed = [0u8; 16];
     seed[..8].copy_from_slice(&log.0.to_le_bytes());

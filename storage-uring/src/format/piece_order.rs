@@ -1,6 +1,7 @@
-//! The order of the extents in a rewritten file.
+//! The order of the extents in a rewritten segment: as originally written, or grouped by log.
 //!
-//! In either order the extents of one log ascend by position, which is all that recovery relies on.
+//! In either order the extents of one log ascend by their position in the original segment, which is all that recovery
+//! relies on.
 
 use super::get_u32;
 use super::rewritten::REWRITTEN_VERSION;
@@ -38,7 +39,8 @@ impl PieceOrder {
         }
     }
 
-    /// The order that a valid header of a segment, frame or group names. All keep their version at byte 8.
+    /// The order that the format version in a valid segment, frame or group header implies. All three have it at byte
+    /// 8.
     pub(crate) fn of_header(header: &[u8]) -> Self {
         let version = header.get(..12).map(|it| get_u32(it, 8));
         version.and_then(Self::of_version).unwrap_or_default()

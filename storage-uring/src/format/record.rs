@@ -8,7 +8,7 @@ use std::ops::Range;
 use super::{crc, get_u16, get_u32, put_u32, put_u64};
 use crate::name::LogId;
 
-/// Bytes before the payload.
+/// Bytes of a record's header, which precedes its label, if any, and its payload.
 pub const RECORD_HEADER_BYTES: usize = 16;
 /// A record without a label.
 pub const RECORD_KIND_PAYLOAD: u8 = 0;
@@ -69,7 +69,8 @@ pub(crate) fn encode_labelled(
     };
     let total = start + payload.len();
     put_u32(out, 0, (total - RECORD_HEADER_BYTES) as u32);
-    // A single store, because the checksum loads these eight bytes as one word.
+    // Write these eight bytes in one store: the checksum loads them as one word, which would stall after smaller
+    // stores.
     let word = u64::from(kind) | u64::from(number) << 16 | u64::from(time_delta_us) << 32;
     put_u64(out, 8, word);
     // Checksum the source of the payload: reading the copy back would stall until its stores are complete.
@@ -143,7 +144,7 @@ pub(crate) fn own_label(at: usize, span: &RecordSpan) -> Range<usize> {
     at + RECORD_HEADER_BYTES..span.start
 }
 
-/// Binds a record to its log and offset, so that one read from the wrong place is never accepted.
+/// The record's checksum. It also covers the log id and offset, so that a record read from the wrong place is rejected.
 fn checksum(record: &[u8], log: LogId, offset: u64) -> u32 {
     crc::of_record(log.0, offset, get_u32(record, 0), &record[8..])
 }

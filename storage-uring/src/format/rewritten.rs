@@ -1,11 +1,11 @@
 //! The layout of a rewritten segment, which holds frames of pieces instead of groups.
 //!
-//! Each extent that is kept lies in a *piece* together with its position in the original segment; indexes and back
-//! pointers keep using that position. Pieces are packed into *frames*, 4096-aligned. Each frame's header repeats the
-//! segment's metadata, so that a damaged first block does no harm.
+//! Each extent that is kept lies in a *piece* together with its position in the original segment; indexes, and each
+//! extent's pointer to its predecessor, keep using that position. Pieces are packed into *frames*, 4096-aligned. Each
+//! frame's header repeats the segment's metadata, so that a damaged first block does no harm.
 //!
-//! Invariants: the pieces of a file are in the order that its version names, and their positions lie in the original
-//! segment; every byte is covered by a checksum that is seeded with the directory's uuid, or is padding.
+//! Invariants: the pieces of a file are in the `PieceOrder` that its format version implies, and their positions lie in
+//! the original segment; every byte is covered by a checksum that is seeded with the directory's uuid, or is padding.
 
 use super::crc;
 use super::piece_order::PieceOrder;

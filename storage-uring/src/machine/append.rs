@@ -35,8 +35,8 @@ impl CommitMachine {
     }
 
     /// [`Self::append`] with labels (record metadata); `times` is `(time_us, now_us)`. Each entry of `labels` is an
-    /// ascending index into `payloads` and the label of the records from that index on. An empty label means none. One
-    /// of more than [`MAX_LABEL_BYTES`] fails with [`AppendError::TooLarge`].
+    /// ascending index into `payloads` and the label of the records from that index on. An empty label means none. A
+    /// label longer than [`MAX_LABEL_BYTES`] fails with [`AppendError::TooLarge`].
     pub fn append_labelled<'a, I>(
         &mut self,
         log: LogRef,
@@ -181,7 +181,7 @@ impl CommitMachine {
         let has_offsets = !self.commit_offsets.unsaved.is_empty() && !self.ready.is_empty();
         let nothing_written = self.stats.commits == 0 && self.is_idle() && !has_offsets;
         if nothing_written || self.failure.is_some() {
-            // No closing group is written: this run wrote nothing for it to confirm, or the core log has failed.
+            // Skip the closing group: this run wrote no groups to vouch for, or the core log has failed.
             self.closed = true;
         }
     }
@@ -238,8 +238,8 @@ impl CommitMachine {
         Ok(total)
     }
 
-    /// Checks the queue limit for events and `ReserveUse::Essential` records. It is an eighth above `max_queued_bytes`,
-    /// so that ordinary records cannot crowd them out.
+    /// Checks the queue limit for events and `ReserveUse::Essential` records. That limit is an eighth above
+    /// `max_queued_bytes`, so that they still fit when ordinary records fill the queue.
     pub(super) fn check_queue(&mut self, total: usize) -> Result<(), AppendError> {
         let max = self.config.max_queued_bytes;
         self.check_queue_up_to(max.saturating_add(max / 8), total)
@@ -346,7 +346,8 @@ impl CommitMachine {
         }
     }
 
-    /// Attaches a waiter to the newest group that is not durable. If there is no such group, it completes at once.
+    /// Makes `waiter` (a pending completion) wait for the newest group that is not durable, or completes it if there is
+    /// none.
     #[inline(always)] // Runs for every append: builds the waiter in place.
     fn wait_for_newest(&mut self, waiter: Waiter) {
         self.count_open();

@@ -291,8 +291,8 @@ impl CommitMachine {
         self.durable_end = flight.position + flight.region.len() as u64;
         if self.durable_segment != flight.segment {
             if self.index.groups > 0 {
-                // Each group in flight can seal one segment. Bound the queue of sealed segments' indexes, in case the
-                // driver never takes them.
+                // Queue the finished segment's index for the driver. Bound the queue in case the driver never takes the
+                // indexes; otherwise it holds at most one for each group in flight.
                 self.sealed.truncate(self.config.commits_in_flight);
                 self.sealed
                     .push_back((self.durable_segment, self.index.take()));
@@ -457,8 +457,8 @@ impl CommitMachine {
         self.waiting_for_segment_since_us = None;
     }
 
-    /// Segment ordinal and position of the in-flight group at index `at`; past the last one, those of the oldest
-    /// unsealed group.
+    /// Segment ordinal and position of the in-flight group at index `at`, or, if there is none, of the oldest unsealed
+    /// group.
     fn place_of_group(&self, at: usize) -> Option<(u64, u64)> {
         let flight = self.flights.get(at);
         let closed = || self.queue.front().map(|it| (it.ordinal, it.position));

@@ -1,7 +1,7 @@
 //! Stores the commit offsets of replicated logs without a write of their own.
 //!
-//! A raised commit offset is written as a *state* extent in a group that is committed anyway, and before the
-//! closing group of an orderly stop. After a crash it may be too low; it is never too high.
+//! A raised commit offset is written as a *state* extent in a group that is committed anyway, and before the closing
+//! group of an orderly stop. After a crash the recovered offset may be too low, but never too high.
 
 use std::collections::VecDeque;
 

@@ -1,6 +1,6 @@
-//! The state of a log apart from its records: accepted generation, leader history, and the events that change them.
+//! The state of a log apart from its records: accepted generation, generation history, and the events that change them.
 //!
-//! No I/O. The same rules apply when an event becomes durable and when recovery replays it.
+//! No I/O. `Control::apply` handles an event both when it becomes durable and when recovery replays it.
 //!
 //! Invariants:
 //! - the accepted generation never falls;
@@ -13,11 +13,11 @@ use crate::format::body;
 use crate::format::extent::{ExtentHeader, ExtentKind};
 use crate::format::{get_u32, get_u64, put_u32, put_u64};
 
-/// Most entries that a log's leader history keeps.
+/// Most entries that a log's generation history keeps.
 pub const HISTORY_MAX: usize = 1024;
 
-/// The number of a log's next event. 0 means no event yet, and is what format version 1 wrote. The count wraps to 1,
-/// because a header read from disk may hold any value.
+/// The number of the event after event `number`. 0 is skipped: it means no event yet, and format version 1 always wrote
+/// it. Overflow wraps to 1 and must not panic, because a header read from disk may hold any number.
 pub(crate) const fn number_after(number: u32) -> u32 {
     match number.checked_add(1) {
         Some(next) => next,
@@ -181,7 +181,7 @@ pub struct Control {
     pub commit: u64,
     /// Number of events that the log has had.
     pub changes: u32,
-    /// Leader history, by ascending generation.
+    /// The generation history, by ascending generation.
     pub history: Vec<HistoryEntry>,
 }
 
@@ -321,7 +321,7 @@ pub struct LogView {
     pub accepted: u64,
     /// One past the last record known to be committed.
     pub commit: u64,
-    /// The durable leader history, by ascending generation.
+    /// The durable generation history, by ascending generation.
     pub history: Vec<HistoryEntry>,
 }
 

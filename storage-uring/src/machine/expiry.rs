@@ -7,8 +7,8 @@ use std::ops::Range;
 
 use super::{CommitMachine, ControlEvent, LogRef};
 
-/// A record time this far in the future comes from a wrong clock. It is reset to the present, or it would block
-/// retention until then.
+/// A record time further ahead than this comes from a wrong clock. Retention uses the present time instead, or the log
+/// could not expire until that future time.
 const FAR_AHEAD_US: u64 = 60_000_000;
 
 /// Records that retention has removed from a log.
@@ -26,8 +26,8 @@ pub struct Trim {
 pub(crate) struct Expiry {
     /// The last segment that the log wrote records to in this run, and the latest time of those records.
     newest: (u64, u64),
-    /// Segment and latest record time for earlier segments, ascending. For a segment that is not listed, the latest
-    /// time of any log in it is used.
+    /// The same pair as `newest` for each earlier segment, ascending. For a segment that is not listed, retention uses
+    /// the latest record time of any log in that segment.
     earlier: Vec<(u64, u64)>,
     /// The retention limits allow trimming everything below this offset.
     pub due: u64,
@@ -39,7 +39,7 @@ pub(crate) struct Expiry {
 }
 
 impl Expiry {
-    /// The bytes that the log keeps under the byte limit `limit`, exempt bytes included. 0 means no limit.
+    /// The bytes that the log keeps: its byte limit `limit` plus `exempt_bytes`. 0 means no limit.
     pub(crate) fn kept_bytes(&self, limit: u64) -> u64 {
         limit.saturating_add(if limit > 0 { self.exempt_bytes } else { 0 })
     }
@@ -81,8 +81,8 @@ impl Expiry {
 }
 
 impl CommitMachine {
-    /// The offset up to which the retention limits would trim the log if nothing held them back, as far as the sweep
-    /// has found.
+    /// The offset below which the sweep has found the log past its retention limits, even where `hold_retention` or
+    /// `Retention::below` prevents the trim.
     pub fn retention_due(&self, log: LogRef) -> u64 {
         self.logs.get(log).expiry.due
     }
@@ -107,7 +107,7 @@ impl CommitMachine {
         held_from.min(state.retention.below).min(state.durable_tail)
     }
 
-    /// An upper bound on the bytes that the log holds from `offset` on. Scans the whole segment table.
+    /// An upper bound on the bytes that the log holds from `offset` on. Scans the usage entries of every segment.
     pub fn bytes_from(&self, log: LogRef, offset: u64) -> u64 {
         let here = self.segments.bytes_above(self.logs.get(log).id, offset);
         here + self.moved.bytes_above(log, offset)
@@ -125,15 +125,15 @@ impl CommitMachine {
         (!trim.offsets.is_empty()).then_some(trim)
     }
 
-    /// The offset below which all records of the log have reached its age limit at `wall_us`. Scans the whole segment
-    /// table.
+    /// The offset below which all records of the log have reached its age limit at `wall_us`. Scans the usage entries
+    /// of every segment.
     pub fn expired_below(&mut self, log: LogRef, wall_us: u64) -> u64 {
         let (id, base) = (self.logs.get(log).id, self.logs.get(log).base);
         let parts: Vec<_> = self.segments.parts_of(id, base).collect();
         let mut end = base;
         for (segment, time_us, part_end) in parts {
             if !self.is_expired_in(log, segment, time_us, wall_us) {
-                // Records between the parts in this core's directory may lie in other cores' directories.
+                // If the number of cores has changed, records before this part may lie in other core directories.
                 return self.expired_elsewhere_below(log, end, part_end, wall_us);
             }
             end = end.max(part_end);
@@ -172,7 +172,7 @@ impl CommitMachine {
     ) -> Option<u64> {
         let base = end.min(self.retention_bound(log));
         let state = self.logs.get_mut(log);
-        // While an event such as a truncation is pending, the segment table may not describe the log any more.
+        // While an event such as a truncation is pending, the offsets that gave `end` may be out of date.
         if state.is_in_flux() {
             return None;
         }

@@ -85,7 +85,7 @@ pub(crate) struct ExtentStart {
     pub time_us: u64,
 }
 
-/// An event that is not durable yet, and the log's earlier state for undoing it.
+/// An event that is not durable yet, and the log's earlier state, which an undo restores.
 #[derive(Debug)]
 pub(crate) struct PendingChange {
     pub change: Change,
@@ -143,8 +143,8 @@ pub(crate) struct OpenGroup {
     pub opened_us: u64,
     pub flags: u16,
     pub lists: GroupLists,
-    /// The byte range in the group of the last record's label, which an earlier record may store. Empty if the last
-    /// record has no label.
+    /// The byte range in the group of the last record's label; empty if it has none. Consecutive records with equal
+    /// labels share one copy, so the range may lie in an earlier record.
     label: Range<usize>,
 }
 
@@ -370,7 +370,8 @@ impl OpenGroup {
             self.label = 0..0;
             Label::None
         } else if !self.label.is_empty() && is_stored() {
-            // The distance fits a u16: an extent of several records is no longer than `EXTENT_SOFT_BYTES`.
+            // The distance back to the shared label fits a u16: both records are in one extent of at most
+            // `EXTENT_SOFT_BYTES`.
             Label::Shared((label_at - self.label.start) as u16)
         } else {
             self.label = label_at..label_at + new.label.len();
@@ -381,7 +382,7 @@ impl OpenGroup {
             return;
         };
         let delta = u32::try_from(time_us.saturating_sub(extent.time_us)).unwrap_or(u32::MAX);
-        // The slab is no longer in the CPU cache. Prefetch it while this record's checksum is computed.
+        // The slab's next bytes are not in the CPU cache. Prefetch them while this record's checksum is computed.
         for at in (0..(EXTENT_HEADER_BYTES + record_len).min(PREFETCH_BYTES)).step_by(64) {
             prefetch(bytes.as_ptr().wrapping_add(self.used + PREFETCH_BYTES + at));
         }
@@ -419,7 +420,7 @@ impl ClosedGroup {
         self.draft.len() as u64
     }
 
-    /// Sets each extent's disk location and back pointer, and writes the extent headers. Returns the body checksum.
+    /// Sets each extent's `place` and `prev`, and writes the extent headers. Returns the group's body checksum.
     pub(crate) fn place_extents(&mut self, logs: &mut LogTable, core: u16, segment: u64) -> u32 {
         let mut crc = BodyCrc::new(GROUP_HEADER_BYTES);
         let position = self.position;

@@ -1,4 +1,4 @@
-//! The in-memory state of one core's logs: tails, indexes and recent extents.
+//! The in-memory state of one core's logs: tails, indexes and *recent extents* (those still cached in memory).
 //!
 //! No I/O. A log that was never written to holds no index and no recent extents; it costs one `LogState` and its name.
 
@@ -52,7 +52,8 @@ pub struct LogSeed {
     pub intact: Intact,
 }
 
-/// The unbroken runs of records at both ends of a log; both are the whole log when it has no hole.
+/// The unbroken runs of records at both ends of a log; both are the whole log if damage left no *hole* (a range of lost
+/// offsets).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Intact {
     /// From the base to the first hole.
@@ -61,7 +62,7 @@ pub struct Intact {
     pub newest: std::ops::Range<u64>,
 }
 
-/// How long a log's records are kept. What one segment holds of a log expires as a whole.
+/// How long a log's records are kept. All of the log's records in one segment expire together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Retention {
     /// The byte limit: at least this much is kept. 0 means no limit.
@@ -127,8 +128,8 @@ pub(crate) struct LogState {
     pub expiry: super::expiry::Expiry,
     /// The base has risen and `poll_raised` has not returned the log yet.
     pub base_rise_is_unpolled: bool,
-    /// The last sweep in which retention kept this log's records in some segment. That sweep trims none of its later
-    /// records.
+    /// The number of the last sweep that kept this log's records in some segment. That sweep must not trim the log's
+    /// records in later segments.
     pub kept_in_sweep: u64,
     /// Disk location of the newest sealed record extent, durable or not.
     pub last_sealed: Place,
@@ -143,8 +144,8 @@ impl LogState {
     fn new(name: &LogName, mut seed: LogSeed) -> Self {
         let encoded_name = name.encode().into_boxed_slice();
         if seed.damage.is_some() {
-            // The damage may have destroyed the event that accepted the newest generation. Record extents carry
-            // generations too.
+            // The damage may have destroyed the newest *accept* event, so also accept the highest generation on any
+            // extent.
             seed.control.accepted = seed.control.accepted.max(seed.generation);
         }
         Self {
@@ -222,7 +223,7 @@ impl LogState {
     }
 }
 
-/// Prefetches `at` into the CPU cache. The states of a thousand logs do not fit the L1 cache.
+/// Prefetches `at` into the CPU cache. This pays off because a thousand `LogState`s do not fit the L1 cache.
 #[inline]
 pub(super) fn prefetch<T>(at: *const T) {
     #[cfg(target_arch = "x86_64")]
@@ -271,7 +272,7 @@ impl LogTable {
         Ok(log)
     }
 
-    /// Adds a log whose name was lost; its extents carry none.
+    /// Adds a log that is known only by its id, because its name was lost. Its new extents carry no name.
     pub(crate) fn add_unnamed(&mut self, id: LogId, seed: LogSeed) -> LogRef {
         let name = LogName {
             kind: LogKind::Stream,
@@ -309,7 +310,7 @@ impl LogTable {
         }
     }
 
-    /// Prefetches the fields that `place_extents` needs.
+    /// Prefetches the fields that `ClosedGroup::place_extents` uses when it seals a commit group.
     #[inline]
     pub(crate) fn prefetch_sealed(&self, log: LogRef) {
         if let Some(state) = self.logs.get(log.0 as usize) {

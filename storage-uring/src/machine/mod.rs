@@ -8,7 +8,7 @@
 //!   of all earlier groups is durable.
 //! - INV-S2: after the first failed sync nothing is ever acknowledged again.
 //! - INV-S3: positions in a segment are used at most once; undoing groups abandons the rest of the segment.
-//! - INV-S4: bytes queued and in flight never exceed `max_queued_bytes` by more than one batch.
+//! - INV-S4: bytes queued and in flight never exceed `max_queued_bytes` by more than one append.
 
 mod append;
 mod batch;
@@ -340,7 +340,7 @@ impl CommitMachine {
         self.logs.get(log).damage.as_deref()
     }
 
-    /// Treats the log as one that recovery found damaged, unless a write to it is in flight. Returns whether it did.
+    /// Marks the log as damaged, so that it is refused, unless it has writes pending. Returns whether it was marked.
     #[cfg(feature = "runtime")]
     pub(crate) fn refuse(&mut self, log: LogRef, damage: std::sync::Arc<str>) -> bool {
         let is_settled = self.is_settled(log) && !self.logs.get(log).restating;
@@ -401,7 +401,7 @@ impl CommitMachine {
         self.logs.get(log).control.accepted
     }
 
-    /// A snapshot of the log's offsets, accepted generation and leader history.
+    /// A snapshot of the log's offsets, accepted generation and generation history.
     pub fn view(&self, log: LogRef) -> LogView {
         let state = self.logs.get(log);
         LogView {
@@ -453,8 +453,8 @@ impl CommitMachine {
         self.durable_group
     }
 
-    /// The highest group that the next recovery must find; 0 if this run wrote none. The closing group holds no data
-    /// and does not count.
+    /// For the end marker: the highest group that the next recovery must find; 0 if this run wrote none. The closing
+    /// group holds no data and does not count.
     pub(crate) fn needed_group(&self) -> u64 {
         match self.stats.commits {
             0 => 0,
@@ -467,7 +467,7 @@ impl CommitMachine {
         self.durable_segment
     }
 
-    /// The position below which no block of one of this core's segments changes any more.
+    /// The byte position below which `segment`, one of this core's, no longer changes.
     #[cfg(feature = "runtime")]
     pub(crate) fn written_end(&self, segment: u64) -> u64 {
         match segment.cmp(&self.durable_segment) {

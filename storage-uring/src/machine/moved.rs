@@ -4,7 +4,7 @@
 //! nothing is needed. The thread that sweeps the other directory then frees or rewrites the segments.
 //!
 //! Invariant: a release is published only after a state extent for the log was written in this run, and never exceeds
-//! what is durably trimmed. It only grows, since the log writes nothing new to those segments.
+//! what is durably trimmed. A release never falls, since the log writes nothing new to those segments.
 #![cfg_attr(not(feature = "runtime"), allow(dead_code))]
 
 use std::collections::{BTreeMap, HashMap};
@@ -26,8 +26,8 @@ pub(crate) struct Remnant {
     pub core: u16,
 }
 
-/// Shared by all cores: for each log that moved to another core, the offset below which its old directories need keep
-/// nothing.
+/// The release of each log that moved to another core: the offset below which its former core directories may drop its
+/// records. Shared by all cores.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Releases {
     below: HashMap<LogId, u64>,
@@ -73,7 +73,7 @@ impl CommitMachine {
         if !remnants.is_empty() {
             remnants.sort_unstable();
             self.moved.remnants.insert(log, remnants);
-            // A state extent from an earlier run may be older than the log's events in other directories.
+            // Force a new state extent: one from an earlier run may predate the log's events in other directories.
             self.logs.get_mut(log).restated_in = 0;
         }
     }
@@ -121,7 +121,7 @@ impl CommitMachine {
         let keep = state.retention;
         let oldest = *self.moved.remnants.get(&log)?.first()?;
         let elsewhere = self.moved.bytes_above(log, oldest.end);
-        // The sum with `held_bytes` is a cheap upper bound, which often saves scanning the segment table.
+        // `held_bytes` is a cheap upper bound on `segments.bytes_above`, so testing it first often saves that scan.
         let kept = state.expiry.kept_bytes(keep.bytes);
         let is_surplus = kept > 0
             && elsewhere + state.held_bytes >= kept
@@ -149,7 +149,8 @@ impl CommitMachine {
         let mut expired = state.base;
         for remnant in remnants.filter(|it| it.end > state.base && it.end < next) {
             if !state.retention.is_expired(remnant.newest_time_us, wall_us) {
-                // Only a remnant's end offset is known, so this one may begin right after the last expired one.
+                // Remnants have no start offset, so this unexpired one may begin at `expired` unless it ends above
+                // `end`.
                 return if remnant.end <= end {
                     expired
                 } else {
@@ -175,8 +176,8 @@ impl CommitMachine {
         }
     }
 
-    /// Writes an empty group if the newest segment holds extents. The newest segment is never freed, so this moves the
-    /// end of the core log out of it.
+    /// Writes an empty group if the newest segment holds extents, because the newest segment is never freed. For a
+    /// directory that no core appends to: there the group is this run's first, so it starts a new segment.
     pub(crate) fn leave_newest_segment(&mut self) {
         if self.entry(self.durable_segment, 0).is_some() {
             self.force_group();

@@ -11,7 +11,7 @@ use crate::format::extent::EXTENT_HEADER_BYTES;
 use crate::format::record;
 use crate::slab::Region;
 
-/// How many emptied lists of a group's logs are kept for reuse.
+/// How many emptied `RecentGroup::logs` vectors are kept for reuse.
 const SPARE_LISTS: usize = 64;
 /// How many extents ahead of the current one a log's state is prefetched.
 pub(super) const PREFETCH_AHEAD: usize = 12;
@@ -31,8 +31,8 @@ struct RecentExtent {
 
 /// The extents of one log that are in memory, ascending by offset.
 ///
-/// There is exactly one entry for each time a group in the ring lists the log, so evicting a group just pops the
-/// oldest entries. To keep it so, truncated extents stay as empty entries at the offset where the log continues.
+/// There is exactly one entry for each occurrence of the log in a `RecentGroup::logs`, so evicting a group just pops
+/// the oldest entries. To keep it so, truncated extents stay as empty entries at the offset where the log continues.
 #[derive(Debug, Default)]
 pub(crate) struct RecentExtents(VecDeque<RecentExtent>);
 
@@ -96,7 +96,7 @@ pub(crate) struct RecentRing {
     first: u32,
     held_bytes: usize,
     limit_bytes: usize,
-    /// The emptied lists of evicted groups, for reuse.
+    /// The emptied `logs` vectors of evicted groups, for reuse.
     spare: Vec<Vec<LogRef>>,
 }
 
@@ -159,7 +159,7 @@ impl RecentRing {
         });
     }
 
-    /// The bytes of a group. The handle is allocated on demand, so that unread groups cost no allocation.
+    /// The bytes of a group. The `Bytes` handle is created only here, so that unread groups cost no allocation.
     fn group(&self, number: u32) -> Option<Bytes> {
         let at = number.wrapping_sub(self.first) as usize;
         let group = self.groups.get(at)?;

@@ -1,18 +1,19 @@
 //! The reclaim sweep: applies retention and frees the segments that no log needs.
 //!
-//! A sweep visits the finished segments from oldest to newest, a bounded number of entries (one per log and segment)
-//! per step, and then starts over. In each segment it raises the bases that retention allows. When no records of a
-//! segment are needed, each log with events there and no later state extent gets one at the end of the core log. Once
-//! those are durable, the segment is freed.
+//! A sweep visits the sealed segments from oldest to newest, a bounded number of entries (one per log and segment) per
+//! step, and then starts over. In each segment it raises the bases that retention allows. When no records of a segment
+//! are needed, each log with events there and no later state extent gets a state extent at the end of the core log.
+//! Once those extents are durable, the segment is freed.
 //!
-//! A segment of which little is needed is rewritten (`rewriting`), and so is one whose logs are costly to read alone
-//! (`regrouping`).
+//! A segment of which little is needed is rewritten (`rewriting`), and so is a segment from which reading a single log
+//! is costly (`regrouping`).
 //!
 //! Invariants:
 //! - INV-S5: a segment is freed only when every record in it is below its log's durable base, every event in it is
 //!   covered by a durable state extent in a later segment, and no write to it is in flight, since its file may be
 //!   reused;
-//! - INV-S6: one segment is freed at a time, and the `freed` list names it before its file is removed;
+//! - INV-S6: one segment is freed at a time, and the `freed` list (a file that tells recovery which segments may be
+//!   missing) names it before its file is removed;
 //! - INV-S7: what the sweep queues never makes an append wait for room in the queue.
 
 use super::append::state_name_bytes;
@@ -28,7 +29,7 @@ use crate::usage::{LogUse, SegmentTable, SegmentUse};
 
 /// Usage entries (one per log and segment) examined in one step.
 pub(super) const STEP_ENTRIES: usize = 1024;
-/// The fixed cost of a step, counted in entries.
+/// What `reclaim` charges to its budget of entries for each step, on top of the entries examined.
 const STEP_COST: usize = 16;
 /// Most state extents queued in one step.
 const STEP_RESTATEMENTS: usize = 256;
@@ -193,7 +194,7 @@ impl CommitMachine {
             return Step::Restarted;
         };
         if self.reclaim.cursor.segment == 0 {
-            // The sweep that begins here will see every earlier change.
+            // A sweep begins here. It will see every change so far, so only later changes call for another sweep.
             self.reclaim.has_changed = false;
         }
         if self.reclaim.cursor.segment != segment {
@@ -216,7 +217,7 @@ impl CommitMachine {
         self.reclaim.note_change();
     }
 
-    /// Whether disk space may soon be freed: a segment is being freed or rewritten, or the sweep may still find one.
+    /// Whether disk space may soon be freed: a segment is being freed or rewritten, or the sweep may still find work.
     pub fn may_give_back(&self) -> bool {
         let is_rewriting = self.reclaim.rewriting.frees_space();
         self.reclaim.leaving.is_some() || is_rewriting || !self.reclaim.is_fruitless
@@ -307,7 +308,8 @@ impl CommitMachine {
         if entry.end > state.base {
             let is_old = self.is_expired_in(log, segment, newest_us, wall_us);
             let given_up = self.expire(log, entry, is_old, wall_us, now_us);
-            // While the raised base is pending, the entry's bytes no longer count, but the segment must stay.
+            // While a trim is pending, the entry's bytes no longer count, but the segment must stay until the trim is
+            // durable.
             let is_raising = entry.bytes == 0 && self.logs.get(log).is_in_flux();
             return match (given_up, is_raising) {
                 (true, _) => (0, Need::Unsure),
@@ -328,7 +330,7 @@ impl CommitMachine {
         (0, need)
     }
 
-    /// Trims what a finished segment holds of a log, if retention allows. Returns whether the trim was queued.
+    /// Trims a log's records in one sealed segment, if retention allows. Returns whether the trim was queued.
     fn expire(
         &mut self,
         log: LogRef,
@@ -345,10 +347,11 @@ impl CommitMachine {
         let overdue = if seen_in == sweep { overdue } else { 0 };
         let left = state.held_bytes.saturating_sub(overdue + entry.bytes);
         let too_much = || kept > 0 && left + self.moved.bytes_above(log, entry.end) >= kept;
-        // Once a sweep has kept a log's records in one segment, it trims no later ones, even if the log has grown
-        // since. Otherwise `held_bytes` would count records below the base.
+        // Once a sweep has kept a log's records in one segment, it trims none in later segments, even if the log has
+        // grown since. That trim would also drop the kept records, without subtracting them from `held_bytes`.
         let may_go = state.kept_in_sweep != sweep && (too_old || too_much());
-        // If the log's expired records in earlier segments could not be trimmed, only note how far it has expired.
+        // `overdue` bytes have expired in earlier segments but could not be trimmed. If there are any, do not trim here
+        // either; only raise `expiry.due`.
         let is_gone = may_go
             && overdue == 0
             && self.trim_to(log, entry.end, too_old, wall_us, now_us) == Some(entry.end);
@@ -384,7 +387,7 @@ impl CommitMachine {
     /// Queues a state extent for the log. Returns false if that is not possible now.
     pub(super) fn restate(&mut self, log: LogRef, wall_us: u64, now_us: u64) -> bool {
         let state = self.logs.get(log);
-        // The extent restates the durable state, so it would omit pending events.
+        // A state extent holds the log's durable state, so it would omit any pending event.
         if state.restating || state.is_in_flux() || state.damage.is_some() {
             return false;
         }

@@ -1,4 +1,4 @@
-//! Writes for the offline commands: reduces a log, damaged or not, to a range of its records.
+//! Writes for the commands that repair a stopped broker's data: reduces a log, damaged or not, to a range of offsets.
 
 use std::ops::Range;
 

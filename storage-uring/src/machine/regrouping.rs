@@ -1,10 +1,10 @@
 //! Which segments are rewritten with their extents grouped by log.
 //!
-//! A block holds the small extents of many logs, so reading one log alone costs a block for each of them.
+//! A disk block holds small extents of many logs, so reading a single log costs a whole block per extent.
 //!
 //! Invariants:
 //! - a segment is regrouped at most once;
-//! - regrouping never uses disk space when that is low, and no append waits for it.
+//! - regrouping takes no space on a nearly full disk, and no append waits for regrouping.
 
 use super::CommitMachine;
 use crate::format::piece_order::WINDOW_BYTES;
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
     use crate::name::LogId;
 
-    /// A segment of 64 MiB that `logs` logs fill evenly with extents of `extent_bytes`.
+    /// Whether regrouping pays off for a 64 MiB segment that `logs` logs fill evenly with extents of `extent_bytes`.
     fn is_regrouped(logs: u64, extent_bytes: u64) -> bool {
         let extents = (64 << 20) / logs / (extent_bytes + 72);
         let mut cost = ReadCost::default();

@@ -1,8 +1,8 @@
 //! Which writes a full disk still takes.
 //!
 //! Once no further segment can be created, ordinary records stop shortly before the end of the last one. Events, and
-//! records that are appended [from the reserve](ReserveUse), use that rest and then *reserve segments*. Those are sparse
-//! files that are sealed early, so that the sweep can rewrite or free them while the disk stays full.
+//! records that are appended [from the reserve](ReserveUse), use the rest of that segment and then *reserve segments*.
+//! Those are sparse files that are sealed early, so that the sweep can rewrite or free them while the disk stays full.
 
 use super::{CommitMachine, ReadySegment};
 use crate::error::AppendError;
@@ -35,7 +35,7 @@ pub(super) struct Space {
     has_timed_out: bool,
     /// Ordinary records were refused since the last ordinary segment arrived.
     has_refused: bool,
-    /// Everything that waits for the next segment is allowed to use the reserve.
+    /// All appends that wait for the next segment may use the reserve.
     awaits_reserve: bool,
     /// Bytes of [`ReserveUse::Limited`] records since the last ordinary segment arrived.
     limited_bytes: u64,
@@ -141,7 +141,7 @@ impl CommitMachine {
         let is_affordable = reserve == ReserveUse::Essential
             || (space.limited_bytes + bytes <= self.config.segment_bytes / 2
                 && (space.free_bytes).is_none_or(|free| free >= bytes + RESERVE_FLOOR_BYTES));
-        // While no next segment exists, records must not fill the reserve segment and leave no space for events.
+        // Until a next segment exists, limit the records in a reserve segment, so that room remains for events.
         let is_overgrown = space.is_in_reserve
             && self.plan.0 == self.last_ordinal()
             && self.plan.1 > 2 * self.reserve_segment_bytes();
@@ -149,7 +149,7 @@ impl CommitMachine {
             return false;
         }
         if !self.has_room(total, self.room_kept_for_events()) {
-            // No reserve segment can be expected, so waiting would only block the events queued later.
+            // Refuse if no reserve segment can be expected: a waiting append would only block the events behind it.
             if (self.space.free_bytes)
                 .map_or(self.space.has_timed_out, |it| it < RESERVE_FLOOR_BYTES)
             {
@@ -214,7 +214,8 @@ impl CommitMachine {
         self.config.segment_bytes.saturating_sub(kept)
     }
 
-    /// Whether the next group begins the next segment, so that a reserve segment or the one before it is sealed.
+    /// Whether the next group must skip to the next segment. A reserve segment, or the segment before one, is sealed as
+    /// soon as it holds a group and has a successor.
     pub(super) fn must_seal_early(&self) -> bool {
         let (ordinal, position) = self.plan;
         ordinal <= self.space.reserve_ordinal

@@ -1,7 +1,8 @@
 //! Chooses the segments to rewrite without their obsolete data, and what to keep of them.
 //!
-//! A sweep collects the finished segments of which little is needed. When it ends they are rewritten one at a time, the
-//! emptiest first. A segment whose rewrite would free too little space is left alone until less of it is needed.
+//! A sweep collects the sealed segments of which little is needed, the *candidates*. When the sweep ends they are
+//! rewritten one at a time, the emptiest first. A segment whose rewrite would free too little space is left alone until
+//! less of it is needed.
 //!
 //! Invariants:
 //! - INV-S8: a rewrite drops only records below their log's durable base, records of a log that a *place* event has
@@ -20,8 +21,8 @@ use crate::usage::LogUse;
 /// A segment is rewritten when its needed data takes at most this fraction of its file. With a half, disk use stays
 /// below twice the needed data, and each byte copied frees at least one.
 const KEPT_SHARE: (u64, u64) = (1, 2);
-/// `KEPT_SHARE` for a segment from which a whole log was deleted, since retention may never free the rest. On a nearly
-/// full disk it is 7/8, because adding a broker moves only a few shards off each existing one.
+/// Replaces `KEPT_SHARE` for a segment from which a whole log was deleted, since retention may never free the rest. A
+/// nearly full disk uses `KEPT_SHARE_IN_NEED`, so that moving even a few shards to a new broker frees space.
 const KEPT_SHARE_AFTER_DELETION: (u64, u64) = (2, 3);
 const KEPT_SHARE_IN_NEED: (u64, u64) = (7, 8);
 /// Most candidates collected in one sweep. Beyond that, an emptier segment replaces the fullest candidate.
@@ -60,7 +61,7 @@ pub(super) struct Rewriting {
     waiting: Vec<Candidate>,
     /// Candidates from the current sweep.
     noted: Vec<Candidate>,
-    /// Sweeps until the next attempt, after one that failed.
+    /// Sweeps left before rewriting resumes after a failed rewrite.
     paused_sweeps: u32,
 }
 
@@ -145,7 +146,8 @@ impl CommitMachine {
                     found.tried_at = noted.kept_bytes;
                 }
             }
-            // The queued rewrites only regroup, so they would need just as much free space.
+            // Drop the waiting candidates: they only regroup, so each needs room for a whole segment and would fail
+            // too.
             Some(RewriteFault::NoRoom) if !self.reclaim.rewriting.frees_space() => {
                 self.reclaim.rewriting.waiting.clear();
             }
@@ -223,7 +225,7 @@ impl CommitMachine {
             max_bytes: found.file_bytes / of * kept,
             regroups,
         };
-        // Regrouping may grow the file, and after a deletion the disk may have no room for that.
+        // Do not regroup while freeing a deleted log's space: the disk may have no room for the larger file.
         noted.regroups &= !(found.has_deleted_log && noted.frees_space());
         let is_new = found.tried_at == 0 || kept_bytes / 3 < found.tried_at / 4;
         if is_new && (noted.frees_space() || noted.regroups && is_regrouping_due) {

@@ -16,7 +16,7 @@ fn written(rng: &mut Rng) -> Sim {
     sim
 }
 
-/// Positions of the groups in an image, from the real headers.
+/// The byte position and used length of each commit group in a segment image.
 fn groups(image: &[u8]) -> Vec<(usize, usize)> {
     let mut found = Vec::new();
     let mut at = 4096;
@@ -112,8 +112,8 @@ fn a_lost_durable_header_refuses_the_logs_that_cannot_be_proven_whole() {
     images.get_mut(&1).expect("exists")[at..at + 512].fill(0);
     let recovered = recover(images);
     let is_refused = |shard: u32| recovered.logs[&shard].0.damage.is_some();
-    // One of the busy shards wrote in the lost group and has a gap; the other continues without one. The quiet shard
-    // wrote nothing later, so nothing proves it complete.
+    // The busy shard that wrote in the lost group has a gap in its offsets and is refused; the other has none. The
+    // quiet shard is refused too: it wrote nothing later, so the lost group could have held its newest records.
     assert_ne!(is_refused(0), is_refused(1));
     assert!(is_refused(2));
 }

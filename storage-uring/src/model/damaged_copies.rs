@@ -2,7 +2,7 @@
 //!
 //! For every copy: no panic; a log that is not refused holds exactly what it held after the last group that recovery
 //! kept; a group is dropped from the end only if no remaining group vouches for it; no record is read that was not at
-//! that offset at some time; and every start decides the same.
+//! that offset at some time; and a second recovery gives the same result.
 //!
 //! `FELIX_DAMAGED_COPIES=1000` sets the number of copies.
 
@@ -23,7 +23,7 @@ struct Whole {
     header: GroupHeader,
 }
 
-/// What every log holds after a group.
+/// The base and records of each shard's log after a commit group.
 type States = BTreeMap<u32, (u64, Vec<Vec<u8>>)>;
 
 pub(super) struct Original {
@@ -224,8 +224,8 @@ fn judge(original: &Original, copy: &Images, what: &str, outcomes: &mut Outcomes
     for shard in 0..SHARDS {
         let expected = original.after[kept].get(&shard);
         let Some((seed, records)) = recovered.logs.get(&shard) else {
-            // Recovery cannot see a log that lies wholly in unreadable data or in missing oldest segments. It can only
-            // report the damage.
+            // A log may vanish if it lies wholly in reported damage or in missing oldest segments: recovery cannot see
+            // it.
             let oldest = copy.keys().next() > original.images.keys().next();
             let is_excused = expected.is_none() || oldest || recovered.damages > 0;
             assert!(is_excused, "log {shard} has vanished; {}", detail());

@@ -185,7 +185,7 @@ fn a_write_without_space_is_undone_and_heals() {
         for shadow in sim.shadows.values_mut() {
             shadow.submitted.truncate(shadow.acknowledged as usize);
         }
-        // After a power cut now, the undone group after the hole must not look like damage.
+        // Recover as after a power cut: the second group, stored after the unwritten first, must not count as damage.
         assert_eq!(recover(sim.durable.clone()).damages, 0);
         sim.append(0, &[payload(&mut rng, 50)]);
         sim.append(1, &[payload(&mut rng, 60)]);
@@ -199,7 +199,7 @@ fn a_write_without_space_is_undone_and_heals() {
     }
 }
 
-/// No segment can be created, and none can be freed.
+/// Reports a full disk, and sweeps until the machine knows that no segment can be freed either.
 fn no_space(sim: &mut Sim) {
     sim.machine.on_no_space();
     for _ in 0..2 {
@@ -368,8 +368,8 @@ fn a_batch_behind_an_undone_truncation_is_not_stored_in_part() {
     let machine = &mut sim.machine;
     let cut = machine.push_control(log, ControlEvent::Truncate(1), 7, 0, 0);
     assert_eq!(cut, Ok(()));
-    // This batch is undone with the truncation. The restored tail, 4, lies among its offsets, but none of it is
-    // stored.
+    // This batch (offsets 1..7) is undone with the truncation. The tail returns to 4, which must not be taken to mean
+    // that part of the batch was stored.
     assert_eq!(machine.append(log, 1, 7, 0, records(6), 0), Ok(1..7));
     sim.pump();
     refuse_first_write(&mut sim);
@@ -390,7 +390,7 @@ fn records_under_a_pending_truncation_do_not_count_as_durable() {
         (machine.durable_tail(log), machine.is_settled(log)),
         (20, true)
     );
-    // Truncate to 10; the records appended afterwards reuse the truncated offsets.
+    // `cut` queues the event and then appends `count` records, which reuse the dropped offsets.
     let cut = |machine: &mut CommitMachine, event, count| {
         assert_eq!(machine.push_control(log, event, 7, 0, 0), Ok(()));
         assert!(!machine.is_settled(log), "{event:?}");

@@ -1,5 +1,5 @@
-//! Compares a recovery that uses segment indexes with one that reads everything. Power cuts with indexes are in
-//! `Rig::check_cut`.
+//! Compares a recovery that uses segment indexes (stored summaries of sealed segments) with one that reads every
+//! segment. `Rig::check_cut` tests indexes under power cuts.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ fn scan(images: &Images, indexes: &Images) -> CoreScan {
     )
 }
 
-/// Everything that recovery decides, except which extents the logs' sparse indexes name.
+/// The result of a recovery, for comparison. Leaves out each log's offset index, whose entries may differ.
 fn outcome(images: &Images, indexes: &Images) -> impl PartialEq {
     let found = recover_indexed(images.clone(), Since::epoch(UNKNOWN_EPOCH), indexes);
     let logs = found.logs.into_values().map(|(mut seed, records)| {

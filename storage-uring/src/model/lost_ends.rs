@@ -53,8 +53,8 @@ fn check(sim: &Sim, found: &Recovered, what: &str) {
     }
 }
 
-/// Recovers what `last_epoch` left, then restarts four times: once without writing, once with a torn group, and twice
-/// with writes. The same logs must be refused each time.
+/// Recovers `images`, last written in boot epoch `last_epoch`, then restarts four times: once without writing, once
+/// with a torn group, and twice with writes. The same logs must be refused each time.
 fn start_again_and_again(sim: &Sim, images: Images, last_epoch: u64, what: &str) {
     let mut marks = BTreeSet::new();
     let mut found = recover_since(images, Since::epoch(last_epoch));
@@ -191,11 +191,11 @@ fn segments_that_a_start_shortened_or_removed_are_no_damage() {
         found
     };
     let found = whole(sim.durable.clone(), 1, "as it was left");
-    // The next start raised the epoch, finished its recovery and crashed.
+    // The next start raised the boot epoch to 2, finished its recovery and crashed.
     let settled = found.images.clone();
     assert!(settled[&newest].len() < SEGMENT_BYTES as usize);
     whole(settled.clone(), 2, "settled");
-    // That start crashed while it removed the blank segments, newest first.
+    // The same start crashed earlier, while it removed the blank segments, newest first.
     for left in 0..=2 {
         let mut images = sim.durable.clone();
         images.retain(|seq, _| *seq <= newest + left);

@@ -9,7 +9,7 @@ use crate::machine::{ControlEvent, Retention};
 
 pub(super) const DAY_US: u64 = 86_400_000_000;
 
-/// Runs one reclaim sweep. Each base that it raises becomes a new version of its log.
+/// Runs one reclaim sweep, and applies each of its trims to the reference model, as a new version of the log.
 pub(super) fn sweep(world: &mut World, wall_us: u64) {
     for _ in 0..200 {
         // One step per call, so that each raised base is seen separately.
@@ -31,7 +31,7 @@ pub(super) fn sweep(world: &mut World, wall_us: u64) {
     }
 }
 
-/// The images that a power cut can leave while a segment is being freed, in order.
+/// The disk after each step of freeing the next segment: listed in the `freed` file, zeroed, and removed.
 fn leaving_states(world: &World) -> Vec<Images> {
     let Some((segment, record)) = world.sim.leaving.front() else {
         return Vec::new();
@@ -58,7 +58,7 @@ pub(super) fn check_everywhere(world: &World) {
     }
 }
 
-/// With a missing or damaged `freed` list, each log must be refused or equal one of its versions.
+/// If the list of freed segments is missing or damaged, each log must be refused or match the reference model.
 pub(super) fn check_without_record(world: &World, rng: &mut Rng) {
     let Some(record) = world.sim.durable.get(&FREED) else {
         return;

@@ -28,7 +28,7 @@ fn interleaved(rng: &mut Rng) -> World {
         }
         match round % 3 {
             2 => world.sim.settle(),
-            // Append to another log, or this log's records in one commit group would share an extent.
+            // Put another log's record between two rounds in one commit group, so that no two records share an extent.
             _ => world.append(SHARDS, &[payload(rng, 1)]),
         }
     }

@@ -21,7 +21,7 @@ fn written(rng: &mut Rng) -> Sim {
             sim.machine
                 .push_control(log, begin, 0, sim.now_us, 0)
                 .expect("is taken");
-            // Commit the event alone, so that damage to it does not affect shard 1.
+            // Write the event in a commit group of its own, so that damage to that group does not affect shard 1.
             sim.settle();
         }
         let len = 50 + rng.below(4000) as usize;
@@ -234,7 +234,7 @@ fn a_segment_with_damaged_records_is_freed_after_their_log_was_replaced() {
         }
         let after = recover(next.durable.clone());
         assert_eq!(after.logs[&0].1.len(), 20, "{}", after.notes);
-        // A segment with a damaged event is never freed.
+        // The damage is reported until its segment is freed, which never happens if the flipped bit hit an event.
         let is_freed = ![1, 2].iter().any(|seq| next.durable.contains_key(seq));
         assert_eq!(after.damages == 0, is_freed, "{}", after.notes);
         freed += usize::from(is_freed);

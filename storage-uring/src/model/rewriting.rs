@@ -1,4 +1,4 @@
-//! Rewriting segments, with power cuts before and after each step of it, and damage in what was written.
+//! When segments are rewritten, and what a power cut before or after a rewrite leaves.
 //!
 //! `FELIX_MODEL_HISTORIES` sets the number of random histories (default 40).
 
@@ -241,7 +241,7 @@ fn one_slow_log_no_longer_keeps_whole_segments() {
 fn a_name_outlives_the_extent_that_carried_it() {
     let mut rng = Rng(80);
     let mut world = World::new(SimOptions::default());
-    // An extent of its own for each record.
+    // Commit after each append, so that each record gets an extent of its own.
     for shard in [0, 1, 0, 1, 0] {
         world.append(shard, &[payload(&mut rng, 6000)]);
         world.sim.settle();

@@ -1,4 +1,4 @@
-//! Damage in and around rewritten segments, and segments that are left as they are.
+//! Damage in and around rewritten segments, and rewrites that are abandoned.
 
 use super::log_state::{Plain, World};
 use super::reclaim::sweep;
@@ -13,7 +13,7 @@ use crate::recovery::scan::{scan_core, ScanOptions, Since};
 use crate::recovery::{ImageSource, RecoveryProgress, SegmentInput, SegmentSource};
 use crate::rewrite::RewriteFault;
 
-/// Checks that each log is refused or equals its newest version. Returns the number of refused logs.
+/// Checks that each log is refused or equals its latest state in the reference model. Returns how many are refused.
 pub(super) fn check_damaged(world: &World, recovered: &Recovered) -> u64 {
     let mut refused = 0;
     for (shard, versions) in &world.logs {
@@ -129,7 +129,8 @@ fn a_rewritten_segment_vouches_for_what_lies_before_it() {
     };
     commit(&mut world, 1, 26_000, &mut rng);
     world.sim.settle();
-    // In flight together: the end of the first segment, the second, and the beginning of the third.
+    // These groups are in flight together, so none vouches for another. They span the end of segment 1, all of segment
+    // 2 and the start of segment 3.
     for (shard, len) in [(1, 26_000), (1, 26_000), (0, 100)] {
         commit(&mut world, shard, len, &mut rng);
         world.sim.pump();
@@ -155,8 +156,8 @@ fn a_rewritten_segment_vouches_for_what_lies_before_it() {
     assert!(recovered.images.contains_key(&2), "{}", recovered.notes);
 }
 
-/// A rewrite drops data that later events made obsolete. So a core log that has lost its end is damaged, even if the
-/// loss looks like a torn write.
+/// A rewrite drops data because of later events, which must then not be lost. So losing groups that were durable at the
+/// time of a rewrite is damage, even if the loss looks like a torn tail.
 #[test]
 fn a_lost_end_is_damage_once_segments_were_rewritten() {
     let mut rng = Rng(79);
@@ -285,7 +286,7 @@ fn inside_a_record(image: &[u8], is_wanted: impl Fn(&ExtentHeader) -> bool) -> u
     }
 }
 
-/// Damage in obsolete records, as after a replica was rebuilt, is dropped with them.
+/// A rewrite drops obsolete records even if they are damaged, as they may be after a replica was rebuilt.
 #[test]
 fn damage_in_records_that_are_dropped_does_not_stop_a_rewrite() {
     let mut world = slow_beside_busy(&mut Rng(76));
@@ -300,7 +301,7 @@ fn damage_in_records_that_are_dropped_does_not_stop_a_rewrite() {
     assert!(rewritten(&images, &plan).expect("is usable").0 == whole.0);
 }
 
-/// A segment with damage in what is needed stays as it is, and is not tried again.
+/// A segment with damage in needed records stays as it is, and its rewrite is not retried.
 #[test]
 fn a_segment_with_damage_is_not_rewritten() {
     let mut rng = Rng(76);
@@ -379,8 +380,8 @@ impl SegmentSource for Replaced {
     }
 }
 
-/// A running broker rewrote segments after they were listed, and the events that justify this are in newer, unlisted
-/// segments. The scan must report a lost end, which causes a rescan, and the rescan finds no damage.
+/// A scan lists a running broker's segments. The broker then rewrites some, because of a trim stored in a newer,
+/// unlisted segment. The scan must set `lost_end`, so that its caller scans again and then finds no damage.
 #[test]
 fn a_segment_that_is_rewritten_after_it_was_listed_is_read_again() {
     let mut rng = Rng(84);

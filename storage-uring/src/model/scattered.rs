@@ -8,7 +8,7 @@ use crate::walk::{ReadWalk, WalkStep};
 const SHARDS: u32 = 32;
 const RECORD_BYTES: usize = 1000;
 
-/// Reads of the device and their bytes, for all records of one log.
+/// Reads all records of one log. Returns the number of device reads and their total bytes.
 fn reads_of(sim: &mut Sim, shard: u32) -> (u64, u64) {
     let log = sim.log(shard);
     let tail = sim.machine.durable_tail(log);
@@ -82,7 +82,8 @@ fn a_long_extent_makes_no_read_of_a_short_one_longer() {
     let mut rng = Rng(83);
     let mut sim = Sim::new(SimOptions::default());
     for _ in 0..20 {
-        // A long extent, then a short one, which a reader passes when it follows back pointers from the next long one.
+        // A long extent, then a short one. Each extent points to its log's previous extent, so a read that walks back
+        // from the next long extent passes through the short one.
         sim.append(0, &[payload(&mut rng, 36_000)]);
         sim.settle();
         sim.append(0, &[payload(&mut rng, 1000)]);

@@ -6,7 +6,7 @@
 use super::{count, payload, recover, Images, Rng, Sim, SimOptions};
 use crate::format::group::GroupHeader;
 
-/// Three logs over two segments; the end is made of groups of many sizes.
+/// Writes three logs over several segments, in commit groups of many sizes.
 fn written(rng: &mut Rng) -> Sim {
     let mut sim = Sim::new(SimOptions::default());
     let mut len = 1;
@@ -18,7 +18,7 @@ fn written(rng: &mut Rng) -> Sim {
     sim
 }
 
-/// Number of records of each log below position `end` of segment `newest` and in the segments before.
+/// The number of records in each log if the core log ends at position `end` of segment `newest`.
 fn whole_records(images: &Images, newest: u64, end: usize) -> [u64; 3] {
     let mut images = images.clone();
     images.split_off(&(newest + 1));

@@ -1,4 +1,4 @@
-//! Discards data of a stopped broker: accepts a loss, or deletes logs.
+//! Discards data of a stopped broker: reduces damaged logs to intact records (*accepts the loss*), or deletes logs.
 //!
 //! Both act like a broker start: they recover the directory and append events. Each log changes atomically, and an
 //! interrupted command can be run again.
@@ -17,7 +17,7 @@ use crate::recovery::{
     accepted, check_not_emptied, recover_locked, scan_all, Logs, RecoveredSet, RecoveryProgress,
 };
 
-/// Which records to keep of a log with holes. A log must be one unbroken run of offsets.
+/// Which records to keep of a log with *holes* (offsets lost to damage). A log must be one unbroken run of offsets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Keep {
     /// The records after the last hole. No offset that is known to have been assigned is reused.
@@ -54,10 +54,11 @@ impl Editor {
     /// that recovery no longer refuses logs for it.
     pub fn accept_loss(self, keep: Keep) -> Result<(), StorageError> {
         let recovered = self.recover()?;
-        // Intact logs get a state extent too, so that recovery notices if accepted damage later spreads to their
-        // records.
+        // Reduce all logs, so that intact ones get a state extent too. It records their tails, so recovery notices if
+        // the accepted damage later spreads to their records.
         self.reduce(&recovered, recovered.take_all(), keep)?;
-        // Scan again: now that groups follow the damage, it looks as it will at every later start.
+        // Scan again for the positions to store as accepted. The groups just written can change where a scan reports
+        // the damage, and later starts must find the same positions.
         let DataDir { layout, meta, .. } = &*self.data_dir;
         let options = ScanOptions {
             in_use: false,

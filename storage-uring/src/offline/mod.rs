@@ -1,8 +1,9 @@
 //! Reading a data directory without a broker: inspect, verify, dump.
 //!
-//! [`Editor`] changes one. [`Reader`] is read-only: it takes no lock, changes nothing, and works on the directory of a
-//! running broker (it then sees what was written when it was opened). Uses the broker's own decoders. Memory is bounded
-//! by the sparse index, one log's records between two index entries, and one commit group.
+//! [`Editor`] changes a directory. [`Reader`] is read-only: it takes no lock, changes nothing, and works on the
+//! directory of a running broker (it then sees what was written when it was opened). Uses the broker's own decoders.
+//! Memory is bounded by the logs' sparse offset indexes, one log's records between two index entries, and one commit
+//! group.
 
 mod edit;
 mod groups;
@@ -50,7 +51,7 @@ pub struct OfflineLog {
     pub generation: u64,
     /// Highest accepted generation.
     pub accepted: u64,
-    /// Leader history, by ascending generation.
+    /// The generation history, by ascending generation.
     pub history: Vec<HistoryEntry>,
     /// Why a broker would refuse the log, if it is damaged.
     pub damage: Option<String>,
@@ -107,7 +108,7 @@ pub struct GroupView {
     pub used_len: u64,
     /// Group number.
     pub group: u64,
-    /// Highest group known durable when it was built.
+    /// The highest group that was durable when this group was sealed.
     pub durable_group: u64,
     /// The boot epoch in which the group was written.
     pub boot_epoch: u64,
@@ -208,7 +209,7 @@ impl Reader {
             let mut block = Vec::new();
             let read = std::fs::File::open(&file)
                 .and_then(|it| it.take(2 * ALIGN as u64).read_to_end(&mut block));
-            // Leave a blank file to recovery, which knows whether it held records.
+            // Do not report a zeroed file: only recovery's scan can tell whether it ever held records.
             if block.len() > ALIGN && is_zero(&block) {
                 continue;
             }

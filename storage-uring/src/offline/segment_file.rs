@@ -26,8 +26,8 @@ pub(crate) struct SegmentFile {
 }
 
 impl SegmentFile {
-    /// Opens the current file at `path`. `scanned` is a rewritten segment's map of positions from the directory scan;
-    /// it is still valid if the file's length matches, because a rewrite always changes the length.
+    /// Opens the current file at `path`. If the directory scan found the segment rewritten, `scanned` maps its original
+    /// positions to new ones. The map is reused if the file length matches, since every rewrite changes the length.
     pub(crate) fn open(
         path: &Path,
         uuid: &DataUuid,
@@ -42,7 +42,7 @@ impl SegmentFile {
                 is_newer: false,
             });
         }
-        // Records can be read without the header.
+        // An unreadable segment header is no error: the records can be read without it.
         let block = read(&source, 0, ALIGN as u64).ok();
         let header = block.and_then(|block| SegmentHeader::decode(block.as_ref()).ok());
         let whole = header.and_then(|header| header.rewritten);
@@ -87,7 +87,7 @@ impl SegmentFile {
     }
 }
 
-/// Opens `path`, and retries if the file is replaced between the look-up and the open.
+/// Opens `path`, and retries if the file is replaced between `FileSource::new` and `open`.
 fn opened(path: &Path) -> std::io::Result<FileSource> {
     let mut left = LOOK_UPS_MAX;
     loop {

@@ -1,8 +1,8 @@
 //! Which segments of a core directory are part of the core log (*live*), and where each of them ends.
 //!
 //! The first group of a segment records where the log ended before it: its *link*. Following the links back from the
-//! newest segment makes every truncation by an earlier recovery permanent: bytes that a link skips are not part of the
-//! log.
+//! newest segment keeps out every torn tail that an earlier recovery cut off: bytes that a link skips are not part of
+//! the log.
 
 use std::collections::HashMap;
 
@@ -50,7 +50,7 @@ pub(crate) struct Segment {
     pub after_gap: bool,
     /// Segments between the previous live one and this one are gone and not recorded as freed.
     pub missing_before: bool,
-    /// Why the file itself is damaged, if it is. Data missing from it is then a loss, not an earlier truncation.
+    /// Why the file itself is damaged, if it is. Data missing from it then counts as lost, not as a torn tail.
     pub fault: Option<&'static str>,
     /// The run that created this segment created earlier ones that are neither present nor recorded as freed.
     hole_before: bool,
@@ -187,7 +187,7 @@ pub(crate) fn find_group(
 ///
 /// A run numbers its segments without gaps, and each file name is durable before the next is created. Segments are
 /// removed from the end of the log newest first, durably. So only a loss leaves a hole, unless a later link skips the
-/// missing segments; `link` checks for that.
+/// missing segments, which the function `link` checks.
 fn mark_holes(segments: &mut [Segment], freed: &FreedRuns) {
     // The very first run (epoch 1) begins with segment 1.
     let mut before = Some((0, 1));
@@ -301,7 +301,8 @@ fn open_segment(
     let SegmentInput { seq, file, source } = input;
     let mut window = Window::new(source);
     let len = window.len();
-    // Recovery never truncates into the header, and a file is complete before it gets its name.
+    // Only damage leaves a file shorter than its header: recovery never cuts there, and a new file is complete before
+    // it gets its name.
     let mut fault = (len < SEGMENT_HEADER_BYTES).then_some(SHORTENED);
     let born = match SegmentHeader::decode(window.get(0, ALIGN)) {
         Err(HeaderFault::Version(found)) => {
@@ -340,7 +341,7 @@ fn open_segment(
         ) => None,
     };
     let rewritten = match fault {
-        // The file's header describes a different segment.
+        // A misnamed file's header describes another segment, so ignore what it says about a rewrite.
         Some(MISNAMED) => None,
         _ => rewritten_of(uuid, core, seq, &mut window),
     };
@@ -350,8 +351,8 @@ fn open_segment(
     let first_header = bytes.to_vec();
     let has_damaged_link =
         first.is_none() && rewritten.is_none() && resembles_header(bytes, seq, 0);
-    // Correct a single flipped bit. The group stays damaged, but without its link, undone groups in the previous
-    // segment would pass as part of the log.
+    // Correct a single flipped bit to recover the link; the group still counts as damaged. Without the link, undone
+    // groups at the end of the previous segment would be taken as part of the log.
     let decode = |bytes: &[u8]| live_header(uuid, core, seq, &file, bytes).ok()?;
     let first = match has_damaged_link {
         true => corrected(&mut bytes.to_vec(), GROUP_HEADER_BYTES, decode),

@@ -1,8 +1,9 @@
 //! What recovery's scan of the segments learns about each log, and how the parts from several core directories are
 //! assembled into one log.
 //!
-//! A log's records may lie in several core directories, because the number of cores may change between runs. Within
-//! one boot epoch a log lives on one core, so its parts ("chapters") are ordered by epoch.
+//! A log's records may lie in several core directories, because the number of cores may change between runs. Within one
+//! boot epoch a log lives on one core, so its parts (*chapters*) are ordered by that epoch. A *loss* is missing or
+//! unreadable data whose logs are unknown.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -43,7 +44,7 @@ pub(crate) enum ScanEvent {
     Rescued(u64),
 }
 
-/// What one core directory holds of one log in one epoch.
+/// What one core directory holds of one log from one boot epoch.
 #[derive(Debug, Clone)]
 pub(crate) struct Chapter {
     pub epoch: u64,
@@ -115,7 +116,7 @@ impl Chapters {
         true
     }
 
-    /// Notes a span of records from a segment index; its first extent is at `place`.
+    /// Notes a `Span`: consecutive record extents of one log, as a segment index summarises them, starting at `place`.
     pub(crate) fn on_span(&mut self, epoch: u64, span: &Span, place: Place) {
         on_records(self.events(span.log, epoch), span, place);
     }
@@ -237,7 +238,7 @@ impl Assembly {
         }
     }
 
-    /// A state extent is authoritative for everything but records, so events before it may be missing.
+    /// Applies a state extent. It replaces all state but the records, so missing earlier events no longer matter.
     fn apply_restated(&mut self, restated: Restated) {
         self.check_numbers(restated.control.changes);
         self.cut_damage(restated.tail);
@@ -254,7 +255,7 @@ impl Assembly {
         seed.generation = seed.generation.max(restated.generation);
         seed.control = restated.control;
         self.lost_change = false;
-        // The tail and the event count are known again, and missing records below the tail show up as gaps.
+        // Stop suspecting the log: its tail and event count are known again, and lost records show up in `gaps`.
         self.suspect = None;
     }
 
@@ -286,21 +287,22 @@ impl Assembly {
     fn apply_run(&mut self, run: Run) {
         self.check_numbers(run.changes);
         self.cut_damage(run.first);
-        // A missing event may have been a truncation that came before these records.
+        // Check that no event is missing before these records, since it could have been a truncation.
         let no_change_lost = run.changes == self.seed.control.changes && !self.lost_change;
         self.lost_change |= !no_change_lost;
         if no_change_lost {
-            // No event is missing, and missing records show up as a gap. So the earlier loss alone is no reason to
-            // refuse the log.
+            // Stop suspecting the log: it lost no event, and lost records show up in `gaps`.
             self.suspect = None;
         }
-        // Format version 1 did not number events, so a truncation may have been in a segment that was freed since.
+        // Whether an unseen truncation may precede these records. With a count of 0 it may: format version 1 did not
+        // number events, so one can vanish unnoticed with a freed segment.
         let may_be_cut = !no_change_lost || run.changes == 0;
         if run.first > self.seed.tail || (run.first < self.seed.tail && !may_be_cut) {
             let (from, to) = (self.seed.tail.min(run.first), self.seed.tail.max(run.first));
             self.gaps.push((from, to));
         } else if run.first < self.seed.tail {
-            // The truncation before these records was not found. The log is refused unless a state extent follows.
+            // These records start below the tail, so a truncation is missing. The log is refused unless a state extent
+            // follows.
             self.lost_change = true;
             self.cut(run.first);
         }
@@ -311,14 +313,14 @@ impl Assembly {
         self.seed.index.append(run.index);
     }
 
-    /// The log's tail was `tail` at some time after the damaged extents, so their offsets above it were truncated.
+    /// Drops the offsets from `tail` on from the damaged ranges: a later extent shows that they were truncated.
     fn cut_damage(&mut self, tail: u64) {
         for (offsets, _) in &mut self.damage {
             offsets.end = offsets.end.min(tail);
         }
     }
 
-    /// The records before the first hole and after the last.
+    /// The records before the first and after the last range of missing, damaged or doubtful offsets.
     fn intact(&self) -> Intact {
         let (base, tail) = (self.seed.base, self.seed.tail.max(self.seed.base));
         let damaged = self
@@ -370,7 +372,7 @@ impl Assembly {
             (None, None, None) => None,
         };
         if self.seed.damage.is_some() {
-            // The event that accepted the newest generation may be what was lost.
+            // The newest *accept* event may be lost, so also accept the highest generation on any extent.
             let named = self.seed.generation.max(self.rescued);
             self.seed.control.accepted = self.seed.control.accepted.max(named);
         }
@@ -450,8 +452,8 @@ pub(crate) fn assemble(
 /// Whether the log with these chapters may have had data in `loss`, although the scan did not suspect it.
 ///
 /// A log with a chapter in the epoch of the loss is either suspected already or lived on another core. Any other log
-/// lived where it last wrote before (or first wrote afterwards), unless the number of cores changed in between or is
-/// unknown.
+/// lived on the core of its last chapter before that epoch (or else of its first chapter), unless the number of cores
+/// changed in between or is unknown.
 fn may_have_lost(pieces: &Pieces, loss: &UnknownLoss, core_counts: &HashMap<u64, u16>) -> bool {
     if pieces.iter().any(|(epoch, _, _)| *epoch == loss.epoch) {
         return false;
@@ -530,7 +532,8 @@ mod tests {
     fn a_possibly_lost_truncation_puts_earlier_records_in_doubt() {
         let suspect = || ScanEvent::Suspect("a lost group".into());
         let cut = |offset, number| ScanEvent::Change(Change::Truncate(offset), number);
-        // The log is refused whatever follows the jump in event numbers: a state extent, records or an event.
+        // Event numbers jump after a loss. The log is refused whether a state extent, records or an event shows the
+        // jump.
         assert!(damage([run(0, 100, 1), suspect(), restated(0, 100, 3)]).is_some());
         let records_between = [
             run(0, 100, 1),

@@ -49,7 +49,7 @@ pub fn recover_images(uuid: &DataUuid, images: &mut Images) -> Result<ImageRecov
     let progress = RecoveryProgress::default();
     let options = ScanOptions {
         in_use: false,
-        // Images have no `meta` file to name the last boot epoch.
+        // Images have no `meta` file, which stores the last boot epoch; `u64::MAX` stands for unknown.
         since: Since::epoch(u64::MAX),
         progress: &progress,
     };
@@ -267,7 +267,8 @@ mod tests {
         }
     }
 
-    /// Recovery removes the only segment whose header gives the number of cores in the log's last boot epoch.
+    /// Recovery removes the only segment whose header gives the number of cores in the log's last boot epoch. It must
+    /// not rely on that number, or the next recovery would judge the log differently.
     #[test]
     fn a_segment_that_is_removed_tells_nothing_that_the_next_start_would_not_know() {
         let mut images = Images::new();

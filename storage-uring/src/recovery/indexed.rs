@@ -1,5 +1,5 @@
-//! Recovers a sealed segment from its index, if that agrees with the segment's first group header and with the
-//! neighbouring segments. Otherwise the segment is read.
+//! Recovers a sealed segment from its *index*, a stored summary of its extents, if the index agrees with the segment's
+//! first group header and with the neighbouring segments. Otherwise the whole segment is read.
 
 use std::collections::hash_map::Entry;
 
@@ -13,8 +13,8 @@ use crate::segment_index::{SegmentIndex, Span};
 use crate::usage::GroupUse;
 
 impl Scanner<'_> {
-    /// The segment's index, if it matches the file. No later commit group confirms where the newest segment ends, so
-    /// that segment is always read.
+    /// The segment's index, if it matches the file and ends where the next segment's link says. Always `None` for the
+    /// newest segment, whose end no link confirms.
     fn index_of(&self, at: usize) -> Option<SegmentIndex> {
         let segment = &self.segments[at];
         let limit = segment.limit.filter(|_| segment.fault.is_none())?;

@@ -1,7 +1,7 @@
 //! Detects lost parts of a core log: before a segment, or at the end, where only the end marker reveals them.
 //!
-//! Invariant: a lost end leaves a jump in the group numbers. The marker keeps the last skipped number until a group
-//! after the jump is durable, so every later start finds the loss again.
+//! Invariant: after a lost end, new groups skip the lost group numbers. The marker keeps the last skipped number until
+//! such a new group is durable, so every later start finds the loss again.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,8 +14,8 @@ use crate::format::segment::SEGMENT_HEADER_BYTES;
 const EPOCHS_MAX: u64 = 64;
 
 impl CoreScan {
-    /// The end marker to store for the broker run that follows this scan. It does not cover a closing group, which
-    /// holds no data and may go missing.
+    /// The end marker to store for the broker run that follows this scan. It leaves out a closing group, which holds no
+    /// data, so that losing only that group is no damage.
     pub(crate) fn next_marker(&self, next_segment: u64) -> EndMarker {
         let closing = u64::from(self.orderly_stop && !self.lost_end);
         EndMarker {
@@ -56,8 +56,8 @@ impl Scanner<'_> {
         self.out.keeps_tail = true;
         self.out.lost_end = true;
         if !self.out.cuts.is_empty() {
-            // The torn tail now stays on disk. Skip its group numbers, so that the next start cannot take its groups
-            // for the lost ones.
+            // With damage, the torn tail is not cut. Skip its group numbers too, so that the next start cannot take its
+            // groups for the lost ones.
             self.out.next_group = self.out.next_group.saturating_add(SURVIVORS_MAX as u64 + 1);
         }
         self.out.next_group = self.out.next_group.max(self.vouched).saturating_add(1);
@@ -65,7 +65,8 @@ impl Scanner<'_> {
         let last = self.segments.iter().find(|segment| segment.seq == end);
         let file = match last {
             Some(last) => {
-                // Keep the last segment for good: its end shows later starts which groups are missing.
+                // Marking the last segment as damaged keeps it from being freed: its end shows later starts which
+                // groups are lost.
                 self.out.uses.mark_damaged(end);
                 last.file.clone()
             }
@@ -91,8 +92,7 @@ impl Scanner<'_> {
         (marker.first_segment.max(end + 1)..marker.next_segment).any(|seq| !present.contains(&seq))
     }
 
-    /// Reports a lost part of the core log. Any epoch from that of the last group found up to `until` may have written
-    /// to it.
+    /// Reports a lost part of the core log, as a loss in each boot epoch from that of the last group found to `until`.
     fn report_stretch(
         &mut self,
         file: std::path::PathBuf,

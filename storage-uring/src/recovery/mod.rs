@@ -4,7 +4,7 @@
 //! cores, so that a log can be opened on any core. Truncates the torn tails that the scan found, so that a second
 //! start finds nothing left to do.
 //!
-//! Invariants: bytes of a complete group are never removed; the verdict depends only on the bytes.
+//! Invariants: bytes of a complete group are never removed; what is cut or refused depends only on the stored bytes.
 
 pub(crate) mod accepted;
 mod chain;
@@ -67,7 +67,7 @@ pub struct RecoveryReport {
     pub cores: Vec<CoreVerdict>,
     /// Number of logs found.
     pub logs: u64,
-    /// Unfinished tails that were removed.
+    /// Torn tails that were cut off.
     pub cuts: Vec<Cut>,
     /// Damage that was found. The logs that it affects are refused.
     pub damages: Vec<Damage>,
@@ -132,7 +132,8 @@ pub struct RecoveredSet {
     /// What each segment holds of the logs that no core has taken yet.
     #[cfg(feature = "runtime")]
     remnants: Mutex<moved::Remnants>,
-    /// What each core has trimmed of its logs in other cores' directories.
+    /// For each log that moved to another core, the offset below which its former core directories may drop its
+    /// records.
     #[cfg(feature = "runtime")]
     pub(crate) releases: Mutex<crate::machine::moved::Releases>,
     blind_spots: Vec<BlindSpot>,
@@ -144,7 +145,7 @@ pub struct RecoveredSet {
     pub(crate) maps: RewrittenMaps,
 }
 
-/// How to read the rewritten segments, by core directory and sequence.
+/// Each rewritten segment's map from original to new positions, by core directory and sequence.
 pub(crate) type RewrittenMaps = HashMap<(u16, u64), Arc<RewrittenMap>>;
 
 /// What recovery knows about the segments of one core directory.
@@ -292,7 +293,8 @@ pub(crate) fn scan_read_only(
             }
             other => {
                 let scans = other?;
-                // If a broker started during the scan, it truncated the previous run's segments: scan again.
+                // A broker that started during the scan has shortened segments, which would look like damage: scan
+                // again.
                 let now = Meta::read(layout)?.filter(|now| now.boot_epoch != meta.boot_epoch);
                 match now {
                     Some(now) if attempt < SCANS_MAX => (meta, attempt) = (now, attempt + 1),
@@ -575,7 +577,7 @@ pub(crate) fn count_held(table: &mut SegmentTable, logs: &mut Logs) {
             }
         }
     }
-    // Trimmed records must not count, here or when the sweep reaches their segment.
+    // Zero the bytes of trimmed entries, or the sweep would subtract them from a `held_bytes` that never included them.
     for (seq, at) in given_up {
         table.set_bytes(seq, at, 0);
     }
@@ -602,7 +604,7 @@ fn log_report(report: &RecoveryReport) {
     }
 }
 
-/// Returns the scan threads' freed memory to the OS: the threads have ended, and no other would reuse their arenas.
+/// Returns the ended scan threads' freed memory to the OS, since no other thread would reuse their malloc arenas.
 pub(crate) fn release_free_memory() {
     #[cfg(target_env = "gnu")]
     // SAFETY: takes no pointer; frees nothing that is in use.

@@ -1,8 +1,9 @@
 //! Logs that span several core directories, because the number of cores changed between runs.
 //!
-//! Each directory's segment table is built from that directory alone. This module removes from it the records that
-//! were later truncated on another core, and counts a log's bytes separately for each directory: the log's core sweeps
-//! only its own directory, and learns of the rest as *remnants*.
+//! Each directory's `SegmentTable` (what each segment holds of each log) is built from that directory alone. This
+//! module removes from it the records that were later truncated on another core, and counts a log's bytes separately
+//! for each directory: the log's core sweeps only its own directory, and tracks the log's data in each segment
+//! elsewhere as a `Remnant`.
 
 use std::collections::{HashMap, HashSet};
 
@@ -69,7 +70,8 @@ impl Moved {
         let mut cuts = Vec::new();
         for (seq, segment) in directory.table.iter() {
             let Some(epoch) = directory.epochs.get(&seq) else {
-                // The segment's header is damaged, so its epoch is unknown. It is then kept longer than necessary.
+                // The segment's header is damaged, so its boot epoch is unknown. Skipping it only delays freeing the
+                // segment.
                 continue;
             };
             for (at, entry) in segment.logs.iter().enumerate() {

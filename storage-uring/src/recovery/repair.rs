@@ -1,7 +1,7 @@
 //! Handles an invalid commit group: records torn tails to cut, salvages the intact extents of a damaged group, and
 //! reports what is lost.
 //!
-//! Changes no file; `settle` carries the cuts out.
+//! Changes no file; the `settle` module carries the cuts out.
 
 use std::sync::Arc;
 
@@ -69,7 +69,8 @@ impl Scanner<'_> {
             return;
         };
         if self.segments[last].rewritten.is_some() {
-            // A rewritten segment's positions refer to the original file, and the new file has no torn tail to cut.
+            // A rewritten segment has no torn tail to cut, and `end` is a position in its original file, not the new
+            // one.
             return;
         }
         let used_end = self.used_end(last, end);
@@ -224,8 +225,8 @@ impl Scanner<'_> {
         self.report_known_damage(at, position, Vec::new(), reason, true);
     }
 
-    /// Records the position of damage, and keeps its segment as evidence. Returns true if an operator has accepted the
-    /// loss.
+    /// Records the position of damage, and keeps its segment from being freed, so that later starts find the damage
+    /// too. Returns true if an operator has accepted the loss.
     pub(super) fn note_place(&mut self, at: usize, position: u64) -> bool {
         self.note_damaged_place(at, position, true)
     }
@@ -270,7 +271,7 @@ impl Scanner<'_> {
     }
 }
 
-/// The leading extents of a group whose headers are readable: each with its position and whether its body is intact.
+/// A group's extents up to the first unreadable header, each with its position and whether its body is intact.
 fn readable_extents(group: &[u8], count: u32) -> Vec<(usize, ExtentHeader, bool)> {
     let mut found = Vec::new();
     let mut at = GROUP_HEADER_BYTES;

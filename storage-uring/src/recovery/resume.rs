@@ -1,4 +1,5 @@
-//! Creates the commit machine and the segment thread that continue a recovered core directory.
+//! Continues a recovered core directory: creates its commit machine and its *segment thread*, which prepares and
+//! removes segment files.
 
 use std::sync::{Arc, PoisonError};
 
@@ -21,8 +22,8 @@ impl RecoveredSet {
         Scrubber::start(Arc::clone(&self.data_dir), config, sealed, gauges)
     }
 
-    /// Creates a core directory's commit machine and segment thread. Call it once per directory. `wake` is called
-    /// after each event of the segment thread.
+    /// Creates a core directory's commit machine and segment thread. Call it once per directory. The thread calls
+    /// `wake` whenever it has a result for the core.
     pub(crate) fn resume_core(
         &self,
         config: &StorageConfig,

@@ -185,7 +185,8 @@ impl Scanner<'_> {
         faults: &mut Faults,
     ) {
         if piece.position == 0 {
-            // A damaged name hashes to a different id, which no extent refers to.
+            // A piece at position 0 is a log's name. It needs no check: a damaged name hashes to an id that no extent
+            // uses.
             if let Some(name) = LogName::decode(piece.bytes) {
                 let id = LogId::of_encoded(piece.bytes);
                 self.out.chapters.names.entry(id).or_insert(name);

@@ -95,7 +95,8 @@ pub(crate) struct CoreScan {
     pub places: Places,
     /// New segments get this sequence number or a higher one, because the end marker records the lower ones as used.
     pub first_unused: u64,
-    /// The segment that is cut exactly where a later segment's link says that it ends.
+    /// The segment, if any, that is cut exactly where a later segment's link ends it. This cut must be made before that
+    /// later segment is removed.
     pub linked_cut: Option<u64>,
     /// The log ends before a group that was durable. With a running broker, that group may instead have been written
     /// after the directory was listed.
@@ -131,9 +132,9 @@ pub(crate) struct CoreScan {
     /// Segment of the newest state extent of each log.
     pub restated: HashMap<LogId, u64>,
     pub freed: FreedRuns,
-    /// The frame map of each rewritten segment.
+    /// Each rewritten segment's map from original to new positions.
     pub maps: HashMap<u64, Arc<RewrittenMap>>,
-    /// Segments that were recovered from their indexes.
+    /// Segments that were recovered from their index files, without reading their groups.
     pub indexed: BTreeSet<u64>,
 }
 
@@ -184,7 +185,8 @@ impl Since<'_> {
         }
     }
 
-    /// Whether no recovery has truncated this segment, which `epoch` created, so that a short file means damage.
+    /// Whether a short file means damage for segment `seq`, created in boot epoch `epoch`: no recovery has shortened
+    /// it.
     pub(crate) fn is_untouched(&self, seq: u64, epoch: u64) -> bool {
         epoch >= self.epoch || self.shortened.is_some_and(|it| it.contains(&seq))
     }
@@ -202,7 +204,7 @@ pub(crate) struct Scanner<'a> {
     pub(super) epoch: u64,
     /// Highest group that the end marker or a rewritten segment proves was durable.
     pub(super) vouched: u64,
-    /// The number of the first lost group, if segments are missing that no link names.
+    /// The number of the first lost group, if segments are missing and the segment after them has no readable link.
     pub(super) missing_at: Option<u64>,
 }
 
@@ -321,7 +323,7 @@ impl Scanner<'_> {
                     .window
                     .get(position, header.total_len as usize);
                 if header.body_matches(group) {
-                    // Padding that is missing at the end of a file is no loss.
+                    // The group counts even if the file ends inside its padding.
                     self.take_group(at, position, &header);
                     position += header.total_len;
                     continue;
@@ -330,8 +332,8 @@ impl Scanner<'_> {
             let verdict = self.judge(at, position, header.as_ref())?;
             let is_fault = matches!(verdict, Verdict::Cut(_) | Verdict::Damaged(_));
             if self.options.in_use && is_fault && looked_again_at != position {
-                // A running broker may have been writing the group when it was read, before the later groups were
-                // read.
+                // Reread once: a running broker may have finished this group between our reads of it and of later
+                // groups.
                 looked_again_at = position;
                 for segment in &mut self.segments[at..] {
                     segment.window.release();
@@ -407,7 +409,6 @@ impl Scanner<'_> {
         let out = &mut self.out;
         out.counts.segments = out.live.len() as u64;
         for segment in &self.segments {
-            // `live` is sorted.
             let is_live = out.live.binary_search(&segment.seq).is_ok();
             if let Some((epoch, cores)) = segment.born.filter(|_| is_live) {
                 // A core count of 0 means that the segment was written by an offline command, or in a directory that no
@@ -432,7 +433,8 @@ impl Scanner<'_> {
                 // An earlier recovery found the end of the log lost, and skipped the lost group numbers.
                 let reason = "durable groups before this segment are missing";
                 self.report_gap(at, reason, self.epoch);
-                // Keep the previous segment for good: its end proves that only these groups are missing.
+                // Keep the previous segment from being freed: its end shows later starts that only these groups are
+                // missing.
                 if let Some(before) = at.checked_sub(1) {
                     self.out.uses.mark_damaged(self.segments[before].seq);
                 }
@@ -453,7 +455,7 @@ impl Scanner<'_> {
         }
     }
 
-    /// The header at this position, if it is the group that belongs here.
+    /// The group header at `position`, if it is valid, has the expected number, and is from no earlier boot epoch.
     fn header_at(&mut self, at: usize, position: u64) -> Result<Option<GroupHeader>, StorageError> {
         let core = self.out.core;
         let segment = &mut self.segments[at];
@@ -512,7 +514,7 @@ impl Scanner<'_> {
         let reason = "the segments before this one are missing";
         if segment.is_behind_hole() {
             self.missing_at = Some(self.out.next_group);
-            // Keep the previous segment for good: its end proves that only later groups are missing.
+            // Keep the previous segment from being freed: its end shows later starts where the missing groups begin.
             if let Some(before) = at.checked_sub(1) {
                 self.out.uses.mark_damaged(self.segments[before].seq);
             }

@@ -33,7 +33,7 @@ impl RecoveredSet {
         names
     }
 
-    /// Those of [`Self::log_names`] that are damaged or end above offset 0, which a deleted log does not.
+    /// Those of [`Self::log_names`] that are damaged or have a tail above 0. Deleted logs have a tail of 0.
     pub fn logs_with_data(&self) -> Vec<LogName> {
         let logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
         logs.values()
@@ -87,7 +87,8 @@ impl RecoveredSet {
             .collect()
     }
 
-    /// Like [`Self::take`]. Knowing `core_count` can rule out that a loss on another core affects the log.
+    /// Like [`Self::take`]. If lost data was written by another core in a run with the same `core_count`, it cannot
+    /// have held this log.
     pub(crate) fn take_of(
         &self,
         name: &LogName,

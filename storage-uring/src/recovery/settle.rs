@@ -85,8 +85,8 @@ pub(crate) fn steps(scan: &CoreScan) -> Vec<SettleStep> {
     for segment in &scan.given_back {
         steps.push(SettleStep::Remove { segment: *segment });
     }
-    // Nothing is cut if there is damage: every later start needs the groups after it to distinguish it from a torn
-    // tail. The next group's link skips what would have been cut.
+    // Cut nothing if there is damage: later starts need the groups after it to tell the damage from a torn tail. The
+    // link of the next group written skips the bytes that would have been cut.
     let cuts_are_due = !scan.keeps_tail;
     let is_due = |segment: &&u64| cuts_are_due || **segment < scan.end.0;
     let newest_first = |mut segments: Vec<u64>| {

@@ -1,5 +1,5 @@
-//! Decides why the expected commit group is missing or invalid: the core log ends there, a write was torn, or there is
-//! damage.
+//! Decides why the expected commit group is *bad* (missing or invalid): the core log ends there, a write was torn, or
+//! there is damage. At most `SURVIVORS_MAX` later groups can have been in flight with a torn group.
 
 use super::chain;
 use super::scan::{Scanner, SURVIVORS_MAX};
@@ -28,8 +28,8 @@ pub(super) enum Verdict {
     Damaged(&'static str),
 }
 
-/// Estimates the number of a bad group from `found`, that of the next valid group. Choosing the lowest possible number
-/// errs on the side of reporting damage.
+/// The lowest number that a torn group can have if the next valid group is number `found`. More groups vouch for a
+/// lower number, so this estimate errs towards reporting damage.
 fn lowest_before(found: u64, next_group: u64) -> u64 {
     let lowest = found.saturating_sub(SURVIVORS_MAX as u64);
     lowest.max(next_group)
@@ -102,7 +102,8 @@ impl Scanner<'_> {
         }
         let by_group = |later: &LaterGroup| later.header.durable_group >= bad_group;
         let vouched = by_rewritten || later.iter().any(by_group);
-        // Compare group numbers instead of counting groups: the numbers of undone groups are reused.
+        // Could all later groups have been in flight with the bad one? Compare numbers, not the count of groups: undone
+        // groups may remain on disk, and their numbers are reused.
         let last_survivor = bad_group.saturating_add(SURVIVORS_MAX as u64);
         let all_survive = later
             .iter()

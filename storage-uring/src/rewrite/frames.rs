@@ -13,7 +13,7 @@ use crate::name::LogId;
 /// In a regrouped file, a frame may end once it is this long. Frames are kept short because a reader reads whole
 /// frames.
 pub(crate) const SHORT_FRAME_BYTES: usize = 16 << 10;
-/// A short frame ends only where its padding is at most its length divided by this.
+/// A frame ends early (see `SHORT_FRAME_BYTES`) only if its padding is at most its length divided by this.
 const PADDING_PARTS: usize = 16;
 
 /// An extent that is not packed yet. `bytes` is its range in the buffer: the log's name, then the extent.

@@ -199,7 +199,7 @@ impl RewrittenMap {
             if piece.position == 0 || stop <= position || start >= end {
                 continue;
             }
-            // Verify only the wanted pieces: a reader skips dozens of others for each.
+            // Verify the checksums of the wanted pieces only: a read skips dozens of pieces for each one that it needs.
             if piece_at(&self.uuid, self.seq, used, at).is_none() {
                 return;
             }

@@ -54,9 +54,9 @@ impl RewritePlan {
         let need = at.ok().map(|at| self.logs[at])?;
         Some(match extent.kind {
             ExtentKind::Records => extent.end_offset() > need.records_above,
-            // These events invalidate records in older segments, which may still exist.
+            // Always kept: these events invalidate records in older segments, which may still exist.
             ExtentKind::Truncate | ExtentKind::Place => true,
-            // Version 1 did not number events, so recovery could not distinguish a dropped one from a lost one.
+            // Keep unnumbered events (format version 1): recovery could not tell a dropped one from a lost one.
             ExtentKind::Base | ExtentKind::Accept | ExtentKind::Begin | ExtentKind::State => {
                 !need.drops_events || extent.changes == 0
             }

@@ -95,7 +95,7 @@ impl Rewriter {
             false => PieceOrder::of_header(block),
         };
         let header = SegmentHeader::decode(block);
-        // An unreadable header loses no records, so the segment is not marked damaged and can still be freed.
+        // Not `RewriteFault::Source`, which marks the segment as damaged: an unreadable header loses no records.
         let header = header.map_err(|_| RewriteFault::NotWorth)?;
         let is_planned = header.uuid == uuid && header.core == core && header.seq == plan.segment;
         let is_other = |found: Rewritten| !found.is_same_segment(&plan.whole);
@@ -299,8 +299,8 @@ impl Rewriter {
     }
 }
 
-/// The body of a group or frame. One that fails its checksum is used only if the damage is found in records that are
-/// dropped anyway, as those of a rebuilt replica are, and everything else matches its own checksum.
+/// The state of a group's or frame's body. A body that fails its checksum is usable only if the damage is found in
+/// records that the rewrite drops anyway, and every other extent matches its own checksums.
 #[derive(PartialEq)]
 enum Body {
     Whole,

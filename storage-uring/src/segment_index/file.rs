@@ -1,4 +1,4 @@
-//! Index files: their encoding, and the stamp that ties one to its segment file.
+//! The files that store a `SegmentIndex`: their encoding, and the `Stamp` that ties each to its segment file.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -21,8 +21,8 @@ use crate::rewrite::{FrameStart, FrameTable};
 const MAGIC: &[u8; 8] = b"FXINDEX1";
 const SPAN_BYTES: usize = 62;
 
-/// Inode, length and modification time of a segment file. One that was copied, restored or written to has another
-/// stamp, and is read again.
+/// Inode, length and modification time of a segment file. Copying, restoring or writing to the file changes its stamp,
+/// so recovery then ignores the index and reads the segment.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Stamp([u64; 4]);
 
@@ -183,7 +183,7 @@ pub(super) fn path(layout: &Layout, core: u16, seq: u64) -> PathBuf {
 pub(crate) fn load(layout: &Layout, core: u16, seq: u64) -> Option<SegmentIndex> {
     let (path, stamp) = (path(layout, core, seq), Stamp::of(layout, core, seq).ok()?);
     let found = std::fs::metadata(&path).ok()?;
-    // Reading a pipe would block, and no index is twice as long as its segment.
+    // Ignore anything but a regular file (a pipe would block), and a file too long to be this segment's index.
     if !found.is_file() || found.len() / 2 > stamp.file_bytes() {
         return None;
     }
@@ -195,7 +195,7 @@ pub(super) fn store(layout: &Layout, core: u16, seq: u64, bytes: &[u8]) -> io::R
     remove(layout, core, seq)?;
     let mut file = File::create_new(path(layout, core, seq))?;
     file.write_all(bytes)?;
-    // Only start the write-back: a flush would delay commits, and creating the next segment causes one anyway.
+    // Only start the write-back: a sync would delay commits, and the next new segment flushes the device anyway.
     // SAFETY: a call on a descriptor of ours.
     unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
     Ok(())

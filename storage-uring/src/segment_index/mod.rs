@@ -23,7 +23,7 @@ pub(crate) struct Span {
     pub first_offset: u64,
     /// The highest generation among the span's extents.
     pub generation: u64,
-    /// Back pointer of the first extent.
+    /// Location of the log's record extent before this span.
     pub prev: Place,
     pub first_position: u32,
     pub last_position: u32,
@@ -80,7 +80,7 @@ pub(crate) struct SegmentIndex {
 }
 
 impl SegmentIndex {
-    /// Takes this index and leaves an empty one with slightly more capacity.
+    /// Takes this index and leaves an empty one, preallocated for slightly more entries than this one has.
     pub(crate) fn take(&mut self) -> Self {
         let next = Self {
             spans: Vec::with_capacity(self.spans.len() * 9 / 8),

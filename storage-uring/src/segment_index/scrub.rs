@@ -1,4 +1,5 @@
-//! The scrub thread: maintains the index files of a core directory, and reads its sealed segments to find damage.
+//! The scrub thread: maintains a core directory's index files, which let recovery skip reading segments, and reads its
+//! sealed segments to find damage.
 //!
 //! It removes the index of a damaged segment, so that the next start reads the segment and refuses the logs concerned.
 //! Nothing waits for this thread.
@@ -34,10 +35,9 @@ const READ_BYTES: usize = 256 << 10;
 const SOON: Duration = Duration::from_secs(60);
 /// Interval between two scrubs of a segment.
 const PERIOD: Duration = Duration::from_secs(24 * 3600);
-/// While a segment without an index or with suspected damage is read, each read is followed by a pause this many times
-/// as long.
+/// For the segments in `Worker::urgent`, each read is followed by a pause of this many times the read's duration.
 const PAUSES_PER_READ: u32 = 3;
-/// Free space that writing an index must leave, for the writes that free space on a full disk.
+/// An index is written only if this much disk space stays free, for the writes that reclaim space.
 const FREE_BYTES_LEFT: u64 = 4 << 20;
 const QUEUE: usize = 256;
 
@@ -125,8 +125,7 @@ impl Scrubber {
         });
     }
 
-    /// Sends a notice to the thread. If the queue is full it is dropped; the next start or scrub then reads that
-    /// segment.
+    /// Sends a notice to the thread, or drops it if the queue is full; the next start or scrub then reads that segment.
     pub(crate) fn notify(&self, notice: Notice) {
         drop(self.notices.try_send(notice));
     }
@@ -229,8 +228,8 @@ impl ScrubWorker {
                 match self.segments.get(&seq) {
                     _ if core != self.core => {}
                     Some(entry) if entry.is_indexed => self.index_again(seq),
-                    // Leave the entry unchanged: the scrub may be reading the segment, and a retrying reader must not
-                    // restart it.
+                    // Changing the entry would abort a running check of the segment, on every retry of the failing
+                    // client read.
                     Some(_) => _ = self.urgent.insert(seq),
                     None => self.unsealed_suspect = self.unsealed_suspect.max(Some(seq)),
                 }
@@ -304,7 +303,8 @@ impl ScrubWorker {
                 self.report(seq, "contradicts its index");
             }
             (Ok(index), _) => {
-                // Sync first: the last writes of a killed broker can be readable and not yet durable.
+                // Sync the segment before indexing it: a killed broker's last writes can be readable but not yet
+                // durable.
                 File::open(layout.segment(core, seq))?.sync_all()?;
                 let is_stored = self.store(seq, &index, stamp);
                 self.schedule(seq, entry.end, PERIOD, is_stored);
@@ -343,7 +343,8 @@ impl ScrubWorker {
             self.gauges
                 .bytes
                 .fetch_add(bytes - counted, Ordering::Relaxed);
-            // A pause follows the first group too: rewritten segments can be tiny.
+            // Pause after every `READ_BYTES`, and also after the first group or frame, so that tiny segments are paced
+            // too.
             if std::mem::replace(&mut counted, bytes) > 0 && bytes - paced < READ_BYTES as u64 {
                 return true;
             }

@@ -1,9 +1,9 @@
 //! Zeroes a new segment file, either by writing zeros or by allocating a zeroed range with `fallocate`.
 //!
-//! A commit over written zeros costs one write. A commit into a range that is only allocated also costs a commit of
-//! the file system's journal. But writing zeros takes device time from current commits. So zeros are written while the
+//! A commit over written zeros costs one write. A commit into a range that is only allocated also costs a commit of the
+//! file system's journal. But writing zeros takes device time from current commits. So zeros are written while the
 //! device has spare time, and not at all while it is the bottleneck or while commits are so large that the journal's
-//! cost is small beside them.
+//! cost is negligible.
 
 use std::fs::File;
 use std::io;
@@ -26,9 +26,10 @@ const LONG_STEP_BYTES: usize = 1 << 20;
 const SHORT_STEP_BYTES: usize = 128 << 10;
 /// From this commit size on, journal commits cost less than writing zeros does.
 const LARGE_COMMIT_BYTES: u64 = 512 << 10;
-/// Below this commit size, the journal would write about as many bytes as the zeros do.
+/// Below this commit size, zeros are written even on a busy device: journal commits would write about as much.
 const SMALL_COMMIT_BYTES: u64 = 32 << 10;
-/// The device counts as the bottleneck when zeros would take this share of its time; the commits take as much again.
+/// The device counts as the bottleneck when zeroing would take this share of its time. The commits write the same
+/// number of bytes, so the total load is twice this.
 const BUSY_SHARE: f64 = 0.3;
 /// The cost of writing zeros is averaged over about this many bytes.
 const COST_WINDOW_BYTES: f64 = (32 << 20) as f64;
@@ -126,7 +127,7 @@ enum FillStep {
 
 impl FillInputs {
     fn step(&self) -> FillStep {
-        // No client's records can be waiting for the first segment of a run.
+        // Waiting for a run's first segment is no reason to skip the zeros: no client's records are queued yet.
         let is_late = self.is_waited_for && self.made > 0;
         let is_bulk = self.load.commit_bytes >= LARGE_COMMIT_BYTES
             || self.device.is_better_without_zeros(self.load);
@@ -147,7 +148,7 @@ impl FillInputs {
             return Duration::ZERO;
         }
         if self.load.bytes_per_s == 0.0 {
-            // Other cores and other processes may be writing to the same device.
+            // Pause although this core is idle: other cores and processes may be writing to the same device.
             return (taken * IDLE_PAUSES).min(LONGEST_PAUSE);
         }
         let due_s = bytes as f64 / (self.load.bytes_per_s * ZEROS_PER_BYTE);
@@ -247,7 +248,7 @@ impl Worker {
             }
         }
         self.check_fault(FaultOp::SyncSpare)?;
-        // The length is metadata: this has to be a full sync.
+        // `sync_all`, not `sync_data`: the new file's metadata must be durable too.
         let started = Instant::now();
         file.sync_all()?;
         if at == self.config.segment_bytes {

@@ -1,4 +1,4 @@
-//! Frees a segment: stores the `freed` list that names it, then recycles or removes its file.
+//! Frees a segment: records it in the `freed` file (the list of freed segments), then recycles or removes its file.
 
 use std::io::{self};
 use std::os::unix::fs::MetadataExt;

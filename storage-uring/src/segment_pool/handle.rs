@@ -1,4 +1,5 @@
-//! The core's side of the segment thread: its configuration, the handle for requests, and the events that come back.
+//! The core's side of the *segment thread*, which creates, frees and rewrites its segment files: the thread's
+//! configuration, the handle for requests, and the events that come back.
 
 use std::fs::File;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -56,14 +57,14 @@ pub enum PoolEvent {
         /// Whether it is a reserve segment: a sparse file for the writes that a full disk still accepts.
         from_reserve: bool,
     },
-    /// A segment was requested and there is no space. Repeated every tick until there is.
+    /// A segment was requested and the disk has no space for it. Repeated periodically until there is space.
     NoSpace,
     /// A segment is recorded as freed and its file is gone.
     Freed {
         /// The segment's sequence.
         seq: u64,
     },
-    /// The `freed` list could not be stored, so the segment was not freed.
+    /// The list of freed segments could not be stored, so the segment was not freed.
     NotFreed,
     /// A segment was rewritten, and the new file has durably replaced the old one.
     Rewritten(Box<RewrittenSegment>),

@@ -1,4 +1,4 @@
-//! The segment thread keeps the end marker of its directory up to date.
+//! Keeps a core directory's end marker up to date, on the thread that creates its segments (the *segment thread*).
 
 use std::io;
 use std::path::Path;

@@ -4,11 +4,11 @@
 //! and synced as a *spare*. When the core needs a segment, a spare gets its header, is synced again and renamed to its
 //! segment name, and the directory is synced, before the core is notified. The thread also watches the free space.
 //!
-//! To free a segment, it stores the `freed` list and then recycles the file as a spare, or removes it if there are
-//! enough spares. It rewrites segments of which little is needed (`rewriting`).
+//! To free a segment, it lists the segment in the `freed` file and then recycles the segment's file as a spare, or
+//! removes it if there are enough spares. It rewrites segments of which little is needed (`rewriting`).
 //!
-//! Invariant: a segment handed out has all its space, reads as zeros, is named and durable; a failed sync of a spare
-//! discards that file, a failed sync of the directory fails the core log.
+//! Invariant: a segment handed out is zeroed, named, durable and, unless it uses the reserve, fully allocated; a failed
+//! sync of a spare discards that file, a failed sync of the directory fails the core log.
 
 mod files;
 mod fill;
@@ -42,7 +42,8 @@ use spares::Refill;
 
 /// How often free space is checked, and a request that could not be met is retried.
 const TICK: Duration = Duration::from_millis(200);
-/// How long the thread keeps a replaced file open, since reads that began during the rewrite may still hold it.
+/// How long the thread keeps a rewritten segment's old file open. Earlier reads may still hold it, and the slow last
+/// close should happen here, not on the core.
 const CLOSE_AFTER: Duration = Duration::from_millis(300);
 /// Capacity of the request and event queues; a core has only a few requests pending.
 const QUEUE: usize = 8;
@@ -78,7 +79,7 @@ struct Worker {
     spares: Vec<PathBuf>,
     /// Files of freed segments, to be zeroed again.
     used: Vec<PathBuf>,
-    /// The newest spare is a sparse file, which will grow into the reserve.
+    /// The disk is full, so the newest spare is a sparse file whose writes take their space from the reserve.
     is_from_reserve: bool,
     to_free: VecDeque<FreeRequest>,
     /// The segment to be rewritten.
@@ -218,7 +219,7 @@ impl Worker {
     }
 
     fn notify(&self, event: PoolEvent) {
-        // The send does not block for long: the core drains the queue, and so does dropping the handle.
+        // The send does not block for long: the core drains the queue, and so does `SegmentPool::drop`.
         if self.outbox.send(event).is_ok() {
             (self.wake)();
         }
@@ -240,7 +241,7 @@ impl Worker {
             .open(path)
     }
 
-    /// Core directories may be on different file systems.
+    /// Free space of this core directory's file system, which may differ from that of other core directories.
     fn free_bytes(&self) -> io::Result<u64> {
         free_bytes(&self.config.data_dir.layout.core(self.config.core))
     }

@@ -1,8 +1,8 @@
 //! Rewriting a segment: the new file is written beside the old one, synced, read back, and renamed over it.
 //!
-//! The work is done in steps, and requests are served between them. Commits get at least half of the device's time,
-//! and a segment that the core is waiting for comes first. The file of a failed attempt is removed, by the next start
-//! at the latest.
+//! The work is done in steps, and the core's other requests are served between them. Commits get at least half of the
+//! device's time, and creating a segment that the core waits for takes priority. The file of a failed attempt is
+//! removed, by the next start at the latest.
 
 use std::fs::File;
 use std::io;
@@ -23,7 +23,7 @@ use crate::slab::SlabWriter;
 /// fill the file system.
 const FREE_BYTES_LEFT: u64 = 256 << 10;
 
-/// A rewrite that frees no space follows each step with a pause this many times as long.
+/// A rewrite that only regroups pauses after each step for this many times the step's duration.
 const REGROUPING_PAUSES: u32 = 7;
 
 /// Why a rewrite failed.
@@ -33,8 +33,8 @@ enum Fault {
     /// A new segment must be created first, or the thread is stopping.
     Interrupted,
     Io(io::Error),
-    /// The directory sync failed, so either file may survive a power cut. Both are valid now, but later changes might
-    /// rely on the new one.
+    /// The directory sync after the rename failed, so a power cut may leave the old file or the new one. This fails the
+    /// core log, because later changes might rely on the new file.
     Directory(io::Error),
 }
 
@@ -71,8 +71,8 @@ impl Worker {
         self.pending > 0 && self.spares.is_empty() && self.can_make_spares()
     }
 
-    /// Repeats `NoSpace` every tick for a core that waits for a segment, but only if none can be made: the core answers
-    /// that event by refusing the writes that have waited long.
+    /// Sends `NoSpace` once per `TICK` to a core that waits for a segment, but only if none can be created: on that
+    /// event the core fails the appends that have waited too long.
     fn notify_no_space(&mut self, told: &mut Option<Instant>) {
         if told.is_some_and(|told| told.elapsed() < TICK) {
             return;
@@ -177,7 +177,7 @@ impl Worker {
         let mut rewriter = rewriter?;
         write_aligned(file, 0, &rewriter.first_block())?;
         let mut position = SEGMENT_HEADER_BYTES;
-        // `None`, so that a core that is already waiting gets `NoSpace` after the first step.
+        // When `notify_no_space` last checked. Starts as `None`, so that a waiting core is told after the first step.
         let mut told = None;
         loop {
             let started = Instant::now();
@@ -194,8 +194,8 @@ impl Worker {
             }
             let took = started.elapsed();
             self.serve();
-            // If the core waits for a segment, create it without aborting: otherwise the regrouping could restart
-            // without end.
+            // A regrouping is not aborted to create a segment that the core waits for, or under load it might never
+            // finish.
             while !plan.frees_space() && self.is_waited_for() && !self.stopped {
                 self.add_spare();
                 self.serve();
@@ -221,7 +221,7 @@ impl Worker {
         let config = &self.config;
         let left = match plan.frees_space() {
             true => FREE_BYTES_LEFT,
-            // Every core must still be able to make its next segment.
+            // A rewrite that only regroups must leave the reserve, and room for every core's next segment.
             false => (config.segment_bytes * u64::from(config.core_count))
                 .saturating_add(config.reserve_bytes)
                 .max(config.low_space_bytes),

@@ -96,7 +96,7 @@ impl Worker {
 
     fn may_use_reserve(&self, free: u64) -> bool {
         let gauges = &self.gauges;
-        // A start on a full disk needs a first segment for the events that free space.
+        // A run's first segment may use more of the reserve: without one, the events that free space cannot be written.
         let floor = match gauges.segments_made.load(Ordering::Relaxed) {
             0 => RESERVE_FLOOR_BYTES / 8,
             _ if self.pending > 0 && gauges.needs_reserve.swap(false, Ordering::Relaxed) => {
@@ -171,7 +171,7 @@ impl Worker {
             rename_to_new(spare, &path).map(|()| file)
         };
         let file = named().map_err(|error| match error.kind() {
-            // Another process creates files here, and a retry would hit the same name.
+            // Fatal, because a retry would hit the same name: another process has created it, or no sequence is left.
             io::ErrorKind::AlreadyExists => NameFault::Taken(error),
             _ => NameFault::File(error),
         })?;

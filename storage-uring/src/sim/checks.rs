@@ -127,7 +127,7 @@ impl Rig {
         );
     }
 
-    /// I1: what the index finds on the device, walked from each base to the durable tail, has no hole.
+    /// Reads each log from the device, base to durable tail, through its offset index. Checks I1: there is no hole.
     pub(super) fn contents(&self) -> Contents {
         let walk = |(shard, log): (&u32, &LogRef)| {
             let machine = &self.sim.machine;
@@ -155,7 +155,7 @@ impl Rig {
         self.sim.logs.iter().map(walk).collect()
     }
 
-    /// I5: at any moment the index leads to each durable record, and to no other.
+    /// I5: at any moment, reads through a log's offset index return exactly its durable records.
     pub fn check_indexes(&self) {
         for (shard, (base, records)) in self.contents() {
             let Some(tracked) = self.logs.get(&shard) else {
@@ -226,7 +226,7 @@ impl Rig {
                 );
             }
         }
-        // The second start has no indexes, so it reads every segment that the first one left.
+        // The second start gets no segment index files, so it reads every segment that the first one left.
         let second = recover_since(first.images.clone(), since(self.epoch + 1, first.marker));
         let detail = || format!("{}, then {}", first.notes, second.notes);
         let nothing = (second.cuts, second.damages) == (0, 0);
@@ -249,7 +249,8 @@ impl Rig {
             detail()
         );
         self.check_same_recovery(&first, &after, &detail);
-        // Compare the two starts that read the segments: one that uses index files may choose other index entries.
+        // Compare the logs' offset indexes, but not with `first`: it used segment index files, so its entries may
+        // differ.
         for shard in self.logs.keys() {
             let ((a, _), (b, _)) = (found(&second, *shard), found(&after, *shard));
             holds!(
@@ -282,7 +283,7 @@ impl Rig {
     /// equals the recovered state (I5).
     pub(super) fn check_whole(&self, recovered: &Recovered) {
         self.check_indexes();
-        // Until another group follows, a group undone on a full disk may still be cut or even recovered.
+        // Skip the rest after an undo: until another group follows, recovery may cut the undone group or even keep it.
         if self.logs.values().any(|log| !log.refused.is_empty()) {
             return;
         }
@@ -323,8 +324,8 @@ impl Rig {
         }
     }
 
-    /// I6: a synced group in which one bit has flipped is damage, and is not cut off as if it had never been
-    /// written. Changes nothing.
+    /// I6: flips a bit in a synced group, on a copy of the device. Recovery must report damage, not cut a torn tail.
+    /// Returns whether a bit was flipped.
     pub fn check_rotten(&self, rng: &mut Rng) -> bool {
         let synced = Synced::of(&self.sim.durable, self.sim.machine.durable_group());
         let newest = synced.groups.len() as u64 - u64::from(!synced.groups.is_empty());

@@ -27,7 +27,7 @@ use crate::segment_index::file::Stamp;
 pub struct Pending {
     /// The write or flush that the commit machine requested.
     pub action: Action,
-    /// Stored, but no flush has covered it yet.
+    /// The write has completed, but is not durable until a flush covers it.
     pub written: bool,
 }
 
@@ -60,13 +60,14 @@ pub struct Sim {
     pub keeps_shadows: bool,
     /// Sequence of the next segment.
     pub next_segment: u64,
-    /// Segments that are being freed, each with the `freed` list that names it.
+    /// Segments that are being freed, each with the encoded list of freed segments (the `freed` file) that includes it.
     pub leaving: VecDeque<(u64, Vec<u8>)>,
     /// Segments to be rewritten.
     pub rewriting: VecDeque<Box<RewritePlan>>,
-    /// The end marker, advanced with each segment as the segment thread does.
+    /// The end marker, which advances with each new segment, as in a real broker.
     pub(crate) marker: EndMarker,
-    /// Index files. None is ever removed, so those of rewritten segments are stale until the next start.
+    /// Segment index files, by sequence. None is removed, so those of rewritten segments are stale until the next
+    /// start.
     pub(crate) indexes: Images,
     epoch: u64,
     options: SimOptions,
@@ -187,7 +188,7 @@ impl Sim {
         shadow.submitted.extend_from_slice(payloads);
     }
 
-    /// The end marker as a stop would leave it now.
+    /// The end marker that an orderly stop would write now.
     pub(crate) fn newest_marker(&self) -> EndMarker {
         self.marker.advanced(
             self.next_segment,
@@ -210,7 +211,8 @@ impl Sim {
                 Some(Action::SegmentDone { .. }) => {}
                 Some(Action::Free { segment, record }) => self.leaving.push_back((segment, record)),
                 Some(Action::Rewrite { mut plan }) => {
-                    // Segments here are too small to gain by regrouping, so every other one is regrouped anyway.
+                    // The machine rarely regroups segments this small. Force it for odd ones, by a `max_bytes` above
+                    // the file size.
                     if plan.segment % 2 == 1 {
                         plan.max_bytes = plan.max_bytes.max(plan.file_bytes + 1);
                     }
@@ -373,7 +375,7 @@ impl Sim {
         *self = Self::start(self.options, recovered, self.epoch + 1);
     }
 
-    /// Reads durable records from the device through the index; `None` when there are none.
+    /// Reads durable records from the device through the log's offset index; `None` when there are none.
     pub fn read_device(&self, shard: u32, from: u64, max_bytes: usize) -> Option<ReadBatch> {
         let log = *self.logs.get(&shard)?;
         let durable = self.machine.durable_tail(log);

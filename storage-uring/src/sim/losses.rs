@@ -37,8 +37,8 @@ impl Rig {
             2 => image.truncate(at),
             _ => {
                 image[at..].fill(0);
-                // Use the marker of an orderly stop: after a crash, zeros at the very end look like space that was
-                // never written.
+                // Use the end marker of an orderly stop. That of a crash can lag, and zeros past it look like unwritten
+                // space.
                 marker = self.sim.newest_marker();
             }
         }

@@ -7,7 +7,7 @@
 //! * [`device`]: the machine over a device in memory.
 //! * [`recovered`]: recovery over images of segments, complete or interrupted.
 //! * [`plain`]: the reference model of what a log must hold.
-//! * [`rig`], `checks`, `synced`: the three together, and the invariants.
+//! * [`rig`], `checks`, `synced`: drive the three modules above together, and check the invariants.
 //! * [`history`]: the random operations. [`violation`]: the report of a failed check.
 //!
 //! It opens no files and runs neither the io_uring driver nor its threads. A running broker uses none of it.

@@ -116,8 +116,8 @@ pub struct Tracked {
     pub pending: VecDeque<Op>,
     /// `acked` with all of `pending` applied.
     pub submitted: PlainLog,
-    /// For each failure, the operations after `acked` that failed with it. One such list may still survive a power
-    /// cut, as long as no later group is durable.
+    /// For each injected fault, the operations after `acked` that it failed. They may have reached the disk, so
+    /// recovery may find one such list applied, until a later group is durable.
     pub refused: Vec<Vec<Op>>,
     /// How many of the oldest pending operations will get no completion: the stored first part of a batch that failed.
     pub unclaimed: usize,
@@ -135,8 +135,8 @@ impl Tracked {
         for _ in 0..ops + std::mem::take(&mut self.unclaimed) {
             let op = self.pending.pop_front().expect("was submitted");
             self.acked.apply(&op);
-            // Operations that failed after this one, in the same batch, may still survive. Earlier failures no longer
-            // can.
+            // Keep only the `refused` lists that begin with this operation: the failed rest of its batch may still be
+            // recovered. The other lists no longer can be, now that a later group is durable.
             self.refused.retain_mut(|refused| {
                 let is_next = refused.first().is_some_and(|first| first.is_same(&op));
                 if is_next {
@@ -152,13 +152,13 @@ impl Tracked {
         self.refused.push(Vec::new());
     }
 
-    /// The next `ops` pending operations failed, except that the first `stored` of them stay. Later pending operations
-    /// may fail in turn; call `end_refusal` after the last.
+    /// Fails the next `ops` pending operations. The first `stored` of them were written and stay in the log. Call it
+    /// for each failed completion of one fault, then call `end_refusal`.
     pub fn refuse(&mut self, ops: usize, stored: usize) {
         let kept = self.unclaimed + stored;
         let end = self.unclaimed + ops;
         if self.refused.is_empty() {
-            // The list for this fault was dropped when an earlier group was acknowledged.
+            // `acknowledge` dropped this fault's empty list when an earlier group completed, so begin it again.
             self.begin_refusal();
         }
         let refused = self.refused.last_mut().expect("it has begun");
@@ -188,8 +188,8 @@ impl Tracked {
         self.any_state(|state| state.is(seed, records))
     }
 
-    /// The number of the invariant that a recovered log breaks, given that `allows` rejects it. `cuts` is whether
-    /// recovery cut a tail.
+    /// The number, in `docs/invariants.md`, of the invariant that a recovered log breaks, given that `allows` rejects
+    /// it. `cuts` is whether recovery cut a torn tail.
     pub fn broken_by(&self, seed: &LogSeed, records: &[Vec<u8>], cuts: bool) -> u8 {
         let held = |state: &PlainLog| {
             (state.base, state.tail()) == (seed.base, seed.tail)

@@ -85,10 +85,10 @@ impl Recovered {
     }
 }
 
-/// The key under which the `freed` file is stored among the images.
+/// The key in `Images` of the `freed` file, which lists the freed segments. No segment has this sequence.
 pub const FREED: u64 = 0;
 
-/// Stands for an unknown last boot epoch: an interrupted recovery may have shortened any segment.
+/// Stands for an unknown last boot epoch. The scan then assumes that a recovery may have shortened any segment.
 pub const UNKNOWN_EPOCH: u64 = u64::MAX;
 
 /// Runs the real scan over images, with what `since` says about earlier runs.
@@ -154,8 +154,8 @@ pub(crate) fn indexes_of(images: &Images, segments: &SegmentTable) -> Images {
     indexes.collect()
 }
 
-/// Loads index files. Images have no inode or modification time to tie an index to, so only the checks of its content
-/// reject a wrong one.
+/// Loads segment indexes from `indexes`. A real index is tied to its segment's inode and modification time; images have
+/// neither, so a wrong index is rejected only by its content.
 pub(crate) fn loader(indexes: &Images) -> impl Fn(u16, u64) -> Option<SegmentIndex> + '_ {
     |_, seq| SegmentIndex::decode(indexes.get(&seq)?, Stamp::default())
 }
@@ -220,7 +220,7 @@ pub(crate) fn recover_since(mut images: Images, since: Since<'_>) -> Recovered {
     }
 }
 
-/// How to read an image, if it is that of a rewritten segment (its first block may be damaged).
+/// For a rewritten segment, even one with a damaged header: the map from original positions to those in `image`.
 fn map_of_image(seq: u64, image: &[u8]) -> Option<RewrittenMap> {
     let mut table = FrameTable::default();
     let mut at = ALIGN;
@@ -239,7 +239,7 @@ fn map_of_image(seq: u64, image: &[u8]) -> Option<RewrittenMap> {
         .then(|| RewrittenMap::new(UUID, seq, SEGMENT_BYTES, table, image.len() as u64))
 }
 
-/// One read of a log through an index, from images.
+/// One read of a log from `images`. `interval` is the result of looking up `from` in the log's offset index.
 pub fn read_images(
     images: &Images,
     log: &LogName,

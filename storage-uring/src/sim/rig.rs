@@ -1,5 +1,5 @@
-//! The machine over the model device, together with the reference model of every log. Each operation and each
-//! completion goes to both. The checks are in `super::checks`.
+//! The commit machine on the simulated device, together with the reference model of every log. Each operation is
+//! submitted to both, and each completion updates the model. The checks are in `super::checks`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::Rc;
@@ -148,7 +148,7 @@ impl Rig {
         self.collect();
     }
 
-    /// Call this before a write or flush fails with an I/O error.
+    /// Prepares the reference model for failed completions. Call it before failing a write or flush with an I/O error.
     pub fn begin_failure(&mut self) {
         self.logs.values_mut().for_each(Tracked::begin_refusal);
     }
@@ -218,7 +218,7 @@ impl Rig {
         }
     }
 
-    /// Reads through the commit machine's own state, as the io_uring driver does; `None` when there is nothing to read.
+    /// Reads from the commit machine's memory, or else from the device, as a broker does; `None` if there is nothing.
     pub fn read(&mut self, shard: u32, from: u64, max_bytes: usize) -> Option<ReadBatch> {
         let log = self.sim.log(shard);
         let recent = self.sim.machine.read_recent(log, from, max_bytes);

@@ -175,7 +175,8 @@ fn retention_keeps_what_it_was_told_to_over_changes_of_the_number_of_cores() {
         };
         let waiting = Arc::new(AtomicU8::new((1 << cores) - 1));
         let after = async move |storage: &Storage, core: u16| {
-            // Core 1 has no older segments before the fourth start.
+            // Whether this core must free a segment. It needs segments from an earlier run, which core 1 has only in
+            // round 3.
             let gives_back = matches!((round, core), (1.., 0) | (3, 1));
             let freed = || storage.stats().machine.segments_freed;
             for _ in 0..600 {

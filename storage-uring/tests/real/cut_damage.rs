@@ -9,7 +9,7 @@ use crate::common::{config, disk_dir, name, on_core, outcomes, recovered};
 
 const RECORD_BYTES: usize = 1000;
 
-/// Everything is read from the disk, many records at once.
+/// A configuration that keeps no records in memory, so that every read goes to the disk.
 fn cold(dir: &Path) -> StorageConfig {
     StorageConfig {
         recent_bytes: 0,

@@ -172,7 +172,7 @@ async fn append_two(storage: &Storage) -> LogRef {
 #[test]
 fn failed_reads_are_errors() {
     let dir = disk_dir();
-    // Both the combined read of several index intervals and its retry with a single interval fail.
+    // Two device reads must fail, because the driver retries a failed large read with a smaller one.
     on_core(first_reads_fail(dir.path(), 2), |storage| async move {
         let log = append_two(&storage).await;
         let failed = storage.read(log, 0, 100).await;
@@ -315,8 +315,8 @@ fn until_failed(settings: StorageConfig, keep_all: bool) -> u64 {
 
 #[test]
 fn a_directory_that_cannot_be_synced_ends_the_log_until_a_restart() {
-    // Two segments are created ahead of the one being written, so the fourth directory sync comes when writing moves to
-    // the second segment. Later syncs belong to segments that are created or freed.
+    // `nth` is the directory sync that fails. Each new segment takes one and two are created ahead, so the fourth comes
+    // when writing moves to the second segment. The seventh is for a segment that is created or freed.
     for (nth, keep_all) in [(4, true), (7, false)] {
         let dir = disk_dir();
         let mut settings = config(dir.path());

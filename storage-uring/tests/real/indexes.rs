@@ -1,4 +1,4 @@
-//! Index files and the scrub, on real files.
+//! Segment index files, which let recovery skip reading sealed segments, and the scrub, on a real file system.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -137,7 +137,7 @@ fn damage_that_a_reader_met_is_known_to_the_next_start() {
 fn accepting_a_loss_reads_everything() {
     let dir = written();
     rot(dir.path(), 1);
-    // A process that another test starts may hold the lock for a moment.
+    // Retry: a process forked by another test holds our directory lock until it calls exec.
     let editor = std::iter::repeat_with(|| Editor::lock(dir.path(), 1))
         .find(|it| !matches!(it, Err(storage_uring::StorageError::Locked { .. })));
     editor

@@ -91,7 +91,7 @@ fn writer_process() {
     let seed: u64 = std::env::var(SEED).expect("set").parse().expect("a number");
     let mut settings = config(Path::new(&dir));
     settings.commits_in_flight = 4;
-    // Many segments are finished, and rewritten, before the kill.
+    // Small segments, so that many are sealed and rewritten before the kill.
     settings.segment_bytes = 256 << 10;
     // Recovery must find the end of a core log whether the segment's zeros were written or only allocated.
     if seed.is_multiple_of(2) {
@@ -102,7 +102,7 @@ fn writer_process() {
 
 fn say(line: &str) {
     let mut out = std::io::stdout().lock();
-    // The parent test has gone, so stop writing.
+    // A failed write means that the parent test has ended, so exit.
     if out
         .write_all(line.as_bytes())
         .and_then(|()| out.flush())
@@ -140,8 +140,8 @@ async fn write_until_killed(storage: Storage, seed: u64) {
         let shard = random(u64::from(SHARDS)) as u32;
         let log = logs[shard as usize];
         let (base, tail) = (storage.base(log), storage.tail(log));
-        // Submit events only for a log with nothing pending: `base` is the durable one, and a pending trim may be
-        // above it.
+        // Submit events only for a log with nothing pending: their offsets derive from `base`, which omits a pending
+        // trim.
         let quiet = waiting.iter().all(|(waiting, _)| *waiting != shard);
         let ops = match random(40) {
             0 if quiet => control(

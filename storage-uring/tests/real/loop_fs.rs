@@ -101,7 +101,7 @@ impl LoopFs {
         };
         let mounted = match kind {
             Kind::Ext4 => left.mount(kind),
-            // The copy has the same id as the original, which is mounted.
+            // XFS needs `nouuid`: the copy has the same UUID as the original, which is still mounted.
             Kind::Xfs => did("mount", &["-o", "nouuid", &left.device, &text(&left.at)]).map(drop),
         };
         mounted.unwrap_or_else(|e| panic!("{e}"));

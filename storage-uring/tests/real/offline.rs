@@ -91,7 +91,7 @@ fn start_twice(dir: &Path, expected: usize) {
 fn damaged_copies_keep_every_whole_record() {
     let original = disk_dir();
     written(original.path(), false);
-    // The end marker as a crash leaves it: it vouches for no group.
+    // Rename the end marker, whose name is its content, to one that a crash could leave: it records no durable group.
     let core = original.path().join("core-log/0");
     let mut names = std::fs::read_dir(&core)
         .expect("lists")
@@ -108,7 +108,8 @@ fn damaged_copies_keep_every_whole_record() {
     let damage = |change: &dyn Fn(&Path), expected: usize| {
         let dir = disk_dir();
         copy(original.path(), dir.path());
-        // Simulate a start that raised the epoch and crashed, so that a shorter file is a torn tail and not damage.
+        // Simulate a start that raised the boot epoch and crashed. Its recovery might have shortened the segment, so
+        // the next recovery does not take a short file for damage.
         drop(DataDir::open(dir.path()).expect("opens"));
         change(&dir.path().join(&relative));
         start_twice(dir.path(), expected);
@@ -253,8 +254,8 @@ fn a_lost_or_shortened_newest_segment_is_refused_at_every_start() {
     }
 }
 
-/// The `.short` file that marks a segment as too short must not apply once the segment is restored: later starts
-/// shorten it normally.
+/// Recovery marks a too short segment with a `.short` file. Restoring the segment must clear the mark, or recovery's
+/// own later shortening of the file would count as damage.
 #[test]
 fn a_shortened_segment_that_is_put_back_whole_is_good_at_every_start() {
     let original = disk_dir();

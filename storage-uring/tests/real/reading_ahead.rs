@@ -12,7 +12,7 @@ use crate::common::{config, disk_dir, name, on_core, outcomes};
 const RECORD_BYTES: usize = 1000;
 const READ_BYTES: usize = 256 << 10;
 
-/// Everything is read from the disk, in segments that hold several reads.
+/// A configuration that keeps no records in memory, with segments large enough for several reads.
 fn cold(dir: &Path) -> StorageConfig {
     StorageConfig {
         segment_bytes: 4 << 20,
@@ -40,7 +40,7 @@ async fn append(storage: &Storage, log: LogRef, version: u8, count: u64) {
     }
 }
 
-/// Reads on from `from` for at most `reads` reads and returns where it stopped.
+/// Reads and checks records from `from` on, in at most `reads` reads. Returns the next offset.
 async fn read_on(
     storage: &Storage,
     log: LogRef,
@@ -121,11 +121,11 @@ fn what_was_cut_meanwhile_is_never_handed_out() {
                 .await;
             }
         }
-        // Leave a read-ahead in flight or untaken: closing must not wait for a reader to take it.
+        // Start a read-ahead whose result no reader collects: `close` must not wait for that.
         read_on(&storage, log, 0, 2, |_| 1).await;
         storage.close().await.expect("closes");
     });
-    // And the directory's lock is free again.
+    // Reopening shows that the abandoned read-ahead does not keep the directory locked.
     on_core(cold(dir.path()), |storage| async move {
         let log = storage.open_log(&name(0)).expect("opens");
         assert!(storage.durable_tail(log) > 1000);

@@ -123,7 +123,7 @@ fn files_of_old_segments_are_used_again() {
 
 fn use_old_segments_again(zeros: SegmentZeros) {
     let dir = disk_dir();
-    // Refill spares late, so that the files of freed segments are wanted as spares.
+    // Create new spares only when none is left, so that there is room to keep freed segments' files as spares.
     let settings = StorageConfig {
         prewritten_segments: 8,
         refill_below_segments: 1,

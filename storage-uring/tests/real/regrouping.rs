@@ -16,7 +16,7 @@ const SHARDS: u32 = 16;
 /// A log whose large records spread the other logs' extents over a long segment.
 const FILLER: u32 = SHARDS;
 
-/// Commits of one record for each shard, and `filler_bytes` of the filler.
+/// Writes `count` rounds of one small record for each shard and one record of `filler_bytes` for `FILLER`.
 async fn rounds(storage: &Storage, count: u64, filler_bytes: usize) {
     let filler = vec![7; filler_bytes];
     for _ in 0..count {
@@ -54,7 +54,7 @@ fn first_segment(dir: &Path) -> std::fs::Metadata {
     file.metadata().expect("exists")
 }
 
-/// The segment is longer than the 16 MiB window that is sorted at once.
+/// The segment is longer than 16 MiB, the most that regrouping sorts by log at once.
 #[test]
 fn a_long_segment_is_read_whole_after_regrouping_a_start_and_shrinking() {
     const ROUNDS: u64 = 1800;
@@ -105,7 +105,7 @@ fn a_power_cut_at_any_step_of_regrouping_loses_nothing() {
         rounds(&storage, ROUNDS, 0).await;
         storage.close().await.expect("closes");
     });
-    // Pause the segment thread before it syncs the new file, and before it syncs the directory.
+    // Delay the syncs of the rewritten file and of the directory, so that the test can cut the power before each.
     let pause = |op| FaultRule {
         op,
         nth: 1,
@@ -131,7 +131,7 @@ fn a_power_cut_at_any_step_of_regrouping_loses_nothing() {
         for step in steps {
             until("the next step", step).await;
             left.push(disk.power_cut(Kind::Ext4, 512));
-            // The file system may also have committed its journal by itself.
+            // Cut the power again after a directory sync, since the file system may commit its journal at any time.
             let synced = std::fs::File::open(&dir).and_then(|it| it.sync_all());
             synced.expect("syncs");
             left.push(disk.power_cut(Kind::Ext4, 512));

@@ -218,7 +218,7 @@ fn an_offline_reader_survives_a_rewrite() {
     });
 }
 
-/// The space of an old file is free once nothing holds it open, however segments are synced.
+/// Files that rewrites replaced must be closed, with either sync method, or their disk space stays in use.
 #[test]
 fn old_files_are_closed() {
     for sync in [SyncMethod::ODsync, SyncMethod::Fdatasync] {

@@ -1,5 +1,6 @@
-//! Small file systems of several kinds: records of awkward sizes are read back; a full one refuses writes, serves
-//! reads and recovers; a read-only one is reported at start. Also a process that runs out of file descriptors.
+//! Tests the storage on small loop-mounted file systems: records of awkward sizes are read back, a full disk refuses
+//! writes but serves reads and recovers, and a read-only disk is reported at start. Also tests running out of
+//! descriptors.
 
 use std::path::Path;
 use std::process::Command;
@@ -173,7 +174,7 @@ fn a_small_disk_is_filled_and_drained_three_times() {
         let filled = on_core(settings.clone(), move |storage| async move {
             let log = storage.open_log(&name(0)).expect("opens");
             let stored = fill(&storage, log).await;
-            // The segment thread sets `low_space`, possibly only after the appends have been refused.
+            // The helper thread that prepares segments sets `low_space`, possibly after the first refusal.
             let full = Instant::now();
             while !storage.stats().low_space {
                 assert!(full.elapsed() < Duration::from_secs(60), "no warning");
@@ -199,8 +200,8 @@ fn a_small_disk_is_filled_and_drained_three_times() {
     }
 }
 
-/// Every segment of a full disk holds a little needed data, so space can be freed only by rewrites, which have only
-/// the reserve to write to.
+/// Every segment of the full disk holds a few records of the untrimmed log `kept`, so no segment can simply be deleted.
+/// Only rewrites can free space, and they must write into the reserve.
 #[test]
 #[ignore = "long; run with --include-ignored"]
 fn a_full_disk_is_drained_though_every_segment_holds_something() {
@@ -224,7 +225,7 @@ fn a_full_disk_is_drained_though_every_segment_holds_something() {
             }
             filled.push(stored);
             drain(&storage, log).await;
-            // The bound is twice the retained data, plus the segments in use.
+            // Wait until the segments shrink to twice the size of `kept`, plus 6 MiB for those in use.
             let bound = 2 * storage.tail(kept) * RECORD_BYTES as u64 + (6 << 20);
             let asked = Instant::now();
             while storage.stats().segment_bytes > bound {
@@ -240,7 +241,7 @@ fn a_full_disk_is_drained_though_every_segment_holds_something() {
         assert!(storage.tail(kept) > 10, "{}", storage.tail(kept));
         let stats = storage.stats();
         assert!(stats.machine.segments_rewritten > 10, "{stats:?}");
-        // In later rounds the kept records take their own space and little more.
+        // `kept` does not pin whole segments, so later rounds still store a quarter as much as the first.
         let least = filled[0] / 4;
         assert!(filled[1..].iter().all(|it| *it > least), "{filled:?}");
         storage.close().await.expect("closes");
@@ -320,8 +321,8 @@ fn a_missing_directory_is_made_and_one_that_cannot_be_is_named() {
 // -- file descriptors --
 
 const DIR: &str = "FELIX_TEST_DESCRIPTORS_DIR";
-/// Descriptors that suffice however many segments there are: standard streams, the lock, rings, and the 64 segments
-/// last read.
+/// A descriptor limit that suffices for any number of segments. It covers the standard streams, the data directory's
+/// lock, the io_uring instances, and the 64 most recently read segments, which stay open.
 const FEW: u64 = 110;
 
 fn limit_descriptors(to: u64) {
@@ -333,7 +334,7 @@ fn limit_descriptors(to: u64) {
     assert_eq!(unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &limit) }, 0);
 }
 
-/// Run by the test below in a process of its own.
+/// The child process of `more_segments_than_descriptors_are_recovered_and_running_out_heals`.
 #[test]
 fn process_with_few_descriptors() {
     let Ok(dir) = std::env::var(DIR) else { return };
@@ -415,7 +416,7 @@ fn a_full_disk_takes_essential_records_for_as_long_as_old_ones_are_trimmed() {
     on_core(settings.clone(), |storage| async move {
         let [log, positions] = [0, 1].map(|it| storage.open_log(&name(it)).expect("opens"));
         fill(&storage, log).await;
-        // Each commit takes a disk block, so these commits add up to twice the size of the reserve.
+        // Each append is synced alone and takes a 4 KiB block, so together they write twice the reserve's size.
         for at in 0..4096 {
             let (asked, position) = (Instant::now(), (positions, Some(ReserveUse::Essential)));
             loop {

@@ -1,4 +1,4 @@
-//! Counters against plain sums.
+//! A property test that compares `CounterIndex` with a map of sums, under random adds, completions and failures.
 
 use super::*;
 

@@ -1,5 +1,5 @@
-//! Cache and counter state against plain models: random histories with completions, failures,
-//! evictions, sweeps and clock steps, and a replay of every prefix of the log they leave behind.
+//! Compares the cache and counter indexes with simple models, under random sequences of completed and failed writes,
+//! evictions, expiry passes and clock changes. Every prefix of the resulting log is also replayed.
 
 mod counters;
 mod times;
@@ -18,7 +18,7 @@ use proptest::prelude::*;
 
 const BASE: u64 = 7;
 
-/// How many histories a test tries: ten times as many when the long tests run too.
+/// How many random step sequences each property test tries: ten times as many with `--include-ignored`.
 fn histories() -> u32 {
     match std::env::args().any(|arg| arg == "--include-ignored") {
         true => 10_000,

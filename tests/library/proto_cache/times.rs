@@ -1,4 +1,4 @@
-//! TTLs, and the memory of the cache index.
+//! Tests TTL expiry across restarts and clock changes, and that the cache index's memory stays bounded.
 
 use super::*;
 
@@ -57,8 +57,7 @@ impl Owner {
 
 const T: u64 = 1_700_000_000_000;
 
-/// The expiry is in the record: whoever leads the shard next applies the same absolute time,
-/// whatever its clock was when the record arrived.
+/// A put's record holds the absolute expiry time, so a later leader uses that time and does not restart the TTL.
 #[test]
 fn a_time_to_live_is_decided_once() {
     let mut owner = Owner::start(Vec::new());

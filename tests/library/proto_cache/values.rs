@@ -13,7 +13,7 @@ enum Step {
     Delete {
         key: u8,
     },
-    /// The oldest writes become durable.
+    /// The oldest `writes` writes in flight become durable.
     Complete {
         writes: usize,
     },
@@ -25,7 +25,7 @@ enum Step {
     Evict {
         bytes: usize,
     },
-    /// Evicted values are read from the log and cached again.
+    /// The key's value, if it was evicted, is read from the log and cached again.
     Readmit {
         key: u8,
     },
@@ -53,7 +53,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Key to value and expiry; the state of one prefix of the log.
+/// The expected cache contents after some prefix of the log: each key's value and expiry time.
 type Model = BTreeMap<Arc<str>, (Bytes, Option<u128>)>;
 
 fn model_get(model: &Model, key: &str, now_ms: u64) -> Option<Bytes> {
@@ -73,7 +73,7 @@ enum Wanted {
 #[derive(Default)]
 struct World {
     log: Vec<Bytes>,
-    /// The model after each prefix of the log; the first is the empty one.
+    /// Entry n is the model after the log's first n records.
     history: Vec<Model>,
     staged: VecDeque<(StagedWrite, Arc<str>, Wanted)>,
 }
@@ -219,7 +219,7 @@ fn run_values(steps: &[Step]) {
         check_all(&world, &index, world.model(), now_ms);
         assert_eq!(index.staged(), world.staged.len());
     }
-    // A crash keeps the durable records and any prefix of those in flight.
+    // A crash can leave any prefix of the log, so complete all writes and check the replay of every prefix.
     let now_ms = clock.at_wall_us(wall_ms * 1000);
     while !world.staged.is_empty() {
         world.complete(&mut index, now_ms);

@@ -1,4 +1,4 @@
-//! The form of each answer, refusals, and how a stream ends.
+//! Tests of a `StreamSession`: the encoding of each answer, refusals, and how the client's QUIC stream ends.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! A client's streams: pending answers, refusals, and the negotiated form of each answer.
+//! Tests of `StreamSession`, the broker's state machine for one QUIC stream of a client.
 
 mod answers;
 mod authentication;
@@ -22,7 +22,7 @@ use felix_uring::wire::client::{
 };
 use proptest::prelude::*;
 
-/// The protocol flags that the published client offers.
+/// The protocol flags that the `felix-client` crate offers.
 const CLIENT_FLAGS: u16 = 0x1FFF;
 const CLIENT_FEATURES: u32 = 0xFB77_FFFF;
 

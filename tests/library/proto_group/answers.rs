@@ -1,4 +1,4 @@
-//! Checks a group's answers and writes against the requests that it got.
+//! Checks a consumer group's answers and writes against the requests that it got.
 
 use super::*;
 

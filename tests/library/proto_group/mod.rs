@@ -65,14 +65,14 @@ impl Rng {
     }
 }
 
-/// A write in flight, in the order of the core's log.
+/// A write in flight: the group's position, or the dead-letter entry of an offset. `None` deletes the value.
 #[derive(Debug, Clone, Copy)]
 enum Write {
     Cursor(Option<u64>),
     Entry(u64, Option<DeadEntry>),
 }
 
-/// What is on disk.
+/// The group's durable state: its position and its dead-letter entries.
 #[derive(Debug, Default, Clone)]
 struct Disk {
     position: Option<u64>,
@@ -124,7 +124,7 @@ struct World {
     read: Option<(u64, usize)>,
     asked: BTreeMap<u64, Asked>,
     next_ticket: u64,
-    /// Records that a member has acked, unless a later seek or delete went below them.
+    /// The offsets that were acked, or skipped by a seek. Seeking back or deleting the group removes them.
     acked: BTreeSet<u64>,
     /// Records that were ever durably dead-lettered, including discarded ones.
     dead_lettered: BTreeSet<u64>,

@@ -178,7 +178,7 @@ impl World {
         self.drain();
     }
 
-    /// Seeks or deletes the group, while no other request is pending.
+    /// Seeks or deletes the group, unless a read or write is in flight.
     pub fn administer(&mut self) {
         if !self.writes.is_empty() || self.read.is_some() {
             return;

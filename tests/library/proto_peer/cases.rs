@@ -1,4 +1,4 @@
-//! Individual cases of a link's life that occur in production.
+//! Hand-written scenarios for a link: connecting, the `Hello` exchange, backoff, limits, timeouts and closing.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! A link to a peer: every short sequence of events against the invariants, and individual cases.
+//! Tests of `PeerLink`, the state machine of a link to another broker, and the mock driver that they share.
 
 mod cases;
 mod sequences;

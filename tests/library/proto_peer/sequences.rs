@@ -1,4 +1,4 @@
-//! Every short sequence of events against the invariants.
+//! Feeds a `PeerLink` every short sequence of events, and checks the `LINK-` invariants that its module documents.
 
 use super::*;
 
@@ -87,7 +87,7 @@ fn apply(pair: &mut Pair, input: Input) {
     }
 }
 
-/// In these sequences every request has 100 bytes: none may be leaked or freed twice.
+/// Checks that the link's byte count matches its pending requests, each of which has 100 bytes in these tests.
 fn check_bytes(pair: &Pair) {
     let held = pair.link.in_flight() + pair.link.waiting();
     assert_eq!(pair.link.held_bytes(), 100 * held as u64);

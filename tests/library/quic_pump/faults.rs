@@ -11,7 +11,7 @@ use rand::{Rng, RngExt, SeedableRng};
 
 use super::support::{Pair, CLIENT, SERVER};
 
-/// Sends 1 MiB in less than a retransmission timeout, and returns the time taken.
+/// Sends 1 MiB on a new connection, checks that no packet was declared lost, and returns the time taken.
 fn quick_transfer(pair: &mut Pair) -> Duration {
     const TOTAL: usize = 1 << 20;
     let (client, server) = pair.connect();
@@ -191,6 +191,6 @@ fn garbage_makes_no_connection_and_little_answer() {
         answered.bytes < pump.counters().received_bytes / 2,
         "{answered:?}"
     );
-    // And a real client is served.
+    // After the garbage, the server still accepts a real client.
     pair.connect();
 }

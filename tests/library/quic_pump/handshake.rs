@@ -48,7 +48,7 @@ fn clients_with_and_without_a_protocol_are_served() {
 
 #[test]
 fn a_hello_over_two_datagrams_is_understood_in_any_order() {
-    // Many long protocol names make the hello larger than one datagram of 1200 bytes.
+    // Many long ALPN names make the TLS ClientHello larger than one datagram of 1200 bytes.
     let filler: Vec<String> = (0..12).map(|n| format!("{n:0>120}")).collect();
     let mut offered: Vec<&str> = filler.iter().map(String::as_str).collect();
     offered.push("felix/1");

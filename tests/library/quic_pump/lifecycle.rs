@@ -168,7 +168,7 @@ fn a_restarted_server_is_noticed_at_once_if_it_kept_its_keys() {
         assert_eq!(closed(&pair.world.events[CLIENT]), [&reason]);
         let noticed = pair.world.now - sent;
         assert!(noticed < bound, "kept {kept}: {noticed:?}");
-        // And the new process serves at once.
+        // The restarted server accepts new connections at once.
         pair.world.events.iter_mut().for_each(Vec::clear);
         pair.connect();
     }
@@ -190,7 +190,7 @@ fn a_thousand_reconnects_leak_no_slot() {
             w.pumps[SERVER].read(server, stream, 9) != Read::Blocked
         }));
         let now = pair.world.now;
-        // Either side closes.
+        // The client and the server take turns to close.
         let (side, id) = [(CLIENT, client), (SERVER, server)][round % 2];
         pair.world.pumps[side].close(id, 0, b"", now);
         assert!(
@@ -235,7 +235,7 @@ fn closing_all_empties_the_pump() {
         .run(Duration::from_secs(10), |w| w.pumps[SERVER].is_drained()));
 }
 
-/// Two cores of one server; the second one's socket is only reached by misdelivery.
+/// Returns a `Pair` whose server is core 0 of two, and the pump index and address of core 1, which no client dials.
 fn two_cores(seed: u64) -> (Pair, usize, std::net::SocketAddr) {
     let tls = Tls::new();
     let settings = TransportSettings::peer_link();

@@ -52,7 +52,7 @@ pub struct NetState {
     pub reorder: f64,
     /// The path MTU: larger datagrams are dropped.
     pub path_bytes: usize,
-    /// Datagrams to this address arrive at that socket instead, as after a wrong steering decision.
+    /// Diverts datagrams for the key's address to the value's, as if the kernel had steered them to the wrong core.
     pub misdeliver: HashMap<SocketAddr, SocketAddr>,
     pub delivered: usize,
 }
@@ -172,7 +172,7 @@ impl NetState {
     }
 }
 
-/// Pumps, their network and what they reported.
+/// The pumps, their virtual network, and the events that each pump has emitted.
 pub struct World {
     pub net: Net,
     pub pumps: Vec<Pump>,
@@ -380,7 +380,7 @@ impl Tls {
         config
     }
 
-    /// Accepts clients with `felix/1` and clients without any protocol.
+    /// A server configuration that accepts both clients with the ALPN protocol `felix/1` and clients without ALPN.
     pub fn both(&self) -> ServerTls {
         ServerTls::AlpnOptional {
             with_alpn: self.server(&["felix/1"]),
@@ -461,7 +461,7 @@ impl Pair {
             .expect("connect")
     }
 
-    /// Dials and waits for both sides; gives both ids and clears the events.
+    /// Connects, clears the recorded events, and returns the client's and the server's connection id.
     pub fn connect(&mut self) -> (ConnId, ConnId) {
         let client = self.dial(&["felix/1"]);
         let limit = Duration::from_secs(5);

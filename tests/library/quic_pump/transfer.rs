@@ -239,7 +239,7 @@ fn a_finished_stream_ends_once_everything_was_read() {
     assert_eq!(pump.read(server, stream, 2), Read::Chunk("c".into()));
     assert_eq!(pump.read(server, stream, 2), Read::Finished);
     assert_eq!(pump.read(server, stream, 2), Read::Closed);
-    // The other direction lives on.
+    // The stream's server-to-client direction is still open.
     pump.send(server, stream, Bytes::from_static(b"pong"))
         .expect("send");
     pump.finish(server, stream).expect("finish");

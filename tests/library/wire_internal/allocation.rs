@@ -1,5 +1,5 @@
-//! A number in a frame must not size an allocation before the bytes behind it are there. Proven
-//! with an allocator that remembers the largest request of each thread.
+//! A length or count in a frame must not size an allocation before the bytes that it announces have arrived. The tests
+//! use an allocator that records each thread's largest allocation.
 
 use bytes::Bytes;
 use felix_uring::wire::internal::{decode_frame, FrameReader, Header, Kind, Payloads, ReadEvent};

@@ -87,7 +87,7 @@ fn a_batch_ends_at_65536_payloads() {
         Payloads::from_slices(vec![[]; 65_537]),
         Err(EncodeError::TooManyPayloads { count: 65_537 })
     );
-    // The bytes for one payload too many are all there; the count alone is refused.
+    // A batch with one payload too many is refused for its count, even though all its bytes are present.
     let mut section = BytesMut::zeroed(4 + 4 * 65_537);
     section[..4].copy_from_slice(&65_537u32.to_be_bytes());
     assert_eq!(

@@ -1,5 +1,5 @@
-//! What must hold for any input: truncations, bit flips, arbitrary messages, arbitrary chunks, and the fuzz targets'
-//! checks on seeded inputs.
+//! Property tests of the broker-to-broker codec: truncated frames, bit flips, random messages and chunk sizes. Also
+//! runs the fuzz targets on seeded input.
 
 use bytes::Bytes;
 use felix_uring::ids::{CorrelationId, Generation, Offset};
@@ -277,7 +277,7 @@ impl Seeded {
     }
 
     fn bytes(&mut self, most: usize) -> Vec<u8> {
-        // Mostly small values: lengths, kinds and counts that are nearly right.
+        // Favour small bytes, so that the input often decodes to plausible lengths, kinds and counts.
         (0..self.below(most + 1))
             .map(|_| (self.next() >> (32 + 8 * self.below(4))) as u8 >> self.below(8))
             .collect()
@@ -304,7 +304,7 @@ fn fuzz_body_decode_on_seeded_input() {
     }
 }
 
-/// 4,000 sequences, or as many as fit in `FELIX_FUZZ_SECONDS`, from a seed that `FELIX_FUZZ_SEED` may give.
+/// Runs the stream fuzz target on 4,000 inputs, or for `FELIX_FUZZ_SECONDS`. `FELIX_FUZZ_SEED` sets the seed.
 #[test]
 fn fuzz_body_stream_on_seeded_input() {
     let number = |name| {

@@ -1,4 +1,4 @@
-//! Every vector of `tests/vectors/internal-*.jsonl`.
+//! Checks the broker-to-broker codec against every golden vector in `tests/vectors/internal-*.jsonl`.
 
 use std::path::Path;
 

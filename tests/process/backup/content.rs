@@ -23,7 +23,7 @@ fn poll() -> Value {
     json!({"type": "group_poll", "shard": 0, "group": "g", "max_records": 10})
 }
 
-/// Waits for the next whole second, and returns it.
+/// Sleeps past the next whole second, and returns that second as Unix time.
 async fn next_second() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
     tokio::time::sleep(Duration::from_millis(1100)).await;
@@ -154,7 +154,7 @@ async fn a_trimmed_stream_keeps_its_offsets_and_the_state_of_trimmed_commits() {
         );
     }
 
-    // A trim that overtook the second backup has left further files that no backup needs.
+    // The count is not exact: if retention trimmed the log during the second backup, more files are unreferenced.
     assert!(backups.run("prune --keep 1 --dry-run")["files"].as_u64() > Some(0));
     assert_eq!(
         backups.run("prune --keep 1 --keep-within 1h --yes")["backups"],

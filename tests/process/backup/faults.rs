@@ -1,4 +1,4 @@
-//! Damaged files, killed commands, and what brokers refuse.
+//! Backups under faults: damaged files, killed commands, operator mistakes, and unauthorized backup requests.
 
 use std::fs;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! A stored backup of format version 1.
+//! Checks that `tests/fixtures/backup-1`, a backup in format version 1, can still be verified and restored.
 
 #[path = "../../../fuzz/src/backup.rs"]
 mod fuzz;

@@ -40,7 +40,7 @@ impl Backups {
         }
     }
 
-    /// In `line`, `@` stands for `stream/t1/default/`. A restore installs its catalog file at once.
+    /// Builds `felix-uring backup <line>`, with `@` for `stream/t1/default/`. A restore overwrites `catalog_file`.
     fn command(&self, line: &str) -> Command {
         let line = line.replace('@', "stream/t1/default/");
         let words: Vec<_> = line.split(' ').collect();

@@ -59,7 +59,7 @@ async fn the_owner_and_every_other_broker_answer_alike() {
         assert_eq!(client.delete("k").await, None);
         client.put("k", b"one").await;
         assert_eq!(client.get("k").await.as_deref(), Some(&b"one"[..]));
-        // What one broker stored the other one finds.
+        // A value that was put through one broker can be read through the other.
         let mut other = CacheClient::connect(&brokers, 1 - node).await;
         assert_eq!(other.get("k").await.as_deref(), Some(&b"one"[..]));
         other.put("k", b"").await;
@@ -110,7 +110,7 @@ async fn refusals_say_what_happened_and_cost_nothing_else() {
         assert_eq!(client.put_for("zero", b"v", Some(0)).await, invalid);
         assert_eq!(client.get("zero").await, None);
     }
-    // An overflow writes nothing and leaves the link between the brokers as it was.
+    // An add that overflows the counter writes nothing, and does not close the link between the brokers.
     assert_eq!(owner.add("full", i64::MAX).await, i64::MAX);
     let closed = brokers.metric(1, "felix_connections_closed_total");
     for client in [&mut owner, &mut other] {
@@ -274,7 +274,7 @@ fn cache_op(op: CacheOpKind, key: &str, value: &[u8], token: Option<&str>) -> Me
     })
 }
 
-/// The value field of a success; a refusal fails the test.
+/// Sends `request`, and returns the value in its `CacheOk` answer. Panics on any other answer.
 async fn value_of(peer: &mut PeerStream, request: &Message) -> Option<Bytes> {
     match peer.ask(request).await {
         Message::CacheOk(ok) => ok.value,
@@ -282,7 +282,7 @@ async fn value_of(peer: &mut PeerStream, request: &Message) -> Option<Bytes> {
     }
 }
 
-/// An owner's answers, as another implementation of the protocol would see them.
+/// Plays a forwarding broker, and checks the owner's answers to cache operations on the internal port.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_owner_answers_forwarded_operations_as_the_protocol_says() {
     let mut brokers = start(1);
@@ -410,7 +410,7 @@ async fn only_gets_and_deletes_are_resent_after_a_lost_answer() {
     assert_eq!(put, Err(unknown()));
     assert_eq!(added, Err(unknown()));
 
-    // An answer that does not fit the operation leaves its outcome unknown.
+    // An add's answer must be an 8-byte sum. After any other value, the client is told that the outcome is unknown.
     let asked = tokio::spawn(async move { client.try_add("k", 3).await });
     owner.next_cache().await.done(Some(b"short")).await;
     let senseless = refused("internal", RetryClass::OutcomeUnknown);
@@ -418,7 +418,7 @@ async fn only_gets_and_deletes_are_resent_after_a_lost_answer() {
     assert!(owner.try_next_cache().is_none());
 }
 
-/// A client can cause `Malformed` for an add, by overflowing the sum. For a get, only a broken peer can.
+/// `Malformed` in answer to an add can mean that the sum overflowed. For a get, it can only mean a broken peer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn malformed_to_a_get_closes_the_link_and_to_an_add_does_not() {
     let mut brokers = Brokers::prepare_with(2, |spec| spec.caches = caches());
@@ -448,7 +448,7 @@ async fn malformed_to_a_get_closes_the_link_and_to_an_add_does_not() {
 async fn compaction_trims_logs_and_changes_no_value() {
     let mut brokers = start(1);
     let mut client = CacheClient::connect(&brokers, 0).await;
-    // Twenty keys and 2 MiB of log: far above the threshold of four times the live data.
+    // Write 2 MiB to twenty keys. Compaction starts once a log is four times the size of its live data.
     let value_of = |key: u64, turn: u64| vec![(key ^ turn) as u8; 1024];
     client.put("gone", b"soon").await;
     client.put("kept", b"never written again").await;

@@ -130,7 +130,7 @@ async fn what_fails_too_often_is_a_dead_letter_until_somebody_decides() {
 
     kill_and_restart(&mut brokers, 0);
     let mut member = GroupClient::connect(&brokers, 0, FIRST).await;
-    // A redriven record is delivered from the dead-letter log, although the position has passed it.
+    // The redriven offset 2 is delivered after the restart, although the group's position has passed it.
     assert_eq!(member.describe().await.committed, Some(4));
     assert_eq!(member.dead_letters().await, [0]);
     assert_eq!(member.poll(9, 0).await, [(2, 1)]);
@@ -204,7 +204,7 @@ async fn polls_wait_on_any_core_and_are_not_missed_by_those_who_left() {
         let waiting = member.start_poll(10, 30_000).await;
         shards.push((member, waiting));
     }
-    // Publishes without a key go to shard 0; a member that left does not get them.
+    // A poll whose client has disconnected must not claim the record that is published next.
     let mut gone = GroupClient::connect(&brokers, 0, FIRST).await;
     let left = gone.start_poll(10, 30_000).await;
     let asked = || brokers.metric(0, "felix_group_requests_total") >= 5.0;
@@ -219,7 +219,7 @@ async fn polls_wait_on_any_core_and_are_not_missed_by_those_who_left() {
     publish(&brokers, 0, FIRST, 0..1).await;
     let mut stays = GroupClient::connect(&brokers, 0, FIRST).await;
     assert_eq!(stays.poll_as("one", 1).await, [(0, 1)]);
-    // The same member on a new connection takes its claim back.
+    // Polling under the same member name on a new connection takes over that member's claim; another name does not.
     let mut again = GroupClient::connect(&brokers, 0, FIRST).await;
     assert_eq!(again.poll_as("two", 1).await, []);
     assert_eq!(again.poll_as("one", 1).await, [(0, 2)]);

@@ -151,7 +151,7 @@ async fn an_invalid_publish_is_refused_under_its_request_id() {
     assert_eq!(read[0].0, offset);
     assert!(read[0].1 == largest, "the record has changed");
 
-    // No such stream; a permission that is not held.
+    // Publishes to an unknown stream, and with a token for another stream, are refused.
     assert_eq!(
         refusal(stream.publish("nowhere", b"x").await).0,
         "not_found"
@@ -235,7 +235,7 @@ async fn unauthenticated_clients_get_a_refusal_and_nothing_more() {
             .any(|f| matches!(f, ToClient::Ack(ack) if refused_ack(ack).is_none()));
         assert!(!accepted, "{frames:?}");
     }
-    // A second `auth`.
+    // A second `auth` on the same stream is refused.
     let mut stream = client.stream(&good).await;
     stream.send(auth(TENANT, &good)).await;
     match stream.answers.answer().await {
@@ -280,7 +280,7 @@ async fn handshakes_that_fail_harm_nobody() {
         .await
         .must_publish(FIRST, b"plain")
         .await;
-    // Datagrams that are no QUIC.
+    // Datagrams that are not QUIC packets must not disturb the broker.
     let socket = std::net::UdpSocket::bind("127.0.0.1:0").expect("a socket");
     for length in [0usize, 1, 20, 1200, 9000] {
         let sent = socket.send_to(&vec![0x5A; length], addr);

@@ -1,4 +1,4 @@
-//! Where keyed records end up.
+//! Checks that a record's key selects the shard that stores it.
 
 use felix_uring::cluster::{ShardedSpec, NAMESPACE, TENANT};
 use felix_uring::wire::client::{
@@ -37,7 +37,7 @@ async fn every_key_is_stored_in_the_shard_it_resolves_to() {
         spec.streams
             .push(ShardedSpec::new(WIDE, SHARDS).led_by(&[1]));
     });
-    // Forwarded and direct.
+    // Node 0 forwards the publishes; node 1 leads every shard and takes them directly.
     for node in [0, 1] {
         let (_client, mut stream) = client(&brokers, node).await;
         for nth in 0..KEYS {

@@ -32,7 +32,7 @@ fn code_of(answer: &Answer) -> String {
     }
 }
 
-/// The bits that a table of docs/clients.md lists. Those of the high word are shifted by 32.
+/// The bits in the table under `heading` in docs/clients.md. A bit written `hi 0x..` is shifted left by 32.
 fn documented(heading: &str) -> BTreeSet<u64> {
     let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/clients.md");
     let text = std::fs::read_to_string(path).expect("docs/clients.md");
@@ -102,7 +102,7 @@ async fn requests_that_are_not_served_are_named_and_cost_nothing() {
     stream.send.finish().expect("a stream");
     assert_eq!(stream.answers.read_to_end().await.1, End::Finished);
 
-    // A client that cannot read `unsupported` has its stream ended.
+    // A client that did not offer to read `unsupported` answers gets none: an unknown request just ends its stream.
     let mut old = client.open().await;
     let hello = json!({"type": "auth", "tenant_id": TENANT, "token": token});
     assert!(matches!(ask(&mut old, &hello).await, Answer::PlainOk(_)));

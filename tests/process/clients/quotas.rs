@@ -1,4 +1,4 @@
-//! A tenant's quotas hold over all brokers and cores, and what it uses can be seen.
+//! A tenant's quotas apply to its total over all brokers and cores. Metrics and `/usage` report its usage.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::Arc;
@@ -39,7 +39,7 @@ fn set_quota(brokers: &Brokers, key: &str, value: u64) {
     }
 }
 
-/// Clients that move data as fast as they may. One that meets an error ends, which fails the test.
+/// Client tasks that send or read as fast as the broker allows. A task ends on any error, which fails the test.
 #[derive(Default)]
 struct Load {
     tasks: JoinSet<()>,
@@ -75,7 +75,7 @@ impl Load {
         self.tasks.spawn(async move {
             loop {
                 let value = cache.get("key").await.expect("the value");
-                // The value travels in base64.
+                // The quota counts bytes on the wire, where the value is in base64.
                 bytes.fetch_add(value.len() as u64 * 4 / 3, Ordering::Relaxed);
             }
         });
@@ -245,7 +245,7 @@ async fn usage(brokers: &Brokers, node: usize) -> Value {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn use_is_shown_by_tenant_and_by_stream() {
     let brokers = cluster();
-    // Cap the publish rate. Otherwise a fast machine would send as many bytes of acks as a slow one sends of records.
+    // Cap the publish rate, or on a fast machine the acks alone would exceed the `out_bytes_per_s` threshold below.
     set_quota(&brokers, "in_bytes_per_s", RATE);
     let mut load = Load::default();
     load.publish(&brokers, 2, FIRST).await;

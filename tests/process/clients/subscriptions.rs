@@ -40,7 +40,7 @@ async fn everybody_gets_every_record_whatever_their_pace() {
     let mut stream = publisher.stream(&token).await;
     let slow_client = Client::connect(&brokers, 0).await;
     let mut slow = slow_client.subscribe(&token, FIRST, StartAt::Latest).await;
-    // Connections land on either core; several share one.
+    // Nine fast subscriptions share three connections, each of which may land on either core.
     let mut clients = Vec::new();
     for _ in 0..3 {
         clients.push(Client::connect(&brokers, 0).await);
@@ -96,8 +96,8 @@ async fn one_budget_holds_for_all_slow_clients_and_none_of_them_loses_a_record()
         stream.must_publish(FIRST, record(number, MIB)).await;
     }
     brokers.wait_metric(0, "felix_subscriptions_waiting", 4.0);
-    // Without the shared budget, 3 to 4 MiB would be queued for each subscriber. With it, each is still guaranteed one
-    // record.
+    // Without the broker-wide `--client-queued-bytes`, 3 to 4 MiB would be queued for each subscriber. With that limit,
+    // each subscriber may still have one record queued.
     let queued = brokers.metric(0, "felix_client_queued_bytes");
     assert!(queued < 6.0 * MIB as f64, "{queued}");
     // Read one subscription at a time: those that are not read must not block it.
@@ -112,7 +112,7 @@ async fn a_client_that_reads_gets_large_records_while_another_holds_the_whole_bu
     let brokers = Brokers::start_with(1, |spec| {
         spec.extra_args.push("--client-queued-bytes=1048576".into());
     });
-    // More than the 16 MiB that the test client takes without reading.
+    // Publish more than the stalled client's 16 MiB receive window, so that the rest queues in the broker.
     let (token, count, size) = (brokers.token(), 6, 4 * MIB);
     let stalled = Client::connect(&brokers, 0).await;
     let _unread = stalled.subscribe(&token, FIRST, StartAt::Latest).await;
@@ -275,7 +275,7 @@ async fn an_unauthenticated_client_may_buffer_one_mebibyte_in_all() {
     );
     let held = brokers.metric(0, "felix_client_buffered_bytes");
     assert!(held <= MIB as f64, "{held}");
-    // After authentication, the normal client limits apply.
+    // Once one of its streams has authenticated, the connection may buffer more than 1 MiB.
     let mut known = client.stream(&token).await;
     known.must_publish(FIRST, b"known").await;
     let mut more = client.open().await;
@@ -355,7 +355,8 @@ fn width(shards: u32) -> Bytes {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keyed_publishes_are_refused_until_the_right_shard_count_is_declared() {
     let brokers = Brokers::start_with(2, |spec| {
-        // Node 1 forwards half of the shards. The declared shard count is checked at the ingress.
+        // A client declares, with `PublishWidth`, the shard count that it assumes. Node 0, the ingress, checks that
+        // count even for the shards that it forwards to node 1.
         spec.streams.push(ShardedSpec::new(WIDE, 4).led_by(&[0, 1]));
     });
     let token = brokers.token();

@@ -1,5 +1,5 @@
-//! Brokers and three members of etcd, each on a host of its own, under one or two faults at a time. Nobody
-//! touches the catalog: faults are only undone.
+//! Brokers and three etcd servers, each on a host of its own, under one or two faults at a time. The test only undoes
+//! each fault; the cluster must recover without an operator.
 //!
 //! `FELIX_CHAOS_SECONDS` (40) is how long faults go on, `FELIX_CHAOS_SEED` (1) which ones, and
 //! `FELIX_CHAOS_BROKERS` (4) is 3 to 5. The brokers' logs are kept in `FELIX_CHAOS_LOGS`, if set.
@@ -109,7 +109,7 @@ impl Chaos<'_> {
         }
     }
 
-    /// Fills a broker's disk, and then its preallocated segments.
+    /// Fills a broker's disk with a file, then publishes until its preallocated segments are full too.
     fn fill_disk(&mut self, node: usize) {
         // Wait until an earlier clock fault is undone: with a shifted clock the broker would refuse the token.
         std::thread::sleep(Duration::from_secs(3));
@@ -166,7 +166,7 @@ impl Chaos<'_> {
                 self.strike(*fault, pair, etcd_leader);
                 std::thread::sleep(random.span(0, 2_500));
             }
-            // Some faults last longer than a lease.
+            // Let some faults outlast the etcd lease of a broker's registration.
             let longest_ms = random.pick(&[2_000, 6_000, 15_000]);
             std::thread::sleep(random.span(longest_ms / 2, longest_ms));
             let undone = Instant::now();

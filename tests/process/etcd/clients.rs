@@ -211,7 +211,7 @@ async fn a_watch_that_follows_a_move_past_a_compaction_is_told_that_it_lags() {
     };
     within(LATER, "a compaction", compacted).await;
 
-    // Open 40 authenticated streams, as the published cluster client does.
+    // Open 40 authenticated streams, by which the broker recognises the cluster client of the `felix-client` crate.
     let client = Client::connect(&brokers, 1).await;
     for _ in 0..40 {
         client.stream(&token).await;

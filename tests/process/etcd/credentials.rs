@@ -1,4 +1,4 @@
-//! TLS and passwords towards etcd.
+//! How a broker authenticates to etcd, with TLS certificates or a password.
 
 use std::fs::write;
 

@@ -1,4 +1,4 @@
-//! Data directories that are empty, copied, edited or somebody else's.
+//! Brokers whose data directory was emptied, copied or edited, or belongs to another node or cluster.
 
 use std::path::Path;
 use std::process::Command;
@@ -14,7 +14,7 @@ fn log_command(line: &str, dir: &Path) -> i32 {
     run(felix(&["log"]).args(line.split(' ')).arg(dir), LATER).code()
 }
 
-/// The leader dies, and its in-sync replica comes back without the records.
+/// Kills all brokers, applies `loss` to an in-sync replica's directory, and checks that no follower is promoted.
 fn is_not_promoted_after(loss: impl FnOnce(&Path)) {
     let Some(mut brokers) = start(3, |spec| spec.extra_args.push("--catalog-lease-s=3".into()))
     else {
@@ -111,7 +111,7 @@ fn a_broker_refuses_the_catalog_of_another_cluster() {
         ids.iter().all(|id| said.contains(id.as_str().unwrap())),
         "{said}"
     );
-    // Make it look like a directory that has only been used with a catalog file.
+    // Without its stored copy of the catalog, the data directory looks as if it had never been used with etcd.
     std::fs::remove_file(node.data_dir().join("catalog.json")).unwrap();
     node.set_flag("--catalog", theirs.etcd().url() + "/mistyped");
     assert!(refused_start(node.command_mut()).contains("there is no cluster"));

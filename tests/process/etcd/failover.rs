@@ -1,4 +1,4 @@
-//! Brokers die, stop and come back.
+//! Failover and hand-over with a catalog in etcd, as brokers are killed, stopped and restarted under load.
 
 use std::time::Duration;
 

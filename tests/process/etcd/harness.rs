@@ -28,7 +28,7 @@ pub fn has_etcd() -> bool {
     false
 }
 
-/// A stream of up to three replicas for each node. `FELIX_TEST_BROKER` names another build to run.
+/// Declares one stream per node, with up to three replicas. `FELIX_TEST_BROKER` selects another broker binary.
 pub fn declare(spec: &mut ClusterSpec) {
     let replicas = spec.nodes.min(3) as u16;
     let stream = |node| replicated(STREAMS[node], replicas, "quorum").led_by(&[node]);
@@ -39,7 +39,7 @@ pub fn declare(spec: &mut ClusterSpec) {
     }
 }
 
-/// Starts etcd, with one member unless `adapt` says otherwise, and no broker.
+/// Starts etcd, with one server unless `adapt` says otherwise, but no broker. `None` if etcd is not installed.
 pub fn prepare(nodes: usize, adapt: impl FnOnce(&mut ClusterSpec)) -> Option<Brokers> {
     has_etcd().then(|| {
         Brokers::prepare_with(nodes, |spec| {
@@ -86,7 +86,7 @@ pub struct Shard {
 }
 
 impl Brokers {
-    /// Starts the brokers that do not run, and waits until every shard could fail over.
+    /// Starts the brokers that are not running, and waits until every shard has its in-sync replicas.
     pub fn start_all(&mut self) {
         for node in self.cluster.nodes_mut() {
             node.start().unwrap();
@@ -144,7 +144,7 @@ impl Brokers {
         self.etcdctl(&format!("compact --physical {}", self.revision()));
     }
 
-    /// The index of etcd's own leader. All members must be running.
+    /// The index of the etcd server that is the Raft leader. All etcd servers must be running.
     pub fn etcd_leader(&self) -> usize {
         let leads = |it: &Value| it["Status"]["leader"] == it["Status"]["header"]["member_id"];
         let mut leader = None;
@@ -227,7 +227,7 @@ impl Brokers {
         });
     }
 
-    /// Waits until a broker's catalog status has no `trouble`.
+    /// Waits until a broker's `/status` no longer reports a problem with etcd in `catalog.trouble`.
     #[track_caller]
     pub fn wait_following(&self, node: usize) {
         eventually("the end of the trouble", || {

@@ -1,4 +1,4 @@
-//! A host is lost, with its broker and its member of etcd.
+//! Failover when a host is lost that runs both a broker and an etcd server.
 
 use std::time::{Duration, Instant};
 
@@ -28,7 +28,7 @@ fn a_member_that_hangs_is_left_before_requests_time_out() {
         });
     }
     eventually("another leader", || brokers.shard("s0").leader != 0);
-    // The hung etcd server also delays the test's own reads of the catalog.
+    // The limit is generous because the hung etcd server also delays the test's own reads of the catalog.
     assert!(
         lost.elapsed() < Duration::from_secs(10),
         "{:?}",

@@ -19,7 +19,7 @@ use crate::support::replica_set::{status_of, Log, LATER};
 struct Ledger {
     name: &'static str,
     sent: u64,
-    /// The offset and the number of each acknowledged record.
+    /// The offset and the payload, a serial number, of each acknowledged record.
     acked: Vec<(u64, u64)>,
     last_ack: Instant,
     longest_pause: Duration,
@@ -122,11 +122,11 @@ impl Load {
             None => (0..brokers.cluster.nodes().len()).collect(),
         };
         let logs: Vec<_> = logs.map(|log| (log, holders(log))).collect();
-        // A status is up to a second old.
+        // Wait for a fresh `/status`, whose data can be up to a second old.
         std::thread::sleep(Duration::from_millis(1200));
         for (log, nodes) in &logs {
             eventually(&format!("equal ends of {}", log.name), || {
-                // `/status` lists a limited number of logs.
+                // `/status` lists a limited number of logs, so fall back to `/shards` if this log is missing.
                 let end = |node| {
                     status_of(brokers, node, *log)["durable_offset"]
                         .as_u64()

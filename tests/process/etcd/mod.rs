@@ -1,4 +1,4 @@
-//! Real brokers with their catalog on real members of etcd.
+//! Tests of real brokers whose catalog is on real etcd servers.
 
 mod applications;
 mod chaos;

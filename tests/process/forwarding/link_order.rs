@@ -1,4 +1,4 @@
-//! Forwards that wait together for a connection.
+//! Forwarded publishes keep their order when they have to wait for the link to reconnect.
 
 use std::collections::{HashMap, HashSet};
 

@@ -14,7 +14,7 @@ use crate::support::SOON;
 
 const RECORD_BYTES: usize = 8 << 10;
 const RECORDS: usize = 4;
-/// Lossy paths are slow, not stuck.
+/// The timeout for one ack. It is long because a lossy path makes slow progress.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 fn batches() -> usize {
@@ -35,7 +35,7 @@ fn with_relay(seed: u64, flags: &[&str]) -> (Brokers, UdpRelay) {
     (brokers, relay)
 }
 
-/// Sends batches all at once; their offsets in the order in which they were sent.
+/// Pipelines `batches()` publishes, and returns their acknowledged offsets in the order of sending.
 async fn publish_all(stream: &mut Stream, what: &str) -> Vec<u64> {
     let payloads = vec![vec![0x5au8; RECORD_BYTES]; RECORDS];
     let mut sent = Vec::new();

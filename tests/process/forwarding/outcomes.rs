@@ -1,4 +1,4 @@
-//! `Refused`, `not sent` and `unknown` are three different answers, and each request gets one.
+//! A client gets one answer to a failed forward: the owner refused it, it was not sent, or its outcome is unknown.
 //!
 //! The owner is played by the test.
 
@@ -70,7 +70,7 @@ async fn a_lost_or_late_answer_is_unknown_once() {
     assert!(started.elapsed() >= REQUEST_TIMEOUT);
     assert_eq!(class_of(&ack), Some(unknown("unacknowledged")));
 
-    // One answer comes after its timeout and one in time. The late one is ignored.
+    // The owner answers two forwards after their timeout, one of them twice. The ingress ignores all three answers.
     stream.start_publish(SECOND, &[b"late"]).await;
     let late = owner.next().await;
     let ack = stream.answers.ack().await;
@@ -270,14 +270,14 @@ async fn past_the_in_flight_bound_requests_are_shed_at_once() {
         class_of(&ack),
         Some(("overloaded".to_string(), RetryClass::RetryAfter))
     );
-    // The broker may try again inside its budget of 250 ms, and no longer.
+    // The ingress retries for at most 250 ms (`--forward-budget-ms`) before it refuses the publish.
     assert!(
         started.elapsed() < Duration::from_millis(550),
         "{:?}",
         started.elapsed()
     );
     assert!(owner.try_next().is_none(), "a shed request was sent");
-    // A slow owner slows nobody else.
+    // The full link does not block a publish to a shard that the ingress itself leads.
     stream.must_publish(FIRST, b"local").await;
     for (at, request) in held.iter().enumerate() {
         request.stored_at(at as u64).await;
@@ -449,7 +449,7 @@ async fn redirects_budget_and_old_peers_are_as_the_table_says() {
     let told = ("overloaded".to_string(), RetryClass::RetryAfter);
     assert_eq!(class_of(&ack), Some(told));
 
-    // That a peer lacks the forward kind with a credential is remembered only for that connection.
+    // After `UnsupportedKind`, the ingress forwards without the client's token, but only until it reconnects.
     for (round, expected) in [(0, [true, false]), (1, [true, false])] {
         for (nth, is_authorized) in expected.into_iter().enumerate() {
             stream.start_publish(SECOND, &[b"old peer"]).await;
@@ -491,7 +491,7 @@ async fn redirects_budget_and_old_peers_are_as_the_table_says() {
     assert!(owner.try_next().is_none() && other.try_next().is_none());
 }
 
-/// What a client stream sends is applied in its order, whatever is refused meanwhile.
+/// The publishes of one client QUIC stream are applied in the order sent, even if the owner refuses some at first.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_refused_batch_is_never_applied_behind_a_later_one() {
     let mut brokers = Brokers::prepare_with(2, |_| {});
@@ -527,7 +527,7 @@ async fn a_refused_batch_is_never_applied_behind_a_later_one() {
         requests.push(owner.next().await);
     }
     requests[0].refuse(ErrorCode::StaleRoute).await;
-    // Wait until the first batch's retry is held back for the two later batches.
+    // Wait until the ingress holds back the first batch's retry, pending the answers to the two later batches.
     brokers.wait_metric(0, "felix_forwards_held_total", 1.0);
     sent.push(stream.start_publish(SECOND, &[b"d"]).await);
     tokio::time::sleep(Duration::from_millis(30)).await;

@@ -147,7 +147,7 @@ async fn requests_of_features_not_served_get_their_family_s_refusal() {
     let mut stream = peer.greeted("node-1").await;
     let read_nothing = brokers.token_of(|_| {});
     let payloads = Payloads::from_slices([b"record"]).expect("payloads");
-    // This broker leads the stream alone: nobody may replicate to it.
+    // This broker is the shard's only replica, so it refuses every replication request, whatever its generation.
     for (generation, code) in [
         (0, ErrorCode::FencedEpoch),
         (1, ErrorCode::Unauthorized),

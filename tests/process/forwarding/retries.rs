@@ -47,7 +47,8 @@ impl Op {
     }
 }
 
-/// What happens to the first attempt. Any further attempt succeeds.
+/// What happens to a forward's first attempt; the `To..` variants are redirects. Further attempts succeed, except with
+/// `UnknownKindTwice`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Row {
     Done,
@@ -121,7 +122,7 @@ impl Row {
                 (2, None)
             }
             Self::ToItself | Self::ToStranger => (1, Some(RetryClass::Retry)),
-            // Refused before anything was written.
+            // These codes prove that the owner wrote nothing, so the ingress tries again.
             Self::Refuses(StaleRoute | Unavailable | Overload | UnsupportedKind) => (2, None),
             Self::Refuses(Unauthorized | Malformed | ProtocolVersion) => {
                 (1, Some(RetryClass::Fatal))
@@ -145,7 +146,7 @@ fn note(log: &Log, asked: &Asked) -> usize {
     of.len()
 }
 
-/// One combination of operation and row, with its node.
+/// An operation, the fate of its first attempt, the node that plays its owner, and its stream's or cache's name.
 struct Case {
     op: Op,
     row: Row,
@@ -305,7 +306,7 @@ async fn every_operation_meets_every_row_of_the_table() {
     let combinations = Op::ALL
         .iter()
         .flat_map(|op| rows.iter().map(move |row| (*op, *row)));
-    // Node 0 is the broker, node 1 the owner others redirect to.
+    // Node 0 is the real broker. Node 1 is the scripted owner that redirects point to. Each case gets a further node.
     let cases: Vec<Case> = combinations
         .enumerate()
         .map(|(nth, (op, row))| Case {

@@ -1,4 +1,4 @@
-//! Small forwards to different shards of a stream that share a frame (kind 0x4611).
+//! Tests of the *shared frame* (kind 0x4611), which carries several small forwarded publishes to one stream.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::support::client::Client;
 use crate::support::dialler::{raw_frame, PeerClient};
 use crate::support::owner::ScriptedOwner;
 
-/// The body of a frame with one record for each correlation id, shard and generation, laid out as the manual says.
+/// Encodes a shared frame's body, with a one-record publish for each (correlation id, shard, generation).
 fn body(token: &str, publishes: &[(u64, u32, u64)]) -> Vec<u8> {
     let prefixed = |text: &str| [&(text.len() as u32).to_be_bytes(), text.as_bytes()].concat();
     let mut body = Vec::new();
@@ -76,7 +76,7 @@ async fn each_publish_is_checked_and_answered_by_itself() {
     assert_eq!(stream.must_publish(FIRST, "next").await, 2);
 }
 
-/// The streams have three different tokens, and every fifth publish is too large to share a frame.
+/// Each client QUIC stream keeps its order, although tokens differ and some publishes are too large to share a frame.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publishes_keep_their_order() {
     const STREAMS: usize = 12;
@@ -89,7 +89,7 @@ async fn publishes_keep_their_order() {
         streams.push(client.stream(&token).await);
     }
     for round in 0..EACH {
-        // The link asks whether its peer supports shared frames while the first rounds are in flight.
+        // Pace the rounds, so that the ingress learns early in the run that its peer supports shared frames.
         tokio::time::sleep(Duration::from_millis(10)).await;
         for (nth, stream) in streams.iter_mut().enumerate() {
             let width = if round % 5 == 4 { 40_000 } else { 1 };

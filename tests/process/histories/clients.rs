@@ -21,14 +21,14 @@ use crate::support::client::{Client, Stream};
 use crate::support::linear::{is_linearizable, Call, Operation, Seen};
 use crate::support::replica_set::LATER;
 
-/// Clients of each broker.
+/// The number of clients per broker.
 const CLIENTS: usize = 3;
 const KEYS: u64 = 3;
 const VALUE: &str = "value-";
 const SUM: &str = "sum-";
-/// An answer comes within the request timeout of a forward and some margin.
+/// How long a client waits for an answer: the request timeout of a forward, plus a margin.
 const ANSWER_LIMIT: Duration = Duration::from_secs(9);
-/// No broker is back sooner than this after a kill.
+/// The least time that a broker takes to restart. An operation that was answered sooner cannot have been resent.
 const RESTART_NS: u64 = 50_000_000;
 /// The most steps that the linearizability search may take for one key.
 const MOST_STEPS: usize = 3_000_000;
@@ -39,7 +39,7 @@ pub struct Run {
     is_over: AtomicBool,
     /// While this is set, clients send no new requests.
     is_paused: AtomicBool,
-    /// Operations that were sent and not answered.
+    /// The number of requests in flight.
     asking: AtomicUsize,
     next_value: AtomicU64,
     /// The recorded operations on each key.
@@ -166,7 +166,7 @@ impl Run {
         let mut histories = self.histories.lock().expect("no client panicked");
         let history = histories.entry(key.to_owned()).or_default();
         history.push(operation);
-        // The protocol has a forwarded delete resent after a lost answer, so it may take effect twice.
+        // An ingress resends a delete whose answer was lost. A slow delete may thus have run twice, so record it twice.
         let is_slow = operation.answered_ns - operation.sent_ns > RESTART_NS;
         if operation.call == Call::Delete && operation.seen != Seen::Unknown && is_slow {
             history.push(Operation {
@@ -249,7 +249,7 @@ fn seen_in(answer: Answer) -> Option<Seen> {
     }
 }
 
-/// A stream to a broker that may be down; `None` when it is.
+/// Connects to a broker and authenticates a QUIC stream. Returns `None` if the broker is down or refuses.
 async fn open(
     brokers: &(std::net::SocketAddr, std::path::PathBuf),
     token: &str,

@@ -129,7 +129,7 @@ impl Moving {
         self.assign(&[new, old, 3 - old - new]).await;
     }
 
-    /// Writes the next generation, and waits until its leader takes writes.
+    /// Assigns the shard to `holders`, leader first, at the next generation, and waits until the leader takes writes.
     async fn assign(&mut self, holders: &[usize]) {
         self.generation += 1;
         assign(&self.brokers, SHARD.kind, CACHE, self.generation, holders);

@@ -1,5 +1,4 @@
-//! Unfit hosts and wrong configurations: each is reported at start with its exit status, and nothing is left half
-//! started.
+//! A host that cannot run the broker, or a wrong configuration, makes the start fail with a clear message and status.
 
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -12,7 +11,7 @@ use crate::support::command::{felix, run, Ran};
 const HOST_UNFIT: i32 = 6;
 const SYS_IO_URING_SETUP: u32 = 425;
 
-/// Arguments of a start that would work.
+/// Valid arguments for starting node 0.
 fn serve_args(brokers: &Brokers) -> Vec<String> {
     let node = brokers.cluster.node(0);
     vec![

@@ -1,4 +1,5 @@
-//! A data directory records its node, its cluster and its last catalog. Tests what it refuses, and each remedy.
+//! A data directory records its node, its cluster and its last catalog. A broker refuses a directory or catalog that
+//! contradicts this record. Tests each refusal and its remedy.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -50,7 +51,7 @@ fn check_config(brokers: &Brokers) -> std::process::Command {
     command
 }
 
-/// A start of the first broker and `--check-config` both end with this status and say `why`.
+/// Asserts that starting node 0, and `--check-config`, both exit with `status` and print `why`.
 fn assert_refused(brokers: &mut Brokers, status: i32, why: &str) {
     let node = brokers.cluster.node_mut(0);
     node.stop().expect("stopped");
@@ -126,7 +127,8 @@ async fn assert_all_continue_at(brokers: &Brokers, node: usize, offset: u64) {
     }
 }
 
-/// Brokers as an operator sets them up: nothing in their directories says that the cluster is new.
+/// Prepares brokers without data directories, as an operator would. The launcher's directories would mark the cluster
+/// as new, so that brokers would not ask their peers before serving shards.
 fn unprepared(nodes: usize, replicas: u16) -> Brokers {
     let brokers = Brokers::prepare_with(nodes, |spec| spec.streams = hashed_streams(replicas));
     for node in 0..nodes {
@@ -153,7 +155,7 @@ async fn an_added_broker_takes_no_shard_from_its_data() {
     start_together(&mut brokers, 3);
     assert_all_continue_at(&brokers, 0, 0).await;
 
-    // The mistake: a node is appended and the generation raised.
+    // Naively add a node to the catalog. Placement by hash then moves shards away from the brokers with their data.
     brokers.edit_catalog(|catalog| {
         catalog["node"]
             .as_array_mut()
@@ -179,7 +181,7 @@ async fn an_added_broker_takes_no_shard_from_its_data() {
     let outcome = stream.publish(twin, b"twin").await;
     assert!(matches!(outcome, PublishOutcome::Failed(_)), "{outcome:?}");
 
-    // The procedure that the manual gives.
+    // The remedy: `catalog pin` writes explicit assignments that keep each shard where its data is.
     let pinned = catalog_command(&brokers, "pin", &["--from", text(&from)]);
     assert!(
         pinned.code() == 0 && pinned.stdout.contains("shards that move: 0"),
@@ -252,7 +254,7 @@ async fn a_changed_shard_count_is_refused_at_a_start() {
     catalog_command(&brokers, "accept", &["--data-dir", text(&dir)]);
     catalog_command(&brokers, "accept", &["--data-dir", text(&dir), "--dry-run"]);
     assert_refused(&mut brokers, 2, "had 1 shards and now has 4");
-    // An operator's override applies to one version of the catalog only.
+    // `catalog accept` overrides the check for that version of the catalog file only.
     force_catalog(&brokers, 0);
     set(&brokers, "cache", "shards", 3);
     assert_refused(&mut brokers, 2, "had 1 shards and now has 3");
@@ -294,7 +296,8 @@ async fn the_directory_of_another_cluster_is_refused() {
     assert_refused(&mut ours, 2, "belongs to node-1 of an unnamed cluster");
     swap(&data_dir(&ours, 0), &data_dir(&theirs, 0));
 
-    // A new CA and new addresses do not make it another cluster. If the cluster has a name, neither do new token keys.
+    // The broker still accepts its directory after the CA and the addresses have changed. Once the cluster has a name,
+    // the token keys may change too.
     let mut spec = Brokers::spec(&scratch(), 1);
     spec.dir = ours.cluster.dir().to_path_buf();
     for count in [2, 3] {
@@ -386,7 +389,7 @@ async fn a_name_that_is_declared_again_is_said_to_bring_its_data_back() {
 fn a_tilde_is_the_home_directory_unless_data_lies_under_that_name() {
     let mut brokers = Brokers::start(1);
     brokers.cluster.stop().expect("stopped");
-    // The refusal of this edit shows that the data was found.
+    // A changed shard count is refused only if the check finds the data directory, so the refusal proves the path.
     set(&brokers, "stream", "shards", 2);
     let (home, elsewhere) = (brokers.file(0, ""), scratch());
     let check = |dir: &str| {

@@ -16,9 +16,9 @@ use crate::support::within;
 
 /// Batches that a client keeps in flight.
 const WINDOW: usize = 48;
-/// Records of a batch.
+/// The number of records in a batch.
 const BATCH: u64 = 3;
-/// An answer comes within the idle timeout of a link, or the request timeout, and some margin.
+/// How long the client waits for an answer: more than a link's idle timeout and its request timeout.
 const ANSWER_LIMIT: Duration = Duration::from_secs(8);
 
 /// The outcome of each batch, by request id.
@@ -208,7 +208,7 @@ async fn run(cores: usize, rounds: u64) {
             brokers.start_node(1);
         }
         rounds_with_unknown += usize::from(book.unknown.len() > unknown_before);
-        // The link comes up again.
+        // Publish until the ingress has reconnected to the owner and a batch is acknowledged.
         let limit = Instant::now() + Duration::from_secs(10);
         let acked = book.acked.len();
         while book.acked.len() == acked {

@@ -111,7 +111,7 @@ async fn a_stop_under_load_loses_nothing() {
         let exit = brokers.cluster.node_mut(0).stop();
         let exit = exit.unwrap_or_else(|e| panic!("{e}"));
         assert!(exit.is_clean(), "{exit}: {}", brokers.log(0));
-        // The deadline is 10 s; nothing here takes long.
+        // The broker must stop before its shutdown deadline of 10 s forces it to.
         assert!(
             started.elapsed() < Duration::from_secs(9),
             "{:?}",

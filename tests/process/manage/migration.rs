@@ -1,4 +1,4 @@
-//! From a catalog file to etcd and back, under load. `FELIX_OLD_BROKER` names a release to start from.
+//! Migrates from a catalog file to etcd and back, under load. `FELIX_OLD_BROKER` names an older binary to start with.
 
 use std::ffi::OsString;
 
@@ -17,7 +17,7 @@ fn restart_with(brokers: &mut Brokers, node: usize, catalog: impl Into<OsString>
     load.wait_progress();
 }
 
-/// Repeats a command for as long as it is refused because brokers have not settled.
+/// Repeats a command while it exits with status 7, as it does while a replica lags. Returns its output.
 fn once_settled(operator: &Operator, line: &str) -> String {
     let mut printed = String::new();
     eventually(line, || {

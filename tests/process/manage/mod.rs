@@ -89,7 +89,7 @@ impl Operator {
         found.unwrap()
     }
 
-    /// One column of the table of brokers.
+    /// The field `name` of each broker in the output of `cluster status`.
     fn column(&self, name: &str) -> Vec<u64> {
         self.json("status")["brokers"]
             .as_array()

@@ -50,7 +50,7 @@ fn assert_counter_and_group_are_whole(brokers: &Brokers, load: &Load) {
             Some(15)
         );
         let mut group = GroupClient::connect(brokers, leader, "jobs").await;
-        // Each call of this function is one more delivery attempt of the same record.
+        // Ignore the attempt count: offset 5 is never acked, so each call of this function delivers it again.
         let delivered = group.poll(1, 10_000).await;
         assert!(matches!(delivered[..], [(5, _)]), "{delivered:?}");
     });
@@ -111,7 +111,7 @@ fn counters_and_groups_are_exact_after_a_kill() {
     };
     brokers.kill(0);
     load.wait_progress();
-    // Wait until the old leader's lease for serving reads has expired.
+    // The new leader serves reads only after the old leader's lease has expired, so wait for that.
     sleep_s(9);
     assert_counter_and_group_are_whole(&brokers, &load);
 }

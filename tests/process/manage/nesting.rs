@@ -1,4 +1,4 @@
-//! Clusters whose prefixes in etcd lie inside each other.
+//! Clusters that share an etcd, where one cluster's key prefix lies under another's.
 
 use super::{Operator, S0};
 use crate::etcd::harness::start;

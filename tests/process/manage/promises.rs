@@ -28,7 +28,7 @@ fn record(offset: u64) -> Value {
     json!({"type": "publish", "payload": payload, "ack": "per_message"})
 }
 
-/// Asks node 0 about the stream or cache named `jobs`.
+/// Sends node 0 a JSON request for the stream or cache named `jobs`, and returns the answer.
 async fn ask(brokers: &Brokers, mut request: Value) -> Value {
     let (_client, mut stream) = client(brokers, 0).await;
     request["request_id"] = 1.into();
@@ -112,7 +112,7 @@ async fn one_disk_acknowledges_nothing_as_quorum() {
         "set {JOBS} --replicas 3 --consistency quorum --yes"
     ));
     assert_eq!(set["outcome"], "started");
-    // Until the leader hears of the change, it acknowledges as before.
+    // Until the leader sees the catalog change, it still acknowledges from its own disk alone.
     let (mut stored, deadline) = (1, Instant::now() + LATER);
     while !is_error(&ask(&brokers, publish()).await) {
         stored += 1;

@@ -93,7 +93,8 @@ fn an_accepted_loss_opens_the_shard_and_fences_replicas_that_return() {
     );
 }
 
-/// `recover` refuses when a log has accepted a generation that no broker's copy of the catalog names.
+/// `/catalog` must not lag behind the generations that the logs have accepted, because `cluster recover` refuses to run
+/// when a log has accepted a generation that no broker's view names.
 #[test]
 fn a_broker_reports_the_catalog_that_its_cores_follow() {
     let Some(brokers) = start(3, |_| {}) else {

@@ -1,4 +1,4 @@
-//! What a cluster repairs without an operator: moved replicas, full disks, damage, forgotten names and placement.
+//! What a cluster handles without an operator: leftover replicas, full disks, damage, reused node ids and zones.
 
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
@@ -142,7 +142,7 @@ fn a_full_cluster_refuses_only_publishes_and_puts_and_can_be_emptied() {
                 .await
         })
     };
-    // Acking this many records one by one takes more disk space than the publishes leave free in the last segment.
+    // Enough records that storing their acks needs more space than is left in the last segment once the disk is full.
     const JOBS: u64 = 700;
     runtime.block_on(async {
         publish_all(&brokers, 0, (0..JOBS).map(|it| format!("r{it}").into())).await;
@@ -245,7 +245,7 @@ fn a_broker_that_joins_under_a_forgotten_name_is_not_suspected() {
     eventually("three brokers", || operator.column("holds").len() == 3);
     std::fs::remove_dir_all(brokers.cluster.node(3).data_dir()).unwrap();
     brokers.start_all();
-    // Long enough for a peer to have reported the broker as failed.
+    // Give the peers time to wrongly report the new broker as failed, which would fail the health check.
     crate::etcd::harness::sleep_s(3);
     operator.wait_healthy();
 }

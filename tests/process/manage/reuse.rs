@@ -1,4 +1,4 @@
-//! A name that is used again is a new stream or cache to every broker and client.
+//! A stream or cache that is removed and created again under the same name shares nothing with its predecessor.
 
 use std::io::copy;
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -119,7 +119,7 @@ fn a_removal_is_done_only_when_no_broker_can_acknowledge_writes() {
     relay.heal();
     eventually("the new stream", || publish(&brokers, "alone").is_some());
 
-    // A removal waits even for a dead broker, which cannot be told from one that only its clients can reach.
+    // A removal waits even for a dead broker, which might only be partitioned and still be taking clients' writes.
     brokers.kill(1);
     let waits = |line: &str| {
         let line = format!("{line} --yes --wait --timeout 1s");

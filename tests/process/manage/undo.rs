@@ -1,4 +1,4 @@
-//! A removal can be undone until its grace period ends, and then nothing is missing.
+//! The removal of a stream, cache or tenant can be undone, with all its data, until its grace period ends.
 
 use felix_uring::cluster::ShardedSpec;
 use felix_uring::wire::client::PublishOutcome;

@@ -47,7 +47,7 @@ fn identity(issued: &IssuedCert) -> Identity {
     }
 }
 
-/// An owner, played by the test, whose certificate the ingress broker must not accept.
+/// Asserts that node 0 rejects the scripted `owner` in at most `most` handshakes, counts `reason` and logs `words`.
 async fn assert_owner_is_refused(
     brokers: &Brokers,
     owner: ScriptedOwner,
@@ -117,7 +117,7 @@ async fn an_owner_that_greets_as_another_node_is_refused() {
     let owner = ScriptedOwner::start_as(&brokers, 1, &identity, "node-3");
     let words = "peer link refused";
     assert_owner_is_refused(&brokers, owner, "hello_wrong_node", words, 2).await;
-    // The address stays unusable until the catalog names another one, which is then used at once.
+    // Node 0 backs off from the wrong broker's address, but dials a new address from the catalog at once.
     let (mut right, addr) = ScriptedOwner::start_anywhere(&brokers, &identity, "node-2");
     brokers.set_internal_addr("node-2", addr);
     let token = brokers.token();
@@ -264,7 +264,7 @@ impl StandIn {
 
 impl Drop for StandIn {
     fn drop(&mut self) {
-        // Already reaped after `stop`.
+        // Ignore errors: `stop` may already have reaped the child.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -305,7 +305,8 @@ impl Bundle {
         run(&mut felix(&args), Duration::from_secs(10))
     }
 
-    /// Both the check and the start must name the file and the remedy, and touch nothing.
+    /// Asserts that `--check-config` and a start both fail, print `file` and `words` but not the key, and write no
+    /// data.
     fn assert_named(&self, what: &str, file: &str, words: &[&str]) {
         for more in [&["--check-config"][..], &[]] {
             let ran = self.serve(more);

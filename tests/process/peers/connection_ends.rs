@@ -203,7 +203,7 @@ async fn connections_this_broker_dialled_are_counted_once_by_the_reason_they_end
     assert_none_left(&brokers).await;
 }
 
-/// Whatever ended the last link, the next publish brings up another.
+/// Publishes until a forward to `owner` succeeds, which reconnects the link if it was closed.
 async fn use_link(owner: &mut ScriptedOwner, stream: &mut Stream) {
     let answering = async { owner.next().await.stored_at(0).await };
     tokio::join!(stream.publish_until_taken(SECOND, SOON), answering);

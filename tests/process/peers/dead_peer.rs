@@ -15,7 +15,7 @@ use crate::support::command::{felix, run};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const IN_FLIGHT: usize = 10;
 
-/// Two brokers whose requests to each other time out long after a loss is noticed, on a busy machine as well.
+/// Starts two brokers whose request timeouts are far longer than it takes to detect a dead peer.
 fn brokers() -> Brokers {
     Brokers::start_with(2, |spec| {
         let timeout_ms = REQUEST_TIMEOUT.as_millis();
@@ -67,7 +67,7 @@ async fn a_frozen_owner_is_noticed_and_its_requests_are_unknown() {
         .unwrap_or_else(|e| panic!("{e}"));
     let started = Instant::now();
     let sent = send(&mut stream).await;
-    // Everybody else is served meanwhile.
+    // Publishes to a shard that the ingress leads still succeed.
     local.must_publish(FIRST, b"local").await;
     let classes = answers_of(&mut stream, &sent).await;
     assert!(
@@ -76,7 +76,7 @@ async fn a_frozen_owner_is_noticed_and_its_requests_are_unknown() {
         started.elapsed()
     );
     assert_eq!(classes, vec![Some(RetryClass::OutcomeUnknown); IN_FLIGHT]);
-    // New publishes are refused as not sent, long before the idle timeout.
+    // Now that the link is down, new publishes are not sent, and so get a retryable refusal.
     let started = Instant::now();
     let mut refused = 0;
     while started.elapsed() < Duration::from_secs(3) {

@@ -182,7 +182,7 @@ fn stored(correlation: CorrelationId, count: u64) -> Message {
     }
 }
 
-/// One listener.
+/// The behaviour of one scripted listener.
 #[derive(Debug, Clone, Copy)]
 struct Combination {
     cert: Cert,
@@ -246,7 +246,7 @@ impl Combination {
     }
 }
 
-/// Certificates for any node.
+/// The cluster's CA and a foreign CA, which issue the listeners' certificates.
 struct Authorities {
     ca: DevCa,
     foreign: DevCa,
@@ -309,7 +309,7 @@ impl Authorities {
     }
 }
 
-/// Plays one node for ever; counts frames that should not have been sent.
+/// Runs one scripted listener. `early` counts forwards that arrive although the broker should have rejected it.
 async fn play(endpoint: quinn::Endpoint, plays: Combination, name: String, early: Arc<AtomicU64>) {
     while let Some(incoming) = endpoint.accept().await {
         let (name, early) = (name.clone(), early.clone());
@@ -411,7 +411,7 @@ async fn every_listener_is_taken_or_refused_as_the_rules_say() {
     let token = brokers.token();
     let client = Arc::new(Client::connect(&brokers, 0).await);
 
-    // All at once; each combination has its own link.
+    // Publish to all listeners' streams concurrently; each listener has its own link.
     let mut asked = tokio::task::JoinSet::new();
     for (nth, plays) in combinations.iter().copied().enumerate() {
         let (client, token, stream) = (client.clone(), token.clone(), streams(nth));

@@ -52,8 +52,8 @@ async fn small_forwards_pass_large_ones_on_the_same_link() {
     );
 }
 
-/// A retried forward gets its QUIC stream before the link chooses one by size, as does a forward whose link is not up
-/// yet.
+/// Large and small forwards must use separate QUIC streams even when retried. A retry is pinned to a stream in advance,
+/// so it bypasses the link's own choice by size.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_and_small_forwards_that_are_retried_share_no_stream() {
     let brokers = one_of_two();
@@ -264,7 +264,7 @@ async fn reconnects_leave_nothing_behind() {
     held_falls_to(&brokers, "appends", 0).await;
     // Timers are not cancelled when their work ends, but all fire within the longest timeout.
     held_falls_to(&brokers, "timers", 40).await;
-    // Connections of the admin port come and go meanwhile.
+    // Poll, because a connection to the admin port may briefly hold a descriptor.
     let deadline = Instant::now() + SOON;
     while descriptors(&brokers) > before {
         assert!(Instant::now() < deadline, "descriptors are left open");
@@ -272,8 +272,8 @@ async fn reconnects_leave_nothing_behind() {
     }
 }
 
-/// A large batch is appended in pieces, so that other shards' appends can overtake it. Within its shard its records
-/// stay consecutive, and later batches follow it.
+/// A large batch is split into several appends, so that other shards' appends can overtake it. Within its shard its
+/// records stay consecutive, and later batches follow it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn records_of_a_large_batch_are_consecutive_whatever_else_is_published() {
     const LARGE: usize = 6;

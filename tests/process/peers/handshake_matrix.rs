@@ -105,7 +105,7 @@ impl First {
 enum End {
     /// The TLS handshake fails.
     TlsRefused,
-    /// Closed without a frame.
+    /// The broker closes the connection without an answer.
     Closed,
     /// `Hello` is accepted.
     Greeted,

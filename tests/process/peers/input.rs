@@ -155,7 +155,7 @@ async fn unknown_kinds_are_answered_and_answers_are_dropped() {
     let token = brokers.token();
     let peer = PeerClient::connect(&brokers, 1, 0).await;
     let mut stream = peer.open().await;
-    // A newer broker sends its own kind of Hello first, and then the plain one.
+    // A newer broker first tries a later version of `Hello` (kind 27), and falls back to `Hello` when that is refused.
     stream
         .send(raw_frame(
             MAGIC,
@@ -227,7 +227,7 @@ async fn the_rules_of_hello_are_enforced() {
         1.0,
     );
 
-    // A second Hello is answered like the first; under another name it is refused.
+    // A second `Hello` with the same name is answered like the first.
     let peer = PeerClient::connect(&brokers, 1, 0).await;
     let mut stream = peer.greeted("node-2").await;
     stream.send(hello(2, "node-2")).await;
@@ -261,7 +261,7 @@ async fn the_rules_of_hello_are_enforced() {
         1.0,
     );
 
-    // A stream that is opened before `Hello` waits for it.
+    // A request on a second stream is held until the `Hello` on the first stream is complete.
     let peer = PeerClient::connect(&brokers, 1, 0).await;
     let mut first = peer.open().await;
     let mut later = peer.open().await;
@@ -373,7 +373,7 @@ async fn requests_before_the_end_of_a_stream_are_all_answered() {
     let peer = PeerClient::connect(&brokers, 1, 0).await;
     drop(peer.greeted("node-2").await);
     let mut stream = peer.open().await;
-    // A refused, a valid and a refused request, sent together with the end of the stream.
+    // Send unknown kinds, valid forwards and forwards with a wrong generation, then finish the stream at once.
     let mut bytes = Vec::new();
     for i in 0..30u64 {
         match i % 3 {

@@ -1,6 +1,6 @@
-//! Two brokers on hosts of their own lose the link between them, in one direction, in both, or with the interface:
-//! pending forwards get an unknown outcome, nothing acknowledged is missing, nothing is there twice, and the link
-//! reconnects by itself.
+//! Two brokers on hosts of their own lose the link between them, in one direction, in both, or because an interface
+//! goes down: pending forwards get an unknown outcome, nothing acknowledged is missing, nothing is there twice, and the
+//! link reconnects by itself.
 
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
@@ -157,7 +157,7 @@ fn a_lost_link_fails_its_waiters_keeps_what_was_acknowledged_and_comes_back() {
             assert_eq!(accepted, expected, "{fault:?}");
             let waiting = in_flight_at(fault, &net, &mut brokers, &mut stream).await;
             if let Fault::IngressUnplugged = fault {
-                // The client is cut off too, so only wait until the broker has lost the link.
+                // The client is cut off too and can get no answers, so end the fault as soon as the link has timed out.
                 tokio::time::sleep(Duration::from_secs(3)).await;
                 fault.end(&net);
             }

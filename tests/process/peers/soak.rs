@@ -1,9 +1,8 @@
 //! A link in steady use while certificates are renewed and the peer is restarted again and again: memory, descriptors
 //! and internal tables stay flat, every publish is answered once, and what is acknowledged is in order.
 //!
-//! `FELIX_SOAK_SECONDS` (6) sets the length and `FELIX_SOAK_RATE` (100) the publishes a second. Over a
-//! minute certificates are renewed every 30 s and the peer restarted every 60 s; in a shorter run both
-//! happen twice.
+//! `FELIX_SOAK_SECONDS` (6) sets the length and `FELIX_SOAK_RATE` (100) the publishes a second. Certificates are
+//! renewed every 30 s and the peer is restarted every 60 s, or after each third of the run if that is sooner.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -200,6 +199,6 @@ async fn a_long_run_with_renewals_and_restarts_stays_flat() {
     assert!(is_flat(descriptors, 3), "descriptors {descriptors:?}");
     assert!(is_flat(connections, 2), "connections {connections:?}");
     assert!(is_flat(forwards, WINDOW as u64), "forwards {forwards:?}");
-    // Each forward may leave a timer behind until its longest timeout.
+    // Allow more slack for timers: a finished forward's timer is not cancelled, and stays until it fires.
     assert!(is_flat(timers, 200), "timers {timers:?}");
 }

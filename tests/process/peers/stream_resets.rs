@@ -248,7 +248,7 @@ impl Breaks {
     const ALL: [Self; 3] = [Self::Finish, Self::Reset, Self::Stop];
 }
 
-/// When the owner ends the stream.
+/// The moment at which the owner ends the stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum When {
     /// With three publishes read and none answered.
@@ -367,8 +367,8 @@ async fn an_owner_breaks_a_stream_off_at_every_stage() {
             }
             let incoming = within(SOON, "a link", endpoint.accept()).await;
             let conn = incoming.expect("an attempt").await.expect("a link");
-            // The first stream carries `Hello`. The batches of one client stream share one stream, which may be the
-            // same.
+            // The forwards of one client stream share one peer stream. Here that is the first, which also carries
+            // `Hello`.
             let mut owner = Owner::accept(&conn).await;
             let mut asked = Vec::new();
             for _ in 0..BATCHES {

@@ -62,9 +62,9 @@ async fn values_and_counters_outlive_their_leader(cores: usize) {
     shipped(&brokers, COUNTERS, 2).await;
 
     fail_over(&mut brokers, "cache", CACHE, VALUES).await;
-    // A new leader serves inherited records once a write of its own generation is committed.
+    // A new leader serves inherited records only once it knows that they are committed. The put below ensures that.
     let mut cache = CacheClient::connect(&brokers, 1).await;
-    // Before that write, a get is refused or returns the committed value.
+    // Before that put, a get is either refused or returns the committed value.
     let early = cache.try_get("k7").await;
     let refused = ("shard_unavailable".to_owned(), RetryClass::Retry);
     let allowed = [Err(refused), Ok(Some(b"v7".to_vec()))];
@@ -115,7 +115,7 @@ async fn without_a_majority_a_quorum_cache_answers_no_write_and_no_new_value() {
     let outcome = cache.put_for("k", b"new", None).await;
     let (code, _) = outcome.expect_err("no majority");
     assert_eq!(code, "quorum_timeout");
-    // The write may still commit or be lost, so a get may return neither it nor the previous value.
+    // The timed-out put is on the leader only and may still be lost, so a get must not return its value.
     let shown = cache.try_get("k").await;
     assert_ne!(shown, Ok(Some(b"new".to_vec())), "nobody else holds it");
     brokers.start_node(1);
@@ -144,7 +144,7 @@ async fn expiry_writes_nothing_to_a_shard_that_is_not_open() {
     brokers.wait_metric(0, EXPIRED, 1.0);
 }
 
-/// The new leader knows the position, the acks that were stored with it, and the dead letters.
+/// A new leader knows a group's position, the out-of-order acks that were stored with it, and its dead letters.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn groups_and_dead_letters_outlive_their_leader() {
     let mut brokers = start(1);

@@ -37,7 +37,7 @@ pub fn find(brokers: &Brokers, node: usize, bytes: &[u8]) -> (PathBuf, u64) {
     for entry in std::fs::read_dir(core).expect("a core log") {
         let file = entry.expect("an entry").path();
         let content = match std::fs::read(&file) {
-            // A running broker renames the files that it prepares.
+            // The running broker may have renamed a spare segment since the directory was listed.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
             read => read.expect("readable"),
         };

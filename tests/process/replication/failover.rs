@@ -59,7 +59,7 @@ async fn a_promoted_leader_has_every_value_and_every_sum() {
         client.add("sum", nth).await;
         client.add("other", -nth).await;
     }
-    // The leader alone acknowledges these adds, so wait for the followers: a failover would lose the rest.
+    // With a catalog file, adds are acknowledged before they are replicated, so wait for the followers to get them.
     for follower in [1, 2] {
         CACHE.wait_tail(&brokers, follower, "counters", 20).await;
     }
@@ -135,7 +135,7 @@ async fn a_promoted_leader_resumes_each_group_where_it_had_come_to() {
     assert_eq!(member.ack(1).await, Ok(()));
     STREAM.wait_level(&brokers, 0).await;
     let leader = fail_over(&mut brokers, STREAM).await;
-    // Before the first record of its own generation a leader serves no records of a quorum stream.
+    // An acknowledged publish ensures that the new leader's commit offset has passed its inherited records.
     let client = Client::connect(&brokers, leader).await;
     let mut publisher = client.stream(&brokers.token()).await;
     publisher

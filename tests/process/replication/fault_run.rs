@@ -25,7 +25,7 @@ use crate::support::replica_set::{
 const NAME: &str = "copied";
 const LOG: Log = Log::of(LogKind::Stream, NAME);
 const NODES: usize = 3;
-/// Acknowledged records between two faults.
+/// The number of records that must be acknowledged after one fault before the next begins.
 const BETWEEN: usize = 30;
 
 /// The outcomes of all clients' publishes.
@@ -252,8 +252,7 @@ impl Run<'_> {
         self.sleep(300, 4_000).await;
     }
 
-    /// Replaces a dead or suspended leader as the manual says: by the longest log, if its generation history is as new
-    /// as any.
+    /// Replaces a dead or suspended leader with the follower whose log is the longest and has the newest generation.
     async fn replace(&mut self, old: usize) {
         let others: Vec<usize> = (0..NODES).filter(|node| *node != old).collect();
         let deadline = Instant::now() + LATER;
@@ -427,7 +426,7 @@ async fn run(net: &Net, span: Duration, seed: u64) {
     for node in 0..NODES {
         wait_tail(&brokers, node, LOG, last + 1).await;
     }
-    // A record of the last generation makes former leaders truncate their unreplicated records.
+    // Publish at the last generation: only a conflicting record makes a former leader truncate its unreplicated ones.
     wait_level(&brokers, leader, LOG, last + 1).await;
     let (_client, mut stream) = crate::support::replica_set::client(&brokers, leader).await;
     stream.publish_until_taken(NAME, LATER).await;

@@ -29,7 +29,7 @@ async fn a_leader_of_golden_vectors_is_followed_in_all_five_logs() {
         let answer = send_vector(&mut stream, of.rebuild).await;
         assert_eq!(outcome(&answer), Ok(5000), "{log:?}");
         assert_eq!(ask(&mut stream, &rebuild(log, 7, 100)).await, Ok(100));
-        // Now the vector's batch fits, and the answer equals the vector's answer byte for byte.
+        // The log now starts at 100, so the batch is accepted. The answer must equal its golden vector byte for byte.
         for _ in 0..2 {
             let answer = send_vector(&mut stream, of.records).await;
             let frame = encode(&answer).expect("a frame");
@@ -47,7 +47,7 @@ async fn a_leader_of_golden_vectors_is_followed_in_all_five_logs() {
         let over = ask(&mut stream, &bootstrap(log, 7, 5000)).await;
         assert_eq!(over.map_err(|e| e.0), Err(ErrorCode::LogConflict));
         assert_eq!(ask(&mut stream, &records(log, 7, 104, &[])).await, Ok(104));
-        // Older and newer generations.
+        // Requests of an older generation get `FencedEpoch`, and those of a newer one get `StaleRoute`.
         for request in [
             records(log, 6, 104, &["x"]),
             bootstrap(log, 6, 100),
@@ -178,7 +178,7 @@ async fn a_conflict_below_the_last_generation_is_kept_until_a_rebuild() {
     assert_eq!(ask(&mut next, &records(log, 8, 0, &own)).await, Ok(3));
     site.assign(9, "node-2");
     let (_third, mut third) = site.leader(1).await;
-    // The batch conflicts at offset 1, below the start of generation 8 at offset 2.
+    // A follower truncates only its last generation (8, from offset 2), so it refuses a batch that conflicts at 1.
     let conflict = ask(&mut third, &records(log, 9, 0, &["a", "q"])).await;
     assert_eq!(conflict, Err((ErrorCode::LogConflict, 1)));
     let again = ask(&mut third, &records(log, 9, 0, &["a"])).await;

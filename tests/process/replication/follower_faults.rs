@@ -1,4 +1,4 @@
-//! A follower that is killed, stopped or sent more than it accepts while a leader ships to it.
+//! A follower that is killed or stopped while a leader ships to it, or whose batches arrive on another core.
 
 use std::time::Duration;
 
@@ -69,7 +69,7 @@ async fn acknowledged_records_survive_kills_of_the_follower() {
         }
     }
     assert!(acknowledged > 0, "nothing was ever acknowledged");
-    // Every byte is compared: the whole log is sent again.
+    // Resend the whole log. The follower compares it with its own, and would refuse any record that differs.
     let (_peer, mut stream) = site.leader(1).await;
     let mut first = 0;
     while first < acknowledged {
@@ -107,7 +107,7 @@ async fn a_follower_stops_in_order_while_a_leader_ships() {
 async fn batches_find_the_core_that_owns_the_shard() {
     let site = Site::start_with_cores(2);
     let mut next = 0;
-    // Half of the connections land on the other core.
+    // Reconnect until a connection lands on the core that does not own the shard, as about half of them do.
     while site.brokers.metric(0, "felix_lane_messages_sent_total") < 1.0 {
         assert!(next < 64, "no connection of 64 landed on the other core");
         let (_peer, mut stream) = site.leader(1).await;

@@ -58,7 +58,7 @@ async fn a_bootstrap_discards_no_record_of_any_log() {
             (bootstrap(log, G, 100), Ok(100)),
             (records(log, G, 100, &["a"; 4]), Ok(104)),
             (bootstrap(log, G, 102), Err((LogConflict, 0))),
-            // Only a record that has not been trimmed can conflict.
+            // The conflict shows that the refused bootstrap has not trimmed offset 100.
             (records(log, G, 100, &["x"]), Err((LogConflict, 100))),
         ] {
             assert_eq!(ask(&mut leader, &request).await, answer, "{request:?}");
@@ -82,7 +82,7 @@ async fn a_bad_checksum_is_answered_with_the_tail() {
 async fn no_generation_truncates_below_the_commit_offset_even_after_a_restart() {
     let (mut site, log) = (Site::start(), ReplicaLog::Stream);
     let (_peer, mut leader) = site.leader(1).await;
-    // Kind 26: the body of kind 7, a label for each record, the log, the commit offset.
+    // Build a batch with commit offset 3 (kind 26): a plain batch's body, a label per record, the log, the offset.
     let plain = encode(&records(log, G, 0, &["a"; 4])).expect("a frame");
     let body = [&plain[12..], &[0; 4], &[log.code()], &3u64.to_be_bytes()].concat();
     leader

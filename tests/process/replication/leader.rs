@@ -315,7 +315,7 @@ async fn a_shard_opens_only_once_a_majority_is_fenced() {
     // A `LogGap` refusal counts as fencing the follower, although it confirms no offset.
     s.brokers
         .wait_metric(0, "felix_replicated_shards_open", 1.0);
-    // The follower asked for records that the leader lacks, so it is bootstrapped at the leader's base.
+    // The follower answered the probe with a gap, and the leader has no record to fill it, so it sends a bootstrap.
     s.c.next_of(BOOTSTRAP).await.ok(0).await;
     stream
         .must_publish_with(COPIED, b"first", &mut s.c, 1)
@@ -391,7 +391,7 @@ impl Stream {
     }
 }
 
-/// Waits until so many replicas are listed as halted.
+/// Waits until `/replication/halted` lists `count` replicas, and returns the list.
 fn wait_for_halted(brokers: &Brokers, count: usize) -> Vec<serde_json::Value> {
     let deadline = Instant::now() + Duration::from_secs(20);
     loop {

@@ -56,7 +56,7 @@ async fn confirmed(stream: &mut Stream, follower: &mut ScriptedFollower, at: u64
 /// A record that did not fit on the disk reaches no follower or subscriber, and its offset is reused.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_disk_of_a_leader_ships_and_shows_nothing() {
-    // The first write makes the generation durable, the second holds the first record.
+    // Fail the third disk write with ENOSPC. The first stores the generation, and the second the record "kept".
     let full = "{ op = \"write\", nth = 3, count = 1, effect = { error = 28 } }";
     let (brokers, mut b, _c) = opened(full).await;
     let (reader, mut stream) = client(&brokers).await;
@@ -67,7 +67,7 @@ async fn a_full_disk_of_a_leader_ships_and_shows_nothing() {
         ("overloaded", RetryClass::RetryAfter),
         "undone by the storage, so it may be sent again"
     );
-    // What is shipped next, at the same offset, is the next record.
+    // The follower never sees the refused record: the next batch holds the next publish, at the same offset.
     confirmed(&mut stream, &mut b, 1, "next").await;
     let mut events = reader
         .subscribe(&brokers.token(), COPIED, StartAt::Earliest)
@@ -88,8 +88,7 @@ async fn batches_from_the_disk_do_not_wait_for_the_answers_to_earlier_ones() {
     let _ = brokers.cluster.node_mut(0).kill();
     c.close_connections();
     brokers.start_node(0);
-    // The other follower stays silent. Skip the batches from before the restart, up to the empty batch with which the
-    // leader asks for the follower's tail.
+    // Follower `b` stays silent. At `c`, skip the batches from before the restart, up to the leader's probe.
     let mut shipped = c.next_of(RECORDS).await;
     while !shipped.payloads.is_empty() {
         shipped = c.next_of(RECORDS).await;
@@ -98,8 +97,8 @@ async fn batches_from_the_disk_do_not_wait_for_the_answers_to_earlier_ones() {
     let first = c.next_of(RECORDS).await;
     assert_eq!((first.offset, first.payloads.len()), (0, 1));
     first.ok(1).await;
-    // Answer no more batches, and allow little time: each answer would start a disk read, as the leader's housekeeping
-    // does once a second.
+    // The remaining batches must arrive without further answers. The time limit is short because the leader's
+    // once-a-second timer also starts a disk read, and would eventually ship them anyway.
     let window = async {
         for at in 1..9 {
             let mut shipped = c.next().await;
@@ -127,7 +126,7 @@ async fn a_failed_flush_of_a_leader_ends_its_acknowledgements() {
         let (code, _) = refusal(stream.publish(COPIED, record).await);
         assert_ne!(code, "quorum_timeout", "it does not even wait: {code}");
     }
-    // Followers that claim to hold the unsynced record cause no acknowledgement, and are sent nothing.
+    // Neither failed record was shipped to a follower or acknowledged.
     for follower in [&mut b, &mut c] {
         while let Some(shipped) = follower.try_next() {
             assert!(shipped.payloads.is_empty(), "{:?}", shipped.payloads);

@@ -1,5 +1,5 @@
-//! Brokers that restart with lost data, leaders named too early, and clones: no acknowledged record is lost, and the
-//! remedies of `docs/replication.md` work.
+//! Brokers that restart with lost data, replicas that are made leader before they have caught up, and cloned brokers:
+//! no acknowledged record is lost, and the remedies of `docs/replication.md` work.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -83,8 +83,8 @@ async fn wait_closed(brokers: &Brokers, leader: usize, reason: &str) -> Value {
     }
 }
 
-/// Checks that the lagging leader refuses writes, promotes the replica that its status names, and checks that this one
-/// has all `records`.
+/// Checks that the lagging leader `nodes[0]` refuses writes. Then promotes the follower that its status reports as
+/// ahead, and checks that all `records` survive.
 async fn follow_the_remedy(
     mut brokers: Brokers,
     mut nodes: [usize; 3],
@@ -191,7 +191,7 @@ async fn a_follower_of_an_idle_shard_is_refilled_on_an_empty_disk() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_empty_broker_named_leader_at_a_newer_generation_stays_closed() {
-    // The three replicas are placed on nodes other than node 1.
+    // Node 1 gets none of the three replicas, so its log is empty when it is named leader.
     let brokers = start(4, 20).await;
     assign(&brokers, "stream", NAME, 2, &[1, 2, 3]);
     follow_the_remedy(brokers, [1, 2, 3], 3, 20).await;

@@ -140,7 +140,7 @@ async fn a_shard_without_followers_records_its_generation_before_its_records() {
     // Add followers, which are sent the records that the leader wrote alone.
     assign(&brokers, "stream", NAME, 6, &[0, 1, 2]);
     wait_open(&brokers, 0, LOG).await;
-    // Nothing was inherited from another leader: readers need not wait for a write of this generation.
+    // This leader wrote all the records as the only replica, so they are committed and readable without a new write.
     let seen = read_all(&brokers, 0, NAME, 15).await;
     assert_eq!(seen.len(), 15);
     publish(&mut stream, "three", 5).await;

@@ -1,7 +1,8 @@
 //! A scripted leader, built from the golden vectors, and the broker that follows it.
 //!
-//! The vectors name shard 3 of `acme/billing/orders` at generation 7, a stream or a cache by their kind;
-//! the catalog of these tests has both. Node 1 is a broker; nodes 2 and 3 are played by the tests.
+//! The vectors name shard 3 of `acme/billing/orders` at generation 7, which is a stream or a cache depending on the
+//! message kind; the catalog of these tests has both. `node-1` is a real broker; `node-2` and `node-3` are played by
+//! the tests.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -21,7 +22,7 @@ use crate::support::SOON;
 
 pub const GENERATION: u64 = 7;
 
-/// The catalog's tables of the vectors' stream and cache.
+/// The catalog file's TOML tables that declare and assign the stream and the cache that the vectors name.
 pub fn vector_tables(generation: u64, leader: &str, replicas: &[&str]) -> String {
     let replicas: Vec<String> = replicas.iter().map(|node| format!("{node:?}")).collect();
     let (count, replicas) = (replicas.len(), replicas.join(", "));
@@ -232,7 +233,7 @@ pub fn rebuild(log: ReplicaLog, generation: u64, base: u64) -> Message {
     })
 }
 
-/// A positive answer's offset, or a refusal's code with the offset it names.
+/// Sends `request`, and returns the follower's durable offset, or its error code and the offset that it expects.
 pub async fn ask(stream: &mut PeerStream, request: &Message) -> Result<u64, (ErrorCode, u64)> {
     outcome(&stream.ask(request).await)
 }

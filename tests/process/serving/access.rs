@@ -97,7 +97,7 @@ impl Held {
             events(&clients[0], token, subscribe).await,
             events(&clients[0], token, watch).await,
         ];
-        // Nothing is published to this stream.
+        // Poll the stream `second`, which gets no records, so that the poll stays pending.
         let mut group = GroupClient::connect_with(brokers, 1, "second", token.into()).await;
         let poll = group.start_poll(1, 30_000).await;
         Self {
@@ -284,7 +284,7 @@ async fn a_grant_on_keys_covers_those_keys_only() {
             format!("cache.write:cache:t1/default/{CACHE}/user:1*"),
             format!("cache.read:cache:t1/*/{CACHE}/user:1*"),
             format!("cache.read:cache:t1/default/{CACHE}/exact"),
-            // A grant on caches of this name. Its wildcard must not match keys.
+            // This grants caches named `other`. The `*` must not span `/` and so match a key `other` in our cache.
             "cache.read:cache:t1/*/other".into(),
             "stream.trim:stream:t1/*".into(),
         ];

@@ -1,4 +1,4 @@
-//! `check` judges memory and free space by the settings that `serve` would use, and neither stops a start.
+//! `check` and `serve` give the same warnings when the settings need more memory or disk space than the host has.
 
 use std::process::Command;
 

@@ -1,4 +1,4 @@
-//! Wall clocks are wrong, and brokers have different retention defaults.
+//! Retention and TTLs must not delete data early when a wall clock is wrong or brokers' retention defaults differ.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! The admin port, and the threads beside the data cores.
+//! Tests of the admin port's health checks and metrics, and of the CPUs that a broker's threads run on.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};

@@ -1,4 +1,4 @@
-//! Reaching peers, and what is said about those that cannot be reached.
+//! Links over IPv4, IPv6 and DNS names, and how `/status` and the log report an unreachable peer.
 
 use std::net::{Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::time::{Duration, Instant};
@@ -152,7 +152,7 @@ async fn a_name_is_looked_up_again_and_each_of_its_addresses_is_tried() {
     if !has_namespaces() {
         return;
     }
-    // The first broker sees name service files of its own, and asks no name server.
+    // Give the first broker a private `/etc`, so that it resolves names only from the test's `hosts` file.
     let etc = scratch();
     let write = |name: &str, text: &str| std::fs::write(etc.path().join(name), text).unwrap();
     write("nsswitch.conf", "hosts: files\n");

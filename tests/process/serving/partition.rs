@@ -1,4 +1,4 @@
-//! A data directory on a partition of major number 259, where NVMe disks and their partitions are too.
+//! A broker must start on a partition whose major device number is 259, like those of NVMe disks.
 
 use std::process::Command;
 

@@ -114,7 +114,7 @@ async fn the_segments_of_the_last_start_are_known_to_be_missing() {
         } else {
             stop(&mut brokers);
         }
-        // Remove only the written segment, or the blank ones after it too.
+        // After a clean stop, remove only the last written segment. After a crash, also the preallocated ones after it.
         for file in segments(&brokers, 0, 0)[1..]
             .iter()
             .take(if crashes { 9 } else { 1 })
@@ -165,7 +165,7 @@ async fn a_follower_that_lost_all_its_segments_is_rebuilt() {
 async fn a_flipped_bit_does_not_erase_the_accepted_generation() {
     let brokers = written().await;
     let file = &segments(&brokers, 0, 0)[0];
-    // Damage in turn the commit group's header, the generation in the event's header, and the event's body.
+    // Damage the commit group that stores the generation: in turn its header, the event's header and the event's body.
     for at in [
         4096 + 50,
         position_of(file, b"FXEX\x06") + 24,

@@ -68,7 +68,7 @@ async fn a_full_disk_refuses_writes_and_heals() {
         return;
     };
     let mut brokers = prepare_on(&disk.at);
-    // The space that is left must also hold the segments that the broker preallocates.
+    // Leave 40 MiB free: enough for the segments that the broker preallocates, and for some records.
     let filler = disk.fill(40 << 20);
     brokers.start_node(0);
     let token = brokers.token();
@@ -100,7 +100,7 @@ async fn a_full_disk_refuses_writes_and_heals() {
         number += 1;
     }
     assert!(!acked.is_empty(), "nothing was taken at all");
-    // Reads and health go on.
+    // On the full disk, reads still work and no log has failed.
     let mut events = client.subscribe(&token, FIRST, StartAt::Earliest).await;
     for ((offset, payload), (said, number)) in events.take(acked.len()).await.iter().zip(&acked) {
         assert_eq!(offset, said);

@@ -1,4 +1,4 @@
-//! What operators do to a data directory, and what disks do to it.
+//! Tests of a broker's storage: damage, full disks, retention, changed settings and upgrades.
 
 mod damage;
 mod data_dir;

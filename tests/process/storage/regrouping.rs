@@ -1,4 +1,4 @@
-//! The setting `regroup-after-s`.
+//! Regrouped segments have format version 5. With `regroup-after-s=0`, rewritten segments must keep version 3.
 
 use felix_uring::wire::client::messages::StartAt;
 
@@ -16,7 +16,7 @@ async fn version_after_rewriting(flag: &str) -> u8 {
             stream.must_publish(name, format!("{name} {nth}")).await;
         }
     }
-    // A restart and a write seal the segment, most of which is padding.
+    // A restart and a write seal the segment. The sweep then rewrites it, because it is mostly padding.
     brokers.cluster.node_mut(0).stop().expect("stops");
     brokers.start_node(0);
     let client = Client::connect(&brokers, 0).await;

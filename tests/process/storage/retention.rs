@@ -16,7 +16,7 @@ use crate::support::client::{refusal, Client, Stream};
 const KEPT: &str = "kept";
 const KEPT_BYTES: u64 = 4 << 20;
 const RECORD_BYTES: usize = 1 << 20;
-/// Records that fill more than three segments.
+/// This many records fill more than three segments.
 const MANY: u64 = 44;
 const LATER: Duration = Duration::from_secs(60);
 
@@ -62,7 +62,7 @@ async fn publish(stream: &mut Stream, numbers: std::ops::Range<u64>) {
     }
 }
 
-/// What a node holds on disk; its broker must not be running.
+/// The base and the records of a node's replica, read from its disk. The broker must not be running.
 fn replica_of(brokers: &Brokers, node: usize) -> (u64, Vec<Bytes>) {
     let dir = brokers.cluster.node(node).data_dir();
     let mut reader = Reader::open(dir, 2).unwrap_or_else(|e| panic!("{}: {e}", dir.display()));
@@ -112,7 +112,7 @@ async fn retention_frees_space_and_readers_of_trimmed_records_learn_the_base() {
     for (offset, record) in events.take(held).await {
         assert_eq!(number_of(&record), offset);
     }
-    // Raising the limit in the catalog stops the trimming, without a restart.
+    // Removing the limit in the catalog (`retention_bytes = 0`) stops the trimming, without a restart.
     brokers.edit_catalog(|catalog| {
         let streams = catalog["stream"].as_array_mut().expect("streams");
         let streams = streams.iter_mut().filter_map(toml::Value::as_table_mut);

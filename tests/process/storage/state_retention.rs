@@ -39,7 +39,7 @@ async fn ask(stream: &mut Stream, mut request: Value) -> Value {
     stream.answers.json().await
 }
 
-/// The first answer that `is_wanted`. A refusal may end a stream, so each request has its own.
+/// Repeats `request` until its answer `is_wanted`. Each try uses a new QUIC stream, since a refusal may end one.
 async fn ask_until(
     brokers: &Brokers,
     node: usize,
@@ -83,7 +83,7 @@ fn commit(key: &str, value: Option<&str>) -> Value {
     json!({"type": "commit", "entity_key": "", "event": blob("event"), "changes": [change]})
 }
 
-/// Node 1 takes over, and knows only what its log holds.
+/// Kills the leader and promotes node 1, which has to restore the state and the producers from its own log.
 async fn fail_over(brokers: &mut Brokers) {
     wait_level(brokers, 0, LOG, 0).await;
     brokers.kill(0);
@@ -141,7 +141,7 @@ async fn a_producer_outlives_its_batches_and_their_leader() {
     wait_trimmed(&brokers, 0, 1).await;
     fail_over(&mut brokers).await;
     let (_client, mut s) = client(&brokers, 1).await;
-    // Send the new batch before the duplicate: with a catalog file, a new leader needs a write to get a commit offset.
+    // Send the new batch before the duplicate: its ack ensures that the new leader has a commit offset.
     assert_eq!(ask(&mut s, batch(2)).await["type"], "publish_ok");
     assert_eq!(ask(&mut s, batch(0)).await["offset"], 0);
 }
@@ -158,7 +158,7 @@ async fn a_state_larger_than_the_byte_limit_stays_and_leaves_the_limit_to_events
     let (_client, mut s) = client(&brokers, 0).await;
     // More state than fits a segment, so that the oldest segment holds only copy records.
     let value = "v".repeat(MIB);
-    // Copies may take offsets between the commits.
+    // Record each commit's offset, which is its key's version: copy records may take offsets in between.
     let mut versions = Vec::new();
     for key in 0..16 {
         if key == 15 {

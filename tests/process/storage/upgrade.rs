@@ -1,4 +1,4 @@
-//! The data directories and catalogs that released builds wrote are opened whole.
+//! This build must read everything in the archived data directories and catalogs of earlier releases.
 //!
 //! `tests/fixtures/README.md` says what the archives hold.
 
@@ -48,7 +48,7 @@ fn number_of(record: &[u8]) -> u64 {
     u64::from_be_bytes(record[..8].try_into().unwrap())
 }
 
-/// A client of all brokers, which does not know who leads.
+/// A connection to each broker, for requests to shards whose leader the test does not know.
 struct Clients {
     token: String,
     streams: Vec<(Client, Stream)>,
@@ -177,7 +177,7 @@ async fn a_released_cluster_on_etcd_opens_whole() {
     // Check that this is the archive's cluster, and not a new one that the launcher created in an empty etcd.
     let keys = brokers.etcd().keys().unwrap();
     assert_eq!(keys["cluster"]["id"], "94a2efde791f9599");
-    // Otherwise the first broker would dial the archive's ports, which may be another test's now.
+    // Update the brokers' addresses in etcd before any starts: the archived ports may now belong to another test.
     for node in brokers.cluster.nodes() {
         let key = format!("node/{}", node.node_id());
         let mut value = keys[&key].clone();

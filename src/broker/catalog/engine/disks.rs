@@ -8,7 +8,7 @@ use super::view::View;
 use crate::catalog::core_of;
 use crate::ids::{NodeId, ShardId};
 
-/// The most damaged shards that a registration lists. The others are listed as these are rebuilt.
+/// The most damaged shards that a registration lists. Further shards appear as the listed ones are rebuilt.
 pub(crate) const MAX_DAMAGED: usize = 32;
 /// A broker whose disks are this full gets new replicas only if no other broker is as suitable.
 const TIGHT_PERCENT: u8 = 80;
@@ -41,7 +41,7 @@ impl CoreDisk {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Disks {
-    /// The used part of the space available to the broker, accurate to five points.
+    /// The used share of the space available to the broker, updated only in steps of at least `PERCENT_STEP`.
     pub used_percent: u8,
     /// The cores that refuse publishes.
     pub full_cores: BTreeSet<u16>,

@@ -1,9 +1,9 @@
 //! Dormant names: streams and caches whose logs are on the brokers' disks but are not served: those that are being
 //! restored from a backup, and those that were removed and are kept for a grace period.
 //!
-//! Such a name may have shard keys, which nobody acts on. They can therefore be written in many transactions, and one
-//! last write makes the whole name visible. While there is such a name, the cluster needs a feature that keeps older
-//! releases out, because they would create its shards or delete its logs.
+//! No broker acts on a dormant name's shard states in etcd. These can therefore be written in many transactions, and
+//! one last write makes the whole name visible. While a name is dormant, brokers must support a feature flag to join,
+//! because older releases would create the name's shards or delete its logs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +26,7 @@ pub const REMOVAL_GRACE: &str = "removal-grace";
 
 const DEFAULT_GRACE_S: u64 = 3600;
 
-// Names of JSON fields that are kept in the `unknown` map of an etcd value instead of in a struct field.
+// JSON fields of etcd values that this module keeps in `unknown`, the map of fields that a struct does not declare.
 const RESTORING: &str = "restoring";
 const RESTORED: &str = "restored";
 const KEPT: &str = "kept";
@@ -49,9 +49,9 @@ pub struct RestoreTarget {
     pub disks: Disks,
 }
 
-/// What is needed to undo a removal, stored in the name's `gone` key.
+/// What is needed to undo a removal, stored in the name's `gone` key (its tombstone in etcd).
 ///
-/// Brokers delete nothing while it is there. So etcd alone decides between an undo and the end of the grace period.
+/// Brokers keep the name's logs while this value exists, so etcd decides a race between an undo and the deletion.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Kept {
     pub spec: Spec,
@@ -110,7 +110,7 @@ impl Gone {
         gone
     }
 
-    /// The generation below which the name's logs are deleted while it is not declared.
+    /// Brokers delete the removed name's logs of generations below this one, unless the name has been created again.
     pub(crate) fn deleted_below(&self) -> Generation {
         match self.is_kept() {
             true => (self.kept()).map_or(Generation(0), |it| it.spec.first_generation),
@@ -202,7 +202,7 @@ impl View {
         Some(Change::put(&Key::Cluster, &cluster, None))
     }
 
-    /// Lets older releases join again once no dormant name needs them kept out.
+    /// Stops requiring the feature flags that no dormant name needs any more, so that older releases can join again.
     pub(super) fn release_features(&self) -> Option<Step> {
         let old = self.cluster.as_ref()?;
         let mut next = Cluster::clone(old);

@@ -1,4 +1,4 @@
-//! What needs attention in a cluster, judged by its catalog.
+//! Derives from the catalog a list of the cluster's problems that need an operator's attention.
 //!
 //! `cluster status`, each broker's `/status` and its gauges all report this one list.
 

@@ -17,7 +17,7 @@ pub fn tenant_keys(keys: &[TenantKey]) -> Vec<PublicKey> {
     keys.iter().map(public).collect()
 }
 
-/// Creates every key but `cluster`, with the file's placement and no in-sync replicas.
+/// The writes that create every key except `cluster`, with the file's placement and no in-sync replicas.
 pub fn steps(catalog: &Catalog) -> Vec<Step> {
     let mut steps = Vec::new();
     for info in catalog.nodes() {

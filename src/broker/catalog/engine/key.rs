@@ -1,4 +1,4 @@
-//! The keys of a cluster, relative to its prefix.
+//! The names of a cluster's keys in etcd, without the prefix that all of them share.
 
 use std::fmt;
 

@@ -1,5 +1,5 @@
-//! Clusters whose prefixes lie inside each other. The outer one reads the inner one's keys with its own,
-//! and some of them look like its own: `live/planner` may be the planner of a cluster at `live`.
+//! Recognises the keys of a cluster whose etcd prefix lies inside this cluster's. Names alone are ambiguous:
+//! `live/planner` may register a broker called `planner`, or be the key `planner` of a cluster under `live/`.
 
 use serde::de::DeserializeOwned;
 

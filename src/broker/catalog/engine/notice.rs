@@ -35,7 +35,7 @@ pub struct Fenced {
 
 /// A leader's change to its shard state. The member writes it until it is stored or superseded.
 ///
-/// It may land at any time until a later proposal of the shard is confirmed as stored.
+/// etcd may still apply the write at any time until a later proposal of the shard is confirmed as stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Proposal {
     pub id: ProposalId,

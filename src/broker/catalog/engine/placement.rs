@@ -108,8 +108,8 @@ impl View {
         kept
     }
 
-    /// If a majority of `replicas` shares a zone or a rack, replaces one with a broker that passes `may_take` and
-    /// improves the spread. A follower is replaced in preference to the leader.
+    /// If a majority of `replicas` shares a zone or a rack, replaces one follower with a broker that passes `may_take`
+    /// and improves the spread. The leader is never replaced.
     #[doc(hidden)]
     pub fn better_spread(
         &self,
@@ -125,7 +125,7 @@ impl View {
             if !is_majority(zone) && !is_majority(rack) {
                 return None;
             }
-            // A broker without a zone or rack label may be in the same failure domain.
+            // A broker without a zone or rack label is no improvement, because it may be in the same failure domain.
             let better = self.nodes.iter().filter_map(|(id, node)| {
                 let there = self.crowding(id, others());
                 let helps = (is_majority(zone) && node.zone.is_some() && there.0 < zone)
@@ -314,7 +314,7 @@ mod tests {
         let (nodes, mut sizes) = (named(&["a", "b", "c", "d"]), Sizes::default());
         for id in shards() {
             let replicas = view.place(&id, Vec::new(), 1);
-            // All large shards rank the same broker first.
+            // Make every shard that is placed on broker `a` large, and all other shards tiny.
             sizes
                 .shards
                 .insert(id.clone(), if replicas[0] == nodes[0] { GB } else { 1 });

@@ -35,7 +35,7 @@ impl View {
     pub fn rebalance_with(&self, sizes: &Sizes) -> Vec<(ShardId, Goal)> {
         let mut placed: Vec<Placed> = Vec::new();
         for (id, state) in self.served_shards() {
-            // Place by rank alone, since a broker's disk usage will change with the moves.
+            // Unlike `View::place`, ignore how full the disks are, since the moves will change that.
             let mut replicas = Vec::new();
             for _ in state.target() {
                 let free = self.active().filter(|node| !replicas.contains(*node));
@@ -139,14 +139,14 @@ impl View {
         }
         let weights: u64 = load.keys().map(|node| u64::from(self.weight(node))).sum();
         let share = load.values().sum::<u64>() / weights.max(1);
-        // A broker's load, in thousandths of its limit.
+        // A broker's load, in thousandths of its usable capacity and of its fair share.
         let pressure = |node: &NodeId, bytes: u64| {
             let fair = share * u64::from(self.weight(node)) / 10 * 11 + SLACK_BYTES;
             let room = sizes
                 .capacities
                 .get(node)
                 .map_or(u64::MAX, |it| it / 10 * 9);
-            // Running out of space is worse than any imbalance.
+            // Capacity is compared first, but only once exceeded: running out of space is worse than any imbalance.
             let of = |limit: u64| u128::from(bytes) * 1000 / u128::from(limit.max(1));
             (of(room).max(1000), of(fair))
         };

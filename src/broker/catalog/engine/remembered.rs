@@ -18,7 +18,7 @@ pub struct Remembered {
     pub snapshot: Snapshot,
 }
 
-// These methods handle megabytes of JSON, so they must not be inlined into a caller that is built without optimisation.
+// These methods handle megabytes of JSON. `inline(never)` keeps them out of the unoptimised `felix-uring` crate.
 impl Remembered {
     #[inline(never)]
     pub fn encode(&self) -> Arc<str> {

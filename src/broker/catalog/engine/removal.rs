@@ -21,12 +21,12 @@ use crate::catalog::declared::MAX_SHARDS;
 use crate::catalog::{Catalog, Consistency};
 use crate::ids::{Generation, NodeId, ShardId};
 
-/// Generations skipped at a removal, for promotions between reading the shards and deleting them.
+/// How many generations a removal skips, to stay above any promotion that happens after it has read the shards.
 const REMOVAL_MARGIN: u64 = 1000;
 /// The size of the offset range for each use of a name. It is fixed because a log's end offset is not in the
 /// catalog, and its broker may be dead.
 pub(crate) const OFFSETS_PER_USE: u64 = 100_000_000_000_000;
-/// Some clients keep offsets in signed integers.
+/// Keeps all offsets within `i64`, because some clients store them in signed integers.
 const MAX_FIRST_OFFSET: u64 = i64::MAX as u64 - OFFSETS_PER_USE;
 /// Longer than any lease that followers granted to a leader before they were fenced.
 pub(crate) const LEASES_END_AFTER: Duration = Duration::from_secs(8);
@@ -36,9 +36,9 @@ pub(crate) const LEASES_END_AFTER: Duration = Duration::from_secs(8);
 pub struct Fence {
     /// Brokers with a replica that have not confirmed the removal.
     pub holders: BTreeSet<NodeId>,
-    /// The holders that may be acknowledging writes without any follower.
+    /// The brokers in `holders` that may be acknowledging writes without waiting for any follower.
     pub leaders: BTreeSet<NodeId>,
-    /// A number of holders that is too small to be a majority of any shard.
+    /// This many brokers, or fewer, cannot form a majority of any of the name's shards.
     pub minority: usize,
     #[serde(flatten)]
     pub unknown: Unknown,
@@ -50,18 +50,17 @@ impl Fence {
         self.leaders.retain(&is_awaited);
     }
 
-    /// Whether the brokers that have not confirmed the removal can acknowledge no write once their leader leases have
-    /// ended.
+    /// Whether the brokers left in `holders` will be unable to acknowledge writes once their leader leases end.
     pub fn is_outvoted(&self) -> bool {
         self.leaders.is_empty() && self.holders.len() <= self.minority
     }
 }
 
 impl View {
-    /// The removal of that name, if it waits for brokers, with the last generation that was removed.
+    /// The last removed generation and the fence of `name`, if its removal still waits for brokers.
     pub fn fence(&self, name: &Name) -> Option<(Generation, &Fence)> {
         let gone = self.gone.get(name)?;
-        // A name that was imported again keeps its logs, so the fence does not apply.
+        // A name that was declared again by importing a catalog file resumes its old logs, so the fence does not apply.
         let is_imported = |spec: &Spec| spec.first_generation <= gone.generation;
         let fence = gone.fence.as_ref()?;
         (!self.specs.get(name).is_some_and(|it| is_imported(it)))
@@ -171,15 +170,15 @@ impl View {
     }
 }
 
-/// Deletes by the first digit of the shard number, to spare the keys of a cluster nested under this name.
+/// Deletes the name's shard states. Each key prefix includes the first digit of the shard number, to spare the keys of
+/// another cluster whose etcd prefix starts with `shard/{name}/`.
 pub(super) fn delete_shards(name: &Name) -> impl Iterator<Item = Change> + '_ {
     (0..=MAX_SHARDS / 10_000)
         .map(move |digit| Change::DeletePrefix(format!("shard/{name}/{digit}")))
 }
 
 impl Catalog {
-    /// The shards that this broker may lead of streams and caches that reuse a removed name, each with its first
-    /// offset.
+    /// The shards that `me` may lead in streams and caches that reuse a removed name, each with its first offset.
     pub(crate) fn reused_shards<'a>(
         &'a self,
         me: &'a NodeId,
@@ -221,7 +220,7 @@ mod tests {
         assert!(view.unreadable.is_empty(), "{:?}", view.unreadable);
     }
 
-    /// One shard, led by the first of `replicas`. Broker `o` runs an older release.
+    /// Removes a stream of one shard, led by the first of `replicas` (a letter each; `o` runs an older release).
     fn removed(consistency: &str, replicas: &str, in_sync: &str) -> Gone {
         let mut view = View::default();
         let list = |nodes: &str, each: fn(char) -> String| {

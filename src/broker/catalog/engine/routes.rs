@@ -15,7 +15,7 @@ use crate::catalog::{
 use crate::ids::{Generation, NodeId, ShardId};
 
 impl View {
-    /// A stream or cache appears once all its shards exist. Each assignment lists the leader, the
+    /// Builds the catalog, without streams and caches that still lack a shard. Each assignment lists the leader, the
     /// other replicas by name, and then the joining ones.
     pub fn catalog(&self, source: PathBuf) -> Catalog {
         let nodes: Vec<_> = (self.nodes.iter())
@@ -95,7 +95,8 @@ impl View {
             let leader = *nodes.get(&state.leader.node)?;
             let holders = state.holders().map(|node| nodes.get(node).copied());
             let mut holders: Vec<_> = holders.collect::<Option<_>>()?;
-            // Sort the replicas: in etcd they are in order of preference, which may change within a generation.
+            // Sort the replicas so that their order is fixed for a generation. Their order of preference in etcd is
+            // not.
             holders[..state.replicas.len()].sort_unstable_by_key(|&node| (node != leader, node));
             if id.shard < spec.shards {
                 assignments.push(Assignment {

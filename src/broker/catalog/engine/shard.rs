@@ -18,12 +18,12 @@ pub struct Replica {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {
-    /// Nothing has been shipped at this generation.
+    /// The leader has not yet opened the shard at this generation, and so has shipped no records.
     Assigned,
     Open,
 }
 
-/// Lets a leader recognise its own write when the answer was lost.
+/// Identifies the last write of a shard state, so that a leader can recognise its own if etcd's answer was lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Writer {
     pub process: Id,
@@ -56,7 +56,7 @@ pub struct ShardState {
     pub in_sync: Vec<Replica>,
     /// The commit offset when the leader last wrote this state. A replica with a shorter log must not lead.
     pub min_offset: u64,
-    /// No earlier leader can still be serving reads, so this one need not wait.
+    /// No earlier leader can still be serving reads, so this leader need not wait for an old lease to expire.
     pub clean_start: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub writer: Option<Writer>,
@@ -68,7 +68,7 @@ pub struct ShardState {
     /// Why the leader cannot lead.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub refused: Option<String>,
-    /// Leaders whose disks have failed or filled up since the last report. They stay in sync.
+    /// Brokers that gave up leading, since the last report, because their disks failed or filled. They stay in sync.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub stepped_down: BTreeSet<NodeId>,
     /// The last generation whose leader an operator chose although it may lack committed records.
@@ -78,7 +78,7 @@ pub struct ShardState {
     pub unknown: Unknown,
 }
 
-/// The followers that a majority of `replicas` needs beside its leader.
+/// How many followers, together with the leader, make a majority of `replicas`.
 pub fn min_in_sync(replicas: usize) -> usize {
     replicas / 2
 }
@@ -138,8 +138,8 @@ impl ShardState {
         }
     }
 
-    /// The state after promoting the in-sync replica `leader`. The old leader holds every record it acknowledged,
-    /// so it stays in sync until the new one opens, unless it has refused to lead with its logs.
+    /// The state after promoting the in-sync replica `leader`. The old leader holds every record it acknowledged, so it
+    /// stays in sync until the new one opens, unless it refused to lead for a reason other than its disk.
     pub fn led_by(&self, leader: Replica, clean_start: bool) -> Self {
         let mut next = self.next_generation();
         next.in_sync.retain(|replica| replica.node != leader.node);

@@ -8,11 +8,11 @@ use serde::{Deserialize, Serialize};
 use super::key::Key;
 use super::values::encode;
 
-/// Steps in one transaction; etcd allows 128 operations, those of the longest step included.
+/// The most steps in one transaction. etcd limits their number plus the longest step's operations to 128.
 pub const MAX_STEPS: usize = 100;
 /// Bytes of the steps in one transaction, well below the 1.5 MiB that etcd allows.
 const MAX_BYTES: usize = 1 << 20;
-/// Allows for the cluster's prefix and the framing of a key.
+/// The bytes added to each key in size estimates, for the cluster's prefix and the protobuf framing.
 const KEY_OVERHEAD_BYTES: usize = 512;
 /// Keys in one page.
 pub const PAGE_KEYS: usize = 1000;
@@ -21,7 +21,7 @@ pub const PAGE_KEYS: usize = 1000;
 pub type Revision = u64;
 pub(crate) type LeaseId = i64;
 
-/// A key as its last write left it.
+/// A key, with the value and revision of its last write.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     pub key: String,
@@ -70,7 +70,7 @@ impl Change {
     }
 }
 
-/// Changes that are applied together, and only if no key has been written since it was read.
+/// Changes that are applied atomically, and only if every key in `unchanged` still has its expected revision.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
     /// The keys to compare, each with its expected revision. Never empty.
@@ -132,7 +132,7 @@ impl Step {
 pub enum Request {
     /// A linearizable read of one key.
     Get(String),
-    /// Up to [`PAGE_KEYS`] keys from `from` on, at a revision or, with 0, linearizable.
+    /// Reads up to [`PAGE_KEYS`] keys, starting at `from`, as of `revision`. Revision 0 is a linearizable read.
     Page {
         from: String,
         revision: Revision,
@@ -172,7 +172,7 @@ pub enum Body {
         entries: Vec<Entry>,
         has_more: bool,
     },
-    /// The result of each step. A refused step returns the first key it compared.
+    /// The result of each step. If a step's comparison failed, the current entry of its first compared key.
     Written(Vec<Result<(), Entry>>),
     /// The key `cluster` has another value; nothing was written.
     ClusterChanged,
@@ -196,7 +196,7 @@ pub struct Health {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
-    /// A write may have been applied, or may still be.
+    /// etcd did not answer. If the request was a write, it may have been applied, or may still be.
     #[error("etcd does not answer: {0}")]
     Unavailable(String),
     #[error("etcd refuses the credentials or the access: {0}")]

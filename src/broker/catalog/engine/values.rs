@@ -121,7 +121,7 @@ impl Cluster {
         }
     }
 
-    /// Keeps releases that would ignore a tenant's restrictions out, or lets them in again.
+    /// Sets whether brokers need `TENANT_RESTRICTIONS` to join, which keeps out releases that would ignore them.
     pub fn set_restricted(&mut self, is_restricted: bool) {
         self.needs.retain(|it| it != TENANT_RESTRICTIONS);
         self.needs
@@ -207,7 +207,7 @@ pub enum Intent {
     Leaving,
 }
 
-/// A broker's registration, bound to its lease. Only that process writes it.
+/// A broker's registration, bound to its etcd lease. Only the registered process writes it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Live {
     pub storage: Id,
@@ -218,13 +218,13 @@ pub struct Live {
     /// The peers that do not answer this broker, each with the revision of its registration when it was suspected.
     /// A suspect proves that it is alive by rewriting its registration.
     pub suspects: BTreeMap<NodeId, Revision>,
-    /// Another process that has claimed this node id, and whose claim this broker rejects.
+    /// A second process that tried to register under this broker's node id. It stops when it finds its id here.
     pub rejects: Option<Id>,
     #[serde(default, skip_serializing_if = "Disks::is_unremarkable")]
     pub disks: Disks,
 }
 
-/// The holder of the key `planner`, or of a claim to a node id.
+/// The process that holds the key `planner`, or a `claim` key (a request to take over a registered node id).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Holder {
     pub node: NodeId,

@@ -107,8 +107,8 @@ impl View {
         view
     }
 
-    /// Clones the view into an `Arc`. Unlike `clone`, it is never inlined into a caller that is built without
-    /// optimisation.
+    /// Clones the view into an `Arc`. `inline(never)` keeps this costly clone out of the unoptimised `felix-uring`
+    /// crate.
     #[inline(never)]
     pub fn shared(&self) -> Arc<Self> {
         Arc::new(self.clone())
@@ -311,7 +311,8 @@ impl View {
                 .is_some_and(|now| now.generation < state.generation)
         };
         let is_reverted = |key: Key| self.revision_of(&key) < earlier.revision_of(&key);
-        // A key that is older than `earlier` but missing from it had been deleted, and has come back.
+        // A key that was written before `earlier.revision` but is missing from `earlier` shows that its deletion was
+        // lost.
         let is_revived =
             |key: Key| earlier.revision_of(&key) == 0 && self.revision_of(&key) <= earlier.revision;
         let mut tenants = self.tenants.keys().cloned().map(Key::Tenant);
@@ -325,8 +326,8 @@ impl View {
             return true;
         }
         earlier.shards.iter().any(|(id, state)| {
-            // Exempt removed streams and caches in their grace period: one that reuses the name need not start above
-            // generations that were never served.
+            // A lower generation is no loss if the name was removed, with its shard states kept for an undo: a new use
+            // of the name may start below those states' generations.
             (is_older(id, state) && !earlier.is_kept(&Name::of(id)))
                 || (is_lost(Key::Shard(id.clone()), state.revision)
                     && !is_removed(&Name::of(id), state.revision))

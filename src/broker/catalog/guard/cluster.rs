@@ -1,7 +1,7 @@
 //! Telling one cluster from another.
 //!
-//! The cluster name in the catalog decides. Without one a cluster is recognised by its peer CAs, token keys and
-//! addresses: each may be replaced, and only a cluster that shares none of them is another one.
+//! If both catalogs name their cluster, the names decide. Otherwise peer CAs, token keys and addresses are compared.
+//! Each of those may be replaced over time, so two clusters differ only if they share none.
 
 use std::collections::BTreeSet;
 use std::fmt;

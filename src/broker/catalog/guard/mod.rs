@@ -4,9 +4,10 @@
 //!
 //! Invariants:
 //! * CAT-1: a directory serves only the node and the cluster it was first used for.
-//! * CAT-2: an accepted catalog keeps every key in its shard, and every shard on a node that has its data.
-//! * CAT-3: a new directory leads a shard placed by hashing only after every other node has named it as the
-//!   leader. Any one of them may be the node that has the data.
+//! * CAT-2: an accepted catalog maps no record key to a different shard, and no shard away from the nodes with its
+//!   data.
+//! * CAT-3: a new directory leads a shard placed by hashing only after every other node has named it as the leader.
+//!   Until then the shard is *withheld*, because any of those nodes may have its data.
 //! * CAT-4: retention is lowered only after the catalog has said so for a whole grace period.
 
 mod cluster;
@@ -160,7 +161,7 @@ impl Guard {
         errors
     }
 
-    /// Why the directory must not join the cluster on etcd that `next` is from.
+    /// The reasons, if any, why the directory must not join the etcd cluster whose catalog is `next`.
     pub fn judge_first_view(&self, next: &Catalog) -> Vec<CatalogError> {
         let Some((known, view)) = self.identity.as_ref().zip(next.view()) else {
             return self.adoption_faults(next);
@@ -227,8 +228,8 @@ impl Guard {
         known.is_on_etcd = cluster.is_some_and(|cluster| cluster.state == ClusterState::Running);
         if let Some(view) = next.view() {
             (known.joined, known.unconfirmed) = (true, false);
-            // Raise the stored generation, so that a catalog file from before the import into etcd is not taken as a
-            // deliberate removal of newer streams.
+            // A catalog file may remove streams only if its generation exceeds `layout.generation`. Raise that, so that
+            // an old file cannot remove the streams that were created in etcd.
             let generations = view.shards.values().map(|state| state.generation.0);
             known.layout.generation = generations.fold(before.generation, u64::max);
         }

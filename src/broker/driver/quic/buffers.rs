@@ -15,7 +15,7 @@ use bytes::BytesMut;
 
 /// The most receive buffers (slots) that one receive call fills, each with one batch of datagrams.
 pub(super) const SLOTS: usize = 16;
-/// The initial number of slots. With only one, any datagram would fill all slots and look like a backlog.
+/// The initial number of slots. With only one, every receive call would fill all slots and cause more to be added.
 const FIRST_SLOTS: usize = 2;
 /// The kernel coalesces a batch into one datagram (GRO), so any batch fits 64 KiB.
 pub(super) const BATCH_BYTES: usize = 64 * 1024;
@@ -74,8 +74,7 @@ impl ReceiveBuffers {
     }
 
     fn fresh(&mut self) -> Option<BytesMut> {
-        // Readers mostly finish in order, so checking only the oldest two buffers is cheap and usually
-        // enough.
+        // Readers mostly release buffers in order, so trying to reclaim only the two oldest is usually enough.
         for _ in 0..self.lent.len().min(2) {
             let mut buffer = self.lent.pop_front()?;
             if buffer.try_reclaim(BATCH_BYTES) && buffer.capacity() == BATCH_BYTES {

@@ -30,7 +30,7 @@ impl ControllerFactory for Gated {
     }
 }
 
-/// Lifts the congestion window of a connection that was just closed, and so sends only its close frame.
+/// Makes the congestion window unlimited. Call it only on a closed connection, which sends just its close frame.
 pub(super) fn open(proto: &Connection) {
     // quinn-proto exposes only a clone of the controller, so all clones share the `is_open` flag.
     let copy = proto.congestion_state().clone_box().into_any();

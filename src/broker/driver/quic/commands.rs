@@ -90,7 +90,7 @@ impl Pump {
         max_chunks: usize,
         mut each: impl FnMut(Bytes),
     ) -> ReadEnd {
-        // A closed connection may still hold bytes that came before its end.
+        // Unlike `live`, accept a closed connection: it may still hold unread bytes that arrived before the close.
         let Some(conn) = self.conns.get_mut(id).filter(|c| c.may_read(stream)) else {
             return ReadEnd::Closed;
         };
@@ -170,8 +170,7 @@ impl Pump {
         Ok(())
     }
 
-    /// Abandons a stream; what is queued or not yet acknowledged on it is dropped. What is sent on it
-    /// afterwards is dropped and counted.
+    /// Resets a stream and drops its queued and unacknowledged data. Later sends on it are refused or dropped.
     pub fn reset(&mut self, id: ConnId, stream: StreamId, code: u32) -> Result<(), StreamError> {
         let conn = self.writable(id, stream)?;
         let dropped = conn.drop_queue(stream);

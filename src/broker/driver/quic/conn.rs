@@ -43,7 +43,7 @@ pub(super) struct Conn {
     /// Streams whose send queue may be able to make progress.
     to_push: Vec<StreamId>,
     queued_bytes: usize,
-    /// The configured send window, if the connection was made with our settings.
+    /// The configured send window; `None` unless the connection uses the congestion controller of `close_gate`.
     send_window_bytes: Option<u64>,
     /// Whether opening a stream has failed at the peer's stream limit, for each kind of stream (bidirectional,
     /// unidirectional).
@@ -78,8 +78,7 @@ impl Conn {
             Some(queue) if queue.finish_requested => return Err(StreamError::StreamClosed),
             Some(queue) => queue,
             None => {
-                // `stopped` also fails for a stream that was finished or reset, so only a fresh stream gets a
-                // queue.
+                // Create no queue for a stream that the peer has stopped, or that quinn-proto no longer knows (`Err`).
                 match self.proto.send_stream(stream).stopped() {
                     Ok(None) => {}
                     Ok(Some(_)) | Err(_) => return Err(StreamError::StreamClosed),
@@ -131,9 +130,8 @@ impl Conn {
         }
     }
 
-    /// Moves queued bytes into quinn-proto as far as flow control allows, and tells `drained` which
-    /// queues that had been held back became empty. Returns the bytes dropped because their stream had
-    /// been reset before they were queued.
+    /// Moves queued bytes into quinn-proto as far as flow control allows, and calls `drained` for each queue that was
+    /// blocked and is now empty. Returns the number of bytes dropped because their stream is closed.
     pub(super) fn push_queues(
         &mut self,
         is_contended: bool,

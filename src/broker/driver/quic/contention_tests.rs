@@ -37,7 +37,7 @@ fn turn_until(
     panic!("the event did not come");
 }
 
-/// The pump that has dialled, the one that listens, their connection and the time.
+/// Connects two pumps. Returns the client, the server, the client's connection id and the current test time.
 fn connect() -> (Pump, Pump, ConnId, Instant) {
     let identity = ProbeIdentity::generate().unwrap();
     let transport = TransportSettings::peer_link().build().unwrap();
@@ -91,7 +91,7 @@ fn a_sender_that_builds_a_queue_in_a_shared_socket_is_slowed_without_loss() {
 #[test]
 fn a_large_frame_waits_at_the_sender_and_a_small_one_passes_it() {
     let (mut leader, mut follower, link, mut now) = connect();
-    // Returns the bytes that wait at the sender.
+    // Sends `bytes` bytes on a new stream, and returns how many of them remain queued at the sender.
     let send = |pump: &mut Pump, now, bytes| {
         let stream = pump.open_bi(link).unwrap();
         pump.send(link, stream, vec![7; bytes].into()).unwrap();

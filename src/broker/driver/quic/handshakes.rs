@@ -37,7 +37,7 @@ impl Handshakes {
     pub(super) fn new(limit: usize, max_connections: usize) -> Self {
         Self {
             limit,
-            // A handshake also holds a connection slot.
+            // A handshake also occupies a connection slot, so both shares are capped at a part of `max_connections`.
             retry_from: (limit / 8)
                 .max(SMALLEST_SHARE)
                 .min(max_connections.div_ceil(4)),
@@ -79,7 +79,7 @@ impl Handshakes {
     }
 }
 
-/// One IPv6 host can use every address of its /64.
+/// The address under which handshakes are counted: for IPv6 the /64 prefix, as one host can use all of it.
 fn source(ip: IpAddr) -> IpAddr {
     match ip.to_canonical() {
         IpAddr::V4(v4) => v4.into(),

@@ -1,10 +1,9 @@
 //! A TLS server that serves clients with and without an application protocol.
 //!
-//! rustls with protocols configured refuses a QUIC hello that offers none; without, it selects none and
-//! a client that offered some refuses the server. So there are two rustls configurations, and the choice
-//! between them waits until the ClientHello is complete, which may take several CRYPTO frames in several
-//! datagrams. Until then the session here only collects bytes; from then on it forwards to the session of
-//! the chosen configuration.
+//! With ALPN protocols configured, rustls refuses a QUIC client that offers none. With none configured, a client that
+//! offers some refuses the server. So there are two rustls configurations, and the choice between them waits until the
+//! ClientHello is complete, which may take several CRYPTO frames in several datagrams. Until then the session here only
+//! collects bytes; from then on it forwards to the session of the chosen configuration.
 //!
 //! Invariants: bytes reach TLS unchanged and in order; at most [`MAX_HELLO_BYTES`] are held; a hello this
 //! module cannot parse goes to the configuration with protocols, whose TLS library answers with the alert.

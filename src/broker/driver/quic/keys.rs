@@ -1,8 +1,8 @@
 //! Connection ids that carry their core, and the keys all cores of a broker share.
 //!
-//! Invariants: byte 0 of every id we issue is the core that owns the connection, the other seven are
-//! random; reset and token keys differ between ports, are equal on every core of one and survive a restart,
-//! so that a peer recognises the resets of a broker that has forgotten its connections.
+//! Invariants: byte 0 of every id we issue is the core that owns the connection, the other seven are random; the keys
+//! for stateless resets and address tokens differ between ports, are the same on all cores and survive a restart, so
+//! that a peer recognises the resets of a broker that has forgotten its connections.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use rand::Rng;
 /// Length of every connection id we issue.
 pub const CID_BYTES: usize = 8;
 
-/// Secret that all cores share and that has to outlive the process.
+/// The secret from which all cores derive their keys for stateless resets and address tokens.
 #[derive(Clone)]
 pub struct SharedKeys {
     secret: [u8; Self::BYTES],

@@ -4,8 +4,8 @@
 //! shards: it reports events and takes commands. It is single-threaded, takes time as an argument and does
 //! I/O only through the [`DatagramIo`] trait, so that tests can run two pumps on virtual time.
 //!
-//! Invariants: a connection id names its core, and a datagram of another core never reaches the state machine
-//! of this one; every send error is counted; work per turn, connections and handshakes are bounded.
+//! Invariants: a connection id names its core, and a datagram is processed only by the core that owns its connection;
+//! every send error is counted; work per turn, connections and handshakes are bounded.
 
 #[cfg(feature = "runtime")]
 mod buffers;

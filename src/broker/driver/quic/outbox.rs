@@ -13,8 +13,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::socket::DatagramIo;
 
-/// A receiver whose buffer is full drops a whole batch, and only later packets reveal the loss before a
-/// timeout does. So a batch is at most the congestion window divided by this.
+/// A batch is at most the congestion window divided by this. A receiver with a full buffer drops a whole batch, and
+/// without later batches in flight only a timeout would reveal the loss.
 const BATCHES_PER_WINDOW: u64 = 4;
 /// A batch may always be as large as QUIC's initial window.
 const MIN_BATCH_PACKETS: usize = 10;
@@ -284,7 +284,7 @@ enum Single {
     Blocked,
 }
 
-/// Errors by which kernels and devices refuse an offload or a control message they had accepted.
+/// Whether the error may mean that the kernel or the device refuses segmentation offload or the ECN mark.
 fn is_offload_fault(error: &io::Error) -> bool {
     matches!(
         error.raw_os_error(),

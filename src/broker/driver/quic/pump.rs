@@ -47,17 +47,17 @@ pub struct PumpCounters {
     pub handshakes_deferred: u64,
     /// Handshakes completed.
     pub connected: u64,
-    /// Handshakes that ended otherwise.
+    /// Handshakes that failed, timed out or were aborted.
     pub handshakes_failed: u64,
     /// Connections that ended after their handshake.
     pub closed: u64,
     /// Connections that this side closed without being able to send the close frame.
     pub closes_unsent: u64,
-    /// Times [`Pump::spin`] found a datagram.
+    /// Times [`Pump::spin`] found a datagram or other work by polling.
     pub spin_hits: u64,
     /// Times [`Pump::spin`] found no datagram.
     pub spin_misses: u64,
-    /// Bytes queued on streams that this side had reset before.
+    /// Bytes that were dropped because they were queued on a stream after this side had reset it.
     pub dropped_after_reset_bytes: u64,
 }
 
@@ -106,10 +106,10 @@ impl Endpoint {
 
 /// The QUIC endpoints and connections of one core. It is not `Send`, so create it on the core's executor.
 ///
-/// A turn: [`poll_io`](Self::poll_io), then [`next_event`](Self::next_event) until `None` with commands
-/// in answer, then [`flush`](Self::flush), then look a little longer with [`spin`](Self::spin) and wait
-/// with [`poll_wait`](Self::poll_wait). A pump with work left over is ready at once: the caller yields to
-/// its executor between turns.
+/// A turn: [`poll_io`](Self::poll_io), then [`next_event`](Self::next_event) until `None`, handling each event, then
+/// [`flush`](Self::flush), then busy-poll briefly with [`spin`](Self::spin) and wait with
+/// [`poll_wait`](Self::poll_wait). With work left over that wait ends at once, so the caller must yield to its executor
+/// between turns.
 pub struct Pump {
     pub(super) config: PumpConfig,
     pub(super) endpoints: Vec<Endpoint>,
@@ -243,7 +243,7 @@ impl Pump {
         self.conns.len()
     }
 
-    /// Receives, runs due timers and collects events. True when a bound was hit and input is left.
+    /// Receives, runs due timers and collects events. Returns true if a per-turn limit may have left input unread.
     pub fn poll_io(&mut self, now: Instant) -> bool {
         let mut more = false;
         for index in 0..self.endpoints.len() {
@@ -259,7 +259,7 @@ impl Pump {
         self.events.pop_front()
     }
 
-    /// Sends what the turn produced. True when a bound was hit and output is left.
+    /// Sends what the turn produced. Returns true if a per-turn limit left output unsent.
     pub fn flush(&mut self, now: Instant) -> bool {
         for endpoint in &mut self.endpoints {
             if endpoint.outbox.is_blocked() && endpoint.outbox.retry() {

@@ -1,6 +1,6 @@
 //! The receive path: routes datagrams from the sockets and from other cores to their connections.
 //!
-//! Invariants: a datagram of another core is reported, not handled; a new connection beyond a limit is
+//! Invariants: a datagram for another core is only passed on as `PumpEvent::Stray`; a new connection beyond a limit is
 //! refused and counted.
 
 use std::io;
@@ -26,7 +26,7 @@ const BULK_BYTES: usize = 32 << 10;
 const STANDING_QUEUE_BYTES: usize = 128 << 10;
 /// Replaces `STANDING_QUEUE_BYTES` while the core slows a busy tenant. A receive call of this size is the turn's last.
 const PACED_QUEUE_BYTES: usize = 16_000;
-/// Packets of this size come from a sender that has more to send: every path carries at least 1,200 bytes.
+/// A packet of at least QUIC's minimum MTU counts as full, which suggests a bulk sender. Only those get ECN marks.
 const FULL_PACKET_BYTES: usize = 1200;
 
 impl Pump {

@@ -160,7 +160,7 @@ impl Pump {
     }
 
     fn release(&mut self, index: u32) {
-        // quinn-proto reports a connection as lost before it is drained, unless this side closed it.
+        // Does nothing if the end was already reported. Only a local close drains without a `ConnectionLost` event.
         self.report_end(index, CloseReason::LocallyClosed);
         if let Some(conn) = self.conns.remove(index) {
             self.endpoints[conn.endpoint.index()].open -= 1;

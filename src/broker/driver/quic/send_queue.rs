@@ -32,8 +32,8 @@ pub(super) const CONTENDED_QUANTUM_BYTES: usize = 16 * 1024;
 /// The bytes per turn that each stream may send beyond [`contended_window`], on a link that several tenants are using.
 pub(super) const EXPEDITED_BYTES: usize = 4 * 1024;
 
-/// The send window of a link that several tenants are using: what fills its path at 10 Gbit/s, and at least 64 KiB.
-/// More would only queue in the receiver's socket, ahead of the other tenants' requests.
+/// The send window of a link that several tenants are using: the bandwidth-delay product at 10 Gbit/s, and at least 64
+/// KiB. More would only queue in the receiver's socket, ahead of the other tenants' requests.
 pub(super) fn contended_window(min_rtt: Duration) -> u64 {
     const BYTES_PER_US: u64 = 1250;
     (min_rtt.as_micros() as u64)

@@ -50,14 +50,14 @@ pub enum SetupError {
 }
 
 impl TransportSettings {
-    /// For connections of clients: a frame of 16 MiB never stalls on its window.
+    /// The settings for client connections. A stream's receive window is as large as the largest frame, 16 MiB.
     pub fn client_facing() -> Self {
         Self {
             idle_timeout: Duration::from_secs(30),
             keep_alive: None,
             stream_receive_window_bytes: 16 << 20,
             connection_receive_window_bytes: 32 << 20,
-            // About what a UDP receive buffer of 4 MiB holds: more in flight overflows it.
+            // Matches the 4 MiB UDP receive buffer that we request; more data in flight could overflow such a receiver.
             send_window_bytes: 4 << 20,
             max_bidi_streams: 1024,
             max_uni_streams: 1024,
@@ -110,8 +110,8 @@ impl TransportSettings {
                 send_window_bytes: self.send_window_bytes,
             }))
             .crypto_buffer_size(super::hello::MAX_HELLO_BYTES)
-            // Acknowledgements stay at the default frequency: they already share a packet per received
-            // batch, and asking for fewer gained nothing. Neither protocol uses QUIC datagrams.
+            // Disable QUIC's DATAGRAM extension, which neither clients nor brokers use. The ACK frequency is left at
+            // its default, because lowering it gained nothing.
             .datagram_receive_buffer_size(None);
         Ok(Arc::new(config))
     }

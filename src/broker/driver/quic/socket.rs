@@ -25,7 +25,7 @@ pub trait DatagramIo {
     /// Receives without waiting into `buffers`; each may get several datagrams of `stride` bytes.
     fn recv(&mut self, buffers: &mut [IoSliceMut<'_>], meta: &mut [RecvMeta]) -> io::Result<usize>;
 
-    /// Ready when `recv` would return something. May be polled from turn to turn.
+    /// Ready when `recv` would return something. A pending wait carries over to later turns.
     fn poll_readable(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>>;
 
     /// Datagrams one send may carry.
@@ -69,8 +69,8 @@ impl UdpIo {
 
 impl DatagramIo for UdpIo {
     fn send(&mut self, transmit: &Transmit<'_>) -> io::Result<()> {
-        // Any sender can claim source port 0. Sending to it would fail with EINVAL and cost the reset of
-        // `state` below.
+        // A peer can forge source port 0. A reply would fail with EINVAL, which forces the costly reset of `state`
+        // below.
         if transmit.destination.port() == 0 {
             return Err(io::Error::from_raw_os_error(libc::EADDRNOTAVAIL));
         }
@@ -78,8 +78,7 @@ impl DatagramIo for UdpIo {
             .state
             .try_send(UdpSockRef::from(&self.socket), transmit);
         if matches!(&sent, Err(error) if error.raw_os_error() == Some(libc::EINVAL)) {
-            // After an EINVAL, quinn-udp stops setting ECN marks for good, although the retry without them
-            // failed too. Reset its state.
+            // After any EINVAL, quinn-udp stops setting ECN marks for good, even if they were not the cause. Undo that.
             if let Ok(state) = UdpSocketState::new(UdpSockRef::from(&self.socket)) {
                 self.state = state;
             }

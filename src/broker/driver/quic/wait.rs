@@ -14,10 +14,10 @@ pub const SPIN_BUDGET: Duration = Duration::from_micros(50);
 
 /// Tracks whether busy-polling has paid lately, and decides how long to poll before the next wait.
 ///
-/// Two ends that both sleep answer each other later than the budget, so, measured alone, each would conclude
-/// that polling is useless. Therefore a *trial* of longer polls runs now and then. While it finds datagrams
-/// it continues, and the other end, which now gets its next request at once, succeeds with its own occasional
-/// short polls. After a failed trial, the next one comes later.
+/// The *budget* is the normal polling time. If both ends of a connection sleep, each answers later than the other's
+/// budget, so both would conclude that polling is useless. Therefore a *trial* of longer polls runs now and then.
+/// During a trial this end answers at once, so the other end's occasional polls succeed and it starts polling too.
+/// After a failed trial, the next one comes later.
 pub(super) struct SpinHistory {
     /// Rises by 2 for each poll that succeeds within the budget and falls by 1 for each other; within
     /// `0..=MOST`.
@@ -28,8 +28,7 @@ pub(super) struct SpinHistory {
     long_every: u32,
     /// Long polls left in the current trial.
     trial_left: u8,
-    /// The last poll missed the budget. One late end makes the other late too, so the next poll is longer to
-    /// break that cycle.
+    /// The last poll found nothing within the budget. The next is longer, so that both ends do not lapse into sleeping.
     is_recovering: bool,
 }
 

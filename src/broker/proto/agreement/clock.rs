@@ -1,8 +1,8 @@
 //! A broker's steady clock: the wall clock at its start, advanced by the monotonic clock.
 //!
-//! A step of the wall clock does not move it. It is set only to follow a majority of the brokers' steady clocks, or
-//! a majority of their wall clocks that has disagreed with it for [`SETTLE`]. A record's age is measured by the
-//! earliest clock that may have stamped it, so setting a clock never makes records look older than they are.
+//! A step of the wall clock does not move it. It is stepped only to match a majority of the brokers' steady clocks, or
+//! a majority of wall clocks that has disagreed with it for [`SETTLE`]. A record's age is measured by the earliest
+//! clock that may have stamped it, so setting a clock never makes records look older than they are.
 //!
 //! Each clock is kept as its *origin*: the microseconds since 1970 that it implies for monotonic time zero.
 
@@ -22,7 +22,7 @@ const SETTLE: Duration = Duration::from_secs(300);
 const LONGEST_ROUND_TRIP: Duration = Duration::from_secs(1);
 /// How long a peer's clock readings count as a vote on the time.
 const FRESH: Duration = Duration::from_secs(5);
-/// How many lagging clocks are remembered separately; beyond that the oldest are merged.
+/// The most entries in `Time::behind`; beyond that the two oldest are merged.
 const REMEMBERED: usize = 8;
 const SECOND_US: i64 = 1_000_000;
 
@@ -34,14 +34,14 @@ pub(crate) struct Time {
     pub is_confirmed: bool,
     /// A majority currently agrees with the steady clock, and this broker's wall clock does not.
     is_wall_outvoted: bool,
-    /// A recent report of a peer's clock is available.
+    /// Some peer has recently sent readings of its clocks.
     pub(super) has_witness: bool,
     /// The sum of the steps by which the steady clock was set to follow the wall clocks.
     pub settled_us: i64,
     /// The lowest origin among the brokers' steady clocks and wall clocks. Wall clocks that a majority has outvoted are
     /// left out.
     earliest: i64,
-    /// Steady clocks that lagged: when each was last seen, and its origin. Both ascend.
+    /// Steady clocks that lagged this one, as (time last seen, origin), ascending in both fields.
     behind: Vec<(MonoTime, i64)>,
 }
 
@@ -59,8 +59,8 @@ impl Time {
         now.as_micros().saturating_add_signed(self.origin)
     }
 
-    /// The timestamp for a new record. If the clocks disagree it is the later one, which only retains the record
-    /// longer.
+    /// The timestamp for a new record: the later of the steady and wall clocks, which can only delay the record's
+    /// deletion. A wall clock that a majority has outvoted is ignored.
     pub(crate) fn stamp_us(&self, now: MonoTime, wall_us: u64) -> u64 {
         match self.is_wall_outvoted {
             true => self.steady_us(now),
@@ -148,7 +148,8 @@ impl Clock {
         }
     }
 
-    /// Takes a reading of the wall clock and recounts the votes. Lagging clocks are forgotten after `memory_us`.
+    /// Updates the steady clock from the wall clock and the peers' recent readings. Clocks that lagged are forgotten
+    /// after `memory_us`.
     pub(super) fn update(&mut self, now: MonoTime, wall_us: u64, memory_us: u64) {
         self.wall = origin_of(wall_us, now);
         self.witnesses.retain(|_, it| now.since(it.at) <= FRESH);
@@ -180,8 +181,8 @@ impl Clock {
         let Some(origin) = by_seniority.or(by_number.filter(|_| !self.witnesses.is_empty())) else {
             return;
         };
-        // A confirmed steady clock that agrees with most wall clocks is not set back to those of peers that have yet to
-        // adjust theirs.
+        // This broker may be the first to have followed a step of most wall clocks. If so, it must not go back to the
+        // time of the peers that have yet to follow.
         let is_first = self.time.is_confirmed && by_walls.is_some_and(|it| agree(it, own));
         if !agree(origin, own) && !is_first {
             let is_settling = |(since, it)| now.since(since) >= SETTLE / 2 && agree(it, origin);

@@ -76,7 +76,8 @@ impl LimitTable {
     }
 }
 
-/// The hash of a stream's name that brokers exchange. A collision can only retain records longer.
+/// Identifies a stream between brokers, by a hash of its name. The most generous limit wins, so a collision only delays
+/// deletion.
 pub(crate) fn stream_key(names: [&str; 3]) -> u64 {
     let parts = names.iter().flat_map(|name| [name.as_bytes(), &[0]]);
     parts.fold(FNV_OFFSET, fnv1a)

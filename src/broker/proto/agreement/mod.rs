@@ -1,7 +1,8 @@
 //! What brokers agree on before they delete anything: the time, and the retention limits.
 //!
-//! A broker requests a [`Report`] from each peer once a second. [`Survey`] combines the answers into the
-//! [`Agreement`] that all its cores use. Peers of older releases refuse the request and have no vote.
+//! Once a second a broker *surveys* each peer: it requests a [`Report`] of the peer's limits, wall clock and *steady
+//! clock* (wall time that ignores steps of the system clock). [`Survey`] combines the answers into the [`Agreement`]
+//! that all its cores use. Peers of older releases refuse the request and have no vote.
 
 mod clock;
 mod limits;
@@ -34,7 +35,7 @@ pub(crate) struct Policy {
     older_peers: Vec<NodeId>,
     /// The peers that have answered the survey.
     current_peers: Vec<NodeId>,
-    /// A majority of brokers has answered, refused or been silent for the grace period.
+    /// A majority of brokers has answered the survey, refused it, or been silent for `grace_us`.
     pub is_informed: bool,
     grace_us: u64,
 }
@@ -53,7 +54,8 @@ impl Agreement {
         let Some(age_us) = limits.age_us.filter(|age| *age > 0) else {
             return limits;
         };
-        // Just after a start, a clock that is ahead cannot be told from a long downtime, so age limits wait.
+        // Just after a start, a clock that is ahead looks like a long downtime. So the age limit is off until peers
+        // have confirmed the clock, or the age limit or grace period has elapsed.
         let has_waited = now.as_micros() >= age_us.min(self.policy.grace_us);
         let is_sure = self.may_delete() && (self.time.is_confirmed || has_waited);
         limits.age_us = is_sure.then(|| age_us.saturating_add(self.time.lag_us(age_us, now)));
@@ -72,7 +74,7 @@ impl Agreement {
             wall_us,
             steady_us: self.time.steady_us(now),
             is_confirmed: self.time.is_confirmed,
-            // Digest 0 marks the default table from before the first catalog, which is not reported.
+            // Until a catalog is loaded, `own` is an empty placeholder with digest 0. It is not sent to peers.
             limits: Some(Arc::clone(&self.policy.own)).filter(|it| it.digest != 0),
         }
     }
@@ -95,7 +97,7 @@ impl Policy {
         }
     }
 
-    /// Whether none of these followers is of an older release, and enough for a majority are known not to be.
+    /// Whether no follower is in `older_peers`, and those in `current_peers` form a majority with this broker.
     pub(crate) fn are_current<'a>(&self, followers: impl Iterator<Item = &'a NodeId>) -> bool {
         let (mut replicas, mut current) = (1, 1);
         for node in followers {
@@ -112,7 +114,7 @@ impl Policy {
         !self.older_peers.is_empty()
     }
 
-    /// Whether that broker is of a release that does not tell its followers how far to trim.
+    /// Whether `node` runs an older release, which as a leader does not tell its followers how far to trim.
     pub(crate) fn is_older(&self, node: &NodeId) -> bool {
         self.older_peers.contains(node)
     }

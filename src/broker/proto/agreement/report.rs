@@ -1,4 +1,5 @@
-//! A broker's answer to a survey, and its encoding. `docs/protocol.md` gives the layout.
+//! A broker's answer to a *survey*, a peer's periodic request for its clocks and retention limits. `docs/protocol.md`
+//! gives the encoding.
 
 use std::sync::Arc;
 
@@ -14,7 +15,7 @@ const ROW_BYTES: usize = 24;
 pub(crate) struct Report {
     pub wall_us: u64,
     pub steady_us: u64,
-    /// The steady clock has been checked against other brokers' clocks.
+    /// The clock behind `steady_us` has been checked against other brokers' clocks.
     pub is_confirmed: bool,
     pub limits: Option<Arc<LimitTable>>,
 }

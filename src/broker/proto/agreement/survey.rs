@@ -1,4 +1,5 @@
-//! Asks the peers for their clocks and retention limits (a *report*), and builds the agreement from the answers.
+//! Asks the peers for their clocks and retention limits (a *report*), and derives the *agreement*: the limits that this
+//! broker applies, and its *steady clock*, a wall time that ignores steps of the system clock.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +13,8 @@ use crate::proto::MonoTime;
 /// The least time between requests to a peer. It is just under the one-second housekeeping interval, so that every tick
 /// sends one.
 const PERIOD: Duration = Duration::from_millis(900);
-/// Lagging clocks are remembered at least this long, in case an age limit is configured later.
+/// A clock that lagged makes records look too old, so its lag is added to age limits. The lag is remembered at least
+/// this long, in case an age limit is configured later.
 const LEAST_MEMORY_US: u64 = 3_600_000_000;
 
 /// Something that an operator should put right.
@@ -138,7 +140,8 @@ impl Survey {
         let mut settled = 1;
         for (node, peer) in &mut self.peers {
             let is_silent = now.since(peer.heard_at) >= self.grace.max(5 * PERIOD);
-            // Drop a silent peer's per-stream limits: they are never updated, and must not block lower limits for ever.
+            // The most generous limit wins, so a silent peer's stale per-stream limits would block any lowering. Drop
+            // them.
             if let Some(table) = peer.limits.as_mut() {
                 if is_silent && !table.streams.is_empty() {
                     *table = Arc::new(LimitTable::new(table.defaults, Vec::new()));

@@ -4,8 +4,8 @@ use crate::proto::MonoTime;
 
 /// Wall time in milliseconds that never runs backwards within a process.
 ///
-/// While the wall clock is behind, time advances by the monotonic clock, so no expired entry returns and none lives
-/// longer. A step forward expires entries early, which a cache is allowed to do.
+/// After the wall clock is set back, time advances by the monotonic clock, so no expired entry returns and none
+/// outlives its TTL. A step forward expires entries early, which a cache is allowed to do.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct OwnerClock {
     latest_ms: u64,
@@ -14,7 +14,7 @@ pub struct OwnerClock {
     is_step_reported: bool,
 }
 
-/// A smaller step back is treated as jitter between the readings of the two clocks.
+/// The smallest backward step of the wall clock that is reported. A smaller one may be measurement jitter.
 const REPORTED_STEP_MS: u64 = 1000;
 
 impl OwnerClock {
@@ -24,7 +24,7 @@ impl OwnerClock {
         self.at_wall_us(self.origin_us.saturating_add(mono.as_micros()))
     }
 
-    /// By how many milliseconds the wall clock was set back. Reported once, until the clock has caught up.
+    /// By how many milliseconds the wall clock was set back. Returned once, then `None` until that clock catches up.
     pub fn take_step_back(&mut self, wall_us: u64) -> Option<u64> {
         let behind_ms = self.latest_ms.saturating_sub(wall_us / 1000);
         let is_new = behind_ms >= REPORTED_STEP_MS && !self.is_step_reported;

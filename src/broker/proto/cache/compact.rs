@@ -13,9 +13,9 @@
 //! record is left below the cut, the base is raised to it in one durable step. A crash before that
 //! step leaves redundant copies; after it, a log that starts at the cut.
 //!
-//! The base is raised only once every possible next leader holds the copies and writes that replace
-//! the trimmed records; reaching the cut is not enough. A follower may be rebuilt from the cut, and
-//! if it were promoted without the copies it would have lost every key.
+//! The base is raised only once every possible next leader holds the copies and writes that replace the trimmed
+//! records; holding the log up to the cut is not enough. A follower may be rebuilt from the cut, and if it were
+//! promoted without the copies it would have lost every key.
 //!
 //! Cost: a pass begins when the log exceeds both a minimum size and [`CompactionLimits::ratio`]
 //! times its live bytes. With a ratio of 4, one byte is copied for every three written: a write
@@ -84,8 +84,8 @@ impl LogUse {
         self.live_bytes
     }
 
-    /// How many keys have their live record below the cut. `None` if no compaction is running,
-    /// which includes an index that was rebuilt during one.
+    /// How many keys have their live record below the cut. `None` if no pass is running, or if the in-memory state was
+    /// reloaded from the log during the pass.
     pub fn live_below_cut(&self) -> Option<usize> {
         self.cut.as_ref().map(|cut| cut.below)
     }
@@ -115,7 +115,7 @@ impl LogUse {
         }
     }
 
-    /// A record was applied.
+    /// Adds the record at `offset` to the log's size.
     pub(super) fn appended(&mut self, offset: u64, bytes: usize) {
         let bytes = bytes as u64 + STORED_OVERHEAD_BYTES;
         self.log_bytes += bytes;
@@ -156,7 +156,7 @@ pub struct CompactionLimits {
     pub read_bytes: usize,
     /// The read rate limit, in bytes per second.
     pub bytes_per_s: u64,
-    /// How often a pass returns to records that it skipped because their keys had writes in flight.
+    /// How many times a pass returns to records that it skipped because their keys had writes in flight.
     pub rounds: u32,
     /// How many appends and trims may fail before the pass is abandoned.
     pub failures: u32,

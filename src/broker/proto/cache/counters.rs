@@ -1,11 +1,12 @@
 //! The counters of one cache shard: exact signed sums.
 //!
-//! An add is checked against the sum of everything staged before it, so an appended record can
-//! always be applied. An add that would overflow 64 bits is refused and nothing is written. Adds
-//! are not deduplicated: a request that is sent twice is applied twice.
+//! An add is *staged* until its record, a *delta*, is durable. It is checked against a sum that includes all earlier
+//! staged adds, so an appended record can always be applied. An add that would overflow 64 bits is refused and nothing
+//! is written. Adds are not deduplicated: a request that is sent twice is applied twice.
 //!
-//! A trimmed log may start with deltas of a counter whose checkpoint comes later. Their partial sum
-//! may wrap harmlessly, because the checkpoint replaces it.
+//! Compaction appends a *checkpoint*, a record of the whole sum, for each counter, and trims the log to an offset
+//! called the *cut*. The log may then start with deltas that precede their counter's checkpoint. Their partial sum may
+//! wrap harmlessly, because the checkpoint replaces it.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -64,8 +65,7 @@ pub struct CounterIndex {
     next_offset: u64,
     log_use: LogUse,
     sums: KeyMap<Counter>,
-    /// Counters whose sum overflowed during replay. One that no later checkpoint clears means that
-    /// the log is damaged.
+    /// Counters whose sum overflowed during replay. The log is damaged unless a later checkpoint replaces that sum.
     out_of_range: HashSet<Arc<str>>,
     staged: HashMap<Arc<str>, StagedSum>,
     staged_adds: usize,
@@ -251,7 +251,8 @@ impl CounterIndex {
     fn unstage(&mut self, key: &Arc<str>, undone: i64) {
         self.staged_adds -= 1;
         if let Some(staged) = self.staged.get_mut(key) {
-            // CACHE-3: the sum can wrap only while later adds are still waiting to be undone too.
+            // Adds are abandoned with all later adds (CACHE-3), so a sum that wraps here is right again once those are
+            // gone.
             staged.sum = staged.sum.wrapping_sub(undone);
             staged.adds -= 1;
             if staged.adds == 0 {

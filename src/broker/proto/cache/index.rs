@@ -1,7 +1,7 @@
 //! One interface to the in-memory state of any [`CacheLog`].
 //!
-//! The driver asks the index to serve a request, appends the record that this staged, and then reports it as
-//! applied (durable) or abandoned.
+//! The driver asks the index to serve a request, which for a write *stages* (encodes) a record. The driver appends the
+//! record, and then reports it as applied (durable) or abandoned.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::wire::client::messages::CacheCondition;
 
 /// The state of one log.
 #[derive(Debug)]
-// There is one for each log, and boxing would change a public variant.
+// The size hardly matters with one `LogIndex` for each log, and boxing a variant would change the public API.
 #[allow(clippy::large_enum_variant)]
 pub enum LogIndex {
     Values(CacheIndex),
@@ -44,7 +44,7 @@ pub enum Served {
     Write(Staged),
     /// The condition of a conditional write does not hold. Carries the key's current version, if it has a value.
     Unmet(Option<u64>),
-    /// Where a watch starts.
+    /// The starting point of a watch (a subscription to changes of keys).
     Watch(WatchOpened),
 }
 
@@ -241,7 +241,7 @@ impl LogIndex {
         either!(self, index => index.log_use())
     }
 
-    /// Starts a compaction pass and returns its cut: the offset of the next record to apply.
+    /// Starts a compaction pass and returns the offset to which it will trim: that of the next record to apply.
     pub fn begin_compaction(&mut self) -> u64 {
         either!(self, index => index.begin_compaction())
     }

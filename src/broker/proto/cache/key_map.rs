@@ -201,7 +201,7 @@ impl<V> KeyMap<V> {
     }
 }
 
-/// The key's part, below [`PARTS`]; evenly distributed wherever the keys differ.
+/// The index of the key's part, below [`PARTS`]. Keys spread evenly, whichever of their bytes differ.
 fn part_of(key: &[u8], secret: u64) -> usize {
     // 2^64 divided by the golden ratio, made odd: multiplying by it mixes every bit into the upper ones.
     const SPREAD: u64 = 0x9E37_79B9_7F4A_7C15;

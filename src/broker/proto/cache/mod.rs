@@ -10,12 +10,12 @@
 //! * CACHE-1: records are applied in offset order without a gap, and only once durable. A get never
 //!   returns a value that a power cut could take back.
 //! * CACHE-2: the state after applying records equals the state after replaying them.
-//! * CACHE-3: a write that is undone is undone with every write staged after it, so the sums that later
-//!   adds were checked against stay true.
-//! * CACHE-4: a time to live becomes one absolute time when the owner stages the put. An entry past it is
-//!   a miss for get and delete, whether or not its delete has been written.
+//! * CACHE-3: when a staged write is abandoned, so is every later one, because the overflow checks of later counter
+//!   adds included it.
+//! * CACHE-4: a time to live becomes one absolute time when the owner stages the put. An expired entry is a miss for
+//!   get and delete, whether or not its delete has been written.
 //! * CACHE-5: compaction changes no value: a copied record holds the key's value as of its new offset, and the log is
-//!   not trimmed while a key's current record lies below the new base ([`LogUse`] counts them).
+//!   not trimmed while a key's current record lies below the new base ([`LogUse`] counts such records).
 //!
 //! Memory: about 75 bytes for a short key, and 90 plus its length for a longer one, without the value (see
 //! `key_map`). Values stay in memory up to a bound that the driver enforces; beyond it the oldest are read
@@ -99,7 +99,8 @@ pub enum Operation {
     DeleteIf {
         version: u64,
     },
-    /// Finds where a watch of the key, or of all keys with it as their prefix, starts. Never forwarded.
+    /// Opens a watch: a subscription to changes of the key or, with `is_prefix`, of all keys that start with it. Never
+    /// forwarded.
     Watch {
         is_prefix: bool,
         start: WatchStart,
@@ -154,7 +155,7 @@ impl CacheRequest {
         })
     }
 
-    /// The request a peer forwarded with a condition, or to learn a version.
+    /// Parses a conditional write or versioned get that a peer forwarded.
     pub(crate) fn of_conditional(
         op: &CacheOp,
         condition: Option<CacheCondition>,
@@ -185,7 +186,7 @@ impl CacheRequest {
         }
     }
 
-    /// A watch from below the start of the log begins with the current values instead.
+    /// If this is a watch from an offset below `base`, makes it start with a snapshot of the current values instead.
     pub(crate) fn limit_to_log(&mut self, base: impl Fn() -> u64) {
         if let Operation::Watch { start, .. } = &mut self.operation {
             if matches!(*start, WatchStart::At(offset) if offset < base()) {

@@ -6,16 +6,16 @@
 //! version u8 = 1 | op u8 (0 put, 1 delete) | expires_at_ms u64 (0 never) | key length u32 | key | value
 //! ```
 //!
-//! The value is the rest of the record; a delete has none and its expiry is 0. Operation 2 is a put that
-//! compaction has copied: its value is followed by its version, the u64 offset of the original. A record of
-//! the counter log:
+//! The value is the rest of the record; a delete has none and its expiry is 0. Operation 2 is a put that compaction has
+//! copied: its value is followed by the key's version, which is the u64 offset of the original put. A record of the
+//! counter log:
 //!
 //! ```text
 //! version u8 = 1 | op u8 (0 delta, 1 checkpoint) | amount i64 | key length u32 | key
 //! ```
 //!
-//! A checkpoint holds the whole sum, and later deltas add to it. Keys are UTF-8. Anything else is refused: a
-//! record this version does not know is never guessed at.
+//! A checkpoint holds the whole sum, and later deltas add to it. Keys are UTF-8. A record with an unknown format
+//! version or operation fails to decode.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -59,7 +59,7 @@ pub enum CounterRecord<'a> {
     Checkpoint { key: &'a str, sum: i64 },
 }
 
-/// Why a stored record cannot be used. The log is refused: what comes after cannot be trusted.
+/// Why a stored record cannot be used. The log is then not served, since later state may depend on that record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RecordFault {
     #[error("it is shorter than its fields")]
@@ -159,8 +159,7 @@ pub(crate) fn copied_version(record: &[u8]) -> Option<u64> {
     Some(u64::from_le_bytes(*version))
 }
 
-/// The record that compaction appends for `put`. Without a version it is an ordinary put, which older
-/// brokers can read.
+/// The record that compaction appends for `put`. If `version` is `None` it is `OP_PUT`, which older brokers can read.
 pub(super) fn copy_of(put: &Bytes, version: Option<u64>) -> Bytes {
     if copied_version(put) == version {
         return put.clone();

@@ -11,7 +11,7 @@ use crate::wire::client::{ErrorCode, Refusal, RetryClass};
 pub enum CacheFailure {
     /// Ownership or generation changed while the request was in progress.
     Moved,
-    /// The index is being loaded from the log, and the queue of waiting requests is full.
+    /// The cache's keys are still being loaded from the log, and the queue of waiting requests is full.
     NotReady,
     /// A bounded queue on the request's path is full.
     Overloaded,
@@ -33,7 +33,7 @@ pub enum CacheFailure {
     QuorumTimeout,
     /// The write is durable on this broker, which lost leadership before it was committed.
     LeadershipLost,
-    /// The value cannot be read back. Nothing was changed, unless it was being deleted.
+    /// The value cannot be read from the log. A get has changed nothing; a delete may have taken effect.
     ReadFailed,
     /// A forwarded request has a condition that its operation does not support.
     BadCondition,

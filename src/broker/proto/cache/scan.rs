@@ -1,5 +1,5 @@
-//! Collects the initial snapshots of prefix watches in a large cache, a slice at a time so that the core is not
-//! stalled.
+//! Collects the snapshots that *prefix watches* (subscriptions to all keys with a prefix) start with. A large cache is
+//! scanned a slice at a time, so that the core is not stalled.
 //!
 //! One pass over the keys serves many prefixes, none of which begins with another. Writes go on meanwhile: an entry
 //! that is replaced before the pass has reached it is collected at that moment. So each snapshot is the state at the
@@ -16,7 +16,7 @@ use crate::limits::MAX_SNAPSHOT_KEYS;
 /// How many entries one step sorts.
 const SORTED_PER_STEP: usize = 512;
 
-/// A prefix, and where its watches start.
+/// A prefix, with the snapshot and starting offset for its watches.
 pub(crate) type Scanned = (Arc<str>, Result<WatchOpened, CacheFailure>);
 
 #[derive(Debug)]
@@ -67,7 +67,7 @@ pub(super) struct Scan {
     end: u64,
     /// When the pass began. Entries that had expired by then are left out.
     pub began_ms: u64,
-    /// The parts of the key map below this index have been scanned.
+    /// The cache's hash map is split into numbered parts. Those below this index have been scanned.
     pub next_part: usize,
 }
 

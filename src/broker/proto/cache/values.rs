@@ -1,4 +1,4 @@
-//! The keys and values of one cache shard.
+//! The keys and values of one cache shard. A write is *staged* (encoded) first, and *applied* once it is durable.
 //!
 //! Each key maps to the offset of its put and its expiry. Values in memory are kept in a second map, by
 //! that offset. The driver bounds their memory: [`CacheIndex::evict`] drops the oldest, and a get of an
@@ -22,7 +22,7 @@ use super::write::{Applied, Change, Lookup, StagedWrite};
 /// The prefix of the keys that [`CacheIndex::stage_nothing`] deletes.
 pub(crate) const NO_OP_KEY: &str = "\0no-op\0";
 
-/// Extra stale entries allowed before the eviction queue is swept, so that small queues are rarely swept.
+/// Extra entries allowed before `sweep_resident` purges the eviction queue, so that it rarely runs on a small one.
 const SWEEP_SLACK: usize = 64;
 /// The memory overhead of a resident value: its map slot, its eviction queue entry and the rest of its
 /// record.
@@ -100,8 +100,8 @@ pub struct CacheIndex {
     /// The keys by consumer group; only for a dead-letter log.
     letters: Option<Letters>,
     copies_keep_versions: bool,
-    /// The sum of the clock's jumps since the index was created. It is subtracted from a time before that is compared
-    /// with the expiry times in memory.
+    /// The sum of the clock's steps since the index was created. Expiry times in memory exclude these steps, so
+    /// `own_time` subtracts the sum from a clock reading.
     clock_set_ms: i64,
 }
 
@@ -154,7 +154,7 @@ impl CacheIndex {
         &self.log_use
     }
 
-    /// Starts a compaction pass and returns its cut: the offset of the next record to apply.
+    /// Starts a compaction pass and returns its *cut*, the offset to trim to: that of the next record to apply.
     pub fn begin_compaction(&mut self) -> u64 {
         self.log_use.begin(self.next_offset, self.entries.len());
         self.next_offset
@@ -237,7 +237,7 @@ impl CacheIndex {
         })
     }
 
-    /// Whether there are too many keys to look through in one turn.
+    /// Whether there are too many keys for `snapshot` to visit in one turn, so that `start_scan` must be used.
     pub(crate) fn must_scan(&self) -> bool {
         self.entries.is_divided()
     }
@@ -263,7 +263,7 @@ impl CacheIndex {
         scanned
     }
 
-    /// Whether any value may be larger than `bytes`. It saves most gets a second lookup of their key.
+    /// Whether any value may be larger than `bytes`. If not, a size check need not look up the key in `value_bytes`.
     pub(crate) fn may_exceed(&self, bytes: usize) -> bool {
         self.largest_value_bytes > bytes
     }
@@ -280,8 +280,7 @@ impl CacheIndex {
         self.resident_bytes
     }
 
-    /// The number of entries in the eviction and expiry queues, including stale ones: at most about three
-    /// for each current one.
+    /// The entries in the eviction and expiry queues, stale ones included: at most about three for each key.
     pub fn queue_places(&self) -> usize {
         self.resident.len() + self.expiries.len()
     }
@@ -291,7 +290,7 @@ impl CacheIndex {
         self.entries.contains_key(key)
     }
 
-    /// What a get finds: durable, and not expired.
+    /// Looks up the key's durable value. An expired entry is a miss.
     pub fn get(&self, key: &str, now_ms: u64) -> Lookup {
         match self.entries.get(key) {
             Some(entry) if !entry.is_expired(self.own_time(now_ms)) => {
@@ -463,7 +462,7 @@ impl CacheIndex {
         }
     }
 
-    /// Takes a value read from the log back into memory, if it is still the key's.
+    /// Puts a value read from the log back into memory, if `offset` still holds the key's current value.
     pub fn readmit(&mut self, key: &str, offset: u64, value: &[u8]) {
         let stands = self
             .entries
@@ -515,8 +514,8 @@ impl CacheIndex {
         }
     }
 
-    /// Points an entry at its copy at offset `to`. No write to the key can lie in between: an earlier
-    /// staged write prevents the copy, and a later one is applied after it.
+    /// Points an entry at its copy at offset `to`. The key cannot have changed since the copy was staged: `stage_copy`
+    /// skips keys with a write in flight, and later writes are applied after the copy.
     fn move_entry(&mut self, key: &Arc<str>, from: u64, (version, to): Held) {
         let entry = self.entries.get_mut(key);
         let entry = entry.filter(|entry| entry.offset == from);
@@ -539,8 +538,8 @@ impl CacheIndex {
         self.leave_offset(key, entry);
     }
 
-    /// Drops the expiry of an entry that is replaced, moved or removed, and hands the entry to a scan
-    /// that has not reached its key yet.
+    /// Drops the expiry of an entry that is replaced, moved or removed. A scan that has not reached the key gets the
+    /// old entry now, because its snapshot must show the state at the scan's start.
     fn leave_offset(&mut self, key: &str, entry: &Entry) {
         if entry.expires_at_ms != 0 {
             self.take_expiry(entry.expires_at_ms, entry.offset);

@@ -1,4 +1,4 @@
-//! The keys that a cache watch covers, its starting offset, and the event that it gets for each record.
+//! A cache *watch* is a subscription to changes of keys. This file has its filter, starting point and events.
 //!
 //! The offset of a change is the version that it gave its key. Records that compaction has copied
 //! are not changes.

@@ -1,9 +1,9 @@
 //! Makes a client forget that a stopping broker owned a cache.
 //!
 //! The published client libraries remember a cache's owners until one refuses a request; the answer to a forwarded
-//! request cannot name the new owner. Left alone, they would dial the stopped broker until their handshake times out.
-//! After a retryable refusal from an owner they repeat the request at their entry broker and ask it for the owners
-//! again.
+//! request cannot name the new owner. Without a refusal, clients would dial the stopped broker until their handshake
+//! times out. After a retryable refusal from an owner they repeat the request at their *entry broker* (the one that
+//! they first connected to) and ask it for the owners again.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +26,7 @@ impl CacheRoutes {
         self.is_entry = true;
     }
 
-    /// The client was told a cache's owners. `has_left`: this broker is stopping and is none of them.
+    /// Notes that the client was told a cache's owners. `has_left`: this broker is stopping and is not among them.
     pub(crate) fn on_owners(&mut self, cache: &ShardId, has_left: bool) {
         self.is_entry = true;
         match has_left {
@@ -35,7 +35,7 @@ impl CacheRoutes {
         };
     }
 
-    /// A stopping broker got a request that it would have to forward.
+    /// Decides whether this stopping broker forwards (`Ok`) or refuses a request for a shard that another broker leads.
     pub(crate) fn on_misrouted(&mut self, cache: &ShardId) -> Result<(), Refusal> {
         if !self.is_entry {
             return Err(client_code::draining());

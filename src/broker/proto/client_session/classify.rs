@@ -1,10 +1,10 @@
-//! Classifies decoded client frames for the state machine of their stream.
+//! Classifies decoded client frames for the state machine of their QUIC stream.
 //!
 //! Every request type of the client protocol is listed here.
 
 use crate::wire::client::{ClientOffer, FrameError, Oversize, Request, ToBroker};
 
-/// Where the answer of a publish goes.
+/// The form in which a publish is answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum PublishReply {
     /// The client wants no answer, not even to a failure.
@@ -18,7 +18,7 @@ pub enum PublishReply {
     },
 }
 
-/// How a request's answer and refusal behave on its stream.
+/// Whether a request shares its QUIC stream with others, and so whether a refusal ends that stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Requested {
     /// The request shares a long-lived stream with others, so a refusal leaves the stream open.
@@ -57,7 +57,7 @@ pub enum Incoming {
     Unreadable {
         why: String,
     },
-    /// The stream cannot be cut into frames any more.
+    /// Frame boundaries are lost, so nothing more can be read from the QUIC stream.
     Unframeable,
 }
 

@@ -64,7 +64,7 @@ impl ConnectionSession {
         matches!(self.state, State::Anonymous { .. })
     }
 
-    /// A stream's token was good.
+    /// Records that one of the connection's QUIC streams has presented a valid token.
     pub fn on_authenticated(&mut self) {
         match self.state {
             State::Anonymous { .. } => self.state = State::Authenticated,

@@ -1,7 +1,7 @@
 //! Whether a broker is cut off from its cluster, and which shards it can then still serve.
 //!
-//! Such a broker cannot learn that its shards have failed over, so its clients would wait for as long as the partition
-//! lasts. It keeps its leaderships, so its shards resume when the peers return, even without etcd.
+//! Such a broker cannot learn that its shards have failed over, so unless it refuses its clients they wait for the
+//! whole partition. It keeps its leaderships, so its shards resume when the peers return, even without etcd.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::proto::MonoTime;
 /// election in etcd.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// The brokers that an isolated one does not reach.
+/// The peers that this broker cannot reach while it is cut off from its cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Isolation {
     unreachable: BTreeSet<NodeId>,

@@ -17,8 +17,7 @@ const STEP_BYTES: usize = 96 << 10;
 pub(crate) struct LargeAnswer {
     frame: String,
     header: [u8; HEADER_BYTES],
-    /// The JSON with empty values, as far as it has yet to be copied into the frame. `field` is the text that precedes
-    /// each value.
+    /// The part of the JSON (encoded with empty values) not yet copied to `frame`. `field` precedes each value in it.
     rest: Bytes,
     field: &'static [u8],
     values: VecDeque<Bytes>,

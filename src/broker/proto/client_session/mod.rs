@@ -1,10 +1,9 @@
 //! The state machines of a client connection and its streams.
 //!
-//! [`ConnectionSession`] knows when a connection must close: nothing authenticated in time, or
-//! the broker is stopping and all answers are out. [`StreamSession`] knows what a stream owes:
-//! who the client is, which answers are outstanding, where a refusal goes, when to finish.
-//! [`classify()`] turns typed frames into what the stream machine has to know of them. Tokens are
-//! verified, shards looked up and bytes written elsewhere.
+//! [`ConnectionSession`] knows when a connection must close: nothing authenticated in time, or the broker is stopping
+//! and all answers are out. [`StreamSession`] tracks one QUIC stream: who the client is, which answers are outstanding,
+//! where a refusal goes, when to finish. [`classify()`] reduces a decoded frame to an `Incoming`, the input of
+//! `StreamSession`. Tokens are verified, shards looked up and bytes written elsewhere.
 
 mod cache_routes;
 mod classify;

@@ -1,7 +1,7 @@
 //! The messages that tell a subscriber that its subscription began, was refused or ended.
 //!
-//! Maps a subscription's events to messages that the client offered to read. An end without such a message
-//! becomes an `error`, never a clean end of the stream, which would look like the end of the data.
+//! A client gets only messages that it announced support for. If it lacks the one for an `EndReason`, it gets an
+//! `error`, never a clean end of the QUIC stream, which would look like the end of the data.
 
 use crate::proto::subscription::{EndReason, Ended, Opened, StartRefusal};
 use crate::wire::client::answers::{
@@ -109,7 +109,7 @@ pub fn event_stream_end(
     EventStreamEnd::Message(message)
 }
 
-/// [`event_stream_end`] for the watch of a cache.
+/// [`event_stream_end`] for a watch, which is a subscription to changes of a cache's keys.
 pub(crate) fn watch_end(
     subscription_id: u64,
     ended: &Ended,
@@ -120,7 +120,8 @@ pub(crate) fn watch_end(
     let resume_from = ended.resume_from.0;
     EventStreamEnd::Message(match ended.reason {
         EndReason::Lagged => CacheWatchLagged { resume_from }.into(),
-        // The published clients neither resume a watch whose connection closes, nor report its end.
+        // Report a shutdown as a shard move. If the connection just closed, the published client libraries would
+        // neither resume the watch nor report its end.
         EndReason::Draining => {
             let moved = Ended {
                 reason: EndReason::ShardMoved { owner: None },

@@ -1,8 +1,9 @@
-//! Tells a watcher that changes were compacted away while it followed its shard to a new leader.
+//! Tells a client that resumes a cache watch at a new leader that compaction has removed changes that it missed.
 //!
-//! The published cluster client resumes such a watch by itself and drops the answer's `resnapshot`, so its application
-//! would keep deleted keys. An automatic resume looks like a watch that the application requested. So the first request
-//! gets a lag error, which does reach the application, and the next gets the current values.
+//! The published cluster client resumes such a watch by itself and ignores the answer's `resnapshot` flag ("discard
+//! your state"), so its application would keep deleted keys. The broker cannot tell that resume from a request by the
+//! application. So the first request gets a lag error, which does reach the application, and the next gets the current
+//! values.
 
 use std::collections::VecDeque;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -10,8 +11,8 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use crate::ids::{Generation, ShardId};
 use crate::proto::cache::watch::WatchFilter;
 
-/// Identifies the published cluster client, which opens this many streams before its first request. Other clients must
-/// not get the lag error: one that reconnects for each attempt would get it for ever.
+/// The published cluster client is recognised by having opened this many QUIC streams before its first request. Other
+/// clients must not get the lag error: one that reconnects for each attempt would get it for ever.
 const CLUSTER_CLIENT_STREAMS: u64 = 40;
 const MAX_REMEMBERED: usize = 1024;
 

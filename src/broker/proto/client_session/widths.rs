@@ -1,8 +1,8 @@
 //! The shard count and routing rule (the *width*) that a client declares it used for its keyed
 //! publishes.
 //!
-//! Invariant: a keyed publish that comes under a declared width is taken only when the stream has that
-//! width and routes that way; a declaration holds until the next one of the same stream.
+//! Invariant: once a client has declared a stream's width, its keyed publishes are accepted only if that is the
+//! stream's actual width. A later declaration for the stream replaces the earlier one.
 
 use std::collections::HashMap;
 
@@ -18,7 +18,7 @@ pub struct Width {
     pub routing: Routing,
 }
 
-/// What one client stream has declared.
+/// The widths that a client has declared on one QUIC stream.
 #[derive(Debug, Default)]
 pub struct DeclaredWidths {
     /// Nested by namespace and stream name, so that a lookup need not allocate a combined key.
@@ -32,7 +32,7 @@ pub struct DeclaredWidths {
 pub struct TooManyWidths;
 
 impl DeclaredWidths {
-    /// Keyed publishes to this stream that follow were routed by `width`.
+    /// Records that the client routes its following keyed publishes to `stream` by `width`.
     pub fn declare(
         &mut self,
         namespace: &str,
@@ -53,7 +53,7 @@ impl DeclaredWidths {
         Ok(())
     }
 
-    /// Whether a keyed publish may be taken by a stream of this width.
+    /// Whether the client's declaration for `stream`, if any, matches the stream's actual `width`.
     pub fn agrees(&self, namespace: &str, stream: &str, width: Width) -> bool {
         let streams = self.by_namespace.get(namespace);
         let declared = streams.and_then(|streams| streams.get(stream));

@@ -1,4 +1,4 @@
-//! What operators ask of a group: redrive, discard, seek, describe, delete.
+//! An operator's requests to a consumer group: redrive, discard, seek, describe, delete.
 
 use super::machine::{DeliveryState, Group};
 use super::ranges::Ranges;

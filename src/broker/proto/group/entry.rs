@@ -1,9 +1,9 @@
 //! The records that a group stores in its shard's cursor log and dead-letter log, as keys and values
 //! in the cache log's format.
 //!
-//! * The cursor log has one key for each group: its name. The value is the position and the generation
-//!   it was written at, eight little-endian bytes each, then the cells that `progress` describes. A
-//!   delete removes the group.
+//! * The cursor log has one key for each group: its name. The value is the position and the generation it was written
+//!   at, eight little-endian bytes each, then 12-byte cells with failure counts and the ranges finished out of order
+//!   (see `progress.rs`). A delete removes the group.
 //! * The dead-letter log has one key for each entry: the offset in twenty decimal digits, a slash, the
 //!   group's name. The value is one byte (0 dead, 1 redriven) and the generation. A delete means that
 //!   the entry was discarded, or finished after a redrive.
@@ -11,12 +11,11 @@
 //! No entry expires. Any other content is a fault of the log, and requests to the shard's groups are then refused. A
 //! value without a generation is read as belonging to the newest generation.
 //!
-//! The generation matters after a failover of a stream with `leader` consistency. The new leader's log
-//! may end before records that the old one delivered, and other records then take those offsets.
-//! Positions and entries from the older generation do not apply to them; see [`KnownEnds`]. Entries
-//! below the position or in a finished range are always kept: those records are never delivered again,
-//! so dropping an entry would lose a dead letter. Their generation is not reliable either, since a
-//! follower stores the records that it catches up on under its leader's generation.
+//! The generation matters after a failover of a stream with `leader` consistency. The new leader's log may end before
+//! records that the old one delivered, and other records then take those offsets. Positions and entries from the older
+//! generation do not apply to them; see [`KnownEnds`]. Entries below the position or in a finished range are always
+//! kept: those records are never delivered again, so dropping an entry would lose a dead letter. Such an entry can look
+//! stale when it is not, since a follower that catches up stores old records under its leader's newer generation.
 
 use std::sync::Arc;
 
@@ -120,7 +119,7 @@ pub fn of_dead_key(key: &str) -> Result<(u64, &str), EntryFault> {
     Ok((offset, group))
 }
 
-/// The value of a cursor's record.
+/// Encodes a position and its generation as a value of the cursor log.
 pub fn position_value(position: u64, generation: Generation) -> Bytes {
     let mut value = BytesMut::with_capacity(POSITION_BYTES);
     value.put_u64_le(position);
@@ -139,9 +138,9 @@ pub fn of_position_value(value: &[u8]) -> Result<(u64, Generation), EntryFault> 
     Ok((u64::from_le_bytes(*position), generation))
 }
 
-/// Restores a group from its cursor value and from dead-letter keys and values, which may include
-/// other groups'. `ends` caps the position at the end of its generation. An entry beyond the end of
-/// its generation is stale unless the group has already passed it.
+/// Restores a group from its cursor value and from dead-letter keys and values, which may include other groups'. The
+/// position is capped at the offset where its generation ended. An entry at or past the end of its own generation is
+/// stale, unless it lies below the position or in a finished range.
 pub fn restore<'a>(
     group: &str,
     ends: &KnownEnds,

@@ -45,7 +45,8 @@ impl Delivery {
     }
 }
 
-/// The first record after a run of skipped offsets. The run's length is stored until this record is finished.
+/// The first record after a run of offsets that the group skipped (trimmed or copy records). Members are told the run's
+/// length, which is stored until this record is finished.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct AfterGap {
     pub offset: u64,
@@ -68,10 +69,10 @@ pub struct Group {
     pub(super) position: u64,
     /// The next offset that was never handed out.
     pub(super) next: u64,
-    /// How many offsets just below `next` were skipped without a member being told yet.
+    /// How many trimmed or copy records just below `next` were skipped, and not yet reported to a member.
     pub(super) skipped: u64,
     pub(super) after_gap: Option<AfterGap>,
-    /// Unsettled records at or past the position. What lies below `next` and is not here is finished.
+    /// Unsettled records at or past the position. Every other record below `next` is finished or in `redriven`.
     pub(super) open: BTreeMap<u64, Delivery>,
     /// Dead letters that were put back for redelivery (*redriven*). The position may pass them.
     pub(super) redriven: BTreeMap<u64, Delivery>,
@@ -105,7 +106,7 @@ impl Group {
         Self::resume(limits, now, restored, Progress::default(), base, tail)
     }
 
-    /// As [`Self::new`], with the progress that was stored with the position.
+    /// As [`Self::new`], with the out-of-order acks and failure counts that were stored with the position.
     pub(crate) fn resume(
         limits: GroupLimits,
         now: MonoTime,
@@ -252,8 +253,8 @@ impl Group {
         !self.polls.is_empty()
     }
 
-    /// Whether the group must be told at once of a trim to `base`. It has no stored position yet, so the next leader
-    /// could not tell how many records the group lost to the trim.
+    /// Whether the group must be told at once of a trim to `base`. That makes it store its first position, without
+    /// which the next leader could not tell how many records the group lost to the trim.
     pub(crate) fn awaits_trim(&self, base: u64) -> bool {
         self.has_members && self.cursor.committed.is_none() && base > self.position
     }
@@ -407,8 +408,8 @@ impl Group {
         self.advance();
     }
 
-    /// Attaches the increase of `skipped` over `before` to the lowest unsettled record, if any, whose next delivery
-    /// reports it. That record is the first after the gap, and is delivered before any new one.
+    /// Moves the skips counted since `self.skipped` was `before` to `after_gap`, so that the next delivery of the
+    /// lowest unsettled record reports them. That record follows the gap, and goes out before any new one.
     fn tell_first_open_of_skips(&mut self, before: u64) {
         let first = self.open.keys().next().filter(|_| self.skipped > before);
         let Some(&offset) = first else {

@@ -1,11 +1,11 @@
 //! One consumer group of one stream shard: which member has claimed which record, and the group's
 //! position.
 //!
-//! The members of a group share the records of a shard. A poll claims records and an ack finishes
-//! one. After a nack or an expired claim the record is *owed*: due for redelivery. A record that was
-//! delivered too often becomes a dead letter. The group's *position* is the lowest offset that is not
-//! finished. The position, the progress past it and the dead letters are stored in logs. Claims are
-//! kept only in memory, so losing them causes redeliveries but never loses a record.
+//! The members of a group share the records of a shard. A poll claims records and an ack finishes one. After a nack or
+//! an expired claim the record is *owed*: due for redelivery. A record that was delivered too often becomes a dead
+//! letter. The group's *position* is the lowest offset that is not finished. The position, the acks and failure counts
+//! beyond it, and the dead letters are stored in logs. Claims are kept only in memory, so losing them causes
+//! redeliveries but never loses a record.
 //!
 //! The state machine does no I/O. Its inputs are the time, the bounds of the shard's log, requests,
 //! and the results of reads and writes. Its outputs are answers, reads and writes.
@@ -15,12 +15,12 @@
 //!   falls except by a seek.
 //! * GRP-2: a dead letter's entry is durable before the position passes it, and before any client
 //!   learns of it.
-//! * GRP-3: an ack that moves the position, a redrive, a discard and the ack of a redriven record are
-//!   answered only when their record is durable.
+//! * GRP-3: an ack that moves the position, a redrive, a discard and the ack of a redriven record are answered only
+//!   when the resulting log write is durable.
 //! * GRP-4: every request is answered exactly once, or its poll was cancelled.
 //! * GRP-5: memory is bounded by the limits. Only unsettled records, dead letters and waiting polls
 //!   take any; finished records do not.
-//! * GRP-6: a range that is stored as finished holds only records that the position may pass.
+//! * GRP-6: a range that is stored as finished holds only records that are acked, dead-lettered or trimmed.
 
 mod admin;
 pub mod entry;
@@ -59,7 +59,7 @@ pub struct GroupLimits {
     pub poll_reads: u32,
     /// The most records that are claimed or owed; at the limit no new record is delivered.
     pub unsettled: usize,
-    /// The most dead letters; at the limit, records that should become one stay unsettled.
+    /// The most dead letters. At the limit, a record that has used up its attempts stays unsettled.
     pub dead_letters: usize,
     /// The most polls that wait at once.
     pub waiting_polls: usize,
@@ -94,7 +94,7 @@ impl Default for GroupLimits {
 pub struct Member {
     /// Principal and consumer name.
     pub name: Arc<str>,
-    /// Identifies the member's connection. Its claims with another `session` were made on an older connection.
+    /// Identifies the member's connection. Claims with this `name` but another `session` are from an older connection.
     pub session: u64,
 }
 
@@ -161,7 +161,7 @@ pub struct Delivered {
     pub payload: Bytes,
     /// How often the record has been delivered, including this time.
     pub attempts: u32,
-    /// How many records just below this one were trimmed before the group reached them.
+    /// How many offsets just below this record the group skipped, because they were trimmed or hold copy records.
     pub skipped_before: u64,
     /// The append time in microseconds since 1970, and the publisher, if the driver supplied them.
     pub time_us: Option<u64>,
@@ -192,7 +192,7 @@ pub enum GroupReply {
     Deleted { existed: bool },
 }
 
-/// Why a request was not done. Nothing was written, except as [`GroupRefusal::Log`] says.
+/// Why a request was refused. Nothing was written, except that a [`GroupRefusal::Log`] may have an unknown outcome.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum GroupRefusal {
     #[error("no such record yet")]
@@ -246,7 +246,7 @@ pub enum GroupAction {
 pub struct Restored {
     pub position: Option<u64>,
     pub entries: Vec<(u64, DeadEntry)>,
-    /// Dead-letter entries past the position that may refer to records lost in a failover. They are
-    /// ignored, and deleted before the position can pass them and make them valid.
+    /// The offsets of dead-letter entries past the position whose records a failover may have replaced. They are
+    /// ignored, and deleted at once, because a later restore trusts every entry below the position.
     pub stale: Vec<u64>,
 }

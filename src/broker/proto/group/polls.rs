@@ -1,4 +1,4 @@
-//! Polls: who gets which record, one poll at a time, in the order the polls came.
+//! Serves a consumer group's polls, one at a time and in arrival order: selects, reads and claims their records.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ pub(super) struct WaitingPoll {
     pub until: MonoTime,
     visibility: Duration,
     member: Option<Member>,
-    /// Bytes that its client has reserved for the answer.
+    /// The bytes of memory reserved for the poll's answer.
     room: usize,
 }
 
@@ -44,8 +44,8 @@ pub(super) struct ActivePoll {
 }
 
 impl Group {
-    /// [`Self::on_request`] for a request whose answer may have `room` bytes. One that needs more is refused with
-    /// [`CacheFailure::NeedsRoom`], and has claimed nothing.
+    /// [`Self::on_request`] with the answer limited to `room` bytes. A request whose answer needs more is refused with
+    /// [`CacheFailure::NeedsRoom`], and claims no records.
     pub(crate) fn on_request_within(
         &mut self,
         now: MonoTime,
@@ -65,8 +65,8 @@ impl Group {
             .for_each(|it| it.room = room);
     }
 
-    /// `NeedsRoom` with the estimated size of a full answer, if the poll's first read exceeds the bytes reserved for
-    /// its answer. A poll that reserved more than `USUAL_ANSWER_BYTES` takes the records that fit, if the first does.
+    /// Returns `NeedsRoom`, with an estimate of the full answer's size, if the poll's first read exceeds its `room`. If
+    /// `room` is above `USUAL_ANSWER_BYTES`, only the first record must fit, and the answer is cut short.
     fn room_needed(&self, active: &ActivePoll, records: &[Bytes]) -> Option<CacheFailure> {
         let (most, room) = (active.poll.max_records, active.poll.room);
         let bytes = |it: &Bytes| it.len() + RECORD_ROOM_BYTES;
@@ -149,7 +149,7 @@ impl Group {
         }
     }
 
-    /// Starts the next poll there is work for, and answers those whose time is up.
+    /// Starts the oldest waiting poll if a record is available, and otherwise answers the polls that have timed out.
     pub(super) fn run_polls(&mut self, now: MonoTime) {
         self.schedule_saving(now);
         if self.active.is_some() || self.deleting.is_some() {
@@ -353,7 +353,7 @@ impl Group {
             if self.next_work().is_none() {
                 return self.polls.push_front(poll);
             }
-            // The log's bounds promise a record that the read did not return.
+            // `tail` says that a record is available, but the read did not return it.
             self.answer(poll.ticket, Err(GroupRefusal::ReadFailed));
         } else {
             for record in &mut records {
@@ -367,7 +367,7 @@ impl Group {
                     (record.skipped_before, gap.is_told) = (gap.skipped, true);
                 }
             }
-            // A redelivered dead letter may have a higher offset than new records.
+            // Redriven records are taken first but may have higher offsets than new records, so restore offset order.
             records.sort_by_key(|record| record.offset);
             self.answer(poll.ticket, Ok(GroupReply::Records(records)));
         }

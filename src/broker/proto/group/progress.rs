@@ -5,8 +5,9 @@
 //! shortly after it changes. No request waits for it: losing it in a crash only causes redeliveries.
 //!
 //! Progress is encoded as 12-byte cells. A failure count takes one cell: an offset and a number. All other progress is
-//! one byte string, four bytes in each cell whose offset is [`NO_OFFSET`]. Releases that know only counts drop such
-//! cells when they read a group, so they neither act on them nor write outdated ones back.
+//! one byte string, split into four-byte pieces that go in cells with the offset [`NO_OFFSET`]. Older releases, which
+//! know only failure counts, drop such cells when they read a group, so they neither act on them nor write outdated
+//! ones back.
 
 #[cfg(test)]
 mod tests;
@@ -37,8 +38,8 @@ pub(crate) type Failures = BTreeMap<u64, u32>;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Progress {
     pub failures: Failures,
-    /// Finished records at or past the position. Each gap holds an unsettled record, so the limit on those bounds the
-    /// number of ranges.
+    /// Finished records at or past the position. An unsettled record lies between any two ranges, so
+    /// `GroupLimits::unsettled` bounds their number.
     pub finished: Ranges,
     /// Records just below the position that were trimmed before the group came to them.
     pub skipped: u64,
@@ -134,7 +135,8 @@ impl Group {
 
     /// Writes unsaved progress at once, because this broker is about to stop serving the group.
     pub(crate) fn save(&mut self) {
-        // Do not repeat a failed write: a full disk can cause a hand-over, which failing writes must not delay.
+        // Do not repeat a failed write: the shard may be moving because this disk is full, and retries would delay the
+        // move.
         if !self.cursor.has_failed {
             self.write_progress();
         }
@@ -154,7 +156,8 @@ impl Group {
 
     pub(super) fn progress(&self) -> Progress {
         let mut finished = self.ahead.clone();
-        // Stops at the last finished record, so acks in order cost nothing however many records are claimed.
+        // The finished ranges are the gaps between `open` offsets. The loop stops once the remaining offsets are
+        // contiguous up to `next`, so with in-order acks it ends at once, however many records are claimed.
         let (mut from, mut left) = (self.position, self.open.len() as u64);
         for &open in self.open.keys() {
             if from + left == self.next {

@@ -14,7 +14,7 @@ use crate::proto::correlation::{AnswerShape, Family};
 use crate::proto::outcome::PeerCode;
 use crate::proto::MonoTime;
 
-/// The correlation id of our Hello; the in-flight table never hands it out.
+/// The correlation id of our Hello. No other request is given this id.
 pub const HELLO_CORRELATION: CorrelationId = CorrelationId(0);
 
 named_enum! {
@@ -70,10 +70,10 @@ pub enum HandshakeFailure {
 }
 
 impl HandshakeFailure {
-    /// How soon dialling again can help.
+    /// Whether a redial may succeed soon, or only after an operator has acted.
     pub fn severity(&self) -> Severity {
         match self {
-            // Nothing changes at that address until somebody changes the catalog or the broker there.
+            // Redialling cannot succeed until an operator changes the catalog or the broker at that address.
             Self::WrongNode { .. }
             | Self::Refused {
                 code: PeerCode::Unauthorized,

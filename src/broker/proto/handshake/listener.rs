@@ -7,7 +7,7 @@
 //! Invariants:
 //! * Nothing is delivered before the greeting, and never after a close.
 //! * The identity of a greeted peer does not change for the life of the connection.
-//! * An answer is never answered.
+//! * A frame that is itself an answer gets no reply.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,8 +26,7 @@ pub enum PeerIdentity {
 }
 
 impl PeerIdentity {
-    /// Whether the peer may call itself `claimed`. Certificate wildcards do not count: a
-    /// certificate speaks for the names it spells out.
+    /// Whether the peer may use the node id `claimed`. Its certificate must list that name; wildcards do not match.
     fn covers(&self, claimed: &str) -> bool {
         match self {
             Self::Unauthenticated => true,
@@ -96,9 +95,10 @@ pub enum ListenerAction {
     },
     /// Hand the request to its handler.
     Deliver,
-    /// The stream came before the greeting: leave the frame unread until [`ListenerHandshake::is_greeted`].
+    /// The frame is on a later stream and Hello has not arrived: leave it unread until
+    /// [`ListenerHandshake::is_greeted`].
     Hold,
-    /// Drop the frame; it is counted.
+    /// Drop the frame, a stray answer. It is counted in `dropped_answers`.
     Drop,
     /// Close without an answer.
     Close { reason: CloseReason },
@@ -148,7 +148,7 @@ impl ListenerHandshake {
         }
     }
 
-    /// Answers that arrived where only requests may.
+    /// How many answer frames were dropped, because the dialling peer may send only requests.
     pub fn dropped_answers(&self) -> u64 {
         self.dropped_answers
     }

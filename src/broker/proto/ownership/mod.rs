@@ -7,8 +7,8 @@
 //! Invariants:
 //! * OWN-1: a forward is served only by the owner, at the same generation, when the shard is ready and
 //!   the credential allows it.
-//! * OWN-2: the credential is checked last. Any peer that completed the handshake may learn who owns a
-//!   shard, and no verification is spent on a misrouted request.
+//! * OWN-2: a forward's credential (the client's token) is checked last. So any peer that completed the handshake may
+//!   learn who owns a shard, and no verification is spent on a misrouted request.
 //! * OWN-3: a broker never forwards a request that a peer forwarded to it.
 
 use crate::ids::{Generation, NodeId};
@@ -78,7 +78,7 @@ pub enum CredentialVerdict {
 pub enum ForwardAdmission {
     /// Apply it.
     Serve,
-    /// Name the owner; the requester decides whether to go there.
+    /// Answer with the shard's leader. The forwarding broker decides whether to retry there.
     NotLeader(Target),
     /// Refuse with a typed error.
     Refuse {
@@ -201,8 +201,8 @@ pub enum LocalRoute {
     Refuse(RouteRefusal),
 }
 
-/// Decides about a client's own request. The permission comes first here, so that a client
-/// without it learns nothing about what exists.
+/// Routes a request that came directly from a client. Permission is checked first, so that an unauthorised client
+/// cannot learn which streams and caches exist.
 pub fn route_local(view: Option<ShardView<'_>>, load: Load, is_allowed: bool) -> LocalRoute {
     if !is_allowed {
         return LocalRoute::Refuse(RouteRefusal::Forbidden);
@@ -235,12 +235,12 @@ pub struct ReplicaSetView<'a> {
     pub replicas: &'a [NodeId],
 }
 
-/// Checks a replication message's generation, then membership. It runs after decoding and before the
-/// checksum, and changes nothing.
+/// Checks a replication message's generation, then that its sender leads the shard and this broker follows it. It runs
+/// after decoding and before the checksum, and changes nothing.
 ///
-/// `accepted` is the newest generation that this broker has persisted for the log. The generation is
-/// checked first so that a new member with a stale catalog answers with a retryable error, and so that
-/// even a broker that left the replica set fences an outdated leader.
+/// `accepted` is the newest generation that this broker has persisted for the log. The generation is checked first so
+/// that a new replica with a stale catalog answers with a retryable error, and so that even a broker that left the
+/// replica set fences an outdated leader.
 pub fn check_replication(
     me: &NodeId,
     sender: &str,

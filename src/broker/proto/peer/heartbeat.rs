@@ -11,8 +11,8 @@ pub(crate) struct Heartbeat {
 }
 
 impl Heartbeat {
-    /// Counts one ping. `answers` is the connection's total of acknowledgements; `None` without a connection. Returns
-    /// whether `is_silent` has changed.
+    /// Counts one ping. `answers` is the connection's running total of QUIC acknowledgements, `None` without a
+    /// connection; the ping is missed unless it has changed. Returns whether `is_silent` has changed.
     pub(crate) fn on_ping(&mut self, answers: Option<u64>) -> bool {
         let was_silent = self.is_silent();
         let has_answered = answers.is_some() && answers != self.answers;

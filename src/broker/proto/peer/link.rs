@@ -1,4 +1,4 @@
-//! The state machine of one link.
+//! The state machine of one link. A *layout dispute* arises when the peer cannot decode a request.
 //!
 //! ```text
 //! Idle --request--> Connecting --connected--> Greeting --HelloOk--> Up --idle--> Idle
@@ -11,10 +11,9 @@
 //!
 //! Invariants:
 //! * LINK-1: every request handed in comes out as exactly one `Done`.
-//! * LINK-2: `NotSent` only for a request no `Transmit` was given for, or that the driver said it
-//!   never wrote.
+//! * LINK-2: a request ends as `NotSent` only if it got no `Transmit`, or the driver called `on_unwritten` for it.
 //! * LINK-3: nothing is transmitted unless the link is up.
-//! * LINK-4: when a connection ends, everything sent on it is done at once.
+//! * LINK-4: when a connection ends, every request in flight on it gets its `Done` at once.
 
 use std::collections::VecDeque;
 
@@ -199,7 +198,7 @@ impl<T: Copy, R> PeerLink<T, R> {
         self.end_backoff();
     }
 
-    /// Dials if it may, and keeps a link that is up from being closed as unused.
+    /// Keeps the link connected: restarts its idle timer if it is up, and otherwise dials as `connect` does.
     pub(crate) fn keep_up(&mut self, now: MonoTime) {
         if let State::Up { used, .. } = &mut self.state {
             *used = now;
@@ -320,7 +319,7 @@ impl<T: Copy, R> PeerLink<T, R> {
         }
     }
 
-    /// The connection is gone. Call [`Self::on_unwritten`] first for what was never written.
+    /// The connection is gone. Call [`Self::on_unwritten`] first for each request of which no byte was written.
     pub fn on_closed(&mut self, epoch: ConnectionEpoch, now: MonoTime, cause: CloseCause) {
         if epoch != self.epoch {
             return;

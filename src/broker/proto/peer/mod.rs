@@ -65,12 +65,12 @@ impl Default for LinkLimits {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
 pub struct ConnectionEpoch(pub u32);
 
-/// A request for the peer. `T` is the caller's name for it.
+/// A request for the peer. `T` is the type of the caller's id for it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Request<T> {
     pub token: T,
     pub family: Family,
-    /// The preferred message format. A link whose peer has refused it uses the legacy one.
+    /// The preferred message format. Once the peer has refused it as unsupported, the link uses `ForwardKind::Legacy`.
     pub kind: ForwardKind,
     /// Size of the encoded frame.
     pub bytes: u32,
@@ -118,14 +118,14 @@ pub enum LinkAction<T, R> {
     Dial { epoch: ConnectionEpoch },
     /// Send Hello on stream 0.
     SendHello { correlation: CorrelationId },
-    /// Write the request on that stream under that id.
+    /// Write the request `token` to `stream`, with the id `correlation`.
     Transmit {
         token: T,
         stream: StreamSlot,
         correlation: CorrelationId,
         kind: ForwardKind,
     },
-    /// The one result of that request's attempt.
+    /// The result of the request `token`. Each request gets exactly one.
     Done {
         token: T,
         sent_as: ForwardKind,
@@ -197,7 +197,7 @@ pub struct LinkCounters {
     pub lost: u64,
     /// Requests refused because of the in-flight bounds.
     pub shed: u64,
-    /// Requests refused inside the backoff window.
+    /// Requests refused while the link was waiting to redial.
     pub refused_in_backoff: u64,
     pub timeouts: u64,
 }

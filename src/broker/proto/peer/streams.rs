@@ -1,21 +1,20 @@
 //! Which of a connection's streams a request travels on.
 //!
-//! A stream is ordered, so whatever is written behind a large batch waits for it. Half of the
-//! streams take only small requests; within its half a request goes where the fewest unanswered
-//! bytes are. It does not know what a request is, and keeps no order between streams: requests
-//! that depend on each other are pinned to one stream by the caller.
+//! A stream is ordered, so whatever is written behind a large batch waits for it. Half of the streams take small
+//! requests and half large ones; within its half a request takes the stream with the fewest unanswered bytes. Nothing
+//! orders different streams, so requests that depend on each other are pinned to one stream by the caller.
 
 use std::ops::Range;
 
 use crate::proto::shares::Tenant;
 
-/// Streams a connection can have at most.
+/// The most streams of a connection, not counting those kept for replication.
 pub const MAX_STREAMS: usize = 8;
 
 /// Streams of a connection that are kept for replication.
 const REPLICATION_STREAMS: usize = 8;
 
-/// Streams of a connection, with those kept for replication.
+/// The most streams of a connection, including those kept for replication.
 pub const ALL_STREAMS: usize = MAX_STREAMS + REPLICATION_STREAMS;
 /// The first of the streams kept for replication. Forwarded requests never use them, so the two kinds of traffic do not
 /// block each other.

@@ -153,7 +153,7 @@ impl<T: Copy, R> PeerLink<T, R> {
         }
     }
 
-    /// The peer does not follow the protocol: nothing more it says on this connection counts.
+    /// Closes the connection after a protocol violation by the peer. Requests in flight end with an unknown outcome.
     pub(super) fn break_off(&mut self, now: MonoTime) {
         self.close(LinkClose::ProtocolViolation);
         let unknown = UnknownCause::ProtocolViolation;

@@ -16,14 +16,14 @@ use crate::proto::MonoTime;
 const REPORT_LIFETIME: Duration = Duration::from_secs(4);
 /// How many rounds of reports, one a second, carry a change on one core to all cores of the cluster.
 const ROUNDS_TO_SPREAD: u32 = 2;
-/// Until other cores know of a tenant's first connection to a core, that core gets an equal share of the tenant's rate,
-/// but at least the rate divided by this.
+/// Until the other cores have learnt that a tenant uses a core, that core gets the tenant's rate divided by the number
+/// of cores in the cluster. This caps that divisor.
 const MOST_PARTS: u64 = 16;
 /// A tenant may exceed its rate by this many seconds' worth of bytes, as happens when its load spreads to more cores.
 const TOLERANCE_S: u64 = 2;
 /// Bytes beyond the tolerance are deducted from the tenant's rate over about this many seconds.
 const REPAYMENT_S: u64 = 4;
-/// The most tenants that get a metric label of their own.
+/// The most tenants that are listed separately in metrics, each under its own Prometheus label.
 const MAX_LABELS: usize = 256;
 
 /// What a tenant's clients have done since the broker started.
@@ -76,7 +76,7 @@ struct Account {
     /// For each direction, the bytes that the cluster has let pass beyond the rate limit, because cores learn of each
     /// other's usage late.
     excess: [u64; 2],
-    /// Rounds in which reports may still show the use under earlier quotas.
+    /// Rounds left for which `excess` is not counted, because reports may still show usage from before a quota change.
     unsettled_rounds: u32,
     is_labelled: bool,
 }
@@ -92,7 +92,7 @@ pub(crate) struct Ledger {
 }
 
 impl Ledger {
-    /// The count of the tenant's connections to this broker, which its cores keep themselves.
+    /// The shared counter of the tenant's connections to this broker, which the cores update directly.
     pub(crate) fn connections(&mut self, tenant: &TenantId) -> Arc<AtomicU64> {
         Arc::clone(&self.account(tenant).connections)
     }
@@ -118,7 +118,8 @@ impl Ledger {
         let bytes_per_s = Direction::BOTH.map(|direction| {
             let total = account.rate(direction)?;
             Some(match rounds > ROUNDS_TO_SPREAD {
-                // Use the previous round's demand, by which the other cores compute their shares too.
+                // Use this core's demand of the previous round, since the other cores computed their shares from that
+                // figure.
                 true => account.share_of_core(total, direction, before),
                 false => total / cluster_cores.clamp(1, MOST_PARTS),
             })
@@ -220,7 +221,7 @@ impl Account {
         Some(quota.saturating_sub(owed / REPAYMENT_S))
     }
 
-    /// The share of a core that uses `own` and is not among `self.cores`.
+    /// The part of the cluster-wide rate `total` for the core with usage `own`, which must not be in `self.cores`.
     fn share_of_core(&self, total: u64, direction: Direction, own: Use) -> u64 {
         let at = direction as usize;
         let claim = |used: &Use| (used.connections > 0).then_some(used.demand[at]);

@@ -1,4 +1,4 @@
-//! A token bucket that may be overdrawn, and the queue of those that wait for it.
+//! A token bucket that may be overdrawn, with a queue of the requests or subscriptions that wait for credit.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use crate::proto::MonoTime;
 
 /// The bucket's capacity is the rate times this duration.
 const BURST: Duration = Duration::from_millis(250);
-/// One waiter is released for each such amount of credit, since what it will use is not known yet.
+/// One waiter is released per this many bytes of credit. It is an estimate: a waiter's real size is not known yet.
 const RELEASE_BYTES: f64 = 65_536.0;
 const SHORTEST_WAIT: Duration = Duration::from_millis(1);
 /// Waiters are checked at least this often, because the rate may have been raised.
@@ -96,8 +96,8 @@ impl<W> Limiter<W> {
         self.waiting
     }
 
-    /// The traffic since the last call. Overdrawn bytes count only as the bucket refills, so that one large frame does
-    /// not skew the cores' shares of the quota.
+    /// The traffic rate since the last call. Overdrawn bytes count only as the bucket refills: the quota is divided
+    /// among the cores by these rates, and one large frame would skew that division.
     pub(crate) fn take_demand(&mut self, now: MonoTime) -> Demand {
         self.refill(now);
         let overdraft = (-self.credit).max(0.0);

@@ -1,4 +1,4 @@
-//! What a broker tells its peers of the tenants that have quotas. `docs/protocol.md` gives the layout.
+//! Encodes the usage figures that a broker sends its peers for each tenant with quotas. See `docs/protocol.md`.
 
 use bytes::{Buf, BufMut};
 

@@ -4,8 +4,8 @@ use super::Demand;
 
 /// The part of `total` bytes a second that one broker or core may use.
 ///
-/// While nobody is throttled, each gets what it uses and an equal part of the rest. Otherwise the division is
-/// max-min fair: those that use little keep it, and the others get equal parts.
+/// While no party is throttled, each gets its current rate and an equal part of the rest. Otherwise the division is
+/// max-min fair: parties below an equal share keep their rate, and the remainder is split equally among the rest.
 pub(super) fn share(total: u64, own: Demand, others: impl Iterator<Item = Demand>) -> u64 {
     let (mut throttled, mut rates) = (0, Vec::new());
     for other in others {

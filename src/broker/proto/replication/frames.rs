@@ -163,8 +163,8 @@ impl RequestFrame {
 }
 
 impl ReplicateBody {
-    /// The request's family, which decides how the link treats its answer. `Committed`, `Status` and `Trim` count as
-    /// records, so that `Malformed` leaves the link open: some peers give that answer to every kind they do not know.
+    /// The request's family, which decides how the link treats its answer. `Malformed` closes the link except for
+    /// `ReplicateRecords`, so `Committed`, `Status` and `Trim` use that family: older peers answer them `Malformed`.
     pub(crate) fn family(&self) -> Family {
         match self {
             Self::Bootstrap { .. } | Self::Rebuild { .. } => Family::ReplicateControl,

@@ -14,23 +14,23 @@ pub const MAX_HISTORY_ENTRIES: usize = 1024;
 /// Records from `start` up to the next entry's start were appended under `generation`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct HistoryEntry {
-    /// The generation they were appended under.
+    /// The generation under which this entry's records were appended.
     pub generation: Generation,
-    /// The first offset appended under it.
+    /// The offset of the generation's first record.
     pub start: u64,
     /// Who led at that generation.
     pub leader: NodeId,
 }
 
-/// What a follower needs to know about the newest generation that left records.
+/// The newest generation with records in a log, which tells a follower where to start comparing with a new leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Newest {
     /// The newest generation with records.
     pub generation: Generation,
     /// Where its records start.
     pub start: u64,
-    /// Where the run of consecutive entries with the same leader starts; never above `start`. Logs are
-    /// not compared at the generation boundaries inside a run.
+    /// The start of the last run of consecutive entries with the same leader; never above `start`. A comparison with a
+    /// new leader must go back to here, because none was made between the generations of a run.
     pub run_start: u64,
 }
 

@@ -12,8 +12,8 @@ use super::history::History;
 
 pub use crate::wire::internal::{ReplicaLog, ReplicaStatus};
 
-/// The `expected_offset` of a `FencedEpoch` refusal which means that another process leads under the sender's node id,
-/// not that there is a newer generation.
+/// As the `expected_offset` of a `FencedEpoch` refusal, this value says that the sender was fenced by another process
+/// with its node id, rather than by a newer generation.
 pub(crate) const DUPLICATE_LEADER: u64 = u64::MAX;
 
 /// One log of one shard: the key of every map of replicated logs. The shard carries its kind, because a
@@ -190,8 +190,8 @@ pub enum ReplicateBody {
     },
     /// Report the log's offsets and newest generation.
     Status {
-        /// The sender is open for writes: refuse its older connections, and enter its generation
-        /// into the history if the whole log is known to equal the sender's.
+        /// Tells the follower to refuse the sender's older connections, and to add the sender's generation to its
+        /// generation history if its whole log is known to equal the sender's.
         confirm: bool,
     },
     /// Trim the log to where the leader's starts.

@@ -1,13 +1,14 @@
 //! Carries a stream's state past retention: decides how far a shard may be trimmed, and what must first
 //! be copied to the tail of its log.
 //!
-//! The *hold* stops retention at the first record with a current value or a remembered producer. When retention is due
-//! beyond it, a *round* appends *copy records*, which repeat that state, and raises the hold once they are replicated.
+//! The *hold* is the offset at which retention must stop: the first record with a key's current value or an idempotent
+//! producer's state. When records beyond the hold are *due* for trimming, a *round* appends *copy records*, which
+//! repeat that state, and raises the hold once they are replicated.
 //!
 //! Costs:
-//! * A log without commits and producers has no hold. Only the records that an earlier leader or process
-//!   wrote are read, once, as they become due.
-//! * Copy records are copied again only if that lets an event be trimmed, so an idle log stops growing.
+//! * A log without commits and producers has no hold. To establish that, records from an earlier leader or process are
+//!   read once, as they become due.
+//! * Copy records are copied again only if that lets a client's record be trimmed, so an idle log stops growing.
 //! * Copying is rate-limited: a round copies only after clients have written as many bytes as the
 //!   previous round did, or enough time has passed.
 
@@ -97,8 +98,7 @@ pub(crate) struct Carry {
     debt: u64,
     ticked_at: MonoTime,
     may_begin: bool,
-    /// The due offset and the tail at the last round that was not rate-limited, and the time of that
-    /// round.
+    /// `(due, tail)` and the time of the last round that began without debt, for skipping rounds on an idle log.
     rested: Option<((u64, u64), MonoTime)>,
     obstacle: Option<Obstacle>,
 }

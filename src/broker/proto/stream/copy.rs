@@ -15,7 +15,7 @@ use super::commit::CommitRecord;
 use super::producers::Snapshot;
 use crate::wire::internal::{Mark, RecordRole};
 
-/// The byte that ends the puts, in place of another change's operation code.
+/// The byte that marks the end of the puts. It stands where the next operation code (0 or 1) would.
 const TRAILER: u8 = 2;
 
 pub(crate) const COPY_MARK: Mark<'static> = Mark {
@@ -82,8 +82,8 @@ pub(crate) fn is_valid_commit(mark: Mark<'_>, record: &[u8]) -> bool {
     }
 }
 
-/// Reduces the copy record `record` to the values committed before `kept.start`, for a log that is cut down to the
-/// offsets `kept`. `None` if it has no such value.
+/// Re-encodes the copy record `record` with only the values whose commits lie below `kept.start`, which a log
+/// restricted to the offsets `kept` would otherwise lose. `None` if there are no such values.
 pub(crate) fn copy_of_trimmed_state(record: &[u8], kept: std::ops::Range<u64>) -> Option<Vec<u8>> {
     let copy = CopyRecord::<&str>::decode(record)?;
     let values = CommitRecord::read(record).filter_map(|(_, value)| value);

@@ -38,7 +38,7 @@ pub(crate) struct IndexLimits {
     /// `recent`, whichever reaches further.
     pub recent_bytes: u64,
     pub recent: Duration,
-    /// How long after its last batch a producer's state is still copied past retention.
+    /// How long after its last batch a producer's state is still preserved in copy records.
     pub producer_life: Duration,
     /// The most bytes of keys and values in one copy record, unless it has only one key.
     pub copy_bytes: usize,
@@ -112,7 +112,7 @@ pub(crate) struct StreamIndex {
     /// Only plain records have been seen: no commit, producer batch or copy record.
     is_plain: bool,
     last_commit: Option<u64>,
-    /// Keys of older commits were left out for lack of memory.
+    /// The index is incomplete: it ran out of memory for keys while reading the log.
     lacks_keys: bool,
     /// The offsets that the forward replay has yet to read, once it has begun.
     replay: Option<Range<u64>>,
@@ -160,7 +160,7 @@ impl Plan {
 }
 
 impl StreamIndex {
-    /// An empty index of a log that has only plain records from `end` on.
+    /// An empty index of a log that has no commit, producer batch or copy record from `end` on.
     pub(crate) fn new(end: u64, limits: IndexLimits) -> Self {
         Self {
             limits,
@@ -171,7 +171,7 @@ impl StreamIndex {
         }
     }
 
-    /// The offset from which the log holds only plain records.
+    /// The offset from which the log holds no commit, producer batch or copy record.
     pub(crate) fn end(&self) -> u64 {
         self.end
     }
@@ -213,8 +213,8 @@ impl StreamIndex {
         self.is_plain
     }
 
-    /// Whether a writer that expects the next offset `expected` has missed no event; `None` until more
-    /// of the log has been read.
+    /// Whether a conditional write that expects offset `expected` may proceed: only copy records, if any, lie between
+    /// it and `tail`. `None` until more of the log has been read.
     pub(crate) fn is_next(&self, expected: u64, base: u64, tail: u64) -> Option<bool> {
         let is_last_unread = self.scan.below >= tail && !self.knows_all(base);
         (expected >= tail || !is_last_unread)
@@ -372,7 +372,7 @@ impl StreamIndex {
     }
 }
 
-/// The operations that [`super::Carry`] uses.
+/// The operations with which [`super::Carry`] preserves values and producers in copy records before a trim.
 impl StreamIndex {
     /// Ends the scan, because the caller knows that the unread records are plain.
     pub(super) fn skip_unread(&mut self) {
@@ -434,13 +434,13 @@ impl StreamIndex {
         self.keys.first_record(from)
     }
 
-    /// The lowest offset that an unexpired producer still needs.
+    /// The offset of the oldest record that is needed to recover the state of an unexpired producer.
     pub(super) fn first_producer(&self, now_us: u64) -> Option<u64> {
         let since_us = before(now_us, self.limits.producer_life);
         self.producers.needs(since_us).map(|(_, at)| at).min()
     }
 
-    /// The unexpired producers that need a record below `end`, sorted to make the result deterministic.
+    /// The unexpired producers whose state is recovered from a record below `end`, sorted for determinism.
     pub(super) fn producers_below(&self, end: u64, now_us: u64) -> Vec<u64> {
         let since_us = before(now_us, self.limits.producer_life);
         let needs = self.producers.needs(since_us).filter(|(_, at)| *at < end);
@@ -492,7 +492,7 @@ impl StreamIndex {
             if label.mark.role != RecordRole::Commit {
                 continue;
             }
-            // A commit may change a key more than once.
+            // A commit may change a key more than once; the map keeps only the last change.
             for (key, value) in CommitRecord::read(record).collect::<BTreeMap<_, _>>() {
                 let place = self.keys.get(key).flatten().filter(|it| it.at == at);
                 let Some((place, value)) = place.zip(value) else {

@@ -1,5 +1,5 @@
-//! The label stored with a stream's record: its metadata ([`Mark`]) in wire encoding, followed on a
-//! follower by the leader's timestamp.
+//! The label stored with a stream's record: its metadata ([`Mark`]) in wire encoding, to which a follower appends the
+//! leader's timestamp.
 //!
 //! A leader stores no timestamp in the label, because its storage already records the append time.
 
@@ -114,7 +114,7 @@ impl Labels {
 
 /// Encodes the metadata and timestamps of stored records for replication.
 pub(crate) fn marks_of(batch: &ReadBatch) -> Marks {
-    // One allocation holds the timestamps and then the metadata, if that is of the usual size.
+    // One buffer holds the timestamps and then the metadata, for which it reserves 32 bytes per record.
     let times_bytes = 8 * batch.records.len();
     let mut bytes = Vec::with_capacity(5 * times_bytes);
     bytes.resize(times_bytes, 0);

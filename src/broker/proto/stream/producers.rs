@@ -1,8 +1,9 @@
 //! The latest batches of each idempotent producer of one shard, and whether its next batch is new, a duplicate
 //! or an error.
 //!
-//! A crash or a change of leader can leave only the first records of a batch in the log. When the batch is
-//! resent, the rest is stored as a separate batch under the same sequence number.
+//! A crash or a change of leader can leave only the first records of a batch in the log. When the batch is resent, the
+//! rest is stored as a separate batch under the same sequence number. A new leader recovers producers by a *backward
+//! scan* of its log.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -44,8 +45,8 @@ impl Verdict {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Unread {
     Nothing,
-    /// Only old records. They are not searched for a producer's first batch, or every new producer would wait
-    /// for the whole scan.
+    /// Only records older than the search window for duplicates of a producer's first batch. Without that window, every
+    /// new producer would wait for the whole scan.
     Old,
     Recent,
 }
@@ -68,7 +69,8 @@ pub(super) struct Producer {
     batches: VecDeque<Batch>,
     /// One past the offset of the producer's last record.
     end: u64,
-    /// The number of checksummed bytes of the oldest known batch; `None` once no older batch can be found.
+    /// How many bytes the oldest known batch's CRC covers, for combining it with an earlier part of that batch. `None`
+    /// once the scan can add no older batch.
     oldest_bytes: Option<u64>,
     /// When the producer's newest batch was appended.
     time_us: u64,
@@ -131,7 +133,8 @@ impl Snapshot {
 #[derive(Debug, Default)]
 pub(super) struct Producers {
     by_id: HashMap<u64, Producer>,
-    /// Some producers were evicted. The scan must not add any more, or it would restore their outdated state.
+    /// Some producers were evicted. The scan then adds no producers, or it could restore an evicted one from its older
+    /// batches alone.
     has_forgotten: bool,
 }
 
@@ -244,7 +247,8 @@ impl Producers {
         let batch = batches[at as usize];
         let (len, stored) = (batch.len as usize, batch.stored as usize);
         if payloads.len() != len || checksum_of_first(payloads, stored) != batch.crc {
-            // The stored batch found so far may be only the second part of a split one.
+            // The mismatch may mean that the scan has found only the later part of a batch that was stored in two
+            // parts.
             return match may_learn && at == 0 && payloads.len() > len {
                 true => None,
                 false => refuse(RefusedReason::SequenceReused),
@@ -309,7 +313,7 @@ impl Producers {
         })
     }
 
-    /// Each producer that has written since `since_us`, with the first record that it needs.
+    /// The id and `Producer::first_needed` offset of each producer that has written since `since_us`.
     pub(super) fn needs(&self, since_us: u64) -> impl Iterator<Item = (u64, u64)> + '_ {
         let all = self.by_id.iter();
         all.filter_map(move |(id, it)| Some((*id, it.first_needed(since_us)?)))

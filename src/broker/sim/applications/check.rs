@@ -1,5 +1,5 @@
-//! Checks a history of operations against the stream's log, which gives the order of the writes, and against the
-//! events that the watcher received.
+//! Checks the simulated clients' operations against the stream's log, which gives the order of the writes, and against
+//! the events seen by the *watcher*, a client that watches a cache key used as a lock.
 
 use std::collections::BTreeMap;
 
@@ -16,8 +16,7 @@ pub(super) fn stream(
     has_copies: bool,
 ) -> Result<u64, String> {
     let mut offsets = vec![Vec::new(); history.len()];
-    // The operation stored at each offset; `None` where the leader appended older key-value state again to save it from
-    // retention.
+    // The index in `history` of the operation stored at each offset; `None` for a copy record.
     let mut ids = Vec::new();
     for record in log {
         let (offset, next) = (record.offset, ids.len() as u64);
@@ -79,7 +78,7 @@ pub(super) fn stream(
         (has_copies || end <= ids.len() as u64)
             && last.is_none_or(|id| history[*id].began < of.ended)
     };
-    // Whether a write that expects one offset may land at `at`: only re-appended key-value state lies between the two.
+    // Whether a conditional write with offset `expected` may land at `at`: only copy records lie between the two.
     let meets = |expected: &Option<u64>, at: u64| {
         expected.is_none_or(|it| {
             let mut between = ids.iter().take(at as usize).skip(it as usize);
@@ -115,7 +114,8 @@ pub(super) fn stream(
                     && tail >= known_end(operation)
                     && is_sent(tail, operation)
             }
-            // Once every commit and every copy of one is trimmed, the answer has no `as_of` offset.
+            // Once all commits and copy records are trimmed, a read has no `as_of` (last commit's offset), so try each
+            // offset.
             (Ask::State { key }, Outcome::Read(None, None)) if has_copies => (known_end(operation)
                 ..=ids.len() as u64)
                 .any(|end| value_at(*key, end).is_none() && is_sent(end, operation)),

@@ -1,6 +1,6 @@
-//! Client programs that need stronger guarantees than a plain publish: idempotent producers, lock holders, writers of
-//! commits, and a watcher. They do no I/O, so the simulator and the tests with real brokers run the same programs, on
-//! one `quorum` stream and one `quorum` cache of one shard each.
+//! Client programs that need stronger guarantees than a plain publish: idempotent producers, holders of a lock (a cache
+//! key), writers of commits, and a watcher of the cache. They do no I/O, so the simulator and the tests with real
+//! brokers run the same programs, on one `quorum` stream and one `quorum` cache of one shard each.
 //!
 //! Every write carries a unique number, by which [`Applications::check`] finds it in the log.
 
@@ -57,9 +57,10 @@ enum Outcome {
     Unknown,
     Refused,
     Stored(Option<u64>),
-    /// The condition failed. Holds the shard's next offset, or the key's version.
+    /// The condition of a conditional write failed. Holds the shard's log end offset, or the key's version.
     Unmet(Option<u64>),
-    /// The operation that wrote the value and the value's version, if found; then the offset of the last commit.
+    /// The number of the operation that wrote the value and the value's version, if the key was found; then, for a read
+    /// of a stream's state, the offset of the last commit.
     Read(Option<(usize, u64)>, Option<u64>),
 }
 
@@ -67,7 +68,7 @@ enum Outcome {
 struct Operation {
     ask: Ask,
     outcome: Outcome,
-    /// Logical time, which advances with every request and answer.
+    /// When the request was sent, in logical time, which advances with every request and answer.
     began: u64,
     ended: u64,
 }
@@ -76,7 +77,7 @@ struct Operation {
 struct Program {
     /// Operations without an answer. A producer keeps them until they are acknowledged.
     open: VecDeque<usize>,
-    /// For a producer, its next sequence. For other programs, the last offset or version that they saw.
+    /// The offset or version for the program's next conditional write. For the watcher, the offset to resume from.
     known: Option<u64>,
     steps: u64,
 }
@@ -98,8 +99,7 @@ pub struct Applications {
     /// Bytes added to each cached value, so that the cache's log grows enough to be compacted.
     padding: usize,
     is_ending: bool,
-    /// Retention is on, so the leader appends key-value state again before trimming it. Readers do not see those
-    /// offsets.
+    /// Whether retention is on, so that the log has copy records, whose offsets readers do not see.
     pub(super) has_copies: bool,
     faults: Vec<String>,
 }

@@ -26,8 +26,8 @@ pub(super) fn versions(history: &[Operation]) -> Result<BTreeMap<u64, usize>, St
     Ok(by_version)
 }
 
-/// The register's value after operation `id`, or `None` if its recorded outcome is impossible from the value
-/// `held`. A value is the number of the put that holds the lock.
+/// Applies operation `id` to the lock's state `held`, which is the number of the put that holds the lock, if any.
+/// Returns the new state, or `None` if the operation's recorded outcome is impossible in state `held`.
 fn after(
     held: Option<usize>,
     id: usize,

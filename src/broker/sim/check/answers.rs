@@ -1,6 +1,5 @@
-//! Checks of the answers that clients get: a write is committed where a majority is required,
-//! publishes keep the order of their client stream, and a read matches the log at some time while
-//! the request was in flight.
+//! Checks of the answers that clients get: an acknowledged write to a `quorum` shard is committed, publishes on one
+//! QUIC stream keep their order, and a read matches the log at some time while the request was in flight.
 
 use super::readings::{fold, KeyState};
 use super::{CacheEffect, Ended, Judge, Watched};
@@ -34,8 +33,8 @@ impl Judge {
         self.on_lookup((node, at, None), 0, key, effect, journal);
     }
 
-    /// Like `on_cache`, for a leader whose index may reflect the log only up to the offset
-    /// `applied`.
+    /// Checks that a cache read equals a replay of the log up to some offset between `applied`, which the leader's
+    /// index has reached, and the durable tail.
     pub(crate) fn on_lookup(
         &mut self,
         (node, at, applied): (usize, LogKey, Option<u64>),
@@ -137,9 +136,8 @@ impl Judge {
         }
     }
 
-    /// I39: acknowledged publishes of one client stream have offsets in the order of sending. On a
-    /// `leader` shard a failover can reuse offsets, so only publishes of one generation are
-    /// compared.
+    /// I39: acknowledged publishes of one QUIC stream have offsets in the order of sending. On a `leader` shard a
+    /// failover can reuse offsets, so only publishes of one generation are compared.
     fn check_order(&mut self, id: u64, needs_majority: bool) {
         let this = &self.requests[&id];
         let offset = |it: &Watched| match it.ended {

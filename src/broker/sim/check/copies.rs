@@ -55,10 +55,12 @@ impl Judge {
                     // valid.
                     let moves_ahead = image.base() == image.tail() && image.tail() < *base;
                     let kept = moves_ahead.then_some(image.tail());
-                    // Answers to earlier generations stay: they were true when sent, and may still arrive.
+                    // Keep the follower's answers to earlier generations: they were true when sent, and may still
+                    // arrive.
                     self.forget_answers_from(node, key, generation, kept);
                 }
-                // A former leader may hold nothing but records that were never committed.
+                // Note the end offset that the replica must reach again (`refilled`). Count only committed records: a
+                // former leader may hold nothing but uncommitted ones, which it will never get back.
                 let end = image.tail().min(self.committed_tail(key));
                 if self.legacy_nodes[node] || image.base() >= end {
                     let known = self.refilled.entry((node, key)).or_default();
@@ -159,8 +161,7 @@ impl Judge {
         self.forget_answers_from(node, key, 0, None);
     }
 
-    /// Forgets a replica's answers to generations from `first` on, unless they confirm no more than the offset
-    /// `kept`.
+    /// Forgets the offsets that a replica has confirmed to generations from `first` on, except offsets up to `kept`.
     fn forget_answers_from(&mut self, node: usize, key: LogKey, first: u64, kept: Option<u64>) {
         self.replication.verified.remove(&(node, key));
         for ((of, generation), answered) in &mut self.replication.answered {

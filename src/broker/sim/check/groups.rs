@@ -1,5 +1,5 @@
-//! Checks of consumer groups. No record is lost. The position passes only finished records, durable
-//! dead letters, and trimmed records that it counts as skipped. A record stored as finished is not
+//! Checks of consumer groups. No record is lost: a group's position passes only *finished* (acked or discarded)
+//! records, durable dead letters, and trimmed records that it counts as skipped. A record stored as finished is not
 //! delivered again, deliveries are bounded, and each request gets one answer.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,14 +20,14 @@ use crate::sim::env::CoreAt;
 /// The checker's state for one group.
 #[derive(Debug, Default)]
 struct GroupWatch {
-    /// Records that were delivered to a member.
+    /// Offset and bytes of each record that was delivered to a consumer.
     given: BTreeSet<(u64, Bytes)>,
-    /// Records that a member has acked or discarded. The key includes the bytes, because a failover
-    /// may put another record at an offset.
+    /// Records that a consumer has acked or discarded. The key includes the bytes, because a failover may put another
+    /// record at an offset.
     finished: BTreeSet<(u64, Bytes)>,
-    /// The record that each dead letter refers to, with the entry's offset and generation. A
-    /// replica's generation history cannot tell this: a replica that caught up files all its
-    /// records under the generation of the leader that sent them, however old they are.
+    /// The offset and generation in each dead letter, and the bytes of the record that they refer to. The record cannot
+    /// be looked up in a replica's generation history, because a replica that catches up stores even old records under
+    /// the generation of the leader that sends them.
     buried: BTreeSet<(u64, Generation, Bytes)>,
     redriven: BTreeMap<u64, u32>,
     /// Number of deliveries, by core, by how often that core had loaded the group, and by offset.
@@ -45,10 +45,10 @@ struct GroupWatch {
 pub struct GroupsWatch {
     groups: BTreeMap<GroupAt, GroupWatch>,
     asked: BTreeMap<u64, CoreAt>,
-    /// Acks and discards in flight: they also finish a record that is delivered before they arrive.
+    /// Acks and discards in flight, by request. A record delivered at their offset meanwhile also counts as finished.
     finishing: BTreeMap<u64, (GroupAt, u64)>,
-    /// Shards whose leader opened with a companion log that was still being rebuilt. I46 does not
-    /// hold for them.
+    /// Shards whose leader opened while its dead-letter log was being rebuilt. Their groups may have passed records
+    /// whose dead letters are missing, so I46 is not checked when they are loaded.
     partial: BTreeSet<usize>,
 }
 
@@ -66,7 +66,7 @@ impl GroupWatch {
 type Letters = BTreeSet<(u64, Generation)>;
 
 impl Judge {
-    /// Records a request that a member sends to its group.
+    /// Records a consumer's request to its group. `ticket` identifies the request.
     pub fn on_group_ask(&mut self, owner: CoreAt, at: GroupAt, ticket: u64, op: &GroupOp) {
         self.groups.asked.insert(ticket, owner);
         let group = self.groups.groups.entry(at).or_default();
@@ -82,7 +82,7 @@ impl Judge {
         }
     }
 
-    /// Records which record a dead letter refers to, just before the group writes the entry.
+    /// Remembers the bytes of the stream's record at `offset`, just before the group writes a dead letter for it.
     pub fn on_group_entry(
         &mut self,
         at: GroupAt,
@@ -283,7 +283,8 @@ impl Judge {
         }
         self.count("group_ranges", progress.finished.iter().len() as u64);
         self.count("group_skips", has_skipped.into());
-        // Compaction may append an old position again, whose records a failover has since replaced.
+        // `about` caps the position: compaction may append an old position again, whose records a failover has
+        // replaced.
         for passed in progress
             .finished
             .iter()
@@ -463,8 +464,8 @@ fn position_in(image: &LogImage, end: u64, group: usize) -> Option<Written> {
     positions.find(|it| it.0 == group).map(|it| it.1)
 }
 
-/// Every dead letter of a group that the log still has a put for. Deletes are ignored: a discard,
-/// or an ack after a redrive, marks the record as finished anyway.
+/// Every dead letter of a group that the log still has a put for. Deletes can be ignored: they follow a discard or an
+/// ack, after which the group may pass the record anyway.
 fn letters_in(image: &LogImage, group: usize) -> Letters {
     let keys = image.records.iter().filter_map(|record| {
         let ValueRecord::Put { key, value, .. } = ValueRecord::decode(record).ok()? else {

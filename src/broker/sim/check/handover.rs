@@ -1,5 +1,5 @@
-//! I36: in a planned change of leader (a *move*), the successor holds everything that the old leader held when the
-//! replica set was reduced to those two.
+//! I36: checks a hand-over (here also *move*). The operator first reduces the replica set to the leader and its
+//! successor. When the successor is named leader, it must hold everything that the old leader held at that step.
 
 use std::collections::BTreeMap;
 
@@ -30,8 +30,7 @@ impl Judge {
         self.handovers.insert(shard, handover);
     }
 
-    /// Checks, when the operator names the successor, that it holds all noted records of the main and companion
-    /// logs.
+    /// Checks, when the operator makes the successor leader, that it holds every record that `on_narrowed` noted.
     pub fn on_switch(&mut self, shard: usize, (generation, to): (u64, usize), journal: &Journal) {
         let Some(handover) = self.handovers.get_mut(&shard) else {
             let seen = format!("shard {shard} goes to n{to}, and its leader was never seen open");

@@ -100,7 +100,7 @@ struct Watched {
 pub struct Judge {
     pub violations: Vec<Violation>,
     requests: BTreeMap<u64, Watched>,
-    /// Requests of the append being submitted.
+    /// Ids of the requests in the latest `on_append`, so that `on_append_refused` can undo it.
     appending: BTreeSet<u64>,
     appending_to: Option<(LogKey, u64, usize)>,
     /// Total time for which each broker was paused.
@@ -110,8 +110,8 @@ pub struct Judge {
     pub acked_quorum: u64,
     /// Which brokers model an old release that does not check credentials.
     pub legacy_nodes: Vec<bool>,
-    /// Whether the run has idempotent producers. A resend has the same bytes as the uncommitted records that it
-    /// replaces, so equal bytes do not prove that a truncated record was committed.
+    /// Whether the run has idempotent producers. A committed resend has the same bytes as the uncommitted records that
+    /// it replaces, so the check that no committed record is truncated, which compares bytes, is then skipped.
     pub has_resends: bool,
     pub refused: u64,
     pub indeterminate: u64,
@@ -123,8 +123,8 @@ pub struct Judge {
     pub subscribers: SubscribersWatch,
     handovers: Handovers,
     pub(super) promises: promises::Promises,
-    /// Former end offsets of replicas that were rebuilt without comparing their records with the leader's, because
-    /// retention had emptied them or they run an old release.
+    /// For replicas that were rebuilt without comparing their records with the leader's (they held no committed record,
+    /// or run an old release): the end offset that they must reach again to count as refilled.
     pub(super) refilled: BTreeMap<(usize, LogKey), u64>,
     lookups: Vec<answers::Lookup>,
 }
@@ -296,7 +296,7 @@ impl Judge {
         }
     }
 
-    /// The requests whose first record is among these.
+    /// The ids of the requests whose first record is among `records`.
     fn requests_begun(&self, key: LogKey, records: &[Bytes]) -> BTreeSet<u64> {
         let firsts = records.iter().filter(|it| !continues_publish(key, it));
         firsts.filter_map(|it| self.request_of(key, it)).collect()

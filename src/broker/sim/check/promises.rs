@@ -13,8 +13,7 @@ use crate::sim::disk::{Journal, LogKey, SimLog};
 #[derive(Debug, Default)]
 pub(crate) struct Promises {
     pub is_on: bool,
-    /// Rises with each new acknowledgement and each removal from a disk, after which the replicas are checked
-    /// again.
+    /// Counts new guarantees and disk changes other than appends. The I49 check runs again when this count changes.
     pub changes: u64,
     /// Shard, offset and request id of each acknowledged counter add.
     additions: Vec<(usize, u64, u64)>,
@@ -74,7 +73,7 @@ impl Judge {
 
     /// If a confirmed ack advanced the group's position, that position must survive a failover from now on.
     pub(crate) fn on_ack_confirmed(&mut self, node: usize, at: GroupAt, offset: u64) {
-        // Past a trimmed record the position moves without an ack.
+        // If the record was trimmed, the position may have passed it without this ack, which then guarantees nothing.
         if self
             .trimmed
             .bases

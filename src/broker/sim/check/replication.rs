@@ -73,7 +73,7 @@ pub struct ReplicationWatch {
     pub(super) leaders: BTreeMap<(LogKey, u64), LeaderLog>,
     pub committed: BTreeMap<LogKey, Committed>,
     pub(super) opened: BTreeMap<(usize, u64), usize>,
-    /// The commit offset by broker, log and generation. A restarted process has none.
+    /// The commit offset by broker, log and generation. A broker's entries are removed when its process dies.
     pub(super) marks: BTreeMap<(usize, LogKey, u64), u64>,
     /// Highest offset that each follower has confirmed as durable, by log and generation.
     pub(super) answered: BTreeMap<(LogKey, u64), BTreeMap<usize, u64>>,
@@ -125,7 +125,8 @@ impl Judge {
         }
     }
 
-    /// The checker's models of the log that a leader appends to.
+    /// The record lists that an append at this log and generation extends: the `LeaderLog` and, for a compacted log,
+    /// the model that keeps its trimmed records.
     pub(super) fn leader_records(
         &mut self,
         key: LogKey,
@@ -137,7 +138,8 @@ impl Judge {
         whole.into_iter().chain(log.map(|it| &mut it.records))
     }
 
-    /// A broker opens a shard for writes.
+    /// Checks a broker that opens a shard: it is the generation's only leader, has synced the generation, and holds
+    /// every committed record.
     pub fn on_opened(&mut self, node: usize, keys: &[LogKey], generation: u64, journal: &Journal) {
         self.replication.counts.openings += 1;
         let shard = keys[0].shard;
@@ -162,8 +164,8 @@ impl Judge {
                 self.on_opened_groups(node, *key, journal);
             }
         }
-        // With etcd, a paused leader may learn that its report was stored only after it has been replaced. I2, I50
-        // and I56 check that it then commits and serves nothing.
+        // With etcd, a paused leader may open after a later leader has, and so lack committed records. That is allowed:
+        // I2, I50 and I56 check that it then commits and serves nothing.
         let later = (shard, generation + 1)..=(shard, u64::MAX);
         if self.promises.is_on && self.replication.opened.range(later).next().is_some() {
             return;
@@ -317,7 +319,7 @@ impl Judge {
         };
         let committed = self.replication.committed.entry(key).or_default();
         if image.base > committed.tail() {
-            // A `Leader` shard may trim records that are not committed yet.
+            // A `Leader` shard may trim records that are not committed yet, so restart the model at the log's base.
             *committed = Committed {
                 base: image.base,
                 records: Vec::new(),

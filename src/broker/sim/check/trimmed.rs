@@ -11,7 +11,7 @@ use crate::sim::disk::{Journal, LogImage, LogKey};
 #[derive(Debug, Default)]
 pub(super) struct Trimmed {
     records: BTreeMap<(usize, LogKey), BTreeMap<u64, Bytes>>,
-    /// The trimmed records and the log start offset before the last bootstrap or rebuild, which may have failed.
+    /// The log start offset and trimmed records from before the last bootstrap or rebuild, kept in case it fails.
     before_placing: BTreeMap<(usize, LogKey), (u64, BTreeMap<u64, Bytes>)>,
     /// The highest offset to which each broker has trimmed each log.
     pub(super) bases: BTreeMap<(usize, LogKey), u64>,
@@ -38,7 +38,7 @@ impl Judge {
         }
     }
 
-    /// A bootstrap or rebuild restarts the replica's log, so the records that it trimmed earlier no longer count.
+    /// Forgets a replica's trimmed records when a bootstrap or rebuild restarts its log. `base` is the old base.
     pub(super) fn forget_trimmed(&mut self, node: usize, key: LogKey, base: u64) {
         if let Some(records) = self.trimmed.records.remove(&(node, key)) {
             let before = &mut self.trimmed.before_placing;
@@ -47,9 +47,9 @@ impl Judge {
         self.trimmed.bases.remove(&(node, key));
     }
 
-    /// I44: checks a leader's change of a follower's companion log from offset `at` on. A compacted log is complete
-    /// only with the live values that compaction appended again. A leader that has not compacted as far may never have
-    /// had those records, so it must not overwrite them.
+    /// I44: checks a leader's truncation or append at offset `at` of a follower's companion log. A compacted log is
+    /// complete only with the live values that compaction appended again. A leader whose log starts below the
+    /// follower's may never have had those values, so it must not overwrite them.
     pub(super) fn check_compacted_values_stay(
         &mut self,
         node: usize,
@@ -77,9 +77,8 @@ impl Judge {
         }
     }
 
-    /// Counts the records below `upto` as committed although no leader has said so. A follower that trims them has
-    /// inferred that a majority holds them: the replica set is small, and it also holds a later record that its leader
-    /// wrote.
+    /// Counts the records below `upto` as committed because a follower is about to trim them. The follower has inferred
+    /// the commit itself: it and its leader are a majority, and it also holds a later record that this leader wrote.
     pub fn on_chosen(&mut self, key: LogKey, generation: u64, upto: u64) {
         let mut leaders = self.replication.leaders.range((key, 0)..=(key, generation));
         let Some((_, leader)) = leaders.next_back() else {

@@ -38,8 +38,8 @@ pub(super) struct Clients {
     idle: Vec<usize>,
     publishes: BTreeMap<u64, Arc<Request>>,
     pending: BTreeMap<usize, Pending>,
-    /// Frames for subscribers: the connection, the bytes that the frame occupies on the event
-    /// stream, and the frame.
+    /// Frames for subscribers: the connection, the frame's size if it came on the QUIC stream for events, and the
+    /// frame.
     pub for_subscribers: Vec<(u32, usize, ToClient)>,
 }
 
@@ -290,7 +290,8 @@ impl Core {
                 let is_served = result
                     .as_ref()
                     .is_ok_and(|it| !matches!(it, GroupReply::Records(all) if all.is_empty()));
-                // With several cores, the core that owns the shard may have a different catalog version than this one.
+                // Tell the checker which generation served the request (I56). That is known only with a single core:
+                // otherwise the shard's core may have a different catalog version than this core.
                 if let Some(seen) =
                     seen.filter(|it| is_served && self.cores == 1 && it.leader == self.at.node)
                 {
@@ -354,8 +355,7 @@ fn cache_outcome(answer: Answer) -> Ended {
     })
 }
 
-/// Decodes only the answers that affect a member's next request; any other success counts as
-/// `Settled`.
+/// Decodes only the answers that affect a consumer's next request; any other success counts as `Settled`.
 fn group_outcome(answer: Answer) -> Result<GroupReply, GroupRefusal> {
     Ok(match answer {
         Answer::GroupRecords(it) => {

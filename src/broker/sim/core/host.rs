@@ -56,7 +56,7 @@ pub(super) struct Io {
 struct Conn {
     /// Unread bytes of each bidirectional stream.
     streams: Vec<Vec<Bytes>>,
-    /// Bytes of the event stream that its subscriber has not read yet.
+    /// Bytes sent on `event_stream()` that the subscriber has not read yet.
     untaken: usize,
     answered_pings: u64,
 }
@@ -65,7 +65,7 @@ pub(super) fn conn_id(index: u32, generation: u32) -> ConnId {
     ConnId { index, generation }
 }
 
-/// A subscriber has a connection of its own, and so one event stream.
+/// The QUIC stream that carries a subscription's events. The id is fixed, as each subscriber has its own connection.
 pub(super) fn event_stream() -> StreamId {
     StreamId::new(Side::Server, Dir::Uni, 0)
 }
@@ -272,7 +272,7 @@ impl Network for SimHost {
         ReadEnd::Blocked
     }
 
-    /// The event loop writes one whole frame a call.
+    /// Treats `parts` as one frame: the event loop passes exactly one whole frame in each call.
     fn send_parts(
         &mut self,
         conn: ConnId,

@@ -19,7 +19,7 @@ use crate::wire::internal::{Payloads, ReplicaLog};
 /// Something that happens to a core.
 #[derive(Debug)]
 pub enum CoreInput {
-    /// A turn of its event loop is due.
+    /// A turn of the core's event loop is due.
     Wake,
     Arrival {
         conn: ConnId,
@@ -72,7 +72,7 @@ pub enum CoreInput {
         from: u64,
         most: u64,
     },
-    /// Ignored: no simulated leader waits for a report.
+    /// The catalog's answer to a leader's report. The simulated core ignores this input.
     ReportAnswered {
         shard: usize,
         generation: u64,
@@ -89,8 +89,7 @@ pub enum CoreInput {
     Member(MemberMsg),
 }
 
-/// A control message from the broker's catalog member to a core, with the version number if it is a
-/// catalog.
+/// A control message from the broker's etcd member to a core. If it carries a catalog, also that catalog's version.
 pub struct MemberMsg(
     pub(crate) Option<usize>,
     pub(crate) crate::driver::core::Control,
@@ -107,7 +106,7 @@ impl std::fmt::Debug for MemberMsg {
 
 /// A message in flight from one core to another.
 pub enum LaneMsg {
-    /// What the broker's event loop has sent.
+    /// A message that one core's event loop has sent to another's.
     Message(crate::driver::core::LaneMsg),
     #[deprecated(since = "0.2.0", note = "cores send `Message`")]
     Serve {

@@ -94,7 +94,8 @@ impl Core {
 
     /// Takes an input, and runs a turn unless the core is busy.
     pub fn on_input(&mut self, env: &mut Env, input: CoreInput) {
-        // Most races in the event loop involve a new catalog, so let those inputs share a turn with others more often.
+        // Most races in the event loop involve a new catalog, so catalog inputs more often share a turn with other
+        // inputs.
         let busy_per_mille = if matches!(input, CoreInput::View(_) | CoreInput::Member(_)) {
             500
         } else {
@@ -282,7 +283,8 @@ impl Core {
         let mut outputs = outputs.into_iter().peekable();
         for step in 0.. {
             while let Some((_, output)) = outputs.next_if(|(after, _)| *after <= step) {
-                // If the storage refused the follower's write, no change of its log follows, so stop expecting one.
+                // `follower_work` attributes the next storage change to a follower's write. Clear it: if the storage
+                // refused that write, no such change follows.
                 self.seen.follower_work = None;
                 output(self, env);
             }

@@ -29,7 +29,7 @@ use crate::sim::env::Env;
 #[derive(Default)]
 pub(super) struct Seen {
     pub led: BTreeMap<usize, Led>,
-    /// Each log's durable end offset before the completions that the event loop has not polled yet.
+    /// For each log with append completions that the event loop has not polled yet: the first offset of those appends.
     pub applied: BTreeMap<LogKey, u64>,
     requests: BTreeMap<(LogKey, u64), FollowerRequest>,
     /// The log that a follower is about to change, and at which generation.
@@ -65,7 +65,7 @@ impl SimHost {
     }
 }
 
-/// Copies what the checkers need of a decision.
+/// Copies the data that the checkers need from a decision of the event loop, and queues its check for after the turn.
 pub(super) fn record(host: &SimHost, decision: Decision<'_>) {
     let key_of = |shard: &ShardId, log| LogKey::new(host.index_of(shard), log);
     match decision {
@@ -76,7 +76,7 @@ pub(super) fn record(host: &SimHost, decision: Decision<'_>) {
                 followers: spec.followers.iter().map(node_index).collect(),
                 ..Led::default()
             };
-            // Not a check, so it runs even when streams or caches are recreated.
+            // Uses `after_turn`, not `check`: this bookkeeping is also needed in runs that recreate streams or caches.
             host.after_turn(move |core, env| {
                 core.seen.led.insert(shard, led);
                 let tail = core.journal.durable_tail(logs_of_shard(env, shard)[0]);
@@ -312,8 +312,8 @@ impl Core {
         }
     }
 
-    /// Checks a leader's request to a follower. One that must be refused is also given to a clone of the follower's
-    /// state machine, which must not change.
+    /// Checks a leader's request to a follower. A request that must be refused is also given to a clone of the
+    /// follower's state machine, to check that the state does not change.
     fn on_replica_request(
         &mut self,
         env: &mut Env,
@@ -410,7 +410,7 @@ impl Core {
                 .on_follower_change(&env.catalog, node, key, by, change, journal);
         }
         match *change {
-            // An empty append is only a barrier for the appends before it.
+            // An empty append stores nothing: it only reports when the earlier appends are durable.
             Change::Append { ref records, .. } if records.is_empty() => {}
             Change::Append {
                 generation,

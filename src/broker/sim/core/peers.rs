@@ -198,8 +198,9 @@ impl Core {
             env.judge.on_transmit(id, wire.to, generation.0);
         }
         if wire.is_legacy() {
-            // A broker of an old release refuses the message kinds that carry a credential, and serves the others
-            // without authorization.
+            // Emulate an old release, which does not know the message kinds that carry a credential and authorizes
+            // nothing: a forward with a credential gets an unknown kind, and a forward without one gets a valid
+            // credential.
             wire.send(
                 match std::mem::replace(credential, Credential::new(token(true)).ok()) {
                     Some(_) => of_unknown_kind(frame),
@@ -310,7 +311,7 @@ impl Core {
         key: LogKey,
         generation: u64,
     ) -> Option<ReplicateBody> {
-        // A follower whose disk was replaced may no longer have the record to compare it with.
+        // Skip this fault once a disk was replaced: the follower may have lost the record, and would accept the batch.
         let is_replaced =
             [Fault::DiskLost, Fault::DiskRestored].map(|it| wire.env.faults.contains_key(&it));
         let leader = self
@@ -329,9 +330,9 @@ impl Core {
     }
 }
 
-/// Sometimes returns an error code with which to refuse a valid batch. That halts the follower's log until the
-/// catalog is read again. It tests consumer groups with one log far behind the others, and compaction with a
-/// follower that stops halfway.
+/// Sometimes returns an error code with which to refuse a valid batch, so that the leader stops shipping that log to
+/// the follower for a while. This tests consumer groups with one log far behind the shard's other logs, and compaction
+/// with a follower that stops halfway.
 fn false_refusal(env: &mut Env, log: SimLog, first: &[u8]) -> Option<PeerCode> {
     let is_checkpoint = matches!(
         CounterRecord::decode(first),
@@ -346,7 +347,8 @@ fn false_refusal(env: &mut Env, log: SimLog, first: &[u8]) -> Option<PeerCode> {
     if env.injects(Fault::FalseConflict, 3) {
         return Some(PeerCode::LogConflict);
     }
-    // With etcd no operator reloads the catalog, so use a code that the leader retries by itself.
+    // `Unauthorized` halts a follower until the operator reloads the catalog file. With etcd there is no such reload,
+    // so use a code that the leader retries by itself.
     let code = if env.etcd.is_on {
         PeerCode::Unavailable
     } else {

@@ -1,4 +1,4 @@
-//! The configuration of a simulated broker: limits that a few dozen short records reach.
+//! The configuration of a simulated broker. Its limits are so low that a few dozen short records reach them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::proto::stream::IndexLimits;
 use crate::proto::subscription::SubscriptionLimits;
 use crate::sim::random::Choices;
 
-/// Limits under which every rule of a consumer group matters within seconds.
+/// Consumer group limits and timeouts, small enough that a run reaches each of them within seconds.
 pub const GROUP_LIMITS: GroupLimits = GroupLimits {
     claim: Duration::from_millis(400),
     longest_claim: Duration::from_secs(5),
@@ -44,8 +44,8 @@ const COMPACTION: CompactionLimits = CompactionLimits {
 
 pub(super) fn limits(choices: &mut Choices, is_hurried: bool, has_old_nodes: bool) -> Limits {
     Limits {
-        // Brokers that model an old release are never upgraded, and cannot store values with
-        // versions.
+        // Compaction stores values with their versions only if no broker models an old release, which cannot store
+        // them.
         copies_keep_versions: !has_old_nodes,
         stream_index: IndexLimits {
             first_range: 2,

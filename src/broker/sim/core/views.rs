@@ -47,7 +47,7 @@ impl Core {
         self.leader(shard)?.mark()
     }
 
-    /// The lag of the slowest follower, in records; `None` while one is halted.
+    /// The lag of the slowest follower, in records; `None` if a follower is halted or this core is not the leader.
     pub fn lag(&self, shard: usize) -> Option<u64> {
         let leader = self.leader(shard)?;
         leader.halted().next().is_none().then(|| leader.lag())
@@ -74,7 +74,7 @@ impl Core {
         (assignment.leader != self.at.node && bound > 0).then_some((assignment.generation, bound))
     }
 
-    /// What `/replication/halted` lists of a shard.
+    /// The shard's halted replicas, as the admin endpoint `/replication/halted` lists them.
     pub(crate) fn halts(&self, shard: usize) -> Vec<HaltedReplica> {
         self.leader(shard)
             .map_or(vec![], |it| it.halted().collect())

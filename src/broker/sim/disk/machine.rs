@@ -16,7 +16,7 @@ use super::{Began, Change, LogImage, LogKey, Operation, TRIM_TOKEN};
 use crate::ids::ShardId;
 use crate::sim::catalog::node_index;
 
-/// Payload of the record in which a bit is flipped.
+/// Payload of the record that `Disk::corrupt` appends and then damages.
 const ROTTING: &[u8] = b"this record rots";
 
 /// A step of the commit machine that the `Journal` has yet to apply to its models of the logs.
@@ -71,7 +71,7 @@ pub(super) struct Disk {
     pub finished_reads: VecDeque<(u64, Result<ReadBatch, ReadError>)>,
     /// The clock reading that the event loop last set for retention, minus the virtual time at that moment.
     pub retention_origin_us: u64,
-    /// How far retention was asked to trim each log since the start.
+    /// For each log, the highest offset to which the retention limits have allowed a trim since the last restart.
     pub due: BTreeMap<LogRef, u64>,
     pub is_full: bool,
     pub is_writing: bool,
@@ -141,7 +141,7 @@ impl Disk {
         }
     }
 
-    /// Takes what the last recovery read of a log, and says whether it refused the log.
+    /// Takes the image of a log as the last recovery read it. Also returns whether recovery refused the log as damaged.
     pub(super) fn recovered(&mut self, key: LogKey) -> (LogImage, bool) {
         let read = self.sim.shadows.remove(&number(key)).unwrap_or_default();
         let mut image = self.state(key);
@@ -173,8 +173,8 @@ impl Disk {
                 ..
             } => {
                 let payloads = records.iter().map(Bytes::as_ref);
-                // Appends without a timestamp get one far in the future, so they age from when retention first sees
-                // them.
+                // Appends without a timestamp get one far in the future. Retention counts the age of such records from
+                // when it first sees them.
                 let time_us = operation.time_us.unwrap_or(1 << 60);
                 let labels =
                     &Vec::from_iter(operation.labels.iter().map(|(at, it)| (*at, &it[..])));
@@ -207,7 +207,7 @@ impl Disk {
         true
     }
 
-    /// Ends the writes in flight, newest first. After a short write the machine writes again.
+    /// Completes the writes in flight, newest first. With `is_short`, one first writes 0 bytes and has to be retried.
     pub(super) fn finish_writes(&mut self, is_short: bool) {
         self.is_writing = false;
         if self.has_failed() {

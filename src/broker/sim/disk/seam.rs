@@ -146,7 +146,7 @@ impl Storage for SimStorage {
         self.disk().sim.machine.note_commit(log, offset);
     }
 
-    /// The simulator starts writes after the turn.
+    /// Does nothing: the simulator itself starts the queued writes after each turn.
     fn kick(&self) {}
 
     fn poll_completions(&self, out: &mut Vec<Completion>) {

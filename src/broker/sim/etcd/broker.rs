@@ -25,13 +25,13 @@ const SHUTDOWN_DEADLINE_US: u64 = 3_000_000;
 pub(crate) struct Broker {
     pub storage: Id,
     pub zone: Option<String>,
-    /// Rate of its monotonic clock in thousandths; 1000 is the true rate.
+    /// Rate of the broker's monotonic clock in thousandths; 1000 is the true rate.
     pub clock_rate: u64,
     /// Until this time the broker cannot reach etcd.
     pub cut_until_us: u64,
     pub process: Option<Process>,
     pub(super) watch: Option<Watch>,
-    /// The catalog in its data directory.
+    /// The catalog that the broker last saved in its data directory.
     pub remembered: Option<Arc<Catalog>>,
 }
 

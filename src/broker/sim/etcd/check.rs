@@ -1,4 +1,4 @@
-//! Checks I49 to I63 against the content of etcd, the writes in flight to it, and the disks.
+//! Checks invariants I49 to I63 of `docs/invariants.md` against etcd's content, the writes in flight, and the disks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ use crate::sim::env::Env;
 use crate::sim::log::LogKey;
 use crate::sim::world::World;
 
-/// A cluster at rest has written nothing for this long.
+/// A cluster counts as at rest only once nothing has been written to etcd for this long.
 const REST_US: u64 = 3_000_000;
 
 #[derive(Debug, Default)]
@@ -27,7 +27,7 @@ pub(super) struct Watch {
     /// The synced tail with which the latest process began to lead a shard at a generation.
     began: BTreeMap<(usize, u64), u64>,
     opened_since_healing: BTreeSet<usize>,
-    /// A sum of change counters; I49 is checked again whenever it differs.
+    /// The sum of the change counters at the last `check_in_sync`, which is skipped while that sum stays the same.
     stamp: u64,
     pub written_at_us: u64,
 }
@@ -48,7 +48,7 @@ impl Env {
         replica.storage == Some(self.etcd.brokers[node_index(&replica.node)].storage)
     }
 
-    /// The shard states that etcd would store if it now applied the in-flight writes of the members' `task`.
+    /// The shard states that etcd would store if it now applied the in-flight writes that brokers sent for `task`.
     fn pending_states(&self, shard: usize, task: Task) -> Vec<ShardState> {
         let of_task = self
             .etcd
@@ -83,8 +83,8 @@ impl Env {
     /// Whether the shard state names a data directory that no longer exists.
     pub(crate) fn names_a_lost_disk(&self, shard: usize) -> bool {
         if self.etcd.reuses_names {
-            // The checker does not track the replicas of recreated streams and caches. Assume that a disk is lost, so
-            // that no further one is damaged.
+            // The checker does not track the replicas of recreated streams and caches. Report a lost disk, which keeps
+            // the fault injection from damaging any disk.
             return true;
         }
         let state = self.state(shard);
@@ -258,8 +258,8 @@ impl Env {
         });
     }
 
-    /// I50: checks a new commit offset against every shard state that may be stored. Returns the
-    /// replicas that count towards its majority.
+    /// I50: every state in `possible_states` must name enough in-sync replicas for a majority, and each of those must
+    /// have confirmed the new commit offset. Returns the replicas that count towards a majority.
     pub(crate) fn check_commit(
         &mut self,
         shard: usize,
@@ -345,7 +345,8 @@ impl World {
                 format!("shard {shard} is stuck: {:?}", env.state(shard)),
             ));
         }
-        // This includes a broker that its peers cannot reach, too few replicas, and badly placed replicas.
+        // `attention` lists problems such as a broker that its peers cannot reach, and too few or badly placed
+        // replicas.
         if let Some(found) = env.etcd.view.attention().first() {
             return Some((61, format!("the cluster needs attention: {}", found.line())));
         }

@@ -1,4 +1,4 @@
-//! Runs whose catalog is on etcd: every broker has the real member, and nobody promotes by hand.
+//! Simulator runs with the catalog in etcd: every broker runs the real `Member`, and the planner promotes leaders.
 //!
 //! `store` models etcd, `transport` the network to it, and `broker` a process with its catalog member. `acts` has the
 //! faults and operator commands, `reuse` the removal and recreation of streams and caches, and `check` the invariants.
@@ -42,7 +42,7 @@ enum Due {
     /// The request with this number reaches etcd.
     Request(u64),
     Member(usize, Id, Input),
-    /// The writes of a second planner, which a fault runs beside the elected one, reach etcd.
+    /// The writes of a second planner reach etcd. A fault runs that planner beside the elected one.
     Planned(Vec<Step>),
     /// The deadline by which every shard must have opened after faults have stopped.
     Deadline,
@@ -63,7 +63,7 @@ pub(super) struct Etcd {
     pub transport: Transport,
     pub down_until_us: u64,
     pub full_until_us: u64,
-    /// Maps an etcd revision to the version of the simulator's catalog that begins there.
+    /// For each etcd revision that raised a shard's generation, the matching version of `SimCatalog`.
     versions: BTreeMap<Revision, usize>,
     watch: check::Watch,
     choices: Choices,

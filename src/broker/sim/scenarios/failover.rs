@@ -74,7 +74,7 @@ impl World {
         self.env.judge.committed_tail(key(Stream))
     }
 
-    /// Waits until `node` leads at `generation` and acknowledges a publish. The checkers verify what it holds.
+    /// Waits until `node` leads at `generation` and acknowledges a publish. The invariant checkers verify its log.
     #[track_caller]
     fn expect_leader(&mut self, node: usize, generation: u64) {
         self.until(|it| {
@@ -372,7 +372,8 @@ fn an_etcd_restored_from_a_backup_is_not_followed(w: &mut World) {
     w.restart(b);
     w.pass(5_000);
     (w.env.etcd.store, w.env.etcd.view) = backup;
-    // The restored state names a replica that the leader no longer waits for.
+    // The restored state lists `b` as in sync, but the leader no longer waits for it. Exempt `b` from the check that
+    // in-sync replicas hold every committed record.
     w.mending.insert(STREAM, (b, key(Stream), 0));
     w.env.etcd.down_until_us = w.env.now_us + 3_000_000;
     w.restart(PLANNER);
@@ -491,7 +492,7 @@ fn a_deposed_leader_serves_no_stale_value(w: &mut World) {
     w.update(0, "k");
     w.env.cut_off(0, FOR_EVER_US);
     w.env.etcd.brokers[0].cut_until_us = FOR_EVER_US;
-    // The planner takes about as long to promote as a leader's lease lasts, so promote at once.
+    // Promote by hand, while the old leader's lease is still valid. The planner would take about until it expires.
     w.env
         .edit_state(CACHE, |it| *it = it.led_by(it.in_sync[0].clone(), false));
     for _ in 0..40 {

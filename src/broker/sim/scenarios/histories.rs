@@ -1,5 +1,6 @@
-//! Runs the programs of [`crate::sim::applications`] under random kills, moves and failovers. Their history must
-//! satisfy I64, also while retention trims everything that a reader has seen.
+//! Runs the programs of [`crate::sim::applications`] under random kills, moves and failovers, optionally while
+//! retention trims everything that a reader has seen. Their history must satisfy I64: each record is stored once,
+//! conditional operations are linearizable, and the watcher sees each change once.
 
 use serde_json::{json, Value};
 
@@ -103,7 +104,7 @@ impl Run<'_> {
         }
         self.w.pass(ms);
         let mut frames = self.w.take_unclaimed_frames();
-        // A watch's answer and its events come on two streams, and a client reads the answer first.
+        // A watch's answer and its events come on two QUIC streams. Handle the answer first, as a real client does.
         frames.sort_by_key(|(_, frame)| {
             !matches!(frame, ToClient::Answer(Answer::CacheWatchStarted(_)))
         });
@@ -169,7 +170,7 @@ impl Run<'_> {
         }
     }
 
-    /// Asks the leader for the next events, on a new connection: a late answer would be for another offset.
+    /// Asks the leader for the next events. A new connection keeps a late answer to the previous read from arriving.
     fn read_on(&mut self) {
         self.w.disconnect(self.reader.connection.take());
         self.reader.connection = self.w.connect(self.w.leader(STREAM));
@@ -215,7 +216,8 @@ fn histories(w: &mut World, has_retention: bool) {
     w.until_open();
     (w.has_bursts, w.env.judge.has_resends) = (false, true);
     let choices = Choices::new(w.env.random.workload.number(), 0);
-    // A `leader` shard promises nothing to producers and watchers.
+    // Run the producers and the watcher only on `quorum` shards: a failover of a `leader` shard breaks their
+    // guarantees.
     let is_quorum = w.env.catalog.needs_majority(STREAM);
     let mut run = Run {
         active: if is_quorum {
@@ -239,8 +241,8 @@ fn histories(w: &mut World, has_retention: bool) {
         run.remedy();
         (0..run.choices.between(10, 20)).for_each(|_| run.step(3));
         if has_retention && run.choices.chance(500) {
-            // Pause the clients, so that retention trims every event and the next leader finds only re-appended
-            // key-value state.
+            // Pause the clients, so that retention trims every client record and the next leader finds only copy
+            // records.
             run.is_quiet = true;
             (0..8).for_each(|_| run.step(300));
             run.is_quiet = false;
@@ -250,7 +252,7 @@ fn histories(w: &mut World, has_retention: bool) {
         (0..28).for_each(|step| run.step(2 + step * step * 3 / 2));
     }
     run.w.stop_faults();
-    // From now on the operator also replaces replicas that halted.
+    // With `last_words` above 0, the simulated operator also deletes replicas that are halted as diverged.
     run.w.last_words = 1;
     for _ in 0..4 {
         run.remedy();

@@ -1,5 +1,5 @@
-//! Scripted runs, for situations that seeds draw too rarely. The checkers are those of every run; a
-//! seed varies only timing and limits. Each scenario is also a unit test of its name.
+//! Scripted runs, for situations that random runs reach too rarely. They use the same invariant checkers, and a seed
+//! varies only timing and limits. Each scenario also runs as a unit test with the same name.
 
 use super::world::World;
 
@@ -11,8 +11,8 @@ pub(super) struct Scenario {
     pub script: fn(&mut World),
 }
 
-/// Lists scripts with their setups. A name after `|` is an earlier one that still selects the scenario. The script
-/// is the function of the scenario's name, unless one follows `=>`.
+/// Declares scenarios as `name: setup`, with a unit test for each. An optional second name is an alias. The script is
+/// the function `name`, unless a closure follows `=>`.
 macro_rules! scenarios {
     (@script $name:ident) => { $name };
     (@script $name:ident $script:expr) => { $script };

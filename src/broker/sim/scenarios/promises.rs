@@ -76,7 +76,7 @@ fn acks_are_stored_before_a_hand_over(w: &mut World) {
     let next = crate::sim::catalog::node_index(&w.env.state(STREAM).in_sync[0].node);
     w.env.set_goal(STREAM, &[next, 0, 3 - next], true);
     w.until(|w| w.env.state(STREAM).successor.is_some());
-    // Catalogs reach a core 50 ms apart, so this is just before the leader learns of its successor.
+    // A core gets a new catalog at most every 50 ms, so the ack comes just before the leader learns of its successor.
     w.pass(35);
     // No time passes, so the group's timer has not stored the ack yet.
     w.send_to_group(0, 1, GroupOp::Ack { offset: 1 });
@@ -93,7 +93,7 @@ fn a_group_goes_on_while_replicas_change(w: &mut World) {
     let generation = w.env.state(STREAM).generation;
     w.env.set_replicas(STREAM, 4);
     w.until(|w| w.env.state(STREAM).generation > generation);
-    // Each ack advances the position, so some wait for their write while the shard reopens.
+    // Each ack advances the group's position, so some acks still wait for that write while the shard reopens.
     for offset in 0..5 {
         w.send_to_group(0, offset, GroupOp::Ack { offset });
         w.pass(1);

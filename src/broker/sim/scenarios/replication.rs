@@ -76,8 +76,7 @@ impl World {
     }
 }
 
-/// A conflicting follower is not rebuilt until a majority agrees with the leader, which may be the one that is
-/// wrong.
+/// A conflicting follower is not rebuilt until a majority agrees with the leader, whose own log may be wrong.
 fn a_conflict_without_a_majority(w: &mut World) {
     w.kill(2);
     w.until_open();
@@ -138,7 +137,8 @@ fn a_dead_letter_of_a_lost_record(w: &mut World) {
 fn a_follower_is_removed_and_added_during_a_write(w: &mut World) {
     w.until_open();
     w.env.disk_factor[2] = 2_000;
-    // The second record waits behind the slow write of the first, and shares its commit group with what follows.
+    // On broker 2, the second record waits behind the slow write of the first, and so shares a commit group with the
+    // acceptance of the new generation.
     w.publish(0, 2);
     for replicas in [vec![0, 1], vec![0, 1, 2]] {
         w.reassign_shard(STREAM, 0, replicas);
@@ -150,8 +150,9 @@ fn a_follower_is_removed_and_added_during_a_write(w: &mut World) {
     w.until_caught_up(2, Stream);
 }
 
-/// Broker 4 trims all its records, of which a failover then loses the last. It returns after `generations` that wrote
-/// one record each. After two, the leader starts comparing logs below broker 4's base; after three, at that base.
+/// Broker 4 trims all its records and goes down, and a failover loses the last of those records. It returns after
+/// `generations` generations that wrote one record each. With 2, the leader starts comparing logs below broker 4's
+/// base; with 3, at that base.
 fn trim_a_lost_record(w: &mut World, generations: usize) {
     w.until_open();
     w.publish(0, 1);

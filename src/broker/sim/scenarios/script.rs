@@ -216,7 +216,8 @@ impl World {
         rules.entry((to, log, has_records)).or_insert(tamper);
     }
 
-    /// Refuses all further records of that log that are sent to the follower `to`.
+    /// Answers every further batch with records of `log` to the follower `to` with a refusal, so that the follower
+    /// lags.
     pub(super) fn starve(&mut self, to: usize, log: SimLog) {
         self.tamper(to, log, true, Tamper::Refuse(PeerCode::Unavailable));
     }

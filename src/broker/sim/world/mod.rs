@@ -28,7 +28,7 @@ const EVENT_BOUND: u64 = 400_000;
 /// Virtual time after faults have stopped within which the cluster must come to rest.
 const SETTLE_BOUND_US: u64 = 900_000_000;
 
-/// One run.
+/// The state of one simulator run: the brokers, their environment, the clients and the operator.
 #[derive(Debug)]
 pub struct World {
     pub env: Env,
@@ -38,8 +38,8 @@ pub struct World {
     pub paused: Vec<Option<VecDeque<Event>>>,
     /// The catalog version on each broker's disk.
     pub files: Vec<usize>,
-    /// The oldest catalog version that each broker may start with. A replaced leader never gets one from before its
-    /// replacement.
+    /// The oldest catalog version that each broker may start with. A replaced leader never starts with a version from
+    /// before its replacement.
     pub file_floor: Vec<usize>,
     /// Brokers the operator keeps stopped.
     pub held: Vec<bool>,

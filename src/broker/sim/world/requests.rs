@@ -70,7 +70,7 @@ impl World {
         self.env.schedule(gap_us, Event::Strike);
     }
 
-    /// Often sends writes to a shard just as a new catalog version changes it, to provoke races.
+    /// With a chance of one half, sends writes to a shard just as a catalog version reassigns it, to provoke races.
     pub(in crate::sim) fn write_during_change(&mut self, node: usize, core: usize, version: usize) {
         let Core { at, view, .. } = self.nodes[node][core];
         for shard in (core..self.env.catalog.shards.len()).step_by(self.env.plan.cores) {

@@ -1,4 +1,4 @@
-//! Values, versions, counters and watches.
+//! Tests the Rust client's cache methods: values, conditional writes, counters and watches.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The ways to connect, and what a broker says of the cluster and of itself.
+//! Tests the Rust client's ways to connect, and its queries of topology, features, shards and subscriptions.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! On etcd: a pipelining producer, a lock and a watch outlive the death of their leader.
+//! Tests that, on etcd, an idempotent producer, a lock (a conditionally written cache key) and a watch survive a leader
+//! kill.
 
 use std::process::Command;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use crate::{soon, text, Site, NAMESPACE, TENANT};
 
 const BATCHES: u32 = 20_000;
 
-/// Tries until the cluster has a leader again.
+/// Retries `call` every second until it succeeds, which it can once the shard has a leader again.
 async fn retry<T>(mut call: impl AsyncFnMut() -> Result<T>) -> Result<T> {
     soon(async {
         loop {

@@ -1,4 +1,4 @@
-//! Consumer groups, on one shard and on all.
+//! Tests the Rust client's consumer group methods, on a single shard and across all shards of a stream.
 
 use std::time::Duration;
 

@@ -3,7 +3,7 @@
 //!     every-method CLUSTER.json
 //!
 //! CLUSTER.json is the first line of `cluster up --shards N --json`. Each broker in turn is the only bootstrap address.
-//! A `Client` of it sends all that a broker forwards; what only a leader serves goes to a `Client` of the leader.
+//! Requests that brokers forward are sent to that broker; requests that only a leader serves are sent to the leader.
 
 /// `call!(client.method(a, b))` adds tenant and namespace, and awaits.
 macro_rules! call {
@@ -46,11 +46,11 @@ const PRINCIPAL: &str = "local-cluster";
 
 struct Site {
     facts: Value,
-    /// A stream and a cache of one shard each.
+    /// The names of a stream and a cache that have one shard each.
     stream: String,
     cache: String,
     seed: SocketAddr,
-    /// Makes keys and groups differ from those of every other run.
+    /// A unique prefix that keeps this run's cache keys and group names apart from those of other runs.
     run: String,
 }
 

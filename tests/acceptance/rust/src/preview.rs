@@ -1,4 +1,5 @@
-//! The 0.7 preview: its clients under their 0.6 names, and the calls that only it has.
+//! Support for the Rust client's 0.7 preview: aliases its types to their 0.6 names, and tests the methods that 0.6
+//! lacks.
 
 use anyhow::{Context, Result};
 use felix_client::AckMode::PerMessage;
@@ -12,7 +13,7 @@ pub async fn run(site: &Site) -> Result<()> {
     watch_status(site).await
 }
 
-/// Checks that a trim request is refused with its own error type, changes no record, and leaves both clients usable.
+/// Checks that `trim_before` fails with `TrimError::Unsupported`, removes no record, and leaves both clients usable.
 async fn trim_is_refused(site: &Site) -> Result<()> {
     let (s, cluster) = (&site.stream[..], site.cluster().await?);
     let seed = cluster.client().await;

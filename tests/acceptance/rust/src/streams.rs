@@ -1,4 +1,4 @@
-//! Every way to write a stream, then every way to read it.
+//! Tests every method of the Rust client that writes to a stream, and then every method that reads one.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::{now_us, records, Client, ClusterClient, Site, NAMESPACE, PRINCIPAL, 
 
 const KEY: Bytes = Bytes::from_static(b"key");
 
-/// What the stream of one shard must hold from `first` on.
+/// The payloads that the single-shard stream must hold from offset `first` on.
 struct Expected {
     first: u64,
     payloads: Vec<Vec<u8>>,
@@ -160,7 +160,7 @@ pub async fn run(site: &Site) -> Result<()> {
     cluster.finish().await
 }
 
-// The JSON publishes are deprecated, not gone.
+// Tests every publish method, including the JSON ones, which are deprecated but must still work.
 #[allow(deprecated)]
 async fn publish(client: &Client, s: &str, log: &mut Expected) -> Result<()> {
     let publisher = client.publisher().await?;
@@ -224,7 +224,8 @@ async fn produce(
     Ok(producer)
 }
 
-/// Keys spread over the shards, and a subscription to all of them brings each record once, also when it resumes.
+/// Checks that keyed records reach all shards, and that a subscription to all shards delivers each once, also after
+/// resuming.
 async fn wide(cluster: &Arc<ClusterClient>) -> Result<()> {
     let keyed = |keys: std::ops::Range<u8>| keys.map(|it| (vec![it].into(), vec![it])).collect();
     let mut events = call!(cluster.subscribe_sharded(WIDE, None));

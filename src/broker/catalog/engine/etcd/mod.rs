@@ -42,7 +42,7 @@ impl Call {
 pub enum AnswerError {
     Compacted,
     LeaseExpired,
-    /// Why the answer cannot be used. It does not show whether a write was applied.
+    /// The answer is malformed or incomplete, or cancels a watch. A write may or may not have been applied.
     Unusable(String),
 }
 
@@ -64,7 +64,7 @@ pub fn progress_request() -> Bytes {
     request.encode_to_vec().into()
 }
 
-/// The keys of one cluster.
+/// Builds calls and decodes answers for one cluster, whose keys in etcd all begin with `prefix`.
 pub struct Keyspace<'a> {
     /// Ends with a slash.
     pub prefix: &'a str,

@@ -1,7 +1,8 @@
 //! Withdrawing replicas whose logs were deleted by hand, before the broker registers.
 //!
 //! The catalog identifies a replica by the storage id of its directory. A deleted log must neither lead nor be
-//! promoted, so its shard state is made to name another id, as if that one shard had been on a replaced disk.
+//! promoted, so the broker leaves the shard's in-sync set and, if it is the leader, stores a different storage id in
+//! the shard state, as if that shard's disk had been replaced.
 
 use std::collections::BTreeSet;
 
@@ -31,7 +32,7 @@ impl Member {
             if !is_relied_on || state.holders().count() == 1 {
                 return None;
             }
-            // A new generation also voids the reports in flight, which may name this replica.
+            // Raising the generation also invalidates any leader's report in flight that lists this replica as in sync.
             let mut next: ShardState = state.next_generation();
             next.in_sync.retain(|it| !is_mine(it));
             if is_mine(&next.leader) {

@@ -14,7 +14,7 @@ use crate::time::MonoTime;
 /// What this broker knows of one removal.
 #[derive(Debug, Default)]
 struct Progress {
-    /// For each broker, the parts (see `Fenced::part`) that have not confirmed the removal yet.
+    /// For each broker, the confirmations still awaited: one from each local core, and one from a remote broker.
     missing: BTreeMap<NodeId, BTreeSet<u16>>,
     outvoted_at: Option<MonoTime>,
 }

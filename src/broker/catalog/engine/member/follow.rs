@@ -171,7 +171,7 @@ impl Member {
         self.pause(Task::Read, SUSPENDED_PERIOD);
     }
 
-    /// Whether the view may be updated from etcd, judged by the key `cluster` in `found`.
+    /// Whether the view may be updated from etcd, judged by the cluster id, epoch, features and state in `found`.
     fn may_follow(&mut self, found: &View, is_behind: bool) -> bool {
         let source = self.config.source.display();
         if let Some(why) = found.unreadable.get(&Key::Cluster) {
@@ -255,8 +255,7 @@ impl Member {
             || self.following.must_load
             || (!was_watching && revision > self.view.revision)
         {
-            // Reload all keys: a watch cannot distinguish missed writes from those of a restored store that has
-            // caught up.
+            // Reload all keys: a resumed watch would not reveal a store that was restored and has passed our revision.
             self.following.stage = Stage::Loading {
                 next: Box::default(),
                 from: String::new(),
@@ -342,8 +341,7 @@ mod tests {
     use crate::catalog::engine::view::Snapshot;
     use crate::ids::NodeId;
 
-    /// Whether a broker that has seen revision 9 trusts etcd again after it has answered with revision 5 for
-    /// `stale_ms`.
+    /// Whether a broker that has seen revision 9 trusts etcd again after etcd has reported revision 5 for `stale_ms`.
     fn follows_after(stale_ms: u64) -> bool {
         let entries = vec![Entry {
             key: Key::Cluster.to_string(),

@@ -29,7 +29,7 @@ use follow::Following;
 use proposals::Proposals;
 use registration::Registration;
 
-/// The least time between two catalogs for the cores, and between two rounds of planning.
+/// The minimum interval at which new catalogs are sent to the cores, and at which the planner runs.
 const GATHER: Duration = Duration::from_millis(50);
 /// The delay before the cores get a catalog that differs only in leaders' reports of their in-sync replicas.
 const GATHER_REPORTS: Duration = Duration::from_secs(2);
@@ -52,7 +52,7 @@ pub struct MemberConfig {
     /// When the process started, in seconds since the Unix epoch; for display only.
     pub started_s: u64,
     pub lease: Duration,
-    /// How long a suspected broker has to prove that it is alive, by rewriting its registration.
+    /// How long a broker that peers report as unreachable has to prove that it is alive, by rewriting its registration.
     pub confirm_after: Duration,
     /// How messages to operators refer to the catalog's location.
     pub source: PathBuf,
@@ -80,7 +80,7 @@ pub enum Output {
     },
     /// Asks the watch for a progress event.
     Progress,
-    /// A catalog to send to every core. A newer one replaces it.
+    /// A catalog to send to every core. It supersedes all earlier catalogs.
     Catalog(Arc<Catalog>),
     /// Tells the shard's core that the change it proposed to the shard state is stored. No earlier proposal of the
     /// shard can be applied any more.
@@ -131,7 +131,7 @@ pub struct Member {
     /// Shards whose logs were deleted by hand.
     disowned: BTreeSet<ShardId>,
     routes_changed: bool,
-    /// When the cores get the leaders' reports that their catalog lacks.
+    /// When to send the cores a new catalog even if only the in-sync replicas have changed.
     reports_due: Option<MonoTime>,
     publish_from: MonoTime,
     has_failed: bool,
@@ -141,7 +141,7 @@ pub struct Member {
 }
 
 impl Member {
-    /// `remembered` is the data directory's copy of the catalog.
+    /// Creates the member. `remembered`, the catalog saved in the data directory, becomes its first view.
     pub fn new(config: MemberConfig, remembered: Option<&Snapshot>, now: MonoTime) -> Self {
         let view = remembered.map(View::of).unwrap_or_default();
         Self {
@@ -276,7 +276,7 @@ impl Member {
                 if task == Task::Propose {
                     self.on_proposals_written(results, revision);
                 } else if task != Task::Plan || self.planned.is_empty() {
-                    // The next decision needs a view that shows this write.
+                    // Delay the task until the view shows this write, so that it does not decide on stale data.
                     self.pause(task, RETRY).awaited = Some(revision);
                 }
             }
@@ -378,7 +378,7 @@ impl Member {
         if self.is_current() && self.is_ready(Task::Health) {
             self.send(Task::Health, Request::Health);
         }
-        // Do not write to a full store: some versions of etcd accept nested writes despite their own alarm.
+        // Do not write to a full store: some etcd versions apply nested transactions despite their NOSPACE alarm.
         if self.is_current() && !self.health.as_ref().is_some_and(|health| health.is_full) {
             self.register();
             self.propose();

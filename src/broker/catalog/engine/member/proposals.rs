@@ -1,7 +1,7 @@
 //! Writes to etcd the changes of shard state that this broker's leaders propose.
 //!
-//! An unanswered write is resent with the same expected revision, so at most one of the two is applied. A refusal
-//! returns the shard state, whose `writer` identifies the stored proposal.
+//! An unanswered write is resent with the same expected revision, so at most one of the two is applied. If the
+//! comparison fails, etcd returns the shard state, whose `writer` shows whether the first write was applied.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ const LINGER: Duration = Duration::from_millis(10);
 pub(super) struct Proposals {
     /// The newest proposal of each shard, until it is stored or superseded.
     waiting: BTreeMap<Arc<ShardId>, Proposal>,
-    /// The last transaction: each new value, with the revision it compared.
+    /// The proposals of the last transaction, each with its new value and the revision that its key must have.
     sent: Vec<(ProposalId, Entry)>,
 }
 
@@ -165,8 +165,8 @@ impl Member {
                     }
                 }
                 Some(Err(_)) => {}
-                // The proposal is obsolete. The view gets the new assignment from the watch, in order with the keys it
-                // depends on.
+                // The proposal is obsolete. Leave the new assignment to the watch, which delivers it after the keys
+                // that it refers to.
                 Some(Ok(_)) | None => {
                     self.proposals.remove(&id);
                     continue;

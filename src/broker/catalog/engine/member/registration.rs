@@ -1,8 +1,8 @@
 //! The broker's lease and registration, the planner's election, and failure detection.
 //!
-//! A broker lists unresponsive peers as suspects in its registration. A suspect that is alive sees this and
-//! rewrites its own registration. Otherwise the planner deletes that registration, as the expiry of its lease would
-//! later. None of this is needed for safety.
+//! A broker lists unresponsive peers as suspects in its registration. A suspect that is alive sees this and rewrites
+//! its own registration. Otherwise the planner deletes that registration, as the expiry of its lease would later. This
+//! only speeds up failover; safety does not depend on it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::catalog::engine::values::{Holder, Id, Intent, Live, Node, FEATURES};
 use crate::ids::NodeId;
 use crate::time::MonoTime;
 
-/// How long a newly registered broker is not suspected, since it may not have been dialled yet.
+/// How long a newly registered broker is not suspected, since its peers may not have connected to it yet.
 const START_GRACE: Duration = Duration::from_millis(1500);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -32,10 +32,10 @@ pub(super) struct Registration {
     pub ttl: Duration,
     life: Life,
     has_registered: bool,
-    /// Whether this broker's `node` key has named this process since the last cluster recovery.
+    /// Whether this process has been recorded in its broker's `node` key since the last cluster recovery.
     owns_node: bool,
     claimed_at: Option<MonoTime>,
-    /// For each suspect that has not reacted, when this broker first saw its suspicion in the store.
+    /// For each suspect that has not rewritten its registration, when this broker first saw it listed in the store.
     unanswered: BTreeMap<(NodeId, Revision), MonoTime>,
 }
 
@@ -207,8 +207,8 @@ impl Member {
         step.if_unchanged(&key, self.view.revision_of(&key))
     }
 
-    /// Claims a node id under which another process is registered. That process rejects the claim if it is alive.
-    /// Only a restart with the same disk and address need not wait for the old registration to expire.
+    /// Claims this node id while another process is registered under it. If alive, that process rejects the claim.
+    /// Otherwise this one registers when the old lease expires, or after `confirm_after` if disk and address match.
     fn claim(&mut self, other: &Live, lease: LeaseId) -> Option<Step> {
         let me = &self.config.me;
         if self

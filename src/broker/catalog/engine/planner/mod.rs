@@ -1,8 +1,8 @@
-//! The planner: from a view to the next write of every shard that needs one.
+//! The planner: computes from a view the writes to etcd that create shards, promote leaders and move replicas.
 //!
-//! It remembers only how long it has waited. Two planners at once do no harm, since each write compares what it was
-//! decided on. It never promotes a follower that is not in sync and never lowers a replica count unless an operator
-//! asks.
+//! Its only state is timers. Two planners at once do no harm, since each write fails if the keys that it is based on
+//! have changed. The planner never promotes a follower that is not in sync and never lowers a replica count unless an
+//! operator asks.
 
 mod moves;
 mod presence;
@@ -28,8 +28,8 @@ const PARTITION_SETTLES: Duration = Duration::from_millis(1500);
 #[derive(Debug, Default)]
 pub(crate) struct Planner {
     timers: Timers,
-    /// When the grace period of each removed stream or cache ends. A new planner restarts the periods, so a wrong clock
-    /// cannot shorten one.
+    /// When the grace period ends in which each removal can be undone. A new planner restarts the periods instead of
+    /// trusting wall clocks, so that none ends early.
     grace_ends: BTreeMap<(Name, Generation), MonoTime>,
 }
 
@@ -200,7 +200,8 @@ impl Facts<'_> {
         let missing = ids.filter(|id| !view.shards.contains_key(id) && view.is_writable(id));
         let create = |id: ShardId| {
             let replicas = view.place(&id, Vec::new(), wanted);
-            // With fewer replicas, a `quorum` write would be acknowledged on fewer disks than promised.
+            // A `quorum` shard needs a majority of its declared replicas, or acknowledged writes would be on too few
+            // disks.
             let needed = match spec.consistency {
                 Consistency::Quorum => min_in_sync(wanted) + 1,
                 Consistency::Leader => 1,

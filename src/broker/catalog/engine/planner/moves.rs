@@ -14,9 +14,9 @@ use crate::time::MonoTime;
 const MASS_LOSS_PAUSE: Duration = Duration::from_secs(600);
 /// A hand-over that takes longer is cancelled so that others can run. Its retry waits this long too.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
-/// The least time between two returns of a shard to its preferred leader.
+/// The least time between two hand-overs of a shard back to its preferred leader, the first of its replicas.
 const RETURN_PAUSE: Duration = Duration::from_secs(3600);
-/// This long after its start, a broker has reported whether its disk is full.
+/// The time that a newly registered broker is given to report a full disk, before its disk is assumed to have room.
 const DISKS_ARE_KNOWN: Duration = Duration::from_secs(5);
 /// Concurrent hand-overs from a stopping broker. The limit is high because its shutdown has a deadline.
 const HANDOVERS_AT_STOP: usize = 1000;
@@ -90,7 +90,8 @@ impl<'a> Moves<'a> {
         let unwanted = unwanted.map(|(id, _)| id).collect();
         let (mut copies, mut handovers) = (BTreeMap::new(), BTreeMap::new());
         for (_, state) in view.served_shards() {
-            // A joining replica whose leader is absent makes no progress, so it does not count towards the limit.
+            // A joining replica whose leader is absent makes no progress, so it does not count towards
+            // `copies_at_once`.
             for node in state
                 .joining
                 .iter()
@@ -220,7 +221,7 @@ impl<'a> Moves<'a> {
         {
             return None;
         }
-        // A broker with a full disk would hand the shard back.
+        // Do not hand over from a broker with disk space to a full one, which would only hand the shard back.
         let is_ready = self.can_take_over(state, preferred) && (is_full || has_room(preferred));
         let is_filled = target.iter().all(|node| state.replicas.contains(node));
         let successor =
@@ -284,7 +285,7 @@ impl<'a> Moves<'a> {
         };
         let is_unwanted =
             |node: &NodeId| self.unwanted.contains(node) || !view.nodes.contains_key(node);
-        // A goal set by an operator may lower the replica count before the stream's declaration does.
+        // Keep the size of an existing goal: an operator's goal may lower the replica count before `spec` is changed.
         let count = if state.goal.is_some() {
             target.len()
         } else {
@@ -383,7 +384,8 @@ impl<'a> Moves<'a> {
                 Vec::new(),
             )
         };
-        // A leader, or an in-sync replica that is still needed, leaves in a later step.
+        // Swap the new replica for an outgoing one. If only the leader or a needed in-sync replica could go, just add
+        // it.
         leaving
             .into_iter()
             .find_map(exchange)

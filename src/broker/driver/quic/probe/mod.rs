@@ -1,8 +1,8 @@
 //! Benchmarks of the bare transport: bulk, echo and handshakes over one `Pump` (the broker's QUIC driver), without a
 //! broker.
 //!
-//! The load tool runs a server and a client of this module in two processes, and compares them with the same
-//! four functions over another QUIC driver. The broker uses nothing here.
+//! The load tool runs a server and a client of this module in two processes, and compares the results with those of the
+//! same benchmarks over another QUIC driver. The broker uses nothing here.
 
 mod report;
 mod tls;

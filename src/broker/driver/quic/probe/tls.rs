@@ -1,4 +1,4 @@
-//! Certificates and TLS of one probe run; both QUIC drivers under comparison use them.
+//! The certificate and TLS configurations for a run of the transport benchmarks (probes).
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Handles each frame of a client according to the state of its stream.
+//! Handles each frame of a client according to the state of its QUIC stream.
 
 use std::borrow::Cow;
 

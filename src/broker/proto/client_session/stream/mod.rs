@@ -1,4 +1,4 @@
-//! One client stream: its authentication, its outstanding answers and how it ends.
+//! One QUIC stream of a client: its authentication, its outstanding answers and how it ends.
 //!
 //! ```text
 //! Anonymous --auth ok--> Open --client finished--> Finishing --all answered--> Ended
@@ -7,14 +7,14 @@
 //! ```
 //!
 //! Invariants:
-//! * SES-1: every acked publish gets exactly one answer, or the stream ends.
-//! * SES-2: an unacked publish gets none, and after `auth`, a frame that is recognisable as a publish never causes a
+//! * SES-1: every publish that requests an ack gets exactly one answer, or the stream ends.
+//! * SES-2: any other publish gets none, and after `auth`, a frame that is recognisable as a publish never causes a
 //!   generic `error` message.
-//! * SES-3: nothing is sent that the client did not offer to read.
-//! * SES-4: this side finishes only after every answer owed is out, and always once the client
-//!   has finished and they are.
-//! * SES-5: what is owed is bounded; past the bound the stream is not read.
-//! * SES-6: with a publish window, publishes are answered in the order they came.
+//! * SES-3: the client is sent only messages that it announced support for in `auth`.
+//! * SES-4: the broker finishes its side only after all answers are written, and always does so then if the client has
+//!   finished.
+//! * SES-5: the number of unanswered requests is bounded; at the bound the stream is not read.
+//! * SES-6: if `auth` was answered with a `publish_window`, publishes are answered in arrival order.
 
 mod frames;
 mod window;
@@ -81,11 +81,11 @@ type PlacedReply = (PublishReply, u64);
 pub enum Verdict {
     /// Verify the token and call [`StreamSession::on_verified`].
     Authenticate,
-    /// Route the publish and settle it under this id.
+    /// Route the publish, then pass its outcome to `StreamSession::settle` with this id.
     Publish(OwedId),
     /// Serve the request, then call [`StreamSession::answer`], `refuse` or `redirect`.
     Serve,
-    /// Record the shard count that the frame declares. The frame gets no answer.
+    /// Record the shard count by which the client says it routes keyed publishes. The frame gets no answer.
     Declare,
     /// The session refused the frame and has queued any reply; the driver only counts the refusal.
     Refused(RefusedFrame, ErrorCode),
@@ -149,7 +149,7 @@ enum State {
     Ended,
 }
 
-/// One stream of a client.
+/// The state machine of one QUIC stream of a client.
 #[derive(Debug)]
 pub struct StreamSession {
     direction: StreamDirection,
@@ -273,8 +273,8 @@ impl StreamSession {
         }
     }
 
-    /// [`Self::settle`] for a durable publish, without allocating: an answer that is due is appended to `acks`
-    /// instead of becoming an action, and then this returns true. Write `acks` before the actions.
+    /// [`Self::settle`] for a durable publish, without allocating. If the answer may be sent now, appends it to `acks`
+    /// instead of queuing an action, and returns true. The driver must write `acks` before the actions.
     pub(crate) fn settle_into(
         &mut self,
         id: OwedId,
@@ -389,7 +389,7 @@ impl StreamSession {
         }
     }
 
-    /// The client finished its side. That ends no subscription and loses no answer.
+    /// The client finished its side of the QUIC stream. Its subscriptions go on, and pending answers are still sent.
     pub fn on_client_finished(&mut self) {
         self.client_finished = true;
         match self.state {
@@ -512,8 +512,8 @@ impl StreamSession {
         has_way_back && !self.client_deaf && self.state != State::Ended
     }
 
-    /// Takes one request off those being served; false when none is (a repeated answer, or the
-    /// stream has ended).
+    /// Counts one request as finished. Returns false if none was being served (a repeated answer) or the stream has
+    /// ended.
     fn end_serving(&mut self) -> bool {
         let was_serving = self.serving > 0;
         self.serving = self.serving.saturating_sub(1);

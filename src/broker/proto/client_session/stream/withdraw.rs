@@ -1,5 +1,5 @@
-//! Ends a stream whose token is no longer valid: reading stops, accepted requests are answered, and then the client
-//! gets the error. So that error is never the answer to a publish that was written.
+//! Ends a QUIC stream whose token is no longer valid: reading stops, accepted requests are answered, and only then is
+//! the token error sent, so that the client cannot take it for the refusal of a publish that was written.
 
 use super::{State, StreamSession};
 use crate::proto::client_code;

@@ -127,7 +127,7 @@ fn acks_past_an_unfinished_record_are_stored_within_a_second() {
     rig.pass(500);
     rig.restart();
     rig.ack([199]);
-    // The next write must keep the restored acks of records that the group has not reached again.
+    // The next write of the position must keep the restored acks, although polls have not reached those offsets again.
     assert_eq!(rig.poll(2), [(0, 1, 0), (7, 1, 0)]);
     rig.ack([7]);
     rig.group.save();
@@ -251,8 +251,8 @@ fn records_that_replace_lost_ones_inherit_no_progress() {
     assert_eq!(kept(100), (2, Some(9..100), 3));
 }
 
-/// A follower stores the records that it catches up on under its leader's generation, so a valid dead letter can look
-/// stale.
+/// An entry is stale if its offset belongs to a later generation than the entry's. A valid entry can look so, because a
+/// follower that catches up stores old records under its leader's newer generation.
 #[test]
 fn a_dead_letter_that_counts_as_finished_is_never_taken_for_stale() {
     let (value, letter) = (

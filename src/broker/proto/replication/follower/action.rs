@@ -14,8 +14,8 @@ pub struct FollowerRequest {
     pub request: u64,
     /// The node id from the sender's handshake; verified if peers are authenticated.
     pub sender: Arc<str>,
-    /// The number of the connection that carried the request. A later connection has a higher number,
-    /// and may be from another process.
+    /// The number of the connection that carried the request. A later connection has a higher number, and may come from
+    /// a restarted or duplicate leader process.
     pub connection: u64,
     /// The generation the sender leads at.
     pub generation: Generation,
@@ -48,7 +48,7 @@ pub enum FollowerAction {
         /// Bytes to stop at, after at least one record.
         max_bytes: usize,
     },
-    /// Call `on_state` with what storage says about the log.
+    /// Fetch the log's current offsets and generation history from storage, and pass them to `on_state`.
     ReportState,
     /// An event to log for the operator; it needs no other action.
     Note(FollowerNote),
@@ -57,8 +57,8 @@ pub enum FollowerAction {
 /// A change to the log on disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DiskWork {
-    /// Persist the accepted generation. If it does not exceed the stored one, this only waits for
-    /// earlier work.
+    /// Persist the accepted generation. If it does not exceed the stored one, nothing changes, and the work completes
+    /// once all earlier work is durable.
     Accept { generation: Generation },
     /// Enter `generation` into the history at the log's tail.
     Begin {
@@ -79,7 +79,7 @@ pub enum DiskWork {
     },
     /// Truncate the log to `tail`.
     Truncate {
-        /// The generation whose leader disagrees.
+        /// The generation of the leader whose records differ from the stored ones.
         generation: Generation,
         /// The new tail.
         tail: u64,
@@ -88,7 +88,7 @@ pub enum DiskWork {
     },
     /// Trim the records below `base`, which is at most the tail.
     RaiseBase {
-        /// The generation whose leader asks.
+        /// The generation of the leader that requested the trim.
         generation: Generation,
         /// The new base.
         base: u64,

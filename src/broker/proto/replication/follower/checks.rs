@@ -15,7 +15,7 @@ pub(super) type Objection = (PeerCode, &'static str);
 const BAD_CHECKSUM: Objection = (PeerCode::Malformed, "the batch fails its checksum");
 
 impl FollowerLog {
-    /// Takes a request through all checks and decides it as far as the log's state allows now.
+    /// Runs all checks on a request, then refuses it or passes it to the handler for its kind.
     pub(super) fn decide(&mut self, request: FollowerRequest) {
         let checked = numbers_are_sound(&request.body)
             .and_then(|()| self.authorise(&request))
@@ -51,13 +51,13 @@ impl FollowerLog {
         }
     }
 
-    /// Repeats the checks that may fail after a wait. Called before the log is changed.
+    /// Repeats the checks whose result can change while a request waits for the disk. Called before the log is changed.
     pub(super) fn still_allowed(&self, request: &FollowerRequest) -> Result<(), Objection> {
         self.authorise(request)?;
         self.usable(&request.body)
     }
 
-    /// Checks the request's generation, then the membership of both brokers.
+    /// Checks the request's generation, then that its sender leads the shard and this broker follows it.
     fn authorise(&self, request: &FollowerRequest) -> Result<(), Objection> {
         let accepted = (self.health != LogHealth::Opening).then_some(self.at.accepted);
         let (me, view) = (&self.me, self.view.as_ref());
@@ -93,8 +93,8 @@ impl FollowerLog {
         }
     }
 
-    /// At a leader's first request, derives the match offset from the log, or carries it over from the same
-    /// leader's earlier generation.
+    /// Sets the matched offset at a generation's first request: from the log's generation history, or else by
+    /// `carried_mark`.
     fn make_contact(&mut self, request: &FollowerRequest) {
         let connection = request.connection;
         if let Some(matched) = &mut self.matched {
@@ -116,8 +116,8 @@ impl FollowerLog {
         });
     }
 
-    /// The previous generation's match offset, if the same process has led since the newest records arrived:
-    /// the assignments name one leader, and the connection is the same.
+    /// The previous generation's matched offset, if still valid. It is if one leader process has led since the log's
+    /// newest records arrived: the catalog has named no other leader, and the connection is the same.
     fn carried_mark(&self, request: &FollowerRequest, newest: Newest) -> Option<u64> {
         let was = self.matched.as_ref()?;
         let same_leader = self.leader_since <= newest.generation;

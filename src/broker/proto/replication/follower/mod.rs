@@ -13,11 +13,11 @@
 //!   generation.
 //! * I10: after an answer at a generation, the log is never changed for an older one.
 //! * I15: a request refused for its generation, membership or checksum changes nothing.
-//! * I16: a positive answer exceeds neither the durable tail nor the match offset, below which the log is known
-//!   to equal the leader's.
+//! * I16: a positive answer exceeds neither the durable tail nor the matched offset, below which the log is known to
+//!   equal the leader's.
 //! * I17: records are stored at the offset the leader named, or not at all.
-//! * I19, I20: truncation removes only records of the newest older generation, and never one that matched the
-//!   current leader's log.
+//! * I19, I20: truncation removes only records of the log's last generation, which must be older than the leader's, and
+//!   never a record that matched the current leader's log.
 //! * I21: a bootstrap removes nothing. A rebuild discards the log in one durable step, so no old record is
 //!   compared or acknowledged afterwards, even after a crash.
 
@@ -72,7 +72,7 @@ pub struct FollowerState {
     pub durable_tail: u64,
     /// The highest generation accepted.
     pub accepted: Generation,
-    /// The match offset: below it, this process knows that the log equals the current leader's.
+    /// The matched offset: below it, this process knows that the log equals the current leader's.
     pub match_mark: Option<u64>,
     /// Requests not decided yet.
     pub waiting: usize,
@@ -141,7 +141,7 @@ struct Owed {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OwedAnswer {
-    /// Acknowledge the lower of the match offset and the durable tail, as they are when the answer is sent.
+    /// Acknowledge the lower of the matched offset and the durable tail, as they are when the answer is sent.
     Matched,
     Fixed(ReplicateAnswer),
 }
@@ -162,14 +162,14 @@ pub struct FollowerLog {
     /// The log is a companion log, so the next leader may hold less of it than this one.
     is_companion: bool,
     view: Option<ReplicaView>,
-    /// The first generation since which every assignment seen, without a gap, named the current leader.
+    /// The generation since which the current leader is known to have led without interruption.
     leader_since: Generation,
     health: LogHealth,
     /// The log's state with all pending disk work applied; only `durable_tail` waits for completions.
     at: LogState,
     matched: Option<Matched>,
-    /// The generation and connection of the latest status request with `confirm` set. Requests of that generation on
-    /// earlier connections are refused.
+    /// The generation and connection of the latest status request with `confirm` set, by which a leader process asserts
+    /// its leadership. Requests of that generation on earlier connections are refused.
     confirmed: Option<(Generation, u64)>,
     /// The generation whose leader sent a record that conflicts with a committed one.
     below_commit: Option<Generation>,
@@ -215,9 +215,8 @@ impl FollowerLog {
         }
     }
 
-    /// Makes this a follower of `log`. A compacted log is trimmed to the leader's base once it matches the
-    /// leader's log. Only the leader knows which records replace the trimmed ones, and whether every possible
-    /// next leader holds them.
+    /// Sets which of the shard's logs this is. A compacted log is trimmed when the leader says so: only the leader
+    /// knows which records replace the trimmed ones, and whether every possible next leader holds them.
     #[must_use]
     pub fn of_log(self, log: ReplicaLog) -> Self {
         Self {
@@ -241,11 +240,11 @@ impl FollowerLog {
         }
     }
 
-    /// The match offset with the leader that the catalog names now. `None` if the log was compared only with a
-    /// former leader's, or holds no record from the current leader's unbroken run of generations.
+    /// The matched offset with the leader that the catalog names now. `None` if the log was compared only with a former
+    /// leader's, or holds no record of generation `leader_since` or later.
     ///
-    /// Without such a record, the next leader may lack the matched records: a former leader's uncommitted records may
-    /// have a higher generation than inherited ones, and replace them.
+    /// Without such a record, all matched records are inherited, and a failover can still replace them with a former
+    /// leader's uncommitted records of a higher generation (figure 8 of the Raft paper).
     pub fn matched_with_leader(&self) -> Option<u64> {
         let generation = self.view.as_ref()?.generation;
         let matched = self.matched.as_ref()?;
@@ -310,8 +309,8 @@ impl FollowerLog {
             self.health = LogHealth::Open;
         }
         if self.at.durable_tail < self.at.tail {
-            // Appends that this machine did not start are still in flight. `Accept` completes after them, so no
-            // record is read before it is durable.
+            // Appends that this machine did not start are in flight, and it will not see them complete. A no-op
+            // `Accept` completes after them, and so advances `durable_tail`.
             let generation = self.at.accepted;
             self.start(DiskWork::Accept { generation });
         }
@@ -382,7 +381,7 @@ impl FollowerLog {
         self.on_marked_read(ticket, result, &[]);
     }
 
-    /// As [`Self::on_read`], with the metadata of the records that have any.
+    /// As [`Self::on_read`], with the records' labels (`marks`), which are compared too.
     pub(crate) fn on_marked_read(
         &mut self,
         ticket: u64,

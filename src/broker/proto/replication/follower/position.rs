@@ -13,17 +13,17 @@ pub struct Positions {
     pub base: u64,
     /// One past the last record.
     pub tail: u64,
-    /// The match offset: below it the log is known to equal the current leader's; `None` if nothing is known.
+    /// The matched offset: below it the log is known to equal the current leader's; `None` if nothing is known.
     pub match_mark: Option<u64>,
-    /// The newest generation that left records.
+    /// The newest generation that has written records to this log.
     pub newest: Option<Newest>,
     /// One past the last record known to be held by a majority; 0 when unknown.
     pub commit: u64,
-    /// The current leader has ordered the replica discarded.
+    /// Makes `droppable` ignore the generation of the stored records. Only tests set it.
     pub is_given_up: bool,
 }
 
-/// The match offset at the first request from the leader of `generation`, derived from the log alone.
+/// The matched offset at the first request from the leader of `generation`, derived from the log alone.
 ///
 /// If the newest records arrived under that generation, the log was compared before they were written, so all
 /// of it matches. An empty log at offset 0 matches trivially. An empty log with a higher base does not: it may
@@ -58,9 +58,9 @@ pub fn overlap(at: &Positions, first: u64, end: u64) -> Range<u64> {
     from..end.min(at.tail).max(from)
 }
 
-/// Whether the batch `[first, end)` starts below the log's base, overlaps no stored record, and the log is not
-/// matched up to its base. Such a batch proves no match: the leader's log may have ended below that base, and
-/// this replica never held what the leader wrote there since.
+/// Whether the batch `[first, end)` starts below the log's base and overlaps no stored record, while the log is not
+/// matched up to its base. Such a batch must not be acknowledged: the leader may have written those offsets after this
+/// replica trimmed them, so that the replica never held the batch's records.
 pub fn is_below_the_unknown(at: &Positions, first: u64, end: u64) -> bool {
     first < at.base && at.match_mark < Some(at.base) && overlap(at, first, end).is_empty()
 }
@@ -68,7 +68,7 @@ pub fn is_below_the_unknown(at: &Positions, first: u64, end: u64) -> bool {
 /// Why a differing suffix may not be truncated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Undroppable {
-    /// The newest records are not of an older generation, or their generation is unknown.
+    /// The log's newest records are not of an older generation than the leader's, or their generation is unknown.
     NotOlder,
     /// The difference lies before the start of the log's newest generation.
     BeforeItsStart,

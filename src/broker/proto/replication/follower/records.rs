@@ -30,8 +30,8 @@ impl FollowerLog {
         }
         if has_nothing_to_show(&at) {
             if payloads.is_empty() {
-                // `LogGap`, unlike `LogConflict`, counts towards the majority that the leader needs to
-                // open.
+                // Refuse a probe with `LogGap`: unlike `LogConflict`, it counts this follower as fenced, so the leader
+                // can open.
                 return self.owe_gap(&request, at.base);
             }
             let detail = "all records of this replica were trimmed under an older leader";
@@ -48,8 +48,8 @@ impl FollowerLog {
         self.wait(request, Stage::AwaitDurable { from, until });
     }
 
-    /// Answers an empty batch, which cannot establish a match by itself. Without a match offset, the
-    /// follower requests the preceding record so that it has one to compare.
+    /// Answers an empty batch. If the follower has no matched offset yet, it needs a record to compare, and answers
+    /// `LogGap` to make the leader send the preceding one.
     fn decide_probe(&mut self, request: &FollowerRequest, first: u64) {
         let is_matched = self.matched.as_ref().is_some_and(|m| m.mark.is_some());
         if is_matched {
@@ -60,14 +60,14 @@ impl FollowerLog {
             return self.owe_gap(request, first - 1);
         }
         if at.base > 0 && at.base < at.tail {
-            // The trimmed records may have been another leader's. Comparing the first stored record decides
-            // that.
+            // The trimmed records may have differed from this leader's. Request the record at the base: if it is equal,
+            // so were they.
             return self.owe_gap(request, at.base);
         }
         self.owe_ok(request, first);
     }
 
-    /// Adopts the leader's commit offset, up to the match offset, and queues the acknowledgement.
+    /// Adopts the leader's commit offset, up to the matched offset, and queues the acknowledgement.
     fn owe_matched(&mut self, request: &FollowerRequest) {
         let told = request.body.commit().min(self.match_mark());
         self.at.commit = self.at.commit.max(told.unwrap_or(0));

@@ -8,8 +8,8 @@ impl FollowerLog {
         if confirm {
             self.confirmed = Some((request.generation, request.connection));
             if self.match_mark() == Some(self.at.tail) {
-                // The generation history entry serves as Raft's no-op entry without using an offset: this log now
-                // counts as more up to date than any that ends in an older generation.
+                // The log matches the leader's, so add the leader's generation to its history. Like Raft's no-op entry,
+                // but without using an offset, this ranks the log above any that ends in an older generation.
                 self.begin_if_first(request);
             }
         }
@@ -17,9 +17,8 @@ impl FollowerLog {
         self.owe(request, OwedAnswer::Fixed(answer));
     }
 
-    /// Whether a status request with `confirm` set has come at this generation on a later connection than `request`,
-    /// which is then refused. A leader redials only after abandoning its connection, so only a second process can read
-    /// that refusal.
+    /// Whether `request` must be refused because a later connection has claimed its generation (with `confirm`). A
+    /// leader abandons its connection before it redials, so only a duplicate process can receive that refusal.
     pub(super) fn is_displaced(&self, request: &FollowerRequest) -> bool {
         self.confirmed.is_some_and(|(generation, connection)| {
             generation == request.generation && request.connection < connection

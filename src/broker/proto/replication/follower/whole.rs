@@ -30,11 +30,11 @@ impl FollowerLog {
 
     /// Handles the notice that the leader has trimmed its log to `base`.
     ///
-    /// A compacted log that matches up to `base` is trimmed too; the leader sends the notice only once the
-    /// replacing records are here. A main log that does not match that far drops its prefix, which can no
-    /// longer be compared, and keeps the rest. A rebuild would discard committed records.
+    /// A compacted log that matches up to `base` is trimmed too; the leader sends the notice only once this follower
+    /// holds compaction's copies. A main log that does not match that far drops its prefix, which can no longer be
+    /// compared, and keeps the rest; refusing would lead to a rebuild, which discards committed records.
     ///
-    /// A stream keeps matched or committed records until its own retention also releases them, so a leader
+    /// A stream keeps matched or committed records until this broker's own retention would trim them too, so a leader
     /// that trims too much cannot make it lose any.
     pub(super) fn decide_trim(&mut self, request: &FollowerRequest, base: u64) {
         let is_matched = self.match_mark() >= Some(base);
@@ -100,7 +100,8 @@ impl FollowerLog {
             // persisted only now.
             self.health = LogHealth::Open;
             if generation == self.at.accepted {
-                // The accepted generation may have been known only from the shard's other logs.
+                // `accept` skips a generation that is already accepted, but a damaged log may have taken that value
+                // from the shard's other logs, without having it on disk.
                 self.start(DiskWork::Accept { generation });
             }
             self.accept(request);

@@ -89,7 +89,7 @@ impl Cursor {
                 at.effects.duplicate = true;
                 return;
             }
-            // This applies even to an abandoned request, because a newer generation never goes away.
+            // `FencedEpoch` counts even if its request was abandoned, because the newer generation still exists.
             at.effects.superseded = true;
             self.halt_for(HaltReason::Fenced, at);
             return;
@@ -127,8 +127,9 @@ impl Cursor {
         }
     }
 
-    /// Whether the follower harmlessly refused a notice of the leader's base: its log starts elsewhere, or it
-    /// does not know the message. If the notice was lost or failed for another reason, it is sent again.
+    /// Handles the answer to `Sent::Base`, which tells a follower that the leader has trimmed to `base`. Returns true
+    /// for a harmless refusal: the follower cannot trim there, or does not know the message. Other failures cause a
+    /// resend.
     fn base_is_refused(&mut self, base: u64, answer: Answered) -> bool {
         use PeerCode::{LogConflict, Malformed, UnsupportedKind};
         let is_refused = matches!(
@@ -251,11 +252,12 @@ impl Cursor {
             self.position = Some(expected);
             at.effects.moved = true;
         }
-        // None of the follower's records was compared with this log, and it starts above what this log is known
-        // to cover: its trimmed prefix may be another leader's. Shipping from `expected` could leave an
-        // undetectable hole.
+        // No record of the follower has been compared, and its log starts above `heads_end`, so it may have trimmed
+        // another leader's records at offsets where this log has its own. Shipping from `expected` would skip those for
+        // good.
         let is_anothers = self.position.is_none() && expected > at.log.heads_end;
-        // An empty stream replica has no record to compare, and loses nothing by restarting at the leader's base.
+        // An empty stream replica that starts above the leader's base has no record to compare. Treat it likewise: a
+        // bootstrap at the leader's base loses nothing.
         let is_empty_ahead = (self.exchange.status()).is_some_and(|it| {
             (it.base, it.tail) == (expected, expected) && it.generation != Some(at.generation)
         }) && expected > at.log.base;

@@ -21,7 +21,8 @@ impl QuorumMark {
     /// `own_run_start` is the first offset of this leader's unbroken run of generations. With `Some`, nothing is
     /// committed until a majority holds a record of that run, as in Raft: an inherited record may be on a majority and
     /// still be overwritten by a former leader's uncommitted records of a higher generation. `Some(0)` means that
-    /// nothing is inherited. Pass `None` if the catalog's stored reports decide who may lead.
+    /// nothing is inherited. Pass `None` if only in-sync replicas recorded in the catalog can be promoted, which rules
+    /// that out.
     pub fn new(members: usize, own_run_start: Option<u64>) -> Self {
         Self {
             majority: members / 2 + 1,
@@ -72,8 +73,8 @@ impl QuorumMark {
         self.floor.is_some() && self.released.is_none()
     }
 
-    /// Raises the commit offset to `mark`, a result of [`Self::candidate`]. Any report that it depends on must be
-    /// stored first.
+    /// Raises the commit offset to `mark`, a result of [`Self::candidate`]. If promotion relies on reports in the
+    /// catalog, the caller must have stored the report for `mark` first.
     pub fn release(&mut self, mark: u64) {
         if self.released.is_none_or(|released| mark > released) {
             self.released = Some(mark);

@@ -73,10 +73,10 @@ pub struct LogView {
     /// The highest base that a follower may have before its records are compared with this log. With a higher base it
     /// may have trimmed records that this log never had.
     pub heads_end: u64,
-    /// The shard is not open yet, so failed requests are retried on the probe schedule.
+    /// The shard is not open yet, so retries wait between `ShipLimits::probe_base` and `probe_max`.
     pub is_probing: bool,
-    /// For a compacted log, the offset that a follower must reach before it is told the base. The records below
-    /// this offset preserve the state of those that compaction trimmed.
+    /// For a compacted log, the end of the copies that replace its trimmed records. A follower is told to trim to the
+    /// base only once it has reached this offset.
     pub restated: Option<u64>,
 }
 
@@ -169,8 +169,8 @@ pub enum CursorPhase {
 pub struct Cursor {
     /// The offset at which the comparison of the two logs begins.
     start: u64,
-    /// The highest tail that the follower can have got from this leader: the leader's tail at its start, or the end
-    /// of what it has sent since.
+    /// The highest offset that the follower can validly acknowledge: the leader's tail when it began to lead, or the
+    /// end of the records that it has sent since.
     pub(super) shipped: u64,
     pub(super) exchange: Exchange,
     /// The next offset to fetch; a guess until the first answer.
@@ -306,8 +306,8 @@ impl Cursor {
             .or(self.exchange.commit_due)
     }
 
-    /// Ends the waits that have expired by `now`: a pause of shipping, and the commit offset's wait for a batch to
-    /// carry it.
+    /// Ends the timers that have expired: a pause of shipping, and the delay after which a new commit offset is sent in
+    /// a probe if no batch has carried it.
     pub fn on_time(&mut self, now: MonoTime) {
         self.exchange.commit_due.take_if(|due| *due <= now);
         if self.pause.is_some_and(|pause| pause.until <= now) {
@@ -324,7 +324,7 @@ impl Cursor {
                 && log.may_place();
             return if may { Want::Rebuild } else { Want::Nothing };
         }
-        // A follower whose disk is full still gets status requests, because its answers grant leases.
+        // A follower whose disk is full still gets status requests, because its answers renew the leader's lease.
         let may_ask = self.exchange.must_ask && self.is_paused_for_storage();
         if (self.pause.is_some_and(|pause| now < pause.until) && !may_ask)
             || self.fetching.is_some()
@@ -372,7 +372,8 @@ impl Cursor {
             return Want::Fetch { from: self.next };
         }
         match self.position {
-            // The follower has named the offset to continue from, but has not acknowledged the records below it.
+            // The follower is at the tail but has only answered `LogGap`. Send the last record, or a probe, to get an
+            // ack.
             None if is_alone && self.probe_refused && log.synced > log.base => Want::Fetch {
                 from: log.synced - 1,
             },
@@ -436,11 +437,11 @@ impl Cursor {
                 }
             }
             Want::Base => {
-                // The notice is repeated only if it may have been lost.
+                // Send each base once. `told_base` is reset if the request may have been lost.
                 self.told_base = log.base;
                 let base = Offset(log.base);
-                // Without trim requests, a bootstrap announces the base: a follower of version 0.1.0 then trims, and
-                // others harmlessly refuse it.
+                // A follower that does not support `Trim` gets a bootstrap instead. Version 0.1.0 trims on it; other
+                // such followers refuse it harmlessly.
                 let ask = match trims {
                     true => Ask::Trim { base },
                     false => Ask::Bootstrap { base },
@@ -497,7 +498,8 @@ impl Cursor {
                 false
             }
             Fetched::Trimmed => {
-                // The batches in flight end below the leader's base, so the follower must be told that base.
+                // The records to ship next have been trimmed, so the follower needs a bootstrap or trim to the leader's
+                // base.
                 self.must_offer = true;
                 false
             }
@@ -519,8 +521,8 @@ impl Cursor {
         self.fetching.is_some_and(|(awaited, _)| awaited == id)
     }
 
-    /// Makes the cursor probe the follower before it sends a bootstrap; [`Self::want`] says why. This is impossible
-    /// if the follower rejects empty batches, since the records to probe with are trimmed.
+    /// Replaces a due bootstrap with a probe, since the follower may hold more than it has acknowledged. Does nothing
+    /// if the follower rejects empty batches: the records that could be sent instead are trimmed.
     pub(super) fn ask_before_offer(&mut self) {
         if !self.probe_refused {
             (self.must_offer, self.is_started) = (false, false);

@@ -1,8 +1,8 @@
 //! The *gate*: a hook that can hold back a new commit offset until the catalog has stored a report of the followers'
 //! offsets.
 //!
-//! Brokers and the simulator use only [`MajorityAlone`], which holds nothing back; on etcd the in-sync replicas decide
-//! instead. The trait remains because it is public.
+//! Brokers and the simulator use only [`MajorityAlone`], which holds nothing back; with etcd, commits wait for the
+//! in-sync replicas without this hook. The trait remains because it is public.
 
 use crate::ids::Generation;
 
@@ -24,7 +24,7 @@ pub struct FollowerPosition {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Report<'a> {
     pub generation: Generation,
-    /// The leader's synced tail, read after the answers.
+    /// The leader's synced tail, read after the followers' offsets.
     pub leader_tail: u64,
     /// The commit offset to publish once this report is stored.
     pub mark: Option<u64>,
@@ -58,8 +58,8 @@ pub enum Submitted {
 
 /// Stores a leader's reports in the catalog. For a catalog without reports, it accepts each one at once.
 pub trait ReportGate {
-    /// Whether promotion is decided by comparing logs, as it is without reports. Then nothing is
-    /// committed before a record that this leader wrote (see [`super::QuorumMark::new`]).
+    /// Whether a new leader is chosen by comparing logs, not from stored reports. If so, inherited records are
+    /// committed only together with a record that this leader wrote (see [`super::QuorumMark::new`]).
     const COMPARES_LOGS: bool;
 
     /// Starts storing `report`. A shard has at most one pending report.
@@ -70,7 +70,7 @@ pub trait ReportGate {
     fn is_unnamed(&self, follower: usize) -> bool;
 }
 
-/// The gate for a catalog file: an offset is committed as soon as a majority has synced it.
+/// The gate that stores no reports, and so never delays the commit offset.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct MajorityAlone;
 

@@ -15,7 +15,7 @@ pub struct ShipLimits {
     pub window_batches: usize,
     /// A cursor starts no further batch while it has this many payload bytes in flight.
     pub window_bytes: u64,
-    /// First wait after `StaleRoute`; doubles.
+    /// The first wait after a follower answers `StaleRoute` (its catalog lags); doubles with each repeat.
     pub stale_base: Duration,
     pub stale_max: Duration,
     /// Upper bound of the first, jittered wait after a transient fault; doubles.

@@ -1,11 +1,11 @@
 //! The leader's side of replication: what is shipped to each follower, the commit offset, and when
 //! a shard accepts writes.
 //!
-//! There is one [`ShardLeader`] for each shard and generation. It holds a [`Cursor`] for each
-//! follower and log, the commit offset ([`QuorumMark`]), and the [`Opening`] that precedes the
-//! first write. The driver pulls the next request for a follower ([`ShardLeader::next_ask`]), reads
-//! the records, sends them on that follower's ordered stream, and reports every answer. Requests
-//! are produced only when the driver has room to send, so they never queue here.
+//! There is one [`ShardLeader`] for each shard and generation. It holds a [`Cursor`] for each follower and log, the
+//! commit offset ([`QuorumMark`]), and the [`Opening`], which fences followers before the first write. The driver pulls
+//! the next request for a follower ([`ShardLeader::next_ask`]), reads the records, sends them on that follower's
+//! ordered stream, and reports every answer. Requests are produced only when the driver has room to send, so they never
+//! queue here.
 //!
 //! This module does no I/O or encoding. The time and a random seed are passed in.
 //!
@@ -13,9 +13,9 @@
 //! * I23, I24: the commit offset never exceeds the leader's synced tail and never falls, and a
 //!   majority has acknowledged it at this generation.
 //! * I25: on etcd, only the in-sync replicas' acknowledgements advance the commit offset.
-//! * I27, I31: neither a halted follower nor a cursor's initial offset counts towards it.
-//! * I28: after a `FencedEpoch` answer no request is sent and the commit offset stays.
-//! * I29: a follower is rebuilt only once no stored report lists it, and never for the halt reasons
+//! * I27, I31: neither a halted follower nor a cursor's initial offset counts towards the commit offset.
+//! * I28: after a `FencedEpoch` answer (a newer generation exists), no request is sent and the commit offset is frozen.
+//! * I29: a follower is rebuilt only once the catalog no longer lists it as in sync, and never for the halt reasons
 //!   `fenced` or `unsupported`.
 //! * I30: no bootstrap or rebuild of a `Quorum` shard has a base above what is known to be
 //!   committed.

@@ -168,8 +168,8 @@ impl Opening {
         self.step();
     }
 
-    /// Opens the shard because its first report is stored on etcd. Returns false unless it was
-    /// probing.
+    /// With etcd: opens the shard, whose first report of in-sync replicas is stored. Returns false unless it was
+    /// `Probing`.
     pub(super) fn open(&mut self) -> bool {
         let opens = self.phase == OpeningPhase::Probing;
         if opens {
@@ -178,7 +178,7 @@ impl Opening {
         opens
     }
 
-    /// A newer generation exists; final.
+    /// Closes the shard for good at this generation, because a newer one exists.
     pub fn on_superseded(&mut self) {
         self.phase = OpeningPhase::Fenced;
     }

@@ -9,7 +9,7 @@ use crate::proto::outcome::PeerCode;
 use crate::proto::replication::types::ReplicaStatus;
 use crate::proto::MonoTime;
 
-/// How long a commit offset waits for a batch to travel with before it is sent alone.
+/// How long the leader waits for a batch that can carry a new commit offset, before it sends a probe for it.
 const COMMIT_LINGER: Duration = Duration::from_millis(200);
 
 /// A follower's answer to a status request.
@@ -33,8 +33,8 @@ pub(super) struct Exchange {
     must_confirm: bool,
     /// A `LogConflict` has already caused one repeated status request.
     has_asked_again: bool,
-    /// The offset of the record to compare first, if the follower's log is of this generation and it would not
-    /// compare any by itself.
+    /// The offset of the follower's last record of this generation, which is resent first so that the follower compares
+    /// it with the leader's.
     pub compare_at: Option<u64>,
     /// The follower cannot trim to the leader's base, so it is sent a bootstrap instead.
     pub trim_refused: bool,
@@ -47,10 +47,10 @@ pub(super) struct Exchange {
     refused_marks: bool,
     pub commit_told: u64,
     pub commit_due: Option<MonoTime>,
-    /// A base of the leader's stream, and the offset that the follower must reach before it is told that base.
-    /// Later bases do not replace it, or a lagging follower would never be told any.
+    /// A base that the follower must trim to, and the offset that its log must reach before the trim is sent. Later
+    /// bases do not replace the pair, or a lagging follower would never be sent a trim.
     pub owed_base: Option<(u64, u64)>,
-    /// The retention limits allow the follower's log to start at this offset.
+    /// The highest base of the follower that the leader tolerates, without a rebuild, above its own base.
     pub allowed_start: u64,
 }
 
@@ -131,8 +131,8 @@ impl Cursor {
         self.exchange.must_ask && !self.exchange.has_answered
     }
 
-    /// The next main-log request to a follower of an open shard: a status request with `confirm` set, or an empty batch
-    /// that carries the commit offset, if one is due. Otherwise `other`.
+    /// Returns a request that is due for an open shard's main log, or else `other`: a status request with `confirm`,
+    /// which fences this leader's older connections, or a probe that carries the commit offset.
     pub(super) fn want_of_open(&self, other: Want, floor: u64, commit: u64) -> Want {
         let exchange = &self.exchange;
         let is_free = self.pause.is_none() && self.fetching.is_none() && !exchange.must_ask;
@@ -147,8 +147,8 @@ impl Cursor {
         }
         let is_idle = other == Want::Nothing && self.window.is_empty() && self.next == position;
         let is_owed = exchange.takes_commit && exchange.commit_told < commit.min(position);
-        // The follower may have been upgraded, and writes that need record metadata are refused until that is
-        // known.
+        // A follower that refused record metadata may have been upgraded. Probe it to find out, because writes that
+        // need metadata are refused until then.
         let may_take_marks =
             exchange.refused_marks && exchange.takes_marks && exchange.is_understood();
         let is_due = is_owed && exchange.commit_due.is_none() || may_take_marks;
@@ -158,8 +158,7 @@ impl Cursor {
         }
     }
 
-    /// Handles the answers that are specific to the extensions. Returns false if [`Self::on_answer`] must handle
-    /// it.
+    /// Handles the answers that are specific to the extensions. Returns false to leave one to [`Self::on_answer`].
     pub(super) fn on_exchange(
         &mut self,
         id: AskId,
@@ -183,16 +182,15 @@ impl Cursor {
             | (Sent::Status { .. }, _, Some(UnsupportedKind | Malformed)) => {
                 exchange.heard = Some(Heard::Unsupported);
                 (exchange.must_ask, exchange.must_confirm) = (false, false);
-                // A peer that calls an unknown kind malformed would also reject the commit offset (kind 26).
+                // A peer that answers an unknown kind with `Malformed` would also reject batches with a commit offset.
                 exchange.takes_commit &= code != Some(Malformed);
             }
             (Sent::Status { .. }, _, Some(LogConflict)) => {
                 (exchange.heard, exchange.must_ask) = (Some(Heard::Damaged), false);
                 return false;
             }
-            // By its last status, the follower holds nothing that could conflict with this batch, so request a
-            // new status. Retention may have emptied its log since, and an empty log is rebuilt without a
-            // majority's agreement.
+            // The follower's last status cannot explain this conflict, so request a new status. Retention may have
+            // emptied its log since, and an empty log may be rebuilt without waiting for other replicas.
             (Sent::Records { first, .. }, _, Some(LogConflict))
                 if self.position.is_none()
                     && !exchange.has_asked_again

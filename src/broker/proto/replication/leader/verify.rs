@@ -1,8 +1,8 @@
-//! Whether a broker's logs are fit to lead with, judged by what its followers hold.
+//! Checks, from the followers' statuses, that a new leader's logs hold every committed record.
 //!
-//! This is Raft's election restriction, for a leader that a catalog names. A follower stores
-//! replicated records under its current leader's generation, so a newer generation on a shorter log
-//! proves nothing unless this broker led that generation itself. Reasons:
+//! This is Raft's election restriction, for a leader that a catalog names. A follower stores replicated records under
+//! its current leader's generation, even if they are older. So, unlike in Raft, a newer generation lets this broker's
+//! log beat a longer log only if this broker led that generation. Reasons:
 //! `docs/decisions/0006-trust-nothing-at-start.md`.
 
 use std::fmt;
@@ -23,15 +23,15 @@ pub(super) struct OwnLog {
     loss: Option<(Generation, u64)>,
 }
 
-/// How a follower's log compares with the leader's, ordered from harmless to decisive.
+/// How a follower's log compares with the leader's, in rising order of evidence that the leader lacks records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Standing {
     /// The follower holds nothing, and may have lost its disk.
     Blank,
     /// The follower cannot hold a committed record that the leader lacks.
     NotAhead,
-    /// The follower's log is longer and ends in the same generation as the leader's, which begins there at or below the
-    /// leader's tail.
+    /// The follower's log is longer and ends in the same generation as the leader's. On the follower, that generation
+    /// starts at or below the leader's tail.
     Longer,
     /// The follower may hold committed records that the leader lacks.
     Ahead,
@@ -112,8 +112,8 @@ pub(super) fn is_elected(members: usize, heard: &[Standing]) -> bool {
         votes += count(Standing::Blank);
     }
     if members.is_multiple_of(2) {
-        // Half of an even number of replicas overlaps every majority, so records that only the other half holds are not
-        // committed.
+        // The leader and the followers that are not ahead need only be half of an even number of replicas, since a half
+        // overlaps every majority. One `Longer` follower may therefore break the tie.
         votes += count(Standing::Longer).min(1);
     }
     count(Standing::Proof) == 0 && votes > members / 2
@@ -123,7 +123,7 @@ pub(super) fn is_elected(members: usize, heard: &[Standing]) -> bool {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Dispute {
     pub reason: HaltReason,
-    /// The follower that provided the evidence; of several, the one that holds the most.
+    /// The follower whose answer keeps the shard closed; if several do, the one whose log is furthest ahead.
     pub follower: NodeId,
     pub log: ReplicaLog,
     /// Where that follower's log ends.

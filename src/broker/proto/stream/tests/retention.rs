@@ -1,4 +1,4 @@
-//! State and producers under retention.
+//! Tests that a stream's key-value state and idempotent producers survive retention.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Replication failure scenarios that a follower decides.
+//! Tests of how a follower handles resends, leader changes, trims, rebuilds and disk failures.
 
 use super::super::*;
 use super::support::*;
@@ -19,8 +19,8 @@ fn holding(tail: u64) -> Replica {
     f
 }
 
-/// Makes `leader` lead `generation` on a new connection, with the first `prefix` records of generation 1. The follower
-/// compares those and appends the leader's further records.
+/// Makes `leader` lead `generation` on a new connection. It sends the first `prefix` records of generation 1, which the
+/// follower compares, and then `own`, which the follower appends.
 fn take_over(f: &mut Replica, generation: u64, leader: &str, prefix: u64, own: &[String]) {
     f.set_view(view(generation, leader));
     f.reconnect();
@@ -126,7 +126,7 @@ fn a_replica_of_a_compacted_log_trims_as_far_as_its_leader() {
 
 #[test]
 fn a_replica_trims_no_records_that_it_has_not_matched() {
-    // A stream's follower does not trim at once; its own retention does that.
+    // For a stream, `Trim` only permits trimming; the follower's own retention carries it out later.
     let mut f = holding(50);
     assert_eq!(f.trim(1, 30), ok(50));
     assert_eq!(f.applied.base, 0);
@@ -134,7 +134,7 @@ fn a_replica_trims_no_records_that_it_has_not_matched() {
     let mut f = holding_a_state();
     assert_eq!(refusal(f.trim(1, 51)), refused(PeerCode::LogConflict));
     assert_eq!(f.applied.base, 0);
-    // The log is first not compared with the new leader's at all, and then only up to offset 20.
+    // Trims for a new leader are refused before any comparison, and then beyond the matched offset, 20.
     f.set_view(view(2, "b"));
     f.reconnect();
     assert_eq!(refusal(f.trim(2, 30)), refused(PeerCode::LogConflict));
@@ -151,7 +151,7 @@ fn a_replica_trims_no_records_that_it_has_not_matched() {
     assert_eq!(f.applied.base, 20);
 }
 
-/// A crash may lose unsynced records, and then the oldest records would be the only copy of their values.
+/// The unsynced records may be compaction's copies of the records to trim; a crash would then lose both.
 #[test]
 fn a_replica_does_not_trim_while_later_records_are_unsynced() {
     let mut f = holding_a_state();
@@ -282,7 +282,7 @@ fn a_damaged_log_stays_damaged_if_its_rebuild_fails() {
     assert_eq!(refusal(answer), refused(PeerCode::LogConflict));
 }
 
-/// Retention has trimmed this replica beyond the next leader's tail.
+/// A replica of generation 1's records `base..tail`, trimmed by retention, that now follows `b` at generation 2.
 fn trimmed_to(base: u64, tail: u64) -> Replica {
     let held: Vec<(String, u64)> = (base..tail).map(|o| (format!("a{o}"), 1)).collect();
     let held: Vec<(&str, u64)> = held.iter().map(|(text, g)| (text.as_str(), *g)).collect();
@@ -438,7 +438,7 @@ fn a_failed_sync_is_final() {
 
 #[test]
 fn a_lost_answer_at_a_new_generation_is_repeated() {
-    // The newer leader's first contact reaches the disk, its answer is lost, the follower restarts.
+    // The follower persists the new leader's generation, and then crashes before the leader has its answer.
     let mut f = holding(5);
     f.set_view(view(2, "b"));
     f.reconnect();

@@ -1,9 +1,9 @@
-//! All short sequences of events, and long random ones, against leaders that follow the protocol.
+//! Runs a follower through all short sequences of events, and long random ones, with leaders that follow the protocol.
 //!
 //! A leader's log is a prefix of an earlier leader's followed by its own records; no two records have equal bytes.
-//! After every event: a positive answer claims no more than is equal to the log of the leader it went to and synced
-//! (I16), and a repeated delivery changes nothing (I18). At the end the newest leader makes the replica match its log,
-//! with a rebuild if necessary.
+//! After every event: a positive answer covers only records that are synced and equal to the requesting leader's (I16),
+//! and a repeated delivery changes nothing (I18). At the end the newest leader makes the replica match its log, with a
+//! rebuild if necessary.
 //!
 //! `FELIX_FOLLOWER_DEPTH` (2) is the length of the exhaustive sequences, `FELIX_FOLLOWER_SEEDS` (300) the
 //! number of random ones of 60 events.
@@ -102,7 +102,7 @@ impl Run {
 
     fn send(&mut self, generation: u64, body: ReplicateBody) -> u64 {
         let leader = LEADERS[generation as usize - 1];
-        // The follower's view of the catalog may lag behind the sender's generation, but never goes back.
+        // Advance the follower's view of the catalog to the sender's generation. An older sender leaves it unchanged.
         let known = self.follower.machine.view.as_ref().map(|v| v.generation.0);
         if known < Some(generation) {
             self.follower.set_view(view(generation, leader));
@@ -199,7 +199,7 @@ impl Run {
         let expected = &log[held.base as usize..];
         assert_eq!(held.bytes()[..expected.len()], *expected);
         for (request, _) in &self.sent {
-            // Only a crash may leave a request unanswered.
+            // No request is answered twice. A crash may have left it unanswered.
             let answers = self.follower.answers.iter().filter(|(r, _)| r == request);
             assert!(answers.count() <= 1);
         }

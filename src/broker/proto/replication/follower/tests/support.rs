@@ -1,4 +1,5 @@
-//! A follower over a log in memory, with what is applied and what is synced kept apart.
+//! A follower for tests, whose log is kept in memory twice: with all writes (`applied`), and as a crash would leave it
+//! (`synced`).
 //!
 //! Every action is checked where it is carried out: nothing is read that is not durable, nothing is stored anywhere but
 //! at the tail, and no answer is sent before the writes that it depends on are synced.
@@ -30,7 +31,6 @@ pub(super) fn view(generation: u64, leader: &str) -> Option<ReplicaView> {
     })
 }
 
-/// Records as bytes.
 pub(super) fn payloads(records: &[&str]) -> Payloads {
     Payloads::from_slices(records).unwrap()
 }
@@ -152,7 +152,7 @@ impl Stored {
     }
 }
 
-/// One follower.
+/// A follower's state machine, with its simulated disk and the answers that it has sent.
 #[derive(Clone)]
 pub(super) struct Replica {
     pub machine: FollowerLog,
@@ -288,7 +288,7 @@ impl Replica {
         while self.sync_one() {}
     }
 
-    /// Everything that is not durable fails.
+    /// Fails all pending disk work with `error`.
     pub(super) fn fail_all(&mut self, error: DiskError) {
         self.applied = self.synced.clone();
         for (ticket, _) in std::mem::take(&mut self.queue) {
@@ -297,7 +297,7 @@ impl Replica {
         self.pump();
     }
 
-    /// The disk fills up inside the newest batch: `kept` of its records are there all the same.
+    /// Fails the newest append with a full disk, but leaves its first `kept` records on the disk.
     pub(super) fn fill_up_keeping(&mut self, kept: usize) {
         let (ticket, whole) = self.queue.pop_back().expect("a batch in flight");
         self.sync_all();

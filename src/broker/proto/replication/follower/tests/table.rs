@@ -42,7 +42,7 @@ fn records_into_no_log_and_an_empty_one() {
     assert_eq!(refusal(empty(0).records(2, 1, &["x"])), gap(0));
     assert_eq!(empty(7).records(2, 7, &["x"]), ok(8));
     assert_eq!(refusal(empty(7).records(2, 8, &["x"])), gap(7));
-    // The follower never held the records below its base, and the leader may still have them.
+    // A batch that starts below the base is refused: the follower never held those records, so cannot acknowledge them.
     for (first, records) in [
         (3, &["x", "y"][..]),
         (3, &[]),
@@ -92,8 +92,8 @@ fn a_match_with_a_former_leader_does_not_count_for_the_current_one() {
     assert_eq!(f.machine.matched_with_leader(), Some(16));
     f.set_view(view(3, "next"));
     assert_eq!(f.machine.matched_with_leader(), None);
-    // The log matches the new leader's but has no record of its generation, so a former leader's suffix may still
-    // replace it.
+    // The match does not count yet: until the log has a record of the new leader's generation, a later failover could
+    // still replace the matched records.
     f.reconnect();
     let held = ["r10", "r11", "r12", "r13", "r14", "r15"];
     assert_eq!(f.records(3, 10, &held), ok(16));

@@ -1,4 +1,4 @@
-//! Worked examples of truncation.
+//! Examples of when a follower truncates records that differ from its leader's, and when it refuses to.
 
 use super::support::*;
 use crate::proto::outcome::PeerCode;
@@ -79,7 +79,7 @@ fn below_commit() {
     let mut stored = with_dead_suffix();
     stored.commit = 12;
     let mut f = Replica::new(stored, view(3, "new"));
-    // The follower would accept a batch from offset 11, but this leader starts lower.
+    // With commit offset 12, comparing from 11 would do. This leader starts lower, and differs at committed offset 10.
     let answer = f.records(3, 9, &["a9", "c10"]);
     assert_eq!(refusal(answer), refused(PeerCode::LogConflict));
     assert_eq!(f.synced.tail(), 13);

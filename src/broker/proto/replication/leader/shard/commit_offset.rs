@@ -1,5 +1,5 @@
-//! How the commit offset advances with a catalog file: the offset that a majority holds is computed, submitted to the
-//! `ReportGate`, and then published.
+//! Advances the commit offset with a catalog file. The offset that a majority holds is published once the `ReportGate`,
+//! a hook that may store the followers' offsets in the catalog, has accepted a *report* of them.
 
 use super::{ReportGate, ShardEvent, ShardLeader};
 use crate::proto::replication::leader::cursor::Cursor;
@@ -75,7 +75,8 @@ impl<G: ReportGate> ShardLeader<G> {
             generation: self.spec.generation,
             leader_tail: self.logs.first().map_or(0, |main| main.synced),
             mark,
-            // After a restart within a generation, any record that the leader started with may be committed.
+            // A follower needs all of the leader's initial log to be promoted: after a restart, any of it may be
+            // committed.
             floor: self.logs.first().map_or(0, |main| main.own.tail),
             followers: &self.positions,
         };

@@ -29,8 +29,7 @@ struct ShippedLog {
     log: ReplicaLog,
     base: u64,
     synced: u64,
-    /// The log's tail when its base last rose. Compaction rewrote the live records from below the base at
-    /// offsets below this one.
+    /// The log's tail when its base last rose. The copies that replace the trimmed records all lie below this offset.
     restated: u64,
     /// The offset at which this generation begins in the log.
     began: u64,
@@ -39,8 +38,8 @@ struct ShippedLog {
     cursors: Vec<Cursor>,
 }
 
-/// The state of one shard that this broker leads, at one generation. The first log is the main log. The
-/// others are its companion logs, which never hold back the main log's commit offset.
+/// The state of one shard that this broker leads, at one generation. The first log is the main log. The others are its
+/// companion logs; a follower's lag in them does not hold back the main log's commit offset.
 pub struct ShardLeader<G = MajorityAlone> {
     spec: ShardSpec,
     logs: Vec<ShippedLog>,
@@ -107,9 +106,8 @@ impl<G: ReportGate> ShardLeader<G> {
             opening: Opening::new(followers, events.len()),
             mark: QuorumMark::new(followers + 1, G::COMPARES_LOGS.then_some(run_start)),
             floor,
-            // Records below the base were committed before they were trimmed. Starting lower could deadlock:
-            // a follower's bootstrap would wait for the commit offset to reach the base, and the commit
-            // offset for that follower.
+            // Count the base as committed, since only committed records are trimmed. Otherwise a follower's bootstrap
+            // would wait for the commit offset to reach the base, and the commit offset would wait for that follower.
             committed: logs
                 .first()
                 .map_or(0, |log| log.state.commit.max(log.state.base)),
@@ -187,8 +185,8 @@ impl<G: ReportGate> ShardLeader<G> {
         let shipped = &mut self.logs[at];
         let log = shipped.log;
         if let (ReplicaLog::GroupCursors, Want::Fetch { from }) = (log, want) {
-            // Read only the group positions that were synced when the follower was found to hold all dead
-            // letters. Positions written before the read ends may depend on newer dead letters.
+            // A group position must not reach a follower before the dead letters that it has passed. `find_want`
+            // checked that for the positions synced now, so limit the read to those.
             let known = shipped.synced.saturating_sub(from).max(1);
             limits.batch_records = limits
                 .batch_records
@@ -206,11 +204,11 @@ impl<G: ReportGate> ShardLeader<G> {
             cursor.holds_slot = true;
         }
         if want == Want::Bootstrap && self.in_sync.is_some() {
-            // A replica that retention has emptied may restart below the offset it has acknowledged.
+            // Forget the acknowledged offset: a replica that retention has emptied may be bootstrapped below it.
             cursor.position = None;
-            // Compaction left no record to compare. After a trim the follower could become in sync with an
-            // old leader's suffix, which may hold values that were deleted since. So it is sent a bootstrap,
-            // whose refusal leads to a rebuild.
+            // If compaction emptied the leader's log, there is no record to compare, and a `Trim` could leave the
+            // follower in sync with an old leader's records of values deleted since. Send a bootstrap, whose refusal
+            // leads to a rebuild.
             cursor.exchange.trim_refused |= view.restated == Some(view.base);
         }
         let asked = cursor.ask(want, &view, &limits)?;
@@ -235,7 +233,7 @@ impl<G: ReportGate> ShardLeader<G> {
         body.with_commit(commit)
     }
 
-    /// Whether the next batch is sent with its record metadata and timestamps.
+    /// Whether the next batch to `follower` is sent with its records' labels and timestamps.
     pub(crate) fn takes_marks(&mut self, follower: FollowerIdx, log: ReplicaLog) -> bool {
         let main = self.logs.first_mut().filter(|main| main.log == log);
         let cursor = main.and_then(|main| main.cursors.get_mut(usize::from(follower.0)));
@@ -368,8 +366,8 @@ impl<G: ReportGate> ShardLeader<G> {
         }
     }
 
-    /// A rebuilt group-position log is refilled only after the follower's dead-letter log. While that log is
-    /// halted, the position log gives up its rebuild slot, which the dead-letter log may need.
+    /// Frees the rebuild slot (one of the broker's few concurrent rebuilds) of a follower's group-position log when its
+    /// dead-letter log halts. Positions are shipped only after dead letters, whose rebuild may need that slot.
     fn free_slot_of_waiting(&mut self, halted: ReplicaLog, place: usize, slots: &dyn RebuildSlots) {
         if halted != ReplicaLog::GroupDeadLetters {
             return;
@@ -462,7 +460,7 @@ impl<G: ReportGate> ShardLeader<G> {
     pub fn on_view(&mut self) {
         for cursor in self.logs.iter_mut().flat_map(|log| &mut log.cursors) {
             cursor.on_view();
-            // Reloading a catalog file suggests that an operator has repaired the replica. A change on etcd
+            // Recheck halted replicas: a reload of the catalog file suggests an operator's repair, which an etcd change
             // does not.
             if self.asks_status && self.in_sync.is_none() {
                 cursor.look_again();
@@ -477,7 +475,8 @@ impl<G: ReportGate> ShardLeader<G> {
             return None;
         }
         let cursors = self.logs.iter().flat_map(|log| &log.cursors);
-        // No rebuild starts before the shard is open, so an overdue one must not hide later deadlines.
+        // Skip halted cursors until the shard is open: their rebuilds cannot start, and an overdue one would hide later
+        // deadlines.
         let cursors = cursors.filter(|cursor| self.is_open() || cursor.is_shipped_to());
         let stragglers = self
             .verifying

@@ -19,8 +19,9 @@ impl<G: ReportGate> ShardLeader<G> {
             base: shipped.base,
             synced: shipped.synced,
             committed: is_bounded.then(|| self.committed.max(self.mark.get().unwrap_or(0))),
-            // The leader was chosen by its main log, which therefore covers everything that a follower may have
-            // trimmed below the start of this generation. A companion log has no such guarantee.
+            // The highest base accepted from a follower without comparing records. Leaders are chosen by their main
+            // log, so it covers all that a follower trimmed before this generation. A companion log has no such
+            // guarantee.
             heads_end: if at == 0 { shipped.began } else { shipped.base },
             is_probing: !self.opening.is_open(),
             restated: is_a_state(shipped.log).then_some(shipped.restated),
@@ -48,8 +49,8 @@ impl<G: ReportGate> ShardLeader<G> {
                 Want::Probe { .. } if self.in_sync.is_some() => !self.is_verifying(),
                 Want::Fetch { .. } if self.in_sync.is_some() && !self.is_open() => false,
                 Want::Bootstrap | Want::Rebuild if self.is_named(follower) => false,
-                // Until a majority has accepted this generation, only the main log's empty batches, which fence the
-                // followers, are sent.
+                // Send only status requests while the leader checks its logs, and hold companion logs back until the
+                // shard is open.
                 _ if self.is_verifying() || (at > 0 && !self.is_open()) => false,
                 Want::Probe { .. } => true,
                 Want::Fetch { .. } => {
@@ -83,9 +84,9 @@ impl<G: ReportGate> ShardLeader<G> {
             .map_or(synced == 0, |held| held >= synced)
     }
 
-    /// Whether log `at` could be refilled right after a rebuild. A group-position log that has to wait for the
-    /// dead-letter log must not take the rebuild slot that log needs. A halted dead-letter log counts even if
-    /// it is caught up, because its next record will need a rebuild.
+    /// Whether log `at` could be refilled right after a rebuild. Concurrent rebuilds are limited, so a group-position
+    /// log must not start one while it would wait for the dead-letter log, which may need a rebuild itself. A halted
+    /// dead-letter log blocks it even if caught up, because that log's next record will need a rebuild.
     pub(super) fn may_be_filled(&self, at: usize, follower: FollowerIdx) -> bool {
         if self.logs[at].log != ReplicaLog::GroupCursors {
             return true;

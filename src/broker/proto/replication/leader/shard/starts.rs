@@ -1,5 +1,5 @@
-//! The log start offsets of a stream's followers. The leader tells them how far they may trim. It rebuilds a
-//! follower that has trimmed too far, or that holds group positions without the dead letters they passed.
+//! The log start offsets of a stream's followers. The leader tells them how far they may trim. It rebuilds a follower
+//! that has trimmed too far, or whose group positions have advanced past dead letters that it does not hold.
 
 use super::{ReportGate, ShardLeader, ShippedLog};
 use crate::proto::replication::leader::answers::{Context, Effects};
@@ -9,8 +9,8 @@ use crate::proto::MonoTime;
 use crate::wire::internal::ReplicaLog;
 
 impl ShippedLog {
-    /// The request that lets a follower trim to the leader's base. It is due once the follower holds the records
-    /// that were written to preserve the state below that base.
+    /// The request that lets a follower trim to the leader's base. It is due once the follower holds the copy records
+    /// that replace the trimmed ones.
     pub(super) fn want_release(&self, cursor: &Cursor, committed: Option<u64>) -> Option<Want> {
         let exchange = &cursor.exchange;
         let known = cursor.told_base.max(exchange.status()?.base);
@@ -60,9 +60,9 @@ impl<G: ReportGate> ShardLeader<G> {
         }
     }
 
-    /// Rebuilds a follower's group-position log if its status shows positions that may have lost their dead
-    /// letters. Dead letters that only the follower holds are truncated when this leader writes one, but
-    /// positions that only it holds stay until this leader writes a position.
+    /// Rebuilds a follower's group-position log if it has positions from an earlier leader that this one lacks, and may
+    /// lose the dead letters that they passed. Each log is truncated only when this leader writes to it, so the extra
+    /// positions could outlive the extra dead letters, and a group would then skip those records for good.
     pub(super) fn on_follower_status(&mut self, place: usize) {
         let reported = |log| {
             let shipped = self.logs.iter().find(|it| it.log == log)?;
@@ -77,7 +77,8 @@ impl<G: ReportGate> ShardLeader<G> {
         };
         let has_own_positions = positions.generation < Some(self.spec.generation)
             && positions.tail > own_positions.began;
-        // Dead letters of a newer generation than the positions may already have replaced older ones.
+        // If the follower's dead-letter log has a newer generation than its position log, it may have been truncated
+        // already.
         let keeps_letters =
             own_letters.own.contains(&letters) && letters.generation <= positions.generation;
         if has_own_positions && !keeps_letters {
@@ -120,8 +121,8 @@ impl<G: ReportGate> ShardLeader<G> {
         self.note_halt(at, place, HaltReason::NeedsBootstrap);
     }
 
-    /// Whether the follower can be rebuilt without taking committed records off a majority. If not, it is kept
-    /// even though its log starts too late.
+    /// Whether a majority would still hold the committed records if this follower were rebuilt. If not, its replica is
+    /// kept even though it has trimmed more than retention allows.
     fn can_spare(&self, place: usize) -> bool {
         let cursors = &self.logs[0].cursors;
         let position = cursors[place].position;

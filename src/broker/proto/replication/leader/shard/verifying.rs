@@ -18,8 +18,8 @@ const STRAGGLER_WAIT: Duration = Duration::from_secs(1);
 /// The state of a leader that is still checking its logs, and has written and shipped nothing.
 #[derive(Debug)]
 pub(super) struct Verifying {
-    /// `Record` events, held back until the check passes. With the new generation in its history, an incomplete log
-    /// would look more up to date than the complete ones.
+    /// The `Record` events, which persist the new generation, held back until the check passes. With that generation in
+    /// its history, an incomplete log would look more up to date than the complete ones.
     records: Vec<ShardEvent>,
     pub until: Option<MonoTime>,
     /// How many followers' statuses the check waits for.
@@ -41,7 +41,7 @@ impl ShardLeader {
         let followers = leader.spec.followers.len();
         if followers > 0 {
             let records: Vec<ShardEvent> = leader.events.drain(..).collect();
-            // The opening waits for the check's result as if one more log had to persist the generation.
+            // The `+ 1` keeps `Opening` from advancing until `verify` passes and makes the extra call of `on_recorded`.
             leader.opening = Opening::new(followers, records.len() + 1);
             leader.verifying = Some(Verifying {
                 must_claim: records.is_empty(),
@@ -98,8 +98,8 @@ impl<G: ReportGate> ShardLeader<G> {
             // be longest on a different replica.
             of_main = of_main.or((at == 0).then_some((standing, 0)));
         }
-        // On etcd the leader was an in-sync replica, whose log may rightly be shorter or older than
-        // a follower's.
+        // With etcd the leader was an in-sync replica and has all committed records, so a longer or newer follower log
+        // is no objection.
         of_main.map(|found| {
             if is_vouched_for {
                 (Standing::NotAhead, 0)
@@ -147,9 +147,9 @@ impl<G: ReportGate> ShardLeader<G> {
             return self.note_dispute(place, at, theirs);
         }
         if std::mem::take(&mut verifying.must_claim) {
-            // Fence other processes with this node id only now, so that an outdated clone cannot
-            // stop the broker it was copied from. The second round of statuses shows whether that
-            // broker wrote anything in between.
+            // The logs passed the check, so claim the generation: followers will refuse other processes with this node
+            // id. Claiming earlier would let an outdated clone stop the original. New statuses reveal any writes in
+            // between.
             (verifying.expected, self.dispute) = (standings.len(), None);
             for Cursor { exchange, .. } in &mut self.logs[0].cursors {
                 if exchange.status().is_some() {
@@ -194,9 +194,9 @@ impl<G: ReportGate> ShardLeader<G> {
         }
     }
 
-    /// Whether a halted replica may be discarded. If it has diverged, the leader may be the one that
-    /// is wrong. So a majority without it must hold the leader's version of the differing record,
-    /// and every record that it acknowledged.
+    /// Whether a halted replica may be discarded. If it has diverged, the leader may be the one that is wrong. So a
+    /// majority without the replica must hold the leader's version of the differing record, and all that the replica
+    /// acknowledged.
     pub(super) fn may_discard(&self, at: usize, place: usize) -> bool {
         let shipped = &self.logs[at];
         let cursor = &shipped.cursors[place];
@@ -208,8 +208,8 @@ impl<G: ReportGate> ShardLeader<G> {
         };
         let is_anothers = |status| !shipped.own.wrote(&status, self.spec.generation);
         if self.in_sync.is_some() && cursor.exchange.status().is_some_and(is_anothers) {
-            // The shard state on etcd guarantees that this leader's log overrides those of earlier
-            // leaders.
+            // With etcd this leader holds all committed records, so an earlier leader's differing records can be
+            // discarded.
             return true;
         }
         let holds_nothing = match cursor.exchange.heard {

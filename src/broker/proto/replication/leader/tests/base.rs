@@ -68,7 +68,7 @@ fn a_follower_is_trimmed_once_it_holds_the_compacted_records() {
         assert_eq!(lead.leader.halted().count(), 0);
         let position = lead.leader.cursor(B, log).unwrap().position();
         assert_eq!(position, Some(25));
-        // Follower C lacks all the copies, and its answer to the probe shows that.
+        // Follower C has none of records 20 to 24, as its answer to the probe shows.
         let (_, asked) = lead.ask(C).unwrap();
         assert_eq!(asked.ask, probe(20));
         lead.answer_log(C, log, asked.id, gap(10));
@@ -159,7 +159,7 @@ fn the_slowest_replica_of_any_log_is_the_lag() {
     assert_eq!(lead.leader.lag(), 0);
 }
 
-/// A follower that acknowledged less than the leader's base may hold more, yet not all of compaction's copies.
+/// A follower may hold more than it acknowledged. Trimming it before it has all of compaction's copies loses values.
 #[test]
 fn what_a_follower_holds_is_asked_before_it_is_offered_the_base() {
     let asked_after = |answer: Answered| {
@@ -194,8 +194,8 @@ fn a_replica_that_asks_for_a_record_to_compare_is_told_where_the_log_begins_if_t
     assert_eq!(fetch_from(lead.ask_main(B)), 0);
 }
 
-/// A trimmed companion log is complete only with all of compaction's copies. The next leader, which is not
-/// chosen by that log, may lack them.
+/// Promotion ignores companion logs, so a new leader may lack the copies that a compaction appended. A follower that
+/// has trimmed the originals would lose those values when it is truncated to the leader's tail.
 #[test]
 fn a_replica_of_a_companion_that_begins_higher_than_its_leaders_is_rebuilt() {
     // The leader missed a compaction at offset 20. Its log ends at 22, and those of the other two replicas at 25.
@@ -230,7 +230,7 @@ fn a_replica_of_a_companion_that_begins_higher_than_its_leaders_is_rebuilt() {
     let (log, asked) = lead.ask(B).expect("records");
     assert_eq!((log, fetch_from(Some(asked))), (SUMS, 20));
 
-    // The leader was chosen by its main log, so that log covers whatever a follower has trimmed.
+    // The main log needs no rebuild: the promotion ensures that the leader has the values that a follower trimmed.
     let mut lead = asked_after(VALUES, 0, gap(20));
     let (log, asked) = lead.ask(B).expect("records");
     assert_eq!((log, fetch_from(Some(asked))), (VALUES, 20));
@@ -249,7 +249,7 @@ fn the_replicated_offset_covers_every_follower_that_may_lead() {
     );
     ship(&mut lead, C, 22);
     assert_eq!(lead.leader.replicated_offset(SUMS), 22);
-    // C's disk is briefly full. C still counts, because it may be promoted once it has space.
+    // C's disk is briefly full. C still limits `replicated_offset`, because it may be promoted once it has space.
     let (_, asked) = lead.ask(C).expect("the rest");
     let fetched = Fetched::Records {
         end: Offset(25),
@@ -261,14 +261,14 @@ fn the_replicated_offset_covers_every_follower_that_may_lead() {
     let cursor = lead.leader.cursor(C, SUMS).unwrap();
     assert_eq!(cursor.halted(), Some(HaltReason::Storage));
     assert_eq!(lead.leader.replicated_offset(SUMS), 22);
-    // A diverged replica no longer counts.
+    // A diverged replica no longer limits `replicated_offset`.
     lead.pass(Duration::from_secs(60));
     let (_, asked) = lead.ask(C).expect("the rest again");
     assert!(lead.leader.on_fetched(C, SUMS, asked.id, fetched, lead.now));
     lead.answer_log(C, SUMS, asked.id, refused(PeerCode::LogConflict));
     assert_eq!(lead.leader.replicated_offset(SUMS), 25);
 
-    // For the main log a majority is enough, because the next leader's majority overlaps it.
+    // For the main log, `replicated_offset` needs only a majority, because the next leader's majority overlaps it.
     lead.leader.on_log(VALUES, 0, 30);
     ship(&mut lead, B, 30);
     lead.collect();
@@ -336,7 +336,7 @@ fn a_follower_that_refuses_empty_batches_is_bootstrapped_after_a_trim() {
 
 #[test]
 fn a_new_leader_announces_its_base_only_to_caught_up_followers() {
-    // Compaction's copies lie somewhere below the tail that the leader started with.
+    // A new leader does not know where compaction's copies end, so a follower must reach its tail before it trims.
     let mut lead = cache(20, 30);
     lead.answer_probe_of(B, VALUES, ok(25));
     lead.answer_probe_of(C, VALUES, ok(25));

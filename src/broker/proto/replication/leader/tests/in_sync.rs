@@ -1,4 +1,4 @@
-//! A leader on etcd, against followers that answer when the test says so.
+//! Tests of a leader's in-sync replicas, lease and hand-over. The test plays the followers and etcd.
 
 use super::*;
 use crate::catalog::engine::notice::Proposed;
@@ -16,7 +16,7 @@ struct Rig {
     replicas: Vec<[ReplicaStatus; 2]>,
     synced: [u64; 2],
     proposals: Vec<(u64, Proposed)>,
-    /// The followers' brokers answer for other shards.
+    /// Whether the followers' brokers keep answering for other shards, and so appear slow rather than dead.
     are_busy: bool,
     rebuilds: usize,
 }
@@ -87,7 +87,7 @@ impl Rig {
         self
     }
 
-    /// Three caught-up replicas, of which b is in sync.
+    /// An open shard with a leader and two caught-up followers, of which b is the in-sync replica.
     fn three() -> Self {
         let rig = Self::with(&[100, 100], true, |_| ()).open();
         assert_eq!((rig.named(), rig.commit()), ("b".into(), Some(100)));

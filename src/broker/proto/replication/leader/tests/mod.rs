@@ -53,7 +53,7 @@ pub(super) struct Lead {
     pub events: Vec<ShardEvent>,
 }
 
-/// A log at generation 3 whose own records begin at `start`; what is below was led by `b`.
+/// A main log in which `b` wrote the records below `start` at generation 1, and `a` the rest at generation 3.
 pub(super) fn main_log(base: u64, start: u64, tail: u64) -> LogStart {
     let mut history = History::new();
     let entry = |generation, start, leader: &str| HistoryEntry {

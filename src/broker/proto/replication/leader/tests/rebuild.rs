@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// A shard whose follower `b` has diverged at a log of 100 records from `base` on.
+/// A shard whose log runs from `base` to 100 and whose follower `b` has diverged. `slots` rebuilds may run at once.
 fn diverged(base: u64, slots: usize) -> Lead {
     let mut lead = Lead::with(spec(2, false), &[main_log(base, base, 100)]);
     lead.slots.free.set(slots);
@@ -261,7 +261,7 @@ fn a_new_replica_of_cursors_lets_its_dead_letters_have_the_slot() {
     let rebuild = Ask::Rebuild { base: Offset(0) };
     assert_eq!(answer_next(&mut lead, cursors, ok(0)), rebuild);
     assert_eq!(lead.slots.free.get(), 0, "held until it is caught up");
-    // New dead letters conflict on that follower, so its group positions now wait for them.
+    // A new dead letter conflicts on b. The positions' rebuild must wait for that log, so it frees its rebuild slot.
     lead.leader.on_log(letters, 0, 4);
     let (log, asked) = lead.ask(B).expect("the new letter");
     assert_eq!((log, asked.ask), (letters, fetch(3)));
@@ -297,7 +297,7 @@ fn a_new_replica_of_cursors_waits_while_their_dead_letters_are_halted_though_the
         lead.answer_probe_of(B, cursors, refused(PeerCode::LogConflict));
         assert_eq!(lead.ask(B), None, "{code:?}: letters may come any time");
         assert_eq!(lead.slots.free.get(), 1);
-        // Once the dead letters have caught up, the group positions follow.
+        // Once the dead-letter log has caught up, the group-position log is rebuilt.
         match code {
             PeerCode::Unauthorized => {
                 lead.leader.on_view();
@@ -325,7 +325,7 @@ fn fetch(from: u64) -> Ask {
     }
 }
 
-/// A group position that is written during a read may depend on a dead letter that the follower lacks.
+/// A group position that is appended after the fetch was requested may depend on a dead letter that the follower lacks.
 #[test]
 fn cursors_are_read_only_as_far_as_they_reached_when_the_dead_letters_were_caught_up() {
     let [letters, cursors] = [ReplicaLog::GroupDeadLetters, ReplicaLog::GroupCursors];

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use super::*;
 
-/// The submitted reports, and the followers that the stored one lists.
+/// The followers listed by each submitted report (`named`), and by the report that the catalog holds (`stored`).
 #[derive(Default)]
 struct Told {
     named: Vec<Vec<usize>>,
@@ -16,7 +16,7 @@ struct Told {
 struct Gate(Rc<RefCell<Told>>);
 
 impl Gate {
-    /// The newest report is stored.
+    /// Stores the newest submitted report, and returns its id.
     fn store(&self) -> ReportId {
         let mut told = self.0.borrow_mut();
         told.stored = told.named.last().cloned().unwrap_or_default();
@@ -130,7 +130,7 @@ fn a_replica_to_be_rebuilt_is_left_out_of_a_report_before() {
         (shard.leader.mark(), shard.gate.newest()),
         (Some(10), vec![0])
     );
-    // The dead letters of b differ, and nobody writes to the shard.
+    // Follower b's dead-letter log conflicts with the leader's, and no write arrives that would trigger a report.
     shard.answer(B, 5, refused(PeerCode::LogConflict));
     shard.now = shard.now + Duration::from_secs(10);
     assert_eq!(shard.ask(B), None, "b may be promoted as it is");

@@ -153,7 +153,7 @@ fn a_halted_follower_counts_for_nothing_until_it_is_caught_up_again() {
     assert_eq!(lead.cursor(B).counted(), None);
     let asked = lead.ask_main(B).unwrap();
     lead.answer(B, asked.id, ok(0));
-    // Follower b is rebuilt from offset 0, which does not advance the commit offset.
+    // Follower b restarts at offset 0, and counts towards the commit offset only as far as it has been refilled.
     lead.append(30);
     let id = lead.send(B, 15);
     lead.answer(B, id, ok(15));
@@ -181,7 +181,7 @@ fn a_fresh_shard_at_generation_0_opens_and_ships() {
 
 #[test]
 fn a_generation_bump_under_the_same_leader_carries_its_records() {
-    // Generation 3 wrote from 10 on; at 4 the same broker leads with another replica set.
+    // This broker wrote from offset 10 on at generation 3, and now leads generation 4.
     let mut next = spec(2, true);
     next.generation = Generation(4);
     let start = main_log(0, 10, 30);
@@ -201,7 +201,7 @@ fn what_the_leaders_disk_undid_is_shipped_to_nobody_and_its_offsets_are_used_aga
     // An append of five records failed on a full disk, so the storage reports no new tail.
     assert_eq!((lead.ask(B), lead.ask(C)), (None, None));
     assert_eq!(lead.leader.mark(), Some(10));
-    // The next write has the same offsets.
+    // The next append reuses the offsets of the failed append.
     lead.append(12);
     for follower in [B, C] {
         let asked = lead.ask_main(follower).expect("records");
@@ -217,7 +217,7 @@ fn what_the_leaders_disk_undid_is_shipped_to_nobody_and_its_offsets_are_used_aga
     assert_eq!(lead.leader.mark(), Some(12));
 }
 
-/// A catalog that stores reports, and refuses a promotion that is based on a replaced one.
+/// A model of the catalog, which refuses a promotion if the report has changed since the planner read it.
 #[derive(Default)]
 struct StoredReports {
     revision: u64,
@@ -249,7 +249,7 @@ impl ReportGate for ToCatalog {
 }
 
 impl ToCatalog {
-    /// The transaction of the newest report went through.
+    /// Stores the newest submitted report, and returns its id.
     fn store(&self) -> ReportId {
         let mut catalog = self.catalog.borrow_mut();
         catalog.revision += 1;
@@ -259,7 +259,7 @@ impl ToCatalog {
 }
 
 impl StoredReports {
-    /// The promotion transaction of a planner that read the report at `revision`.
+    /// The followers that a planner may promote, or `None` if the report has changed since it read `revision`.
     fn promote(&self, revision: u64) -> Option<Vec<usize>> {
         (self.revision == revision).then(|| self.named.clone())
     }
@@ -319,7 +319,7 @@ fn a_leader_that_slept_through_its_successor_acknowledges_nothing() {
     assert_eq!(lead.leader.opening(), OpeningPhase::Fenced);
     assert!(!lead.leader.is_open(), "nothing more is taken");
     assert_eq!(lead.count(|event| *event == ShardEvent::Superseded), 1);
-    // The other follower's answer commits nothing, because this generation is fenced.
+    // The fenced leader sends nothing to the other follower, so the record is never committed.
     assert_eq!(lead.ask(C), None);
     assert_eq!(lead.leader.mark(), Some(10));
     assert_eq!(waits.pop_released(10), None, "it is never acknowledged");

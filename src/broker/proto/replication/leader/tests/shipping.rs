@@ -73,7 +73,7 @@ fn a_refusal_throws_the_window_away_and_starts_from_its_lowest_place() {
     let ids: Vec<AskId> = [20, 30, 40].map(|end| lead.send(B, end)).to_vec();
     lead.answer(B, ids[0], ok(20));
     lead.answer(B, ids[1], gap(20));
-    // The third batch was abandoned with all others in flight, so its answer is ignored.
+    // The refusal made the leader discard every batch in flight, so the third batch's answer is ignored.
     lead.answer(B, ids[2], ok(40));
     assert_eq!(lead.cursor(B).position(), Some(20));
     assert_eq!(fetch_from(lead.ask_main(B)), 20);

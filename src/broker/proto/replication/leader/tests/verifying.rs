@@ -1,4 +1,4 @@
-//! A leader that first asks its followers what they hold.
+//! Tests of how a new leader checks its logs against its followers' statuses before it opens the shard.
 
 use super::*;
 use crate::proto::replication::types::{ReplicaStatus, ReplicateBody};
@@ -93,7 +93,8 @@ fn a_longer_log_with_other_bytes_does_not_open_at_its_own_generation() {
     );
 }
 
-/// Retention may have emptied the follower since its last status. With two replicas, only an empty one can be rebuilt.
+/// Retention may have emptied the follower's log since its last status. The leader must find out, because in a shard of
+/// two replicas it may rebuild only an empty log.
 #[test]
 fn a_follower_is_asked_again_before_a_conflict_past_its_records_halts_it() {
     let mut lead = unverified(20, 20);
@@ -112,11 +113,11 @@ fn a_follower_is_asked_again_before_a_conflict_past_its_records_halts_it() {
     }
 }
 
-/// The follower's positions may have passed a dead letter that this leader's next one replaces.
+/// A follower's extra group positions may rely on dead letters that the leader lacks and will overwrite.
 #[test]
 fn positions_that_only_a_follower_holds_are_rebuilt_unless_its_dead_letters_stay() {
     let companions = [ReplicaLog::GroupDeadLetters, ReplicaLog::GroupCursors];
-    // The leader has 2 dead letters and 8 positions, all of generation 1.
+    // The leader has 2 dead letters and 8 positions of generation 1. Each pair is a follower's (generation, tail).
     for (letters, positions, is_rebuilt) in [
         ((1, 7), (1, 20), true),
         ((2, 2), (2, 20), true),

@@ -50,8 +50,8 @@ impl Follower {
         } = self;
         let is_new = self.listed.is_none();
         let is_down = facts.is_unreachable || progress.is_failing;
-        // A shard with `leader` consistency keeps accepting writes without followers, so its commit
-        // offset may be far behind its tail.
+        // With `leader` consistency, writes go on without followers, so the commit offset may lag far behind the tail.
+        // Reaching it (`is_complete`) then does not qualify a follower; it must be near the tail.
         let is_dropped = !is_quorum && (facts.is_absent || progress.is_failing);
         let is_candidate = !is_down && (progress.is_near || (is_quorum && progress.is_complete));
         let is_barred = facts.is_joining || self.is_lost || is_dropped;
@@ -73,9 +73,8 @@ impl Follower {
 }
 
 impl InSync {
-    /// Puts the best followers into the in-sync set. Returns true if commits must pause for a
-    /// better follower, which under load might otherwise stay just behind the commit offset for
-    /// ever.
+    /// Puts the best-ranked followers into the in-sync set. Returns true if commits must pause for a chosen follower:
+    /// it can join only by reaching the commit offset, which under load it might otherwise never do.
     pub(super) fn choose(&mut self, is_quorum: bool, now: MonoTime) -> bool {
         self.ranking.clear();
         for place in 0..self.followers.len() {

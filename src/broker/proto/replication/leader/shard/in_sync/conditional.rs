@@ -1,9 +1,9 @@
-//! What conditional writes and atomic commits wait for. They must survive a failover even with `leader`
-//! consistency, or a lock could be granted twice.
+//! Decides when conditional writes and clients' atomic commits may be acknowledged. They must survive a failover even
+//! with `leader` consistency, or a lock could be granted twice.
 //!
-//! With three or more replicas they wait for the commit offset. Of two replicas both are the majority, so there a
-//! `leader` shard continues alone once its follower is out of sync. That follower cannot be promoted, and rejoins the
-//! in-sync set only when it holds every such write that was acknowledged meanwhile.
+//! With three or more replicas they wait for the commit offset. With two, a majority needs both, so with `leader`
+//! consistency the leader acknowledges alone once its follower has left the in-sync set. That follower cannot be
+//! promoted, and rejoins the in-sync set only when it holds every such write that was acknowledged meanwhile.
 
 use super::super::{ReportGate, ShardLeader};
 use super::{Follower, InSync};

@@ -1,7 +1,7 @@
 //! Hands a shard's leadership over to the successor that the shard state names.
 //!
 //! Invariant I63: once the hand-over is proposed etcd may store it at any time, so the shard serves nothing until a
-//! later report is stored.
+//! later report of in-sync replicas is stored, which cancels the hand-over.
 
 use std::time::Duration;
 

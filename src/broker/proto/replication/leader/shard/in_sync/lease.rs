@@ -1,7 +1,7 @@
 //! The leader's lease, during which it may answer clients without contacting the in-sync replicas.
 //!
-//! Invariant I56: a follower's answer grants a lease that runs from when the request was sent. A promoted
-//! follower waits 4/3 of the lease from when that request arrived. So two leases never overlap while clock
+//! Invariant I56: a follower's answer grants a lease that runs from when the request was sent. A promoted follower
+//! serves nothing for 4/3 of the lease time from when that request arrived. So two leases never overlap while clock
 //! rates differ by less than 25 %.
 
 use std::time::Duration;
@@ -10,7 +10,7 @@ use super::super::{FollowerIdx, ReportGate, ShardLeader};
 use crate::proto::replication::leader::status::Heard;
 use crate::proto::MonoTime;
 
-/// Leases of older releases last this many times as long as the current one.
+/// Older releases use a lease that is this many times as long as this release's.
 const OLDER_LEASES: u32 = 4;
 
 /// How long a promoted follower waits for the leases of earlier leaders, which may have run an older release.
@@ -30,7 +30,8 @@ impl<G: ReportGate> ShardLeader<G> {
     /// Whether that follower could be promoted and its lease grant has expired by `at`.
     fn lacks_grant(&self, place: usize, at: MonoTime) -> bool {
         let follower = self.in_sync.as_ref().map(|set| &set.followers[place]);
-        // A follower too old to support status requests cannot read etcd either, so it is never promoted.
+        // No grant is needed from a release without status requests: it cannot read etcd either, so it is never
+        // promoted.
         follower.is_some_and(|it| it.is_named && it.lease_until <= at)
             && self.logs[0].cursors[place].exchange.heard != Some(Heard::Unsupported)
     }

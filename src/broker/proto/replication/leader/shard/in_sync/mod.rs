@@ -8,7 +8,8 @@
 //! * I50: no log's commit offset passes what an in-sync follower has acknowledged, or rises while the shard state
 //!   may list fewer followers than a majority needs.
 //! * I52: no record is shipped, and no write accepted, before the first proposal is stored.
-//! * I53: a follower becomes in sync only once it holds all committed, promised and inherited records.
+//! * I53: a follower becomes in sync only once it holds all committed and inherited records, and all acknowledged
+//!   conditional writes.
 //! * I29: no log of an in-sync follower is rebuilt or bootstrapped.
 
 mod choice;
@@ -41,16 +42,16 @@ pub(crate) struct FollowerFacts {
     pub is_unreachable: bool,
     /// The follower's broker is draining, stopping or not registered.
     pub is_inactive: bool,
-    /// Its disk is too full to accept publishes.
+    /// The follower's disk is too full to accept publishes.
     pub is_full: bool,
-    /// It has found damage in a log of the shard.
+    /// The follower has found damage in one of the shard's logs.
     pub is_damaged: bool,
     /// A reassignment of the shard is removing the follower from the replica set.
     pub is_leaving: bool,
     pub is_successor: bool,
     /// The stream is configured to keep every follower in sync.
     pub is_always_wanted: bool,
-    /// Whether it is in the leader's zone, and in the leader's rack; lower is better.
+    /// Whether the follower shares the leader's zone, and its rack; lower is better.
     pub crowding: (usize, usize),
 }
 
@@ -96,7 +97,8 @@ pub(super) struct InSync {
     /// A report is due, even if the in-sync set is unchanged.
     must_report: bool,
     committed: Option<Offsets>,
-    /// Main-log records below this offset were promised to survive a failover, perhaps without a majority.
+    /// Every promotable replica must hold the main log below this offset, because conditional writes up to it may have
+    /// been acknowledged without a majority.
     promised: u64,
     /// Commits are paused so that a follower can catch up and join the in-sync set.
     is_held: bool,
@@ -125,7 +127,7 @@ impl InSync {
         self.followers.iter().filter(|follower| follower.is_named)
     }
 
-    /// Whether `at` has come. If not, the shard is reviewed again then.
+    /// Whether `at` has come. If not, schedules a call of `review` for that time.
     fn is_due(&mut self, at: MonoTime, now: MonoTime) -> bool {
         if now < at {
             self.deadline = Some(self.deadline.map_or(at, |other| other.min(at)));
@@ -195,7 +197,8 @@ impl<G: ReportGate> ShardLeader<G> {
                 }
             }
         }
-        // While leading, wait for the report in flight: a proposal to stop leading would replace it.
+        // Propose to step down if a follower is ahead or storage is faulty. While leading, first let a pending report
+        // be stored, since the new proposal would replace it.
         if !set.has_refused && (set.pending.is_none() || !is_leading) {
             let dispute = self
                 .dispute()
@@ -255,7 +258,8 @@ impl<G: ReportGate> ShardLeader<G> {
                 }
                 self.ask_again(place);
             } else if follower.facts.is_damaged && !old.is_damaged {
-                // The answer to a status request starts the rebuild, even if nobody writes to the shard.
+                // Request the follower's status: its answer shows the damage and starts a rebuild, even on an idle
+                // shard.
                 self.ask_again(place);
             }
         }
@@ -264,8 +268,8 @@ impl<G: ReportGate> ShardLeader<G> {
         self.in_sync = Some(set);
     }
 
-    /// Requests a status from the followers that report damage, unless they are being rebuilt. A replica that was
-    /// busy at the first request reports its damaged log at a later one.
+    /// Requests a status again from the followers known to have damage, unless they are being rebuilt. A replica that
+    /// was busy at the first request shows its damaged log only in a later answer.
     pub(crate) fn ask_damaged(&mut self) {
         let followers = self.in_sync.iter().flat_map(|set| &set.followers);
         for (place, _) in followers.enumerate().filter(|(_, it)| it.facts.is_damaged) {
@@ -314,8 +318,8 @@ impl<G: ReportGate> ShardLeader<G> {
         }
     }
 
-    /// Whether a joining follower is still receiving the records that the shard held when it joined. Only those are
-    /// rate-limited, or the follower could never catch up with a busy shard.
+    /// Whether a joining follower is still receiving the records that the shard held when it joined. Only those records
+    /// are rate-limited: limiting newer ones too could keep it from ever catching up with a busy shard.
     pub(crate) fn is_filling(&self, follower: FollowerIdx) -> bool {
         let (place, set) = (usize::from(follower.0), self.in_sync.as_ref());
         set.is_some_and(|set| set.followers[place].facts.is_joining)

@@ -91,8 +91,7 @@ impl<G: ReportGate> ShardLeader<G> {
         heard_at: impl Fn(&NodeId) -> MonoTime,
     ) {
         let synced = self.offsets(|log| log.synced);
-        // After a restart within a generation, any record that the leader started with may be
-        // committed.
+        // To be in sync a follower needs all of the leader's initial log: after a restart, any of it may be committed.
         let inherited = self.offsets(|log| match is_a_state(log.log) {
             true => log.restated,
             false => log.own.tail,

@@ -1,7 +1,7 @@
 //! A leader's start on etcd, from its assignment to its first report.
 //!
-//! The shard state guarantees that the leader's logs are complete, so no majority has to confirm that. The followers'
-//! statuses are requested only because one might prove that the leader's disk was restored from a backup.
+//! Only an in-sync replica is promoted, so no majority has to confirm that the leader's logs are complete. The
+//! followers' statuses are requested only because one might prove that the leader's disk was restored from a backup.
 
 use super::super::{ReportGate, ShardLeader, ShardSpec};
 use super::{Follower, FollowerFacts, InSync, InSyncSpec};
@@ -11,7 +11,7 @@ use crate::proto::replication::leader::opening::{LeadRefusal, LogStart};
 use crate::proto::MonoTime;
 
 impl ShardLeader {
-    /// Starts leading a shard that has followers and whose state is on etcd. The `ReportGate` is not used.
+    /// Starts leading a shard that has followers and whose state is on etcd. `gate` is stored but never consulted.
     pub(crate) fn begin_in_sync(
         mut spec: ShardSpec,
 
@@ -64,8 +64,8 @@ impl<G: ReportGate> ShardLeader<G> {
         Some((heard >= set.minimum || are_others_gone, awaits))
     }
 
-    /// Whether the first report may be sent. It revokes the previous in-sync replicas' right to be
-    /// promoted, so it waits briefly for probes whose answers may let it list new ones.
+    /// Whether the first report may be sent. It replaces the previous generation's in-sync set, so it waits up to
+    /// `patience` for the followers to answer their probes, without which it could list none of them.
     pub(super) fn may_report_first(&self, set: &mut InSync, now: MonoTime) -> bool {
         if set.pending.is_some() || set.fault.is_some() {
             return false;
