@@ -133,6 +133,18 @@ fn a_valid_change_is_loaded_and_an_invalid_one_reported_once() {
 }
 
 #[test]
+fn a_key_set_that_was_missing_is_loaded_when_it_returns() {
+    let mut site = Site::new();
+    let mut watch = site.watch();
+    std::fs::remove_file(site.dir.path().join("keys.json")).expect("removed");
+    assert!(site.look(&mut watch).contains("cannot be read"));
+    assert_eq!(site.look(&mut watch), "same");
+    site.write_key("k2");
+    assert_eq!(site.look(&mut watch), "new");
+    assert_eq!(watch.running().tenants()[0].keys[0].kid, "k2");
+}
+
+#[test]
 fn a_changed_key_set_is_a_change() {
     let mut site = Site::new();
     let mut watch = site.watch();

@@ -34,7 +34,8 @@ pub struct CatalogFile {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 struct Content {
     text: String,
-    key_sets: Vec<(PathBuf, String)>,
+    /// `None` for a key set that could not be read.
+    key_sets: Vec<(PathBuf, Option<String>)>,
 }
 
 fn read_text(path: &Path) -> io::Result<String> {
@@ -63,9 +64,9 @@ fn read_and_parse(path: &Path) -> (Content, Result<Catalog, CatalogErrors>) {
     }
     let mut key_sets = Vec::new();
     let parsed = parse_catalog(path, &content.text, &mut |file| {
-        let json = read_text(file)?;
-        key_sets.push((file.to_path_buf(), json.clone()));
-        Ok(json)
+        let json = read_text(file);
+        key_sets.push((file.to_path_buf(), json.as_ref().ok().cloned()));
+        json
     });
     content.key_sets = key_sets;
     (content, parsed)
@@ -208,6 +209,6 @@ impl CatalogWatch {
 
     fn key_sets_unchanged(&self) -> bool {
         let mut sets = self.seen.key_sets.iter();
-        sets.all(|(file, json)| read_text(file).is_ok_and(|now| now == *json))
+        sets.all(|(file, json)| read_text(file).ok() == *json)
     }
 }
