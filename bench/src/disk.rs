@@ -279,7 +279,7 @@ pub fn measure_disk(
             let took = started.elapsed() - Duration::from_nanos(done.tag);
             busy += took;
             latency.record(took.as_nanos() as u64);
-            failed = done.result.err();
+            failed = failed.take().or(done.result.err());
             spare.push(done.buffer);
         });
     }

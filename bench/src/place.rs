@@ -11,6 +11,8 @@ use felix_uring::preflight::{self, PreflightInput, Status};
 use shard_executor::topology::CoreRequest;
 
 const PREFIX: &str = "felix-bench-";
+/// A file that keeps later runs from removing the directory of a run with `--keep-data`.
+const KEPT: &str = "kept";
 /// The disk space that a run leaves free: a little more than the reserve at which brokers refuse writes.
 const RESERVE_BYTES: u64 = 320 << 20;
 const SPACE_REMEDY: &str = "name another --data-dir, or lower --duration, --rounds or --rate";
@@ -135,7 +137,11 @@ impl WorkDir {
 
 impl Drop for WorkDir {
     fn drop(&mut self) {
-        if !self.keep {
+        if self.keep {
+            if let Err(error) = std::fs::write(self.path.join(KEPT), "") {
+                eprintln!("the next run will remove {}: {error}", self.path.display());
+            }
+        } else {
             // If this fails, the next run removes the directory.
             let _ = std::fs::remove_dir_all(&self.path);
         }
@@ -166,7 +172,8 @@ fn remove_leftovers(base: &Path) {
             .and_then(|name| name.strip_prefix(PREFIX))
             .and_then(|rest| rest.split('-').next())
             .and_then(|pid| pid.parse::<u32>().ok());
-        if pid.is_some_and(|pid| !Path::new(&format!("/proc/{pid}")).exists()) {
+        let has_ended = pid.is_some_and(|pid| !Path::new(&format!("/proc/{pid}")).exists());
+        if has_ended && !entry.path().join(KEPT).exists() {
             let _ = std::fs::remove_dir_all(entry.path());
         }
     }
@@ -198,7 +205,9 @@ mod tests {
         kept.keep();
         let path = kept.path().to_path_buf();
         drop(kept);
-        assert!(path.exists());
+        std::fs::rename(path, &left).unwrap();
+        remove_leftovers(base.path());
+        assert!(left.exists());
         assert_ne!(random_u64(), random_u64());
     }
 }

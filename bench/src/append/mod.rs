@@ -68,19 +68,29 @@ fn measure(args: &AppendArgs, dir: &WorkDir, out: &mut dyn Write) -> anyhow::Res
     if args.has_cells() {
         for shape in args.shapes() {
             let cell = bench.measure(&shape, args.file_state())?;
-            add(out, table::cell("payload", &cell), cell, &mut report.cells)?;
+            add(
+                out,
+                table::cell("payload", cell.payload_bytes, &cell),
+                cell,
+                &mut report.cells,
+            )?;
         }
     }
     if args.matrix {
         // Repeat the one-shard workloads while segments are zeroed concurrently.
         for shape in args.shapes().into_iter().filter(|s| s.shards == 1) {
             let cell = bench.measure(&shape, FileState::Zeroing)?;
-            add(out, table::cell("payload", &cell), cell, &mut report.cells)?;
+            add(
+                out,
+                table::cell("payload", cell.payload_bytes, &cell),
+                cell,
+                &mut report.cells,
+            )?;
         }
     }
     for shape in args.group_shapes() {
         let cell = bench.measure(&shape, args.file_state())?;
-        let row = table::cell("commits of", &cell);
+        let row = table::cell("commits of", cell.commit_max_bytes, &cell);
         add(out, row, cell, &mut report.groups)?;
     }
     if args.matrix || args.tail_reads {

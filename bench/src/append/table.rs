@@ -14,12 +14,7 @@ fn rate(of: &Spread) -> String {
     )
 }
 
-pub(super) fn cell(size_heading: &str, cell: &AppendCell) -> Row {
-    let by_size = cell.commit_max_bytes != 1 << 20 || cell.outstanding > 4096;
-    let size = match by_size {
-        true => cell.commit_max_bytes,
-        false => cell.payload_bytes,
-    };
+pub(super) fn cell(size_heading: &str, size: u64, cell: &AppendCell) -> Row {
     let files = match cell.files {
         FileState::Ready => "ready",
         FileState::Zeroing => "zeroing",

@@ -129,7 +129,8 @@ fn finish(
 
 fn on_own_cluster(args: &CacheArgs, plan: &CpuPlan, dir: &Path) -> Result<Described<CacheReport>> {
     let mut cluster = start(args, plan, dir)?;
-    let owner = cluster.nodes().len() - 1;
+    // The leader of shard 0: the broker after the ingress, unless there is only one.
+    let owner = usize::from(cluster.nodes().len() > 1);
     let entry = CachePlan::of(&cluster, if args.direct { owner } else { 0 })?;
     let other = CachePlan::of(&cluster, owner)?;
     let rss_before_bytes = resident_bytes(cluster.node(owner).pid());
@@ -250,7 +251,12 @@ fn probe(
         bytes,
         outstanding: 1,
     };
-    let owner = plan.brokers.last().and_then(|cpus| cpus.first());
+    let owner = plan
+        .brokers
+        .iter()
+        .take(2)
+        .next_back()
+        .and_then(|cpus| cpus.first());
     let (first, owner) = (plan.brokers[0][0], owner.copied().unwrap_or(0));
     let met = if args.direct { owner } else { first };
     let duration = args.probe_duration;

@@ -304,7 +304,10 @@ pub fn broker_spin_us(serve_flags: &[String]) -> u64 {
             Some(rest) => rest.strip_prefix('='),
             None => continue,
         };
-        return value.and_then(|v| v.parse().ok()).unwrap_or(0);
+        let with_unit = |text| parse_duration(text).ok().map(|it| it.as_micros() as u64);
+        return value
+            .and_then(|text| text.parse().ok().or_else(|| with_unit(text)))
+            .unwrap_or(0);
     }
     BROKER_SPIN_US
 }

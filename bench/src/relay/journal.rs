@@ -135,7 +135,7 @@ impl<A: 'static> Journal<A> {
         let mut failed = None;
         let (flights, spare) = (&mut self.flights, &mut self.spare);
         self.ring.reap(|done| {
-            failed = done.result.err();
+            failed = failed.take().or(done.result.err());
             spare.push(done.buffer);
             if let Some(flight) = flights.iter_mut().find(|f| f.tag == done.tag) {
                 flight.is_durable = true;

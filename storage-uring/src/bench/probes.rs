@@ -85,6 +85,16 @@ impl Drop for ProbeDir {
 struct Writer {
     ring: IoUring,
     buffer: SlabWriter,
+    in_flight: usize,
+}
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        // A probe that has failed leaves operations in flight, so its buffer must never be freed.
+        if self.in_flight > 0 {
+            std::mem::forget(self.buffer.split(0));
+        }
+    }
 }
 
 impl Writer {
@@ -96,7 +106,11 @@ impl Writer {
         // Use whole huge pages, as the buffers of commit groups do.
         let mut buffer = SlabWriter::new(buffer_bytes.next_multiple_of(2 << 20));
         buffer.tail().fill(0x5a);
-        Ok(Self { ring, buffer })
+        Ok(Self {
+            ring,
+            buffer,
+            in_flight: 0,
+        })
     }
 
     fn write(&mut self, file: &File, position: u64, len: usize, tag: u64) -> Result<()> {
@@ -119,9 +133,10 @@ impl Writer {
 
     fn queue(&mut self, entry: &squeue::Entry, tag: u64) -> Result<()> {
         loop {
-            // SAFETY: file and buffer outlive every completion: the probes wait for all before they end.
+            // SAFETY: the buffer outlives every operation, because `drop` leaks it while any is in flight.
             let pushed = unsafe { self.ring.submission().push(&entry.clone().user_data(tag)) };
             if pushed.is_ok() {
+                self.in_flight += 1;
                 return Ok(());
             }
             self.ring.submit().map_err(StorageError::Ring)?;
@@ -139,6 +154,7 @@ impl Writer {
             }
         }
         for entry in self.ring.completion() {
+            self.in_flight -= 1;
             let (tag, result) = (entry.user_data(), entry.result());
             if !on_done(tag, usize::try_from(result).unwrap_or(0)) {
                 return Err(failed(format!("a probe's I/O operation returned {result}")));
