@@ -477,3 +477,42 @@ async fn beside_another_tenant_large_writes_do_not_pile_up_in_one_commit() {
     }
     assert!(!reader.is_finished());
 }
+
+#[tokio::test]
+async fn a_busy_tenant_is_paced_beside_a_light_one_and_loses_nothing() {
+    for (node, percent, is_paced) in [(0, 15, true), (1, 15, true), (0, 100, false)] {
+        let brokers = start(&[&format!("--busy-tenant-percent={percent}")]);
+        let clients = [
+            Client::connect(&brokers, node).await,
+            Client::connect(&brokers, node).await,
+        ];
+        let mut busy = Session::open(&brokers, &clients[0], TENANT).await;
+        let mut light = Session::open(&brokers, &clients[1], OTHER).await;
+        let add = json!({"type": "counter_add", "key": "k", "delta": 1});
+        let has_paused = || brokers.metric(node, "felix_pacing_pauses_total") > 0.0;
+        let flood = async {
+            let mut sent = 0;
+            while sent < 5000 || is_paced && !has_paused() {
+                busy.stream
+                    .send(busy.frame(CACHE, add.clone()).repeat(1000))
+                    .await;
+                for _ in 0..1000 {
+                    busy.stream.answers.undecoded().await;
+                }
+                sent += 1000;
+            }
+            assert_eq!(busy.must(CACHE, add.clone()).await["value"], sent + 1);
+        };
+        let trickle = async {
+            loop {
+                light.must(FIRST, publish("eA==")).await;
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        tokio::select! {
+            () = within(PATIENCE, "a pause and all answers", flood) => {}
+            () = trickle => {}
+        }
+        assert_eq!(has_paused(), is_paced);
+    }
+}

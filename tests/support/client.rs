@@ -312,7 +312,11 @@ impl Answers {
 
     /// The next frame, which must be a JSON message.
     pub async fn answer(&mut self) -> Answer {
-        match within(SOON, "an answer", self.next()).await {
+        self.answer_within(SOON).await
+    }
+
+    pub async fn answer_within(&mut self, limit: std::time::Duration) -> Answer {
+        match within(limit, "an answer", self.next()).await {
             Ok(ToClient::Answer(answer)) => answer,
             other => panic!("not an answer: {other:?}"),
         }

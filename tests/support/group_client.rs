@@ -12,7 +12,6 @@ use felix_uring::wire::client::{encode_message, Answer, RetryClass};
 
 use super::brokers::Brokers;
 use super::client::{Client, Stream};
-use super::within;
 
 /// A refusal's error code and retry class.
 pub type Refused = (String, RetryClass);
@@ -78,7 +77,7 @@ impl GroupClient {
     /// Sends a request on a new stream, and returns the answer.
     pub async fn ask<M: Message>(&self, message: &M) -> Answer {
         let mut stream = self.start(message).await;
-        within(ANSWERED, "a group's answer", stream.answers.answer()).await
+        stream.answers.answer_within(ANSWERED).await
     }
 
     /// Sends a poll and does not wait.
