@@ -56,8 +56,8 @@ pub(crate) fn save(path: &Path, svg: Result<String>) -> Result<(), CommandError>
         .map_err(|error| CommandError::failed(format!("{}: {error}", path.display())))
 }
 
-/// Draws a labelled horizontal bar for each median, with a line from minimum to maximum. `true` colours a bar; the rest
-/// are grey.
+/// Draws a horizontal bar for each `(label, value, stands_out)`: the median, with a line from minimum to maximum. Only
+/// bars that stand out are coloured; the rest are grey.
 pub(crate) fn bars(panel: &Panel, caption: &str, bars: &[(&str, Spread, bool)]) -> Result<()> {
     let end = bars
         .iter()

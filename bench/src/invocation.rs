@@ -43,7 +43,7 @@ const IGNORED: [(&str, bool, &str); 10] = [
     ("rates", true, "loads"),
 ];
 
-/// Every flag that has an effect, defaults included and the token left out.
+/// The value of each flag that has an effect, including defaults but not the secret `--token`.
 pub(crate) fn settings() -> Option<&'static Map<String, Value>> {
     SETTINGS.get()
 }

@@ -30,8 +30,8 @@ const LEAD: Duration = Duration::from_secs(1);
 const STEP: Duration = Duration::from_millis(2);
 /// The timeout of [`wait_until`], which must exceed the brokers' idle timeout.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
-/// Metrics of the ingress: the links that it declared lost, and the seconds until their last pending request was
-/// answered.
+/// Metrics of the ingress: links lost, seconds from each loss until all its pending requests were answered, and the
+/// number of those requests.
 const LOSSES: &str = "felix_link_loss_release_seconds_count";
 const RELEASE: &str = "felix_link_loss_release_seconds_sum";
 const RELEASED: &str = "felix_forwards_unknown_total{cause=\"connection_lost\"}";
@@ -81,7 +81,7 @@ pub struct Loss {
     pub release_ms: f64,
     /// Requests that were pending.
     pub released: u64,
-    /// From the owner being ready again until records were acknowledged again.
+    /// From the restarted owner being ready until the first new acknowledgement.
     pub back_ms: f64,
 }
 

@@ -182,7 +182,7 @@ impl Meter {
         self.point_records += if in_time { records } else { 0 };
     }
 
-    /// Merges in another load thread's meter of the same period. Coinciding series points keep the higher percentiles.
+    /// Merges in another load thread's meter of the same period. Points of the same time keep the higher percentiles.
     pub(crate) fn absorb(&mut self, other: &Self) {
         self.latency.absorb(&other.latency);
         self.records += other.records;

@@ -90,7 +90,7 @@ impl WorkDir {
         self.keep = true;
     }
 
-    /// Refuses a run that is known to write more than there is room for.
+    /// Fails if the file system cannot take `bytes` more and still keep `RESERVE_BYTES` free.
     pub(crate) fn require_space(&self, bytes: u64) -> Result<(), CommandError> {
         let (needed, free) = (
             bytes.saturating_add(RESERVE_BYTES),
@@ -128,7 +128,7 @@ impl WorkDir {
         })?)
     }
 
-    /// Free bytes of its file system.
+    /// Free bytes of the directory's file system.
     pub fn free_bytes(&self) -> Result<u64> {
         storage_uring::segment_pool::free_bytes(&self.path)
             .context("the file system does not report its free space")

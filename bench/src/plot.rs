@@ -1,4 +1,4 @@
-//! `plot`: a report as one SVG: latency by percentile, and the run over time.
+//! The `plot` command: draws a report as one SVG, with latency by percentile, and rate and latency over time.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};

@@ -35,7 +35,7 @@ pub(crate) struct RemoteArgs {
     /// Token for the running cluster
     #[arg(long, env = "FELIX_TOKEN", hide_env_values = true)]
     pub token: Option<String>,
-    /// Admin addresses of its brokers, for their settings
+    /// Admin addresses of the running brokers, from which their settings are read
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = resolve)]
     pub admin: Vec<SocketAddr>,
     /// Tenant of the token
@@ -67,8 +67,8 @@ impl Layout {
             .map(|owner| *self.brokers.get(owner.as_ref()?)?)
     }
 
-    /// For each shard of each target, the node that takes its requests and whether it forwards them.
-    /// `None` if a target is not an advertised address, as behind a load balancer.
+    /// For each shard of each target (an address that the load is sent to), the node at that address and whether it
+    /// forwards. `None` if no node advertises the address, as behind a load balancer.
     fn paths(&self, targets: &[Target]) -> Option<Vec<(&str, bool)>> {
         let mut paths = Vec::new();
         for target in targets {

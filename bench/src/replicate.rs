@@ -58,7 +58,7 @@ pub struct ReplicateArgs {
     /// Fresh clusters to measure, each followed by probes of disk and network
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub rounds: u32,
-    /// Where data and report go.
+    /// The flags for the data directory and the report file.
     #[command(flatten)]
     pub output: OutputArgs,
 }

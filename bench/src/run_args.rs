@@ -13,7 +13,7 @@ use crate::report::write_json;
 /// A broker's default segment size, and so the least disk space that each core needs.
 pub(crate) const SEGMENT_BYTES: u64 = 64 << 20;
 
-/// Where the data of a run lies and its report goes.
+/// The flags for the brokers' data directory and the report file.
 #[derive(Debug, Clone, Default, Args)]
 pub struct OutputArgs {
     /// Directory for the brokers' data, on a file system with direct I/O

@@ -35,7 +35,7 @@ pub struct ScheduleReport {
     pub unsent: u64,
     /// Batches that the tool sent over a millisecond late although it was below its limit of batches in flight.
     pub self_late: u64,
-    /// The longest such delay.
+    /// The longest delay among the batches counted in `self_late`.
     pub self_late_max_ns: u64,
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// `10s`, `500ms`, `250us`, `2m`; a plain number is seconds.
+/// Parses a duration such as `10s`, `500ms`, `250us` or `2m`. A plain number is seconds.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     felix_uring::units::parse_duration(text).map_err(|error| error.to_string())
 }

@@ -98,7 +98,7 @@ fn a_forwarded_run_is_verified_and_reported() {
     assert!(of("/brokers/1/fsyncs") > 0.0);
     assert!(of("/limits/ratio") > 0.0 && of("/limits/bound_mb_per_s") > 0.0);
 
-    // The report can be compared and drawn.
+    // The `compare` and `plot` commands accept the report.
     let path = dir.path().join("run.json");
     let path = path.to_str().unwrap();
     let compared = bench(&["compare", "--all", path, path]);
@@ -450,7 +450,7 @@ fn replicated_shards_that_are_left_alone_say_nothing_to_each_other() {
         .sum();
     assert_eq!((brokers.len(), led), (3, 200), "{report}");
     for broker in brokers {
-        // One heartbeat per second for each shard and follower would add up to about 25 KB, above this limit.
+        // Idle shards send no heartbeats: one a second for each shard and follower would make about 25 KB.
         let sent = broker["sent_bytes"].as_u64().unwrap();
         assert!(sent < 15_000, "{report}");
     }

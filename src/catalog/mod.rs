@@ -13,7 +13,7 @@
 //!   on every leader without talking to each other.
 //! * From one accepted file to the next a shard's generation never goes down, its leader and
 //!   replicas change only with a higher generation, and a stream keeps its shards and routing.
-//! * No accepted file goes below a generation at which this broker has accepted a leader.
+//! * A file is refused if it gives a shard a generation below this broker's accepted generation for that shard.
 
 #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
 pub(crate) mod etcd;

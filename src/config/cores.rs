@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 /// Highest CPU number that is accepted.
 const MAX_CPU: usize = 8_191;
-/// Most data cores of one broker.
+/// The most cores that a broker may run.
 const MAX_CORES: usize = 1_024;
 
 /// How many cores the broker runs, or on which CPUs. Has the same text form as the executor's `CoreRequest`, but is a
@@ -39,7 +39,7 @@ pub enum CoreSelectionError {
 }
 
 impl CoreSelection {
-    /// How many data cores there are.
+    /// How many cores the broker runs.
     pub fn count(&self) -> usize {
         match self {
             Self::Count(count) => *count,

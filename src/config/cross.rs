@@ -100,7 +100,7 @@ fn check_storage(config: &Config, rules: &mut Rules) {
         ),
         format!("raise it to {least} or more"),
     );
-    // Freeing space after a start on a full disk needs a new segment, in which the trims are recorded.
+    // After a start on a full disk, space is freed by trims, and recording them needs a new segment from the reserve.
     rules.require(
         storage.reserve_bytes >= storage.segment_bytes,
         "reserve-bytes",

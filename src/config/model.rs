@@ -22,13 +22,13 @@ pub enum SyncMethod {
 /// Settings of the async executors, of which each core has one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExecutorSettings {
-    /// The number of data cores, or their CPUs.
+    /// The number of cores, or the CPUs that they run on.
     pub cores: CoreSelection,
     /// Submission queue entries of the io_uring that a core uses for storage.
     pub queue_depth: u32,
     /// Has no effect; the setting is still accepted so that existing configurations stay valid.
     pub io_memory_bytes: usize,
-    /// Time slice of a busy core.
+    /// How long a busy core runs tasks before it checks for messages and I/O completions.
     pub preempt: Duration,
     /// How long a core polls for work before it sleeps.
     pub spin: Duration,
@@ -59,9 +59,9 @@ pub struct StorageSettings {
     pub recent_bytes: usize,
     /// Free disk space that ordinary writes must leave, in bytes.
     pub reserve_bytes: u64,
-    /// Bytes every shard of a stream keeps at least; 0: no bound.
+    /// The default retention size: each shard of a stream keeps at least this many bytes. 0 means no size limit.
     pub retention_bytes: u64,
-    /// How long every shard of a stream keeps its records at least; 0: for ever.
+    /// The default retention age: each shard of a stream keeps its records at least this long. 0 means no age limit.
     pub retention_age: Duration,
 }
 
@@ -70,15 +70,15 @@ pub struct StorageSettings {
 pub struct PeerSettings {
     /// The certificate, key and CA files for TLS between brokers, if configured.
     pub tls: Option<PeerTlsPaths>,
-    /// Unanswered requests per peer and core.
+    /// Most unanswered requests that a core may have to one peer.
     pub in_flight: usize,
-    /// Bytes of unanswered requests per peer and core.
+    /// Most bytes of unanswered requests that a core may have to one peer.
     pub in_flight_bytes: u64,
     /// QUIC streams over which a link spreads its requests.
     pub streams: u8,
-    /// Requests of all peers a core works on at once.
+    /// Most requests, from all peers together, that a core works on at once.
     pub inbound_in_flight: usize,
-    /// Connections of other brokers a core accepts.
+    /// Most connections that a core accepts from other brokers.
     pub connections: usize,
     /// Most connections that a core accepts from one broker, as identified by its certificate.
     pub connections_per_node: usize,
@@ -98,7 +98,7 @@ pub struct PeerSettings {
     pub backoff_max: Duration,
     /// First wait before dialling again after a certificate or name was refused.
     pub refused_backoff: Duration,
-    /// Receive window of a stream.
+    /// Receive window of a QUIC stream.
     pub stream_window_bytes: u32,
     /// Receive window of a connection.
     pub connection_window_bytes: u32,
@@ -170,7 +170,7 @@ pub struct Config {
     pub data_dir: PathBuf,
     /// The catalog file, or the URL of etcd.
     pub catalog: PathBuf,
-    /// How long retention lowered in the catalog waits before it takes effect.
+    /// How long after a retention limit is lowered in the catalog the new limit takes effect.
     pub retention_grace: Duration,
     /// The time limit for a clean shutdown.
     pub shutdown_deadline: Duration,
@@ -198,13 +198,13 @@ pub struct Config {
     pub(crate) member: super::etcd::MemberSettings,
     #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
     pub(crate) groups: crate::proto::group::GroupLimits,
-    /// `None`: segments are never regrouped.
+    /// The age at which a segment is rewritten with its records sorted by log; `None` is never.
     #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
     pub(crate) regroup_after: Option<Duration>,
-    /// With a catalog file: how long a replica that has moved away is kept; `None` is for ever.
+    /// With a catalog file: how long the logs of a shard no longer assigned here are kept; `None` is for ever.
     #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
     pub(crate) delete_unassigned_after: Option<Duration>,
-    /// There may be more data cores than CPUs.
+    /// Allows the broker to run more cores than it has CPUs.
     #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
     pub(crate) oversubscribe: bool,
     /// A client's open QUIC streams keep working after their token has expired.

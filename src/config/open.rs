@@ -17,9 +17,9 @@ use super::variables::ignored_warning;
 /// A configuration that passed every check, with the files that were read to check it.
 #[derive(Debug)]
 pub struct Loaded {
-    /// The values.
+    /// The validated settings.
     pub config: Config,
-    /// The catalog, ready to be watched; empty if it is on etcd.
+    /// The catalog file, ready to be watched for changes; empty if the catalog is on etcd.
     pub catalog: CatalogFile,
     /// TLS between brokers.
     pub peer_tls: PeerTls,
@@ -236,8 +236,8 @@ Some(format!("{side}-listen = {listen} has another {part} than the catalog's {si
     }
 }
 
-/// Compares a listener with its address in the catalog, `declared`. Returns "port" or "host" if that part differs, so
-/// that the address could work only through NAT.
+/// Compares a listener's address with `declared`, its address in the catalog. Returns "port" or "host" if that part
+/// differs, in which case `declared` could reach the listener only through NAT.
 fn contradiction(listen: SocketAddr, declared: &HostPort) -> Option<&'static str> {
     let is_other_host = match declared.as_socket_addr() {
         Some(addr) if listen.ip().is_unspecified() => listen.is_ipv4() && addr.is_ipv6(),

@@ -9,8 +9,7 @@ use super::model::Config;
 use super::settings::{Absent, Kind, Setting, Unit, SETTINGS};
 
 impl Config {
-    /// The effective configuration as TOML, each value with its origin. Holds paths of keys,
-    /// never keys.
+    /// The effective configuration as TOML, each value with its origin. It names key files but holds no secrets.
     pub fn print(&self) -> String {
         let mut text = String::new();
         let mut heading = "";

@@ -39,13 +39,13 @@ pub enum Absent {
 /// One setting.
 #[derive(Debug, Clone, Copy)]
 pub struct Setting {
-    /// Its name as a flag (`--name`) and as a key of the file.
+    /// The setting's name as a flag (`--name`) and as a key of the configuration file.
     pub name: &'static str,
     /// What its value looks like.
     pub kind: Kind,
     /// Its default.
     pub absent: Absent,
-    /// The group it is shown in.
+    /// The heading under which the help lists the setting.
     pub heading: &'static str,
     /// What it does, with its unit.
     pub help: &'static str,
@@ -131,8 +131,7 @@ const MINUTE_MS: u64 = 60_000;
 /// A segment must hold the largest record, because a record is never split.
 const LEAST_SEGMENT_BYTES: u64 = smallest_segment_for(limits::MAX_RECORD_BYTES as u64);
 
-/// Settings that the file may hold, but whose flags and variables are defined for every command,
-/// not only `serve`.
+/// Settings of the configuration file whose flags and variables are defined for every command, not only `serve`.
 const LOGGING: &[Setting] = &[
     setting("Logging", "log", Text, Unset, "What to log"),
     setting(

@@ -1,12 +1,12 @@
 //! Classifies `FELIX_` environment variables that name no setting.
 //!
-//! The prefix is not ours alone: Felix's clients and felixctl use it, and Kubernetes sets variables for
-//! every service whose name begins with `felix`. Those draw a warning; a misspelt setting is an error.
+//! The prefix is not ours alone: Felix's clients and felixctl use it, and Kubernetes sets variables for every service
+//! whose name begins with `felix`. Such variables draw a warning; a misspelt setting is an error.
 
 use super::gather::FAULTS_VARIABLE;
 use super::settings::{Setting, SETTINGS};
 
-/// Variables that belong to the program as a whole and are read elsewhere.
+/// Variables that apply to every command, and so are valid although `SETTINGS` does not list them.
 const PROGRAM_VARIABLES: [&str; 3] = ["FELIX_CONFIG", "FELIX_LOG", "FELIX_LOG_FORMAT"];
 /// Unit and path suffixes that are easily left out, added or confused.
 const ENDINGS: [&str; 9] = [

@@ -53,7 +53,8 @@ impl Layout {
         }
     }
 
-    /// Resolves symbolic links once, so that a core directory on another disk survives a failure of the symlink's disk.
+    /// Resolves symbolic links once, so that a core directory on another disk stays reachable if the disk that holds
+    /// its symlink fails.
     fn with_links_resolved(mut self) -> Result<Self, StorageError> {
         for core in self.cores()? {
             if let Ok(target) = self.core(core).read_link() {
@@ -172,7 +173,8 @@ impl Layout {
         Ok(())
     }
 
-    /// Durably records, in a `.short` file, that a segment was too short before any recovery truncated it.
+    /// Durably records, in a `.short` file, that a segment was already too short when recovery found it, as opposed to
+    /// shortened by recovery cutting off a torn tail.
     pub fn note_shortened(&self, core: u16, seq: u64) -> Result<(), StorageError> {
         let dir = self.core(core);
         let path = dir.join(format!("seg-{seq:016x}.short"));

@@ -18,8 +18,8 @@ pub(crate) struct EndMarker {
     pub next_segment: u64,
     /// Every commit group up to this number was durable.
     pub durable_group: u64,
-    /// The core log reached this segment. Group numbers alone would not reveal the segment's loss, because undone
-    /// groups in the previous segment may have the same numbers.
+    /// The sequence of a segment that the core log has reached. `durable_group` alone would not reveal that segment's
+    /// loss, because undone groups in the previous segment may have the same numbers as the lost groups.
     pub durable_segment: u64,
 }
 

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 pub enum FaultOp {
     /// Writes of commit groups.
     Write,
-    /// Flushes; with O_DSYNC these are the writes of commit groups.
+    /// Flushes. With O_DSYNC, each write of a commit group counts as a flush.
     Flush,
     /// Reads of records from the disk.
     Read,

@@ -19,7 +19,7 @@ pub struct IndexEntry {
     pub offset: u64,
     /// Where the extent is.
     pub place: Place,
-    /// The log's record extent before it.
+    /// The location of the log's previous extent that holds records.
     pub prev: Place,
 }
 
@@ -152,7 +152,7 @@ impl LogIndex {
     }
 
     /// The interval that holds `offset`, and the following ones that lie within `reach` bytes of its first extent.
-    /// `None` if that first interval alone is spread wider.
+    /// `None` if the first interval itself spans more than `reach` bytes or more than one segment.
     pub fn stretch(&self, offset: u64, tail: u64, reach: u64) -> Option<Stretch> {
         let after = self.entries.partition_point(|entry| entry.offset <= offset);
         let first = self.entries.get(after.checked_sub(1)?)?.place;
@@ -274,7 +274,7 @@ mod tests {
         let newest = |index: &LogIndex, offset| index.interval(offset, 30).map(|it| it.newest);
         assert_eq!(newest(&index, 5), Some(place(4096)));
         assert_eq!(newest(&index, 15), Some(place(6000)));
-        // After a further truncation, walks still avoid the skipped extent.
+        // After a truncation, walks still avoid the unindexed extent at 5000.
         index.on_truncate(4);
         assert_eq!(index.last(), place(4096));
         index.on_extent(4, place(8000), place(6000), 100);

@@ -138,7 +138,7 @@ impl LogName {
 }
 
 impl LogId {
-    /// Names the log in a report, by this id if its name is lost.
+    /// The log's title in messages: `name`, or this id if the name is lost.
     pub(crate) fn title(self, name: Option<&LogName>) -> String {
         name.map_or_else(|| format!("log {:016x}", self.0), LogName::to_string)
     }

@@ -24,7 +24,7 @@ const HUGE_PAGE: usize = 2 << 20;
 #[cfg(feature = "runtime")]
 const PREPARED_SLABS: usize = 2;
 
-/// A pool prepares no slabs ahead until this many are filled and retired, so an idle broker uses no memory for them.
+/// A pool prepares new slabs in advance only once it holds this many filled ones. That saves memory on an idle broker.
 const SLABS_BEFORE_PREPARING: usize = 3;
 
 /// Slabs of huge pages made by this process so far.
@@ -43,7 +43,7 @@ struct Slab {
 
 // SAFETY: the memory is owned by the slab, and the writer/region split keeps mutable and shared parts apart.
 unsafe impl Send for Slab {}
-// SAFETY: as above; regions only hand out shared slices of frozen bytes.
+// SAFETY: as for `Send`; regions only hand out shared slices of frozen bytes.
 unsafe impl Sync for Slab {}
 
 impl Slab {

@@ -17,7 +17,7 @@ pub struct StorageStats {
     pub spare_segments: u64,
     /// Segments made since the start.
     pub segments_made: u64,
-    /// Segment files that were wholly or partly allocated instead of written with zeros.
+    /// Segment files whose space was wholly or partly reserved with `fallocate`, instead of being written with zeros.
     pub segments_allocated: u64,
     /// Freed segments whose file was used again.
     pub segments_recycled: u64,
@@ -35,7 +35,7 @@ pub struct StorageStats {
     pub segment_sync_failures: u64,
     /// Free bytes of the file system.
     pub free_bytes: u64,
-    /// Whether the free space is below `low_space_bytes`.
+    /// Whether the free space is below `StorageConfig::low_space_bytes`.
     pub low_space: bool,
     /// Whether the last attempt to make a segment found no space.
     pub no_space: bool,

@@ -4,7 +4,7 @@ use std::thread::{Builder, JoinHandle};
 
 use crate::error::StorageError;
 
-/// Starts a thread off the data CPUs.
+/// Starts a thread that avoids the CPUs to which the cores are pinned.
 pub(crate) fn spawn(
     name: &str,
     work: impl FnOnce() + Send + 'static,

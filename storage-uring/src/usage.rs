@@ -39,7 +39,8 @@ impl LogUse {
     }
 
     /// Estimated bytes that this entry takes in a rewritten file, with all or none of its records and all or none of
-    /// its events. Truncated records, and events that are always kept, are not counted although the file holds them.
+    /// its events. The estimate can be low: a rewrite also copies some truncated records, and never drops certain
+    /// events.
     pub fn kept_bytes(&self, keeps_records: bool, keeps_events: bool) -> u64 {
         let mut kept = 0;
         if keeps_records {
@@ -76,7 +77,7 @@ impl GroupUse {
             group: header.group,
             link: header.link(),
             end: position + header.total_len,
-            // A group of events alone must not raise the segment's time, which age-based retention goes by.
+            // Ignore the time of a group without records: it would delay the expiry of the segment's records.
             time_us: match header.records {
                 0 => 0,
                 _ => header.time_us,
@@ -114,7 +115,7 @@ pub struct SegmentUse {
     pub is_damaged: bool,
     /// The damage may hide any log's data, so `logs` may be incomplete and the segment is never freed.
     pub(crate) hides_unknown: bool,
-    /// A rewrite found damage in needed data. It is retried after any *place* event, which may have dropped that data.
+    /// A rewrite found damage in needed data. The rewrite is retried once any log is emptied, which may drop that data.
     pub(crate) has_failed_rewrite: bool,
     /// The segment has records of a log that was emptied after the file was written.
     pub(crate) has_deleted_log: bool,
@@ -305,8 +306,8 @@ impl SegmentTable {
         segment.logs.retain_mut(|entry| {
             let kept = totals.kept.get(&entry.log).copied();
             let left = kept.unwrap_or_default();
-            // Saturating: the new file may hold records that were trimmed during the rewrite and have left
-            // `entry.bytes`.
+            // Saturating: the new file may hold records that were trimmed during the rewrite, which `entry.bytes` no
+            // longer counts.
             let gone = entry.bytes.saturating_sub(left.bytes);
             if gone > 0 {
                 on_dropped(entry.log, gone);
@@ -409,9 +410,9 @@ impl SegmentTable {
         &mut segment.logs[known.at]
     }
 
-    /// The log was truncated to `tail`. Returns the bytes that no longer count towards its size: all bytes of each
-    /// entry that ended above `tail`. The surviving share is unknown, and overcounting would make the byte limit trim
-    /// too much.
+    /// Handles a truncation of the log to `tail`. Returns the bytes to subtract from its size: all bytes of each entry
+    /// that ended above `tail`. How many of them lie below `tail` is unknown, and too high a size would make retention
+    /// trim too much.
     pub fn on_truncate(&mut self, log: LogId, tail: u64) -> u64 {
         let mut given_up = 0;
         self.each_of(log, |entry| {

@@ -251,8 +251,8 @@ impl ReadWalk {
         self.guess = Some((header.total_len() as u64, before));
     }
 
-    /// The next read to try for an extent's header: first a narrow one, then a wide one. `None` if the wide one did
-    /// not help.
+    /// The next read to try for an extent's header: first `narrow_window`, then the wider `header_window`. `None` if
+    /// the wider read has already been tried.
     fn next_window(&self, place: Place) -> Option<WantedRead> {
         let last = self.window.as_ref().map(|(last, _)| *last);
         let wide = header_window(place);

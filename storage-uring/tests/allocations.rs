@@ -32,7 +32,7 @@ fn held_bytes() -> i64 {
     HELD_BYTES.load(Ordering::Relaxed)
 }
 
-// SAFETY: every call goes to the system's allocator unchanged; the counters are plain thread-local cells.
+// SAFETY: every call goes to the system's allocator unchanged, and updating the counters allocates nothing.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count(1, layout.size() as i64);

@@ -182,7 +182,8 @@ fn commands_quoted_in_the_manual_and_in_messages_exist() {
             program.ends_with("felix-uring").then_some(rest)
         });
         for line in text.split("`felix-uring ").skip(1).chain(in_blocks) {
-            // This quotes the first line of a data directory's identity file; it is not a command.
+            // Skip `felix-uring identity VERSION`: it is the first line of a data directory's identity file, not a
+            // command.
             if line.starts_with("identity VERSION") {
                 continue;
             }

@@ -264,8 +264,8 @@ fn group_grants_narrow_stream_grants() {
         both.allows(Action::StreamSubscribe, &stream("s")),
         "other actions are not"
     );
-    // A group grant narrows even if its action (`stream.subscribe`) only implies `group.consume`, and its stream is a
-    // wildcard.
+    // A group grant narrows even if its stream is a wildcard and its action (`stream.subscribe`) merely implies the
+    // action that is checked, `group.consume`.
     let implied = grant(&[on_all, "stream.subscribe:group:t1/ns/*/g"]);
     assert!(!implied.allows(Action::GroupConsume, &group("s", "h")));
     assert!(implied.allows(Action::GroupConsume, &group("s", "g")));
@@ -351,8 +351,8 @@ proptest! {
         pattern in "[ab*]{0,6}",
         prefix in "[ab]{0,4}",
     ) {
-        // Trying suffixes of up to `pattern.len()` bytes suffices: if any suffix gives a match, one that short does
-        // too.
+        // Try every suffix after `prefix` of up to `pattern.len()` bytes: if any suffix gives a match, one that short
+        // does.
         let mut below = vec![Vec::new()];
         let mut expected = false;
         for _ in 0..pattern.len().max(1) {

@@ -1,8 +1,7 @@
-//! Compaction against plain models: random histories of writes, interleaved with compaction passes, failed writes,
-//! refused reads, and a crash and a replay after every step. However far the log is trimmed, its replay must equal the
-//! model.
+//! Checks compaction against a map of the expected values, over random histories of writes, compaction passes, failed
+//! writes and reads, and crashes. After each durable write or trim, a replay of the log must equal the map.
 //!
-//! `FELIX_COMPACTION_HISTORIES` is the number of histories of each kind (100 unless set),
+//! `FELIX_COMPACTION_HISTORIES` is the number of histories for values and for counters, each (100 unless set),
 //! `FELIX_COMPACTION_SEED` the first seed. A failure names its seed.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -74,7 +73,7 @@ struct World {
     index: LogIndex,
     base: u64,
     log: VecDeque<Bytes>,
-    /// The operations in flight, in log order. A trim takes no offset.
+    /// The operations in flight, in log order. A trim (`Effect::Raise`) writes no record, so it has no `Staged`.
     flights: VecDeque<(Option<Staged>, Effect)>,
     model: Model,
     pass: Option<Compaction>,
@@ -421,8 +420,8 @@ fn a_put_wins_over_the_copy_of_what_it_replaces() {
     ));
 }
 
-/// A trim waits until the log is replicated past the records that supersede those below the *cut*, the offset to trim
-/// to. The awaited offset does not move with retries or later writes, and a pass whose trim is always refused ends.
+/// A trim to the *cut* offset waits until the records that supersede the trimmed ones are replicated. The offset that
+/// it waits for (`held`) does not move with retries or later writes. A pass ends if its trim keeps being refused.
 #[test]
 fn a_trim_waits_for_the_records_that_supersede_the_trimmed_ones() {
     let key = key(0);

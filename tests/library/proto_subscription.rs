@@ -118,7 +118,7 @@ fn a_subscriber_without_room_does_not_wait_for_records() {
     sub.on_readable(Offset(1));
     assert_eq!(sub.poll_step(), fetch(0, 1, 40));
     sub.on_records(range(0, 1), 400);
-    // Even at the tail no read is started, since the subscriber has no room for its result.
+    // The subscriber is at the tail but over its limit of bytes in flight, so it waits for room, not for records.
     assert_eq!(sub.poll_step(), SubscriptionStep::AwaitRoom);
     assert_eq!((sub.is_behind(), sub.times_fallen_behind()), (false, 0));
     sub.on_taken(400);

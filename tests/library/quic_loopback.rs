@@ -59,7 +59,7 @@ async fn echo_server(
     };
     let io = UdpIo::new(socket).expect("io");
     let endpoint = pump.add_endpoint(spec(io, Some(setup))).expect("endpoint");
-    // Wakes the server when the clients are done, even without datagrams.
+    // Wakes the server every 20 ms, so that it notices `stop` even when no datagram arrives.
     let mut alarm = rt::Alarm::new();
     while !stop.load(Ordering::Relaxed) {
         alarm.set(Some(Instant::now() + Duration::from_millis(20)));

@@ -192,7 +192,7 @@ fn clusters_on_etcd_keep_their_invariants() {
 #[test]
 fn promotion_by_generation_alone_is_noticed() {
     keep_panics_for_reports();
-    // A change to the simulator changes which seeds lose records; `sim --unsafe-promotion` finds new ones.
+    // Changing the simulator changes which seeds lose records. Find new seeds with `sim --unsafe-promotion`.
     let lost = (2890..2950).find_map(|seed| {
         let failure = run_seed_with_unsafe_promotion(seed, false).failure?;
         failure.starts_with("I35").then_some(failure)

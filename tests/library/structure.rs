@@ -1,4 +1,4 @@
-//! Modules, and the submodules (*parts*) of `driver::core`, use each other only in the order that
+//! Checks that modules, and the submodules (*parts*) of `driver::core`, use each other only in the order that
 //! `docs/architecture.md` gives.
 //!
 //! The order is total, so any dependency cycle contains an import that violates the order.
@@ -83,14 +83,15 @@ fn place<'a>(map: &'a BTreeMap<String, usize>, path: &[&str]) -> Option<(&'a Str
         .find_map(|len| map.get_key_value(&path[1..len].join("::")))
 }
 
-/// The imports of `module` from another entry in the same or a later row of `map`, except from its own submodules.
+/// The paths in `text` that break the order: those into another module of the same or a later row of `map`. Submodules
+/// of `module` are exempt.
 fn map_violations(map: &BTreeMap<String, usize>, module: &str, text: &str) -> Vec<String> {
     let segments: Vec<&str> = module.split("::").collect();
     let (own, own_row) = place(map, &segments).unwrap_or_else(|| panic!("the map lacks {module}"));
     let mut found = Vec::new();
     for path in paths(text) {
         let full = resolve(&segments, &path);
-        // A path to an ancestor is a visibility, such as `pub(super)`.
+        // Skip paths into the module itself, and paths to an ancestor, which are visibilities such as `pub(super)`.
         if full.starts_with(&segments) || segments.starts_with(&full) {
             continue;
         }

@@ -142,7 +142,7 @@ fn two_brokers_prove_their_names_to_each_other() {
         &[CertificateDer::from(vec![1, 2])],
         &node("broker-a")
     ));
-    // The catalog pointed at the wrong broker: the dialler refuses.
+    // The dialler expects broker-c but reaches broker-b, as with a wrong address in the catalog, and refuses.
     let outcome = shake(a.client_config(), b.server_config(), "broker-c");
     assert!(matches!(outcome.client, Err(Error::InvalidCertificate(_))));
     assert_eq!(
@@ -253,7 +253,7 @@ fn refusals_have_reasons_on_both_sides() {
         TlsRefusal::from_alert(u8::from(alert)),
         TlsRefusal::NoCertificate
     );
-    // A client that strays to the internal port.
+    // A client connects to the internal port by mistake, and offers the client protocol's ALPN.
     bare.alpn_protocols = vec![b"felix/1".to_vec()];
     let outcome = shake(&Arc::new(bare), b.server_config(), "broker-b");
     let Err(Error::AlertReceived(alert)) = outcome.client else {

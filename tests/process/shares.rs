@@ -328,7 +328,7 @@ async fn prefix_watches_of_a_large_cache_hold_up_no_other_tenant() {
         }
     });
     // Each watch scans the cache for its prefix. If the scans ran in one turn, hardly any request of the other tenant
-    // would be served meanwhile. Count those requests, since times depend on the host.
+    // would be served meanwhile. Count its served requests rather than timing them, since latency depends on the host.
     let mut served = 0;
     while !watching.is_finished() {
         other.must(FIRST, shards.clone()).await;
@@ -406,7 +406,7 @@ async fn a_tenant_leaves_places_on_a_link_to_another() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_tenant_leaves_room_in_the_append_queue_to_another() {
-    // One record waits a second for its disk write. Two would fit the queue, but not one tenant's share of it.
+    // Each record waits a second in the append queue. Two records fit the queue, but exceed one tenant's share of it.
     let brokers = start(&[
         "--max-queued-bytes=1MiB",
         "--commit-max-bytes=512KiB",

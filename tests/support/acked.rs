@@ -7,7 +7,7 @@ use felix_uring::wire::client::{PublishOutcome, RetryClass};
 
 use super::client::{code_and_class, Stream};
 
-/// What was acknowledged, by offset.
+/// The payload of each acknowledged record, by offset.
 pub type Acked = BTreeMap<u64, String>;
 
 /// Publishes to a stream, again and again whatever the answer, until told to stop.

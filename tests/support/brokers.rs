@@ -56,7 +56,7 @@ impl Brokers {
         Self::start_with(nodes, |_| {})
     }
 
-    /// Starts brokers of an adapted specification.
+    /// Starts `nodes` brokers, after `adapt` has edited the default specification.
     pub fn start_with(nodes: usize, adapt: impl FnOnce(&mut ClusterSpec)) -> Self {
         let dir = scratch();
         let mut spec = Self::spec(&dir, nodes);

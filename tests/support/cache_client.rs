@@ -13,7 +13,7 @@ use super::client::{Client, Stream};
 /// The cache a client asks unless told otherwise.
 pub const CACHE: &str = "first";
 
-/// One stream of cache requests.
+/// Sends cache and counter requests on one QUIC stream.
 pub struct CacheClient {
     _client: Client,
     stream: Stream,
@@ -25,12 +25,12 @@ pub struct CacheClient {
 pub type Refused = (String, RetryClass);
 
 impl CacheClient {
-    /// A stream with a token that allows everything.
+    /// Connects to broker `node` with a token that allows everything.
     pub async fn connect(brokers: &Brokers, node: usize) -> Self {
         Self::connect_with(brokers, node, &brokers.token()).await
     }
 
-    /// A stream with this token.
+    /// Connects to broker `node` and authenticates with `token`.
     pub async fn connect_with(brokers: &Brokers, node: usize, token: &str) -> Self {
         let client = Client::connect(brokers, node).await;
         let stream = client.stream(token).await;

@@ -1,4 +1,4 @@
-//! A client: publishes with answers, subscribes, and sends any bytes it is told to.
+//! A test client that publishes and reads the acks, subscribes, and can send arbitrary bytes.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -71,7 +71,7 @@ impl Client {
         Stream::of(send, recv)
     }
 
-    /// A stream that has shown `token` for `tenant` and was answered `auth_ok`.
+    /// Opens a QUIC stream and authenticates with `token` for `tenant`. Any answer but `auth_ok` is the error.
     pub async fn stream_of(&self, tenant: &str, token: &str) -> Result<Stream, Answer> {
         let mut stream = self.open().await;
         stream.send(auth(tenant, token)).await;
@@ -322,7 +322,7 @@ impl Answers {
         }
     }
 
-    /// The next frame, which must be a JSON message, as it was sent.
+    /// The next frame, which must be a JSON message, decoded and re-encoded as an untyped `Value`.
     pub async fn json(&mut self) -> Value {
         let frame = self.answer().await.encode().expect("a frame");
         serde_json::from_slice(&frame[12..]).expect("JSON")

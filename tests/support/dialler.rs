@@ -40,7 +40,7 @@ impl PeerClient {
         Self::dial_at(brokers, to, addr, identity, alpn).await
     }
 
-    /// Dials `to` at another address than its own, with the certificate of `from`.
+    /// Dials broker `to` at `addr` instead of its internal address, with the certificate of broker `from`.
     pub async fn connect_at(brokers: &Brokers, from: usize, to: usize, addr: SocketAddr) -> Self {
         let identity = brokers.peer_identity(from);
         let alpn = Some(INTERNAL_ALPN);
@@ -69,7 +69,7 @@ impl PeerClient {
         })
     }
 
-    /// A stream on which nothing was sent.
+    /// Opens a QUIC stream without sending `Hello`.
     pub async fn open(&self) -> PeerStream {
         let (send, recv) = self.conn.open_bi().await.expect("a stream");
         PeerStream::of(send, recv)
@@ -86,7 +86,7 @@ impl PeerClient {
     }
 }
 
-/// A stream of requests.
+/// A QUIC stream for requests to a broker's internal port, and their answers.
 pub struct PeerStream {
     pub send: quinn::SendStream,
     recv: quinn::RecvStream,
@@ -166,7 +166,7 @@ pub fn hello(correlation: u64, node: &str) -> Bytes {
     }))
 }
 
-/// A shard of the cluster's tenant.
+/// A reference to shard 0 of `stream` in the tests' tenant, at `generation`.
 pub fn shard(stream: &str, generation: u64) -> ShardRef {
     ShardRef {
         tenant: Text::shortened(TENANT),

@@ -64,7 +64,7 @@ impl SmallDisk {
         Ok(Self { at, _dir: dir })
     }
 
-    /// Takes all the space but about `leave` bytes.
+    /// Creates a file that takes all free space except about `leave` bytes, and returns its path.
     pub fn fill(&self, leave: u64) -> PathBuf {
         let filler = self.at.join("filler");
         let free = self.free();

@@ -41,10 +41,10 @@ pub struct Shipped {
     pub kind: u16,
     pub stream: String,
     pub generation: u64,
-    /// First offset of records, base of a bootstrap or rebuild.
+    /// The first offset of a batch of records, or the base of a bootstrap or rebuild.
     pub offset: u64,
     pub payloads: Vec<Vec<u8>>,
-    /// The stream of the connection on which the request arrived.
+    /// The index of the QUIC stream on which the request arrived.
     pub lane: u64,
     correlation: u64,
     send: Arc<tokio::sync::Mutex<quinn::SendStream>>,
@@ -139,7 +139,7 @@ impl Shipped {
     }
 }
 
-/// The bytes of a vector.
+/// The frame of the golden vector `name`.
 fn golden(name: &str) -> Vec<u8> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/vectors/internal-valid.jsonl");
     let text = std::fs::read_to_string(path).expect("the vectors");
@@ -154,7 +154,7 @@ fn golden(name: &str) -> Vec<u8> {
         .collect()
 }
 
-/// The answer to an unknown kind: kind 3 with id, code and no detail.
+/// An `UNSUPPORTED_KIND` refusal: an error frame (kind 3) with the correlation id, the code and no detail text.
 pub fn unsupported(correlation: u64) -> Vec<u8> {
     let mut refusal = b"FLXI\x00\x01\x00\x03\x00\x00\x00\x0e".to_vec();
     refusal.extend(correlation.to_be_bytes());

@@ -131,8 +131,8 @@ fn prepared(history: &[Operation]) -> Vec<Operation> {
     };
     let settled = |operation: &Operation| match (operation.call, operation.seen) {
         (_, Seen::Unknown) if operation.is_read() => None,
-        // A put of unknown outcome took effect before its value was read. If the value was never read, the put can be
-        // left out.
+        // A put of unknown outcome whose value was read must have taken effect before that read was answered. If the
+        // value was never read, the put can be left out.
         (Call::Put(value), Seen::Unknown) => first_seen(value).map(|seen_ns| Operation {
             seen: Seen::Stored,
             answered_ns: seen_ns.max(operation.sent_ns),

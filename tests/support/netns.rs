@@ -1,4 +1,4 @@
-//! Network namespaces: hosts on a switch of their own, whose links can be cut in one direction.
+//! A private test network of Linux network namespaces, in which traffic between two hosts can be cut in one direction.
 //!
 //! Every host is a namespace with one interface, all of them on the bridge of one more namespace, the hub. The hub
 //! reaches every host whatever is cut between hosts, so that a test there can still query every broker's status. The
@@ -177,7 +177,7 @@ impl Net {
         ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
-    /// Runs a future of a test in the hub.
+    /// Runs a test's future to completion in the hub's namespace.
     pub fn block_on<T: Send>(&self, work: impl std::future::Future<Output = T> + Send) -> T {
         self.run(|| {
             let runtime = tokio::runtime::Builder::new_multi_thread()

@@ -161,7 +161,7 @@ async fn serve(
         for event in reader.by_ref() {
             let (kind, body) = match event {
                 ReadEvent::Frame { kind, body } => (kind, body),
-                // This peer knows only message kinds 1 to 24.
+                // Refuse an unknown message kind: this peer knows only kinds 1 to 24.
                 ReadEvent::Unknown { correlation, .. } => {
                     let _ = send
                         .lock()

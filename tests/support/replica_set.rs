@@ -179,7 +179,8 @@ pub async fn wait_tail(brokers: &Brokers, node: usize, log: Log, least: u64) {
 
 /// Waits until the leader has at least `least` records and reports that every follower has caught up.
 pub async fn wait_level(brokers: &Brokers, leader: usize, log: Log, least: u64) {
-    // Wait for a fresh status. A stale one can already show `least` records if a retried publish was stored twice.
+    // Wait for a fresh status. If a retried publish was stored twice, a status from before the last publish can already
+    // show `least` records.
     brokers.wait_fresh_status(leader).await;
     let deadline = Instant::now() + LATER;
     loop {

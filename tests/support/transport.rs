@@ -97,7 +97,7 @@ pub async fn dial(
     Ok((endpoint.clone(), connecting.await?))
 }
 
-/// Listens as a broker's internal listener does, asking for a certificate of `ca`.
+/// Listens as a broker's internal port does, and requires a client certificate issued by `ca`.
 pub fn listen_as_peer(addr: SocketAddr, identity: &Identity, ca: &Path) -> quinn::Endpoint {
     listen(addr, identity, ca, Some(felix_uring::tls::INTERNAL_ALPN))
 }

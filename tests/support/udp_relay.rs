@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// What happens to datagrams.
+/// The faults that the relay applies to datagrams.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Path {
     /// Datagrams lost, per thousand.
@@ -99,7 +99,7 @@ impl UdpRelay {
         (of(&self.shared.relayed), of(&self.shared.dropped))
     }
 
-    /// The largest datagram passed on since the last call.
+    /// The size in bytes of the largest datagram relayed since the last call.
     pub fn take_largest(&self) -> u64 {
         self.shared.largest_bytes.swap(0, Ordering::Relaxed)
     }
@@ -223,7 +223,7 @@ impl Relay {
             self.shared.relayed.fetch_add(1, Ordering::Relaxed);
             let largest = &self.shared.largest_bytes;
             largest.fetch_max(bytes.len() as u64, Ordering::Relaxed);
-            // A full or unreachable socket is one more way to lose a datagram.
+            // Ignore send errors: a full buffer or an unreachable port counts as one more lost datagram.
             let _ = match way {
                 Way::Forth(dialler) => {
                     let socket = self.diallers.entry(dialler).or_insert_with(socket);

@@ -204,7 +204,7 @@ impl AppendArgs {
             cpu,
         };
         vec![
-            // The baseline: its memory is subtracted from that of the other rows to get the memory per shard.
+            // The baseline: its memory is subtracted from that of the other workloads to get the memory per shard.
             shape(1, 0, 100),
             shape(10_000, 0, 100),
             shape(10_000, COLD_BYTES, 1024),

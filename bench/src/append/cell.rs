@@ -53,7 +53,7 @@ pub struct AppendCell {
     pub p99_us: f64,
     /// The core's CPU seconds per million records, load generation included.
     pub cpu_s_per_million_records: f64,
-    /// Segments zeroed during the measured times of all rounds.
+    /// Segments zeroed while the load was being measured, summed over all rounds.
     pub segments_zeroed: u64,
 }
 

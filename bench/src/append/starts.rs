@@ -24,7 +24,7 @@ pub struct StartCell {
     pub start_s: Spread,
     /// Median growth of the process's memory until all logs were open.
     pub grown_bytes: u64,
-    /// Memory per log beyond that of a start with one log; `None` for a single log.
+    /// Memory per additional log, compared with a start that has one log; `None` if there is only one log.
     pub bytes_per_shard: Option<f64>,
 }
 

@@ -41,7 +41,7 @@ use passes::{effect_of, CompactionEffect};
 use report::{CacheMemory, CacheRecovery};
 use session::{connect, CachePlan};
 
-/// Echoes and single gets alternate this often, so that a change in the host's speed affects both.
+/// How many times echoes and single gets alternate, so that a change in the host's speed affects both.
 const PROBE_ROUNDS: usize = 3;
 /// The approximate size of a request or an answer without its value.
 const MESSAGE_BYTES: usize = 200;

@@ -1,7 +1,7 @@
 //! `cache --beside-publishes`: forwarded publishes, puts and conditional puts of one size, in turn.
 //!
 //! All are driven by one load loop with the same connections, the same number in flight and one record in each request,
-//! so that any difference comes from the brokers and the protocol. Every put is read back at the end.
+//! so that any difference comes from the brokers and the protocol. Each key's newest put is read back at the end.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -51,8 +51,8 @@ pub struct PutsReport {
     pub publishes: OneKind,
     /// The put rate divided by the publish rate of the same round.
     pub ratio: Spread,
-    /// Left empty if a connection has more requests in flight than keys: a put needs the version from the key's last
-    /// answer.
+    /// Left empty if a connection has more requests in flight than keys, because a conditional put needs the version
+    /// from the answer to the previous put of its key.
     #[serde(default)]
     pub conditional_puts: OneKind,
     /// The conditional put rate divided by the put rate of the same round.
@@ -166,8 +166,8 @@ fn kind_of(rounds: Vec<PutsRound>) -> OneKind {
     }
 }
 
-/// Checks that every key holds its newest put, and that the writers' last sequence numbers add up to the `puts`
-/// acknowledged puts. Returns the number of keys found.
+/// Checks that every key holds its newest put, and that the stored sequence numbers account for exactly `puts` puts,
+/// the number acknowledged. Returns the number of keys found.
 async fn read_back(plan: CachePlan, run: u64, writers: u32, puts: u64) -> Result<u64> {
     let (_endpoint, connection) = connect(&plan).await?;
     let mut session = Session::open(&plan, &connection).await?;

@@ -73,7 +73,7 @@ pub struct CacheProbe {
     pub ratio: f64,
 }
 
-/// The memory that the keys take in the cluster's last broker, which by default leads every shard.
+/// The memory that the keys take in the highest-numbered broker, which by default leads every shard.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct CacheMemory {
     /// Resident bytes before the first key.
@@ -92,7 +92,7 @@ pub struct CacheMemory {
 /// The owner's recovery after a kill.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct CacheRecovery {
-    /// Seconds from its start until it was ready.
+    /// Seconds from the broker's restart until it was ready.
     pub ready_s: f64,
     /// Seconds from readiness until every shard has loaded its key index and answered a get.
     pub first_answer_s: f64,

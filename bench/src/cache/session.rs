@@ -19,7 +19,7 @@ use quinn::crypto::rustls::QuicClientConfig;
 
 use crate::client::{any_local, auth_message, next_frame, ReadPlan};
 
-/// After this long without an answer, the request fails and the worker's stream is abandoned.
+/// After this long without an answer, a request fails.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// The most watches on one connection: fewer than the streams that a broker allows it by default.
@@ -185,7 +185,7 @@ impl Session {
     }
 
     /// Watches a key; `answer` then returns its changes. Start a connection's watches one at a time, because each takes
-    /// the next incoming stream.
+    /// the next unidirectional QUIC stream that the broker opens as its own.
     pub(crate) async fn watch(&mut self, connection: &quinn::Connection, key: u64) -> Result<()> {
         let request = CacheWatch {
             tenant_id: self.plan.broker.names.tenant.clone(),

@@ -39,7 +39,7 @@ pub(super) struct PublishStream {
     pub is_ready: bool,
     pub writer: u32,
     pub next_request: u64,
-    /// The next sequence number for each shard, in the order of the target's list of shards.
+    /// The next record sequence number for each shard, in the order of `Target::shards`.
     pub next_sequence: Vec<u64>,
     pub next_shard: usize,
     /// Batches in flight, in the order of their request ids.

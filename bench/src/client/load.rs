@@ -190,8 +190,8 @@ impl Load {
         Ok(self.into_report())
     }
 
-    /// Blocks the thread until a datagram arrives, a QUIC timer is due, or `until`. The core has no other task, and
-    /// waiting in its executor would take several system calls.
+    /// Blocks the thread until a datagram arrives, a QUIC timer is due, or `until`. Blocking is safe because the core
+    /// has no other task, and it takes fewer system calls than awaiting in the executor.
     fn park(&mut self, until: Instant) {
         if !self.pump.has_work() {
             let until = self.pump.next_timeout().map_or(until, |at| at.min(until));
@@ -354,7 +354,7 @@ pub fn transport_settings() -> TransportSettings {
     }
 }
 
-/// Creates a QUIC driver, its client configuration, and a socket for each entry of `is_v4`.
+/// Creates a QUIC driver, its client configuration, and a socket for each entry of `is_v4`: IPv4 if true, else IPv6.
 pub fn load_pump(
     tls: &Arc<rustls::ClientConfig>,
     is_v4: impl Iterator<Item = bool>,

@@ -76,7 +76,7 @@ pub enum Response {
         /// The reason, and whether a retry is safe.
         refusal: Box<Refusal>,
     },
-    /// The stream has failed, for this reason.
+    /// The QUIC stream has failed, for this reason.
     Broken(String),
 }
 
@@ -222,7 +222,7 @@ impl ResponseDecoder {
         }
     }
 
-    /// Whether the stream is usable without authentication.
+    /// Whether the QUIC stream is usable without authentication, as it is with the relay probe.
     pub fn is_ready_at_once(&self) -> bool {
         matches!(self, Self::Relay { .. })
     }

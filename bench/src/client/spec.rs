@@ -89,7 +89,7 @@ pub struct Tally {
     pub retried: u64,
     /// Batches that failed: refused permanently, or too often.
     pub failed: u64,
-    /// Batches of unknown outcome: the connection was lost, the request timed out, or the refusal left it open.
+    /// Batches that may or may not have been written: after a lost connection, a timeout or an inconclusive refusal.
     pub unknown: u64,
     /// Answers that arrived after their batch had timed out.
     pub late_answers: u64,
@@ -227,8 +227,8 @@ impl Progress {
         let _ = self.started.set(at);
     }
 
-    /// Adds the growth of one core's counts to the shared counters. `published` holds its counts from the previous
-    /// call.
+    /// Adds to the shared counters how much one load thread's counts have grown since its previous call, at which they
+    /// were `published`.
     pub(super) fn publish(&self, records: u64, tally: &Tally, published: &mut [u64; 3]) {
         let counts = [
             (&self.records, records),

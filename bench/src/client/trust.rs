@@ -1,4 +1,4 @@
-//! TLS of the load generator towards brokers.
+//! The TLS configuration with which the load generator connects to brokers.
 
 use std::path::Path;
 use std::sync::Arc;

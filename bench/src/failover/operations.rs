@@ -228,8 +228,8 @@ impl OperationClient {
                 let ack = json!({"shard": 0, "group": "group", "offset": record.offset});
                 self.send("group_ack", ack).await?
             } else {
-                // The poll was empty. Publish more records, so that this client does not depend on the `Commit`
-                // client's.
+                // The poll was empty. Publish more records, so that this client need not wait for the `Commit` client's
+                // events.
                 let batch = json!({"payloads": vec![VALUE; BACKLOG], "ack": "per_batch"});
                 self.send("publish_batch", batch).await?
             };

@@ -169,7 +169,7 @@ impl BesideRun<'_> {
     fn spec(&mut self, destination: &Destination, shard: u32) -> LoadSpec {
         let mut target = destination.targets[0].clone();
         target.shards = vec![shard];
-        // Records carry the id of the QUIC stream that wrote them. Give each load its own range of these ids.
+        // Records carry the id of their writer. Give each load its own range of writer ids.
         let first_writer = self.next_writer;
         self.next_writer += 16;
         LoadSpec {

@@ -77,7 +77,7 @@ fn has_repeats(cpus: &[usize]) -> bool {
     (0..cpus.len()).any(|at| cpus[..at].contains(&cpus[at]))
 }
 
-/// Lets the brokers run more cores than there are CPUs. It uses environment variables, so that flags override them.
+/// Lets the brokers run more cores than there are CPUs, through environment variables that flags can override.
 fn oversubscribe(spec: &mut ClusterSpec, cores: usize) {
     eprintln!("felix-bench: warning: {cores} cores of a broker share fewer CPUs; the run is a test, not a measurement");
     spec.cpus.fill(Vec::new());
@@ -186,7 +186,7 @@ impl Destination {
 
     pub(super) fn start_placed(args: &ForwardArgs, dir: &Path, placed: &Placement) -> Result<Self> {
         let (mut spec, owners) = spec_of_own(dir, &placed.plan, args.brokers.into())?;
-        // A broker avoids the CPUs of all other entries of `spec.cpus`, so this entry keeps all brokers off
+        // Each broker avoids the CPUs in the other entries of `spec.cpus`, so an extra entry keeps all brokers off
         // `placed.reserved`.
         spec.cpus.push(placed.reserved.clone());
         if let Some(program) = &placed.program {

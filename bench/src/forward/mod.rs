@@ -60,7 +60,7 @@ const SLOW_BYTES_PER_S: f64 = 100e6;
 const SLOW_COMMITS_PER_S: f64 = 100.0;
 /// The write size of the disk measurement if no broker reports its commit group size.
 const USUAL_GROUP_BYTES: u64 = 256 << 10;
-/// The writes that the disk measurement keeps in flight: as many as a broker's commit groups.
+/// The writes that the disk measurement keeps in flight, which matches a broker's commit groups in flight.
 const GROUPS_IN_FLIGHT: usize = 2;
 
 #[deprecated(since = "0.2.0", note = "renamed to `compare_replicas`")]

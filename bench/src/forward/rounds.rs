@@ -20,8 +20,8 @@ use crate::report::{Limits, Round, RunReport, RunResult};
 use crate::schedule::Pace;
 use crate::verify::Ledger;
 
-/// The load generator's UDP sockets if brokers may have several cores. With one socket, and so one source port, the
-/// kernel would steer all connections to the same core.
+/// How many UDP sockets the load generator uses if brokers may have several cores. With one socket, and so one source
+/// port, the kernel would steer all connections to the same core.
 const SOCKETS: usize = 16;
 
 struct RelayRound {

@@ -1,8 +1,8 @@
 //! QUIC bulk, echo and handshake benchmarks over tokio and quinn, for comparison with
 //! `felix_uring::driver::quic::probe`.
 //!
-//! Both use the same certificate, cipher order, transport settings, messages and reports. The runtime here has one
-//! thread, because that module runs on one core.
+//! This module and that one use the same certificate, cipher order, transport settings, messages and reports. The
+//! runtime here has one thread, because that module runs on one core.
 
 use std::collections::VecDeque;
 use std::net::{SocketAddr, UdpSocket};

@@ -28,7 +28,7 @@ pub struct TlsFiles {
     /// Authority of all certificates
     #[arg(long)]
     pub ca: PathBuf,
-    /// Certificate towards the other relay process
+    /// Certificate presented to the other relay processes
     #[arg(long)]
     pub peer_cert: PathBuf,
     /// Its key
@@ -48,10 +48,10 @@ pub struct ListenerArgs {
     /// File to which the process writes its address once it is listening
     #[arg(long)]
     pub ready: PathBuf,
-    /// Certificate towards clients
+    /// Certificate presented to clients
     #[arg(long)]
     pub client_cert: PathBuf,
-    /// Its key
+    /// Private key of --client-cert
     #[arg(long)]
     pub client_key: PathBuf,
     /// Microseconds to poll for work before sleeping, as in the brokers

@@ -27,7 +27,7 @@ use crate::cpu::on_executor;
 const GROUP_BYTES: usize = 1 << 20;
 /// Durable writes in flight at once, as in a broker.
 const GROUPS_IN_FLIGHT: usize = 2;
-/// The size of the journal, which is pre-written and wraps around.
+/// The size of the file that stores the batches. It is pre-written, and writes wrap around at its end.
 const FILE_BYTES: u64 = 256 << 20;
 
 /// Flags of the hidden subcommand that runs the relay's owner.
@@ -45,13 +45,13 @@ pub struct OwnerArgs {
     /// File to which the process writes its address once it is listening
     #[arg(long)]
     pub ready: PathBuf,
-    /// Certificate towards clients; with it, clients connect here and there is no ingress
+    /// Certificate presented to clients, which then connect directly, without an ingress
     #[arg(long, requires = "client_key")]
     pub client_cert: Option<PathBuf>,
-    /// Its key
+    /// Private key of --client-cert
     #[arg(long)]
     pub client_key: Option<PathBuf>,
-    /// Other owners that are handed every durable batch
+    /// Addresses of the relay processes that act as followers and are sent every durable batch
     #[arg(long)]
     pub replica: Vec<SocketAddr>,
     /// Answer a batch only once a replica has made it durable
@@ -106,7 +106,7 @@ pub fn run_owner(args: OwnerArgs) -> Result<()> {
     })?
 }
 
-/// Another owner that is handed every durable batch.
+/// The connection to a process that acts as a follower, and is sent every durable batch.
 struct Replica {
     conn: ConnId,
     stream: StreamId,
@@ -279,7 +279,7 @@ impl Owner {
         let header = frames::header(body.iter().map(Bytes::len).sum(), id);
         for replica in &self.replicas {
             let parts = std::iter::once(header.clone()).chain(body.iter().cloned());
-            // Fails only when the replica has just ended, which ends the run.
+            // Fails only if the replica's connection has just closed, which `on_event` then reports.
             let _ = self.pump.send_parts(replica.conn, replica.stream, parts);
         }
     }

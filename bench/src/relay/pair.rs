@@ -123,7 +123,7 @@ impl RelayPair {
 /// What one of the processes is started with.
 pub(crate) struct Starter<'a> {
     pub authority: &'a Authority,
-    /// Its directory.
+    /// The process's directory, for its certificates, log and address file.
     pub home: PathBuf,
     /// The node id in its certificates.
     pub id: &'static str,

@@ -12,7 +12,7 @@ use crate::verify::VerifyCounts;
 /// The name and version of the report's format.
 pub const SCHEMA: &str = "felix-bench/1";
 
-/// A run of `forward`.
+/// The report of the `felix-bench forward` command, which measures publishes.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct RunReport {
     /// [`SCHEMA`].
@@ -23,7 +23,7 @@ pub struct RunReport {
     pub result: RunResult,
     /// Each round, and the relay probe before and after it.
     pub rounds: Vec<Round>,
-    /// The result of the verification.
+    /// The result of checking the stored records against the acknowledgements.
     pub verify: VerifyCounts,
     /// The byte-for-byte comparison of the replicas; absent without replication.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -34,7 +34,7 @@ pub struct RunReport {
     pub limits: Limits,
     /// The host on which the run was measured.
     pub host: Host,
-    /// The time series of the last round.
+    /// Throughput and latency over the course of the last round.
     pub series: Vec<SeriesPoint>,
     /// Latency distribution: quantile and microseconds.
     pub latency_curve: Vec<(f64, f64)>,
@@ -105,7 +105,7 @@ pub struct Workload {
 pub struct RunResult {
     /// Records acknowledged in the measured time, all rounds.
     pub records: u64,
-    /// Their payload bytes.
+    /// Payload bytes of the records counted in `records`.
     pub bytes: u64,
     /// Records a second in the median round.
     pub records_per_s: f64,
@@ -127,7 +127,7 @@ pub struct RunResult {
     pub schedule_kept: bool,
     /// Batches that the tool sent over a millisecond late although it was below its limit of batches in flight.
     pub self_late: u64,
-    /// The longest such delay.
+    /// The longest delay among the batches counted in `self_late`.
     pub self_late_max_us: f64,
     /// Latency of a batch, from its scheduled send time (in a closed loop, its actual one) to its acknowledgement.
     pub latency_us: LatencySummary,
@@ -159,7 +159,7 @@ pub struct Round {
 /// One broker's resource usage during the measured time, as it reports it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct BrokerAccount {
-    /// Its name.
+    /// The broker's node id.
     pub node_id: String,
     /// `ingress`, `owner`, `both`, `follower`, `idle` or `unknown`.
     pub role: String,
@@ -184,7 +184,7 @@ pub struct BrokerAccount {
 pub struct Limits {
     /// Throughput of raw durable writes of the size of the owner's commit groups.
     pub disk_append_mb_per_s: Option<f64>,
-    /// The size of those writes.
+    /// Bytes of each write in the measurement of `disk_append_mb_per_s`.
     pub disk_write_bytes: Option<u64>,
     /// CPU seconds per 10^9 bytes over one QUIC hop, both ends together.
     pub quic_cpu_s_per_gb: Option<f64>,
@@ -237,7 +237,7 @@ pub struct Host {
     pub cpus: u64,
     /// Kernel.
     pub kernel: String,
-    /// Memory.
+    /// Total memory of the host.
     pub memory_bytes: u64,
     /// File system of the data directories.
     pub file_system: String,

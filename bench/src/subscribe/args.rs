@@ -9,7 +9,7 @@ use crate::record::RECORD_HEADER_BYTES;
 use crate::run_args::{OutputArgs, ServeArgs};
 use crate::units::{parse_bytes, parse_duration};
 
-/// Largest payload bytes of a batch; a client frame holds them with room to spare.
+/// The most payload bytes in a batch, well below the size limit of a client's frame.
 const MAX_BATCH_BYTES: u64 = 8 << 20;
 
 /// Flags of `subscribe`.
@@ -48,10 +48,10 @@ pub struct SubscribeArgs {
     /// Unmeasured time before each round
     #[arg(long, default_value = "1s", value_parser = parse_duration)]
     pub warmup: Duration,
-    /// Length of each run with one record at a time
+    /// Length of each latency measurement with a single record in flight
     #[arg(long, default_value = "1s", value_parser = parse_duration)]
     pub lone_duration: Duration,
-    /// Skip the fan-out and echo probes
+    /// Skip the baseline measurements without a broker (fan-out and round trips)
     #[arg(long)]
     pub no_probe: bool,
     /// Data cores of the broker
@@ -69,7 +69,7 @@ pub struct SubscribeArgs {
     /// With --idle-connections: how long they stay idle
     #[arg(long, default_value = "10s", value_parser = parse_duration)]
     pub quiet: Duration,
-    /// Where data and report go.
+    /// The flags for the data directory and the report file.
     #[command(flatten)]
     pub output: OutputArgs,
     /// Extra flags for the brokers.

@@ -47,8 +47,8 @@ pub(super) struct DeliveryCheck {
 }
 
 impl DeliveryCheck {
-    /// With `is_shared` (other clients also publish), unrecognised records are skipped, so a corrupt record counts as
-    /// missing.
+    /// A check that expects sequence 0 first. With `is_shared` (other clients also publish to the stream), it skips
+    /// unrecognised records, so a corrupt record counts as missing.
     pub(super) fn new(is_shared: bool) -> Self {
         Self {
             is_shared,

@@ -1,6 +1,6 @@
 //! Decodes what a subscriber receives: a broker's event stream, or the frames of the fan-out probe (a baseline server).
 //!
-//! Sans-IO, so that both formats share the load generator's receive path.
+//! The decoder does no I/O, so the load generator can receive both formats with the same code.
 
 use anyhow::{bail, Result};
 use bytes::{Buf, Bytes, BytesMut};

@@ -301,7 +301,8 @@ impl Fan {
         Ok(())
     }
 
-    /// A connection opens its other streams once its first has authenticated, and is ready once all have.
+    /// Handles a stream's successful authentication. After its first stream, a connection opens its other streams; it
+    /// is ready once all are authenticated.
     pub(super) fn on_authenticated(&mut self, end: End) -> Result<()> {
         let is_publisher = self.publisher == Some(end);
         let streams = if is_publisher { 1 } else { self.spec.streams };

@@ -1,5 +1,5 @@
-//! The report of the `subscribe` command, as JSON and as text. `bare` fields are of the fan-out probe, a baseline
-//! without a broker.
+//! The report of the `subscribe` command, as JSON and as text. Fields named `bare_*` hold the results of the *fan-out
+//! probe*, a baseline server without broker logic.
 
 use serde::{Deserialize, Serialize};
 

@@ -23,15 +23,15 @@ pub(super) struct FanSpec {
     pub tls: Arc<rustls::ClientConfig>,
     /// The server's process, whose CPU time and memory are measured.
     pub pid: Option<u32>,
-    /// Connections of subscribers.
+    /// The number of connections that the subscribers share.
     pub connections: usize,
     /// Authenticated streams of each connection.
     pub streams: usize,
     /// Subscriptions, spread evenly over the connections.
     pub subscribers: usize,
-    /// Bytes of a record.
+    /// The size of each record, in bytes.
     pub payload_bytes: usize,
-    /// Records of a batch.
+    /// The number of records in each batch.
     pub batch: u32,
     /// The most batches that have not yet reached every subscriber.
     pub in_flight: usize,
@@ -54,7 +54,7 @@ pub(super) struct FanReport {
     pub deliveries: u64,
     /// The measured time.
     pub seconds: f64,
-    /// The result of the verification.
+    /// The counts of missing, duplicated, corrupt and misplaced deliveries.
     pub verify: FanoutVerify,
     /// CPU seconds of the server in the measured time.
     pub server_cpu_s: f64,

@@ -157,7 +157,7 @@ pub(crate) struct SweepReport {
     pub recommended: String,
     pub saturated: Vec<Point>,
     pub curves: Vec<Curve>,
-    /// Runs at one rate, with one core and then with more, which show the cost of crossing cores.
+    /// Runs at the same rate with one core and with more, which show the CPU cost of passing records between cores.
     pub crossing: Vec<Point>,
     pub host: Host,
 }

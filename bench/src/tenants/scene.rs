@@ -38,7 +38,7 @@ pub(super) fn memory_bound_bytes() -> u64 {
     (full_buffers + requests + peers * (64 + 136) + connections * (32 + 32 + 11) + DATA_MIB) << 20
 }
 
-/// Starts the cluster. The destination is the quiet tenant's stream, with a shard on every broker.
+/// Starts the cluster. Returns the target of the quiet tenant's publishes: a stream with a shard on every broker.
 pub(super) fn start(dir: &Path, plan: &CpuPlan, serve_flags: &[String]) -> Result<Destination> {
     let (mut spec, _) = spec_of_own(dir, plan, BROKERS)?;
     let noisy = |name, retention_bytes| ShardedSpec {

@@ -59,9 +59,9 @@ pub(super) struct Figure {
 pub(super) struct QuicReport {
     /// The name and version of the report's format.
     pub schema: String,
-    /// Every figure.
+    /// One entry for each metric.
     pub figures: Vec<Figure>,
-    /// Rounds.
+    /// How many times each metric was measured on each driver.
     pub rounds: u32,
 }
 

@@ -31,7 +31,7 @@ pub enum Side {
 }
 
 impl Side {
-    /// Its name.
+    /// The driver's name, as `--side` takes it.
     pub fn name(self) -> &'static str {
         match self {
             Self::Felix => "felix",
@@ -62,7 +62,7 @@ pub struct ServerArgs {
 pub struct ServedConnection {
     /// Payload bytes received.
     pub bytes: u64,
-    /// CPU seconds of the process in the connection's life.
+    /// CPU seconds that the server process used while the connection was open.
     pub cpu_s: f64,
     /// The connection's lifetime.
     pub seconds: f64,

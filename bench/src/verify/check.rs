@@ -21,7 +21,7 @@ const MAX_FINDINGS: usize = 8;
 pub struct VerifyCounts {
     /// Records of the run that were read back.
     pub checked: u64,
-    /// Acknowledged and not found.
+    /// Records that were acknowledged but are not in the log.
     pub missing: u64,
     /// Found more than once.
     pub duplicated: u64,
@@ -29,13 +29,13 @@ pub struct VerifyCounts {
     pub reordered: u64,
     /// Changed, or in the wrong shard.
     pub corrupt: u64,
-    /// Refused, but found.
+    /// Records that were refused but are in the log.
     #[serde(default)]
     pub refused_present: u64,
     /// Shards in which a batch is not stored at the offset that its acknowledgement gave.
     #[serde(default)]
     pub misplaced: u64,
-    /// Of unknown outcome and found, which is allowed.
+    /// Records of unknown outcome that are in the log, which is allowed.
     #[serde(default)]
     pub unknown_present: u64,
     /// Records of other runs, which are allowed.

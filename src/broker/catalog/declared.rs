@@ -20,7 +20,7 @@ pub(super) const MAX_GENERATION: u64 = i64::MAX as u64;
 
 /// A stream or cache before its shards are placed.
 pub(super) struct Declared {
-    /// Without assignments.
+    /// Its `assignments` are still empty.
     pub spec: ShardedSpec,
     pub shards: u32,
     pub generation: Option<u64>,

@@ -11,7 +11,7 @@ use super::parse::{MAX_NODES, MAX_SHARDS_IN_ALL};
 use super::section::Section;
 
 const PIECE_BYTES: usize = 1 << 20;
-/// Before a longer text is parsed in one piece, a prefix of this size is parsed to reject a wrong file cheaply.
+/// A text longer than this is first parsed only up to this size, to reject a wrong file cheaply.
 const SAMPLE_BYTES: usize = 4 * PIECE_BYTES;
 const PARSER_BYTES_PER_BYTE: usize = 32;
 /// The tables that can be parsed separately, because they have no subtables.

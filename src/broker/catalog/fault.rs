@@ -75,7 +75,7 @@ impl Faults {
         self.line_starts.partition_point(|start| *start <= offset) as u32 + self.lines_before
     }
 
-    /// Runs `read` on a part of the file that is parsed by itself.
+    /// Runs `read` to collect the mistakes in `text`, a part of the file that starts after `lines_before` lines.
     pub(super) fn within(&mut self, text: &str, lines_before: u32, read: impl FnOnce(&mut Self)) {
         let mut part = Self {
             lines_before,

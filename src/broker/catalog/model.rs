@@ -79,8 +79,8 @@ impl HostPort {
         self.port
     }
 
-    /// The socket address when the host is an IP address; a name has to be resolved, which
-    /// blocks and therefore belongs on a control thread.
+    /// The socket address, if the host is an IP address. `None` for a DNS name: resolving it blocks, so the caller must
+    /// do that on a control thread.
     pub fn as_socket_addr(&self) -> Option<SocketAddr> {
         let ip: IpAddr = self.host.parse().ok()?;
         Some(SocketAddr::new(ip, self.port))
@@ -214,7 +214,7 @@ impl ShardedSpec {
         }
     }
 
-    /// `stream t1/ns/orders`, for messages.
+    /// The kind and full name for use in messages, such as `stream t1/ns/orders`.
     pub fn title(&self) -> String {
         let kind = self.kind.word();
         format!("{kind} {}/{}/{}", self.tenant, self.namespace, self.name)

@@ -13,11 +13,11 @@ use super::routes::RouteTable;
 use super::section::Section;
 use crate::ids::TenantId;
 
-/// The largest whole number of TOML, so that every quota can be exported to a file.
+/// The largest quota. It is TOML's largest integer, so that every quota can be exported to a catalog file.
 pub const MAX_QUOTA: u64 = i64::MAX as u64;
 /// The most revoked token subjects of one tenant. In etcd they must all fit in one value.
 pub const MAX_REVOKED_SUBJECTS: usize = 4096;
-/// The end of the year 9999. This limit catches a time that was given in milliseconds by mistake.
+/// The latest accepted Unix time: the end of the year 9999. It catches a time given in milliseconds by mistake.
 const LATEST_TIME_S: u64 = 253_402_300_799;
 
 /// What a tenant may use in the whole cluster. `None` is no limit; a limit is never 0.
@@ -102,8 +102,8 @@ impl RouteTable {
     }
 }
 
-/// Seconds since the epoch from an RFC 3339 time or a plain number. A fraction is rounded up, so that a
-/// revocation covers the tokens of that second.
+/// Parses an RFC 3339 time or a plain number into Unix seconds. A fraction of a second is rounded up, so that a
+/// revocation covers the tokens issued in that second.
 pub fn parse_time(text: &str) -> Option<u64> {
     let from_date = || {
         let time = OffsetDateTime::parse(text, &Rfc3339).ok()?;

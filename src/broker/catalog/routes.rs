@@ -109,8 +109,8 @@ impl<'a> Borrow<dyn FullName + 'a> for StoredName {
     }
 }
 
-/// A multiply-rotate hash over words, for maps whose keys come from the operator's file: nobody
-/// outside can choose names that collide.
+/// A fast multiply-rotate hash without collision resistance. It is for maps whose keys come from the catalog, where
+/// clients cannot choose names that collide.
 #[derive(Debug, Default)]
 pub struct NameHasher(u64);
 

@@ -18,7 +18,7 @@ pub fn check_transition(running: &Catalog, next: &Catalog) -> Result<(), Catalog
     CatalogErrors::unless_empty(faults(&Layout::of(running), next, generation_fault))
 }
 
-/// What is wrong with `next` after `before`; `of_shard` judges each shard that changes.
+/// The errors in replacing the layout `before` with the catalog `next`. `of_shard` checks each changed shard.
 pub fn faults(
     before: &Layout,
     next: &Catalog,
@@ -91,7 +91,8 @@ pub fn shard_fault(change: &ShardChange, node: Option<&str>) -> Option<Fault> {
                 .into(),
         ));
     }
-    // A safe move in several steps looks like one unsafe jump to an uninvolved broker that was down meanwhile.
+    // A broker that was down during a safe move in several steps sees one jump that keeps no replica. It accepts that
+    // jump if it neither held the shard nor is the new leader.
     let is_bystander = node.is_some_and(|node| !was.holds(node) && is.leader() != node);
     let may_have_missed_steps = is_bystander && is.generation.saturating_sub(was.generation) > 1;
     let keeps_a_replica = was.replicas.iter().any(|replica| is.holds(replica));

@@ -25,7 +25,7 @@ type Judge<'a> = &'a dyn Fn(&Catalog, &Catalog) -> Result<(), CatalogErrors>;
 /// A catalog file and the content it was last read with.
 #[derive(Debug, Clone)]
 pub struct CatalogFile {
-    /// What the file says.
+    /// The parsed catalog.
     pub catalog: Arc<Catalog>,
     content: Content,
 }
@@ -160,7 +160,7 @@ impl CatalogWatch {
         self.seen = Content::default();
     }
 
-    /// As [`CatalogWatch::poll`], with `judge` as the only rule; it gets the running catalog and the next.
+    /// As [`CatalogWatch::poll`], but without `check_transition`. `judge` gets the running catalog and the new one.
     #[doc(hidden)]
     pub fn poll_with(
         &mut self,

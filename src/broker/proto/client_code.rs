@@ -89,7 +89,7 @@ pub fn of_refused(refused: &Refused) -> Refusal {
                 Refusal::new(ErrorCode::Internal, "the owner speaks an older protocol")
                     .with_class(RetryClass::Fatal)
             }
-            // Not expected: forwarding treats these codes as an unknown outcome, never as `Refused`.
+            // Not expected: a forward that gets one of these codes ends with an unknown outcome, never as `Refused`.
             PeerCode::StorageFailed
             | PeerCode::LogGap
             | PeerCode::LogConflict

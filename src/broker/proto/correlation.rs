@@ -19,7 +19,7 @@ pub const MAX_SLOTS: usize = 1 << SLOT_BITS;
 const SLOT_BITS: u32 = 16;
 const NIL: u32 = u32::MAX;
 
-/// What kinds of answer a request allows.
+/// A class of requests between brokers that all allow the same kinds of answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Family {
     /// A forwarded publish (message kinds 1 and 22).
@@ -110,7 +110,7 @@ struct Live<C> {
     deadline: MonoTime,
 }
 
-/// The table of one connection. Memory grows with use, up to `capacity` slots.
+/// The table of one connection's requests in flight. Memory grows with use, up to `capacity` slots.
 #[derive(Debug)]
 pub struct Slots<C> {
     slots: Vec<Slot<C>>,
@@ -164,7 +164,7 @@ impl<C> Slots<C> {
         self.expired
     }
 
-    /// Answers of a family their request does not allow.
+    /// How many answers were of a kind that their request's `Family` does not allow.
     pub fn violations(&self) -> u64 {
         self.violations
     }
@@ -177,7 +177,7 @@ impl<C> Slots<C> {
     /// Takes a slot for a request.
     ///
     /// Timeouts are uniform, so deadlines arrive in order. A `deadline` earlier than that of the newest request is
-    /// raised to it: a request may expire late by that much, never early.
+    /// raised to match, so a request may expire late but never early.
     pub fn reserve(
         &mut self,
         context: C,

@@ -129,7 +129,7 @@ pub struct Forward {
 }
 
 impl Forward {
-    /// Begins a forward to the owner the route named; the first step is always a send.
+    /// Begins a forward to `target`, the shard's presumed leader. The first step is always a send.
     pub fn start<R>(
         op: ForwardOp,
         target: Target,

@@ -41,7 +41,7 @@ struct Entry {
     token: u64,
     /// The request's sequence number within its client stream; entries are sorted by it.
     sequence: u64,
-    /// The route (broker and stream) that the request uses, or used last.
+    /// Identifies the broker that the request is sent to, or was last sent to: its route.
     way: u64,
     state: State,
 }
@@ -81,8 +81,7 @@ impl OrderChain {
         self.sent() > usize::from(is_sent)
     }
 
-    /// A new request at the end of the chain: [`Turn::Send`] or [`Turn::Hold`]. `way` names the broker it
-    /// would go to.
+    /// Adds the request identified by `token`, on route `way`, to the chain. Returns [`Turn::Send`] or [`Turn::Hold`].
     pub fn begin(&mut self, token: u64, way: u64) -> Turn {
         // All requests in flight must use the same route.
         let goes_along = self.entries.back().is_none_or(|last| last.way == way);
@@ -185,8 +184,8 @@ impl OrderChain {
         }
         let entry = &self.entries[at];
         let is_first_unsent = self.unsent.first() == Some(&entry.sequence);
-        // For the first unsent request, all `at` earlier ones are in flight; a higher count means that a later one is
-        // too.
+        // If `is_first_unsent`, all `at` earlier requests are in flight, so any further request in flight is a later
+        // one.
         let later_sent = self.sent() > at;
         let goes_along = at == 0 || self.entries[0].way == entry.way;
         match is_first_unsent && goes_along && !later_sent {
@@ -440,7 +439,7 @@ mod tests {
             let mut applied: Vec<u64> = Vec::new();
             let (mut next, mut ended, total) = (0, 0, 12);
             while ended < total {
-                // Requests mostly go where the one before them went.
+                // Four of five requests take route 0, so that consecutive requests usually share a route.
                 let way = usize::from(below(5) == 0);
                 match below(3) {
                     0 if next < total => {

@@ -1,7 +1,7 @@
-//! How a request to a peer can end, and what each end proves.
+//! The possible results of a request to a peer.
 //!
-//! The one question behind every type here: *could the peer already have applied it?* [`SendResult`] is the result of
-//! one attempt, [`Outcome`] that of the whole request. [`super::forward`] decides on retries.
+//! Each result says whether the peer may have applied the request. [`SendResult`] is the result of one attempt,
+//! [`Outcome`] that of the whole request. [`super::forward`] decides on retries.
 //!
 //! Invariant: `NotSent`, `NotLeader` and `Error` (but for `StorageFailed`) prove that nothing was
 //! applied; `Unknown` proves nothing.
@@ -33,7 +33,7 @@ pub struct NotLeader {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerError {
     pub code: PeerCode,
-    /// The peer's words, for logs only.
+    /// The peer's error message, used only for logging.
     pub detail: Box<str>,
     /// The offset in a replication error, such as where to resend from with [`PeerCode::LogGap`], or the first
     /// differing record with `LogConflict`.
@@ -83,7 +83,7 @@ impl NotSentCause {
 }
 
 named_enum! {
-    /// Why no answer is coming to something that was sent.
+    /// Why a request that was sent will get no answer.
     #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
     pub enum UnknownCause {
         Disconnect = "disconnect",
@@ -120,7 +120,7 @@ pub struct Appended {
 }
 
 impl Appended {
-    /// What an empty batch, or a stream without a log, is answered with: first 1, last 0.
+    /// The empty range (first 1, last 0), which answers a publish that stored no record.
     pub const NOTHING: Appended = Appended {
         first: Offset(1),
         last: Offset(0),
@@ -166,7 +166,7 @@ pub enum IndeterminateCause {
     UnexpectedCode(PeerCode),
 }
 
-/// How a forwarded request ended. Each request has exactly one.
+/// The final result of a forwarded request, after any retries.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome<R> {
     /// The owner applied it and it is durable there.

@@ -1,7 +1,8 @@
 //! Pacing: while a light tenant uses a core, each busy tenant is held to a share of the core's time.
 //!
-//! Time slices divide a core fairly but leave it saturated, together with its disk and its followers, and a light
-//! tenant's request then waits at every step. Pacing gives up throughput of the busy tenant to keep those waits short.
+//! Giving each tenant a time slice per turn is fair, but leaves the core saturated, together with its disk and its
+//! followers, and a light tenant's request then waits at every step. Pacing gives up throughput of the busy tenant to
+//! keep those waits short.
 //!
 //! A tenant becomes *busy* when it uses more than the share within one [`PERIOD`]; any other tenant is *light*. Busy
 //! tenants are paused between turns, by the generic cell rate algorithm (a token bucket kept as a point in time).
@@ -19,7 +20,7 @@ const PACED_FOR: Duration = Duration::from_millis(20);
 const BURST: Duration = Duration::from_millis(1);
 /// The most that one piece of work is charged. If it took longer, the thread was probably preempted.
 const MAX_CHARGE: Duration = Duration::from_millis(4);
-/// The time charged for a byte, for encryption, checksums and copies, which happen outside the tenant's slices.
+/// The time charged per byte, to cover encryption, checksums and copies, which are not timed per tenant.
 const NANOS_PER_BYTE: u64 = 2;
 /// The longest pause, however far a tenant is ahead of its share.
 const MAX_PAUSE: Duration = Duration::from_millis(100);
@@ -33,7 +34,7 @@ struct Account {
     /// The end of the current period, and the time used in it.
     period: Option<(Instant, Duration)>,
     busy_until: Option<Instant>,
-    /// When the share will have covered all the work that was charged during pacing.
+    /// The time at which the tenant, at its share of the core, will have earned all the time charged during pacing.
     covered_at: Option<Instant>,
 }
 
@@ -48,7 +49,7 @@ pub(crate) struct Pacer {
     /// The share in percent; `None` turns pacing off.
     percent: Option<u32>,
     accounts: Vec<Account>,
-    /// The light tenant of the latest request, and until when others are paced for it.
+    /// The light tenant that sent the latest request, and until when busy tenants are paced for its sake.
     protected: Option<(Tenant, Instant)>,
     /// Busy tenants that were charged in this turn.
     charged: Vec<Tenant>,
@@ -58,8 +59,8 @@ pub(crate) struct Pacer {
 }
 
 impl Pacer {
-    /// Begins a turn with this share, and returns how many pauses begin with it. A pause never begins within a turn,
-    /// where the first of a tenant's activities would starve the later ones.
+    /// Begins a turn with a share of `percent`, and returns how many tenants it pauses. Pauses begin only here: a pause
+    /// in mid-turn would always skip the kinds of work that come late in a turn.
     pub(crate) fn on_turn(&mut self, percent: Option<u32>, now: Instant) -> u64 {
         self.percent = percent.filter(|it| (1..100).contains(it));
         self.protected.take_if(|(_, until)| *until <= now);

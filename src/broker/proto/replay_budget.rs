@@ -21,7 +21,7 @@ pub(crate) struct ReplayBudget {
     period_start: MonoTime,
     busy: Duration,
     received_before: u64,
-    /// Bytes for each period.
+    /// The bytes that may be replayed per period.
     rate: u64,
     /// The bytes that may still be replayed in this period; negative after a batch that exceeded them.
     credit: i64,

@@ -229,7 +229,7 @@ struct Account {
 }
 
 /// Deficit round robin over a core's time. A tenant that overruns its slice sits out turns until it has made up for
-/// that. Turns without other work take microseconds, so only the [`Pacer`] leaves time unused.
+/// that. Empty turns take microseconds, so the core idles with work waiting only if the [`Pacer`] pauses a tenant.
 #[derive(Debug, Default)]
 pub(crate) struct Slices {
     accounts: Vec<Account>,

@@ -73,7 +73,7 @@ pub enum EndReason {
     ShardMoved { owner: Option<Target> },
     /// The stream no longer exists.
     StreamDeleted,
-    /// The client stopped reading; nobody is left to tell.
+    /// The client stopped the event stream, so no final frame can be sent.
     StoppedByClient,
     /// Records the subscriber had not read were trimmed.
     Lagged,
@@ -288,8 +288,8 @@ impl Subscription {
         self.end.is_some()
     }
 
-    /// Whether another batch may be sent. Always true with nothing in flight, so that slow clients cannot starve this
-    /// subscriber.
+    /// Whether another batch may be sent. Always true with nothing in flight, so that other subscribers cannot starve
+    /// this one by using up the shared limit.
     fn has_room(&self) -> bool {
         let fits = self.in_flight_bytes + self.limits.batch_bytes <= self.limits.in_flight_bytes;
         self.in_flight_bytes == 0 || fits && !self.held_back

@@ -1,9 +1,9 @@
 //! Simulates an operator's mistakes with catalog files and data directories, in a random sequence for each seed.
 //!
-//! Catalogs are text that goes through the real parser, [`Guard`], pinning of shards to their brokers, and route table.
-//! A log is modelled only by its length at its leader. So the checks cover which broker serves a shard and which
-//! retention applies (CAT-1 to CAT-4 in `catalog::guard`), and that the documented remedy for each mistake brings every
-//! shard back.
+//! Catalogs are text that goes through the real parser, safety checks ([`Guard`]), `pin` (which keeps shards on their
+//! brokers when nodes are added) and route table. A log is modelled only by its length at its leader. So the checks
+//! cover which broker serves a shard and which retention applies (CAT-1 to CAT-4 in `catalog::guard`), and that the
+//! documented remedy for each mistake brings every shard back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -24,8 +24,8 @@ use crate::proto::MonoTime;
 const STREAM: u64 = 0xCA7;
 const ACTS: usize = 4;
 const MOST_STEPS: u64 = 8;
-/// How long a broker waits before it applies a lowered retention limit. A step takes a second, so every mistake is
-/// corrected before then.
+/// How long a broker waits before it applies a lowered retention limit. Every mistake is corrected sooner, after at
+/// most `MOST_STEPS` steps of a second each.
 const GRACE: Duration = Duration::from_secs(3 * MOST_STEPS);
 const RETENTION_BYTES: u64 = 10_737_418_240;
 

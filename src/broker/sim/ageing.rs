@@ -2,7 +2,7 @@
 //! young (I65), no follower trims beyond its leader (I66), and TTLs use the right time (I67).
 //!
 //! Any wall clock may step while its broker runs. In each run, one broker may also start with a wrong clock, and one
-//! may have a shorter default age than the others.
+//! may have a shorter default retention age than the others.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

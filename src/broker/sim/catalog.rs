@@ -16,7 +16,7 @@ use crate::ids::{Namespace, NodeId, ShardId, ShardKind, StreamName, TenantId};
 use crate::proto::replication::ReplicaView;
 use crate::wire::internal::ShardRef;
 
-/// The first version number of the catalog files that the simulated operator installs by mistake.
+/// Catalog files that the simulated operator installs by mistake get version numbers from this value up.
 const WRONG: usize = 1 << 32;
 
 /// Who leads and who follows, at one generation.

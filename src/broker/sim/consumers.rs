@@ -101,7 +101,7 @@ impl World {
         self.ask_group_of_owner(at, op);
     }
 
-    /// Every group is polled until nothing is left.
+    /// Starts polling every group until it has no records left.
     pub(super) fn drain_groups(&mut self) {
         for shard in self.env.streams_with_groups() {
             for group in 0..GROUPS.len() {
@@ -201,7 +201,7 @@ impl Env {
         if offsets.is_empty() {
             return;
         }
-        // Dead-letter the first record, so that the dead-letter log gets a final write like the shard's other logs.
+        // Dead-letter the first record, so that the dead-letter log, too, is written to after faults have stopped.
         for (nth, offset) in offsets.into_iter().enumerate() {
             let op = match nth {
                 0 => GroupOp::DeadLetter { offset },

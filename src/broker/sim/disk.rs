@@ -1,7 +1,7 @@
 //! One core's disk: the real storage state machine, and a model of what its logs should hold.
 //!
 //! Every change goes to the machine (`SimStorage`) and to a plain in-memory image of its log. The checkers read the
-//! images; whatever the machine reads or recovers is compared with them here.
+//! images. This module checks that the data which the machine reads or recovers equals the images.
 
 mod machine;
 mod seam;
@@ -153,7 +153,7 @@ impl Journal {
 
     /// Whether a change of this log has failed since the process started.
     pub fn has_failed_log(&self, key: LogKey) -> bool {
-        // A failed trim does not affect any acknowledgement.
+        // Ignore failed trims, since no acknowledgement depends on a trim.
         let mut of_log = self.failed.iter().filter(|o| o.key == key);
         of_log.any(|o| !matches!(o.change, Change::RaiseBase { .. }))
     }
@@ -437,8 +437,8 @@ impl Journal {
                     format_args!("{key:?} is recovered as {found:?}, not {image:?}"),
                 );
             };
-            // A damaged log accepts no change before the `Place` that rebuilds it, so any surviving change ends the
-            // damage.
+            // A damaged log accepts no change before the `Place` that rebuilds it. So if any change survived the crash,
+            // the log is no longer damaged.
             self.damaged.remove(&key);
             self.disk.entry(key).or_default().apply(&change);
         }

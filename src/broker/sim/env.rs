@@ -75,7 +75,7 @@ pub enum Event {
     WrongFile {
         node: usize,
     },
-    /// The next step of the scripted leader changes in `figure_eight`.
+    /// The next step of the script that reproduces the leader changes of figure 8 in the Raft paper.
     FigureEight,
     Promote(Replacement),
     /// The operator restarts a broker whose disk has failed.
@@ -172,7 +172,7 @@ pub struct Plan {
     pub strike_gap_us: u64,
     pub moves: usize,
     pub group_requests: usize,
-    /// The cache gets more than its share of requests and of new leaders.
+    /// Requests and leader changes are directed at the cache more often than in other runs.
     pub prefers_cache: bool,
     pub stall_per_mille: u64,
     pub dial_fails_per_mille: u64,

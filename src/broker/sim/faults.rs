@@ -88,7 +88,7 @@ impl Env {
         }
     }
 
-    /// Whether the process dies as its commit group ends.
+    /// The point in the current commit group's write at which the broker is to crash, if a crash is due.
     pub fn take_disk_crash(&mut self, node: usize) -> Option<DiskCrash> {
         let (groups, crash) = self.disk_crash[node].take().filter(|_| self.may_inject)?;
         if groups > 0 {
@@ -202,8 +202,8 @@ impl World {
             (Acknowledge::Leader, _) => durable,
             (Acknowledge::Quorum, _) if leads => owner.may_forget_below(key),
             (Acknowledge::Quorum, Some((_, matched))) => matched,
-            // Trim up to the true commit offset, which the checker knows. That is safe, and tests further trims than a
-            // follower in a large replica set would make by itself.
+            // Trim up to the true commit offset, which only the checker knows. That is safe, and trims more than a
+            // follower in a large replica set would by itself.
             (Acknowledge::Quorum, None) => self.env.judge.committed_tail(key),
         };
         let base = self
@@ -248,7 +248,7 @@ impl World {
         self.mending.insert(shard, (node, key, counted_for));
     }
 
-    /// Whether every damaged or restored replica of the shard again holds all that it had confirmed.
+    /// Whether every replica of the shard that lost records to a fault or a rebuild has regained its former end offset.
     pub fn mended(&mut self, shard: usize) -> bool {
         if (0..self.env.plan.nodes).any(|node| self.is_refilling(shard, node)) {
             return false;

@@ -17,7 +17,7 @@ use super::env::{Event, Fault};
 use super::operator::Replacement;
 use super::world::World;
 
-/// Replicas needed: two that hold the first record, and a majority without them for the second leader.
+/// The script needs five replicas: two that hold the first record, and three as the second leader's majority.
 pub const MEMBERS: usize = 5;
 /// Duration of a partition; longer than the step that needs it.
 const CUT_US: u64 = 4_000_000;

@@ -191,8 +191,8 @@ impl World {
                 && current.replicas.iter().any(|node| is_whole(self, *node));
             if is_stuck || with(HaltReason::LeaderBehind).is_some() {
                 self.env.judge.count("leaders_refused", 1);
-                // Count the leaders that cannot open. If one after another cannot, delete the damaged or restored
-                // replica.
+                // After faults have stopped, count the leaders that cannot open. From the eighth on, the operator may
+                // delete the replica that was damaged or restored from a backup.
                 self.incidents.refusals += u32::from(!self.env.may_inject);
                 // Delete that replica only while the most complete of the other replicas leads: a lagging leader could
                 // form a majority with the emptied replica and open.

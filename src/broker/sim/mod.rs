@@ -13,7 +13,7 @@
 //! * `check`: the cluster's invariants. `storage`: those of the on-disk format.
 //! * `etcd`: runs with automatic failover. `scenarios`: scripted runs.
 //! * `applications`: producers, locks, commits and a watcher, with the check of their history.
-//! * `administration`: an operator's edits and mix-ups against the real catalog rules.
+//! * `administration`: an operator's edits and mistakes, checked by the real catalog rules.
 
 mod administration;
 mod ageing;
@@ -91,7 +91,7 @@ pub struct ReplicationCounts {
     pub conflicts: u64,
     pub bootstraps: u64,
     pub rebuilds: u64,
-    /// Requests that an idle follower had to refuse, and that were checked to have no effect.
+    /// Requests that a follower with no pending work had to refuse. The checker verified that they changed nothing.
     pub refused_requests: u64,
 }
 

@@ -26,9 +26,10 @@ pub struct PlannedMove {
     to: usize,
     /// The replica set before and after the move.
     all: Vec<usize>,
-    /// The replica set before the current step, as long as a failover must still compare its members' logs.
+    /// The replica set before the current step, whose logs a failover must also compare; empty if it need not.
     former: Vec<usize>,
-    /// The shard's generation at the last poll. `held` is the end offset of its leader when first seen open.
+    /// The shard's generation at the last poll. `held` is the leader's end offset at the first poll that found the
+    /// shard open at that generation.
     generation: u64,
     held: Option<u64>,
     /// Whether some poll at this generation found the followers caught up in every log.

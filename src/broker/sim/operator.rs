@@ -24,7 +24,7 @@ pub struct Replacement {
 }
 
 impl World {
-    /// One random operator action: a replicated shard gets a new generation, an unreplicated one another broker.
+    /// One random operator action: gives a replicated shard a new generation, or moves an unreplicated shard.
     pub fn operate_once(&mut self) {
         let shards = self.env.catalog.shards.len();
         let drawn = self.env.random.schedule.index(shards);
@@ -166,8 +166,8 @@ impl World {
         self.env.schedule(after_us, Event::Restart { node: old });
     }
 
-    /// The replica set for a new leader: the original set if this interrupts a planned change of leader, otherwise the
-    /// current set `narrowed`.
+    /// The replica set for a new leader. If the promotion interrupts a planned change of leader, it is the set from
+    /// before that change; otherwise it is `narrowed`, the current set.
     pub fn holders_after_replacement(&mut self, shard: usize, narrowed: &[usize]) -> Vec<usize> {
         let Some(planned) = self.moves.get_mut(&shard) else {
             return narrowed.to_vec();
@@ -216,9 +216,9 @@ impl World {
 
 /// Chooses the next leader, or `None` if no replica is known to be safe.
 ///
-/// The logs seen must overlap every majority of each set. The newest generation alone does not decide: a follower
-/// that was still catching up has its leader's generation in its history, yet may be shorter than a log of an older
-/// generation. So the chosen log must also be the longest one seen.
+/// The logs seen must overlap every majority of each replica set in `sets`. The newest generation alone does not
+/// decide: a follower that was still catching up has its leader's generation in its history, yet may be shorter than a
+/// log of an older generation. So the chosen log must also be the longest one seen.
 fn choose(seen: &[Seen], sets: &[Vec<usize>], by_generation_alone: bool) -> Option<usize> {
     let is_met = |set: &Vec<usize>| {
         let majority = set.len() / 2 + 1;

@@ -106,7 +106,7 @@ mod tests {
         assert_ne!(draw(1, 1), draw(2, 1));
     }
 
-    /// Recorded seeds reproduce their failures only with this very generator.
+    /// Seeds that were saved for regressions reproduce their failures only while the generator's output is unchanged.
     #[test]
     fn the_sequence_is_the_recorded_one() {
         let mut choices = Choices::new(7, 3);

@@ -12,8 +12,8 @@ use crate::proto::replication::leader::{Report, ReportGate, ReportId, Submitted}
 
 /// The share of runs with this model catalog, in thousandths.
 const RUNS_PER_MILLE: u64 = 300;
-/// The smallest replica set that keeps a majority without one follower. In a smaller one, a follower that the stored
-/// report names could never be left out of the next report, and so never be rebuilt.
+/// The smallest replica set that keeps a majority without one follower. A follower is rebuilt only after a report has
+/// dropped it from the in-sync replicas, which a smaller set could never do.
 const LEAST_MEMBERS: usize = 3;
 
 /// A report as its leader sends it.

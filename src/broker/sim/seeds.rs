@@ -1,6 +1,6 @@
 //! Seeds that once failed, with the reason; they run before all others.
 
-/// The file, built in: one seed a line, `seed reason`, `#` begins a comment.
+/// The text of `seeds.txt`: one `seed reason` a line; `#` begins a comment.
 const FILE: &str = include_str!("seeds.txt");
 
 /// A seed and why it is kept.

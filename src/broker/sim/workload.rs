@@ -82,7 +82,7 @@ pub struct RecordMark {
 const MARK_BYTES: usize = 12;
 
 impl RecordMark {
-    /// `None` for a record without this header: an empty value, a short record or a commit.
+    /// Parses the header. `None` if the record has none: an empty value, a short record or a client's commit.
     pub fn read(record: &[u8]) -> Option<Self> {
         if record.first() == Some(&COMMIT_VERSION) {
             return None;

@@ -14,7 +14,7 @@ use crate::catalog::engine::etcd::{progress_request, Call, Keyspace};
 use crate::catalog::engine::store::{Request, Response, Revision, StoreError, WatchEvent};
 use crate::catalog::HostPort;
 
-/// How long an endpoint that hung is passed over.
+/// How long an endpoint is avoided after it hung, that is, stopped answering liveness probes.
 const AVOID_FOR: Duration = Duration::from_secs(5);
 const HUNG: &str = "the member does not answer";
 
@@ -162,7 +162,8 @@ impl Client {
         Keyspace { prefix }
     }
 
-    /// Watches the prefix until that fails. Each message of `progress` asks for a progress event.
+    /// Watches the cluster's keys until the watch fails. Each message on `progress` requests a progress event from
+    /// etcd.
     pub(crate) async fn watch(
         &self,
         from: Revision,

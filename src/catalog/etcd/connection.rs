@@ -159,7 +159,7 @@ impl Connection {
         result.map_err(|status| self.error(&status))
     }
 
-    /// Repeats the call `probe` and returns once the server hangs. A refusal also proves it alive, so no token is sent.
+    /// Repeats `probe` until the server hangs. No token is sent, since a refusal also proves that the server is alive.
     pub(super) async fn monitor(&self, probe: Call) {
         let send = || self.exchange(probe.clone(), None);
         self.liveness.monitor(send).await;

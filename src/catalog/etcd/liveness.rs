@@ -1,5 +1,5 @@
-//! Distinguishes an etcd server that hangs, as on a lost host, from one that is waiting for its cluster. While a call
-//! is pending, the server is sent *probes*: reads that it can answer by itself.
+//! Distinguishes an etcd server that hangs (its host may be down) from one that is waiting for the other etcd servers.
+//! While a call is pending, the server is sent *probes*: reads that it can answer by itself.
 
 use std::future::Future;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -36,8 +36,8 @@ impl Liveness {
         self.answers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Updates the round-trip estimate. It falls at once and rises slowly, because calls also wait for disks and
-    /// elections.
+    /// Updates the round-trip estimate from a call's duration. The estimate falls at once but rises slowly, because a
+    /// slow call may have waited for a disk or an election, not the network.
     pub(super) fn on_answer(&self, took: Duration) {
         let mut answers = self.answers();
         let usual = answers.map_or(took, |it| it.round_trip);

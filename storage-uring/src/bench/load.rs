@@ -1,4 +1,4 @@
-//! Benchmark of closed-loop appends to a `Storage` on a real disk.
+//! Benchmark of closed-loop appends to a `Storage` on a real disk. A *commit* is the write of one commit group.
 
 use std::collections::VecDeque;
 use std::path::Path;

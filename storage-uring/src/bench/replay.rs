@@ -88,12 +88,12 @@ pub struct ShardedReplayReport {
     pub all_logs_regrouped: f64,
     /// With a reader on one log, once the segments are regrouped.
     pub one_log_regrouped: f64,
-    /// Bytes that regrouping wrote, for each byte that the commits wrote.
+    /// Bytes that regrouping wrote, for each byte of the original commit groups.
     pub regrouping_writes: f64,
 }
 
-/// Writes `records` of 200 bytes to each of `logs` logs, one to each in every commit, and replays them before and after
-/// regrouping; blocks the caller.
+/// Writes `records` of 200 bytes to each of `logs` logs, one to each in every commit group, and replays them before and
+/// after regrouping; blocks the caller.
 ///
 /// # Errors
 /// When the storage fails, or a record comes back other than it was written.

@@ -24,7 +24,7 @@ const BYTES_AHEAD_MAX: u64 = 8 << 20;
 /// How many end offsets of earlier reads are remembered, to recognise sequential readers.
 const ENDS_MAX: usize = 64;
 /// How many recent read results are cached for readers that consume only a part, and the most record bytes in each
-/// result (about the distance between two entries of a log's sparse index).
+/// result (about the distance between two entries of a log's offset index).
 const ANSWERS_MAX: usize = 4;
 const ANSWER_BYTES_MAX: usize = 64 << 10;
 /// After this long, a stretch that no reader has taken may be evicted.

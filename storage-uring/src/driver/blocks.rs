@@ -15,7 +15,7 @@ use bytes::Bytes;
 use crate::format::ALIGN;
 
 /// The cache's capacity, 16 MiB. Readers of 256 interleaved logs of small records need about 11 MiB to get from one
-/// entry of their sparse indexes to the next.
+/// entry of their offset indexes to the next.
 const BLOCKS_MAX: usize = 4096;
 const BLOCK_BYTES: u64 = ALIGN as u64;
 

@@ -65,7 +65,8 @@ pub(super) struct Core {
     delayed: Vec<(Instant, Done)>,
     delays: HashMap<usize, Duration>,
     origin: Instant,
-    /// The time set by `set_retention_time`, and the monotonic time of that call, in microseconds.
+    /// The wall time for retention that `set_retention_time` gave, and the monotonic time of that call, in
+    /// microseconds.
     retention_time: Option<(u64, u64)>,
     timer_armed: bool,
     pub(super) stopped: bool,
@@ -167,7 +168,7 @@ impl Core {
         Ok(log)
     }
 
-    /// Opens the logs that still belong to this core: a segment can be freed only when every log in it is open.
+    /// Opens the recovered logs that belong to this core: a segment can be freed only when every log in it is open.
     pub(super) fn adopt_logs(&mut self) {
         let (core, count) = (self.config.core_index, self.config.core_count);
         for name in self.recovered.logs_at_home(core, count) {
@@ -481,7 +482,7 @@ impl Core {
         self.submit();
     }
 
-    /// The file position below which no block of a segment changes any more.
+    /// The file position below which the blocks of `segment` no longer change.
     pub(super) fn written_end(&self, core: u16, segment: u64) -> u64 {
         match core == self.config.core_index {
             true => self.machine.written_end(segment),

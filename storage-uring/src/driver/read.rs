@@ -1,5 +1,5 @@
-//! Disk reads of records that are no longer in memory. A *walk* (`ReadWalk`) follows a log's extents back from an index
-//! entry; a *stretch* is a range of offsets that is read in one go.
+//! Disk reads of records that are no longer in memory. An *interval* is the offsets between two entries of a log's
+//! offset index, a *stretch* is one or more intervals read in one go, and a *walk* (`ReadWalk`) finds their extents.
 
 use std::cell::RefCell;
 use std::future::{poll_fn, Future};
@@ -112,7 +112,8 @@ async fn from_disk(
             return Ok(None);
         };
         let result = run(&Permit::take(shared)?, walk, |_| true).await;
-        // Records that were trimmed during the read may be missing from a file that was rewritten or freed.
+        // A failed read of records that were trimmed meanwhile is not damage: their file may have been rewritten or
+        // freed.
         let is_trimmed = result.is_err() && from < shared.core.borrow().machine.base(log);
         if cuts() != cuts_before || is_trimmed {
             continue;
@@ -122,8 +123,8 @@ async fn from_disk(
             shared.core.borrow_mut().reading.blocks.clear();
         }
         match result {
-            // A read of several intervals (ranges between index entries) also covers truncated extents and other logs'
-            // blocks, which need not be readable. Retry one interval at a time.
+            // A read of several intervals also covers truncated extents and other logs' blocks, so the fault may lie
+            // outside the requested records. Retry one interval at a time.
             Err(ReadError::Damaged { .. } | ReadError::Io(_)) if many_at_once => {
                 many_at_once = false;
             }
@@ -342,7 +343,8 @@ fn start(
     if is_in_memory(state, from, tail) {
         return Ok(None);
     }
-    // Unless `max_bytes` is small, choose a stretch that stays below it, so that no bytes are read in vain.
+    // Unless `max_bytes` is small, leave room in it for the stretch's last extent, so that all records read are
+    // returned.
     let asked = max_bytes as u64;
     let within = match asked > 2 * LONGEST_EXTENT_BYTES {
         true => asked - LONGEST_EXTENT_BYTES,

@@ -26,8 +26,8 @@ const FILES: usize = 64;
 /// Ticks (calls of `on_tick`) after which an unused file is closed: another core may have deleted the file, and its
 /// disk space is not released while it is open.
 const IDLE_TICKS: u32 = 10;
-/// A segment bypasses the block cache again after this many ticks in which only one log was read from it. For a lone
-/// reader, caching only costs a copy.
+/// Only a *shared* segment, from which several logs are read, uses the block cache; for one reader, caching just costs
+/// a copy. A segment stops being shared after this many ticks with reads of one log at most.
 const SHARED_TICKS: u32 = 2;
 
 pub(super) struct OpenSegment {

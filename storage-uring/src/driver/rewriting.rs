@@ -1,5 +1,5 @@
-//! The core's part in rewriting a segment: the old file stays in use until the reads that may need the dropped data
-//! have ended.
+//! Switches a core's readers to a rewritten segment. The rewrite drops unneeded extents, so the old file stays in use
+//! until the reads that began before it have ended.
 
 use super::core::Core;
 use crate::rewrite::RewritePlan;

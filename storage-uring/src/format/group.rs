@@ -2,7 +2,7 @@
 //!
 //! A group is valid only at the place it names (segment, boot epoch, group sequence), and in the data directory whose
 //! uuid seeds its checksum. `durable_group` is the highest group known durable when this one was built; the group
-//! *vouches* for all groups up to it. `prev_segment`/`prev_end` say where the log ended before this group, so that
+//! *vouches* for all groups up to it. `prev_segment`/`prev_end` say where the core log ended before this group, so that
 //! recovery never revives groups that were cut off or undone after that position.
 
 use super::{
@@ -54,7 +54,7 @@ pub struct GroupHeader {
 }
 
 impl GroupHeader {
-    /// Where the log ended before this group: segment and position.
+    /// The segment and position at which the core log ended before this group.
     pub fn link(&self) -> (u64, u64) {
         (self.prev_segment, self.prev_end)
     }

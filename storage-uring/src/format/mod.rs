@@ -25,8 +25,8 @@ pub const ALIGN: usize = 4096;
 pub const SECTOR: usize = 512;
 /// Version of the layouts in this module, and the one that is written.
 pub const FORMAT_VERSION: u32 = 2;
-/// Version of a data directory as a whole. From 4 on its records may have labels. Earlier builds would take those for
-/// damage, so the version makes them refuse the directory.
+/// Version of a data directory as a whole. From 4 on, records may have labels. Earlier builds would mistake such
+/// records for damage, so the version makes those builds refuse the directory.
 pub const DIRECTORY_VERSION: u32 = 4;
 
 /// Oldest version that is still read. Version 1 lacks *accept* and *begin* events and the event count in extent

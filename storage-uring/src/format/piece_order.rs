@@ -17,7 +17,7 @@ pub(crate) enum PieceOrder {
     /// In the order in which the extents were originally written.
     #[default]
     ByPosition,
-    /// By window, then by log, then by position.
+    /// By window (position divided by `WINDOW_BYTES`), then by log, then by position.
     ByLog,
 }
 

@@ -23,7 +23,7 @@ pub const FRAME_MAGIC: u64 = u64::from_le_bytes(*b"FXFRAME1");
 pub const FRAME_HEADER_BYTES: usize = 128;
 /// Bytes of a piece's header; the extent follows.
 pub const PIECE_HEADER_BYTES: usize = 12;
-/// Used bytes at which a frame takes no further piece. Readers keep one map entry per frame to locate extents.
+/// A frame is full once it has this many bytes. To locate extents, readers keep one position per frame in memory.
 pub const FRAME_BYTES: usize = 64 * 1024;
 const CRC_AT: usize = FRAME_HEADER_BYTES - 4;
 /// Position in a frame's header of the log id of its first extent; used in files that are grouped by log.
@@ -31,14 +31,14 @@ const FIRST_LOG_AT: usize = 116;
 /// The frame is the last of its file.
 const FLAG_LAST: u32 = 1;
 
-/// What a rewritten segment originally held. Stored in the file's header and in every frame.
+/// Metadata of the original segment, stored in the rewritten file's header and in every frame's header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rewritten {
     /// First group of the original segment.
     pub first_group: u64,
     /// Last group of the original segment.
     pub last_group: u64,
-    /// Where the log ended before the first group: segment and position.
+    /// The segment and position at which the core log ended before the first group.
     pub link: (u64, u64),
     /// Position one past the last group.
     pub end: u64,
@@ -108,7 +108,7 @@ pub struct FrameHeader {
     pub seq: u64,
     /// Boot epoch that created the original segment, and wrote every group in it.
     pub boot_epoch: u64,
-    /// What the original segment held.
+    /// Metadata of the original segment.
     pub whole: Rewritten,
     /// Number of the frame in its file, from 0.
     pub index: u32,
@@ -253,7 +253,7 @@ pub fn piece_at<'a>(
     (piece_crc(uuid, seq, &used[at..at + 8]) == get_u32(used, at + 8)).then_some(found)
 }
 
-/// [`piece_at`] without the checksum of the piece's header.
+/// Like [`piece_at`], but does not verify the checksum of the piece's header.
 pub(crate) fn unverified_piece_at(used: &[u8], at: usize) -> Option<(Piece<'_>, usize)> {
     let header = used.get(at..at.checked_add(PIECE_HEADER_BYTES)?)?;
     let start = at + PIECE_HEADER_BYTES;

@@ -296,8 +296,8 @@ impl CommitMachine {
         self.open_group(now_us, GROUP_HEADER_BYTES + len, self.config.segment_bytes);
     }
 
-    /// Opens a group of at least `least` bytes at the next planned position, or in the next segment if it would extend
-    /// past position `end`.
+    /// Opens a group with room for `least` bytes after the newest group, or in the next segment if it would extend past
+    /// position `end`.
     fn open_group(&mut self, now_us: u64, least: usize, end: u64) {
         let padded = align_up(least as u64);
         let (mut ordinal, mut position) = self.plan;

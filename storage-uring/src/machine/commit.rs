@@ -298,7 +298,7 @@ impl CommitMachine {
                     .push_back((self.durable_segment, self.index.take()));
             }
             self.durable_segment = flight.segment;
-            // The previous segment is finished, so the sweep may now reclaim it.
+            // The previous segment is now sealed, so the sweep may free or rewrite it.
             self.reclaim.note_change();
         }
         self.queued_bytes = self.queued_bytes.saturating_sub(flight.region.len());

@@ -1,6 +1,6 @@
-//! Stores the commit offsets of replicated logs without a write of their own.
+//! Persists the commit offsets of replicated logs without extra disk writes.
 //!
-//! A raised commit offset is written as a *state* extent in a group that is committed anyway, and before the closing
+//! A raised commit offset is written as a *state* extent in a commit group that is due anyway, and before the closing
 //! group of an orderly stop. After a crash the recovered offset may be too low, but never too high.
 
 use std::collections::VecDeque;
@@ -39,7 +39,7 @@ impl CommitMachine {
         state.control.commit.min(state.settled_tail())
     }
 
-    /// Adds unsaved commit offsets to the open group, as far as it has room.
+    /// Adds unsaved commit offsets to the commit group that is being built, as far as it has room.
     pub(super) fn piggyback_commit_offsets(&mut self, now_us: u64) {
         if now_us < self.commit_offsets.due_us || self.space.is_exhausted {
             return;

@@ -16,8 +16,8 @@ use crate::format::{get_u32, get_u64, put_u32, put_u64};
 /// Most entries that a log's generation history keeps.
 pub const HISTORY_MAX: usize = 1024;
 
-/// The number of the event after event `number`. 0 is skipped: it means no event yet, and format version 1 always wrote
-/// it. Overflow wraps to 1 and must not panic, because a header read from disk may hold any number.
+/// The number of the event after event `number`. Never 0, which means "no event yet" and is in every header of format
+/// version 1. Overflow wraps to 1 and must not panic, because a header read from disk may hold any number.
 pub(crate) const fn number_after(number: u32) -> u32 {
     match number.checked_add(1) {
         Some(next) => next,

@@ -7,8 +7,8 @@ use std::ops::Range;
 
 use super::{CommitMachine, ControlEvent, LogRef};
 
-/// A record time further ahead than this comes from a wrong clock. Retention uses the present time instead, or the log
-/// could not expire until that future time.
+/// A record time more than this far in the future comes from a wrong clock. Retention uses the present time instead, or
+/// the log could not expire until that future time.
 const FAR_AHEAD_US: u64 = 60_000_000;
 
 /// Records that retention has removed from a log.
@@ -31,7 +31,7 @@ pub(crate) struct Expiry {
     earlier: Vec<(u64, u64)>,
     /// The retention limits allow trimming everything below this offset.
     pub due: u64,
-    /// The number of a sweep, and the expired bytes that it could not trim yet.
+    /// The number of a sweep, and how many expired bytes of this log that sweep could not trim.
     pub overdue: (u64, u64),
     exempt_bytes: u64,
     held_from: Option<u64>,
@@ -107,7 +107,7 @@ impl CommitMachine {
         held_from.min(state.retention.below).min(state.durable_tail)
     }
 
-    /// An upper bound on the bytes that the log holds from `offset` on. Scans the usage entries of every segment.
+    /// An upper bound on the bytes that the log holds from `offset` on. Slow: scans every segment's list of logs.
     pub fn bytes_from(&self, log: LogRef, offset: u64) -> u64 {
         let here = self.segments.bytes_above(self.logs.get(log).id, offset);
         here + self.moved.bytes_above(log, offset)
@@ -125,8 +125,8 @@ impl CommitMachine {
         (!trim.offsets.is_empty()).then_some(trim)
     }
 
-    /// The offset below which all records of the log have reached its age limit at `wall_us`. Scans the usage entries
-    /// of every segment.
+    /// The offset below which all records of the log have reached its age limit at `wall_us`. Slow: scans every
+    /// segment's list of logs.
     pub fn expired_below(&mut self, log: LogRef, wall_us: u64) -> u64 {
         let (id, base) = (self.logs.get(log).id, self.logs.get(log).base);
         let parts: Vec<_> = self.segments.parts_of(id, base).collect();

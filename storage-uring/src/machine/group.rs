@@ -1,8 +1,8 @@
 //! Building one commit group in memory: extents and records, in the order they were appended.
 //!
-//! A group's segment *ordinal* (the segment's number within this run) and position are fixed when it is opened, so that
-//! the first extent of a log in a segment can carry the log's name. Headers are filled in when the group is sealed,
-//! because only then are the segment's sequence and the highest durable group known.
+//! A group's segment *ordinal* (a count of the segments used since the broker started) and position are fixed when it
+//! is opened, so that the first extent of a log in a segment can carry the log's name. Headers are filled in when the
+//! group is sealed, because only then are the segment's sequence and the highest durable group known.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -110,7 +110,7 @@ pub(crate) struct Waiter {
 }
 
 impl Waiter {
-    /// An earlier refusal takes precedence over `result`.
+    /// Builds the completion. An error stored in `refused` takes precedence over `result`.
     #[inline]
     pub(crate) fn complete(self, result: Result<(), CommitError>) -> Completion {
         Completion {

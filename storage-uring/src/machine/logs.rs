@@ -38,7 +38,7 @@ pub struct LogSeed {
     pub generation: u64,
     /// Accepted generation and history.
     pub control: Control,
-    /// The core directory that the log last wrote to, and the number of cores in that run (0 if unknown).
+    /// The core directory that the log last wrote to, and the broker's number of cores at that time (0 if unknown).
     pub home: Option<(u16, u16)>,
     /// Bytes of records at or above the base.
     pub held_bytes: u64,
@@ -52,8 +52,8 @@ pub struct LogSeed {
     pub intact: Intact,
 }
 
-/// The unbroken runs of records at both ends of a log; both are the whole log if damage left no *hole* (a range of lost
-/// offsets).
+/// The unbroken runs of records at the start and at the end of a log. Each covers the whole log if damage left no
+/// *hole* (a range of lost offsets).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Intact {
     /// From the base to the first hole.
@@ -133,7 +133,7 @@ pub(crate) struct LogState {
     pub kept_in_sweep: u64,
     /// Disk location of the newest sealed record extent, durable or not.
     pub last_sealed: Place,
-    /// The segment that already carries this log's name, numbered from 1 within this run; 0 if none does.
+    /// The last segment in which this log's name was stored, counted from 1 since the broker started; 0 if none.
     pub named_in: u64,
     pub index: LogIndex,
     pub recent: RecentExtents,

@@ -127,7 +127,7 @@ pub enum Action {
     Free {
         /// Sequence of the segment.
         segment: u64,
-        /// The new content of the `freed` file, which includes this segment.
+        /// The new content of the file `freed`, which lists the freed segments, now including this one.
         record: Vec<u8>,
     },
     /// Little of a segment is still needed: copy that part into a new file, which replaces the old one.
@@ -265,7 +265,7 @@ pub struct CommitMachine {
     #[cfg(any(test, feature = "runtime"))]
     newest_entry: usize,
     commit_offsets: commit_offsets::CommitOffsets,
-    /// How many usage entries (one per log and segment) the reclaim sweep examines in one step.
+    /// How many entries of the segments' lists of logs the sweep examines in one step.
     pub(crate) step_entries: usize,
     stats: MachineStats,
     /// Called with the duration of each commit, in microseconds.

@@ -3,8 +3,8 @@
 //! The core that owns the log decides what has expired there, and publishes a *release*: the offset below which
 //! nothing is needed. The thread that sweeps the other directory then frees or rewrites the segments.
 //!
-//! Invariant: a release is published only after a state extent for the log was written in this run, and never exceeds
-//! what is durably trimmed. A release never falls, since the log writes nothing new to those segments.
+//! Invariant: a release is published only once the log has written a state extent since the broker started, and covers
+//! only durably trimmed records. A release never falls, since the log writes nothing new to those segments.
 #![cfg_attr(not(feature = "runtime"), allow(dead_code))]
 
 use std::collections::{BTreeMap, HashMap};
@@ -149,8 +149,8 @@ impl CommitMachine {
         let mut expired = state.base;
         for remnant in remnants.filter(|it| it.end > state.base && it.end < next) {
             if !state.retention.is_expired(remnant.newest_time_us, wall_us) {
-                // Remnants have no start offset, so this unexpired one may begin at `expired` unless it ends above
-                // `end`.
+                // A remnant's start offset is unknown. If this unexpired one ends at or below `end`, it may start right
+                // at `expired`. Otherwise it follows the expired records below `end`.
                 return if remnant.end <= end {
                     expired
                 } else {
@@ -176,8 +176,8 @@ impl CommitMachine {
         }
     }
 
-    /// Writes an empty group if the newest segment holds extents, because the newest segment is never freed. For a
-    /// directory that no core appends to: there the group is this run's first, so it starts a new segment.
+    /// Lets the newest segment be freed in a directory that no core appends to. If that segment holds extents, writes
+    /// an empty group, which starts a new segment because it is the directory's first since the broker started.
     pub(crate) fn leave_newest_segment(&mut self) {
         if self.entry(self.durable_segment, 0).is_some() {
             self.force_group();

@@ -14,7 +14,7 @@
 //!   reused;
 //! - INV-S6: one segment is freed at a time, and the `freed` list (a file that tells recovery which segments may be
 //!   missing) names it before its file is removed;
-//! - INV-S7: what the sweep queues never makes an append wait for room in the queue.
+//! - INV-S7: the events and state extents that the sweep queues never make an append wait for room in the queue.
 
 use super::append::state_name_bytes;
 use super::control::Restated;
@@ -350,8 +350,8 @@ impl CommitMachine {
         // Once a sweep has kept a log's records in one segment, it trims none in later segments, even if the log has
         // grown since. That trim would also drop the kept records, without subtracting them from `held_bytes`.
         let may_go = state.kept_in_sweep != sweep && (too_old || too_much());
-        // `overdue` bytes have expired in earlier segments but could not be trimmed. If there are any, do not trim here
-        // either; only raise `expiry.due`.
+        // `overdue` counts this log's expired bytes in earlier segments that could not be trimmed. If there are any, do
+        // not trim here either; only raise `expiry.due`, the offset below which records have expired.
         let is_gone = may_go
             && overdue == 0
             && self.trim_to(log, entry.end, too_old, wall_us, now_us) == Some(entry.end);
@@ -410,7 +410,8 @@ impl CommitMachine {
         let can_go = !seen.is_needed && seen.missing == 0;
         if can_go && self.reclaim.leaving.is_none() && !self.is_being_rewritten(segment) {
             if self.writes_out.reach(segment) {
-                // A write of an undone group is still in flight. The next sweep tries again.
+                // A write of an undone group is still in flight to this segment, so leave the freeing to the next
+                // sweep.
                 self.reclaim.note_change();
             } else {
                 self.free(segment);

@@ -1,4 +1,4 @@
-//! Writes for the commands that repair a stopped broker's data: reduces a log, damaged or not, to a range of offsets.
+//! Reduces a log, damaged or not, to a range of offsets, for the commands that repair a stopped broker's data.
 
 use std::ops::Range;
 
@@ -54,7 +54,7 @@ impl CommitMachine {
         self.count_open();
     }
 
-    /// Queues a group even if it has no extents. Its link records where the core log ended before this run.
+    /// Queues a commit group even if it has no extents, so that its link records the previous end of the core log.
     pub(crate) fn force_group(&mut self) {
         self.ensure_room_for_event(0, GROUP_HEADER_BYTES);
     }

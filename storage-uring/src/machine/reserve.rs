@@ -11,7 +11,7 @@ use crate::format::ALIGN;
 
 /// A reserve segment is sealed after this many bytes, or after a quarter of `segment_bytes` if that is less.
 const RESERVE_SEGMENT_BYTES: u64 = 2 << 20;
-/// The free disk space that a new reserve segment needs. [`ReserveUse::Limited`] appends must leave this much too.
+/// The free disk space that a new reserve segment needs. [`ReserveUse::Limited`] appends must leave it free.
 pub(crate) const RESERVE_FLOOR_BYTES: u64 = 2 * RESERVE_SEGMENT_BYTES;
 
 /// Why records may be appended although the disk is full.
@@ -29,7 +29,7 @@ pub(super) struct Space {
     pub is_exhausted: bool,
     /// The newest available segment is a reserve segment.
     is_in_reserve: bool,
-    /// The ordinal (number among this run's segments, from 1) of the newest reserve segment.
+    /// The *ordinal* of the newest reserve segment. Ordinals number the segments used since startup, from 1.
     reserve_ordinal: u64,
     /// A wait for space has timed out. Appends fail without waiting until a segment arrives.
     has_timed_out: bool,
@@ -227,7 +227,7 @@ impl CommitMachine {
         self.current_ordinal() + self.ready.len() as u64
     }
 
-    /// 0 until the first segment is entered.
+    /// The ordinal of the segment being written; 0 before the first write.
     pub(super) fn current_ordinal(&self) -> u64 {
         self.current.map_or(0, |current| current.ordinal)
     }

@@ -21,8 +21,8 @@ use crate::usage::LogUse;
 /// A segment is rewritten when its needed data takes at most this fraction of its file. With a half, disk use stays
 /// below twice the needed data, and each byte copied frees at least one.
 const KEPT_SHARE: (u64, u64) = (1, 2);
-/// Replaces `KEPT_SHARE` for a segment from which a whole log was deleted, since retention may never free the rest. A
-/// nearly full disk uses `KEPT_SHARE_IN_NEED`, so that moving even a few shards to a new broker frees space.
+/// Replaces `KEPT_SHARE` for a segment with data of a deleted log, since its other logs may never expire. On a nearly
+/// full disk `KEPT_SHARE_IN_NEED` applies to such segments, so that moving even a few shards away frees space.
 const KEPT_SHARE_AFTER_DELETION: (u64, u64) = (2, 3);
 const KEPT_SHARE_IN_NEED: (u64, u64) = (7, 8);
 /// Most candidates collected in one sweep. Beyond that, an emptier segment replaces the fullest candidate.

@@ -1,4 +1,4 @@
-//! Commit offsets are stored without a write of their own, and never exceed the log's tail.
+//! Tests that a commit offset is stored with the next commit group, not by its own write, and never exceeds the tail.
 
 use super::{recover, Sim, SimOptions};
 use crate::machine::{ControlEvent, LogRef};

@@ -232,8 +232,8 @@ fn a_file_that_is_shorter_than_the_log_in_it_is_damage_the_oldest_included() {
     }
 }
 
-/// A commit group is lost in a segment whose end is unknown, because the next segment begins with garbage instead of a
-/// link. The groups after the lost one were durable, and must not be cut as a torn tail.
+/// A commit group is lost in a segment whose end is unknown, because garbage replaces the next segment's first group,
+/// whose link records that end. The groups after the lost one were durable, and must not be cut as a torn tail.
 #[test]
 fn groups_after_a_lost_one_are_scanned_without_a_link_to_their_end() {
     let mut rng = Rng(16);

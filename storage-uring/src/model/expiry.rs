@@ -1,4 +1,4 @@
-//! Retention by age where times do not ascend along a log.
+//! Tests retention by age when the timestamps of a log's records do not ascend.
 
 use super::{Sim, SimOptions};
 use crate::machine::{Retention, Trim};

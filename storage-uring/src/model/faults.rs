@@ -1,4 +1,4 @@
-//! Writes and flushes that fail, store too little, or find no space.
+//! Tests the commit machine with writes and flushes that fail, store too little, or find no space.
 
 use super::{
     blank_segment, payload, recover, scan, settle_step, store_bytes, write_id, Pending, Rng, Sim,

@@ -11,7 +11,7 @@ use crate::recovery::scan::Since;
 
 const SHARDS: u32 = 3;
 
-/// Logs over several segments, written in one run, with two blank segments created ahead.
+/// Logs over several segments, written without a restart and followed by two preallocated blank segments.
 fn written() -> (Sim, u64) {
     let mut rng = Rng(23);
     let mut sim = Sim::new(SimOptions::default());
@@ -191,11 +191,11 @@ fn segments_that_a_start_shortened_or_removed_are_no_damage() {
         found
     };
     let found = whole(sim.durable.clone(), 1, "as it was left");
-    // The next start raised the boot epoch to 2, finished its recovery and crashed.
+    // As if the next start had raised the boot epoch to 2, finished its recovery and crashed.
     let settled = found.images.clone();
     assert!(settled[&newest].len() < SEGMENT_BYTES as usize);
     whole(settled.clone(), 2, "settled");
-    // The same start crashed earlier, while it removed the blank segments, newest first.
+    // As if that start had crashed earlier, while removing the blank segments, newest first.
     for left in 0..=2 {
         let mut images = sim.durable.clone();
         images.retain(|seq, _| *seq <= newest + left);

@@ -20,7 +20,8 @@ struct Cuts {
     rewritten: u64,
 }
 
-/// Checks a power cut now, with these survivors: nothing, everything, each write alone, and sampled sets of sectors.
+/// Checks a power cut now, for several surviving parts of the writes in flight: none, all, each write alone, all but
+/// each write, and sampled sets of sectors.
 fn cut_everywhere(rig: &Rig, rng: &mut Rng, samples: u64, cuts: &mut Cuts) {
     let mut check =
         |rig: &Rig, rng: &mut Rng, survives: &mut dyn FnMut(usize, usize, &mut Rng) -> bool| {

@@ -324,7 +324,7 @@ fn a_segment_waits_for_the_writes_of_what_was_undone() {
     let mut sim = Sim::new(SimOptions::default());
     sim.append(0, &[payload(&mut rng, 5000)]);
     sim.settle();
-    // A group in two writes: one fails with ENOSPC, the other stays in flight.
+    // A commit group in two writes: one fails with ENOSPC, the other stays in flight.
     sim.append(0, &[payload(&mut rng, 12_000)]);
     sim.pump();
     let [refused, stuck] = [sim.pending.remove(0), sim.pending.remove(0)].map(|it| it.action);

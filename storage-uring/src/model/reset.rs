@@ -31,7 +31,7 @@ fn written(rng: &mut Rng) -> Sim {
     sim
 }
 
-/// Start and used bytes of the groups of an image.
+/// The position and used length of each commit group in a segment image.
 fn groups(image: &[u8]) -> Vec<(usize, usize)> {
     let mut found = Vec::new();
     let mut at = 4096;

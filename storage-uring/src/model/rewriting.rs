@@ -174,7 +174,7 @@ pub(super) fn slow_beside_busy(rng: &mut Rng) -> World {
     world.control(0, begin);
     world.control(1, begin);
     for round in 0..40 {
-        // Each segment begins with a record of the busy log, and the slow log's records lie in between.
+        // Each segment begins with a record of the busy log; the slow log's records lie between the busy log's.
         world.append(1, &[payload(rng, 9000)]);
         if round % 2 == 0 {
             world.append(0, &[payload(rng, 100 + round)]);
@@ -304,8 +304,8 @@ fn nothing_is_rewritten_for_a_base_that_is_not_durable() {
     assert!(rewritten(&world.sim.durable, plan).is_ok());
 }
 
-/// If a segment is rewritten while the sweep is inside it, the sweep must restart that segment. Otherwise it would
-/// skip needed entries and free it.
+/// If a segment is rewritten while the sweep is partway through its per-log entries, the sweep must start that segment
+/// again. Otherwise it could skip a log that still needs the segment, and free the segment.
 #[test]
 fn a_sweep_restarts_a_segment_that_is_rewritten_under_it() {
     let mut rng = Rng(82);

@@ -116,7 +116,8 @@ fn a_lost_group_before_a_rewritten_segment_is_damage() {
     }
 }
 
-/// A rewritten segment proves that it and everything before it was durable, even if no remaining group does.
+/// A rewritten segment proves that it and everything before it was durable, even if no remaining commit group vouches
+/// for that.
 #[test]
 fn a_rewritten_segment_vouches_for_what_lies_before_it() {
     let mut rng = Rng(78);
@@ -156,8 +157,8 @@ fn a_rewritten_segment_vouches_for_what_lies_before_it() {
     assert!(recovered.images.contains_key(&2), "{}", recovered.notes);
 }
 
-/// A rewrite drops data because of later events, which must then not be lost. So losing groups that were durable at the
-/// time of a rewrite is damage, even if the loss looks like a torn tail.
+/// A rewrite drops records that later trims made obsolete, so those trims must not be lost. Losing commit groups that
+/// were durable at the time of a rewrite is therefore damage, even if it looks like a torn tail.
 #[test]
 fn a_lost_end_is_damage_once_segments_were_rewritten() {
     let mut rng = Rng(79);
@@ -194,7 +195,8 @@ fn a_lost_end_is_damage_once_segments_were_rewritten() {
         images
     };
     let mut copies = vec![
-        // Lose the segments after the last rewritten one, the last group, or its first sector.
+        // Three losses: the segments after the last rewritten one, the last commit group, and that group's first
+        // sector.
         lose(&|images| drop(images.split_off(&(newest_rewritten + 1)))),
         lose(&|images| images.get_mut(&segment).expect("exists")[at..].fill(0)),
         lose(&|images| images.get_mut(&segment).expect("exists")[at..at + 512].fill(0)),
@@ -256,7 +258,7 @@ fn a_lost_end_is_damage_once_segments_were_rewritten() {
     }
 }
 
-/// Segment, position and number of the last group.
+/// Segment, position and number of the last commit group.
 fn last_group(images: &Images) -> (u64, usize, u64) {
     let mut last = (0, 0, 0);
     for (seq, image) in images.iter().filter(|(seq, _)| **seq != FREED) {

@@ -94,7 +94,7 @@ fn a_long_extent_makes_no_read_of_a_short_one_longer() {
     }
     let (_, bytes) = reads_of(&mut sim, 0);
     let of_a_round = bytes / 20;
-    // Each round may read the long extent, plus 16 KiB for its header and 16 KiB for the short extent.
+    // For each pair of extents, allow reading the long one, 16 KiB to find its header, and 16 KiB for the short one.
     assert!(
         of_a_round <= 40_960 + 2 * 16_384,
         "{of_a_round} bytes a round"

@@ -101,7 +101,7 @@ fn a_block_that_cannot_be_read_is_damage_wherever_it_is() {
             );
         }
     }
-    // An unreadable segment header loses nothing: every group names its segment.
+    // An unreadable segment header loses nothing: each commit group's header also holds the segment's number.
     let found = scan(&sim, Some((1, 0)), None).expect("scans");
     assert!(found.damages.is_empty(), "{:?}", found.damages);
 }

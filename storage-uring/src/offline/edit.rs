@@ -54,11 +54,11 @@ impl Editor {
     /// that recovery no longer refuses logs for it.
     pub fn accept_loss(self, keep: Keep) -> Result<(), StorageError> {
         let recovered = self.recover()?;
-        // Reduce all logs, so that intact ones get a state extent too. It records their tails, so recovery notices if
-        // the accepted damage later spreads to their records.
+        // Reduce intact logs too: they lose nothing, but get a state extent. That extent records a log's tail, so
+        // recovery notices if the accepted damage later spreads to the log's records.
         self.reduce(&recovered, recovered.take_all(), keep)?;
-        // Scan again for the positions to store as accepted. The groups just written can change where a scan reports
-        // the damage, and later starts must find the same positions.
+        // Scan again for the damaged positions to store as accepted. The commit groups just written can change where a
+        // scan reports the damage, and later starts must find the same positions.
         let DataDir { layout, meta, .. } = &*self.data_dir;
         let options = ScanOptions {
             in_use: false,

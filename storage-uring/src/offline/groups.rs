@@ -1,4 +1,4 @@
-//! Lists the groups or frames of a segment file, for `inspect`.
+//! Lists the commit groups of a segment file, or the frames of a rewritten one, for `Reader::inspect`.
 
 use super::{GroupView, SegmentView};
 use crate::datadir::Meta;
@@ -9,7 +9,7 @@ use crate::format::segment::SEGMENT_HEADER_BYTES;
 use crate::format::ALIGN;
 use crate::recovery::{live_header, Window};
 
-/// Every group (or frame) with a readable header.
+/// Calls `on_group` for every commit group or frame of the segment that has a readable header.
 pub(super) fn each(
     meta: &Meta,
     view: &SegmentView,

@@ -92,7 +92,7 @@ pub struct SegmentView {
     pub file_bytes: u64,
     /// Boot epoch of the header; none when the header is not readable.
     pub boot_epoch: Option<u64>,
-    /// If the segment was rewritten: the first and last group that it originally held.
+    /// If the segment was rewritten: the first and last commit group that it originally held.
     pub rewritten_groups: Option<(u64, u64)>,
 }
 
@@ -194,7 +194,7 @@ impl Reader {
         self.logs.get(&id).map(|(name, seed)| view(id, name, seed))
     }
 
-    /// The records that [`Editor::accept_loss`] would keep of a log.
+    /// The offsets that [`Editor::accept_loss`] would keep when it reduces this log to intact records.
     pub fn kept(&self, id: u64, keep: Keep) -> std::ops::Range<u64> {
         self.logs
             .get(&LogId(id))

@@ -15,8 +15,7 @@ use crate::rewrite::{FrameTable, RewrittenMap};
 use crate::slab::{Region, SlabWriter};
 use crate::walk::WantedRead;
 
-/// The most attempts to open a segment file that a rewrite is replacing. Replacement is rare, and a removed file fails
-/// at once.
+/// The most attempts to open a segment file while rewrites replace it. A few suffice, as rewrites are rare.
 const LOOK_UPS_MAX: u32 = 4;
 
 pub(crate) struct SegmentFile {

@@ -1,8 +1,8 @@
 //! Which segments of a core directory are part of the core log (*live*), and where each of them ends.
 //!
-//! The first group of a segment records where the log ended before it: its *link*. Following the links back from the
-//! newest segment keeps out every torn tail that an earlier recovery cut off: bytes that a link skips are not part of
-//! the log.
+//! The first commit group of a segment records where the log ended before it: its *link*. Following the links back from
+//! the newest segment keeps out every torn tail that an earlier recovery cut off: bytes that a link skips are not part
+//! of the log.
 
 use std::collections::HashMap;
 
@@ -30,7 +30,7 @@ pub(crate) struct Segment {
     pub seq: u64,
     pub file: std::path::PathBuf,
     pub window: Window,
-    /// Boot epoch and number of cores of the run that created the segment, and so wrote every group in it.
+    /// Boot epoch and core count of the *run* (broker process) that created the segment and wrote all its groups.
     pub born: Option<(u64, u16)>,
     /// Header of the first group, which holds the link, if it is readable.
     pub first: Option<GroupHeader>,
@@ -117,7 +117,7 @@ fn rewritten_of(
     if GroupHeader::decode(uuid, group).is_ok() {
         return None;
     }
-    // Every frame repeats this information; an ordinary segment has no frames.
+    // Every frame's header repeats the fields that are returned; a segment that was not rewritten has no frames.
     let mut position = SEGMENT_HEADER_BYTES;
     while position < window.len() {
         let frame = FrameHeader::decode(uuid, window.get(position, FRAME_HEADER_BYTES));
@@ -185,8 +185,8 @@ pub(crate) fn find_group(
 
 /// Sets `hole_before` on each segment whose predecessors from the same run are lost.
 ///
-/// A run numbers its segments without gaps, and each file name is durable before the next is created. Segments are
-/// removed from the end of the log newest first, durably. So only a loss leaves a hole, unless a later link skips the
+/// A run numbers its segments without gaps, and each file name is durable before the next is created. Removal from the
+/// log's end goes newest first, durably. So a gap in the numbers means lost files, unless a later link skips the
 /// missing segments, which the function `link` checks.
 fn mark_holes(segments: &mut [Segment], freed: &FreedRuns) {
     // The very first run (epoch 1) begins with segment 1.

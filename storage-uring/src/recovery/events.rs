@@ -31,7 +31,7 @@ pub(crate) struct Run {
 #[derive(Debug, Clone)]
 pub(crate) enum ScanEvent {
     Run(Run),
-    /// An event, with its number (0 if format version 1 wrote it).
+    /// A log event (such as a truncation), with its number in the log's events; 0 if format version 1 wrote it.
     Change(Change, u32),
     /// A state extent.
     Restated(Box<Restated>),
@@ -372,7 +372,7 @@ impl Assembly {
             (None, None, None) => None,
         };
         if self.seed.damage.is_some() {
-            // The newest *accept* event may be lost, so also accept the highest generation on any extent.
+            // The newest *accept* event may be lost, so raise the accepted generation to the highest one on any extent.
             let named = self.seed.generation.max(self.rescued);
             self.seed.control.accepted = self.seed.control.accepted.max(named);
         }

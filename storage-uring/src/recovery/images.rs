@@ -113,7 +113,7 @@ impl ImageRecovery {
     /// Records of a log from `from` on, as a reader of a broker would get them if the log were not refused.
     ///
     /// # Errors
-    /// When what the index points at is not readable.
+    /// When an extent that the log's offset index points at is not readable.
     pub fn read(
         &self,
         images: &Images,

@@ -13,8 +13,8 @@ use crate::segment_index::{SegmentIndex, Span};
 use crate::usage::GroupUse;
 
 impl Scanner<'_> {
-    /// The segment's index, if it matches the file and ends where the next segment's link says. Always `None` for the
-    /// newest segment, whose end no link confirms.
+    /// The segment's index, if it matches the file and ends at the position that the next segment's first commit group
+    /// records (its link). Always `None` for the newest segment, whose end no link confirms.
     fn index_of(&self, at: usize) -> Option<SegmentIndex> {
         let segment = &self.segments[at];
         let limit = segment.limit.filter(|_| segment.fault.is_none())?;

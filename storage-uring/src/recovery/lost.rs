@@ -1,7 +1,7 @@
 //! Detects lost parts of a core log: before a segment, or at the end, where only the end marker reveals them.
 //!
-//! Invariant: after a lost end, new groups skip the lost group numbers. The marker keeps the last skipped number until
-//! such a new group is durable, so every later start finds the loss again.
+//! Invariant: after a lost end, new commit groups skip the numbers of the lost ones. The marker keeps the last skipped
+//! number until such a new group is durable, so every later start finds the loss again.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ impl CoreScan {
 }
 
 impl Scanner<'_> {
-    /// Reports that groups before the segment at `at` are gone.
+    /// Reports that commit groups are missing before `self.segments[at]`.
     pub(super) fn report_gap(&mut self, at: usize, reason: &'static str, epoch: u64) {
         self.out.keeps_tail = true;
         if self.note_place(at, 0) {
@@ -56,8 +56,8 @@ impl Scanner<'_> {
         self.out.keeps_tail = true;
         self.out.lost_end = true;
         if !self.out.cuts.is_empty() {
-            // With damage, the torn tail is not cut. Skip its group numbers too, so that the next start cannot take its
-            // groups for the lost ones.
+            // A lost end is damage, so the torn tail stays on disk. Skip the torn tail's group numbers too, so that the
+            // next start cannot take its groups for the lost ones.
             self.out.next_group = self.out.next_group.saturating_add(SURVIVORS_MAX as u64 + 1);
         }
         self.out.next_group = self.out.next_group.max(self.vouched).saturating_add(1);

@@ -90,7 +90,7 @@ pub struct CoreEnd {
     pub next_segment: u64,
 }
 
-/// How often a directory in use is rescanned before it counts as changing too fast to be read.
+/// The most scans of a directory that a running broker is changing; after that many, rescanning stops.
 const SCANS_MAX: usize = 5;
 
 struct RecoveredLog {
@@ -218,8 +218,8 @@ pub(crate) fn recover_locked(
         progress,
     };
     let scans = scan_all(layout, &data_dir.meta, threads, options)?;
-    // Record the segments that are too short before raising the boot epoch. After that, a later start could not
-    // distinguish them from the segments that this start truncates.
+    // Record the too-short segments before raising the boot epoch. Once it is raised, a later start could not otherwise
+    // tell them from the segments that this start truncates.
     for scan in &scans {
         layout.forget_restored(scan.core)?;
         for segment in &scan.shortened {
@@ -577,7 +577,7 @@ pub(crate) fn count_held(table: &mut SegmentTable, logs: &mut Logs) {
             }
         }
     }
-    // Zero the bytes of trimmed entries, or the sweep would subtract them from a `held_bytes` that never included them.
+    // Zero the byte counts of trimmed entries, or the sweep would subtract them from a `held_bytes` that lacks them.
     for (seq, at) in given_up {
         table.set_bytes(seq, at, 0);
     }

@@ -21,8 +21,8 @@ pub(crate) struct Directory<'a> {
     pub epochs: &'a HashMap<u64, u64>,
 }
 
-/// The logs that span several directories. `cuts` holds, by log, core and epoch, the lowest offset to which the log
-/// was truncated after that epoch.
+/// The logs that span several directories. `cuts` holds, by log, core and boot epoch, the lowest offset to which the
+/// log was truncated after that epoch.
 #[derive(Debug, Default)]
 pub(crate) struct Moved {
     cuts: HashMap<(LogId, u16, u64), u64>,
@@ -62,7 +62,7 @@ impl Moved {
         found
     }
 
-    /// Removes the records that were truncated in a later epoch from a directory's segment table.
+    /// Removes the records that were truncated in a later boot epoch from a directory's segment table.
     pub(super) fn cut(&self, directory: &mut Directory<'_>) {
         if self.logs.is_empty() {
             return;

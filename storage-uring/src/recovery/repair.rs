@@ -154,7 +154,7 @@ impl Scanner<'_> {
         }
     }
 
-    /// Takes the intact extents of a group whose body checksum does not match, and refuses the logs of the others.
+    /// Recovers the intact extents of a group with a bad body checksum, and refuses the logs of its damaged extents.
     pub(super) fn salvage(
         &mut self,
         at: usize,
@@ -187,8 +187,8 @@ impl Scanner<'_> {
             };
             if !is_taken {
                 match !good && extent.kind == ExtentKind::Records {
-                    // The extent's header names its log, so the segment is kept only while that log needs these
-                    // offsets.
+                    // The damaged extent's header is intact, so the segment need be kept only while its log retains
+                    // these offsets.
                     true => note_use(&mut self.out, &extent, seq),
                     false => hides_unknown = true,
                 }

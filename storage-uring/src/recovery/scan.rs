@@ -1,4 +1,4 @@
-//! Scans the groups of one core directory, and decides whether a bad group is a torn tail or damage.
+//! Scans the commit groups of one core directory, and decides whether a bad group is a torn tail or damage.
 //!
 //! The rules (also in `docs/storage-format.md`):
 //! - A bad last group with signs of an unfinished write is cut off; so are trailing bytes that never were a group. A
@@ -95,8 +95,8 @@ pub(crate) struct CoreScan {
     pub places: Places,
     /// New segments get this sequence number or a higher one, because the end marker records the lower ones as used.
     pub first_unused: u64,
-    /// The segment, if any, that is cut exactly where a later segment's link ends it. This cut must be made before that
-    /// later segment is removed.
+    /// The segment, if any, that is cut exactly at the position named by the link of a later segment's first group.
+    /// This cut must be made before that later segment is removed.
     pub linked_cut: Option<u64>,
     /// The log ends before a group that was durable. With a running broker, that group may instead have been written
     /// after the directory was listed.
@@ -185,8 +185,7 @@ impl Since<'_> {
         }
     }
 
-    /// Whether a short file means damage for segment `seq`, created in boot epoch `epoch`: no recovery has shortened
-    /// it.
+    /// Whether no recovery can have shortened segment `seq` of boot epoch `epoch`, so that a short file is damage.
     pub(crate) fn is_untouched(&self, seq: u64, epoch: u64) -> bool {
         epoch >= self.epoch || self.shortened.is_some_and(|it| it.contains(&seq))
     }

@@ -87,8 +87,8 @@ impl RecoveredSet {
             .collect()
     }
 
-    /// Like [`Self::take`]. If lost data was written by another core in a run with the same `core_count`, it cannot
-    /// have held this log.
+    /// Like [`Self::take`], but a log that was not found is not marked damaged for data that another core lost in a run
+    /// with the same `core_count`: that core cannot have written this log.
     pub(crate) fn take_of(
         &self,
         name: &LogName,

@@ -1,13 +1,13 @@
-//! Carries out what a scan decided, in an order that is safe against a crash at any step.
+//! Makes the file changes that recovery's scan decided on, in an order that is safe against a crash at any step.
 //!
 //! A cut drops a torn group and up to a few groups after it, which may lie in later segments. Those segments are
 //! removed first, newest first and each durably. What is left at any point looks like an earlier power cut, so the
 //! next start finds the same end. If the file with the torn group were shortened first, the later groups would follow
 //! an unexplained gap, and the next start would have to report damage.
 //!
-//! Whatever a later segment's link skips (whole segments, and bytes after the position it names) is removed before
-//! that segment. It may be a complete group that was undone on a full disk, which without the link would pass as part
-//! of the log.
+//! Data that the link of a later segment's first group skips (whole segments, and bytes after the linked position) is
+//! removed before that segment. Such data may be a complete group that was undone on a full disk, which without the
+//! link would pass as part of the log.
 
 use std::path::Path;
 
@@ -85,7 +85,7 @@ pub(crate) fn steps(scan: &CoreScan) -> Vec<SettleStep> {
     for segment in &scan.given_back {
         steps.push(SettleStep::Remove { segment: *segment });
     }
-    // Cut nothing if there is damage: later starts need the groups after it to tell the damage from a torn tail. The
+    // Cut nothing if there is damage: later starts need the groups after the damage to tell it from a torn tail. The
     // link of the next group written skips the bytes that would have been cut.
     let cuts_are_due = !scan.keeps_tail;
     let is_due = |segment: &&u64| cuts_are_due || **segment < scan.end.0;
@@ -123,7 +123,7 @@ pub(crate) fn steps(scan: &CoreScan) -> Vec<SettleStep> {
     steps
 }
 
-/// Carries the steps out, and removes spare files.
+/// Removes the spare files of a core directory, and makes the changes that `steps` lists.
 pub(super) fn carry_out(
     layout: &Layout,
     scan: &CoreScan,

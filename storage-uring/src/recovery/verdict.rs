@@ -63,8 +63,8 @@ impl Scanner<'_> {
         let resembles = resembles_header(block, seq, expected);
         let may_end = blank && !is_last && !limited && header.is_none();
         if may_end && self.rest_is_zero(at, position) {
-            // No link names this segment's end, so trailing zeros mark it. Any loss shows as a gap in the group
-            // numbers at the start of the next segment.
+            // No later group's link says where this segment ends, so take the trailing zeros as its end. If groups were
+            // lost here, the next segment reveals that by a gap in the group numbers.
             return Ok(Verdict::SegmentEnd);
         }
         let unfinished = match header {

@@ -25,8 +25,8 @@ struct Waiting {
     bytes: Range<usize>,
 }
 
-/// Buffers the extents of one window (up to 16 MiB of the original segment) at a time, and writes them out in the order
-/// of the new file.
+/// Buffers extents and writes them out in the new file's order, one *window* (16 MiB of the original segment) at a
+/// time.
 pub(super) struct FrameWriter {
     uuid: DataUuid,
     order: PieceOrder,

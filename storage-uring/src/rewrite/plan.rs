@@ -19,13 +19,13 @@ pub struct LogNeed {
 
 /// Which segment to rewrite, and what to keep of it.
 ///
-/// What the plan drops stays obsolete whatever happens to the logs meanwhile: bases only rise, a log emptied by
-/// *place* needs nothing older, and a state extent is dropped only for a newer one.
+/// An extent that the plan drops stays obsolete whatever happens to the logs meanwhile: bases only rise, a log emptied
+/// by *place* needs nothing older, and a state extent is dropped only for a newer one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RewritePlan {
     /// Sequence of the segment.
     pub segment: u64,
-    /// The segment's metadata for the new file. The old file must agree with it.
+    /// The segment's group numbers, link and original end, for the new file's headers. The old file must agree.
     pub whole: Rewritten,
     /// The logs in the segment, ascending by id.
     pub logs: Vec<LogNeed>,
@@ -56,7 +56,8 @@ impl RewritePlan {
             ExtentKind::Records => extent.end_offset() > need.records_above,
             // Always kept: these events invalidate records in older segments, which may still exist.
             ExtentKind::Truncate | ExtentKind::Place => true,
-            // Keep unnumbered events (format version 1): recovery could not tell a dropped one from a lost one.
+            // Keep events without a sequence number (`changes` is 0 in format version 1): recovery could not tell that
+            // they were dropped on purpose.
             ExtentKind::Base | ExtentKind::Accept | ExtentKind::Begin | ExtentKind::State => {
                 !need.drops_events || extent.changes == 0
             }

@@ -160,8 +160,8 @@ impl Rewriter {
             work += match (self.frames.write_sorted(STEP_BYTES), self.position) {
                 (0, Some(position)) => self.read(position, source)? as usize,
                 (0, None) => {
-                    // Readers detect a replaced file by its length, so add an empty frame if the lengths would be
-                    // equal.
+                    // Readers detect a replaced file by its length, so add an empty frame if the new file would be as
+                    // long as the old.
                     if self.totals.file_bytes + self.frames.pending_bytes() == self.plan.file_bytes
                     {
                         self.frames.end_frame(false);

@@ -1,7 +1,8 @@
 //! The index of a sealed segment: what recovery would learn by reading it.
 //!
-//! An index is a cache. It exists only for durable groups, and recovery reads the segment if it has any doubt about
-//! the index. The commit machine builds one as it commits, and [`verify`] builds the same from the segment's bytes.
+//! An index is a cache. It exists only for durable groups, and recovery reads the segment if the index fails any check.
+//! The commit machine builds the index as it commits, and [`verify`] builds an identical index from the segment's
+//! bytes.
 
 pub(crate) mod file;
 pub(crate) mod scrub;
@@ -153,7 +154,7 @@ impl SegmentIndex {
         self.pieces.put_slice(bytes);
     }
 
-    /// Restores the original order of spans and pieces that were added from a regrouped file.
+    /// Restores the original order of `spans` and `pieces` after they were filled from a regrouped file.
     fn sort_by_position(&mut self) {
         self.spans.sort_unstable_by_key(|it| it.first_position);
         let mut pieces: Vec<_> = self.pieces().collect();

@@ -35,7 +35,7 @@ const READ_BYTES: usize = 256 << 10;
 const SOON: Duration = Duration::from_secs(60);
 /// Interval between two scrubs of a segment.
 const PERIOD: Duration = Duration::from_secs(24 * 3600);
-/// For the segments in `Worker::urgent`, each read is followed by a pause of this many times the read's duration.
+/// While segments are urgent (see `ScrubWorker::urgent`), each read is followed by a pause this many times as long.
 const PAUSES_PER_READ: u32 = 3;
 /// An index is written only if this much disk space stays free, for the writes that reclaim space.
 const FREE_BYTES_LEFT: u64 = 4 << 20;
@@ -228,8 +228,8 @@ impl ScrubWorker {
                 match self.segments.get(&seq) {
                     _ if core != self.core => {}
                     Some(entry) if entry.is_indexed => self.index_again(seq),
-                    // Changing the entry would abort a running check of the segment, on every retry of the failing
-                    // client read.
+                    // Keep the `Entry` unchanged: a change aborts a running check, so a client that retries would keep
+                    // aborting it.
                     Some(_) => _ = self.urgent.insert(seq),
                     None => self.unsealed_suspect = self.unsealed_suspect.max(Some(seq)),
                 }

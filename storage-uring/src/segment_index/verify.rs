@@ -1,5 +1,5 @@
-//! Reads a sealed segment, a group or frame at a time, and builds its index. All of it was durable, so any fault is
-//! damage. Recovery decides what that means for the logs.
+//! Reads a sealed segment, a group or frame at a time, and builds its index. The whole segment was durable, so any
+//! invalid data is damage, not a torn tail. Finding the affected logs is left to recovery.
 
 use std::collections::HashMap;
 

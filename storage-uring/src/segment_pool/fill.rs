@@ -107,7 +107,7 @@ struct FillInputs {
     pub device: Device,
     /// A commit waits for a segment.
     pub is_waited_for: bool,
-    /// Segments that the core has requested and not received; it keeps two beside the one it writes.
+    /// Segments that the core has requested, to keep `READY_SEGMENTS` ready, and has not yet received.
     pub asked_for: usize,
     /// Segments made since the start.
     pub made: u64,
@@ -127,7 +127,8 @@ enum FillStep {
 
 impl FillInputs {
     fn step(&self) -> FillStep {
-        // Waiting for a run's first segment is no reason to skip the zeros: no client's records are queued yet.
+        // Skip the zeros if a commit waits, except for the first segment after a start, when no client's records are
+        // queued.
         let is_late = self.is_waited_for && self.made > 0;
         let is_bulk = self.load.commit_bytes >= LARGE_COMMIT_BYTES
             || self.device.is_better_without_zeros(self.load);

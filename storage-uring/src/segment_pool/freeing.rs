@@ -41,7 +41,7 @@ impl Worker {
         let (found, wanted) = (std::fs::metadata(&path)?, self.config.segment_bytes);
         // Do not recycle a sparse file that was created on a full disk: filling its holes would use up the reserve.
         let is_whole = found.len() == wanted && found.blocks() * 512 >= wanted;
-        // If the reserve has been used, remove the file to restore it.
+        // If free space has fallen well below the reserve, remove the file instead of recycling it.
         let is_short = self.free_bytes()? < self.config.reserve_bytes.min(wanted) / 4 * 3;
         if !is_wanted || !is_whole || is_short {
             return std::fs::remove_file(&path);

@@ -54,7 +54,7 @@ enum Request {
     Rewrite(Box<RewritePlan>),
     /// The core no longer uses the file that the last rewrite replaced.
     Replaced,
-    /// Whether spares are zeroed without pauses.
+    /// Sets whether spares are zeroed at full speed, without the pauses that leave the device to commits.
     #[cfg(feature = "runtime")]
     Hurry(bool),
     Stop,
@@ -165,7 +165,7 @@ impl Worker {
         }
         self.advance_marker(true);
         for spare in self.spares.iter().chain(&self.used) {
-            // Recovery removes spares, too; this only saves the space earlier.
+            // Ignore errors: the next recovery removes any spare that is left.
             drop(std::fs::remove_file(spare));
         }
     }

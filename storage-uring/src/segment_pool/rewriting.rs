@@ -71,8 +71,8 @@ impl Worker {
         self.pending > 0 && self.spares.is_empty() && self.can_make_spares()
     }
 
-    /// Sends `NoSpace` once per `TICK` to a core that waits for a segment, but only if none can be created: on that
-    /// event the core fails the appends that have waited too long.
+    /// While the core waits for a segment that cannot be created, sends it `NoSpace` once per `TICK`. The core then
+    /// fails the appends that have waited too long.
     fn notify_no_space(&mut self, told: &mut Option<Instant>) {
         if told.is_some_and(|told| told.elapsed() < TICK) {
             return;
@@ -194,7 +194,7 @@ impl Worker {
             }
             let took = started.elapsed();
             self.serve();
-            // A regrouping is not aborted to create a segment that the core waits for, or under load it might never
+            // If the core waits for a segment, create it here. A regrouping that was aborted each time might never
             // finish.
             while !plan.frees_space() && self.is_waited_for() && !self.stopped {
                 self.add_spare();
@@ -365,7 +365,7 @@ mod tests {
             panic!("{events:?}");
         };
         assert_eq!((done.seq, done.totals.file_bytes), (1, 8192));
-        // A freed file can be recycled, so the rewrite yields to the segment that the core waits for.
+        // With a freed file to recycle, the segment that the core waits for can be created, so the rewrite is aborted.
         let bench = &mut self::bench();
         bench.worker.pending = 1;
         bench.worker.gauges.no_space.store(true, Ordering::Relaxed);

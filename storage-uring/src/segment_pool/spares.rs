@@ -96,7 +96,7 @@ impl Worker {
 
     fn may_use_reserve(&self, free: u64) -> bool {
         let gauges = &self.gauges;
-        // A run's first segment may use more of the reserve: without one, the events that free space cannot be written.
+        // The first segment after a start may use more of the reserve: without a segment, no trim can be written.
         let floor = match gauges.segments_made.load(Ordering::Relaxed) {
             0 => RESERVE_FLOOR_BYTES / 8,
             _ if self.pending > 0 && gauges.needs_reserve.swap(false, Ordering::Relaxed) => {
@@ -182,7 +182,7 @@ impl Worker {
     }
 }
 
-/// Hysteresis for creating spares: starts when too few are left, and stops when all are there. Zeroing competes with
+/// Hysteresis for creating spares: starts at fewer than `below` spares, and stops at `full`. Zeroing competes with
 /// commits for the device, so a burst that the existing spares cover should not trigger it.
 pub(super) struct Refill {
     below: usize,

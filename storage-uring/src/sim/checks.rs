@@ -226,7 +226,7 @@ impl Rig {
                 );
             }
         }
-        // The second start gets no segment index files, so it reads every segment that the first one left.
+        // The second recovery gets no segment index files, so it has to read every segment.
         let second = recover_since(first.images.clone(), since(self.epoch + 1, first.marker));
         let detail = || format!("{}, then {}", first.notes, second.notes);
         let nothing = (second.cuts, second.damages) == (0, 0);
@@ -283,7 +283,8 @@ impl Rig {
     /// equals the recovered state (I5).
     pub(super) fn check_whole(&self, recovered: &Recovered) {
         self.check_indexes();
-        // Skip the rest after an undo: until another group follows, recovery may cut the undone group or even keep it.
+        // Skip the remaining checks after an undo: until a later group is written, recovery may cut or keep the undone
+        // one.
         if self.logs.values().any(|log| !log.refused.is_empty()) {
             return;
         }

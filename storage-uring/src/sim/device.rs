@@ -56,7 +56,7 @@ pub struct Sim {
     pub completions: Vec<Completion>,
     /// Whether the machine gets segments when it has too few.
     pub give_segments: bool,
-    /// Whether `collect` also records acknowledgements in `shadows`.
+    /// Whether `collect` records acknowledgements in `shadows`.
     pub keeps_shadows: bool,
     /// Sequence of the next segment.
     pub next_segment: u64,
@@ -138,7 +138,7 @@ impl Sim {
             options,
             now_us: 0,
         };
-        // Small sweep steps, so that other operations can fall between two steps within a segment.
+        // Use small sweep steps, so that other operations can run while the sweep is partway through a segment.
         sim.machine.step_entries = 2;
         sim.machine
             .adopt_segments(recovered.segments, recovered.freed);
@@ -211,8 +211,8 @@ impl Sim {
                 Some(Action::SegmentDone { .. }) => {}
                 Some(Action::Free { segment, record }) => self.leaving.push_back((segment, record)),
                 Some(Action::Rewrite { mut plan }) => {
-                    // The machine rarely regroups segments this small. Force it for odd ones, by a `max_bytes` above
-                    // the file size.
+                    // The machine rarely regroups segments this small, so force it for odd sequences: a `max_bytes`
+                    // above the file size requests a regrouping.
                     if plan.segment % 2 == 1 {
                         plan.max_bytes = plan.max_bytes.max(plan.file_bytes + 1);
                     }
@@ -253,7 +253,7 @@ impl Sim {
         self.collect();
     }
 
-    /// Carries out the pending rewrite and those that follow without another sweep. Returns how many succeeded.
+    /// Carries out rewrites until the machine requests no more. Returns how many succeeded.
     pub fn rewrite_waiting(&mut self) -> u64 {
         let rewrites = std::iter::from_fn(|| self.rewrite_next());
         rewrites.map(u64::from).sum()
@@ -362,7 +362,7 @@ impl Sim {
         }
     }
 
-    /// What a power cut leaves when `survives` decides for every sector of every unfinished write.
+    /// The images after a power cut. `survives(write, sector)` decides which sectors of pending writes are stored.
     pub fn cut_power(&self, survives: impl FnMut(usize, usize) -> bool) -> Images {
         self.with_sectors(self.durable.clone(), survives)
     }

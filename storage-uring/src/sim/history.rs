@@ -185,7 +185,7 @@ fn reclaim(rig: &mut Rig, rng: &mut Rng, counts: &mut HistoryCounts) {
         rig.control(shard, Op::Base(tail - kept));
     }
     rig.settle();
-    // Sweep several times: one sweep writes the state extents that replace a segment's events, a later one frees it.
+    // Sweep several times: one sweep replaces a segment's events by state extents, and a later one frees the segment.
     for _ in 0..3 {
         rig.sim.machine.reclaim(0, rig.sim.now_us, usize::MAX);
         rig.settle();

@@ -37,8 +37,8 @@ impl Rig {
             2 => image.truncate(at),
             _ => {
                 image[at..].fill(0);
-                // Use the end marker of an orderly stop. That of a crash can lag, and zeros past it look like unwritten
-                // space.
+                // Use an orderly stop's end marker. After a crash the marker may lag, and zeros beyond it look like
+                // unused space.
                 marker = self.sim.newest_marker();
             }
         }
@@ -46,7 +46,7 @@ impl Rig {
         true
     }
 
-    /// Checks the start that found a loss, the next one, and the one after the loss was accepted.
+    /// Checks three recoveries: `first`, which found the loss, the next one, and one after the loss was accepted.
     pub(super) fn check_loss(&self, first: Recovered, rng: &mut Rng) {
         self.check_whole_or_refused(&first);
         let shortened: BTreeSet<u64> = first.shortened.iter().copied().collect();

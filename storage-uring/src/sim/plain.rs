@@ -116,8 +116,8 @@ pub struct Tracked {
     pub pending: VecDeque<Op>,
     /// `acked` with all of `pending` applied.
     pub submitted: PlainLog,
-    /// For each injected fault, the operations after `acked` that it failed. They may have reached the disk, so
-    /// recovery may find one such list applied, until a later group is durable.
+    /// For each injected fault, the operations after `acked` that the fault made fail. They may have reached the disk,
+    /// so until a later group is durable, recovery may find one such list applied.
     pub refused: Vec<Vec<Op>>,
     /// How many of the oldest pending operations will get no completion: the stored first part of a batch that failed.
     pub unclaimed: usize,
@@ -135,8 +135,8 @@ impl Tracked {
         for _ in 0..ops + std::mem::take(&mut self.unclaimed) {
             let op = self.pending.pop_front().expect("was submitted");
             self.acked.apply(&op);
-            // Keep only the `refused` lists that begin with this operation: the failed rest of its batch may still be
-            // recovered. The other lists no longer can be, now that a later group is durable.
+            // Keep only the `refused` lists that begin with this operation, since recovery may still find the failed
+            // rest of its batch. Recovery cannot find the other lists' operations, now that a later group is durable.
             self.refused.retain_mut(|refused| {
                 let is_next = refused.first().is_some_and(|first| first.is_same(&op));
                 if is_next {

@@ -52,13 +52,13 @@ pub struct Recovered {
     pub segments: SegmentTable,
     /// The freed segments.
     pub freed: FreedRuns,
-    /// Segments that were shorter than they were created.
+    /// Segments whose files were shorter than when they were created.
     pub shortened: Vec<u64>,
-    /// The end marker this start leaves.
+    /// The end marker that this recovery writes.
     pub(crate) marker: EndMarker,
     /// The locations of the damage that recovery found.
     pub(crate) places: Places,
-    /// Whether logs of which nothing was found are refused.
+    /// Whether logs that recovery did not find are refused, because the lost data may have held them.
     pub(crate) refuses_unknown: bool,
 }
 
@@ -91,7 +91,7 @@ pub const FREED: u64 = 0;
 /// Stands for an unknown last boot epoch. The scan then assumes that a recovery may have shortened any segment.
 pub const UNKNOWN_EPOCH: u64 = u64::MAX;
 
-/// Runs the real scan over images, with what `since` says about earlier runs.
+/// Runs recovery's scan of the core log over `images`. `since` is the state that earlier runs left.
 pub(crate) fn scan_since(images: &Images, since: Since<'_>) -> CoreScan {
     let freed = freed_of(images);
     let segments = images.iter().filter(|(seq, _)| **seq != FREED);
@@ -138,7 +138,7 @@ pub(crate) fn interrupted(mut images: Images, steps: &[SettleStep], rng: &mut Rn
     images
 }
 
-/// Runs the real scan over images, and carries out on them what it decided.
+/// Runs recovery's scan over `images`, then shortens or removes images as recovery would the files.
 pub fn recover(images: Images) -> Recovered {
     recover_since(images, Since::epoch(UNKNOWN_EPOCH))
 }

@@ -209,7 +209,8 @@ impl Rig {
                 }
             }
             if is_durable && ops > 0 {
-                // This durable group's link skips all groups undone before it, so they can no longer be recovered.
+                // A durable group links to the end of the log before any undone groups, so recovery can no longer find
+                // their operations.
                 self.logs.values_mut().for_each(|log| log.refused.clear());
             }
         }

@@ -35,8 +35,8 @@ impl Synced {
     /// Collects the groups up to `durable_group` from the images.
     pub(super) fn of(images: &Images, durable_group: u64) -> Self {
         let mut synced = Self::default();
-        // The sequence and first group number of each freed range and each rewritten segment. Their group headers are
-        // gone, but a group in an earlier segment with that number or a higher one must have been undone.
+        // The sequence and first group number of each rewritten segment and each range of freed segments. Their group
+        // headers are gone, but a group in an earlier segment with that number or a higher one must have been undone.
         let mut begun = Vec::new();
         let freed = freed_of(images);
         for segment in 1..=freed.newest() {
@@ -74,8 +74,8 @@ impl Synced {
         synced
     }
 
-    /// I6: the steps of a recovery remove no synced group, and no data that precedes one. Segments in `undone` are
-    /// exempt from the second rule, because their undone groups may be cut.
+    /// I6: the steps of a recovery remove no synced group, and no data that precedes a synced group. The exception:
+    /// data may be cut from the segments in `undone`, which hold undone groups.
     pub(super) fn check_steps(
         &self,
         images: &Images,

@@ -1,4 +1,4 @@
-//! Faults injected into the driver over a real file system.
+//! Tests the storage driver on a real file system, with injected I/O errors, short writes and delays.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -148,7 +148,7 @@ fn a_slow_device_keeps_order() {
     });
 }
 
-/// A configuration without recent records in memory, in which the first `count` disk reads fail.
+/// A configuration that caches no records in memory, and fails the first `count` disk reads.
 fn first_reads_fail(dir: &Path, count: u64) -> StorageConfig {
     StorageConfig {
         recent_bytes: 0,
@@ -315,8 +315,8 @@ fn until_failed(settings: StorageConfig, keep_all: bool) -> u64 {
 
 #[test]
 fn a_directory_that_cannot_be_synced_ends_the_log_until_a_restart() {
-    // `nth` is the directory sync that fails. Each new segment takes one and two are created ahead, so the fourth comes
-    // when writing moves to the second segment. The seventh is for a segment that is created or freed.
+    // `nth` is the directory sync that fails. Each new segment needs a sync and two segments are created ahead, so the
+    // fourth sync comes when writing moves to the second segment. The seventh is for a created or freed segment.
     for (nth, keep_all) in [(4, true), (7, false)] {
         let dir = disk_dir();
         let mut settings = config(dir.path());

@@ -117,7 +117,7 @@ fn a_segment_that_was_written_to_or_copied_is_read() {
 
 #[test]
 fn damage_that_a_reader_met_is_known_to_the_next_start() {
-    // In the first round the reader finds the damage before the segment is sealed; in the second, afterwards.
+    // With 15 records the reader finds the damage before the segment is sealed; with `RECORDS`, afterwards.
     for records in [15, RECORDS] {
         let dir = disk_dir();
         run(dir.path(), async move |storage, dir| {

@@ -1,6 +1,6 @@
 //! A writer process is killed at any moment, also while it recovers; everything it had seen acknowledged must be there
-//! afterwards. Runs on the file system of the build, and on small file systems whose power is cut at that moment: what
-//! they had not sent to the device is gone, directory entries and lengths included.
+//! afterwards. Runs on the file system of the build, and on small file systems whose power is cut at that moment: data,
+//! directory entries and file lengths not yet sent to the device are lost.
 //!
 //! `FELIX_STORAGE_KILLS=200` and `FELIX_STORAGE_POWER_CUTS=50` set the number of rounds.
 
@@ -161,7 +161,7 @@ async fn write_until_killed(storage: Storage, seed: u64) {
             2 if quiet && random(4) == 0 => {
                 control(&storage, shard, log, Op::Place(tail + random(9)), token)
             }
-            // All logs but one keep little, so that segments are rewritten for the one that keeps more.
+            // Trim all logs but the last to a few records, so that segments become mostly obsolete and are rewritten.
             3 | 4 if quiet && shard + 1 < SHARDS => {
                 let kept = random((tail - base).min(20) + 1);
                 control(&storage, shard, log, Op::Base(tail - kept), token)

@@ -85,8 +85,8 @@ impl LoopFs {
         did("mount", &["-o", options, &self.device, &text(&self.at)]).map(drop)
     }
 
-    /// What a power cut at this moment leaves, as a file system of its own: everything the device was sent,
-    /// and nothing the file system holds in memory.
+    /// Simulates a power cut: mounts a copy of the device's content, without the changes that this file system holds
+    /// only in memory.
     pub fn power_cut(&self, kind: Kind, sector: u32) -> Self {
         let dir = crate::common::disk_dir();
         let (image, at) = (dir.path().join("image"), dir.path().join("mounted"));
@@ -108,13 +108,13 @@ impl LoopFs {
         left
     }
 
-    /// From here on every write is refused, as after the kernel met an error.
+    /// Remounts the file system read-only, as the kernel does after an I/O error.
     pub fn make_read_only(&self) {
         let done = did("mount", &["-o", "remount,ro", &text(&self.at)]);
         done.unwrap_or_else(|e| panic!("{e}"));
     }
 
-    /// Takes all the space but about `leave` bytes.
+    /// Creates a file that takes all free space except about `leave` bytes, and returns its path.
     pub fn fill(&self, leave: u64) -> PathBuf {
         let filler = self.at.join("filler");
         let free = storage_uring::segment_pool::free_bytes(&self.at).expect("statvfs");

@@ -91,7 +91,7 @@ fn start_twice(dir: &Path, expected: usize) {
 fn damaged_copies_keep_every_whole_record() {
     let original = disk_dir();
     written(original.path(), false);
-    // Rename the end marker, whose name is its content, to one that a crash could leave: it records no durable group.
+    // The end marker keeps its data in its file name. Rename it to record no durable group, as a crash could leave it.
     let core = original.path().join("core-log/0");
     let mut names = std::fs::read_dir(&core)
         .expect("lists")
@@ -434,7 +434,7 @@ fn a_segment_with_the_last_number_stops_the_start_and_stays() {
     let newest = *layout.segments(0).expect("lists").last().expect("some");
     let mut bytes = std::fs::read(layout.segment(0, newest)).expect("reads");
     bytes[32..40].copy_from_slice(&SEQUENCE_MAX.to_le_bytes());
-    // Give the segment an earlier boot epoch, so that it does not count as one of the last run.
+    // Give the new segment an early boot epoch, so that recovery does not attribute it to the most recent start.
     bytes[40..48].copy_from_slice(&0u64.to_le_bytes());
     let crc = crc32c::crc32c(&bytes[..4092]);
     bytes[4092..4096].copy_from_slice(&crc.to_le_bytes());

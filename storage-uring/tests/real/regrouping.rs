@@ -131,7 +131,8 @@ fn a_power_cut_at_any_step_of_regrouping_loses_nothing() {
         for step in steps {
             until("the next step", step).await;
             left.push(disk.power_cut(Kind::Ext4, 512));
-            // Cut the power again after a directory sync, since the file system may commit its journal at any time.
+            // Also simulate a power cut after a directory sync, which stands in for a journal commit by the file
+            // system.
             let synced = std::fs::File::open(&dir).and_then(|it| it.sync_all());
             synced.expect("syncs");
             left.push(disk.power_cut(Kind::Ext4, 512));

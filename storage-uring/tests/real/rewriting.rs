@@ -134,8 +134,7 @@ fn one_slow_shard_keeps_little_beside_a_busy_one() {
         let slow_bytes: u64 = (0..ROUNDS)
             .map(|it| payload(SLOW, it).len() as u64 + 100)
             .sum();
-        // The bound: twice what is needed, two blocks per segment, the busy shard's retention, and the unfinished
-        // segments.
+        // Allow twice `slow_bytes`, two blocks per segment, `BUSY_KEEPS`, and 5 MiB for the newest segments.
         let segments = written / (1 << 20) + 1;
         let bound = 2 * slow_bytes + segments * 8192 + BUSY_KEEPS + 5 * (1 << 20);
         assert!(bound < written / 3, "{bound} of {written}");
@@ -251,7 +250,7 @@ fn replaced_and_open(dir: &Path) -> usize {
     links.filter(is_old).count()
 }
 
-/// A new file whose sync fails is thrown away; the segment stays, and is rewritten later.
+/// If the sync of a rewrite's new file fails, that file is discarded; the segment stays and is rewritten later.
 #[test]
 fn a_failed_sync_throws_the_new_file_away() {
     let dir = disk_dir();

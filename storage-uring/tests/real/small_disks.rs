@@ -71,7 +71,7 @@ fn awkward_sizes_on_xfs_with_large_sectors() {
 // -- full --
 
 const RECORD_BYTES: usize = 100 << 10;
-/// A full disk must refuse appends at once; this limit allows for a busy test host.
+/// The time limit for an append's answer. A full disk must refuse at once, but the test host may be busy.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
 fn numbered(number: u64) -> Vec<u8> {
@@ -343,7 +343,7 @@ fn process_with_few_descriptors() {
     on_core(settings, |storage| async move {
         let log = storage.open_log(&name(0)).expect("opens");
         check_held(&storage, log).await;
-        // With no descriptors left, appends and disk reads fail, but the core log does not.
+        // With no descriptors left, appends and disk reads fail, but the storage does not enter its failed state.
         limit_descriptors(3);
         while appended(&storage, log, storage.tail(log)).await {}
         assert!(matches!(

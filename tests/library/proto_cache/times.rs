@@ -86,7 +86,7 @@ fn an_expired_value_stays_gone_when_the_clock_steps_back() {
     let mut restarted = Owner::start(owner.log.clone());
     assert_eq!(restarted.get(T - 3_600_000, "k"), None);
     assert_eq!(restarted.index.keys(), 0, "and its memory is free");
-    // A value that is written after the clock was set back does not expire early.
+    // The owner's time never runs backwards, so a TTL set after the clock's step back counts from `T + 2_500`.
     owner.put(T - 3_600_000, "live", b"v", Some(1_000));
     assert!(owner.get(T - 3_600_000, "live").is_some());
     assert!(owner.get(T + 3_000, "live").is_some());

@@ -92,7 +92,7 @@ fn refusals_on_a_unidirectional_stream_are_reported_for_counting() {
     let publish = RefusedFrame::SilentPublish;
     let (invalid, limit) = (ErrorCode::InvalidRequest, ErrorCode::LimitExceeded);
     let oversize = Incoming::OversizePublish { request_id: 3 };
-    // Each case is the input, the refusal that is counted, and whether the stream ends.
+    // Each case is a frame, the kind and error code under which its refusal is counted, and whether the stream ends.
     let cases = [
         (bad(PublishReply::Silent), publish, invalid, false),
         (bad(BINARY), publish, invalid, false),

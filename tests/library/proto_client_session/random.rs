@@ -30,7 +30,7 @@ fn any_step() -> impl Strategy<Value = Step> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(1000))]
     /// Each publish that requests an ack is answered exactly once, in the format that matches the request. No other
-    /// answer is sent, and the broker finishes the stream after the client has.
+    /// publish is answered, and the broker finishes its side of the stream after the client has finished.
     #[test]
     fn every_acked_publish_is_answered_exactly_once(
         steps in prop::collection::vec(any_step(), 1..80),

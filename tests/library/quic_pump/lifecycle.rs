@@ -91,7 +91,7 @@ fn a_close_behind_a_full_congestion_window_arrives() {
 fn a_close_that_never_leaves_is_counted() {
     let mut pair = Pair::new(1);
     let (client, _) = pair.connect();
-    // The socket blocks, and another datagram is already waiting for it.
+    // Block the socket for good and queue a datagram on it, so that the close is stuck behind that datagram.
     pair.client_faults.borrow_mut().would_block = usize::MAX;
     let stream = pair.world.pumps[CLIENT].open_bi(client).expect("a stream");
     pair.world.pumps[CLIENT]

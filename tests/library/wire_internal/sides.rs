@@ -1,4 +1,4 @@
-//! Which answer kinds belong to which requests, and which kind refuses each request.
+//! Tests which message kinds may answer each broker-to-broker request, and which error kind a refusal uses.
 
 use felix_uring::ids::{CorrelationId, Offset};
 use felix_uring::wire::internal::{

@@ -123,7 +123,7 @@ fn slips_of_an_operator_are_noticed() {
 fn a_certificate_of_another_authority_reads_nothing() {
     let (brokers, other) = (Brokers::start(1), Brokers::prepare_with(1, |_| {}));
     let mut backups = Backups::of(&other);
-    // The command trusts both authorities, so that it is the broker that refuses.
+    // Make the command trust both CAs, so that it accepts the broker's certificate and the refusal is the broker's.
     let both = [&brokers, &other].map(|it| fs::read(it.cluster.ca()).unwrap());
     fs::write(other.cluster.ca(), both.concat()).unwrap();
     backups

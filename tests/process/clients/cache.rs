@@ -171,7 +171,7 @@ async fn a_time_to_live_holds_from_every_broker_and_over_a_restart() {
     let mut owner = CacheClient::connect(&brokers, 0).await;
     assert_eq!(owner.get("short").await, None);
     assert_eq!(owner.get("max").await.as_deref(), Some(&b"m"[..]));
-    // The expired key's delete record is written within seconds, which frees its memory.
+    // Within seconds, the broker writes a delete record for the expired key and drops the key from memory.
     let deadline = Instant::now() + SOON;
     while brokers.metric(0, "felix_cache_keys") > 2.0 {
         assert!(Instant::now() < deadline, "an expired key stays");
@@ -215,7 +215,7 @@ async fn every_answered_write_survives_a_kill_of_the_owner() {
         for n in (0..60).chain(100..160) {
             let is_deleted = n % 100 < 20;
             let expected = (!is_deleted).then(|| key(n).into_bytes());
-            // The link to the restarted broker may still be in its backoff.
+            // Retry, since the forwarding broker may still be waiting to reconnect to the restarted one.
             let got = loop {
                 match client.try_get(&key(n)).await {
                     Ok(got) => break got,
@@ -237,7 +237,7 @@ async fn every_answered_write_survives_a_kill_of_the_owner() {
     assert!(brokers.metric(0, "felix_cache_loads_total") >= 1.0);
 }
 
-/// Writes more than the value cache holds, so that gets and deletes must read old values from the log.
+/// Writes more values than the broker keeps in memory, so that gets and deletes must read old ones from the log.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn values_that_left_memory_are_read_from_the_log() {
     let brokers = start(1);

@@ -1,5 +1,5 @@
 //! Idempotent producers, commits, cache versions and watches across restarts and compaction, and with older brokers
-//! that know only message kinds 1 to 24.
+//! that know only the original broker-to-broker messages (kinds 1 to 24).
 
 use std::time::Duration;
 
@@ -52,7 +52,7 @@ async fn producers_state_publishers_and_times_outlive_a_kill() {
         let answer = ask(&mut s, FIRST, batch(sequence, "a")).await;
         assert_eq!(answer["offset"], sequence + 1);
     }
-    // Append enough that finding the earlier records takes more than one read.
+    // Append 3 MB more, so that after the restart the broker needs several reads to find the producer and the commit.
     for _ in 0..6 {
         s.must_publish(FIRST, vec![0; 500_000]).await;
     }
@@ -127,7 +127,8 @@ async fn compaction_keeps_versions_and_tells_a_slow_watcher_what_it_missed() {
     assert_eq!(events.json().await["offset"], renewed["version"]);
 }
 
-/// Node 0 leads the `quorum` stream "copied", and node 1, which knows no kind beyond 24, is caught up.
+/// Starts node 0 as the leader of the `quorum` stream "copied". Its caught-up follower, node 1, is a scripted peer that
+/// plays an older broker.
 async fn with_an_old_follower() -> (Brokers, ScriptedFollower) {
     let mut brokers = Brokers::prepare_with(2, |spec| {
         let copied = replicated("copied", 2, "quorum");

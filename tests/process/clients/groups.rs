@@ -54,7 +54,8 @@ async fn settled_records_stay_settled_and_the_others_come_again() {
         member.ack(6).await,
         refused("invalid_request", RetryClass::Fatal)
     );
-    // A nack makes the record deliverable at once. Requests about an earlier delivery are refused.
+    // A nack makes the record deliverable at once. A nack or extension that names a finished delivery attempt is
+    // refused.
     assert_eq!(member.nack(3, 1).await, Ok(()));
     assert_eq!(
         member.nack(3, 1).await,

@@ -222,7 +222,7 @@ async fn unauthenticated_clients_get_a_refusal_and_nothing_more() {
     }
     brokers.wait_metric(0, "felix_auth_refused_total", 9.0);
 
-    // A publish before `auth`, an oversized frame before `auth`.
+    // Neither a publish nor an oversized frame is accepted before `auth`.
     for bytes in [
         publish_frame(1, FIRST, &[b"x"]).to_vec(),
         frame(b"FLX1", 1, 0, (64 << 10) + 1, b"{"),

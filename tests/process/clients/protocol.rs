@@ -102,7 +102,8 @@ async fn requests_that_are_not_served_are_named_and_cost_nothing() {
     stream.send.finish().expect("a stream");
     assert_eq!(stream.answers.read_to_end().await.1, End::Finished);
 
-    // A client that did not offer to read `unsupported` answers gets none: an unknown request just ends its stream.
+    // A client whose `auth` did not announce support for `unsupported` answers gets none: an unknown request ends its
+    // stream.
     let mut old = client.open().await;
     let hello = json!({"type": "auth", "tenant_id": TENANT, "token": token});
     assert!(matches!(ask(&mut old, &hello).await, Answer::PlainOk(_)));
@@ -114,7 +115,7 @@ async fn requests_that_are_not_served_are_named_and_cost_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_of_another_tenant_is_read_written_or_told() {
     let brokers = Brokers::start(1);
-    // A token gives no access to another tenant, whatever its patterns match.
+    // A token gives no access to another tenant, even if its permissions have the wildcard `*`.
     let token = brokers.token_of(|claims| {
         claims.perms = [
             "stream.publish",

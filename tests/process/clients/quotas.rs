@@ -245,7 +245,8 @@ async fn usage(brokers: &Brokers, node: usize) -> Value {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn use_is_shown_by_tenant_and_by_stream() {
     let brokers = cluster();
-    // Cap the publish rate, or on a fast machine the acks alone would exceed the `out_bytes_per_s` threshold below.
+    // Cap the publish rate. Otherwise node 2's acks alone could exceed 100,000 `out_bytes_per_s` and fail the check
+    // below.
     set_quota(&brokers, "in_bytes_per_s", RATE);
     let mut load = Load::default();
     load.publish(&brokers, 2, FIRST).await;

@@ -100,7 +100,7 @@ async fn one_budget_holds_for_all_slow_clients_and_none_of_them_loses_a_record()
     // each subscriber may still have one record queued.
     let queued = brokers.metric(0, "felix_client_queued_bytes");
     assert!(queued < 6.0 * MIB as f64, "{queued}");
-    // Read one subscription at a time: those that are not read must not block it.
+    // Read one subscription at a time, to check that the unread subscriptions do not block the one being read.
     for (_, events) in &mut subscribers {
         assert_all(&events.take(count as usize).await, count, MIB);
     }
@@ -222,7 +222,7 @@ async fn what_is_held_of_unfinished_frames_is_bounded_by_connection_and_by_broke
     let mut sixth = other.stream(&token).await;
     sixth.send(&start).await;
     assert_eq!(overloaded(&mut sixth).await, "overloaded");
-    // Completing the partial frames frees their budget. Small frames are accepted throughout.
+    // Small frames are still accepted. Completing the partial frames then frees the buffer space for a new large one.
     other
         .stream(&token)
         .await

@@ -96,7 +96,7 @@ fn histories_hold_over_kills_moves_and_failovers() {
     let operator = Operator::of(&brokers);
     let rounds = std::env::var("FELIX_HISTORY_ROUNDS").map_or(5, |it| it.parse().unwrap());
     for round in 0..rounds {
-        // After a leader change, sleep until the new leader has waited out the old leader's lease and served clients.
+        // After a leader change, allow time for the old leader's lease to end and for the new leader to serve clients.
         sleep_s(if round == 0 { 3 } else { 11 });
         let kind = ["stream", "cache"][round % 2];
         let shard = brokers.shard_of(kind, NAME);

@@ -57,7 +57,7 @@ const FAULTS: [Fault; 14] = [
     Compact,
     KillAll,
 ];
-/// Faults that need no process to be running, and so can be combined with another fault.
+/// The faults that can be injected on top of another, because they work even if their target is already down.
 const SECOND_FAULTS: &[Fault] = FAULTS.split_at(11).0;
 
 struct Chaos<'a> {

@@ -108,7 +108,7 @@ fn a_password_is_read_again_and_a_lost_token_replaced() {
     assert!(!shown.contains("-secret"), "{shown}");
 }
 
-/// Switches authentication on, with a user `felix` for the broker that has no permissions yet.
+/// Creates the etcd users `root` and `felix` (without permissions), and makes the broker log in as `felix`.
 fn require_password(brokers: &mut Brokers) {
     for line in [
         "user add root:r",

@@ -195,7 +195,7 @@ impl Brokers {
             .collect()
     }
 
-    /// The end of a broker's log of shard 0 of a stream.
+    /// The durable log end offset of shard 0 of `stream` on the broker `node`.
     pub fn durable_offset(&self, node: usize, stream: &str) -> u64 {
         let (admin, path) = (
             self.cluster.node(node).admin_addr(),

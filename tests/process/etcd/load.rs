@@ -32,7 +32,7 @@ pub struct Load {
 }
 
 impl Load {
-    /// Returns once every stream has taken records.
+    /// Starts the publishers, and returns once every stream has acknowledged records.
     pub fn start(brokers: &Brokers) -> Self {
         Self::paced(brokers, Duration::from_millis(40))
     }
@@ -76,7 +76,7 @@ impl Load {
         self.ledgers[stream].lock().unwrap().acked.len()
     }
 
-    /// Waits until every stream has acknowledged more records than were in flight.
+    /// Waits for over ten new acks on every stream, more than the publishes already in flight could produce.
     #[track_caller]
     pub fn wait_progress(&self) {
         let streams = 0..self.ledgers.len();

@@ -120,7 +120,7 @@ fn a_new_broker_waits_for_etcd_and_can_be_stopped_meanwhile() {
 
 #[test]
 fn a_broker_reloads_the_catalog_when_its_watch_was_compacted() {
-    // With this many shards, those under load are on the second page of the catalog's listing from etcd.
+    // `many` pushes the tested streams' shards onto the second page of the catalog's listing from etcd.
     let Some(mut brokers) = start(3, |spec| spec.streams.push(ShardedSpec::new("many", 1100)))
     else {
         return;

@@ -22,7 +22,7 @@ fn batches() -> usize {
     set.map_or(24, |n| n.parse().expect("a number"))
 }
 
-/// Two brokers; what the first sends to the second goes through a relay.
+/// Starts two brokers. The first reaches the second through a UDP relay that can drop, delay or duplicate packets.
 fn with_relay(seed: u64, flags: &[&str]) -> (Brokers, UdpRelay) {
     let mut brokers = Brokers::prepare_with(2, |spec| {
         spec.extra_args

@@ -340,7 +340,7 @@ async fn an_answer_that_cannot_be_read_is_unknown_and_ends_the_link() {
                 ack = stream.answers.ack() => ack,
                 () = answered => unreachable!("it never ends"),
             };
-            // The link may still be in its backoff; then nothing was sent.
+            // Retry if the link was still in its reconnect backoff, in which case nothing was sent.
             match class_of(&ack) {
                 Some((_, RetryClass::Retry)) => tokio::time::sleep(Duration::from_millis(50)).await,
                 _ => break ack,
@@ -390,7 +390,7 @@ async fn an_owner_nobody_can_reach_is_not_sent_to() {
     brokers.wait_metric(0, "felix_forwards_unreachable_total", 2.0);
 }
 
-/// The retry rules that take a second owner, or several answers to one request, to test.
+/// Tests the ingress's retries after redirects between two brokers, repeated `Overload`, and `UnsupportedKind`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn redirects_budget_and_old_peers_are_as_the_table_says() {
     let mut brokers = Brokers::prepare_with(3, |_| {});
@@ -470,7 +470,7 @@ async fn redirects_budget_and_old_peers_are_as_the_table_says() {
             assert_eq!(class_of(&ack), None, "{what}");
         }
         owner.close_connections();
-        // The next publish either finds the link lost or reconnects.
+        // Publish until a forward reaches the owner, which shows that the link has reconnected.
         let deadline = Instant::now() + SOON;
         loop {
             stream.start_publish(SECOND, &[b"probe"]).await;

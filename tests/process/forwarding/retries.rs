@@ -103,7 +103,7 @@ impl Row {
         codes.map(Self::Refuses).into_iter().chain(others).collect()
     }
 
-    /// How often the request is sent, and the class of the client's refusal if there is one.
+    /// How many times the request is sent, and the retry class of the refusal that the client gets, if any.
     fn expected(self, op: Op) -> (usize, Option<RetryClass>) {
         use ErrorCode::*;
         // Only a write can have an unknown outcome; a read is always safe to retry.
@@ -154,7 +154,7 @@ struct Case {
     name: &'static str,
 }
 
-/// Plays the owner of one case for ever.
+/// Answers forwards as the scripted owner of one case, in the way that `row` prescribes.
 async fn own(mut owner: ScriptedOwner, row: Row, brokers: Arc<Brokers>, node: usize, log: Log) {
     let addr = |index: usize| brokers.cluster.node(index).internal_addr();
     let (own_name, another) = (format!("node-{}", node + 1), 1);
@@ -166,7 +166,8 @@ async fn own(mut owner: ScriptedOwner, row: Row, brokers: Arc<Brokers>, node: us
         let nth = note(&log, &asked);
         match (row, nth) {
             (Row::UnknownKindTwice, 2) => asked.refuse(ErrorCode::UnsupportedKind).await,
-            // The first request is another client's, which occupies the link's only slot for a while.
+            // The first request is another client's. Hold it, so that the link is at its limit and the next one is
+            // shed.
             (Row::Shed, 1) => {
                 until_shed(&brokers).await;
                 asked.done().await;
@@ -187,7 +188,7 @@ async fn own(mut owner: ScriptedOwner, row: Row, brokers: Arc<Brokers>, node: us
     }
 }
 
-/// Sends one request. Returns the class of its refusal, if any.
+/// Sends one request. Returns the retry class of its refusal, if any.
 async fn ask(brokers: &Brokers, token: &str, case: &Case) -> Option<RetryClass> {
     if case.op == Op::Publish {
         let client = Client::connect(brokers, 0).await;
@@ -322,7 +323,8 @@ async fn every_operation_meets_every_row_of_the_table() {
                 // A scripted owner that answers later than this would pass for a silent one.
                 "--peer-request-timeout-ms=2000",
                 "--peer-connect-timeout-ms=1000",
-                // Long enough, on a busy machine, for a late owner to start or a slot to become free.
+                // Long enough, on a busy machine, for an `Unreachable` owner to start or a `Shed` request to be
+                // retried.
                 "--forward-budget-ms=7000",
                 "--forward-attempts=20",
                 "--peer-in-flight=1",
@@ -364,7 +366,7 @@ async fn every_operation_meets_every_row_of_the_table() {
     }
 }
 
-/// Plays the owner that the others redirect to, which accepts every request.
+/// Plays the owner to which the other owners redirect. It accepts every request.
 async fn own_all(mut owner: ScriptedOwner, log: Log) {
     while let Some(asked) = owner.next_or_end().await {
         note(&log, &asked);

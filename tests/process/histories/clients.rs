@@ -28,7 +28,8 @@ const VALUE: &str = "value-";
 const SUM: &str = "sum-";
 /// How long a client waits for an answer: the request timeout of a forward, plus a margin.
 const ANSWER_LIMIT: Duration = Duration::from_secs(9);
-/// The least time that a broker takes to restart. An operation that was answered sooner cannot have been resent.
+/// The least time that a broker takes to restart. An operation that was answered sooner cannot have been resent to a
+/// restarted owner.
 const RESTART_NS: u64 = 50_000_000;
 /// The most steps that the linearizability search may take for one key.
 const MOST_STEPS: usize = 3_000_000;

@@ -389,7 +389,8 @@ async fn a_name_that_is_declared_again_is_said_to_bring_its_data_back() {
 fn a_tilde_is_the_home_directory_unless_data_lies_under_that_name() {
     let mut brokers = Brokers::start(1);
     brokers.cluster.stop().expect("stopped");
-    // A changed shard count is refused only if the check finds the data directory, so the refusal proves the path.
+    // `--check-config` refuses a changed shard count only if it finds the data directory, so that refusal shows that
+    // the path was resolved correctly.
     set(&brokers, "stream", "shards", 2);
     let (home, elsewhere) = (brokers.file(0, ""), scratch());
     let check = |dir: &str| {

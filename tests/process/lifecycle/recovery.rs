@@ -9,7 +9,8 @@ use felix_uring::wire::client::messages::StartAt;
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::client::Client;
 
-/// Recovery reads the core directory's `freed` file. The test stalls it by putting a named pipe in that file's place.
+/// The test stalls recovery by putting a named pipe in place of the core directory's `freed` file, which recovery
+/// reads.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn readiness_says_how_far_a_recovery_is() {
     let mut brokers = Brokers::start(1);

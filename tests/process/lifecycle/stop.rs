@@ -91,8 +91,8 @@ async fn a_stop_under_load_loses_nothing() {
     let mut acked: HashMap<&str, HashMap<u64, Vec<u8>>> = HashMap::new();
     let mut refused: Vec<Vec<u8>> = Vec::new();
     for round in 0..ROUNDS {
-        // The stopping broker has two clients. One publishes to a shard that it leads, the other to a shard that it
-        // forwards.
+        // The stopping broker has two clients: one publishes to a shard that the broker leads, and the other's
+        // publishes are forwarded.
         let client = Client::connect(&brokers, 0).await;
         let events = client.subscribe(&token, FIRST, StartAt::Latest).await;
         let loads = [(FIRST, 2 * round), (SECOND, 2 * round + 1)];

@@ -17,7 +17,7 @@ fn restart_with(brokers: &mut Brokers, node: usize, catalog: impl Into<OsString>
     load.wait_progress();
 }
 
-/// Repeats a command while it exits with status 7, as it does while a replica lags. Returns its output.
+/// Repeats a command while it exits with status 7 (refused, here because a replica lags). Returns its output.
 fn once_settled(operator: &Operator, line: &str) -> String {
     let mut printed = String::new();
     eventually(line, || {

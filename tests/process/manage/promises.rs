@@ -1,4 +1,4 @@
-//! The guarantees of a declared consistency, and the state that groups keep while an operator changes their shard.
+//! Tests what each consistency guarantees, and that consumer groups keep their state while their shard changes.
 
 use std::time::{Duration, Instant};
 
@@ -167,7 +167,7 @@ async fn a_leader_shard_grants_no_lock_and_no_commit_that_a_failover_could_lose(
     });
     insist(&brokers, publish()).await;
     insist(&brokers, get).await;
-    // The commit request times out, instead of being refused, until both followers' registrations have ended.
+    // The client's commit times out, instead of being refused, until both followers' etcd registrations expire.
     let deadline = Instant::now() + LATER;
     loop {
         let answer = ask(&brokers, commit.clone()).await;
@@ -219,7 +219,7 @@ async fn a_new_leader_tells_groups_of_the_records_that_retention_took() {
     ));
     operator.change(&format!("move {JOBS}/0 --leader {}", node(0)));
     let ask_group = |kind, group| json!({"type": kind, "shard": 0, "group": group, "max_records": 1, "start": "earliest"});
-    // Of these two groups, only the first stores a position.
+    // The seek stores a position for the group `stored`; the poll stores none for the group `new`.
     insist(&brokers, ask_group("group_seek", "stored")).await;
     insist(&brokers, ask_group("group_poll", "new")).await;
     for _ in 0..3 {

@@ -302,8 +302,7 @@ fn pause_of_gets(prepare: impl FnOnce(&Brokers)) -> Option<Duration> {
             assert!(killed.elapsed() < LATER);
         }
     });
-    // A busy host may be slow to promote a new leader, so count at most 2 s for that. The old leader's lease expires
-    // meanwhile.
+    // A busy host may be slow to promote a new leader, so leave out the time beyond 2 s that the promotion took.
     Some(killed.elapsed() - noticed.saturating_sub(Duration::from_secs(2)))
 }
 

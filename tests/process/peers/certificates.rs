@@ -61,7 +61,7 @@ async fn assert_owner_is_refused(
     let started = Instant::now();
     let mut asked = 0;
     while started.elapsed() < Duration::from_secs(3) {
-        // The publish was certainly not sent, so it is retryable.
+        // The publish was never forwarded to the owner, so its refusal is retryable.
         let said = refusal(stream.publish(SECOND, b"x").await);
         assert_eq!(said, ("shard_unavailable".to_string(), RetryClass::Retry));
         stream.must_publish(FIRST, b"local").await;
@@ -117,7 +117,7 @@ async fn an_owner_that_greets_as_another_node_is_refused() {
     let owner = ScriptedOwner::start_as(&brokers, 1, &identity, "node-3");
     let words = "peer link refused";
     assert_owner_is_refused(&brokers, owner, "hello_wrong_node", words, 2).await;
-    // Node 0 backs off from the wrong broker's address, but dials a new address from the catalog at once.
+    // Node 0 now delays redialling the address at which the wrong node answered, but dials a new one at once.
     let (mut right, addr) = ScriptedOwner::start_anywhere(&brokers, &identity, "node-2");
     brokers.set_internal_addr("node-2", addr);
     let token = brokers.token();
@@ -145,7 +145,7 @@ async fn a_broker_whose_own_certificate_is_refused_says_so() {
     brokers.start_node(2);
     first.wait_ready(&brokers);
 
-    // A third broker's link to the refusing broker is established first, and must stay up.
+    // Node 2 opens a link to node 1 first. That link must stay up while node 1 refuses node 0.
     let token = brokers.token();
     let third = Client::connect(&brokers, 2).await;
     let mut healthy = third.stream(&token).await;

@@ -130,7 +130,7 @@ async fn connections_other_brokers_made_are_counted_once_by_the_reason_they_ende
     ends.one_more("peer_protocol_fault").await;
 
     // A `Hello` with a name that the certificate lacks is refused, and the broker closes the connection a moment later.
-    // In the second case the peer closes it first.
+    // On the second connection below, the peer closes before the broker does.
     let peer = PeerClient::connect(&brokers, 1, 0).await;
     let mut stream = peer.open().await;
     stream.send(hello(1, "node-1")).await;

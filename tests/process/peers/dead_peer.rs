@@ -11,7 +11,7 @@ use crate::support::brokers::{small, Brokers, FIRST, SECOND};
 use crate::support::client::{Client, Stream};
 use crate::support::command::{felix, run};
 
-/// So long that any earlier answer must come from detecting the dead peer.
+/// This timeout is so long that any earlier answer must come from detecting the dead peer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const IN_FLIGHT: usize = 10;
 

@@ -1,6 +1,6 @@
-//! Which peers a dialling broker accepts: every certificate with every ALPN protocol and, after a good TLS handshake,
-//! every version and first answer. The expected result is computed from the rules. Each combination is a scripted node
-//! in the catalog, so that all run at once. The broker must send nothing but `Hello` until it gets a valid answer.
+//! Tests which listeners a dialling broker accepts: every certificate with every ALPN protocol and, after a good TLS
+//! handshake, every protocol version and reply to `Hello`. Each combination is a scripted node in the catalog, so that
+//! all run at once. The broker must send nothing but `Hello` until it gets a valid answer.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -198,8 +198,8 @@ impl Combination {
             for alpn in [Some(INTERNAL_ALPN), Some(CLIENT_ALPN), Some(b"h3"), None] {
                 for version in [1u16, 0, 2, u16::MAX] {
                     for reply in Reply::ALL {
-                        // After a failed handshake or a wrong version the reply does not matter, so one reply
-                        // represents all.
+                        // After a failed TLS handshake or a wrong version the reply does not matter, so most replies
+                        // are skipped.
                         let stands = (version, reply) == (1, Reply::Ok);
                         let let_in = cert == Cert::Own && alpn == Some(INTERNAL_ALPN);
                         let seen = version == 1 || reply == Reply::Ok || reply == Reply::Request;
@@ -309,7 +309,7 @@ impl Authorities {
     }
 }
 
-/// Runs one scripted listener. `early` counts forwards that arrive although the broker should have rejected it.
+/// Runs one scripted listener. `early` counts forwards sent to a listener that the broker should have rejected.
 async fn play(endpoint: quinn::Endpoint, plays: Combination, name: String, early: Arc<AtomicU64>) {
     while let Some(incoming) = endpoint.accept().await {
         let (name, early) = (name.clone(), early.clone());
@@ -419,7 +419,7 @@ async fn every_listener_is_taken_or_refused_as_the_rules_say() {
             let outcome = client.stream(&token).await.publish(&stream, b"x").await;
             match (plays.expected(), outcome) {
                 (None, PublishOutcome::Accepted { .. }) => {}
-                // Whatever failed, the publish was certainly not sent.
+                // The link never came up, so the publish was not sent and must be safe to retry.
                 (Some(_), PublishOutcome::Failed(refusal)) => {
                     assert_eq!(
                         refusal.class(),

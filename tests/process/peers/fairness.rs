@@ -52,8 +52,8 @@ async fn small_forwards_pass_large_ones_on_the_same_link() {
     );
 }
 
-/// Large and small forwards must use separate QUIC streams even when retried. A retry is pinned to a stream in advance,
-/// so it bypasses the link's own choice by size.
+/// Large and small forwards must use separate QUIC streams even when retried. A retry's stream is chosen in advance,
+/// not by the link code that normally separates requests by size.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_and_small_forwards_that_are_retried_share_no_stream() {
     let brokers = one_of_two();

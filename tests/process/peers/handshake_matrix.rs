@@ -1,5 +1,5 @@
-//! Which peers the internal port accepts: every certificate with every ALPN protocol and, after a good TLS handshake,
-//! every version, first frame and node name. The expected result is computed from the rules.
+//! Tests which peers the internal port accepts: every certificate with every ALPN protocol and, after a good TLS
+//! handshake, every protocol version, first frame and node name. `expected` computes the required result.
 
 use std::sync::Arc;
 
@@ -214,7 +214,7 @@ impl Bundle {
         };
         let mut stream = PeerStream::of(send, recv);
         stream.send(first.bytes(version, name)).await;
-        // Send a second frame, whose answer shows that the first was ignored.
+        // Send a second frame. If the first answer that arrives is to this frame, the first frame was ignored.
         let own = match cert {
             Cert::OtherNode => "node-3",
             _ => "node-2",
@@ -236,8 +236,8 @@ impl Bundle {
                 assert_eq!(answer.correlation(), CorrelationId(7));
                 assert_eq!(answer.kind(), Kind::ForwardPublishError);
                 let code = answer.error_code().expect("a refusal");
-                // If the connection survives the refusal, the second `Hello` is answered. With a wildcard certificate
-                // it is refused.
+                // A connection that survives the refusal answers the second `Hello`, with an error if the certificate
+                // is a wildcard.
                 let goes_on = match stream.next().await {
                     Ok(Message::HelloOk(ok)) => ok.correlation == CorrelationId(8),
                     Ok(other) => cert == Cert::Wildcard && other.error_code().is_some(),

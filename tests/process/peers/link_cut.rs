@@ -19,7 +19,7 @@ const OWNER: usize = 1;
 const IN_FLIGHT: usize = 16;
 const SENT: &str = "felix_forwards_sent_total";
 
-/// What is cut.
+/// How the network between the ingress and the owner fails.
 #[derive(Debug, Clone, Copy)]
 enum Fault {
     /// Requests get lost, answers would arrive.
@@ -152,7 +152,7 @@ fn a_lost_link_fails_its_waiters_keeps_what_was_acknowledged_and_comes_back() {
         for (nth, fault) in Fault::ALL.into_iter().enumerate() {
             sent.window(&mut stream, &format!("before {fault:?}")).await;
             let accepted = sent.accepted.len();
-            // Each fault adds a window before it, one after it, and the publish that found the link restored.
+            // Acknowledged so far: this window and, for each earlier fault, two windows and the publish in `recovered`.
             let expected = nth * (2 * IN_FLIGHT + 1) + IN_FLIGHT;
             assert_eq!(accepted, expected, "{fault:?}");
             let waiting = in_flight_at(fault, &net, &mut brokers, &mut stream).await;

@@ -130,8 +130,8 @@ async fn a_dialler_aborts_a_stream_at_every_stage() {
                 "{stage:?}, {gives_up:?}: {answer:?}"
             );
             if gives_up == Abort::Answers {
-                // After STOP_SENDING the peer may still send requests, but gets no answers. The stream ends when it
-                // finishes sending.
+                // After STOP_SENDING the dialler may still send requests, so the stream ends only when the dialler
+                // finishes it.
                 stream.send.finish().expect("an open stream");
             }
             streams_fall_to(&brokers, 1).await;

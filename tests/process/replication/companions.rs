@@ -62,9 +62,9 @@ async fn values_and_counters_outlive_their_leader(cores: usize) {
     shipped(&brokers, COUNTERS, 2).await;
 
     fail_over(&mut brokers, "cache", CACHE, VALUES).await;
-    // A new leader serves inherited records only once it knows that they are committed. The put below ensures that.
+    // A new leader serves inherited records only once it knows that they are committed, as it does after `put("own")`.
     let mut cache = CacheClient::connect(&brokers, 1).await;
-    // Before that put, a get is either refused or returns the committed value.
+    // Before the new leader's first put, a get is either refused or returns the committed value.
     let early = cache.try_get("k7").await;
     let refused = ("shard_unavailable".to_owned(), RetryClass::Retry);
     let allowed = [Err(refused), Ok(Some(b"v7".to_vec()))];
@@ -169,7 +169,7 @@ async fn groups_and_dead_letters_outlive_their_leader() {
     assert_eq!(cursors["role"], "leader");
     shipped(&brokers, LETTERS, 1).await;
     shipped(&brokers, CURSORS, 1).await;
-    // No client waits for the last position to be replicated, so wait for it here.
+    // The ack did not wait for the position to be replicated, so let replication finish before killing the leader.
     brokers.wait_fresh_status(0).await;
     wait_level(&brokers, 0, RECORDS, 8).await;
 
@@ -196,7 +196,7 @@ async fn groups_and_dead_letters_outlive_their_leader() {
     }
 }
 
-/// Waits until the companion logs are replicated to all three brokers, and stops them.
+/// Waits until the companion logs are replicated to all three brokers, and stops the brokers.
 async fn wait_equal(brokers: &mut Brokers) {
     let deadline = std::time::Instant::now() + LATER;
     loop {
@@ -238,7 +238,7 @@ async fn followers_trim_what_their_leader_has_compacted() {
             cache.add(&sum, 1).await;
         }
     }
-    // One follower is down during the compaction, and trims when it returns.
+    // Restart one follower right after the compaction; it must trim its logs all the same.
     brokers.cluster.node_mut(2).kill().expect("killed");
     brokers.start_node(2);
     cache.put("last", b"1").await;

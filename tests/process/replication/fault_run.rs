@@ -2,8 +2,8 @@
 //! and two-way partitions, restarts, replaced leaders and moves.
 //!
 //! No record acknowledged at `quorum` may be missing on whoever leads next, and in the end all replicas are equal to
-//! the byte. `FELIX_FAULT_RUN_SECONDS` (25) is how long faults go on, `FELIX_FAULT_RUN_SEED` which ones; the run prints
-//! what it did.
+//! the byte. `FELIX_FAULT_RUN_SECONDS` (default 25) sets how long faults go on, and `FELIX_FAULT_RUN_SEED` selects
+//! them; the run prints what it did.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -207,7 +207,8 @@ impl Run<'_> {
             }
             Fault::ReplaceStoppedLeader => {
                 // The leader is suspended while it is replaced, and must acknowledge nothing when it resumes. It is
-                // also cut off, since its batches in flight could reach a follower whose log was already compared.
+                // also cut off, or its batches in flight could change a follower's log after `replace` has compared the
+                // logs.
                 self.signal(leader, libc::SIGSTOP);
                 self.cut_off(leader);
                 self.sleep(100, 1_000).await;
@@ -272,7 +273,7 @@ impl Run<'_> {
                 self.say(&format!("node {node} is chosen of {seen:?}"));
                 break *node;
             }
-            // No replica qualifies yet, but batches in flight may still arrive.
+            // The log with the newest generation is not the longest yet, but batches in flight may still arrive.
             assert!(Instant::now() < deadline, "nobody qualifies: {seen:?}");
             tokio::time::sleep(Duration::from_millis(200)).await;
         };
@@ -426,7 +427,7 @@ async fn run(net: &Net, span: Duration, seed: u64) {
     for node in 0..NODES {
         wait_tail(&brokers, node, LOG, last + 1).await;
     }
-    // Publish at the last generation: only a conflicting record makes a former leader truncate its unreplicated ones.
+    // Publish once more: a former leader truncates its unreplicated records only when a new record conflicts with them.
     wait_level(&brokers, leader, LOG, last + 1).await;
     let (_client, mut stream) = crate::support::replica_set::client(&brokers, leader).await;
     stream.publish_until_taken(NAME, LATER).await;

@@ -37,7 +37,7 @@ async fn ship_until_cut(stream: &mut PeerStream, from: u64, in_flight: u64) -> u
     }
 }
 
-/// `FELIX_FOLLOWER_KILLS` (3) is the number of kills.
+/// The environment variable `FELIX_FOLLOWER_KILLS` sets the number of kills (default 3).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_records_survive_kills_of_the_follower() {
     let kills: u64 =

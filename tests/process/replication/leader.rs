@@ -173,7 +173,7 @@ async fn a_publish_without_a_majority_in_time_is_of_unknown_outcome() {
         ("quorum_timeout", RetryClass::OutcomeUnknown)
     );
     assert!(started.elapsed() >= Duration::from_millis(300));
-    // The record that timed out commits all the same, and the next one with it.
+    // The record whose publish timed out is still committed once a follower confirms it, and so is the next record.
     let shipped = s.b.next_of(RECORDS).await;
     assert_eq!(texts(&shipped), ["lonely"]);
     shipped.ok(1).await;
@@ -322,8 +322,8 @@ async fn a_shard_opens_only_once_a_majority_is_fenced() {
         .await;
 }
 
-/// A follower confirms an offset beyond what was shipped. That happens if it has trimmed its log and the leader has
-/// lost its own.
+/// A follower confirms an offset beyond what was shipped, as it does if its log was trimmed and the leader has lost
+/// data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_answer_beyond_what_was_shipped_is_no_vote_and_closes_the_shard() {
     let mut s = Scripted::opened("quorum", 9000).await;
@@ -366,7 +366,7 @@ async fn a_follower_with_a_full_disk_is_asked_every_few_seconds() {
 }
 
 impl Stream {
-    /// Publishes one record, has the follower hold it, and waits for the answer.
+    /// Publishes one record, has `follower` confirm batches up to offset `durable`, and waits for the acknowledgement.
     async fn must_publish_with(
         &mut self,
         stream: &str,

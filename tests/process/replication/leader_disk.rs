@@ -77,7 +77,7 @@ async fn a_full_disk_of_a_leader_ships_and_shows_nothing() {
     assert_eq!(seen[1], (1, "next".into()));
 }
 
-/// After a restart the leader must read all records from disk. Each record here fills a replication batch.
+/// The leader is restarted so that it must read the records to ship from disk. Each record fills a whole batch.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn batches_from_the_disk_do_not_wait_for_the_answers_to_earlier_ones() {
     let (mut brokers, mut b, mut c) = opened("").await;

@@ -39,7 +39,7 @@ async fn publish(brokers: &Brokers, leader: usize, offsets: std::ops::Range<u64>
     }
 }
 
-/// Stops a broker and gives its data directory.
+/// Stops a broker and returns the path of its data directory.
 fn stop(brokers: &mut Brokers, node: usize) -> PathBuf {
     brokers.cluster.node_mut(node).stop().expect("stopped");
     brokers.cluster.node(node).data_dir().to_path_buf()
@@ -257,7 +257,7 @@ async fn of_a_leader_and_its_clone_only_one_acknowledges() {
     let mut brokers = start(3, 20).await;
     let image = back_up(&mut brokers, 0);
     wait_level(&brokers, 0, LOG, 20).await;
-    // The same command line but for the directory and the address, as on a cloned host.
+    // Start the clone with the leader's command line, changing only the data directory and the IP address.
     let original = brokers.cluster.node(0);
     let words = |file: &str| -> Vec<String> {
         let path = format!("/proc/{}/{file}", original.pid().expect("it runs"));

@@ -63,7 +63,8 @@ impl Site {
         site
     }
 
-    /// Raises the top-level `generation` in later writes of the catalog file, which removing an entry requires.
+    /// Raises the top-level `generation` for later writes of the catalog file, as a broker requires when an entry is
+    /// removed.
     pub fn raise_file_generation(&mut self) {
         let line = |line: &&str| line.starts_with("generation = ");
         let old = self.plain_catalog.lines().find(line);
@@ -146,7 +147,7 @@ pub fn vector(name: &str) -> Bytes {
     Bytes::from(from_hex(found["frame_hex"].as_str().expect("hex")).expect("hex"))
 }
 
-/// The vectors of one log: records, bootstrap, rebuild.
+/// The names of the golden vectors for one kind of log.
 pub struct LogVectors {
     pub log: ReplicaLog,
     pub records: &'static str,

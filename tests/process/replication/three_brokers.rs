@@ -63,7 +63,7 @@ async fn without_a_majority_nothing_is_acknowledged_and_it_heals() {
     let (code, _) = crate::support::client::refusal(outcome);
     assert_eq!(code, "quorum_timeout");
     brokers.start_node(1);
-    // The record of unknown outcome is committed together with the next one.
+    // The record "alone", whose publish timed out, is committed together with the next record.
     stream.publish_until_taken(COPIED, LATER).await;
     brokers.start_node(2);
     wait_level(&brokers, 0, LOG, 7).await;

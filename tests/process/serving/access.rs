@@ -59,7 +59,7 @@ async fn ask(client: &Client, tenant: &str, token: &str, request: Vec<u8>) -> Va
     stream.answers.json().await
 }
 
-/// The stream of events that a request opens.
+/// Sends a subscribe or watch request, and returns the QUIC stream on which its events arrive.
 async fn events(client: &Client, token: &str, request: Vec<u8>) -> Answers {
     let answer = ask(client, TENANT, token, request).await;
     assert!(answer["subscription_id"].is_u64(), "{answer}");
@@ -284,7 +284,8 @@ async fn a_grant_on_keys_covers_those_keys_only() {
             format!("cache.write:cache:t1/default/{CACHE}/user:1*"),
             format!("cache.read:cache:t1/*/{CACHE}/user:1*"),
             format!("cache.read:cache:t1/default/{CACHE}/exact"),
-            // This grants caches named `other`. The `*` must not span `/` and so match a key `other` in our cache.
+            // This grants access to caches named `other`. If `*` matched across `/`, it would also grant the key
+            // `other` in `CACHE`.
             "cache.read:cache:t1/*/other".into(),
             "stream.trim:stream:t1/*".into(),
         ];

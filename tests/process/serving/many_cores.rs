@@ -61,7 +61,7 @@ async fn a_broker_of_64_cores_starts_small_and_takes_the_largest_record_and_256_
     let mut brokers = Brokers::start_with(1, |spec| {
         spec.cores_per_node = CORES;
         spec.streams.push(ShardedSpec::new(WIDE, SHARDS));
-        // Each core gets 4 MiB of this budget, as it would of the default budget with 256 cores.
+        // Each core gets 4 MiB of `--client-buffered-bytes`, as it would with the default value and 256 cores.
         let flags = ["--oversubscribe", "--client-buffered-bytes=256MiB"];
         spec.extra_args.extend(flags.map(String::from));
     });

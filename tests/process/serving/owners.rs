@@ -67,7 +67,7 @@ async fn offline_commands_of_root_keep_the_owner() {
     };
     command("check --data-dir data", "WARN file-owners");
     assert!(give_away(&data));
-    // The broker's user cannot even reach the directory, as in a backup below root's home.
+    // Make the data directory unreachable for the broker's user, as a backup inside root's home directory would be.
     fs::set_permissions(&home, fs::Permissions::from_mode(0o700)).unwrap();
     fs::remove_file(data.join("lock")).unwrap();
     fs::create_dir(&more).unwrap();

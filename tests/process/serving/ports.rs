@@ -30,7 +30,8 @@ fn exchange(socket: &UdpSocket, addr: SocketAddr, datagram: &[u8]) -> Vec<u8> {
     answer
 }
 
-/// Starts `count` handshakes and abandons each after its Initial packet, or after resending that upon a Retry.
+/// Starts `count` handshakes and abandons each after its Initial packet. With `answers_retry`, first resends that
+/// packet if the broker answers with a Retry.
 fn abandon_handshakes(addr: SocketAddr, alpn: &[u8], count: usize, answers_retry: bool) {
     let mut tls = rustls::ClientConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&rustls::version::TLS13])

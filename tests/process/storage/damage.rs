@@ -281,7 +281,7 @@ async fn the_scrub_lists_what_a_start_did_not_read_and_a_restart_rebuilds_the_fo
     });
     let kill = |brokers: &mut Brokers| brokers.cluster.node_mut(1).kill().expect("killed");
     wait_open(&brokers, 0, RECORDS).await;
-    // The record is large enough that the sweep does not find its segment worth rewriting.
+    // Publish a record large enough that the sweep does not rewrite its segment, which the test corrupts below.
     client(&brokers, 0)
         .await
         .1
@@ -302,7 +302,7 @@ async fn the_scrub_lists_what_a_start_did_not_read_and_a_restart_rebuilds_the_fo
     eventually(|| index.metadata().is_ok_and(|it| it.len() > 0));
     kill(&mut brokers);
 
-    // Keep the file's modification time, as corruption by a failing device would.
+    // Corrupt the segment but keep its modification time, as a failing device would.
     let time = file
         .metadata()
         .and_then(|it| it.modified())

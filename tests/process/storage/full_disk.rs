@@ -193,7 +193,7 @@ async fn a_flush_that_hangs_does_not_hang_the_stop() {
     tokio::time::sleep(Duration::from_millis(300)).await;
     let asked = brokers.cluster.node_mut(0).signal(libc::SIGTERM);
     asked.unwrap_or_else(|e| panic!("{e}"));
-    // The process cannot exit while its write is stuck in the kernel, but it logs what it abandons.
+    // The process cannot exit while its write is stuck in the kernel, but it logs which records are not durable.
     let deadline = Instant::now() + Duration::from_secs(8);
     let mut log = brokers.log(0);
     while !log.contains("stopped with unfinished work") && Instant::now() < deadline {

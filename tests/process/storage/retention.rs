@@ -189,7 +189,7 @@ async fn retention_trims_no_uncommitted_record() {
         assert_eq!(code, "quorum_timeout");
     }
     brokers.wait_metric_for(0, "felix_storage_segments", 4.0, LATER);
-    // Sweeps run every 200 ms, so several have passed since the first segment filled.
+    // No segment has been freed, although the sweep, which runs every 200 ms, has had several chances to do so.
     assert_eq!(brokers.metric(0, "felix_storage_segments_freed_total"), 0.0);
     // Once one follower has caught up, the records are committed and may be trimmed.
     brokers.start_node(1);

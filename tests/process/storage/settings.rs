@@ -1,4 +1,4 @@
-//! Retention, the number of cores, the queue depth and the host's limits, in their effect on the storage.
+//! How retention settings, the number of cores, the queue depth and the host's limits affect the storage.
 
 use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, Instant};
@@ -102,7 +102,7 @@ async fn a_shortage_of_descriptors_is_logged_once() {
         .args([&format!("--pid={pid}"), "--nofile=8:"])
         .status();
     assert!(limited.unwrap().success());
-    // More than a segment, so that another is needed.
+    // Publish more than one segment holds, so that the broker has to open another segment file.
     for _ in 0..40 {
         stream.publish(FIRST, vec![7; 500_000]).await;
     }

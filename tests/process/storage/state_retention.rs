@@ -19,7 +19,7 @@ const KEPT: &str = "kept";
 const LOG: Log = Log::of(LogKind::Stream, KEPT);
 const COPIED: &str = "felix_stream_copied_bytes_total";
 
-/// Three brokers that keep records for a second; none is started.
+/// Prepares three brokers with a retention age of one second, but does not start them.
 fn prepare() -> Brokers {
     Brokers::prepare_with(3, |spec| {
         spec.extra_args.push("--retention-age-s=1".into());

@@ -112,7 +112,8 @@ impl Clients {
         }
     }
 
-    /// Checks what both archives hold, and appends to `events`. Returns the records of `sharded`.
+    /// Checks the data common to both archives, with `events` records in `STREAM`, and appends one more there. Returns
+    /// the records of `SHARDED`.
     async fn check_and_append(&mut self, events: u64) -> BTreeMap<u32, Vec<Bytes>> {
         let records = self.records(STREAM, 0).await;
         assert!(records.iter().map(|it| number_of(it)).eq(0..events));

@@ -2,8 +2,8 @@
 //! restored from a backup, and those that were removed and are kept for a grace period.
 //!
 //! No broker acts on a dormant name's shard states in etcd. These can therefore be written in many transactions, and
-//! one last write makes the whole name visible. While a name is dormant, brokers must support a feature flag to join,
-//! because older releases would create the name's shards or delete its logs.
+//! one last write makes the whole name visible. While a name is dormant, only brokers with the matching feature flag
+//! may join the cluster: older releases would create the name's shards or delete its logs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -51,7 +51,7 @@ pub struct RestoreTarget {
 
 /// What is needed to undo a removal, stored in the name's `gone` key (its tombstone in etcd).
 ///
-/// Brokers keep the name's logs while this value exists, so etcd decides a race between an undo and the deletion.
+/// Brokers delete the name's logs only once this value is gone, so an undo that still finds it in etcd is safe.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Kept {
     pub spec: Spec,

@@ -58,8 +58,7 @@ pub enum Proposed {
         min_offset: u64,
         caught_up: Vec<NodeId>,
     },
-    /// Makes this follower, which etcd lists as in sync, the leader. No confirmation is sent: the next catalog shows
-    /// the change.
+    /// Makes this in-sync follower the leader. The core gets no confirmation, but sees the change in the next catalog.
     HandOver(NodeId),
     /// This broker cannot lead the shard. The reason is shown to operators.
     Refusal(String),

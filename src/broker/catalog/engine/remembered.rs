@@ -18,7 +18,8 @@ pub struct Remembered {
     pub snapshot: Snapshot,
 }
 
-// These methods handle megabytes of JSON. `inline(never)` keeps them out of the unoptimised `felix-uring` crate.
+// These methods handle megabytes of JSON. `inline(never)` stops them from being inlined into the `felix-uring` crate,
+// which is compiled without optimisation.
 impl Remembered {
     #[inline(never)]
     pub fn encode(&self) -> Arc<str> {

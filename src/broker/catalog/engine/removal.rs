@@ -1,7 +1,8 @@
 //! Removes a stream or cache so that its name can safely be used again.
 //!
 //! Brokers keep serving without etcd, so a removal is complete only once they are known to have stopped serving the
-//! name. Until then its `gone` key has a [`Fence`] that lists them, and the name gets no new shards.
+//! name. Until then the etcd key that records the removal (`gone`) lists them in a [`Fence`], and the name gets no new
+//! shards.
 //!
 //! Clients can distinguish two uses of a name only by offsets and versions. So each use gets its own range of
 //! offsets, and those of an earlier use look trimmed.
@@ -21,14 +22,14 @@ use crate::catalog::declared::MAX_SHARDS;
 use crate::catalog::{Catalog, Consistency};
 use crate::ids::{Generation, NodeId, ShardId};
 
-/// How many generations a removal skips, to stay above any promotion that happens after it has read the shards.
+/// The generations skipped between two uses of a name, to allow for promotions that race with the removal.
 const REMOVAL_MARGIN: u64 = 1000;
 /// The size of the offset range for each use of a name. It is fixed because a log's end offset is not in the
 /// catalog, and its broker may be dead.
 pub(crate) const OFFSETS_PER_USE: u64 = 100_000_000_000_000;
 /// Keeps all offsets within `i64`, because some clients store them in signed integers.
 const MAX_FIRST_OFFSET: u64 = i64::MAX as u64 - OFFSETS_PER_USE;
-/// Longer than any lease that followers granted to a leader before they were fenced.
+/// An upper bound on how long a leader's lease can last after its followers have confirmed a removal.
 pub(crate) const LEASES_END_AFTER: Duration = Duration::from_secs(8);
 
 /// The brokers that may still be serving a removed stream or cache.
@@ -146,7 +147,8 @@ impl View {
         for (_, state) in self.shards_of(name) {
             let holders = state.holders().chain(state.target());
             fence.holders.extend(holders.cloned());
-            // During a move, count the smaller replica set: the leader may not know of the replica that was added last.
+            // Use the smaller of the current and the target replica set: during a move, the leader may not know yet
+            // that a replica was added, and so count a smaller majority.
             let replicas = state.replicas.len().min(state.target().len());
             fence.minority = fence.minority.min(replicas.saturating_sub(1) / 2);
             let is_short = state.in_sync.len() < min_in_sync(state.replicas.len());

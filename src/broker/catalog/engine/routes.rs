@@ -68,8 +68,8 @@ impl View {
         }
     }
 
-    /// Whether the shard is declared `quorum` with several replicas, but has only its leader in the replica set so
-    /// far. It then accepts no writes. This does not apply during an import, when no replicas are added.
+    /// Whether the shard is declared `quorum` with several replicas, but has only its leader in the replica set so far.
+    /// It then accepts no writes. False while a catalog file is being imported into etcd, when no replicas are added.
     pub fn awaits_second_replica(&self, id: &ShardId) -> bool {
         let is_promised =
             |spec: &Spec| spec.consistency == Consistency::Quorum && spec.replicas > 1;
@@ -95,8 +95,8 @@ impl View {
             let leader = *nodes.get(&state.leader.node)?;
             let holders = state.holders().map(|node| nodes.get(node).copied());
             let mut holders: Vec<_> = holders.collect::<Option<_>>()?;
-            // Sort the replicas so that their order is fixed for a generation. Their order of preference in etcd is
-            // not.
+            // Sort the replicas, so that their order is fixed for a generation. Their order in etcd can change within
+            // one.
             holders[..state.replicas.len()].sort_unstable_by_key(|&node| (node != leader, node));
             if id.shard < spec.shards {
                 assignments.push(Assignment {

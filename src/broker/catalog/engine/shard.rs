@@ -65,7 +65,7 @@ pub struct ShardState {
     /// The follower that the leader is asked to hand over to.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub successor: Option<NodeId>,
-    /// Why the leader cannot lead.
+    /// Set by the assigned leader if it refuses to lead the shard: its reason.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub refused: Option<String>,
     /// Brokers that gave up leading, since the last report, because their disks failed or filled. They stay in sync.

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::key::Key;
 use super::values::encode;
 
-/// The most steps in one transaction. etcd limits their number plus the longest step's operations to 128.
+/// The most `Step`s in one transaction. In etcd, their number plus the longest step's operations must not exceed 128.
 pub const MAX_STEPS: usize = 100;
 /// Bytes of the steps in one transaction, well below the 1.5 MiB that etcd allows.
 const MAX_BYTES: usize = 1 << 20;
@@ -137,7 +137,8 @@ pub enum Request {
         from: String,
         revision: Revision,
     },
-    /// Up to [`MAX_STEPS`] independent steps, if the key `cluster` has this value (`None`: is absent).
+    /// Applies up to [`MAX_STEPS`] independent steps, provided that the etcd key `cluster` has the value in the field
+    /// `cluster` (`None`: the key must be absent).
     Write {
         cluster: Option<Arc<str>>,
         steps: Vec<Step>,
@@ -174,7 +175,7 @@ pub enum Body {
     },
     /// The result of each step. If a step's comparison failed, the current entry of its first compared key.
     Written(Vec<Result<(), Entry>>),
-    /// The key `cluster` has another value; nothing was written.
+    /// The etcd key `cluster` does not have the value that the `Write` expected; nothing was written.
     ClusterChanged,
     /// The answer to `Grant` and `KeepAlive`.
     Lease {

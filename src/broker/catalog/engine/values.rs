@@ -24,7 +24,8 @@ const IN_SYNC_REPLICAS: &str = "in-sync-replicas";
 pub(crate) const FENCES_REMOVALS: &str = "fences-removals";
 /// Feature flag: the broker's leader leases last a quarter as long as those of older releases.
 pub(crate) const SHORT_LEASES: &str = "short-leases";
-/// Feature flag: the broker enforces revocations, suspensions and quotas. A cluster requires it while any are set.
+/// Feature flag: the broker enforces tenants' token revocations, suspensions and quotas. While a tenant has any of
+/// these, brokers without the feature cannot join.
 pub const TENANT_RESTRICTIONS: &str = "tenant-restrictions";
 /// The features that this release supports. They are checked against [`Cluster::needs`] and registered in
 /// [`Node::features`].
@@ -121,7 +122,7 @@ impl Cluster {
         }
     }
 
-    /// Sets whether brokers need `TENANT_RESTRICTIONS` to join, which keeps out releases that would ignore them.
+    /// Sets whether brokers need `TENANT_RESTRICTIONS` to join. That keeps out releases that ignore the restrictions.
     pub fn set_restricted(&mut self, is_restricted: bool) {
         self.needs.retain(|it| it != TENANT_RESTRICTIONS);
         self.needs
@@ -244,7 +245,7 @@ pub struct Spec {
     pub all_in_sync: bool,
     /// Logs below this generation belong to a removed stream or cache of the same name; 0 if there was none.
     pub first_generation: Generation,
-    /// The first offset of its logs, above every offset of a removed stream or cache of the same name.
+    /// The offset at which the shards' logs start, above every offset of a removed stream or cache of the same name.
     #[serde(default)]
     pub first_offset: u64,
     #[serde(flatten)]

@@ -107,8 +107,8 @@ impl View {
         view
     }
 
-    /// Clones the view into an `Arc`. `inline(never)` keeps this costly clone out of the unoptimised `felix-uring`
-    /// crate.
+    /// Clones the view into an `Arc`. `inline(never)` stops this costly clone from being inlined into the `felix-uring`
+    /// crate, which is compiled without optimisation.
     #[inline(never)]
     pub fn shared(&self) -> Arc<Self> {
         Arc::new(self.clone())
@@ -326,8 +326,9 @@ impl View {
             return true;
         }
         earlier.shards.iter().any(|(id, state)| {
-            // A lower generation is no loss if the name was removed, with its shard states kept for an undo: a new use
-            // of the name may start below those states' generations.
+            // A lower generation does not show a lost write if, in `earlier`, the name was removed and in its grace
+            // period: its old shard states were still stored, and a new use of the name may start below their
+            // generations.
             (is_older(id, state) && !earlier.is_kept(&Name::of(id)))
                 || (is_lost(Key::Shard(id.clone()), state.revision)
                     && !is_removed(&Name::of(id), state.revision))

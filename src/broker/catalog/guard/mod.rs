@@ -41,7 +41,7 @@ pub struct Identity {
     cluster: ClusterIdentity,
     /// The directory no longer waits for peers to confirm its placement (CAT-3).
     pub joined: bool,
-    /// No peer has confirmed `layout`: it is only what the file said when the directory was new.
+    /// `layout` comes from the catalog file with which the directory first started, and peers have not confirmed it.
     unconfirmed: bool,
     /// The cluster has automatic failover, so leading by a catalog file would be unsafe.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -228,8 +228,8 @@ impl Guard {
         known.is_on_etcd = cluster.is_some_and(|cluster| cluster.state == ClusterState::Running);
         if let Some(view) = next.view() {
             (known.joined, known.unconfirmed) = (true, false);
-            // A catalog file may remove streams only if its generation exceeds `layout.generation`. Raise that, so that
-            // an old file cannot remove the streams that were created in etcd.
+            // A catalog file may remove streams only if its generation exceeds `layout.generation`. Raise that field to
+            // the highest shard generation, so that an old file cannot remove the streams that were created in etcd.
             let generations = view.shards.values().map(|state| state.generation.0);
             known.layout.generation = generations.fold(before.generation, u64::max);
         }
@@ -306,7 +306,7 @@ impl Guard {
         }
     }
 
-    /// Ends the wait for the peers.
+    /// Treats the placement as confirmed, so that no shard is withheld any longer for lack of the peers' agreement.
     pub fn join(&mut self) {
         if let Some(known) = &mut self.identity {
             known.joined = true;

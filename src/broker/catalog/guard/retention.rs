@@ -1,5 +1,5 @@
-//! Lowered retention waits out a grace period: a file caught half written, or a typing error, can be
-//! corrected before it deletes anything.
+//! Delays lowered retention limits by a grace period, so that a typo or a half-written catalog file can be corrected
+//! before any records are deleted.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -185,8 +185,8 @@ impl Conn {
                     drained(stream);
                 }
                 if queue.finish_requested {
-                    // Fails only if the peer has just stopped the stream, which has its own event. The empty queue is
-                    // kept until all data is acknowledged, so that later sends are refused.
+                    // `finish` fails only if the peer has just stopped the stream, which a separate event reports. The
+                    // empty queue is kept until all data is acknowledged, so that later sends are refused.
                     let _ = send.finish();
                 }
             }
@@ -310,7 +310,7 @@ impl ConnTable {
         self.deadlines.insert((wanted, index));
     }
 
-    /// Takes one connection that is due.
+    /// Removes the earliest deadline if it has passed, and returns the index of its connection.
     pub(super) fn pop_due(&mut self, now: Instant) -> Option<u32> {
         let &(at, index) = self.deadlines.first()?;
         if at > now {

@@ -70,7 +70,7 @@ fn a_sender_that_builds_a_queue_in_a_shared_socket_is_slowed_without_loss() {
         broker.client_endpoint = Some(EndpointId(0));
         broker.has_short_turns = is_contended;
         broker.is_pacing = is_pacing;
-        // Fake a backlog, because the host's default socket buffers may be too small for a real one.
+        // Fake a backlog of unread datagrams: the host's default socket buffers may be too small for a real one.
         broker.endpoints[0].backlog_bytes = backlog_bytes;
         let stream = client.open_bi(conn).unwrap();
         client.send(conn, stream, vec![7; 8000].into()).unwrap();

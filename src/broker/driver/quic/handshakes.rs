@@ -16,7 +16,7 @@ const SMALLEST_SHARE: usize = 32;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Admission {
     Accept,
-    /// Ask the sender to prove its address.
+    /// Send a Retry packet, which makes the sender prove its address.
     Retry,
     /// Drop the packet. The sender retransmits, so a burst from one host is delayed and not refused.
     Defer,

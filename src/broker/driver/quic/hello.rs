@@ -144,7 +144,7 @@ impl Session for ChoosingSession {
         self.chosen.as_mut()?.next_1rtt_keys()
     }
 
-    // Only a client receives Retry packets.
+    // Always false: this is a server's session, and only a client receives Retry packets.
     fn is_valid_retry(
         &self,
         _orig_dst_cid: &ConnectionId,

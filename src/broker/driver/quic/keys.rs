@@ -85,8 +85,7 @@ impl ConnectionIdGenerator for CoreCids {
         ConnectionId::new(&bytes)
     }
 
-    // Any id of the right length may come from an earlier run of this broker, and should get a stateless
-    // reset.
+    // Accepts every id: an unknown one may come from an earlier run of this broker, and should get a stateless reset.
     fn validate(&self, _cid: &ConnectionId) -> Result<(), InvalidCid> {
         Ok(())
     }

@@ -125,7 +125,8 @@ pub struct Pump {
     pub(super) queued_bytes: usize,
     /// Limits each connection to one send call a turn. Set while several tenants are using the core.
     pub(crate) has_short_turns: bool,
-    /// Keeps the queue in the clients' socket very short. Set while the core slows a busy tenant for a light one.
+    /// Keeps the queue in the clients' socket very short. Set while the core throttles a busy tenant to cut the latency
+    /// of the other tenants.
     pub(crate) is_pacing: bool,
     /// The endpoint that clients connect to. The others carry links between brokers, which tenants share.
     pub(crate) client_endpoint: Option<EndpointId>,

@@ -26,7 +26,7 @@ const BULK_BYTES: usize = 32 << 10;
 const STANDING_QUEUE_BYTES: usize = 128 << 10;
 /// Replaces `STANDING_QUEUE_BYTES` while the core slows a busy tenant. A receive call of this size is the turn's last.
 const PACED_QUEUE_BYTES: usize = 16_000;
-/// A packet of at least QUIC's minimum MTU counts as full, which suggests a bulk sender. Only those get ECN marks.
+/// A packet of this size, QUIC's minimum MTU, suggests a bulk sender. Smaller packets get no ECN marks.
 const FULL_PACKET_BYTES: usize = 1200;
 
 impl Pump {

@@ -1,7 +1,7 @@
 //! Turns quinn-proto's connection events into `PumpEvent`s.
 //!
-//! Invariants: a connection's end is reported exactly once, as its last event; a readable stream is reported
-//! once per turn; a slot is freed only after its end was reported.
+//! Invariants: a connection's end is reported exactly once, as its last event; a readable stream is reported once per
+//! turn; a connection leaves `Pump::conns` only after its end was reported.
 
 use bytes::Bytes;
 use quinn_proto::crypto::rustls::HandshakeData;

@@ -47,7 +47,7 @@ pub(super) enum Progress {
     Empty,
     /// The quantum is used up and more is queued.
     More,
-    /// Flow control holds the rest back; a `Writable` will follow.
+    /// Flow control holds the rest back; quinn-proto raises `StreamEvent::Writable` when it has room again.
     Blocked,
     /// The stream was stopped or closed, and accepts no more bytes.
     Gone,

@@ -57,7 +57,7 @@ impl TransportSettings {
             keep_alive: None,
             stream_receive_window_bytes: 16 << 20,
             connection_receive_window_bytes: 32 << 20,
-            // Matches the 4 MiB UDP receive buffer that we request; more data in flight could overflow such a receiver.
+            // Matches the 4 MiB UDP receive buffer that brokers request, which more data in flight could overflow.
             send_window_bytes: 4 << 20,
             max_bidi_streams: 1024,
             max_uni_streams: 1024,
@@ -172,7 +172,7 @@ pub fn client_config(
 
 #[derive(Debug, Clone)]
 pub struct PumpConfig {
-    /// This core, the first byte of its connection ids.
+    /// This core's index, which is the first byte of its connection ids.
     pub core: u16,
     /// Cores that share the listening ports.
     pub cores: u16,

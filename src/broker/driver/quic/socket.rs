@@ -45,7 +45,7 @@ pub struct UdpIo {
     /// The GSO segment limit when the socket was set up. quinn-udp lowers its own copy after any EINVAL, whatever
     /// caused it.
     max_gso_segments: usize,
-    // Made at the first poll: it belongs to the executor of the core that polls.
+    // Created at the first poll, because a `ReadReady` is tied to the executor of the core that polls it.
     ready: Option<ReadReady>,
 }
 
@@ -61,7 +61,7 @@ impl UdpIo {
         })
     }
 
-    /// Binds a socket of its own, for dialling.
+    /// Binds an unshared socket, for outgoing connections.
     pub fn bind(addr: SocketAddr) -> io::Result<Self> {
         Self::new(bind_udp(addr)?)
     }

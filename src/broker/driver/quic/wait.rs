@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::pump::Pump;
 
-/// A good busy-polling time for [`Pump::spin`]: about what sleeping in io_uring and waking up costs both sides of a
+/// A good busy-polling time for [`Pump::spin`]: about the CPU time that sleeping in io_uring and waking up add to a
 /// round trip.
 pub const SPIN_BUDGET: Duration = Duration::from_micros(50);
 
@@ -28,7 +28,7 @@ pub(super) struct SpinHistory {
     long_every: u32,
     /// Long polls left in the current trial.
     trial_left: u8,
-    /// The last poll found nothing within the budget. The next is longer, so that both ends do not lapse into sleeping.
+    /// The last poll found nothing within the budget, so the next is longer, in case the other end is just waking up.
     is_recovering: bool,
 }
 

@@ -59,8 +59,8 @@ impl Time {
         now.as_micros().saturating_add_signed(self.origin)
     }
 
-    /// The timestamp for a new record: the later of the steady and wall clocks, which can only delay the record's
-    /// deletion. A wall clock that a majority has outvoted is ignored.
+    /// The timestamp for a new record: the later of the steady and wall clocks, because too late a timestamp only
+    /// delays the record's deletion. A wall clock that a majority has outvoted is ignored.
     pub(crate) fn stamp_us(&self, now: MonoTime, wall_us: u64) -> u64 {
         match self.is_wall_outvoted {
             true => self.steady_us(now),
@@ -140,8 +140,8 @@ impl Clock {
             at,
         };
         let before = self.witnesses.insert(peer.clone(), witness);
-        // A lag counts only if two answers of the peer show it: a peer that starts with a wrong clock corrects it
-        // before the second.
+        // A peer's steady clock counts as lagging only if two successive answers show it: a peer that starts with a
+        // wrong clock corrects it before its second answer.
         let is_lasting = before.is_some_and(|it| agree(it.steady, witness.steady));
         if is_lasting && witness.steady < self.time.origin - SECOND_US {
             self.time.remember(witness.steady, now);

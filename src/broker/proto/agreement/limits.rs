@@ -2,7 +2,7 @@
 
 use crate::wire::routing::{fnv1a, FNV_OFFSET};
 
-/// How much of a stream is kept. `None` leaves a limit to the broker's settings, and 0 is no limit.
+/// A stream's retention limits. `None` selects the broker's default, and 0 means no limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Limits {
     pub bytes: Option<u64>,
@@ -76,8 +76,8 @@ impl LimitTable {
     }
 }
 
-/// Identifies a stream between brokers, by a hash of its name. The most generous limit wins, so a collision only delays
-/// deletion.
+/// Identifies a stream between brokers, by a hash of its name. Brokers apply the most generous of each other's limits,
+/// so a collision only delays deletion.
 pub(crate) fn stream_key(names: [&str; 3]) -> u64 {
     let parts = names.iter().flat_map(|name| [name.as_bytes(), &[0]]);
     parts.fold(FNV_OFFSET, fnv1a)

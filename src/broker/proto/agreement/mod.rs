@@ -79,7 +79,7 @@ impl Agreement {
         }
     }
 
-    /// Whether [`Self::limits`] changes with time alone.
+    /// Whether the result of [`Self::limits`] can change just because time passes.
     pub(crate) fn is_transient(&self, now: MonoTime) -> bool {
         let is_new = now.as_micros() < self.policy.grace_us || !self.policy.peers.is_empty();
         let is_unsure = is_new && !self.time.is_confirmed;

@@ -15,7 +15,7 @@ const ROW_BYTES: usize = 24;
 pub(crate) struct Report {
     pub wall_us: u64,
     pub steady_us: u64,
-    /// The clock behind `steady_us` has been checked against other brokers' clocks.
+    /// `steady_us`, the wall time that ignores steps of the system clock, has been checked against other brokers'.
     pub is_confirmed: bool,
     pub limits: Option<Arc<LimitTable>>,
 }

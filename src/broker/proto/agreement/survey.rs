@@ -13,8 +13,8 @@ use crate::proto::MonoTime;
 /// The least time between requests to a peer. It is just under the one-second housekeeping interval, so that every tick
 /// sends one.
 const PERIOD: Duration = Duration::from_millis(900);
-/// A clock that lagged makes records look too old, so its lag is added to age limits. The lag is remembered at least
-/// this long, in case an age limit is configured later.
+/// A lagging clock makes the records that it stamps look too old, so its lag is added to age limits. The lag is
+/// remembered at least this long, in case an age limit is configured later.
 const LEAST_MEMORY_US: u64 = 3_600_000_000;
 
 /// Something that an operator should put right.
@@ -122,7 +122,7 @@ impl Survey {
         }
     }
 
-    /// A connection has ended. The peer may come back upgraded, so it is surveyed again.
+    /// A connection has ended. A peer of an older release may come back upgraded, so it is surveyed again.
     pub(crate) fn on_disconnected(&mut self, node: &NodeId, now: MonoTime) {
         if let Some(peer) = self.peers.get_mut(node).filter(|it| it.is_older) {
             (peer.is_older, peer.heard_at) = (false, now);
@@ -140,8 +140,8 @@ impl Survey {
         let mut settled = 1;
         for (node, peer) in &mut self.peers {
             let is_silent = now.since(peer.heard_at) >= self.grace.max(5 * PERIOD);
-            // The most generous limit wins, so a silent peer's stale per-stream limits would block any lowering. Drop
-            // them.
+            // Retention applies the most generous limit of any broker, so drop a silent peer's stale per-stream limits,
+            // which would prevent any limit from being lowered.
             if let Some(table) = peer.limits.as_mut() {
                 if is_silent && !table.streams.is_empty() {
                     *table = Arc::new(LimitTable::new(table.defaults, Vec::new()));

@@ -33,7 +33,7 @@ impl OwnerClock {
         is_new.then_some(behind_ms)
     }
 
-    /// The time to use without a monotonic clock: it stands still while the wall clock is behind.
+    /// The current time from the wall clock alone. After a step back it stands still until that clock catches up.
     pub fn at_wall_us(&mut self, wall_us: u64) -> u64 {
         self.latest_ms = self.latest_ms.max(wall_us / 1000);
         self.latest_ms

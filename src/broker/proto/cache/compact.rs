@@ -253,9 +253,9 @@ impl Compaction {
         self.cut
     }
 
-    /// The next step. `live_below` is the index's count of live records below the cut, `applied`
-    /// the end of its applied records, and `stage` examines one record. If `live_below` is `None`
-    /// the index was rebuilt since the pass began, and the pass ends without trimming.
+    /// The next step. `live_below` counts the live records below the cut, `applied` is the offset after the last
+    /// applied record, and `stage` copies a record if it is live. If `live_below` is `None` the in-memory state was
+    /// reloaded since the pass began, and the pass ends without trimming.
     pub fn poll<S, E>(
         &mut self,
         now: MonoTime,

@@ -251,8 +251,7 @@ impl CounterIndex {
     fn unstage(&mut self, key: &Arc<str>, undone: i64) {
         self.staged_adds -= 1;
         if let Some(staged) = self.staged.get_mut(key) {
-            // Adds are abandoned with all later adds (CACHE-3), so a sum that wraps here is right again once those are
-            // gone.
+            // The sum may wrap here. All later adds are abandoned too (CACHE-3), and subtracting them corrects it.
             staged.sum = staged.sum.wrapping_sub(undone);
             staged.adds -= 1;
             if staged.adds == 0 {

@@ -1,7 +1,7 @@
 //! One interface to the in-memory state of any [`CacheLog`].
 //!
-//! The driver asks the index to serve a request, which for a write *stages* (encodes) a record. The driver appends the
-//! record, and then reports it as applied (durable) or abandoned.
+//! The driver asks that state, the *index*, to serve a request, which for a write *stages* (encodes) a record. The
+//! driver appends the record, and then reports it as applied (durable) or abandoned.
 
 use std::sync::Arc;
 

@@ -1,5 +1,4 @@
-//! Indexes the keys of a dead-letter log by group, so that restoring one group does not scan the keys of all
-//! others.
+//! Indexes a dead-letter log's keys by consumer group, so that loading one group does not scan all the keys.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -9,7 +8,7 @@ use crate::proto::group::entry::{dead_key, of_dead_key};
 #[derive(Debug, Default)]
 pub(super) struct Letters {
     by_group: HashMap<Box<str>, BTreeSet<u64>>,
-    /// Keys that cannot be parsed. They are returned with every group's keys, so that restoring any group detects the
+    /// Keys that cannot be parsed. They are returned with every group's keys, so that loading any group detects the
     /// damage.
     unreadable: BTreeSet<Arc<str>>,
 }

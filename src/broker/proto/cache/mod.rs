@@ -87,7 +87,7 @@ pub enum Operation {
         delta: i64,
     },
     CounterGet,
-    /// A get that also returns the version.
+    /// A get that also returns the key's version, which conditional writes compare.
     GetVersioned,
     /// A put that is applied only if the condition holds.
     PutIf {

@@ -159,7 +159,7 @@ pub(crate) fn copied_version(record: &[u8]) -> Option<u64> {
     Some(u64::from_le_bytes(*version))
 }
 
-/// The record that compaction appends for `put`. If `version` is `None` it is `OP_PUT`, which older brokers can read.
+/// The record that compaction appends for `put`: `OP_COPY` with `version`, or else `OP_PUT`, for older brokers.
 pub(super) fn copy_of(put: &Bytes, version: Option<u64>) -> Bytes {
     if copied_version(put) == version {
         return put.clone();

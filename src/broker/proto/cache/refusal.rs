@@ -6,7 +6,7 @@ use crate::proto::outcome::PeerCode;
 use crate::proto::ownership::{RouteRefusal, Serving};
 use crate::wire::client::{ErrorCode, Refusal, RetryClass};
 
-/// Why an operation was not done here.
+/// Why this broker failed or refused a cache operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum CacheFailure {
     /// Ownership or generation changed while the request was in progress.

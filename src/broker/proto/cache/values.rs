@@ -24,8 +24,7 @@ pub(crate) const NO_OP_KEY: &str = "\0no-op\0";
 
 /// Extra entries allowed before `sweep_resident` purges the eviction queue, so that it rarely runs on a small one.
 const SWEEP_SLACK: usize = 64;
-/// The memory overhead of a resident value: its map slot, its eviction queue entry and the rest of its
-/// record.
+/// The overhead of a value held in memory: its map slot, its eviction queue entry and the rest of its record.
 const RESIDENT_OVERHEAD_BYTES: usize = 160;
 /// The memory of an entry in `CacheIndex::expiries`, without a key on the heap.
 const EXPIRY_BYTES: usize = 64;
@@ -100,7 +99,7 @@ pub struct CacheIndex {
     /// The keys by consumer group; only for a dead-letter log.
     letters: Option<Letters>,
     copies_keep_versions: bool,
-    /// The sum of the clock's steps since the index was created. Expiry times in memory exclude these steps, so
+    /// The sum of the wall clock's jumps since the index was created. Expiry times in memory exclude these jumps, so
     /// `own_time` subtracts the sum from a clock reading.
     clock_set_ms: i64,
 }
@@ -394,7 +393,7 @@ impl CacheIndex {
         }
     }
 
-    /// The write is durable at `offset`.
+    /// Applies a staged write that has become durable at `offset`.
     pub fn applied(&mut self, write: StagedWrite, offset: u64, now_ms: u64) -> Applied {
         self.unstage(&write.key);
         self.note_record(offset, write.record.len());

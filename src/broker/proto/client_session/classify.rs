@@ -29,7 +29,7 @@ pub enum Requested {
     OneShotAtLeader,
 }
 
-/// A frame as the stream machine sees it.
+/// A client's frame, classified for the state machine of its QUIC stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Incoming {
     /// An `auth` request, with the flags and features that the client supports.

@@ -1,7 +1,7 @@
 //! The messages that tell a subscriber that its subscription began, was refused or ended.
 //!
-//! A client gets only messages that it announced support for. If it lacks the one for an `EndReason`, it gets an
-//! `error`, never a clean end of the QUIC stream, which would look like the end of the data.
+//! A client gets only messages that it announced support for. If that excludes the message for an `EndReason`, the
+//! client gets an `error`, never a clean end of the QUIC stream, which would look like the end of the data.
 
 use crate::proto::subscription::{EndReason, Ended, Opened, StartRefusal};
 use crate::wire::client::answers::{

@@ -1,9 +1,9 @@
 //! Tells a client that resumes a cache watch at a new leader that compaction has removed changes that it missed.
 //!
-//! The published cluster client resumes such a watch by itself and ignores the answer's `resnapshot` flag ("discard
-//! your state"), so its application would keep deleted keys. The broker cannot tell that resume from a request by the
-//! application. So the first request gets a lag error, which does reach the application, and the next gets the current
-//! values.
+//! The published client library's `ClusterClient` resumes such a watch by itself and ignores the answer's `resnapshot`
+//! flag ("discard your state"), so its application would keep deleted keys. The broker cannot tell that resume from a
+//! request by the application. So the first request gets a lag error, which does reach the application, and the next
+//! gets the current values.
 
 use std::collections::VecDeque;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -11,8 +11,8 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use crate::ids::{Generation, ShardId};
 use crate::proto::cache::watch::WatchFilter;
 
-/// The published cluster client is recognised by having opened this many QUIC streams before its first request. Other
-/// clients must not get the lag error: one that reconnects for each attempt would get it for ever.
+/// `ClusterClient` is recognised by having opened this many QUIC streams before its first request. Other clients must
+/// not get the lag error: a client that reconnects for each attempt would get it for ever.
 const CLUSTER_CLIENT_STREAMS: u64 = 40;
 const MAX_REMEMBERED: usize = 1024;
 

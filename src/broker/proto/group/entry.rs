@@ -273,7 +273,8 @@ mod tests {
         assert_eq!(restored.entries, kept);
         assert_eq!(restored.stale, [4, 6]);
 
-        // Stale entries are deleted before the position can pass them, and are not listed.
+        // Stale entries are not listed, and are deleted at once: after the position passed them, `restore` would keep
+        // them.
         let mut group = Group::new(GroupLimits::default(), MonoTime::ZERO, restored, 0, 9);
         for offset in [4, 6] {
             let entry = None;

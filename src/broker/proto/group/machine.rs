@@ -79,7 +79,7 @@ pub struct Group {
     pub(super) ready: BTreeSet<u64>,
     pub(super) due: BTreeSet<(MonoTime, u64)>,
     pub(super) dead: BTreeSet<u64>,
-    /// Finished records at or past `next`, which only a restored group has.
+    /// Records at or past `next` that are already finished, such as out-of-order acks restored from the log.
     pub(super) ahead: Ranges,
     /// Failed deliveries of unfinished records, including counts restored from the log.
     pub(super) failures: Failures,
@@ -253,8 +253,8 @@ impl Group {
         !self.polls.is_empty()
     }
 
-    /// Whether the group must be told at once of a trim to `base`. That makes it store its first position, without
-    /// which the next leader could not tell how many records the group lost to the trim.
+    /// Whether the group must be told at once of a trim to `base`, because it has no stored position yet. Being told
+    /// makes it store one, without which the next leader could not tell how many records the group lost to the trim.
     pub(crate) fn awaits_trim(&self, base: u64) -> bool {
         self.has_members && self.cursor.committed.is_none() && base > self.position
     }
@@ -269,7 +269,7 @@ impl Group {
         tickets.extend(cursors.map(|(ticket, _)| ticket));
         let entries = std::mem::take(&mut self.entry_writes);
         tickets.extend(entries.into_values().filter_map(EntryWrite::waiter));
-        // In its last step, a group deletion waits for the write of the position, so its ticket was collected above.
+        // A group's deletion ends (`is_last`) by deleting the stored position, so its ticket was then among `cursors`.
         let deleting = self.deleting.take().filter(|deleting| !deleting.is_last);
         tickets.extend(deleting.map(|deleting| deleting.ticket));
         for ticket in tickets {

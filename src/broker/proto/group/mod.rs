@@ -246,7 +246,7 @@ pub enum GroupAction {
 pub struct Restored {
     pub position: Option<u64>,
     pub entries: Vec<(u64, DeadEntry)>,
-    /// The offsets of dead-letter entries past the position whose records a failover may have replaced. They are
-    /// ignored, and deleted at once, because a later restore trusts every entry below the position.
+    /// The offsets of dead-letter entries past the position whose records a failover may have replaced. The entries are
+    /// ignored, and deleted before the position passes them: a restore trusts every entry below the position.
     pub stale: Vec<u64>,
 }

@@ -11,7 +11,7 @@ use crate::proto::cache::CacheFailure;
 use crate::proto::stream::Label;
 use crate::proto::MonoTime;
 
-/// Bytes of one read of a poll.
+/// The size limit of each log read that a poll makes.
 const READ_BYTES: usize = 1 << 20;
 /// The bytes that a record takes in an answer, beyond its payload.
 const RECORD_ROOM_BYTES: usize = 128;
@@ -66,7 +66,7 @@ impl Group {
     }
 
     /// Returns `NeedsRoom`, with an estimate of the full answer's size, if the poll's first read exceeds its `room`. If
-    /// `room` is above `USUAL_ANSWER_BYTES`, only the first record must fit, and the answer is cut short.
+    /// `room` was raised above the default (`USUAL_ANSWER_BYTES`), it is enough that the first record fits.
     fn room_needed(&self, active: &ActivePoll, records: &[Bytes]) -> Option<CacheFailure> {
         let (most, room) = (active.poll.max_records, active.poll.room);
         let bytes = |it: &Bytes| it.len() + RECORD_ROOM_BYTES;

@@ -13,7 +13,7 @@ use crate::proto::MonoTime;
 /// A write to the dead-letter log that is in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum EntryWrite {
-    /// The record becomes a dead letter; `waiter` asked for it.
+    /// Makes the record a dead letter. `waiter` is the ticket of the request, if a member asked for that.
     Bury {
         waiter: Option<u64>,
     },
@@ -70,7 +70,7 @@ pub(super) struct CursorWriter {
     /// The durable position.
     pub committed: Option<u64>,
     committed_progress: Progress,
-    /// A later position may be in the log, although its write was not confirmed.
+    /// The log may hold a newer position than `committed`, because a write ended with an unknown outcome.
     is_in_doubt: bool,
     /// The latest write failed.
     pub has_failed: bool,

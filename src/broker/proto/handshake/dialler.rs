@@ -3,8 +3,8 @@
 //! Starts when the transport has connected and the first stream is open; ends in `Up` or in a
 //! [`HandshakeFailure`] that says how soon dialling again can help.
 //!
-//! Invariants: `Up` only after HelloOk names the broker dialled; exactly one end; whatever comes
-//! after the end is ignored.
+//! Invariants: `Up` only after HelloOk names the broker dialled; the handshake ends exactly once, and later inputs are
+//! ignored.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ named_enum! {
         CertificateRefused = "peer refused our certificate",
         /// We refused the peer's certificate.
         PeerCertificateInvalid = "peer's certificate is not acceptable",
-        /// The two ends have no application protocol in common: no broker's internal port is there.
+        /// The two ends share no ALPN protocol, so the address is not a broker's internal port.
         NoCommonProtocol = "no common protocol",
         /// Nothing was heard for the idle timeout.
         TimedOut = "timed out",

@@ -81,7 +81,7 @@ pub enum ListenerAction {
         correlation: CorrelationId,
         node_id: NodeId,
     },
-    /// Answer with a `ForwardPublishError`, and keep the connection.
+    /// Answer with a `ForwardPublishError`, which doubles as the generic error message, and keep the connection.
     Refuse {
         correlation: CorrelationId,
         code: PeerCode,

@@ -150,7 +150,7 @@ fn serving_refusal(serving: Serving) -> Option<(PeerCode, &'static str)> {
     }
 }
 
-/// Rejects a forwarded request with an empty name as malformed, which the codec does not check.
+/// Checks that a forwarded request has no empty name, which the decoder does not check.
 pub fn names_are_complete(tenant: &str, namespace: &str, name: &str) -> Result<(), &'static str> {
     match (tenant.is_empty(), namespace.is_empty(), name.is_empty()) {
         (true, _, _) => Err("tenant is empty"),

@@ -1,4 +1,4 @@
-//! Whether a peer still answers. Missed pings are counted, not time, so that a pause of this
+//! Detects a peer that has stopped answering. It counts missed pings instead of elapsed time, so that a pause of this
 //! process is not blamed on the peer.
 
 /// Pings in a row without an answer after which a peer is silent.

@@ -154,7 +154,7 @@ impl<T: Copy, R> PeerLink<T, R> {
         self.counters
     }
 
-    /// The stream of a request in flight, so that requests that must stay behind it can use the same one.
+    /// The QUIC stream of a request in flight. A later request keeps its order by using the same stream.
     pub fn stream_of(&self, correlation: CorrelationId) -> Option<StreamSlot> {
         self.in_flight.get(correlation).map(|sent| sent.stream)
     }

@@ -70,7 +70,7 @@ pub struct ConnectionEpoch(pub u32);
 pub struct Request<T> {
     pub token: T,
     pub family: Family,
-    /// The preferred message format. Once the peer has refused it as unsupported, the link uses `ForwardKind::Legacy`.
+    /// The preferred format of a forward. The link uses `ForwardKind::Legacy` if the peer does not support it.
     pub kind: ForwardKind,
     /// Size of the encoded frame.
     pub bytes: u32,

@@ -115,8 +115,7 @@ impl<T: Copy, R> PeerLink<T, R> {
                 self.note_refusal(now, &sent, error.code);
                 SendResult::Error(error)
             }
-            // Cannot happen: no request's family allows `HelloOk`, so the in-flight table has
-            // rejected it.
+            // Cannot happen: `HelloOk` is not a valid answer to any request, so `settle` has already rejected it.
             Answer::HelloOk { .. } => SendResult::Unknown(UnknownCause::ProtocolViolation),
         };
         self.done(sent.token, sent.kind, result);
@@ -131,9 +130,9 @@ impl<T: Copy, R> PeerLink<T, R> {
             PeerCode::UnsupportedKind => {
                 self.legacy_only |= is_forward && sent.kind == ForwardKind::Authorized;
             }
-            // Keep the link: a replicated batch may have been damaged in transit and is resent, and
-            // a client can provoke `Malformed` with the value of a put or an add. For any other
-            // request it means that the two brokers disagree about a message layout.
+            // Keep the link: a replicated batch may have been damaged in transit and is resent, and a client can cause
+            // `Malformed` with an invalid value for a cache put or counter add. For any other request, `Malformed`
+            // means that the two brokers disagree about a message format.
             PeerCode::Malformed
                 if matches!(sent.family, Family::ReplicateRecords | Family::Cache) => {}
             PeerCode::Malformed => {

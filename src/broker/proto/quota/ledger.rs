@@ -1,5 +1,5 @@
-//! A broker's account of each tenant's usage on its own cores and on its peers. Both send it a usage *report* once a
-//! second (a *round*).
+//! A broker's record of each tenant's usage on its own cores and on its peers. Every core and peer sends a usage
+//! *report* once per *round*, which lasts a second.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
@@ -221,7 +221,8 @@ impl Account {
         Some(quota.saturating_sub(owed / REPAYMENT_S))
     }
 
-    /// The part of the cluster-wide rate `total` for the core with usage `own`, which must not be in `self.cores`.
+    /// The part of the cluster-wide rate `total` for the core with usage `own`. Remove that core from `self.cores`
+    /// first.
     fn share_of_core(&self, total: u64, direction: Direction, own: Use) -> u64 {
         let at = direction as usize;
         let claim = |used: &Use| (used.connections > 0).then_some(used.demand[at]);

@@ -5,7 +5,7 @@ use bytes::{Buf, BufMut};
 use super::{Demand, Use};
 use crate::ids::TenantId;
 
-/// Writes nothing if there is no row.
+/// Appends the encoded `rows` to `out`, or nothing if `rows` is empty.
 pub(crate) fn encode_report(rows: &[(TenantId, Use)], out: &mut Vec<u8>) {
     if !rows.is_empty() {
         out.put_u32(rows.len() as u32);

@@ -1,4 +1,4 @@
-//! Divides a rate among brokers, or among the cores of one.
+//! Divides a tenant's rate quota among brokers, or among one broker's cores.
 
 use super::Demand;
 

@@ -92,7 +92,7 @@ impl RequestFrame {
         self.into_parts_in(&mut BytesMut::new())
     }
 
-    /// [`Self::into_parts`] with a buffer that serves many frames.
+    /// Like [`Self::into_parts`], but with a `scratch` buffer that the caller reuses between frames.
     pub(crate) fn into_parts_in(self, scratch: &mut BytesMut) -> Result<[Bytes; 3], EncodeError> {
         let Self {
             correlation,
@@ -163,8 +163,8 @@ impl RequestFrame {
 }
 
 impl ReplicateBody {
-    /// The request's family, which decides how the link treats its answer. `Malformed` closes the link except for
-    /// `ReplicateRecords`, so `Committed`, `Status` and `Trim` use that family: older peers answer them `Malformed`.
+    /// The request's class, which decides how the link treats its answer. A `Malformed` answer closes the link except
+    /// for `ReplicateRecords`, so `Committed`, `Status` and `Trim`, which older peers answer that way, use that class.
     pub(crate) fn family(&self) -> Family {
         match self {
             Self::Bootstrap { .. } | Self::Rebuild { .. } => Family::ReplicateControl,

@@ -29,8 +29,9 @@ pub struct Newest {
     pub generation: Generation,
     /// Where its records start.
     pub start: u64,
-    /// The start of the last run of consecutive entries with the same leader; never above `start`. A comparison with a
-    /// new leader must go back to here, because none was made between the generations of a run.
+    /// The first offset of the newest run of consecutive entries with the same leader; never above `start`. A
+    /// comparison with a new leader must go back to here, because logs are not compared between the generations of a
+    /// run.
     pub run_start: u64,
 }
 

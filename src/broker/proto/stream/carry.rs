@@ -9,8 +9,8 @@
 //! * A log without commits and producers has no hold. To establish that, records from an earlier leader or process are
 //!   read once, as they become due.
 //! * Copy records are copied again only if that lets a client's record be trimmed, so an idle log stops growing.
-//! * Copying is rate-limited: a round copies only after clients have written as many bytes as the
-//!   previous round did, or enough time has passed.
+//! * Copying is rate-limited: a round copies only after clients have written as many bytes as the previous round
+//!   copied, or enough time has passed.
 
 use std::time::Duration;
 
@@ -91,7 +91,7 @@ pub(crate) struct Carry {
     phase: Phase,
     /// Records read for copying, kept until appending is allowed.
     read: Option<ReadBatch>,
-    /// The end offset of the latest copy records. The next ones wait until these are readable.
+    /// The end offset of the latest copy records. No more are appended until readers can see up to this offset.
     copied_end: u64,
     waits_since: MonoTime,
     /// The rate limiter's debt: bytes copied, less the allowance from client writes and elapsed time.
@@ -228,8 +228,7 @@ impl Carry {
     }
 
     fn end_round(&mut self, index: &StreamIndex, log: &CarryView) {
-        // Producers are copied from memory, so on a full disk they can be copied after the trim has made
-        // room.
+        // On a full disk, producers do not hold back the trim: their state is in memory, and can be copied afterwards.
         let producer = match self.obstacle {
             Some(Obstacle::DiskFull) => None,
             _ => index.first_producer(log.wall_us),

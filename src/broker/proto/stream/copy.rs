@@ -26,7 +26,7 @@ pub(crate) const COPY_MARK: Mark<'static> = Mark {
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct CopyRecord<K> {
-    /// Only copy records lie between this offset and this record.
+    /// Every record from this offset up to this record is a copy record.
     pub events_end: u64,
     pub last_commit: Option<u64>,
     /// Each key with its version.

@@ -1,6 +1,6 @@
 //! A leader's in-memory index of one stream shard's idempotent producers and key-value state.
 //!
-//! The index covers everything that this leader appended. Older records are read backwards, and only as
+//! The index covers everything that this leader appended. Older records are read backwards (the *scan*), and only as
 //! far as a lookup needs, because the first record found for a producer or key is its newest.
 //!
 //! Reading backwards means remembering deleted keys too. If those fill the memory, the log is replayed
@@ -42,7 +42,7 @@ pub(crate) struct IndexLimits {
     pub producer_life: Duration,
     /// The most bytes of keys and values in one copy record, unless it has only one key.
     pub copy_bytes: usize,
-    /// How many records the backward scan reads in its first range.
+    /// How many records the backward scan reads in its first step.
     pub first_range: u64,
 }
 
@@ -309,7 +309,7 @@ impl StreamIndex {
     /// Looks up `key`; `Ok(None)` until more of the log has been read. Fails if the key may have been left
     /// out for lack of memory.
     pub(crate) fn state(&self, key: &str, base: u64) -> Result<Option<StateAt>, CacheFailure> {
-        // During a replay, only the changes appended since it began are reliable.
+        // During a replay, a key's entry is reliable only if it comes from a record appended since the replay began.
         let unsure = self.replay.as_ref().filter(|it| !it.is_empty());
         let is_sure =
             |it: &Option<Place>| it.zip(unsure).is_none_or(|(it, left)| it.at >= left.end);

@@ -19,7 +19,7 @@ pub(crate) const PLAIN_LABEL_BYTES: usize = 2 + u8::MAX as usize;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Label<'a> {
     pub mark: Mark<'a>,
-    /// When their leader appended them, in microseconds since 1970.
+    /// When the leader appended the records, in microseconds since 1970.
     pub time_us: u64,
 }
 

@@ -45,8 +45,8 @@ impl Verdict {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Unread {
     Nothing,
-    /// Only records older than the search window for duplicates of a producer's first batch. Without that window, every
-    /// new producer would wait for the whole scan.
+    /// Only old records. A batch with sequence 0 is checked for duplicates among recent records only, or every new
+    /// producer would wait for the whole scan.
     Old,
     Recent,
 }
@@ -74,8 +74,7 @@ pub(super) struct Producer {
     oldest_bytes: Option<u64>,
     /// When the producer's newest batch was appended.
     time_us: u64,
-    /// The offset of the newest copy record of this producer, which replaces all its earlier batches; 0 if there
-    /// is none.
+    /// The offset of this producer's newest copy record, or 0. Recovery needs none of its batches below that offset.
     copied_at: u64,
 }
 

@@ -44,7 +44,7 @@ impl Run {
 
 #[derive(Debug)]
 pub(super) enum Found {
-    /// A producer's batch, with its producer id, sequence and length unless its first record lies below the range.
+    /// Records of one batch, with its (producer id, sequence, length), or `None` if the batch began below the range.
     Batch(Option<(u64, u64, u32)>, Run),
     /// A commit's offset and the keys that it changes, each with whether it is deleted.
     Commit(u64, Vec<(Box<str>, bool)>),

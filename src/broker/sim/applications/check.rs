@@ -136,11 +136,11 @@ pub(super) fn stream(
 }
 
 /// Checks that the watcher saw no change twice and missed none: each event is a conditional write whose condition
-/// the previous event fulfils.
+/// matches the state that the previous event left.
 pub(super) fn watched(history: &[Operation], watched: &[Watched]) -> Result<(), String> {
     let versions = versions(history)?;
-    // The lock's version as the watcher knows it; unknown after the watch restarts with a snapshot, whose values may
-    // repeat.
+    // `held` is the lock's version as the watcher knows it. It is unknown (`None`) after the watch restarts with a
+    // snapshot, which may repeat values.
     let (mut held, mut next) = (Some(None), 0);
     for item in watched {
         let Watched::Change(event) = item else {

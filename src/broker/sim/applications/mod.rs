@@ -143,8 +143,8 @@ impl Applications {
         has_seen_all && self.programs.iter().all(|it| it.open.is_empty())
     }
 
-    /// The program's next requests, without tenant, namespace and name. Those of the lock holders and the watcher are
-    /// for the cache, the others for the stream.
+    /// The program's next requests; the caller adds tenant, namespace and name. The lock holders and the watcher
+    /// address the cache, and the other programs the stream.
     pub fn requests(&mut self, number: usize) -> Vec<Value> {
         if number == Self::WATCHER {
             let from = self.programs[number].known.unwrap_or(0);

@@ -33,8 +33,8 @@ impl Judge {
         self.on_lookup((node, at, None), 0, key, effect, journal);
     }
 
-    /// Checks that a cache read equals a replay of the log up to some offset between `applied`, which the leader's
-    /// index has reached, and the durable tail.
+    /// Checks that a cache read equals a replay of the log up to some offset between `applied` (how far the leader has
+    /// applied the log in memory) and the durable tail.
     pub(crate) fn on_lookup(
         &mut self,
         (node, at, applied): (usize, LogKey, Option<u64>),

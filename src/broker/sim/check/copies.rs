@@ -21,8 +21,8 @@ impl Judge {
     ) {
         if matches!(change, Change::Accept { generation } if *generation <= journal.seen(key).accepted())
         {
-            // The generation is accepted already. The follower accepts it again only to learn when earlier writes are
-            // durable.
+            // Repeating an accepted generation changes nothing. The follower does it only to learn when earlier writes
+            // are durable.
             return;
         }
         let answered_at = self.replication.answered_at.get(&(node, key)).copied();
@@ -59,8 +59,8 @@ impl Judge {
                     // arrive.
                     self.forget_answers_from(node, key, generation, kept);
                 }
-                // Note the end offset that the replica must reach again (`refilled`). Count only committed records: a
-                // former leader may hold nothing but uncommitted ones, which it will never get back.
+                // Note in `refilled` the end offset that the emptied replica must reach to count as complete again.
+                // Count only committed records: a former leader's uncommitted ones will never be sent back to it.
                 let end = image.tail().min(self.committed_tail(key));
                 if self.legacy_nodes[node] || image.base() >= end {
                     let known = self.refilled.entry((node, key)).or_default();
@@ -96,7 +96,7 @@ impl Judge {
         let Some((offset, record)) = stray else {
             return;
         };
-        // I18 if the leader has the record at an earlier offset, so that this is a duplicate.
+        // Report I18 (a duplicate) if the leader has the record at an earlier offset, and otherwise I17.
         let is_again = (leader.base..offset).any(|at| leader.get(at) == Some(record));
         let seen = format!("n{node} {key:?} at {generation} stores another record at {offset}");
         self.fail(if is_again { 18 } else { 17 }, seen);
@@ -127,8 +127,8 @@ impl Judge {
             }
         }
         let image = journal.seen(key);
-        // Compare only the first dropped record. Past a divergence, equal bytes prove nothing: an uncommitted suffix
-        // can by chance have a delete of the same key at the same offset.
+        // I3: no committed record may be dropped. Compare only the first dropped record: after the logs diverge, an
+        // uncommitted record can equal a committed one by chance, such as a delete of the same key.
         let dropped = self.replication.committed.get(&key).and_then(|committed| {
             let first = to.max(image.base()).max(committed.base);
             let record = image.record(first);

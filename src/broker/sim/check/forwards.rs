@@ -10,7 +10,7 @@ use crate::sim::workload::Request;
 
 /// The most attempts of one request.
 const SEND_BUDGET: u32 = 5;
-/// Further attempts with etcd, where a request looks for a new leader every 25 ms for 3 s.
+/// Extra attempts allowed with etcd, where a request looks for a new leader every 25 ms for 3 s.
 const FAILOVER_SENDS: u32 = 120;
 /// The longest life of a request: its last attempt begins within 2.25 s, and waits 2 s for a
 /// connection and 5 s for the answer.

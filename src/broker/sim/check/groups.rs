@@ -25,12 +25,12 @@ struct GroupWatch {
     /// Records that a consumer has acked or discarded. The key includes the bytes, because a failover may put another
     /// record at an offset.
     finished: BTreeSet<(u64, Bytes)>,
-    /// The offset and generation in each dead letter, and the bytes of the record that they refer to. The record cannot
-    /// be looked up in a replica's generation history, because a replica that catches up stores even old records under
+    /// The offset and generation in each dead letter, and the bytes of the record that it was written for. The
+    /// generation alone does not identify that record, because a replica that catches up stores even old records under
     /// the generation of the leader that sends them.
     buried: BTreeSet<(u64, Generation, Bytes)>,
     redriven: BTreeMap<u64, u32>,
-    /// Number of deliveries, by core, by how often that core had loaded the group, and by offset.
+    /// The number of deliveries, keyed by (core, how many times that core had loaded the group, offset).
     told: BTreeMap<(CoreAt, u64, u64), u32>,
     /// The highest log start offset of the stream at any leader of the group. Records below it were
     /// trimmed.
@@ -283,8 +283,8 @@ impl Judge {
         }
         self.count("group_ranges", progress.finished.iter().len() as u64);
         self.count("group_skips", has_skipped.into());
-        // `about` caps the position: compaction may append an old position again, whose records a failover has
-        // replaced.
+        // Use the capped position (`about`): compaction may append an old position again after a failover replaced its
+        // records.
         for passed in progress
             .finished
             .iter()
@@ -373,7 +373,7 @@ impl Judge {
             let Some((node, tail)) = group.drained else {
                 continue;
             };
-            // The shard may have moved since, and its former leader deleted its replica.
+            // The shard may have moved since and `node` deleted its replica, so fall back to any broker that holds one.
             let holder = std::iter::once(node).chain(0..nodes).find_map(|node| {
                 let stream = disks(node, LogKey::new(at.shard, SimLog::Stream))?;
                 (stream.tail() > 0).then_some((node, stream))

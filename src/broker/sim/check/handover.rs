@@ -15,7 +15,7 @@ pub(super) struct Handover {
     switched: Option<(u64, usize)>,
 }
 
-/// The last one of each shard.
+/// The latest hand-over of each shard.
 pub(super) type Handovers = BTreeMap<usize, Handover>;
 
 impl Judge {

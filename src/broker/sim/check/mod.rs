@@ -123,8 +123,8 @@ pub struct Judge {
     pub subscribers: SubscribersWatch,
     handovers: Handovers,
     pub(super) promises: promises::Promises,
-    /// For replicas that were rebuilt without comparing their records with the leader's (they held no committed record,
-    /// or run an old release): the end offset that they must reach again to count as refilled.
+    /// The end offset that an emptied replica must reach to count as complete again. Kept for replicas that were
+    /// rebuilt without a comparison with the leader's records: they held no committed record, or run an old release.
     pub(super) refilled: BTreeMap<(usize, LogKey), u64>,
     lookups: Vec<answers::Lookup>,
 }

@@ -13,7 +13,8 @@ use crate::sim::disk::{Journal, LogKey, SimLog};
 #[derive(Debug, Default)]
 pub(crate) struct Promises {
     pub is_on: bool,
-    /// Counts new guarantees and disk changes other than appends. The I49 check runs again when this count changes.
+    /// Rises with each acknowledged add or position, and each disk change other than an append. I49 is then checked
+    /// again.
     pub changes: u64,
     /// Shard, offset and request id of each acknowledged counter add.
     additions: Vec<(usize, u64, u64)>,
@@ -25,7 +26,7 @@ pub(crate) struct Promises {
 }
 
 impl Judge {
-    /// Records what the answer to a request guarantees, and checks I56.
+    /// Records an acknowledged counter add for the I49 check, and checks I56 for the answer to request `id`.
     pub(crate) fn note_promise(&mut self, catalog: &SimCatalog, id: u64, now_us: u64) {
         let watched = &self.requests[&id];
         let (shard, op) = (watched.request.shard, watched.request.forward_op());

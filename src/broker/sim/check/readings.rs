@@ -30,7 +30,7 @@ pub struct ReadingWatch {
     trimmed: BTreeMap<(LogKey, u64), u64>,
     /// For each rebuilt replica, the end offset that it must reach to be complete again.
     rebuilt: BTreeMap<(usize, LogKey), u64>,
-    /// Records that leaders appended for their own maintenance, with log and offset.
+    /// The live values that compactions appended again, each with its log and offset.
     pub(super) own: BTreeSet<(LogKey, u64, Bytes)>,
     pub counts: ReadingCounts,
 }

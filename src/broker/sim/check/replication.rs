@@ -42,7 +42,7 @@ impl LeaderLog {
 pub struct Counted {
     pub node: usize,
     pub position: Option<u64>,
-    /// Halted for any reason except a failed disk, which leaves the follower's earlier answers valid.
+    /// The follower is halted for a reason other than a failed disk, so its confirmations must not count for a commit.
     pub is_halted: bool,
 }
 
@@ -275,8 +275,7 @@ impl Judge {
         said.copied().unwrap_or(0)
     }
 
-    /// Checks that a majority has confirmed the commit offset, and that no follower is counted beyond what it
-    /// confirmed.
+    /// Checks that a majority has confirmed `mark`, and that no matched offset exceeds what its follower confirmed.
     fn check_majority(
         &mut self,
         node: usize,

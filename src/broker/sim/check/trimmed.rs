@@ -95,8 +95,9 @@ impl Judge {
         committed.extend(records);
     }
 
-    /// I16: a follower whose log starts above its leader's also confirms the records in between, so it must have held
-    /// them before it trimmed. Records that the leader inherited are exempt: the follower may never have got those.
+    /// I16: a follower that confirms `upto` also confirms the records between its leader's base and its own higher
+    /// base, so it must once have held them. Records that the leader inherited are exempt: the follower may never have
+    /// got those.
     pub(super) fn check_trimmed_were_held(
         &mut self,
         node: usize,

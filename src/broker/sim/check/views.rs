@@ -6,8 +6,8 @@ use crate::sim::disk::LogKey;
 use crate::sim::reports::Draft;
 
 impl Judge {
-    /// I33, I34: checks a catalog version that a broker accepts after version `before`. Only files installed by mistake
-    /// are checked, since all other versions are valid.
+    /// I33, I34: a catalog that a broker accepts must not lower a shard's generation, or change the leader or replicas
+    /// within one. Only the versions that simulate an operator's mistake can fail this, so only they are checked.
     pub fn on_view(
         &mut self,
         catalog: &SimCatalog,

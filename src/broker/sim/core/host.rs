@@ -116,7 +116,7 @@ impl Io {
         self.events.push_back(PumpEvent::Readable { conn, stream });
     }
 
-    /// A subscriber takes bytes from its event stream.
+    /// Records that a subscriber has read `bytes` from its `event_stream()`.
     pub(super) fn take(&mut self, conn: ConnId, bytes: usize) {
         let Ok(state) = self.conn(conn) else { return };
         state.untaken -= bytes;
@@ -318,7 +318,7 @@ impl Network for SimHost {
         Ok(())
     }
 
-    // The simulated network has no datagrams, so there is no socket to poll.
+    // Does nothing: the simulated network has no sockets to poll.
     fn poll_io(&mut self, _: Instant) -> bool {
         false
     }

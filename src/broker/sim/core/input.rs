@@ -89,7 +89,7 @@ pub enum CoreInput {
     Member(MemberMsg),
 }
 
-/// A control message from the broker's etcd member to a core. If it carries a catalog, also that catalog's version.
+/// A message from the broker's member to a core. The first field is the version of the catalog in it, if any.
 pub struct MemberMsg(
     pub(crate) Option<usize>,
     pub(crate) crate::driver::core::Control,

@@ -283,8 +283,8 @@ impl Core {
         let mut outputs = outputs.into_iter().peekable();
         for step in 0.. {
             while let Some((_, output)) = outputs.next_if(|(after, _)| *after <= step) {
-                // `follower_work` attributes the next storage change to a follower's write. Clear it: if the storage
-                // refused that write, no such change follows.
+                // While `follower_work` is set, the next storage change counts as a follower's write. Clear it, in case
+                // storage refused that write and the next change is unrelated.
                 self.seen.follower_work = None;
                 output(self, env);
             }

@@ -25,7 +25,7 @@ use crate::sim::consumers::GroupAt;
 use crate::sim::disk::{Change, Done, LogKey, SimLog};
 use crate::sim::env::Env;
 
-/// What the observer remembers of a process's earlier decisions, to interpret its later ones.
+/// What this module remembers of an event loop's earlier decisions, to interpret its later ones.
 #[derive(Default)]
 pub(super) struct Seen {
     pub led: BTreeMap<usize, Led>,
@@ -41,13 +41,14 @@ pub(super) struct Seen {
     group_lives: BTreeMap<GroupAt, u64>,
 }
 
-/// The observer's state for the latest leader state machine of a shard.
+/// What has been observed of a shard's latest leader state machine.
 #[derive(Default)]
 pub(super) struct Led {
     pub generation: u64,
     pub followers: Vec<usize>,
     pub commit: Option<u64>,
-    /// For each group position that this leader wrote, by offset: the end of the dead-letter log at that time.
+    /// Maps the offset of each record that this leader wrote to the `cursors` log to the dead-letter log's tail at that
+    /// time.
     letters_before: BTreeMap<u64, u64>,
     is_verified: bool,
     is_open: bool,
@@ -76,7 +77,7 @@ pub(super) fn record(host: &SimHost, decision: Decision<'_>) {
                 followers: spec.followers.iter().map(node_index).collect(),
                 ..Led::default()
             };
-            // Uses `after_turn`, not `check`: this bookkeeping is also needed in runs that recreate streams or caches.
+            // Not `check`, which does nothing in runs that recreate streams or caches: those need this bookkeeping too.
             host.after_turn(move |core, env| {
                 core.seen.led.insert(shard, led);
                 let tail = core.journal.durable_tail(logs_of_shard(env, shard)[0]);
@@ -297,8 +298,8 @@ impl Core {
         }
     }
 
-    /// Checks records up to `end` that are sent to a follower. They must be durable, and a group position must not
-    /// be sent before the follower has the dead letters that it passes.
+    /// Checks records up to `end` that are sent to a follower. They must be durable, and a consumer group's position
+    /// must not be sent until the follower holds the dead letters that were written before it.
     pub(super) fn check_shipped(&self, env: &mut Env, key: LogKey, to: usize, end: u64) {
         if self.journal.on_disk(key).is_none_or(|it| end > it.tail()) {
             env.judge

@@ -225,8 +225,8 @@ impl Disk {
                 self.sim.finish(newest);
             }
             self.collect();
-            // The models of the logs apply a batch atomically, so a batch that spans commit groups is written to its
-            // end.
+            // The `Journal`'s models apply a batch atomically, so keep writing until no batch is only partly on the
+            // disk.
             if self.sim.machine.stats().records == self.completed_records
                 || self.sim.machine.is_idle()
             {

@@ -14,7 +14,7 @@ use crate::sim::world::World;
 
 /// Time after faults stop within which every shard must open: two registration leases of the default length.
 const REOPEN_BOUND_US: u64 = 20_000_000;
-/// Clock rates in thousandths, as far apart as leader leases tolerate.
+/// The speeds of brokers' clocks, in thousandths of true time. They differ by as much as leader leases tolerate.
 const CLOCK_RATES: [u64; 3] = [1000, 1000, 1240];
 
 impl Env {

@@ -27,7 +27,7 @@ pub(super) struct Watch {
     /// The synced tail with which the latest process began to lead a shard at a generation.
     began: BTreeMap<(usize, u64), u64>,
     opened_since_healing: BTreeSet<usize>,
-    /// The sum of the change counters at the last `check_in_sync`, which is skipped while that sum stays the same.
+    /// The sum of etcd's revision and the checker's change counters. `check_in_sync` is skipped until it changes.
     stamp: u64,
     pub written_at_us: u64,
 }

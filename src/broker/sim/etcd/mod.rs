@@ -42,7 +42,7 @@ enum Due {
     /// The request with this number reaches etcd.
     Request(u64),
     Member(usize, Id, Input),
-    /// The writes of a second planner reach etcd. A fault runs that planner beside the elected one.
+    /// The writes of a second planner, which fault injection runs beside the elected one, reach etcd.
     Planned(Vec<Step>),
     /// The deadline by which every shard must have opened after faults have stopped.
     Deadline,

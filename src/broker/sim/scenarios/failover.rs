@@ -492,7 +492,7 @@ fn a_deposed_leader_serves_no_stale_value(w: &mut World) {
     w.update(0, "k");
     w.env.cut_off(0, FOR_EVER_US);
     w.env.etcd.brokers[0].cut_until_us = FOR_EVER_US;
-    // Promote by hand, while the old leader's lease is still valid. The planner would take about until it expires.
+    // Promote by hand, while the old leader's lease is still valid. The planner would act only at about its expiry.
     w.env
         .edit_state(CACHE, |it| *it = it.led_by(it.in_sync[0].clone(), false));
     for _ in 0..40 {

@@ -1,6 +1,6 @@
-//! Runs the programs of [`crate::sim::applications`] under random kills, moves and failovers, optionally while
-//! retention trims everything that a reader has seen. Their history must satisfy I64: each record is stored once,
-//! conditional operations are linearizable, and the watcher sees each change once.
+//! Runs the clients of [`crate::sim::applications`] (*programs*) under random kills, moves and failovers, optionally
+//! while retention trims everything that a reader has seen. Their history must satisfy I64: each record is stored once,
+//! conditional operations are linearizable, and the cache's watcher sees each change once.
 
 use serde_json::{json, Value};
 
@@ -42,7 +42,7 @@ struct Run<'w> {
     choices: Choices,
     active: std::ops::Range<usize>,
     has_retention: bool,
-    /// No program sends a request.
+    /// While this is set, the programs send no requests.
     is_quiet: bool,
     reader: Reader,
 }

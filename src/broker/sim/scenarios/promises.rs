@@ -78,7 +78,7 @@ fn acks_are_stored_before_a_hand_over(w: &mut World) {
     w.until(|w| w.env.state(STREAM).successor.is_some());
     // A core gets a new catalog at most every 50 ms, so the ack comes just before the leader learns of its successor.
     w.pass(35);
-    // No time passes, so the group's timer has not stored the ack yet.
+    // Send the ack without advancing time, so that the timer that stores the group's acks has not yet run.
     w.send_to_group(0, 1, GroupOp::Ack { offset: 1 });
     w.until(|w| w.leader(STREAM) == next && w.leads_openly(STREAM));
     w.pass(200);
@@ -93,7 +93,7 @@ fn a_group_goes_on_while_replicas_change(w: &mut World) {
     let generation = w.env.state(STREAM).generation;
     w.env.set_replicas(STREAM, 4);
     w.until(|w| w.env.state(STREAM).generation > generation);
-    // Each ack advances the group's position, so some acks still wait for that write while the shard reopens.
+    // Each ack causes a write of the group's position, so some acks still wait for theirs while the shard reopens.
     for offset in 0..5 {
         w.send_to_group(0, offset, GroupOp::Ack { offset });
         w.pass(1);

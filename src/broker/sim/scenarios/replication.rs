@@ -232,8 +232,8 @@ fn retention_under_a_new_leader(w: &mut World) {
     w.until(|w| bound(w) == 3);
 }
 
-/// The leader must not trim the counters yet: the follower with the full disk may be promoted as soon as it has space
-/// again.
+/// Compaction must not trim the counter log while a follower with a full disk lacks the rewritten sums: that follower
+/// may be promoted as soon as it has space again.
 fn compaction_with_a_full_follower(w: &mut World) {
     w.until_open();
     w.env.disk_is_full[2] = true;

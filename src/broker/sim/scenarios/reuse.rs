@@ -1,5 +1,5 @@
-//! A stream and a cache are removed and declared again, under faults that the seed draws, while a client
-//! of every broker writes to them.
+//! A stream and a cache are removed and declared again, under random faults, while a client of every broker writes to
+//! them.
 //!
 //! * I68: no write that is sent after a removal has finished is acknowledged by the removed stream or cache.
 //! * I69: a reader or watcher with an offset from before the removal is refused, or gets a new snapshot.

@@ -265,7 +265,7 @@ impl World {
         self.pass(40);
     }
 
-    /// Sends the request and lets no time pass.
+    /// Sends `op` to the consumer group through broker `node`, and lets no time pass.
     pub(super) fn send_to_group(&mut self, node: usize, ticket: u64, op: GroupOp) {
         let at = GroupAt {
             shard: STREAM,

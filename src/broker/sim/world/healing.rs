@@ -1,4 +1,4 @@
-//! The end of a run: faults stop, last writes are made, and the cluster has to come to rest.
+//! The end of a run: faults stop, rounds of final writes are made, and every replica has to catch up.
 
 use super::World;
 use crate::sim::core::CoreInput;

@@ -25,7 +25,7 @@ use crate::ids::ShardKind;
 
 /// The most events of one run. A run that needs more fails as one that never settles.
 const EVENT_BOUND: u64 = 400_000;
-/// Virtual time after faults have stopped within which the cluster must come to rest.
+/// Virtual time after faults have stopped within which the cluster must settle, so that the run can end.
 const SETTLE_BOUND_US: u64 = 900_000_000;
 
 /// The state of one simulator run: the brokers, their environment, the clients and the operator.
@@ -41,7 +41,7 @@ pub struct World {
     /// The oldest catalog version that each broker may start with. A replaced leader never starts with a version from
     /// before its replacement.
     pub file_floor: Vec<usize>,
-    /// Brokers the operator keeps stopped.
+    /// Brokers that the simulated operator keeps stopped.
     pub held: Vec<bool>,
     /// The shard the operator last dealt with.
     pub last_moved: Option<usize>,
@@ -51,7 +51,7 @@ pub struct World {
     pub(super) subscribers: Subscribers,
     pub(super) incidents: Incidents,
     /// The damaged or restored replica of each shard: its broker, its log, and the end offset that it must reach to
-    /// hold again what it had confirmed.
+    /// regain all the records that it had acknowledged.
     pub mending: BTreeMap<usize, (usize, LogKey, u64)>,
     /// The operator promotes the replica with the newest generation and ignores log lengths, a mistake that the
     /// checkers must notice.

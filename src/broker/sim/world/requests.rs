@@ -1,4 +1,4 @@
-//! Issues the requests, faults and operator actions of a run's plan, one after the other.
+//! Issues, one after the other, the requests, faults and operator actions of the `Plan` drawn from a run's seed.
 
 use std::sync::Arc;
 

@@ -38,7 +38,7 @@ use serde_json::Value;
 
 const TENANT: &str = "t1";
 const NAMESPACE: &str = "default";
-/// The name of a stream and of a cache of several shards.
+/// The name shared by a stream and a cache that have several shards each.
 const WIDE: &str = "sharded";
 const SERVER: &str = "localhost";
 /// The `sub` of the cluster's token.

@@ -13,7 +13,7 @@ use super::store::{
 };
 use messages as pb;
 
-/// The quota assumed for etcd before 3.6, which does not report its own.
+/// The database size quota assumed for etcd before 3.6, which does not report its quota.
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 const RANGE: &str = "/etcdserverpb.KV/Range";
 
@@ -55,7 +55,7 @@ pub fn token(answer: Bytes) -> Result<String, AnswerError> {
     Ok(decode::<pb::AuthenticateResponse>(answer)?.token)
 }
 
-/// The message on a watch that asks for a progress event.
+/// The message that asks an etcd watch for a progress notification.
 pub fn progress_request() -> Bytes {
     let request = pb::WatchRequest {
         create: None,
@@ -163,7 +163,7 @@ impl Keyspace<'_> {
         })
     }
 
-    /// The first message of a watch of all keys.
+    /// The call that opens an etcd watch on all of the cluster's keys.
     pub fn watch(&self, start_revision: Revision) -> Call {
         let create = pb::WatchCreateRequest {
             key: self.key(""),
@@ -177,7 +177,7 @@ impl Keyspace<'_> {
         Call::new("/etcdserverpb.Watch/Watch", request)
     }
 
-    /// Decodes a message of a watch. `None` if it only confirms that the watch was created.
+    /// Decodes a message from an etcd watch. `None` if it only confirms that the watch was created.
     pub fn watch_event(&self, answer: Bytes) -> Result<Option<WatchEvent>, AnswerError> {
         let response: pb::WatchResponse = decode(answer)?;
         if response.compact_revision != 0 {

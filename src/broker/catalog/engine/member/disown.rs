@@ -32,7 +32,7 @@ impl Member {
             if !is_relied_on || state.holders().count() == 1 {
                 return None;
             }
-            // Raising the generation also invalidates any leader's report in flight that lists this replica as in sync.
+            // Raise the generation, so that a leader's report in flight cannot list this replica as in sync again.
             let mut next: ShardState = state.next_generation();
             next.in_sync.retain(|it| !is_mine(it));
             if is_mine(&next.leader) {

@@ -14,7 +14,7 @@ use crate::time::MonoTime;
 const CHECK_PERIOD: Duration = Duration::from_secs(60);
 /// How often etcd is checked again while its content cannot be trusted.
 const SUSPENDED_PERIOD: Duration = Duration::from_secs(1);
-/// A watch that lags this long is asked for its progress, and is reopened if it lags as long again.
+/// After the etcd watch has lagged this long, its progress is requested; after twice as long, it is reopened.
 const LAG_LIMIT: Duration = Duration::from_secs(1);
 
 /// An etcd server that was paused may answer with stale data. A store whose revision is still too low after this
@@ -137,8 +137,8 @@ impl Member {
             .calls
             .get(&Task::Read)
             .is_some_and(|call| call.in_flight.is_some());
-        // Do not interrupt a read of all keys: it ends with the same check, and its page in flight must not be mistaken
-        // for the check's answer.
+        // Do not interrupt `Stage::Loading`: it also ends by checking the store, and the answer to its pending read
+        // would be mistaken for the answer to a check.
         if self.is_current() || !is_reading {
             self.following.stage = Stage::Checking;
         }
@@ -255,7 +255,8 @@ impl Member {
             || self.following.must_load
             || (!was_watching && revision > self.view.revision)
         {
-            // Reload all keys: a resumed watch would not reveal a store that was restored and has passed our revision.
+            // Reload all keys. If etcd was restored from a backup and has since passed the view's revision, resuming
+            // the watch would not reveal the lost writes.
             self.following.stage = Stage::Loading {
                 next: Box::default(),
                 from: String::new(),

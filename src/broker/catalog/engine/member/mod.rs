@@ -73,7 +73,7 @@ pub enum Task {
 #[derive(Debug)]
 pub enum Output {
     Request(Task, Request),
-    /// Watches the prefix from this revision on, in place of any earlier watch.
+    /// Starts an etcd watch on the cluster's keys at revision `from`, replacing any earlier watch.
     Watch {
         id: u64,
         from: Revision,
@@ -177,7 +177,7 @@ impl Member {
         &self.view
     }
 
-    /// What is wrong, and since when.
+    /// Why the member cannot watch or write the catalog, and since when.
     pub fn trouble(&self) -> Option<&(Trouble, MonoTime)> {
         self.trouble.as_ref()
     }

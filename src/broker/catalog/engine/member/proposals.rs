@@ -1,7 +1,7 @@
 //! Writes to etcd the changes of shard state that this broker's leaders propose.
 //!
-//! An unanswered write is resent with the same expected revision, so at most one of the two is applied. If the
-//! comparison fails, etcd returns the shard state, whose `writer` shows whether the first write was applied.
+//! An unanswered write is resent with the same expected revision, so at most one of the two is applied. If the revision
+//! no longer matches, etcd returns the shard state, whose `writer` shows whether the first write was applied.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::catalog::engine::store::{Change, Entry, Revision, Step, MAX_STEPS};
 use crate::catalog::engine::values::{decode, encode};
 use crate::ids::ShardId;
 
-/// The pause after a transaction that was not full, so that more proposals share the next.
+/// The pause after a transaction with fewer than `MAX_STEPS` proposals, so that the next one batches more.
 const LINGER: Duration = Duration::from_millis(10);
 
 #[derive(Debug, Default)]
@@ -165,8 +165,8 @@ impl Member {
                     }
                 }
                 Some(Err(_)) => {}
-                // The proposal is obsolete. Leave the new assignment to the watch, which delivers it after the keys
-                // that it refers to.
+                // The shard was reassigned or deleted, so the proposal is obsolete. Leave the view to the etcd watch,
+                // which delivers a shard state after the keys that it refers to.
                 Some(Ok(_)) | None => {
                     self.proposals.remove(&id);
                     continue;

@@ -207,8 +207,9 @@ impl Member {
         step.if_unchanged(&key, self.view.revision_of(&key))
     }
 
-    /// Claims this node id while another process is registered under it. If alive, that process rejects the claim.
-    /// Otherwise this one registers when the old lease expires, or after `confirm_after` if disk and address match.
+    /// Writes a `claim` key for this node id while another process is registered under it. If alive, that process
+    /// rejects the claim. Otherwise this one registers when the old lease expires, or after `confirm_after` if storage
+    /// id and address match.
     fn claim(&mut self, other: &Live, lease: LeaseId) -> Option<Step> {
         let me = &self.config.me;
         if self
@@ -273,7 +274,7 @@ impl Member {
             if !self.presence.silent.contains(node) || !accusers().any(|at| *at == revision) {
                 continue;
             }
-            // Two brokers must agree, since a single accuser may itself be the one that is cut off.
+            // Two brokers must suspect the peer, since a single accuser may itself be cut off from the network.
             let is_seconded = accusers().count() >= 2 || self.view.live.len() <= 2;
             let suspicion = (node.clone(), revision);
             let since = earlier.get(&suspicion).copied().unwrap_or(self.now);

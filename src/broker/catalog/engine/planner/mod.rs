@@ -28,8 +28,8 @@ const PARTITION_SETTLES: Duration = Duration::from_millis(1500);
 #[derive(Debug, Default)]
 pub(crate) struct Planner {
     timers: Timers,
-    /// When the grace period ends in which each removal can be undone. A new planner restarts the periods instead of
-    /// trusting wall clocks, so that none ends early.
+    /// When each removal's grace period ends. A new planner restarts the periods instead of trusting wall clocks, so
+    /// that none ends early.
     grace_ends: BTreeMap<(Name, Generation), MonoTime>,
 }
 
@@ -150,7 +150,8 @@ impl Facts<'_> {
 
     fn promote(&self, id: &ShardId, state: &Versioned<ShardState>) -> Option<Step> {
         let has_stepped_down = |replica: &Replica| state.stepped_down.contains(&replica.node);
-        // Two brokers with full disks must not pass the leadership back and forth.
+        // A leader that stepped down, say for a full disk, is not replaced by a broker that also did: they would
+        // alternate.
         let needs_another = has_stepped_down(&state.leader) && self.view.is_present(&state.leader);
         let can_lead = |replica: &&Replica| {
             !(needs_another && has_stepped_down(replica))
@@ -176,7 +177,8 @@ impl Facts<'_> {
             state.revision,
             &state.led_by(chosen.clone(), false),
         );
-        // A write that lands late must not depose a leader that has come back.
+        // Require the old leader's registration to be unchanged, so that a late write cannot depose it after its
+        // return.
         let old = Key::Live(state.leader.node.clone());
         Some(
             self.relying_on(step, [&chosen.node])

@@ -199,7 +199,7 @@ impl<'a> Moves<'a> {
         let preferred = target.first()?;
         let is_active = view.is_active(leader);
         let has_room = |node: &NodeId| !view.is_full(node, id);
-        // A leader with a full disk still serves everything but publishes, so it stays unless a successor has
+        // A leader with a full disk can serve everything but publishes, so it keeps leading unless a successor has
         // space.
         let is_full = !has_room(leader);
         if (is_active && preferred == leader && !is_full)
@@ -272,8 +272,8 @@ impl<'a> Moves<'a> {
         })
     }
 
-    /// Revises the target replica set: as many replicas as declared, none on an unwanted broker, and no majority in one
-    /// zone or rack.
+    /// Revises the target replica set: as many replicas as `spec` declares, none on a broker in `unwanted`, and no
+    /// majority in one zone or rack.
     fn revise_goal(&self, id: &ShardId, state: &ShardState, spec: &Spec) -> Option<ShardState> {
         let (view, target) = (self.facts.view, state.target());
         let aiming_at = |replicas, first_leads| ShardState {
@@ -384,8 +384,8 @@ impl<'a> Moves<'a> {
                 Vec::new(),
             )
         };
-        // Swap the new replica for an outgoing one. If only the leader or a needed in-sync replica could go, just add
-        // it.
+        // Swap the new replica for one that is not in the goal. If each of those is the leader or an in-sync replica
+        // that a majority needs, add the new replica without removing any.
         leaving
             .into_iter()
             .find_map(exchange)

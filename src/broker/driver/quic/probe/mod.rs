@@ -165,7 +165,7 @@ fn serve_stream(
         }
     });
     if echoes {
-        // Fails only on a connection that has just ended, which has its own event.
+        // The send fails only if the connection has just ended, which a `Closed` event reports.
         let _ = pump.send_parts(conn, stream, parts.drain(..));
         report.operations += 1;
         if end == ReadEnd::Finished {
@@ -174,7 +174,7 @@ fn serve_stream(
     }
 }
 
-/// One dialled connection.
+/// The client end of a benchmark, which dials one connection at a time.
 pub struct Client {
     end: End,
     alarm: rt::Alarm,

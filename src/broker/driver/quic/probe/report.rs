@@ -1,4 +1,4 @@
-//! What a probe measures: time, CPU, bytes, latencies.
+//! What a probe (a benchmark of QUIC without a broker) measures: time, CPU, bytes and latencies.
 
 use std::time::{Duration, Instant};
 

@@ -120,7 +120,7 @@ impl StreamSession {
         verdict
     }
 
-    /// A stream from the client alone has no way back.
+    /// Returns `reply`, or `Silent` on a unidirectional stream, which cannot carry an answer.
     fn possible(&self, reply: PublishReply) -> PublishReply {
         match self.direction {
             StreamDirection::Bidirectional => reply,

@@ -1,4 +1,5 @@
-//! One QUIC stream of a client: its authentication, its outstanding answers and how it ends.
+//! One QUIC stream of a client: its authentication, its outstanding answers and how it ends. A *one-shot* request has a
+//! stream to itself.
 //!
 //! ```text
 //! Anonymous --auth ok--> Open --client finished--> Finishing --all answered--> Ended
@@ -46,8 +47,8 @@ pub struct StreamLimits {
     pub publishes: usize,
     /// The most other requests in flight.
     pub requests: usize,
-    /// A publish without an outcome is answered `unacknowledged` after this long. It is shorter than the client's own
-    /// timeout of 30 s, and longer than that of a forward.
+    /// A publish without an outcome is answered `unacknowledged` after this long. This is shorter than the client's own
+    /// timeout of 30 s, and longer than the timeout of a forwarded request.
     pub answer_timeout: Duration,
 }
 
@@ -73,7 +74,7 @@ pub enum StreamDirection {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct OwedId(CorrelationId);
 
-/// How a publish is answered, and its place in the window.
+/// The format of a publish's answer, and its sequence number in the order of answers (SES-6).
 type PlacedReply = (PublishReply, u64);
 
 /// What the driver does with a frame after the machine has seen it.
@@ -274,7 +275,7 @@ impl StreamSession {
     }
 
     /// [`Self::settle`] for a durable publish, without allocating. If the answer may be sent now, appends it to `acks`
-    /// instead of queuing an action, and returns true. The driver must write `acks` before the actions.
+    /// instead of queuing an action, and returns true. The driver must write `acks` before it calls `poll_action`.
     pub(crate) fn settle_into(
         &mut self,
         id: OwedId,
@@ -544,7 +545,7 @@ impl StreamSession {
     }
 }
 
-/// `redirect` relies on `NotLeader` having the retry class `Redirect`.
+/// `redirect` sends a plain `NotLeader` error to clients without `Features::REDIRECT`; its class must redirect them.
 const _: () = assert!(matches!(
     ErrorCode::NotLeader.usual_class(),
     RetryClass::Redirect

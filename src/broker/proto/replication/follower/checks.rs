@@ -70,8 +70,8 @@ impl FollowerLog {
             LogHealth::Open => Ok(()),
             LogHealth::Opening => Err((PeerCode::Unavailable, "the log is opening")),
             LogHealth::Broken if is_rebuild => Ok(()),
-            // `LogConflict` is the answer that makes a leader consider a rebuild. It is also true: the
-            // stored records are no longer known to equal the leader's.
+            // A leader considers a rebuild when it gets `LogConflict`. The code fits a damaged log, whose records are
+            // no longer known to equal the leader's.
             LogHealth::Broken => Err((
                 PeerCode::LogConflict,
                 "the replica is damaged and must be rebuilt",

@@ -159,7 +159,8 @@ pub struct FollowerLog {
     me: NodeId,
     /// The log is compacted, so it is trimmed whenever the leader announces a new base.
     takes_base: bool,
-    /// The log is a companion log, so the next leader may hold less of it than this one.
+    /// The log is a companion log. It is never trimmed past the matched offset, since a new leader may lack its
+    /// records.
     is_companion: bool,
     view: Option<ReplicaView>,
     /// The generation since which the current leader is known to have led without interruption.
@@ -338,7 +339,7 @@ impl FollowerLog {
         self.resync = None;
     }
 
-    /// The log is being closed: everything is refused as unavailable from here on.
+    /// Called when the log starts to close. All later requests are refused as unavailable.
     pub fn on_closing(&mut self) {
         self.health = LogHealth::Opening;
     }

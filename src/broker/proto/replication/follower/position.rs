@@ -68,13 +68,13 @@ pub fn is_below_the_unknown(at: &Positions, first: u64, end: u64) -> bool {
 /// Why a differing suffix may not be truncated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Undroppable {
-    /// The log's newest records are not of an older generation than the leader's, or their generation is unknown.
+    /// The log's newest records are of the leader's generation, a later one, or an unknown one.
     NotOlder,
     /// The difference lies before the start of the log's newest generation.
     BeforeItsStart,
-    /// The current leader has already matched or written that record.
+    /// The differing record is below the matched offset: the current leader has already matched or written it.
     Agreed,
-    /// A majority holds that record.
+    /// The differing record is below the commit offset, so a majority holds it.
     BelowCommit,
     /// The first record of a trimmed log differs, so nothing shows that the leader had the trimmed records.
     NothingAgreed,

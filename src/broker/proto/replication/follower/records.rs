@@ -30,8 +30,8 @@ impl FollowerLog {
         }
         if has_nothing_to_show(&at) {
             if payloads.is_empty() {
-                // Refuse a probe with `LogGap`: unlike `LogConflict`, it counts this follower as fenced, so the leader
-                // can open.
+                // Refuse a probe with `LogGap`, not `LogConflict`: the leader then counts this follower as fenced, and
+                // can open the shard.
                 return self.owe_gap(&request, at.base);
             }
             let detail = "all records of this replica were trimmed under an older leader";
@@ -60,8 +60,8 @@ impl FollowerLog {
             return self.owe_gap(request, first - 1);
         }
         if at.base > 0 && at.base < at.tail {
-            // The trimmed records may have differed from this leader's. Request the record at the base: if it is equal,
-            // so were they.
+            // The trimmed records may have differed from this leader's. Request the leader's record at the base: if it
+            // equals the stored one, the two logs also agreed on all earlier records.
             return self.owe_gap(request, at.base);
         }
         self.owe_ok(request, first);

@@ -8,8 +8,9 @@ impl FollowerLog {
         if confirm {
             self.confirmed = Some((request.generation, request.connection));
             if self.match_mark() == Some(self.at.tail) {
-                // The log matches the leader's, so add the leader's generation to its history. Like Raft's no-op entry,
-                // but without using an offset, this ranks the log above any that ends in an older generation.
+                // The log matches the leader's, so add the leader's generation to its history. When a later leader
+                // compares logs, this one then counts as newer than any that ends in an older generation, as with
+                // Raft's no-op entry.
                 self.begin_if_first(request);
             }
         }
@@ -17,8 +18,8 @@ impl FollowerLog {
         self.owe(request, OwedAnswer::Fixed(answer));
     }
 
-    /// Whether `request` must be refused because a later connection has claimed its generation (with `confirm`). A
-    /// leader abandons its connection before it redials, so only a duplicate process can receive that refusal.
+    /// Whether a status request with `confirm` has asserted leadership of `request`'s generation on a newer connection.
+    /// A leader abandons its connection before it redials, so refusing `request` affects only a duplicate process.
     pub(super) fn is_displaced(&self, request: &FollowerRequest) -> bool {
         self.confirmed.is_some_and(|(generation, connection)| {
             generation == request.generation && request.connection < connection

@@ -31,11 +31,12 @@ impl FollowerLog {
     /// Handles the notice that the leader has trimmed its log to `base`.
     ///
     /// A compacted log that matches up to `base` is trimmed too; the leader sends the notice only once this follower
-    /// holds compaction's copies. A main log that does not match that far drops its prefix, which can no longer be
-    /// compared, and keeps the rest; refusing would lead to a rebuild, which discards committed records.
+    /// holds the live values that compaction appended again. A main log that does not match that far drops its prefix,
+    /// which can no longer be compared, and keeps the rest; refusing would lead to a rebuild, which discards committed
+    /// records.
     ///
     /// A stream keeps matched or committed records until this broker's own retention would trim them too, so a leader
-    /// that trims too much cannot make it lose any.
+    /// that trims too much cannot make this follower lose records.
     pub(super) fn decide_trim(&mut self, request: &FollowerRequest, base: u64) {
         let is_matched = self.match_mark() >= Some(base);
         let is_held = self.at.base < base && base <= self.at.durable_tail;

@@ -252,12 +252,12 @@ impl Cursor {
             self.position = Some(expected);
             at.effects.moved = true;
         }
-        // No record of the follower has been compared, and its log starts above `heads_end`, so it may have trimmed
-        // another leader's records at offsets where this log has its own. Shipping from `expected` would skip those for
-        // good.
+        // The follower's log is uncompared and starts so high (above `heads_end`) that it may have trimmed another
+        // leader's records at offsets where this log has different ones. Shipping from `expected` would never send this
+        // log's.
         let is_anothers = self.position.is_none() && expected > at.log.heads_end;
-        // An empty stream replica that starts above the leader's base has no record to compare. Treat it likewise: a
-        // bootstrap at the leader's base loses nothing.
+        // An empty stream replica that starts above the leader's base has no record to compare, so it too gets a
+        // bootstrap at the leader's base, which loses nothing.
         let is_empty_ahead = (self.exchange.status()).is_some_and(|it| {
             (it.base, it.tail) == (expected, expected) && it.generation != Some(at.generation)
         }) && expected > at.log.base;

@@ -22,7 +22,7 @@ impl QuorumMark {
     /// committed until a majority holds a record of that run, as in Raft: an inherited record may be on a majority and
     /// still be overwritten by a former leader's uncommitted records of a higher generation. `Some(0)` means that
     /// nothing is inherited. Pass `None` if only in-sync replicas recorded in the catalog can be promoted, which rules
-    /// that out.
+    /// out such an overwrite.
     pub fn new(members: usize, own_run_start: Option<u64>) -> Self {
         Self {
             majority: members / 2 + 1,
@@ -90,8 +90,7 @@ mod tests {
         mark.candidate(leader, answered.iter().copied())
     }
 
-    /// Compares every state of up to five replicas, at positions 0 to 4, with the definition of the
-    /// commit offset.
+    /// Checks `candidate` against the definition of the commit offset, for up to five replicas at all offsets 0 to 4.
     #[test]
     fn a_majority_holds_what_is_below_the_commit_offset() {
         for members in 1..=5usize {

@@ -67,16 +67,16 @@ pub struct LogView {
     pub base: u64,
     /// One past the last synced record; nothing above it is shipped.
     pub synced: u64,
-    /// The known commit offset, on the main log of a `Quorum` shard only. A replica must not be started above it:
-    /// its answer would advance the commit offset over records that it does not hold.
+    /// The known commit offset, on the main log of a `Quorum` shard only. No bootstrap or rebuild may use a higher
+    /// base: the follower's answer would advance the commit offset over records that the follower does not hold.
     pub committed: Option<u64>,
     /// The highest base that a follower may have before its records are compared with this log. With a higher base it
     /// may have trimmed records that this log never had.
     pub heads_end: u64,
     /// The shard is not open yet, so retries wait between `ShipLimits::probe_base` and `probe_max`.
     pub is_probing: bool,
-    /// For a compacted log, the end of the copies that replace its trimmed records. A follower is told to trim to the
-    /// base only once it has reached this offset.
+    /// For a compacted log, the offset after the live values that compaction appended again. A follower is told to trim
+    /// to the base only once it has reached this offset.
     pub restated: Option<u64>,
 }
 
@@ -388,15 +388,14 @@ impl Cursor {
         self.position.is_some() && self.storage_failed && self.pause.is_some_and(is_for_storage)
     }
 
-    /// Whether the follower is due a notice of the base: it holds the records that replace those that compaction
-    /// trimmed.
+    /// Whether to tell the follower the new base: only once it holds the live values that compaction appended again.
     fn is_owed_the_base(&self, log: &LogView) -> bool {
         let holds_all = log.restated.is_some_and(|end| self.position >= Some(end));
         self.told_base < log.base && holds_all && log.may_place()
     }
 
     fn has_room(&self, limits: &ShipLimits) -> bool {
-        // Until the first answer the offset is a guess, and pipelined batches would be wasted.
+        // Until the first answer `next` is a guess, so send one batch at a time: further batches could be wasted.
         let batches = if self.is_started {
             limits.window_batches
         } else {
@@ -531,7 +530,7 @@ impl Cursor {
 
     /// The connection to the follower has been established again.
     pub fn on_peer_up(&mut self) {
-        // The follower may be a new process, which has not been told the base.
+        // The follower may have restarted, so forget which requests it understood and which base it was told.
         (self.is_known_to_take_it, self.told_base) = (false, 0);
         self.pause
             .take_if(|pause| pause.cause == PauseCause::Unreachable);

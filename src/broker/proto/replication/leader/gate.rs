@@ -65,8 +65,7 @@ pub trait ReportGate {
     /// Starts storing `report`. A shard has at most one pending report.
     fn submit(&mut self, report: &Report<'_>) -> Submitted;
 
-    /// Whether no stored report of this generation lists that follower, so that its replica may be
-    /// discarded.
+    /// Whether no stored report of this generation lists `follower` as caught up, so that its replica may be discarded.
     fn is_unnamed(&self, follower: usize) -> bool;
 }
 

@@ -32,7 +32,7 @@ impl HaltReason {
     /// Every reason, in the order of the metrics.
     pub const ALL: &'static [Self] = &Self::VARIANTS;
 
-    /// Advice for the operator, with a catalog file.
+    /// Advice for the operator of a cluster whose catalog is a file.
     pub const fn remedy(self) -> &'static str {
         match self {
             Self::Diverged | Self::NeedsBootstrap => {
@@ -52,7 +52,7 @@ impl HaltReason {
         }
     }
 
-    /// Advice for the operator, with a catalog on etcd.
+    /// Advice for the operator of a cluster whose catalog is in etcd.
     pub(crate) const fn remedy_on_etcd(self) -> &'static str {
         match self {
             Self::Diverged | Self::NeedsBootstrap => "it is rebuilt once a rebuild slot is free and etcd no longer lists it as in sync; if it stays listed, compare the replicas with `felix-uring log dump`, stop the broker with the wrong one and run `felix-uring log delete` there",

@@ -168,8 +168,8 @@ impl Opening {
         self.step();
     }
 
-    /// With etcd: opens the shard, whose first report of in-sync replicas is stored. Returns false unless it was
-    /// `Probing`.
+    /// With etcd: opens the shard once its first report of in-sync replicas is stored. Returns whether it opened, which
+    /// it does only from `Probing`.
     pub(super) fn open(&mut self) -> bool {
         let opens = self.phase == OpeningPhase::Probing;
         if opens {

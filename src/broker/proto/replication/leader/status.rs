@@ -33,8 +33,7 @@ pub(super) struct Exchange {
     must_confirm: bool,
     /// A `LogConflict` has already caused one repeated status request.
     has_asked_again: bool,
-    /// The offset of the follower's last record of this generation, which is resent first so that the follower compares
-    /// it with the leader's.
+    /// The follower's last offset of this generation. That record is resent first, for the follower to compare.
     pub compare_at: Option<u64>,
     /// The follower cannot trim to the leader's base, so it is sent a bootstrap instead.
     pub trim_refused: bool,
@@ -158,7 +157,8 @@ impl Cursor {
         }
     }
 
-    /// Handles the answers that are specific to the extensions. Returns false to leave one to [`Self::on_answer`].
+    /// Handles the answers that are specific to the extensions. Returns false if the answer is left to
+    /// [`Self::on_answer`].
     pub(super) fn on_exchange(
         &mut self,
         id: AskId,
@@ -189,8 +189,9 @@ impl Cursor {
                 (exchange.heard, exchange.must_ask) = (Some(Heard::Damaged), false);
                 return false;
             }
-            // The follower's last status cannot explain this conflict, so request a new status. Retention may have
-            // emptied its log since, and an empty log may be rebuilt without waiting for other replicas.
+            // The follower's last status showed a log that ends at or before this batch, which cannot conflict, so ask
+            // again. Retention may have emptied its log since, and an empty log may be rebuilt without waiting for
+            // other replicas.
             (Sent::Records { first, .. }, _, Some(LogConflict))
                 if self.position.is_none()
                     && !exchange.has_asked_again
@@ -233,8 +234,8 @@ impl Cursor {
             // The follower's log has shrunk, so its disk was replaced or restored.
             self.start_over();
         }
-        // The follower would acknowledge all its records of this generation without comparing them, but a leader that
-        // was restored from a backup may have written different records at the same offsets.
+        // Resend the follower's last record of this generation for comparison. It would acknowledge such records
+        // unchecked, but a leader that was restored from a backup may have written different ones at the same offsets.
         let first = status.generation_start.max(status.base).max(cx.log.base);
         let last = status.tail.checked_sub(1).filter(|last| *last >= first);
         self.exchange.compare_at = last.filter(|_| is_ours && !self.is_started);

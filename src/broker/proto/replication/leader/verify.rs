@@ -16,8 +16,7 @@ use crate::proto::replication::types::{log_word, LogState, ReplicaLog, ReplicaSt
 pub(super) struct OwnLog {
     pub tail: u64,
     generation: Option<Generation>,
-    /// This broker led `generation`, so no replica has more of its records unless this broker lost
-    /// some.
+    /// This broker led `generation`, so no replica has more records of that generation unless this broker lost some.
     led_it: bool,
     /// The generation at which an operator accepted the loss of committed records, and where the log ended then.
     loss: Option<(Generation, u64)>,

@@ -18,7 +18,7 @@ impl Shard {
         }
     }
 
-    /// Advances time by 1 ms, copies state as needed, and trims. With `refusal`, the copy records are refused.
+    /// Advances time by 1 ms, appends copy records (or refuses them with `refusal`), and trims towards offset `due`.
     fn tick(&mut self, due: u64, replicated: u64, refusal: Option<Obstacle>) {
         self.ticks += 1;
         self.carry.on_tick(self.view(due, replicated).now, 0);

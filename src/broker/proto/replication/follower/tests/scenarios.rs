@@ -134,7 +134,8 @@ fn a_replica_trims_no_records_that_it_has_not_matched() {
     let mut f = holding_a_state();
     assert_eq!(refusal(f.trim(1, 51)), refused(PeerCode::LogConflict));
     assert_eq!(f.applied.base, 0);
-    // Trims for a new leader are refused before any comparison, and then beyond the matched offset, 20.
+    // A new leader's trim is refused until the logs have been compared, and afterwards if it exceeds the matched
+    // offset, 20.
     f.set_view(view(2, "b"));
     f.reconnect();
     assert_eq!(refusal(f.trim(2, 30)), refused(PeerCode::LogConflict));

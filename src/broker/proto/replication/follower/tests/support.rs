@@ -161,7 +161,7 @@ pub(super) struct Replica {
     /// Pending disk work: its ticket, and the disk's content once it is durable.
     queue: VecDeque<(u64, Stored)>,
     pub answers: Vec<(u64, ReplicateAnswer)>,
-    /// What the disk held when each answer left.
+    /// The synced log at the time of each answer in `answers`.
     pub at_answers: Vec<Stored>,
     pub notes: Vec<FollowerNote>,
     generations: HashMap<u64, u64>,

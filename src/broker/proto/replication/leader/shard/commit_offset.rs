@@ -48,8 +48,8 @@ impl<G: ReportGate> ShardLeader<G> {
         }
     }
 
-    /// Submits a report without the followers that need a rebuild, since none is rebuilt while a stored report
-    /// allows its promotion. The commit offset does not change.
+    /// Submits a report that marks the followers that need a rebuild as halted, since no follower is rebuilt while a
+    /// stored report allows its promotion. The commit offset does not change.
     pub(super) fn unname_the_halted(&mut self) {
         if self.pending_report.is_none() {
             if let Submitted::Pending(id) = self.submit(self.mark.get()) {
@@ -75,8 +75,7 @@ impl<G: ReportGate> ShardLeader<G> {
             generation: self.spec.generation,
             leader_tail: self.logs.first().map_or(0, |main| main.synced),
             mark,
-            // A follower needs all of the leader's initial log to be promoted: after a restart, any of it may be
-            // committed.
+            // To be promoted, a follower needs every record that the leader started with: any of them may be committed.
             floor: self.logs.first().map_or(0, |main| main.own.tail),
             followers: &self.positions,
         };

@@ -29,7 +29,8 @@ struct ShippedLog {
     log: ReplicaLog,
     base: u64,
     synced: u64,
-    /// The log's tail when its base last rose. The copies that replace the trimmed records all lie below this offset.
+    /// The log's tail when its base last rose. Live state is appended again before a trim, and those copies all lie
+    /// below this offset.
     restated: u64,
     /// The offset at which this generation begins in the log.
     began: u64,
@@ -77,8 +78,8 @@ impl<G: ReportGate> ShardLeader<G> {
             if at == 0 {
                 (floor, run_start) = (own.generation_start, own.run_start);
             }
-            // A companion log is compared from its base, because other implementations of the protocol keep no
-            // generation history for it.
+            // Comparison with a follower starts at the base for a companion log, because other implementations of the
+            // protocol keep no generation history for such logs.
             let from = match at {
                 0 => own.generation_start.saturating_sub(1).max(start.state.base),
                 _ => start.state.base,
@@ -185,8 +186,8 @@ impl<G: ReportGate> ShardLeader<G> {
         let shipped = &mut self.logs[at];
         let log = shipped.log;
         if let (ReplicaLog::GroupCursors, Want::Fetch { from }) = (log, want) {
-            // A group position must not reach a follower before the dead letters that it has passed. `find_want`
-            // checked that for the positions synced now, so limit the read to those.
+            // A follower must not get a group position before the dead letters of the records below it. `find_want`
+            // checked that only for the positions synced now, so read no further.
             let known = shipped.synced.saturating_sub(from).max(1);
             limits.batch_records = limits
                 .batch_records
@@ -206,9 +207,9 @@ impl<G: ReportGate> ShardLeader<G> {
         if want == Want::Bootstrap && self.in_sync.is_some() {
             // Forget the acknowledged offset: a replica that retention has emptied may be bootstrapped below it.
             cursor.position = None;
-            // If compaction emptied the leader's log, there is no record to compare, and a `Trim` could leave the
-            // follower in sync with an old leader's records of values deleted since. Send a bootstrap, whose refusal
-            // leads to a rebuild.
+            // If compaction emptied the leader's log, no record can be compared, so after a `Trim` the follower could
+            // count as in sync while it holds values deleted since. Send a bootstrap instead: its refusal leads to a
+            // rebuild.
             cursor.exchange.trim_refused |= view.restated == Some(view.base);
         }
         let asked = cursor.ask(want, &view, &limits)?;
@@ -460,8 +461,8 @@ impl<G: ReportGate> ShardLeader<G> {
     pub fn on_view(&mut self) {
         for cursor in self.logs.iter_mut().flat_map(|log| &mut log.cursors) {
             cursor.on_view();
-            // Recheck halted replicas: a reload of the catalog file suggests an operator's repair, which an etcd change
-            // does not.
+            // Recheck halted replicas only with a catalog file, whose reload suggests that an operator repaired
+            // something.
             if self.asks_status && self.in_sync.is_none() {
                 cursor.look_again();
             }

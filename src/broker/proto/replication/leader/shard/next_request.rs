@@ -19,9 +19,8 @@ impl<G: ReportGate> ShardLeader<G> {
             base: shipped.base,
             synced: shipped.synced,
             committed: is_bounded.then(|| self.committed.max(self.mark.get().unwrap_or(0))),
-            // The highest base accepted from a follower without comparing records. Leaders are chosen by their main
-            // log, so it covers all that a follower trimmed before this generation. A companion log has no such
-            // guarantee.
+            // The highest base accepted from a follower without comparing records. A leader is chosen for its main log,
+            // so that log includes all that a follower trimmed before this generation. A companion log may not.
             heads_end: if at == 0 { shipped.began } else { shipped.base },
             is_probing: !self.opening.is_open(),
             restated: is_a_state(shipped.log).then_some(shipped.restated),
@@ -68,10 +67,9 @@ impl<G: ReportGate> ShardLeader<G> {
         None
     }
 
-    /// Whether log `at` may be shipped now. Group positions wait until the follower holds every synced dead
-    /// letter: a replica with a position but without the dead letter that it passed would lose that record for
-    /// good. A dead letter is synced here before the position that depends on it. Holding positions back costs
-    /// only redeliveries.
+    /// Whether log `at` may be shipped now. Group positions wait until the follower holds every synced dead letter: if
+    /// a replica had a position past a record but not that record's dead letter, the group would lose the record. The
+    /// leader syncs a dead letter before the position that passes it. Delaying positions costs only redeliveries.
     pub(super) fn is_in_turn(&self, at: usize, follower: FollowerIdx) -> bool {
         if self.logs[at].log != ReplicaLog::GroupCursors {
             return true;
@@ -84,9 +82,10 @@ impl<G: ReportGate> ShardLeader<G> {
             .map_or(synced == 0, |held| held >= synced)
     }
 
-    /// Whether log `at` could be refilled right after a rebuild. Concurrent rebuilds are limited, so a group-position
-    /// log must not start one while it would wait for the dead-letter log, which may need a rebuild itself. A halted
-    /// dead-letter log blocks it even if caught up, because that log's next record will need a rebuild.
+    /// Whether log `at` could be refilled right after being discarded. Group positions are shipped only after dead
+    /// letters, so their log must not take one of the few rebuild slots while the dead-letter log lags or is halted:
+    /// that log may need the slot. This holds even for a halted log that is caught up, as its next record needs a
+    /// rebuild.
     pub(super) fn may_be_filled(&self, at: usize, follower: FollowerIdx) -> bool {
         if self.logs[at].log != ReplicaLog::GroupCursors {
             return true;

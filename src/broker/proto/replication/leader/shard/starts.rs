@@ -60,9 +60,9 @@ impl<G: ReportGate> ShardLeader<G> {
         }
     }
 
-    /// Rebuilds a follower's group-position log if it has positions from an earlier leader that this one lacks, and may
-    /// lose the dead letters that they passed. Each log is truncated only when this leader writes to it, so the extra
-    /// positions could outlive the extra dead letters, and a group would then skip those records for good.
+    /// Rebuilds a follower's group-position log if it holds an earlier leader's positions that this leader lacks, and
+    /// the follower may lose the dead letters below those positions. Each log is truncated only when this leader writes
+    /// to it, so the positions could outlive the dead letters, and a group would skip those records for good.
     pub(super) fn on_follower_status(&mut self, place: usize) {
         let reported = |log| {
             let shipped = self.logs.iter().find(|it| it.log == log)?;
@@ -77,8 +77,7 @@ impl<G: ReportGate> ShardLeader<G> {
         };
         let has_own_positions = positions.generation < Some(self.spec.generation)
             && positions.tail > own_positions.began;
-        // If the follower's dead-letter log has a newer generation than its position log, it may have been truncated
-        // already.
+        // A dead-letter log of a newer generation than the follower's position log may have been truncated already.
         let keeps_letters =
             own_letters.own.contains(&letters) && letters.generation <= positions.generation;
         if has_own_positions && !keeps_letters {
@@ -86,8 +85,8 @@ impl<G: ReportGate> ShardLeader<G> {
         }
     }
 
-    /// A follower has discarded its dead-letter log. Group positions that only it holds may have passed some of
-    /// those dead letters, so they are discarded too.
+    /// A follower has discarded its dead-letter log. If it holds group positions that the leader lacks, they may lie
+    /// past discarded dead letters, so its position log is rebuilt too.
     pub(super) fn on_letters_discarded(&mut self, place: usize) {
         let has_own_positions = |it: &ShippedLog| {
             let tail = it.cursors[place].exchange.status().map(|it| it.tail);

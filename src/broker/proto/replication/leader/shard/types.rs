@@ -79,7 +79,7 @@ pub struct HaltedReplica {
 }
 
 impl Ask {
-    /// Whether this is a bootstrap or a rebuild, which a link handles as `Family::ReplicateControl`.
+    /// Whether this is a bootstrap or a rebuild: the requests of the message family `Family::ReplicateControl`.
     pub const fn is_control(self) -> bool {
         matches!(self, Self::Bootstrap { .. } | Self::Rebuild { .. })
     }

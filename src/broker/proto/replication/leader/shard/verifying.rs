@@ -11,8 +11,8 @@ use crate::proto::replication::leader::status::Heard;
 use crate::proto::replication::leader::verify::{is_elected, Dispute, Standing};
 use crate::proto::MonoTime;
 
-/// How long a leader waits for the remaining followers once a majority, itself included, has shown no records that it
-/// lacks. If its disk was restored from a backup, only a follower that holds more can reveal that.
+/// How long a leader waits for the remaining followers' statuses once a majority, itself included, has shown no records
+/// that it lacks. A late follower may be the only one to reveal that the leader's disk is an old backup.
 const STRAGGLER_WAIT: Duration = Duration::from_secs(1);
 
 /// The state of a leader that is still checking its logs, and has written and shipped nothing.
@@ -61,7 +61,7 @@ impl<G: ReportGate> ShardLeader<G> {
         self.verifying.is_some()
     }
 
-    /// The follower's evidence that keeps this shard closed, if any.
+    /// Why the shard stays closed, if a follower is ahead or follows another process with this node id.
     pub(crate) fn dispute(&self) -> Option<&Dispute> {
         self.dispute.as_ref()
     }
@@ -98,8 +98,8 @@ impl<G: ReportGate> ShardLeader<G> {
             // be longest on a different replica.
             of_main = of_main.or((at == 0).then_some((standing, 0)));
         }
-        // With etcd the leader was an in-sync replica and has all committed records, so a longer or newer follower log
-        // is no objection.
+        // With etcd the leader was in sync and has all committed records, so it may open even if a follower's log is
+        // longer or newer.
         of_main.map(|found| {
             if is_vouched_for {
                 (Standing::NotAhead, 0)
@@ -147,9 +147,9 @@ impl<G: ReportGate> ShardLeader<G> {
             return self.note_dispute(place, at, theirs);
         }
         if std::mem::take(&mut verifying.must_claim) {
-            // The logs passed the check, so claim the generation: followers will refuse other processes with this node
-            // id. Claiming earlier would let an outdated clone stop the original. New statuses reveal any writes in
-            // between.
+            // The logs passed the check, so ask followers to refuse other processes with this node id. Asking earlier
+            // would let an outdated clone stop the original. The statuses that they answer with reveal any writes since
+            // the check.
             (verifying.expected, self.dispute) = (standings.len(), None);
             for Cursor { exchange, .. } in &mut self.logs[0].cursors {
                 if exchange.status().is_some() {

@@ -378,8 +378,7 @@ fn nobody_is_told_of_a_base_above_what_is_known_committed() {
     lead.answer_probe_of(B, VALUES, ok(30));
     lead.answer_probe_of(C, VALUES, ok(10));
     assert_eq!(lead.leader.mark(), Some(10));
-    // Compaction never trims above the commit offset. Announcing such a base could make a follower discard
-    // needed records.
+    // Compaction never trims above the commit offset. If it did, the base is not sent: a follower could lose records.
     lead.leader.on_log(VALUES, 20, 30);
     assert_eq!(lead.ask(B), None);
     let third = FollowerIdx(2);

@@ -261,7 +261,7 @@ fn a_new_replica_of_cursors_lets_its_dead_letters_have_the_slot() {
     let rebuild = Ask::Rebuild { base: Offset(0) };
     assert_eq!(answer_next(&mut lead, cursors, ok(0)), rebuild);
     assert_eq!(lead.slots.free.get(), 0, "held until it is caught up");
-    // A new dead letter conflicts on b. The positions' rebuild must wait for that log, so it frees its rebuild slot.
+    // b's dead-letter log conflicts. The rebuild of its group positions must wait for that log, so it frees its slot.
     lead.leader.on_log(letters, 0, 4);
     let (log, asked) = lead.ask(B).expect("the new letter");
     assert_eq!((log, asked.ask), (letters, fetch(3)));
@@ -325,7 +325,7 @@ fn fetch(from: u64) -> Ask {
     }
 }
 
-/// A group position that is appended after the fetch was requested may depend on a dead letter that the follower lacks.
+/// A fetch leaves out group positions appended after it was requested: they may depend on unshipped dead letters.
 #[test]
 fn cursors_are_read_only_as_far_as_they_reached_when_the_dead_letters_were_caught_up() {
     let [letters, cursors] = [ReplicaLog::GroupDeadLetters, ReplicaLog::GroupCursors];

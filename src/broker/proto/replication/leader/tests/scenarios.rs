@@ -137,7 +137,7 @@ fn a_follower_with_a_bad_disk_counts_nothing_new_and_quorum_goes_on() {
 #[test]
 fn what_the_leader_has_not_synced_is_neither_shipped_nor_counted() {
     let mut lead = Lead::caught_up(10);
-    // The leader's flush failed, so its synced tail stays where it was, whatever a follower answers.
+    // A failed flush leaves the leader's synced tail at 10, so nothing more is shipped or committed.
     assert_eq!(lead.ask(B), None);
     lead.append(10);
     assert_eq!(lead.leader.mark(), Some(10));

@@ -51,7 +51,7 @@ impl Follower {
         let is_new = self.listed.is_none();
         let is_down = facts.is_unreachable || progress.is_failing;
         // With `leader` consistency, writes go on without followers, so the commit offset may lag far behind the tail.
-        // Reaching it (`is_complete`) then does not qualify a follower; it must be near the tail.
+        // To join the set, a follower must then be near the tail, not just at the commit offset (`is_complete`).
         let is_dropped = !is_quorum && (facts.is_absent || progress.is_failing);
         let is_candidate = !is_down && (progress.is_near || (is_quorum && progress.is_complete));
         let is_barred = facts.is_joining || self.is_lost || is_dropped;

@@ -32,7 +32,7 @@ impl<G: ReportGate> ShardLeader<G> {
         set.promised
     }
 
-    /// Whether [`Self::promise`] is enough for a conditional write, in place of the commit offset.
+    /// Whether a conditional write waits only for the offset from [`Self::promise`], not for the commit offset.
     pub(crate) fn may_go_on_alone(&self) -> bool {
         let set = self.in_sync.as_ref();
         !self.spec.is_quorum && set.is_some_and(|set| set.counted().count() == 1)

@@ -91,8 +91,7 @@ impl<G: ReportGate> ShardLeader<G> {
         self.is_open() && self.hand_over_step() == Step::Draining
     }
 
-    /// Reports that no write to the shard is in progress. Proposes the hand-over if all its logs
-    /// are fully committed.
+    /// Reports that no write is in progress. Proposes the hand-over if all the shard's logs are fully committed.
     pub(crate) fn on_drained(&mut self) {
         let (synced, is_draining) = (self.offsets(|log| log.synced), self.is_draining());
         let Some(set) = self.in_sync.as_mut().filter(|_| is_draining) else {

@@ -27,16 +27,16 @@ impl<G: ReportGate> ShardLeader<G> {
         }
     }
 
-    /// Whether that follower could be promoted and its lease grant has expired by `at`.
+    /// Whether the follower at index `place` could be promoted and its lease grant has expired by `at`.
     fn lacks_grant(&self, place: usize, at: MonoTime) -> bool {
         let follower = self.in_sync.as_ref().map(|set| &set.followers[place]);
-        // No grant is needed from a release without status requests: it cannot read etcd either, so it is never
-        // promoted.
+        // A follower too old to support status requests cannot read etcd either. It is never promoted, so its grant is
+        // not needed.
         follower.is_some_and(|it| it.is_named && it.lease_until <= at)
             && self.logs[0].cursors[place].exchange.heard != Some(Heard::Unsupported)
     }
 
-    /// Whether no later leader can be serving at `now`, on the clock of [`Self::on_granted`].
+    /// Whether no later leader can be serving at `now`, read from the same clock as `sent_at` in [`Self::on_granted`].
     pub(crate) fn has_lease(&self, now: MonoTime) -> bool {
         self.takes_writes()
             && !(0..self.spec.followers.len()).any(|place| self.lacks_grant(place, now))

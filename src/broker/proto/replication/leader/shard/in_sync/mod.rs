@@ -51,7 +51,7 @@ pub(crate) struct FollowerFacts {
     pub is_successor: bool,
     /// The stream is configured to keep every follower in sync.
     pub is_always_wanted: bool,
-    /// Whether the follower shares the leader's zone, and its rack; lower is better.
+    /// (Same zone as the leader, same rack as the leader), each 0 or 1. Lower is preferred for the in-sync set.
     pub crowding: (usize, usize),
 }
 
@@ -112,7 +112,7 @@ pub(super) struct InSync {
     has_refused: bool,
     proposal: Option<Proposed>,
     deadline: Option<MonoTime>,
-    /// Reused buffer for [`choice`].
+    /// Reused buffer in which [`choice`] ranks the followers for the in-sync set.
     ranking: Vec<choice::Rank>,
 }
 

@@ -13,8 +13,8 @@ use crate::proto::MonoTime;
 
 /// A follower whose rounds are shorter than this is nearly caught up.
 const NEAR: Duration = Duration::from_millis(500);
-/// A follower whose broker still answers for other shards is busy, not stalled, so `InSyncSpec::patience` is multiplied
-/// by this for it.
+/// Multiplies the stall timeout (`InSyncSpec::patience`) for a follower whose broker still answers for other shards:
+/// such a follower is busy, not stalled.
 const BUSY_FACTOR: u32 = 20;
 
 /// One offset for each log of a shard.
@@ -66,7 +66,7 @@ impl Progress {
 }
 
 impl<G: ReportGate> ShardLeader<G> {
-    /// On etcd: the followers that are not known to hold what the leader had a second ago.
+    /// With etcd: the followers that are not nearly caught up, or whose current round has lasted `NEAR` or longer.
     pub(crate) fn behind(&self, now: MonoTime) -> impl Iterator<Item = &NodeId> {
         let followers = self.in_sync.iter().flat_map(|set| &set.followers);
         followers
@@ -91,7 +91,7 @@ impl<G: ReportGate> ShardLeader<G> {
         heard_at: impl Fn(&NodeId) -> MonoTime,
     ) {
         let synced = self.offsets(|log| log.synced);
-        // To be in sync a follower needs all of the leader's initial log: after a restart, any of it may be committed.
+        // To be in sync, a follower needs every record that the leader started with: any of them may be committed.
         let inherited = self.offsets(|log| match is_a_state(log.log) {
             true => log.restated,
             false => log.own.tail,

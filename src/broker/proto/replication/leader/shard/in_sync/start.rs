@@ -11,7 +11,7 @@ use crate::proto::replication::leader::opening::{LeadRefusal, LogStart};
 use crate::proto::MonoTime;
 
 impl ShardLeader {
-    /// Starts leading a shard that has followers and whose state is on etcd. `gate` is stored but never consulted.
+    /// Starts leading a shard that has followers and whose state is on etcd. Its `ReportGate` is not used.
     pub(crate) fn begin_in_sync(
         mut spec: ShardSpec,
 
@@ -64,8 +64,8 @@ impl<G: ReportGate> ShardLeader<G> {
         Some((heard >= set.minimum || are_others_gone, awaits))
     }
 
-    /// Whether the first report may be sent. It replaces the previous generation's in-sync set, so it waits up to
-    /// `patience` for the followers to answer their probes, without which it could list none of them.
+    /// Whether the first report may be sent. It replaces the previous generation's in-sync set and can list only
+    /// followers that have answered their probes, so it waits up to `patience` for those answers.
     pub(super) fn may_report_first(&self, set: &mut InSync, now: MonoTime) -> bool {
         if set.pending.is_some() || set.fault.is_some() {
             return false;
