@@ -502,6 +502,18 @@ async fn a_busy_tenant_is_paced_beside_a_light_one_and_loses_nothing() {
                 sent += 1000;
             }
             assert_eq!(busy.must(CACHE, add.clone()).await["value"], sent + 1);
+            if node == 0 {
+                // Writes that queue behind a conditional one keep their order across pauses.
+                let lock = json!({"type": "cache_put_if", "key": "l", "value": "eA==", "condition": "absent"});
+                let unlock = json!({"type": "cache_delete", "key": "l"});
+                let pair = [lock, unlock].map(|it| busy.frame(CACHE, it)).concat();
+                busy.stream.send(pair.repeat(200)).await;
+                let mut taken = 0;
+                for _ in 0..400 {
+                    taken += u32::from(busy.stream.answers.json().await["applied"] == true);
+                }
+                assert_eq!(taken, 200);
+            }
         };
         let trickle = async {
             loop {

@@ -73,7 +73,7 @@ pub struct CacheProbe {
     pub ratio: f64,
 }
 
-/// The memory that the keys take in the highest-numbered broker, which by default leads every shard.
+/// The memory that the keys take in the broker that leads shard 0.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct CacheMemory {
     /// Resident bytes before the first key.

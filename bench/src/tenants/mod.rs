@@ -58,7 +58,7 @@ pub(crate) struct TenantsArgs {
     #[arg(long, default_value = "1s", value_name = "TIME", value_parser = parse_duration)]
     duration: Duration,
     /// Measurements of each kind; their median counts
-    #[arg(long, default_value_t = 3, value_name = "N", value_parser = value_parser!(u32).range(1..=100))]
+    #[arg(long, default_value_t = 5, value_name = "N", value_parser = value_parser!(u32).range(1..=100))]
     rounds: u32,
     /// Size of the noisy tenant's large values and records
     #[arg(long, default_value = "1MiB", value_name = "BYTES", value_parser = parse_large_bytes)]

@@ -75,7 +75,6 @@ pub(super) fn judge_pair(
     key_file: &Path,
     bytes: &PairBytes,
     demands: &Demands,
-
     now_s: u64,
 ) -> Result<Accepted, Vec<TlsFault>> {
     let chain = files::certificates(cert_file, &bytes.cert);

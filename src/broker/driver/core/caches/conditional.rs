@@ -7,6 +7,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use storage_uring::LogRef;
 
@@ -15,7 +16,10 @@ use crate::driver::core::host::Host;
 use crate::driver::core::replication::Leading;
 use crate::proto::cache::CacheRequest;
 
-/// By key. Only a key with a write in flight has a queue.
+/// What pacing charges for a step of a key's queue: each takes a commit and a round of replication of its own.
+const STEP_COST: Duration = Duration::from_micros(100);
+
+/// By key. A key has a queue only while a write to it is in flight, or while it is in `Chores::paused_keys`.
 pub(super) type KeyQueues = HashMap<Arc<str>, VecDeque<Admitted>>;
 
 impl Cache {
@@ -52,11 +56,16 @@ impl Caches {
     /// A write to the key has ended: serves what waited, up to the next condition that cannot be judged.
     pub(super) fn release(&mut self, cx: &mut Leading<impl Host>, log: LogRef, key: &Arc<str>) {
         let cache = self.caches.get_mut(&log).filter(|it| !it.queues.is_empty());
-        let Some((mut queue, of)) =
-            cache.and_then(|it| Some((it.queues.remove(key)?, (Arc::clone(&it.shard), it.kind))))
-        else {
+        let Some(cache) = cache.filter(|it| it.queues.contains_key(key)) else {
             return;
         };
+        if cx.is_paused(cache.tenant) {
+            cache.chores.paused_keys.push_back(Arc::clone(key));
+            return self.list_chores(log);
+        }
+        cx.pace(cache.tenant, STEP_COST);
+        let of = (Arc::clone(&cache.shard), cache.kind);
+        let mut queue = cache.queues.remove(key).unwrap_or_default();
         while let Some(admitted) = queue.pop_front() {
             if let Some(cache) = self
                 .caches

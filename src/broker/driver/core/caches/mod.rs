@@ -351,6 +351,9 @@ impl Caches {
     fn remove(&mut self, cx: &mut Context<impl Host>, log: LogRef) {
         if let Some(mut cache) = self.caches.remove(&log) {
             cache.chores.fail_watches(cx, Failure::NotReady);
+            for admitted in cache.queues.drain().flat_map(|(_, queue)| queue) {
+                cx.reply(admitted.ticket, Err(Failure::NotReady));
+            }
             self.memory.replace(&mut cache, Memory::default());
             self.by_key.remove(&(cache.shard, cache.kind));
         }

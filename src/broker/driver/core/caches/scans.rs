@@ -28,6 +28,8 @@ pub(super) struct Chores {
     scanning: BTreeMap<Arc<str>, Vec<Ticket>>,
     /// Expired keys that may still be deleted before the next housekeeping.
     to_expire: usize,
+    /// Keys whose queued writes wait for the end of their tenant's pause.
+    pub paused_keys: VecDeque<Arc<str>>,
 }
 
 impl Chores {
@@ -83,6 +85,9 @@ impl Caches {
         {
             if let Some(cache) = self.caches.get_mut(&log) {
                 cache.chores.is_listed = false;
+                if let Some(key) = cache.chores.paused_keys.pop_front() {
+                    self.release(cx, log, &key);
+                }
             }
             self.expire(cx, log);
             self.scan(cx, log);
@@ -95,7 +100,9 @@ impl Caches {
         let Some(Cache { chores, tenant, .. }) = self.caches.get_mut(&log) else {
             return;
         };
-        if !chores.is_listed && (chores.to_expire > 0 || chores.has_watches()) {
+        if !chores.is_listed
+            && (chores.to_expire > 0 || chores.has_watches() || !chores.paused_keys.is_empty())
+        {
             chores.is_listed = true;
             self.with_chores.push(*tenant, log);
         }

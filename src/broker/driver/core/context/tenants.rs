@@ -1,7 +1,7 @@
 //! The tenants of a core: their numbers, their time, and their requests that wait for a slice.
 
 use std::cell::Cell;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::storage::LogIo;
 use super::{Context, Request, StreamOp, Ticket, Work};
@@ -97,11 +97,13 @@ impl<H: Host> Context<H> {
         self.tenants.slices.is_contended()
     }
 
+    pub(crate) fn is_paused(&self, tenant: Tenant) -> bool {
+        self.tenants.slices.pacer.is_paused(tenant)
+    }
+
     /// Whether the queues hold work of a tenant that pacing has not paused.
     pub(crate) fn has_runnable<T>(&self, queues: &Queues<T>) -> bool {
-        queues
-            .tenants()
-            .any(|it| !self.tenants.slices.pacer.is_paused(it))
+        queues.tenants().any(|it| !self.is_paused(it))
     }
 
     /// When the first pause of a paced tenant ends.
@@ -119,12 +121,16 @@ impl<H: Host> Context<H> {
         self.tenants.is_cpu_shared = is_shared;
     }
 
+    /// Charges work outside a tenant's slices to its pace.
+    pub(crate) fn pace(&mut self, tenant: Tenant, cost: Duration) {
+        self.tenants.slices.pacer.charge(tenant, cost, self.now);
+    }
+
     /// Charges bytes from or to a client to its tenant's pace.
     #[inline]
     pub(crate) fn pace_bytes(&mut self, tenant: Tenant, bytes: u64) {
         if self.is_contended() && bytes > 0 {
-            let pacer = &mut self.tenants.slices.pacer;
-            pacer.charge(tenant, cost_of_bytes(bytes), self.now);
+            self.pace(tenant, cost_of_bytes(bytes));
         }
     }
 
@@ -209,10 +215,7 @@ impl<H: Host> Context<H> {
     /// Whether a deferred request waits for nothing but a slice.
     pub(crate) fn has_requests_to_resume(&self) -> bool {
         let mut waiting = self.tenants.deferred.tenants();
-        waiting.any(|it| {
-            !self.tenants.slices.pacer.is_paused(it)
-                && !waits_for_disk(&self.tenants.slices, &self.io, it)
-        })
+        waiting.any(|it| !self.is_paused(it) && !waits_for_disk(&self.tenants.slices, &self.io, it))
     }
 
     pub(crate) fn deferred_requests(&self) -> usize {

@@ -148,10 +148,12 @@ impl Core {
             let is_contended = self.inner.cx.is_contended();
             self.inner.cx.pump.pump.has_short_turns = is_contended;
             self.inner.cx.pump.pump.is_pacing = self.inner.cx.is_pacing();
-            if is_contended {
-                let is_shared = cpu.was_shared_lately(self.inner.cx.now);
-                self.inner.cx.set_cpu_shared(is_shared);
-            }
+            let now = self.inner.cx.now;
+            let is_cpu_shared = match is_contended {
+                true => cpu.was_shared_lately(now),
+                false => cpu.is_shared(now),
+            };
+            self.inner.cx.set_cpu_shared(is_cpu_shared);
             if is_busy {
                 if is_contended {
                     // Where the CPU is shared, what the other tenant waits for may need it: a follower, or the disk's worker.
@@ -161,7 +163,7 @@ impl Core {
                 rt::yield_now().await;
                 continue;
             }
-            if self.finds_work_soon(cpu.is_shared(self.inner.cx.now)) {
+            if self.finds_work_soon(is_cpu_shared) {
                 rt::yield_if_needed().await;
                 continue;
             }
