@@ -1,4 +1,4 @@
-//! The `compare` command: compares two JSON reports, first by throughput, p99 and CPU, then field by field.
+//! The `compare` command: compares two benchmarks' JSON reports by throughput, p99 and CPU, then field by field.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};

@@ -102,7 +102,7 @@ pub(crate) fn on_executor<T: Send + 'static>(
     Ok(rt::spawn_core(core, || async { work().await })?.join()?)
 }
 
-/// The CPUs on which the processes of a run are placed.
+/// The CPUs to which a benchmark pins its brokers and its load generator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CpuPlan {
     /// For each broker, the CPUs of its cores. Broker 0 is the ingress, which forwards the publishes.

@@ -41,7 +41,7 @@ pub struct IdleArgs {
     /// Length of the measurement
     #[arg(long, default_value = "10s", value_parser = parse_duration)]
     pub duration: Duration,
-    /// Where data and report go.
+    /// Where the brokers' data and the JSON report are written.
     #[command(flatten)]
     pub output: OutputArgs,
 }

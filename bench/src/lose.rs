@@ -64,7 +64,7 @@ pub struct LoseArgs {
     /// The load goes on for this long after the owner is back
     #[arg(long, default_value = "2s", value_parser = parse_duration)]
     pub after: Duration,
-    /// Where data and report go.
+    /// Where the brokers' data and the JSON report are written.
     #[command(flatten)]
     pub output: OutputArgs,
     /// Extra flags for the brokers.
@@ -101,7 +101,7 @@ pub struct LoseReport {
     pub checked: u64,
     /// Whether the records read back match the acknowledgements.
     pub clean: bool,
-    /// Descriptions of the first verification failures.
+    /// Descriptions of the first mismatches between the records read back and the acknowledgements.
     pub findings: Vec<String>,
 }
 

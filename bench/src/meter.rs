@@ -1,7 +1,7 @@
 //! The measurements of a run: latencies, rates, and a time series of both.
 //!
-//! Invariants: latencies exclude batches that were due in the warm-up, and rates exclude batches that were answered in
-//! it. The text, the JSON and the plot use the same numbers.
+//! Invariants: latencies exclude batches that were *due* (scheduled to be sent) in the warm-up, and rates exclude
+//! batches that were answered in it. The text, the JSON and the plot use the same numbers.
 
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};

@@ -63,7 +63,7 @@ impl WorkDir {
         Err(CommandError::new(Exit::HostUnfit, why))
     }
 
-    /// Creates a directory that needs no direct I/O, for helper processes' certificates, address files and output.
+    /// Creates a directory that needs no direct I/O, for small files such as child processes' certificates and output.
     pub fn anywhere() -> Result<Self> {
         let base = std::env::temp_dir();
         Self::make(&base).map_err(|error| anyhow::anyhow!(error))
@@ -148,7 +148,7 @@ impl Drop for WorkDir {
     }
 }
 
-/// The default locations, in order: the build directory, the temporary directory, the current directory.
+/// The default locations, in order: beside the executable, the temporary directory, `/var/tmp`, the current directory.
 fn usual_places() -> Vec<PathBuf> {
     let beside = std::env::current_exe()
         .ok()

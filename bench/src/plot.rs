@@ -1,4 +1,5 @@
-//! The `plot` command: draws a report as one SVG, with latency by percentile, and rate and latency over time.
+//! The `plot` command: draws a benchmark's JSON report as an SVG of latency percentiles, and rate and latency over
+//! time.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -197,7 +198,7 @@ fn latencies(run: &RunReport, pick: fn(&SeriesPoint) -> f64) -> Vec<(f64, f64)> 
         .collect()
 }
 
-/// Records a second within the measured time. A stall has no points in the series, and is drawn as zero.
+/// The records per second over the measured time. A stall has no points in `run.series`, and is drawn as zero.
 fn rates(run: &RunReport) -> Vec<(f64, f64)> {
     let end = end_s(run);
     let (mut rates, mut next) = (Vec::new(), 0.0);

@@ -32,7 +32,7 @@ impl OutputArgs {
         Ok(dir)
     }
 
-    /// Ends a command: saves the report, prints `text`, and returns `Exit::Damaged` unless verification was clean.
+    /// Saves the report and prints `text`. Returns `Exit::Damaged` unless `is_clean`: no record was lost or wrong.
     pub(crate) fn finish(
         &self,
         out: &mut dyn Write,

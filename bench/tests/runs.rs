@@ -158,7 +158,7 @@ fn two_broker_programs_run_in_turns() {
     use std::os::unix::fs::PermissionsExt;
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let (script, program) = (dir.path().join("script"), dir.path().join("baseline"));
-    // The baseline is the same broker with `--spin-us 7`, by which the report's configs can be told apart.
+    // The program to compare with is the same broker with `--spin-us 7`, which identifies its runs in the report.
     let bench = env!("CARGO_BIN_EXE_felix-bench");
     let lines = format!("#!/bin/sh\nshift\nexec '{bench}' broker \"$@\" --spin-us 7\n");
     std::fs::write(&script, lines).unwrap();
@@ -208,8 +208,7 @@ fn keys_spread_records_evenly_over_shards() {
     let least = *per_shard.iter().min().unwrap();
     let most = *per_shard.iter().max().unwrap();
     // Each of the 4 connections publishes to the shards round-robin; allow it an imbalance of 4 batches of 4 records.
-    // With 16 batches in flight, the run's verification also tests that a QUIC stream whose batches go to several
-    // owners stays in order.
+    // The run also reads the records back, which tests that 16 batches in flight to several leaders keep their order.
     assert!(most - least <= 4 * 4 * 4 && least > 0, "{per_shard:?}");
     let owners = report["brokers"].as_array().unwrap();
     for owner in &owners[1..] {
@@ -224,14 +223,14 @@ fn a_fixed_schedule_reports_what_was_offered() {
     let report = run_to_json(dir.path(), more);
     let result = &report["result"];
     assert_eq!(result["offered_per_s"].as_f64(), Some(2000.0));
-    // A busy machine may send fewer records than were scheduled, but never more.
+    // A busy host may send fewer records than were scheduled, but never more.
     let achieved = result["records_per_s"].as_f64().unwrap();
     assert!(achieved > 0.0 && achieved <= 2300.0, "{achieved}");
     let batches = result["latency_us"]["count"].as_u64().unwrap();
     assert!((1..=2000).contains(&batches), "{batches}");
     assert_eq!(report["workload"]["mode"], "direct");
     assert_eq!(report["verify"]["missing"].as_u64(), Some(0));
-    // Verification by subscribing also reads the records of the warm-up.
+    // `--verify subscribe` reads back the warm-up's records too, so more records are checked than were measured.
     assert!(report["verify"]["checked"].as_u64().unwrap() > 2 * batches);
 }
 
@@ -284,7 +283,7 @@ fn a_fan_out_checks_every_delivery_beside_a_bare_one() {
 #[test]
 fn idle_connections_and_subscriptions_are_counted_and_still_there_at_the_end() {
     let report = subscribe_to_json("--idle-connections 21 --subscriptions 2100 --quiet 1s");
-    // Each subscription got the final record, although there are more subscriptions than a core serves in one turn.
+    // The run ends with one publish. Every subscription must get it, although that takes a core several turns.
     assert_eq!(report["verify"]["checked"], 2100, "{report}");
     assert!(
         report["bytes_per_connection"].as_f64().unwrap() > 0.0,
@@ -357,13 +356,13 @@ fn a_cache_run_checks_every_answer_and_comes_back_after_a_kill() {
     for found in ["wrong", "missing", "corrupt", "unjudged"] {
         assert_eq!(report["verify"][found], 0, "{report}");
     }
-    // The read-back alone checks 600 answers: the value and the counter of each of the 300 keys.
+    // After the load, the run reads back the value and the counter of each of the 300 keys: 600 checked answers.
     assert!(
         report["verify"]["checked"].as_u64().unwrap() >= 600,
         "{report}"
     );
     assert!(report["recovery"]["first_answer_s"].is_number(), "{report}");
-    // The report compares the latency of single gets with QUIC round trips over both hops.
+    // The report compares a get's latency with bare QUIC round trips: client to ingress, and ingress to leader.
     assert!(report["probe"]["ratio"].as_f64().unwrap() > 0.0, "{report}");
     assert!(
         report["probe"]["echo_peer_us"].as_f64().unwrap() > 0.0,
@@ -620,7 +619,8 @@ fn failover_reports_the_pause_of_every_operation() {
     let operations = "cache_put cache_get counter_add conditional_put commit state_get group_poll_ack subscribe_latest";
     for name in operations.split(' ') {
         let pause = &report["kills"][0]["operation_pause_s"][name];
-        // A shorter pause would mean that the killed broker did not lead this operation's shard.
+        // `pause` is how long the operation stalled. A shorter one would mean that the killed broker did not lead its
+        // shard.
         assert!(
             pause.as_f64().is_some_and(|it| it > 0.7),
             "{name}: {report}"

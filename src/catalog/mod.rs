@@ -11,8 +11,8 @@
 //! * A `Catalog` is immutable; a new file or etcd revision makes a new one.
 //! * With a file, its text alone decides every placement: two brokers that read the same file agree
 //!   on every leader without talking to each other.
-//! * From one accepted file to the next a shard's generation never goes down, its leader and
-//!   replicas change only with a higher generation, and a stream keeps its shards and routing.
+//! * From one accepted file to the next a shard's generation never goes down, its leader and replicas change only with
+//!   a higher generation, and a stream keeps its shard count and its mapping of keys to shards.
 //! * A file is refused if it gives a shard a generation below this broker's accepted generation for that shard.
 
 #[cfg_attr(not(feature = "runtime"), allow(dead_code))]

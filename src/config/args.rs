@@ -14,7 +14,7 @@ use super::settings::{Absent, Kind, Setting, Unit, SETTINGS};
 pub struct ServeArgs {
     /// The configuration file.
     pub config: Option<PathBuf>,
-    /// Check everything, start nothing.
+    /// Validate the configuration, the catalog and the certificates, then exit.
     pub check_config: bool,
     /// Print the effective configuration, start nothing.
     pub print_config: bool,

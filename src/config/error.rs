@@ -16,7 +16,7 @@ pub struct ConfigError {
     pub origin: String,
     /// The rule that is broken.
     pub rule: String,
-    /// What to do.
+    /// How the operator can correct the mistake.
     pub remedy: String,
 }
 
@@ -33,7 +33,7 @@ impl fmt::Display for ConfigError {
     }
 }
 
-/// Every mistake of a configuration, found in one run.
+/// All the mistakes in a configuration, so that they can be reported together.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigErrors(pub Vec<ConfigError>);
 

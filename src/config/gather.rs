@@ -1,4 +1,4 @@
-//! Finding the text of every setting: flag over environment over file over default.
+//! Collects every setting's unparsed value from, in order of precedence: flag, environment, file, default.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -123,7 +123,7 @@ fn read_environment(
         };
         errors.push(ConfigError {
             key: key.clone(),
-            // The value of an unknown variable could be a secret.
+            // The value is left out of the error, because an unknown variable could hold a secret.
             value: "(not shown)".to_string(),
             origin: "from the environment".to_string(),
             rule: "no setting has this variable".to_string(),

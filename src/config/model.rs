@@ -28,7 +28,7 @@ pub struct ExecutorSettings {
     pub queue_depth: u32,
     /// Has no effect; the setting is still accepted so that existing configurations stay valid.
     pub io_memory_bytes: usize,
-    /// How long a busy core runs tasks before it checks for messages and I/O completions.
+    /// How long a busy core runs tasks before it checks for I/O completions and messages from other threads.
     pub preempt: Duration,
     /// How long a core polls for work before it sleeps.
     pub spin: Duration,
@@ -57,7 +57,7 @@ pub struct StorageSettings {
     pub prewritten_segments: usize,
     /// Bytes of recent records that a core keeps in memory.
     pub recent_bytes: usize,
-    /// Free disk space that ordinary writes must leave, in bytes.
+    /// Bytes of disk space that are kept for the writes that free space, such as trims.
     pub reserve_bytes: u64,
     /// The default retention size: each shard of a stream keeps at least this many bytes. 0 means no size limit.
     pub retention_bytes: u64,
@@ -96,7 +96,7 @@ pub struct PeerSettings {
     pub backoff_min: Duration,
     /// Longest wait before dialling again.
     pub backoff_max: Duration,
-    /// First wait before dialling again after a certificate or name was refused.
+    /// First wait before dialling again after a certificate or node id was refused.
     pub refused_backoff: Duration,
     /// Receive window of a QUIC stream.
     pub stream_window_bytes: u32,
@@ -188,7 +188,7 @@ pub struct Config {
     pub peer: PeerSettings,
     /// Forwarded requests.
     pub forward: ForwardSettings,
-    /// Clients.
+    /// The settings for client connections.
     pub client: ClientSettings,
     /// The file to which the self-signed certificate is written, so that clients can trust it.
     pub tls_cert_export: Option<PathBuf>,

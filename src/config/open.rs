@@ -108,8 +108,8 @@ fn resolve(
     Ok(draft)
 }
 
-/// The full check, the same for `--check-config` and for a start. `now_s` is the wall clock in
-/// seconds since the epoch. Creates no file and opens no socket.
+/// Validates the settings and loads the files that they name, for `--check-config` and for a broker's start. `now_s` is
+/// the wall clock in seconds since the Unix epoch. Creates no file and opens no socket.
 pub fn load(
     args: &ServeArgs,
     environment: &[(String, String)],

@@ -1,4 +1,4 @@
-//! From text to a typed configuration; each value is validated on its own here.
+//! Parses the settings' text values into a `Config`. Each value is validated on its own, not against the others.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;

@@ -43,7 +43,7 @@ pub struct Setting {
     pub name: &'static str,
     /// What its value looks like.
     pub kind: Kind,
-    /// Its default.
+    /// What happens when the setting is not given.
     pub absent: Absent,
     /// The heading under which the help lists the setting.
     pub heading: &'static str,
@@ -143,7 +143,7 @@ const LOGGING: &[Setting] = &[
     ),
 ];
 
-/// All settings, in the order they are shown.
+/// All settings except those for logging, in the order in which the help shows them.
 pub const SETTINGS: &[Setting] = &[
     setting(BROKER, "node-id", Text, Required("broker-1"),
         "Name of this broker: a DNS name, as in the catalog and in its certificate"),

@@ -1,7 +1,7 @@
 //! Classifies `FELIX_` environment variables that name no setting.
 //!
-//! The prefix is not ours alone: Felix's clients and felixctl use it, and Kubernetes sets variables for every service
-//! whose name begins with `felix`. Such variables draw a warning; a misspelt setting is an error.
+//! The prefix is not ours alone: client programs such as felixctl use it, and Kubernetes sets variables for every
+//! service whose name begins with `felix`. Such variables draw a warning; a misspelt setting is an error.
 
 use super::gather::FAULTS_VARIABLE;
 use super::settings::{Setting, SETTINGS};

@@ -23,15 +23,15 @@ pub(crate) struct BlockingCore {
 }
 
 impl BlockingCore {
-    /// Continues the core log of `core`, with segments of the smallest size.
-    /// With `scrub`, also starts the thread that indexes and scrubs the core's segments.
+    /// Opens the core log of `core` for appending, with new segments of the smallest size. With `scrub`, also starts
+    /// the thread that indexes and scrubs the core's segments.
     pub(crate) fn open(
         recovered: &RecoveredSet,
         core: u16,
         scrub: Option<Arc<ScrubGauges>>,
     ) -> Result<Self, StorageError> {
-        // The last argument, the core count, is 0. Recovery then does not infer from this core log which core owns a
-        // log.
+        // Segment headers record the core count (the last argument). Passing 0 keeps recovery from concluding that
+        // `core` owns the logs written here.
         let config = StorageConfig {
             segment_bytes: MIN_SEGMENT_BYTES,
             commits_in_flight: 1,

@@ -37,14 +37,14 @@ pub struct StorageConfig {
     pub dir: PathBuf,
     /// This core.
     pub core_index: u16,
-    /// Number of cores in this run. The core of a log must be a function of its name and this number.
+    /// Number of cores in this run. Which core owns a log must depend only on the log's name and this number.
     pub core_count: u16,
     /// Size of a segment file: a multiple of 4096 from 256 KiB to 2 GiB.
     pub segment_bytes: u64,
     /// Size in bytes at which a commit group takes no further record.
     pub commit_max_bytes: usize,
-    /// Queued bytes at which a commit starts while the caller is still appending. Should be large enough to hide the
-    /// fixed cost of a write, and small enough to keep the device busy.
+    /// Queued bytes at which `append` itself starts a commit, without waiting for the caller to finish its batch of
+    /// appends. Should be large enough to hide the fixed cost of a write, and small enough to keep the device busy.
     pub early_commit_bytes: usize,
     /// How long a commit group may wait for more appends. With 0 it is committed as soon as `commits_in_flight` allows.
     pub commit_max_delay_us: u32,

@@ -498,8 +498,8 @@ impl DataDir {
         Ok(())
     }
 
-    /// Records in `meta` that a core has a directory and an end marker, once both are durable. This only helps to
-    /// detect a loss, so a failure is just logged and a start on a full disk still succeeds.
+    /// Records in `meta` that a core has a directory and an end marker, once both are durable. This only lets recovery
+    /// notice that either is missing, so a failure is just logged and a start on a full disk still succeeds.
     pub(crate) fn note_core(&self, core: u16) {
         let mut noted = self.noted.lock().unwrap_or_else(PoisonError::into_inner);
         let mut cores = *noted;

@@ -1,7 +1,7 @@
 //! The end marker of a core directory: records how far the core log is known to reach, so that recovery can detect a
 //! lost end.
 //!
-//! It is an empty file whose name holds the numbers. A rename replaces it atomically and needs no free space.
+//! It is an empty file whose name holds the marker's fields. A rename replaces it atomically and needs no free space.
 //!
 //! Invariant: the marker names only durable segments and commit groups. It may lag behind the core log.
 

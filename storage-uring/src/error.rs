@@ -1,4 +1,4 @@
-//! Errors, each saying what the caller has to do.
+//! The storage's errors, and what a caller should do about them.
 
 use std::path::PathBuf;
 
@@ -22,7 +22,7 @@ pub enum StorageError {
         file: PathBuf,
         /// Version found.
         found: u32,
-        /// Version of this build.
+        /// The format version that this build reads.
         known: u32,
     },
     /// The file with the directory's identity is damaged.
@@ -78,7 +78,7 @@ pub enum StorageError {
     /// A configuration value is out of range.
     #[error("storage configuration: {0}")]
     Config(String),
-    /// The private io_uring could not be set up.
+    /// The storage's io_uring could not be set up.
     #[error(
         "io_uring cannot be set up: {0}; check kernel.io_uring_disabled and the memlock limit"
     )]
@@ -162,7 +162,7 @@ pub enum AppendError {
     /// The log is refused because of damage found by recovery.
     #[error("the log is damaged")]
     Damaged,
-    /// A control event names an offset outside the log, or a leader whose name is too long.
+    /// A `ControlEvent`, such as a truncation, names an offset outside the log, or a leader whose name is too long.
     #[error("the offset is outside the log")]
     OutOfRange,
     /// The log has accepted a later generation, so the caller is a fenced leader. Never retry.

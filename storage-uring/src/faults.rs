@@ -1,6 +1,6 @@
 //! Fault injection: lets tests of the whole broker make a device misbehave.
 //!
-//! The storage applies faults where it calls the kernel. Without a `FaultPlan` that costs one check.
+//! The storage applies faults where it calls the kernel. Without a `FaultPlan` that costs one branch per call.
 
 use std::time::Duration;
 

@@ -23,7 +23,7 @@ pub enum LogKind {
     Cursors = 3,
     /// Offsets that consumer groups have moved to their dead letters.
     DeadLetters = 4,
-    /// Deltas and checkpoints of a cache shard's counters.
+    /// A cache shard's counters: the amounts added, and the totals that compaction writes.
     Counters = 5,
 }
 
@@ -40,7 +40,7 @@ impl LogKind {
         })
     }
 
-    /// Short lower-case word, used in canonical names and messages.
+    /// The kind as a lower-case word, for printed log names and messages.
     pub fn word(self) -> &'static str {
         match self {
             Self::Stream => "stream",

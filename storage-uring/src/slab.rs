@@ -271,7 +271,7 @@ pub struct SlabPool {
     retired: VecDeque<Arc<Slab>>,
     /// New slabs, faulted in ahead, for when no idle one is left.
     prepared: VecDeque<Arc<Slab>>,
-    /// The last slab that was taken was a new one.
+    /// The last `take` found no idle slab, although the pool held at least `SLABS_BEFORE_PREPARING` filled ones.
     is_growing: bool,
 }
 

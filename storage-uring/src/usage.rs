@@ -38,9 +38,8 @@ impl LogUse {
         self.event_bytes > 0
     }
 
-    /// Estimated bytes that this entry takes in a rewritten file, with all or none of its records and all or none of
-    /// its events. The estimate can be low: a rewrite also copies some truncated records, and never drops certain
-    /// events.
+    /// Estimated bytes that this entry takes in a rewritten file, with all or none of its records and of its events. It
+    /// can be too low: a rewrite also copies some truncated records, and keeps all *truncate* and *place* events.
     pub fn kept_bytes(&self, keeps_records: bool, keeps_events: bool) -> u64 {
         let mut kept = 0;
         if keeps_records {
@@ -428,8 +427,8 @@ impl SegmentTable {
         given_up
     }
 
-    /// Lowers one entry's end to `end`, after a truncation in another core's directory. As in `on_truncate`, its bytes
-    /// no longer count.
+    /// Lowers one entry's end to `end`, because its log later moved to another core and was truncated there. As in
+    /// `on_truncate`, the entry's bytes no longer count.
     pub fn cut_entry(&mut self, seq: u64, at: usize, end: u64) {
         self.set_bytes(seq, at, 0);
         let segment = self.segments.get_mut(&seq);

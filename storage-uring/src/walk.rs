@@ -25,7 +25,7 @@ const NEAR_BYTES_MAX: u64 = 48 << 10;
 /// Extents one walk may pass; a longer chain means the index and the log contradict each other.
 const HOPS_MAX: u32 = 1 << 20;
 
-/// Most bytes read for an extent whose length is not known yet. Enough for any extent with more than one record.
+/// Most bytes read for an extent of unknown length. Only an extent with a single large record can be longer.
 pub(crate) const EXTENT_BYTES: u64 = 72 * 1024;
 
 /// A read the walk needs.
@@ -64,12 +64,12 @@ pub enum WalkStep {
 struct Found {
     place: Place,
     header: ExtentHeader,
-    /// Offsets from here on were replaced by a later extent.
+    /// Records from this offset on are ignored: if this extent has any, they were truncated or are not wanted.
     cap: u64,
     bytes: Option<Bytes>,
 }
 
-/// One read of one log.
+/// The state of one walk.
 pub struct ReadWalk {
     log: LogId,
     from: u64,

@@ -96,7 +96,7 @@ where
     core.expect("starts").join().expect("runs")
 }
 
-/// Appends `records` one by one, `burst` at a time, and waits for their completions.
+/// Makes `records` appends of one record each, and waits for their completions after every `burst` appends.
 async fn append(storage: &Storage, logs: &[LogRef], records: u64, burst: u64) {
     let payload = [7u8; 100];
     let signal = storage.signal();

@@ -77,7 +77,7 @@ fn send(pid: u32, signal: i32) {
 }
 
 fn is_running(pid: u32) -> bool {
-    // A zombie counts as exited: its new parent has not reaped it yet.
+    // A zombie counts as exited: a broker whose launcher was killed stays a zombie until init reaps it.
     std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| {
         !stat
             .rsplit(')')

@@ -147,7 +147,7 @@ fn the_command_lines_of_the_unit_and_the_help_parse() {
     }
 }
 
-/// The first subcommand or flag that the parser does not know. Values may be placeholders.
+/// The first subcommand or flag in `words` that `command` lacks. Values are not checked: they may be placeholders.
 fn unknown_word<'a>(mut command: &clap::Command, words: &[&'a str]) -> Option<&'a str> {
     for word in words {
         if let Some(flag) = word.strip_prefix("--").filter(|flag| !flag.contains('{')) {

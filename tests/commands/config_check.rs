@@ -1,4 +1,5 @@
-//! Tests configuration checking: one run reports every error with its key, value, rule and remedy, and creates no file.
+//! Tests the validation of a broker's configuration: it creates no file, and reports all errors at once, each with the
+//! setting, its value, the requirement that it violates and a remedy.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

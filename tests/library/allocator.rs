@@ -29,7 +29,7 @@ unsafe impl GlobalAlloc for Observed {
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         note(layout.size());
-        // SAFETY: the caller's contract is the same.
+        // SAFETY: `System.alloc_zeroed` has the same contract as this method, which the caller upholds.
         unsafe { System.alloc_zeroed(layout) }
     }
 
@@ -40,7 +40,7 @@ unsafe impl GlobalAlloc for Observed {
 
     unsafe fn realloc(&self, ptr: *mut u8, layout: Layout, new_size: usize) -> *mut u8 {
         note(new_size);
-        // SAFETY: the caller's contract is the same, and `ptr` came from `System`.
+        // SAFETY: the caller upholds the contract of `GlobalAlloc::realloc`, and `ptr` came from `System`.
         unsafe { System.realloc(ptr, layout, new_size) }
     }
 }

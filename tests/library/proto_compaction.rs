@@ -39,7 +39,7 @@ impl Rng {
     }
 }
 
-/// An empty cache or counter index, for a log that starts at `base`.
+/// An empty *index* (the in-memory map of a cache's values or counters) for a log that starts at `base`.
 fn state(is_counters: bool, base: u64) -> LogIndex {
     let log = match is_counters {
         true => CacheLog::Counters,
@@ -366,7 +366,7 @@ fn sums_are_what_they_were_whatever_part_of_a_pass_happened() {
     run(true);
 }
 
-/// An index that was rebuilt during a compaction pass does not know what the pass copied, so nothing may be trimmed.
+/// An index that is recreated during a compaction does not know which records were copied, so nothing may be trimmed.
 #[test]
 fn a_pass_ends_when_its_index_is_rebuilt() {
     let mut pass = Compaction::new(LIMITS, 0, 10);
@@ -420,8 +420,8 @@ fn a_put_wins_over_the_copy_of_what_it_replaces() {
     ));
 }
 
-/// A trim to the *cut* offset waits until the records that supersede the trimmed ones are replicated. The offset that
-/// it waits for (`held`) does not move with retries or later writes. A pass ends if its trim keeps being refused.
+/// Compaction trims to its *cut*, the tail when it began, once the superseding records (up to `held`) are replicated.
+/// `held` does not move with retries or later writes. The compaction ends if its trim keeps being refused.
 #[test]
 fn a_trim_waits_for_the_records_that_supersede_the_trimmed_ones() {
     let key = key(0);

@@ -1,4 +1,4 @@
-//! Checks `Slots`, the table that matches answers to requests in flight, against a plain model.
+//! Tests `Slots`, the table that matches answers to requests in flight, partly by comparing it with a `HashMap`.
 
 use std::collections::HashMap;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The retry rules of a forwarded request, one by one, and simulated owners that give every possible answer.
+//! Tests when `Forward` resends, redirects or fails a forwarded request, for every answer that a leader can give.
 
 use std::collections::HashSet;
 use std::time::Duration;

@@ -56,7 +56,7 @@ enum Input {
     Deadline,
 }
 
-/// A model of the listener's view of its peer, to compare with the state machine.
+/// The listener's expected state: the node id accepted from a `Hello`, and whether it has closed the connection.
 #[derive(Default)]
 struct Model {
     peer: Option<&'static str>,

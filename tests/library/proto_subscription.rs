@@ -1,4 +1,4 @@
-//! A subscription's read position against a simulated log that grows, is trimmed, and loses reads.
+//! Tests which records a `Subscription` reads and delivers while its log grows, is trimmed, or returns empty reads.
 
 use felix_uring::ids::{Generation, NodeId, Offset};
 use felix_uring::proto::client_session::{

@@ -188,7 +188,8 @@ fn clusters_on_etcd_keep_their_invariants() {
     }
 }
 
-/// Choosing a new leader only by its log's newest generation can lose records. The simulator's checks must notice that.
+/// Promoting the replica with the newest generation, whatever its log's length, can lose records. A checker must
+/// notice.
 #[test]
 fn promotion_by_generation_alone_is_noticed() {
     keep_panics_for_reports();

@@ -234,7 +234,7 @@ fn refusals_have_reasons_on_both_sides() {
         TlsRefusal::from_alert(u8::from(alert)),
         TlsRefusal::UnknownIssuer
     );
-    // No certificate at all.
+    // A dialler that presents no certificate is refused.
     let mut roots = RootCertStore::empty();
     roots
         .add(CertificateDer::from_pem_slice(ca.cert_pem().as_bytes()).expect("pem"))

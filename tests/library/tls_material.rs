@@ -62,7 +62,7 @@ impl Bundle {
         PeerTls::load(&self.paths(), &node, now_s())
     }
 
-    /// Kind and file name of every fault.
+    /// Loads the TLS files, which must fail, and returns the kind and file name of each error.
     fn faults(&self) -> Vec<(TlsFaultKind, String)> {
         let faults = self.load().expect_err("refused");
         let key = std::fs::read_to_string(self.paths().key).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Real broker processes under faults: what they answer, what they keep, how they end.
+//! Tests of real broker processes under faults, which check their answers, stored data and exit statuses.
 
 #[path = "../support/mod.rs"]
 mod support;

@@ -14,7 +14,7 @@ use crate::support::{within, SOON};
 
 const OTHER: &str = "t2";
 const MIB: usize = 1 << 20;
-/// A debug build on a busy host takes a second to encode one large value, and dozens may be queued.
+/// A long timeout: a debug build on a busy host takes a second to encode a large value, and dozens may be queued.
 const PATIENCE: Duration = Duration::from_secs(180);
 
 /// Two brokers, of which the first leads `FIRST` and `CACHE`. A second tenant has the same names and leaders.
@@ -439,8 +439,8 @@ async fn a_tenant_leaves_room_in_the_append_queue_to_another() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn beside_another_tenant_large_writes_do_not_pile_up_in_one_commit() {
-    // Each commit group is delayed by a second and could hold all six records. But while another tenant is active, only
-    // two of them may wait for the disk at once, so they take three seconds.
+    // Each commit group is delayed by a second and could hold all six records. But while another tenant is active, the
+    // broker limits this tenant's bytes that wait for the disk to two such records, so the six take three seconds.
     let brokers = start(&[
         "--commit-max-bytes=4MiB",
         "--peer-request-timeout-ms=9000",
@@ -503,7 +503,7 @@ async fn a_busy_tenant_is_paced_beside_a_light_one_and_loses_nothing() {
             }
             assert_eq!(busy.must(CACHE, add.clone()).await["value"], sent + 1);
             if node == 0 {
-                // Writes that queue behind a conditional one keep their order across pauses.
+                // Writes queued behind a conditional put keep their order when the broker pauses the busy tenant.
                 let lock = json!({"type": "cache_put_if", "key": "l", "value": "eA==", "condition": "absent"});
                 let unlock = json!({"type": "cache_delete", "key": "l"});
                 let pair = [lock, unlock].map(|it| busy.frame(CACHE, it)).concat();

@@ -25,7 +25,7 @@ pub fn scratch() -> TempDir {
     tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory")
 }
 
-/// Flags that keep a broker small: it starts in a fraction of a second.
+/// Flags that make a broker preallocate little disk space, so that it starts in a fraction of a second.
 pub fn small() -> Vec<String> {
     ["--prewritten-segments=1", "--reserve-bytes=67108864"]
         .map(String::from)
@@ -65,8 +65,8 @@ impl Brokers {
         Self { cluster, dir }
     }
 
-    /// Starts a broker on each of the first `nodes` hosts of `net`. This call and all later ones must run inside
-    /// `Net::run` or `Net::block_on`, from where those hosts are reachable.
+    /// Starts a broker on each of the first `nodes` hosts (network namespaces) of `net`. This call and all later ones
+    /// must run inside `Net::run` or `Net::block_on`, from where those hosts are reachable.
     pub fn start_in(net: &Net, nodes: usize, adapt: impl FnOnce(&mut ClusterSpec)) -> Self {
         Self::start_with(nodes, |spec| {
             spec.sites = net.sites();
@@ -162,7 +162,7 @@ impl Brokers {
         mint(&request, &key).expect("a token")
     }
 
-    /// The sum of a metric over its cores. `name` is as Prometheus prints it, labels included.
+    /// The sum of a metric over the cores of broker `index`. `name` is as Prometheus prints it, labels included.
     pub fn metric(&self, index: usize, name: &str) -> f64 {
         let node = self.cluster.node(index);
         let text = node.metrics().unwrap_or_else(|e| panic!("{e}"));

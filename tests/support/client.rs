@@ -18,7 +18,7 @@ use super::brokers::Brokers;
 use super::transport::{dial, Dial};
 use super::{within, SOON};
 
-/// The protocol flags that the `felix-client` crate offers.
+/// The frame flags that this client announces support for in `auth`: the same as the `felix-client` crate.
 const FLAGS: u16 = 0x1FFF;
 const FEATURES: u32 = 0xFB77_FFFF;
 const FEATURES_HI: u32 = 0xF;
@@ -31,7 +31,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects to a node of a cluster, offering `felix/1`.
+    /// Connects to a node of a cluster, offering the ALPN protocol `felix/1`.
     pub async fn connect(brokers: &Brokers, node: usize) -> Self {
         let addr = brokers.cluster.node(node).client_addr();
         let connected = Self::dial(addr, brokers.cluster.ca(), Some(CLIENT_ALPN));
@@ -87,7 +87,7 @@ impl Client {
         opened.unwrap_or_else(|answer| panic!("refused: {answer:?}"))
     }
 
-    /// An authenticated stream that accepts the answers to its publishes in any order.
+    /// An authenticated stream that does not offer `PUBLISH_PIPELINE`, so its publishes may be answered in any order.
     pub async fn stream_without_window(&self, token: &str) -> Stream {
         let mut stream = self.open().await;
         let features = FEATURES & !PUBLISH_PIPELINE;
@@ -190,7 +190,7 @@ impl Stream {
 
     /// Sends bytes as they are.
     pub async fn send(&mut self, bytes: impl AsRef<[u8]>) {
-        // If the broker has ended the stream, the next read reports it.
+        // Ignore a write error: if the broker has ended the stream, the next read reports that.
         let _ = self.send.write_all(bytes.as_ref()).await;
     }
 
@@ -354,7 +354,7 @@ pub struct Events {
 }
 
 impl Events {
-    /// The next `count` records with their offsets.
+    /// The next records with their offsets: at least `count`, because whole batches are read.
     pub async fn take(&mut self, count: usize) -> Vec<(u64, Bytes)> {
         let mut records = Vec::with_capacity(count);
         while records.len() < count {

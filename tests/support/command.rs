@@ -1,4 +1,4 @@
-//! Runs the program once, with a time limit, and captures its output.
+//! Runs a command such as `felix-uring` once, with a time limit, and captures its output.
 
 use std::io::Read;
 use std::process::{Child, Command, ExitStatus, Stdio};

@@ -105,7 +105,7 @@ impl PeerStream {
 
     /// Sends bytes as they are.
     pub async fn send(&mut self, bytes: impl AsRef<[u8]>) {
-        // If the broker has closed the stream, the next read reports it.
+        // Ignore a write error: if the broker has closed the stream, the next read reports that.
         let _ = self.send.write_all(bytes.as_ref()).await;
     }
 

@@ -6,7 +6,7 @@ use felix_uring::cluster::{NAMESPACE, TENANT};
 
 use super::brokers::Brokers;
 
-/// Long enough for a restarted broker on a busy machine.
+/// The timeout of the waits here: long enough for a broker to restart and catch up on a busy machine.
 pub const LATER: Duration = Duration::from_secs(60);
 
 /// One shard of three replicas, as the catalog and `/status` name it.

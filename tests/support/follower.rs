@@ -21,7 +21,7 @@ pub const CURSOR_RECORDS: u16 = 16;
 pub const LETTER_RECORDS: u16 = 18;
 pub const REBUILD: u16 = 24;
 
-/// Codes as they are numbered on the wire.
+/// Error codes as they are numbered on the wire.
 pub const STALE_ROUTE: u16 = 1;
 pub const MALFORMED: u16 = 6;
 pub const STORAGE_FAILED: u16 = 7;

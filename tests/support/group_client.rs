@@ -1,4 +1,4 @@
-//! A member of a consumer group. It opens a stream for each request, as the protocol requires.
+//! A test client that acts as a member of a consumer group. It opens a QUIC stream for each request.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use super::client::{Client, Stream};
 /// A refusal's error code and retry class.
 pub type Refused = (String, RetryClass);
 
-/// Longer than the longest wait of a poll.
+/// The timeout for an answer. It exceeds the longest time that a poll waits for records.
 const ANSWERED: Duration = Duration::from_secs(45);
 
 /// A connection that sends requests for one group.
@@ -140,7 +140,7 @@ impl GroupClient {
         settled(self.ask(&ack).await)
     }
 
-    /// Returns a record for redelivery.
+    /// Hands a claimed record back to the group, to be delivered again.
     pub async fn nack(&mut self, offset: u64, attempts: u32) -> Result<(), Refused> {
         let nack = request!(
             self,
@@ -175,7 +175,7 @@ impl GroupClient {
         settled(self.ask(&request).await)
     }
 
-    /// The dead letters.
+    /// The offsets of the group's dead letters.
     pub async fn dead_letters(&mut self) -> Vec<u64> {
         let request = request!(self, GroupDeadLetters {});
         match self.ask(&request).await {
@@ -190,7 +190,7 @@ impl GroupClient {
         settled(self.ask(&request).await)
     }
 
-    /// Takes a dead letter off the list.
+    /// Removes a record from the group's dead letters without delivering it again.
     pub async fn discard(&mut self, offset: u64) -> Result<(), Refused> {
         let request = request!(self, GroupDiscard { offset: offset });
         settled(self.ask(&request).await)
@@ -211,7 +211,7 @@ impl GroupClient {
         }
     }
 
-    /// The group's position and counts.
+    /// The group's position, the shard's tail, and counts such as that of the claimed records.
     pub async fn describe(&mut self) -> GroupInfo {
         let request = request!(self, GroupDescribe {});
         match self.ask(&request).await {

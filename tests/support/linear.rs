@@ -1,6 +1,6 @@
 //! Is a recorded history of one key linearizable?
 //!
-//! This file models a cache key and a counter. The simulator's [`search`] looks for an order of operations that fits.
+//! This file models a cache key and a counter. The simulator's [`search`] looks for an order that explains all answers.
 //!
 //! A write that only the leader holds may be lost with it, but in one way only: the next leader continues from a prefix
 //! of the old leader's log. [`Call::Lose`] models such a change of leader as an operation that returns the key to an
@@ -30,7 +30,7 @@ pub enum Seen {
     Value(Option<u64>),
     Stored,
     Sum(Option<i64>),
-    /// No result to check: for `Keep`, `Lose`, and a delete whose answer a broker may have lost.
+    /// No result to check: for `Keep`, `Lose`, and a delete that may have run twice because the ingress resent it.
     Done,
     /// The outcome is unknown.
     Unknown,
@@ -172,7 +172,7 @@ pub fn is_linearizable(history: &[Operation], most: usize) -> Option<bool> {
         next.retain(|(_, it)| {
             (it.call, it.seen) != (Call::Delete, Seen::Unknown) || std::mem::take(&mut may_delete)
         });
-        // The operation that was answered first goes on top of the stack, and is tried first.
+        // `search` tries the last candidate first, so put the operation that was answered earliest at the end.
         next.sort_by_key(|(_, it)| std::cmp::Reverse(it.answered_ns));
         let apply = |(at, it)| std::iter::repeat(at).zip(state.after(it, losses));
         next.into_iter().flat_map(apply).collect()

@@ -12,7 +12,7 @@ use storage_uring::{LogKind, LogName};
 use super::brokers::Brokers;
 use super::client::{Client, Stream};
 
-/// Long enough for a restarted broker on a busy machine.
+/// The timeout of the waits here: long enough for a broker to restart and catch up on a busy machine.
 pub const LATER: Duration = Duration::from_secs(60);
 
 /// One log of one shard.
@@ -179,8 +179,8 @@ pub async fn wait_tail(brokers: &Brokers, node: usize, log: Log, least: u64) {
 
 /// Waits until the leader has at least `least` records and reports that every follower has caught up.
 pub async fn wait_level(brokers: &Brokers, leader: usize, log: Log, least: u64) {
-    // Wait for a fresh status. If a retried publish was stored twice, a status from before the last publish can already
-    // show `least` records.
+    // `/status` lags, so wait until it has been refreshed. If a retried publish was stored twice, a status from before
+    // the last publish can already show `least` records.
     brokers.wait_fresh_status(leader).await;
     let deadline = Instant::now() + LATER;
     loop {

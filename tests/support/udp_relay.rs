@@ -49,7 +49,7 @@ pub struct UdpRelay {
 }
 
 impl UdpRelay {
-    /// Relays to `target`. `seed` makes its choices repeatable.
+    /// Starts a relay to `target`. `seed` determines which datagrams it loses, delays or duplicates.
     pub fn start(target: SocketAddr, seed: u64) -> Self {
         let front = socket();
         let addr = front.local_addr().expect("a bound socket");
@@ -78,7 +78,7 @@ impl UdpRelay {
         }
     }
 
-    /// Where to dial.
+    /// The relay's address, which diallers use in place of the listener's.
     pub fn addr(&self) -> SocketAddr {
         self.addr
     }
@@ -223,7 +223,7 @@ impl Relay {
             self.shared.relayed.fetch_add(1, Ordering::Relaxed);
             let largest = &self.shared.largest_bytes;
             largest.fetch_max(bytes.len() as u64, Ordering::Relaxed);
-            // Ignore send errors: a full buffer or an unreachable port counts as one more lost datagram.
+            // Ignore send errors (a full buffer, an unreachable port): to the brokers they look like packet loss.
             let _ = match way {
                 Way::Forth(dialler) => {
                     let socket = self.diallers.entry(dialler).or_insert_with(socket);

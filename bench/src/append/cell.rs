@@ -70,7 +70,7 @@ impl Bench {
     pub(super) fn prepare(dir: &Path, args: &AppendArgs) -> Result<Self> {
         let cpu = args.cpu.or_else(|| super::usable_cpus().first().copied());
         let mut raw = RawFiles::prepare(dir, 2, FILE_BYTES, cpu)?;
-        // Prepare as many files as the disk could fill at its rate for 1 MiB writes. The raw writes cycle through them.
+        // Prepare as many files as 1 MiB writes could fill during one measurement of the raw writes.
         let fastest = raw.write(&[1 << 20], 2, Duration::from_millis(200))?;
         let count = files_for(fastest.mb_per_s, args.duration / 2).min(FILES_MAX);
         drop(raw);

@@ -57,7 +57,7 @@ pub struct CacheArgs {
     /// How unevenly keys are chosen (zipf); 0 is evenly
     #[arg(long, default_value_t = 0.99, value_name = "THETA")]
     pub theta: f64,
-    /// Workers, each with a stream and one request in flight
+    /// Workers, each with a QUIC stream and one request in flight
     #[arg(long, default_value_t = 64, value_name = "N")]
     pub in_flight: usize,
     /// Connections the workers share

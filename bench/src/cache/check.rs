@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 /// A value begins with its key, its write number and a checksum.
 pub(super) const VALUE_HEAD_BYTES: usize = 8 + 8 + 4;
-/// For this many of a key's latest writes, the checker remembers whether each was a delete.
+/// For this many of a key's latest writes, `KeyState` remembers whether each was a delete.
 const REMEMBERED: u64 = 64;
 
 /// The counts of checked and of wrong answers.

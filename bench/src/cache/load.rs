@@ -17,7 +17,7 @@ use crate::meter::Latency;
 
 /// `first_answers` reads this many keys per shard, so that very likely some key hashes to every shard.
 const KEYS_TO_MEET_A_SHARD: u64 = 16;
-/// Concurrent sessions that read back or delete the keys after the load.
+/// How many QUIC streams read back or delete the keys in parallel after the load.
 const READERS: usize = 32;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

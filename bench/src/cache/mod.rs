@@ -79,7 +79,7 @@ pub(crate) fn run_cache_on(
     let remote = Remote::connect(remote, OwnedKind::Cache).map_err(load_failed)?;
     let shards = remote.layout.owners.len() as u32;
     let mut targets = remote.targets(args.direct).map_err(load_failed)?;
-    // A worker requests keys of every shard, whichever broker it is connected to.
+    // List every shard for each broker, because a connection to any broker carries requests for all keys.
     targets
         .iter_mut()
         .for_each(|target| target.shards = (0..shards).collect());
@@ -232,7 +232,7 @@ async fn drive(args: &CacheArgs, entry: &[CachePlan], other: &CachePlan) -> Resu
     let cpu_before = thread_cpu_seconds();
     load::run(args, entry, &shared).await?;
     shared.borrow_mut().client_cpu_s = thread_cpu_seconds() - cpu_before;
-    // Read back at the owner, whichever broker took the load: all brokers must give the same answers.
+    // Read the keys back through `other`, which need not be the broker that took the load: all must answer alike.
     let (_endpoint, connection) = connect(other).await?;
     load::read_back(other, &connection, &shared, args.read_back).await?;
     Ok(shared.take())

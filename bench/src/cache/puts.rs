@@ -166,8 +166,8 @@ fn kind_of(rounds: Vec<PutsRound>) -> OneKind {
     }
 }
 
-/// Checks that every key holds its newest put, and that the stored sequence numbers account for exactly `puts` puts,
-/// the number acknowledged. Returns the number of keys found.
+/// Checks that every key holds its newest put. Each value carries its writer's put number, so the highest numbers must
+/// also account for exactly `puts` acknowledged puts. Returns the number of keys found.
 async fn read_back(plan: CachePlan, run: u64, writers: u32, puts: u64) -> Result<u64> {
     let (_endpoint, connection) = connect(&plan).await?;
     let mut session = Session::open(&plan, &connection).await?;

@@ -30,7 +30,7 @@ pub struct CacheReport {
 /// The parameters of the run.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct CacheWorkload {
-    /// `forward` or `direct`.
+    /// How requests reach the leader: `forward` or `direct`; with `--addr` also `mixed` or `unknown`.
     pub mode: String,
     pub mix: Mix,
     pub keys: u64,

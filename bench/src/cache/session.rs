@@ -1,4 +1,4 @@
-//! A client stream for cache requests.
+//! A client that sends cache requests on one QUIC stream.
 //!
 //! It uses quinn on one tokio thread, so that the broker's own QUIC driver, which is under test, is not also the
 //! client.
@@ -22,7 +22,7 @@ use crate::client::{any_local, auth_message, next_frame, ReadPlan};
 /// After this long without an answer, a request fails.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// The most watches on one connection: fewer than the streams that a broker allows it by default.
+/// The most watches on one connection. Each needs QUIC streams, and this stays below a broker's default limit.
 pub(crate) const WATCHES_OF_A_CONNECTION: usize = 200;
 
 /// The broker and cache to send requests to, and the prefix of the keys.
@@ -42,7 +42,7 @@ impl CachePlan {
     }
 }
 
-/// A stream of cache requests.
+/// An authenticated QUIC stream that carries one cache request at a time.
 pub(crate) struct Session {
     send: quinn::SendStream,
     recv: quinn::RecvStream,
@@ -184,8 +184,8 @@ impl Session {
         request!(self, CounterAdd, self.name_of(key), delta: delta)
     }
 
-    /// Watches a key; `answer` then returns its changes. Start a connection's watches one at a time, because each takes
-    /// the next unidirectional QUIC stream that the broker opens as its own.
+    /// Watches a key; `answer` then returns its changes. Start a connection's watches one at a time: each assumes that
+    /// the broker's next unidirectional QUIC stream is meant for it.
     pub(crate) async fn watch(&mut self, connection: &quinn::Connection, key: u64) -> Result<()> {
         let request = CacheWatch {
             tenant_id: self.plan.broker.names.tenant.clone(),

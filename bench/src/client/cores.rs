@@ -24,8 +24,8 @@ impl Cores {
         })
     }
 
-    /// Counts a core as connected. The last one sets the start two `TICK`s ahead, as each core checks at least once a
-    /// tick.
+    /// Counts a core as connected. The last core sets `start` two `TICK`s ahead, so that all cores, which poll `start`
+    /// once per `TICK`, see it in time.
     pub(super) fn on_connected(&self, now: Instant) {
         if self.connected.fetch_add(1, Ordering::Relaxed) + 1 == self.count {
             self.start.get_or_init(|| now + 2 * TICK);

@@ -1,4 +1,4 @@
-//! Encodes publishes directly into a stream's buffer. The request header is encoded only once per shard.
+//! Encodes publishes directly into a QUIC stream's buffer. The request header is encoded only once per shard.
 
 use std::collections::HashMap;
 

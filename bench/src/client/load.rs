@@ -1,7 +1,8 @@
 //! The load generator's event loop, which publishes batches over many connections from one thread.
 //!
 //! A turn reads answers, sends the batches that are due, and flushes once, so that small publishes of a turn share
-//! packets. Outcomes are only recorded here, in a `Ledger`; [`crate::verify`] checks them after the run.
+//! packets. Outcomes are only recorded here, in a `Ledger`; [`crate::verify`] compares them with the brokers' logs
+//! after the run.
 //!
 //! Invariants: a connection never has more than `in_flight` batches outstanding; a batch ends in exactly one of
 //! acknowledged, refused or unknown; a retry carries fresh records, so a refused record must never appear in a log.
@@ -34,7 +35,7 @@ pub(super) const TICK: Duration = Duration::from_millis(10);
 /// Every connection has to be up within this time at the start.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs a load on a core of its own and blocks until it is over.
+/// Runs the load that `spec` describes on a new thread, and blocks until the load has ended.
 pub fn run_load(
     spec: LoadSpec,
     progress: Arc<Progress>,
@@ -56,7 +57,7 @@ pub(super) fn run_core(
     })
 }
 
-/// Runs `work` on a core of its own and waits for it.
+/// Runs `work` on a new executor thread (a *core*), pinned to `cpu` if given, and waits for its result.
 pub(crate) fn on_core<T: Send + 'static>(
     name: &str,
     cpu: Option<usize>,
@@ -65,7 +66,7 @@ pub(crate) fn on_core<T: Send + 'static>(
     on_executor(name, cpu, work).map_err(LoadError::setup)?
 }
 
-/// An operation that was refused and is tried again.
+/// A refused batch that is to be retried at `at_ns`.
 pub(super) struct Retry {
     pub at_ns: u64,
     pub slot: Slot,

@@ -66,7 +66,7 @@ pub enum Response {
     Accepted {
         /// The batch's request id.
         request_id: u64,
-        /// The batch's offset, if the answer has one.
+        /// The batch's offset, if the answer has one. For a conditional put, the key's new version.
         offset: Option<u64>,
     },
     /// A batch was refused, or its outcome is unknown.
@@ -80,7 +80,7 @@ pub enum Response {
     Broken(String),
 }
 
-/// The decoder of one stream's answers.
+/// Decodes the answers that arrive on one QUIC stream.
 pub enum ResponseDecoder {
     /// For a broker's answers.
     Felix {
@@ -97,7 +97,7 @@ pub enum ResponseDecoder {
 }
 
 impl Protocol {
-    /// Returns the decoder for a new stream, and the first message to send on it, if any.
+    /// Returns the decoder for a new QUIC stream, and the first message to send on it, if any.
     pub fn open(&self) -> Result<(ResponseDecoder, Option<Bytes>), String> {
         match self {
             Self::Felix(names)
@@ -202,7 +202,8 @@ pub fn key_of_put(writer: u32, sequence: u64) -> String {
 
 /// The `auth` message that a QUIC stream begins with.
 pub fn auth_message(names: &FelixNames, features: Features) -> Auth {
-    // Offer the Felix client library's flags, except ACK_OWNER (acks name the leader): this tool never switches broker.
+    // Offer the same protocol options as the Felix client library, except ACK_OWNER (acks name the shard's leader),
+    // because this tool never switches brokers.
     let flags = 0x1FFF & !Flags::ACK_OWNER.bits();
     Auth {
         tenant_id: names.tenant.clone(),

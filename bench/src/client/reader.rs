@@ -1,7 +1,7 @@
 //! Reading a shard back from a running cluster, as any subscriber would.
 //!
-//! Follows `not_leader` to the owner, subscribes from the run's first acknowledged offset, and stops at the tail that
-//! the broker reports on subscribing. All acknowledged records lie below that tail.
+//! Follows `not_leader` redirects to the leader, subscribes from the benchmark's first acknowledged offset, and stops
+//! at the tail that the broker reports on subscribing. All acknowledged records lie below that tail.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -168,8 +168,8 @@ pub(crate) fn replay_shard(
     })
 }
 
-/// Reads a shard from `next` on, across changes of leader, and notes each arrival in `gaps`. Ends once `run` is ending
-/// and records stop.
+/// Reads a shard from `next` on, across changes of leader, and passes each record's arrival time to `gaps`, which
+/// measures pauses in delivery. Ends once the load (`run`) is ending and no more records arrive.
 pub(crate) fn follow_shard(
     plan: ReadPlan,
     shard: u32,

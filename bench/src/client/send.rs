@@ -8,7 +8,7 @@ use super::connection::{Op, Pending, Phase, Slot};
 use super::load::{Load, Retry};
 use super::spec::LoadError;
 
-/// Small requests of a stream share a buffer of up to this size.
+/// Small requests on one QUIC stream share a send buffer of up to this size.
 const BUFFER_BYTES: usize = 32 << 10;
 
 impl Load {

@@ -40,7 +40,7 @@ pub struct LoadSpec {
     pub tls: Arc<rustls::ClientConfig>,
     /// Connections in all.
     pub connections: usize,
-    /// Publish streams of each connection.
+    /// The number of QUIC streams on which each connection publishes.
     pub streams: usize,
     /// The most batches in flight on each connection.
     pub in_flight: usize,
@@ -99,7 +99,7 @@ pub struct Tally {
     pub reasons: BTreeMap<String, u64>,
 }
 
-/// The most distinct reasons that are counted separately.
+/// The most entries in `Tally::reasons`. Further reasons are not recorded.
 const MAX_REASONS: usize = 32;
 
 impl Tally {
@@ -111,7 +111,7 @@ impl Tally {
         }
     }
 
-    /// Adds the counts of another part of the run.
+    /// Adds the counts of `other` to these counts.
     pub fn absorb(&mut self, other: &Tally) {
         self.acked += other.acked;
         self.refusals += other.refusals;
@@ -227,8 +227,8 @@ impl Progress {
         let _ = self.started.set(at);
     }
 
-    /// Adds to the shared counters how much one load thread's counts have grown since its previous call, at which they
-    /// were `published`.
+    /// Adds the growth of one load thread's counts to the shared counters. `published` holds that thread's counts at
+    /// its previous call, and is updated.
     pub(super) fn publish(&self, records: u64, tally: &Tally, published: &mut [u64; 3]) {
         let counts = [
             (&self.records, records),

@@ -187,7 +187,7 @@ impl FailoverRun {
         operations::move_to(self.destination.cluster()?, victim)?;
         let pauses = Pauses::new();
         let entry = CachePlan::of(self.destination.cluster()?, survivor)?;
-        // Watch the victim's last shard, which is the last to get a new leader.
+        // Subscribe to the victim's last shard, which is the last to get a new leader.
         let watched = *led.last().context("no shard has a leader")?;
         let spaced = (0..self.destination.shards).step_by(owners.len().div_ceil(LOADED_SHARDS));
         let target = &mut self.destination.targets[0];

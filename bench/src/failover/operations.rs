@@ -1,6 +1,6 @@
 //! Measures the failover pause of requests other than publishes. For each `Operation`, one client repeats the request.
 //!
-//! These clients use their own stream and cache, so they add no records to the stream that `failover` verifies.
+//! These clients use their own stream and cache, because `failover` checks its main stream against its own publishes.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

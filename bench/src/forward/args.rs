@@ -42,7 +42,7 @@ impl Ack {
     }
 }
 
-/// How the log is read back.
+/// How the records are read back after the run, to check that each acknowledged record was stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Verify {
     /// From the files of the stopped brokers; only for a cluster that this tool started.
@@ -95,7 +95,7 @@ pub struct ForwardArgs {
     /// Client connections
     #[arg(long, default_value_t = 4, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=4096))]
     pub connections: u16,
-    /// Publish streams of each connection
+    /// QUIC streams on which each connection publishes
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
     pub streams: u16,
     /// Most batches in flight on each connection
@@ -286,7 +286,7 @@ impl ForwardArgs {
         }
     }
 
-    /// `forward` or `direct`.
+    /// The report's name for the path of a publish: `direct` to the shard's owner, or `forward` through another broker.
     pub fn mode(&self) -> &'static str {
         match self.direct {
             true => "direct",

@@ -1,4 +1,5 @@
-//! `forward`: publishes, compares the rate with the relay probe's, verifies the records, and reports.
+//! The `forward` command: publishes, compares the rate with the relay probe's, and reports. It also *verifies* the run:
+//! every acknowledged record must be read back once, unchanged and in order.
 
 mod accounts;
 mod args;
@@ -51,7 +52,7 @@ pub(crate) use tail::Tail;
 
 /// How long followers may take to catch up after the load.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Length of each measurement of the host's disk and CPU limits.
+/// How long the disk's raw write rate, and then the CPU cost of a QUIC hop, are measured as baselines.
 const LIMITS_DURATION: Duration = Duration::from_secs(2);
 /// The size of each file that the relay probe or the disk measurement writes.
 const PROBE_FILE_BYTES: u64 = 256 << 20;
@@ -73,7 +74,7 @@ pub fn run_forward(args: &ForwardArgs, out: &mut dyn Write) -> Result<Exit, Comm
     run_launched(args, &Launch::default(), &[], out)
 }
 
-/// One verified run on a new cluster, for commands that make many runs.
+/// Runs the benchmark once on a new cluster and returns its report, or an error if `verdict` fails the run.
 pub(crate) fn measure(
     args: &ForwardArgs,
     launch: &Launch,
@@ -125,7 +126,7 @@ fn files(args: &ForwardArgs) -> impl Iterator<Item = PathBuf> + '_ {
     args.output.json.iter().cloned().chain(recorded)
 }
 
-/// A run fails if nothing was acknowledged, or if verification fails.
+/// The exit status. A run fails if nothing was acknowledged, the records read back do not match, or replicas differ.
 fn verdict(args: &ForwardArgs, report: &RunReport) -> Exit {
     let is_equal = report.copies.as_ref().is_none_or(ReplicaCounts::is_equal);
     if !report.verify.is_clean() || !is_equal {

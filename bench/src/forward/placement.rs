@@ -87,8 +87,8 @@ impl Placement {
         }
     }
 
-    /// The CPU plan, reordered so that its first broker is one that the load generator connects to. Probes of the
-    /// client-to-broker hop use it.
+    /// The CPU plan for probes of the client-to-broker hop. With `--direct` it omits the unused ingress, so that its
+    /// first broker is one that the load generator connects to.
     pub(crate) fn first_hop(&self, args: &ForwardArgs) -> CpuPlan {
         let mut plan = self.plan.clone();
         if args.direct && plan.brokers.len() > 1 {

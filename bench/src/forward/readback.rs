@@ -1,4 +1,4 @@
-//! Reads every record back after the run, for verification.
+//! Reads the stream back after a run, to check that every acknowledged record is there once, unchanged and in order.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -19,8 +19,8 @@ pub(super) const READ_BYTES: usize = 4 << 20;
 /// several.
 const SUBSCRIBERS: usize = 16;
 
-/// Reads every shard back and checks it. The brokers must be stopped for [`Verify::Log`] and running for
-/// [`Verify::Subscribe`].
+/// Reads every shard back and compares its records with `ledger`. The brokers must be stopped for [`Verify::Log`] and
+/// running for [`Verify::Subscribe`].
 pub(crate) fn read_back(
     destination: &Destination,
     ledger: Ledger,

@@ -1,5 +1,5 @@
-//! The rounds of a run. They alternate between the relay probe and the brokers, so that a change in the host's speed
-//! affects both alike.
+//! The rounds of one `felix-bench forward` run. They alternate between the brokers and the relay probe (the same disk
+//! and network work without a broker), so that a change in the host's speed affects both alike.
 
 use std::path::Path;
 
@@ -228,7 +228,7 @@ impl<'a> Rounds<'a> {
         rounds.filter_map(|round| round.meter.packet_bytes).max()
     }
 
-    /// The effect of the replays on the publishers, if there were any.
+    /// Compares publish rates with and without a concurrent *replay* (a read of the stream from its start), if any ran.
     pub(crate) fn replay(&self) -> Option<Replay> {
         let rate = |it: &LoadReport| it.meter.records() as f64 / it.meter.seconds();
         let rates: Vec<f64> = self.broker_rounds.iter().map(rate).collect();
@@ -240,7 +240,8 @@ impl<'a> Rounds<'a> {
         self.accounts.iter().filter_map(Usage::group_bytes).max()
     }
 
-    /// Builds the report, except for the verification, the host's description, and its disk and CPU limits.
+    /// Builds the run's report. The caller adds the result of reading the acknowledged records back, the host's
+    /// description, and its disk and CPU limits.
     pub(super) fn report(&self, destination: &Destination) -> RunReport {
         let rounds = self.round_reports();
         let result = self.result(&rounds, destination.shards);

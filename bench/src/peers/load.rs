@@ -1,5 +1,5 @@
-//! A closed-loop load on a Redis or NATS server, with the same records and measurements as the `forward` command. Each
-//! pass of the loop makes one TCP write per connection.
+//! A closed-loop load on a Redis or NATS server, with the same records and measurements as the load on this project's
+//! brokers. Each pass of the event loop makes one TCP write per connection.
 
 use std::collections::VecDeque;
 use std::io::{ErrorKind, Read, Write};

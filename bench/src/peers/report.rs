@@ -1,4 +1,4 @@
-//! The result of `peers` as JSON, table and plot.
+//! The result of the `peers` command, which compares this broker with Redis and NATS, as JSON, table and plot.
 
 use std::collections::BTreeMap;
 use std::io::Write;

@@ -1,8 +1,8 @@
 //! QUIC bulk, echo and handshake benchmarks over tokio and quinn, for comparison with
 //! `felix_uring::driver::quic::probe`.
 //!
-//! This module and that one use the same certificate, cipher order, transport settings, messages and reports. The
-//! runtime here has one thread, because that module runs on one core.
+//! That module runs them over the broker's own QUIC driver, with the same certificate, cipher order, transport settings
+//! and messages. It uses one core, so the runtime here has one thread.
 
 use std::collections::VecDeque;
 use std::net::{SocketAddr, UdpSocket};
@@ -179,7 +179,7 @@ impl Client {
         Ok(finish(span, &connection, bytes))
     }
 
-    /// Sends messages on one bidirectional stream, `outstanding` at a time.
+    /// Sends messages on one bidirectional stream, `outstanding` at a time, and times the echo of each.
     pub async fn echo(
         &self,
         payload_bytes: usize,

@@ -19,7 +19,7 @@ const AHEAD_BYTES: usize = 8 << 20;
 /// Flags of the hidden subcommand that runs the relay's ingress.
 #[derive(Debug, Clone, Args)]
 pub struct IngressArgs {
-    /// The relay's owner
+    /// Address of the relay process that stands in for the shard's owner
     #[arg(long)]
     pub owner: SocketAddr,
     #[command(flatten)]

@@ -31,7 +31,7 @@ pub struct TlsFiles {
     /// Certificate presented to the other relay processes
     #[arg(long)]
     pub peer_cert: PathBuf,
-    /// Its key
+    /// Private key of --peer-cert
     #[arg(long)]
     pub peer_key: PathBuf,
 }
@@ -67,7 +67,7 @@ impl ListenerArgs {
         client_listener(&self.client_cert, &self.client_key)
     }
 
-    /// The specification of the process's one core.
+    /// The thread name and CPU of the process's one core.
     pub fn core(&self, name: &str) -> rt::CoreSpec {
         let mut core = rt::CoreSpec::new(0);
         core.cpu = self.cpu;
@@ -89,7 +89,7 @@ impl TlsFiles {
     }
 }
 
-/// A listener for clients, as a broker has it.
+/// The TLS and transport settings for accepting clients, the same as a broker's.
 pub(crate) fn client_listener(cert: &Path, key: &Path) -> Result<ServerSetup> {
     let source = ClientCertSource::Files {
         cert: cert.to_path_buf(),
@@ -106,7 +106,7 @@ pub(crate) fn client_listener(cert: &Path, key: &Path) -> Result<ServerSetup> {
     })
 }
 
-/// Seconds since the epoch.
+/// Seconds since 1970.
 pub fn now_s() -> u64 {
     UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
@@ -132,8 +132,8 @@ pub(crate) fn listen(addr: SocketAddr, server: ServerSetup) -> Result<(Pump, Soc
     Ok((pump, addr))
 }
 
-/// Connects to the relay's owner processes. It discards other connections' events, so call it before [`announce`] lets
-/// clients in.
+/// Connects to the processes at `owners`, which stand in for a shard's leader or followers. It discards other
+/// connections' events, so call it before [`announce`] lets clients in.
 pub(crate) async fn dial(
     pump: &mut Pump,
     tls: &PeerTls,

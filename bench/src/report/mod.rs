@@ -1,4 +1,4 @@
-//! The report of a run: its data model, its text form, and its files.
+//! The *report*, a benchmark run's results: its types, its text form, and its JSON files.
 
 mod described;
 mod host;

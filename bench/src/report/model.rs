@@ -1,4 +1,4 @@
-//! The report of a run, as it is written to a file.
+//! The *report*: the results of one benchmark run, as they are written to a JSON file.
 //!
 //! Fields are only ever added: scripts and `compare` read reports of earlier versions.
 
@@ -15,7 +15,7 @@ pub const SCHEMA: &str = "felix-bench/1";
 /// The report of the `felix-bench forward` command, which measures publishes.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct RunReport {
-    /// [`SCHEMA`].
+    /// The name and version of the report's format: [`SCHEMA`].
     pub schema: String,
     /// The parameters of the run.
     pub workload: Workload,
@@ -72,7 +72,7 @@ pub struct Workload {
     pub batch: u32,
     /// Client connections.
     pub connections: u64,
-    /// Publish streams of each connection.
+    /// The number of publishing QUIC streams on each connection.
     pub streams: u64,
     /// The most batches in flight on each connection.
     pub in_flight: u64,
@@ -80,7 +80,7 @@ pub struct Workload {
     pub rate: Option<f64>,
     /// Brokers; 0 when unknown.
     pub brokers: u64,
-    /// Data cores of each broker; 0 when unknown or unequal.
+    /// The number of cores of each broker; 0 if it is unknown or differs between brokers.
     pub cores_per_broker: u64,
     /// Replicas of each shard; 0 when unknown.
     pub replicas: u64,
@@ -111,13 +111,13 @@ pub struct RunResult {
     pub records_per_s: f64,
     /// 10^6 payload bytes a second in the median round.
     pub mb_per_s: f64,
-    /// The spread of the rate over the rounds.
+    /// The median, lowest and highest of the rounds' records per second.
     pub records_per_s_spread: Spread,
     /// Records of failed batches, warm-up included.
     pub failed: u64,
     /// Records of unknown outcome, warm-up included.
     pub unknown: u64,
-    /// Records of refused batches that were retried. A retry carries new record ids.
+    /// Records of refused batches that were retried. A retry sends newly numbered records, not the same ones.
     pub retried: u64,
     /// Records a second that the open loop's schedule called for; null for a closed loop.
     pub offered_per_s: Option<f64>,
@@ -144,7 +144,7 @@ pub struct RunResult {
 /// One measured round.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Round {
-    /// Records a second.
+    /// Acknowledged records per second.
     pub records_per_s: f64,
     /// 10^6 payload bytes a second.
     pub mb_per_s: f64,
@@ -161,7 +161,7 @@ pub struct Round {
 pub struct BrokerAccount {
     /// The broker's node id.
     pub node_id: String,
-    /// `ingress`, `owner`, `both`, `follower`, `idle` or `unknown`.
+    /// The broker's part in the run: `ingress`, `owner`, `both` of these, `follower`, `idle` or `unknown`.
     pub role: String,
     /// CPU seconds.
     pub cpu_s: f64,
@@ -231,11 +231,11 @@ pub struct OneOutstanding {
 pub struct Host {
     /// Name of the machine.
     pub name: String,
-    /// Processor.
+    /// The processor's model name.
     pub cpu: String,
     /// CPUs this process may use.
     pub cpus: u64,
-    /// Kernel.
+    /// The kernel's release.
     pub kernel: String,
     /// Total memory of the host.
     pub memory_bytes: u64,

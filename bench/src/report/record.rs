@@ -1,4 +1,4 @@
-//! Writing reports to files.
+//! Writes benchmark results (*reports*) to JSON files.
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,4 @@
-//! Formats the report of a run as text.
+//! Formats the report (the results) of a publish benchmark as text.
 
 use std::fmt::Write;
 

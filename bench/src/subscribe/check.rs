@@ -47,8 +47,8 @@ pub(super) struct DeliveryCheck {
 }
 
 impl DeliveryCheck {
-    /// A check that expects sequence 0 first. With `is_shared` (other clients also publish to the stream), it skips
-    /// unrecognised records, so a corrupt record counts as missing.
+    /// Expects the record whose payload has sequence number 0 first. With `is_shared` (other clients also publish to
+    /// the stream), unrecognised records are skipped, so a corrupt record counts as missing.
     pub(super) fn new(is_shared: bool) -> Self {
         Self {
             is_shared,

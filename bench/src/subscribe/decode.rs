@@ -23,7 +23,7 @@ pub(super) enum Delivery {
     },
 }
 
-/// The decoder of a subscriber's stream.
+/// The decoder of the QUIC stream on which a subscriber receives its events.
 pub(super) enum EventDecoder {
     /// For a broker's events.
     Felix(FrameReader),

@@ -40,7 +40,7 @@ const MAX_PENDING_SUBSCRIBES: usize = 512;
 /// The most UDP sockets, which the connections share. Real clients would have one each.
 const MAX_SOCKETS: usize = 64;
 
-/// Runs the load once, under a new run id and on a core of its own, and blocks until it is over.
+/// Runs the load once on its own core, and blocks until it ends. Its records are tagged with a new random id.
 pub(super) fn round(spec: &FanSpec) -> Result<FanReport> {
     let spec = spec.clone();
     on_executor("fan", Some(spec.cpu), async move || {
@@ -77,7 +77,7 @@ pub(super) struct Fan {
     endpoints: Vec<EndpointId>,
     /// The connections dialled so far. The first is the publisher's, and has no subscriptions.
     conns: Vec<ConnId>,
-    /// The number of authenticated streams of each connection.
+    /// The number of authenticated QUIC streams of each connection.
     authenticated: HashMap<ConnId, usize>,
     /// The number of connections whose streams are all authenticated.
     ready: usize,
@@ -89,7 +89,7 @@ pub(super) struct Fan {
     subscribes_sent: usize,
     pub(super) run: u64,
     pub(super) listeners: HashMap<End, (EventDecoder, DeliveryCheck)>,
-    /// The number of subscriptions whose event stream has begun.
+    /// The number of subscriptions that the server has confirmed on the QUIC stream that carries their events.
     pub(super) begun: usize,
     pub(super) maker: RecordMaker,
     pub(super) next_batch: u64,

@@ -21,7 +21,7 @@ const SCHEMA: &str = "felix-bench-idle/1";
 pub struct IdleReport {
     pub schema: String,
     pub connections: u64,
-    /// Authenticated streams of each connection.
+    /// Authenticated QUIC streams of each connection.
     pub streams: u64,
     pub subscriptions: u64,
     /// Resident bytes of the broker before the first connection.

@@ -1,4 +1,4 @@
-//! The receiving side of the fan-out load: events, and answers to `auth`, subscribe and publish requests.
+//! Handles what the `subscribe` benchmark receives: events, and answers to `auth`, subscribe and publish requests.
 
 use std::time::Instant;
 

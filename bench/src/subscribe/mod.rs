@@ -1,5 +1,5 @@
-//! `subscribe`: one publisher and many subscribers, with every delivery checked, compared with a *bare* fan-out probe
-//! that has no broker logic. It also measures the cost of idle connections and subscriptions.
+//! The `subscribe` benchmark: one publisher and many subscribers, each of which must get every record once. Its
+//! baseline is a *bare* fan-out probe without broker logic. It can also measure idle connections and subscriptions.
 
 mod args;
 mod check;

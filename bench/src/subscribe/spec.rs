@@ -25,7 +25,7 @@ pub(super) struct FanSpec {
     pub pid: Option<u32>,
     /// The number of connections that the subscribers share.
     pub connections: usize,
-    /// Authenticated streams of each connection.
+    /// Authenticated QUIC streams of each connection.
     pub streams: usize,
     /// Subscriptions, spread evenly over the connections.
     pub subscribers: usize,
@@ -54,7 +54,7 @@ pub(super) struct FanReport {
     pub deliveries: u64,
     /// The measured time.
     pub seconds: f64,
-    /// The counts of missing, duplicated, corrupt and misplaced deliveries.
+    /// The counts of deliveries that were missing, duplicated, corrupt or at a wrong offset.
     pub verify: FanoutVerify,
     /// CPU seconds of the server in the measured time.
     pub server_cpu_s: f64,

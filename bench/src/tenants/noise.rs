@@ -107,7 +107,7 @@ pub(super) fn fill(plan: &CachePlan, data: &Data) -> Result<()> {
 }
 
 /// Sends requests numbered from `first` until `is_over`, and signals `answered` once it has an answer. The thread runs
-/// at idle priority, so that it delays the measured tenant only by loading the brokers, not by taking their CPU.
+/// at idle priority, so that it delays other tenants only through its requests, not by taking the brokers' CPU.
 pub(super) fn make(
     plan: &CachePlan,
     kind: Kind,
@@ -219,7 +219,7 @@ async fn drain(mut recv: quinn::RecvStream, achieved: &RefCell<Achieved>) {
         achieved.received_bytes += chunk.bytes.len() as u64;
         reader.push(chunk.bytes);
         while let Some(ReadEvent::Frame(frame)) = reader.next() {
-            // Do not count a stream's first frame: it is the answer to `auth`, or a subscription's hello.
+            // Do not count a QUIC stream's first frame, which answers `auth` or names the stream's subscription.
             if std::mem::replace(&mut is_greeted, true) {
                 achieved.count(&frame.body);
             }

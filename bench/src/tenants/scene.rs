@@ -27,7 +27,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// The value of the broker limits `client-queued-bytes` and `client-buffered-bytes`, low enough for the noisy tenant to
 /// reach.
 const CLIENT_MIB: u64 = 64;
-/// The memory allowed for the noisy tenant's keys, producers and groups.
+/// The part of `memory_bound_bytes` that is for the noisy tenant's cache keys, producers and consumer groups.
 const DATA_MIB: u64 = 256;
 
 /// The memory bound that `docs/tuning.md` gives for one broker of this cluster, whose other settings are the defaults.

@@ -1,4 +1,4 @@
-//! `quic`: runs each transport measurement alternately on our QUIC driver and on tokio with quinn.
+//! The `quic` command: measures throughput, round trips and handshakes on our QUIC driver and on tokio with quinn.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -29,7 +29,7 @@ pub struct QuicArgs {
     /// Length of each measurement
     #[arg(long, default_value = "2s", value_parser = crate::units::parse_duration)]
     pub duration: Duration,
-    /// How often each measurement is made on each side
+    /// How often each measurement is made on each driver
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     pub rounds: u32,
     /// Microseconds that our driver polls for input before it sleeps

@@ -17,7 +17,7 @@ const BULK_WARM_UP: Duration = Duration::from_millis(500);
 /// The traffic pattern of a measurement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Shape {
-    /// One stream, as fast as it goes.
+    /// Send on one QUIC stream as fast as possible.
     Bulk,
     /// Messages that the server echoes.
     Echo {

@@ -1,4 +1,4 @@
-//! The transport alone: our QUIC driver compared with tokio and quinn, in the same run and on the same CPUs.
+//! Benchmarks QUIC without a broker: our driver against tokio with quinn, in the same run and on the same CPUs.
 
 mod command;
 mod measure;

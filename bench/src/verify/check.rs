@@ -13,10 +13,10 @@ use super::ledger::{placement, Ledger};
 use super::ranges::RangeSet;
 use crate::record::parse_record;
 
-/// The most failures that the report describes individually.
+/// The most descriptions that `VerifyCounts::findings` keeps.
 const MAX_FINDINGS: usize = 8;
 
-/// The outcome of a verification.
+/// The result of comparing the records in a log with the outcomes of their publishes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VerifyCounts {
     /// Records of the run that were read back.
@@ -41,7 +41,7 @@ pub struct VerifyCounts {
     /// Records of other runs, which are allowed.
     #[serde(default)]
     pub foreign: u64,
-    /// Descriptions of the first verification failures.
+    /// Descriptions of the first few mismatches between the log and the ledger.
     #[serde(default)]
     pub findings: Vec<String>,
 }
@@ -90,7 +90,7 @@ impl VerifyCounts {
 #[derive(Default)]
 struct Seen {
     sequences: RangeSet,
-    /// One above the highest sequence seen.
+    /// One above the highest sequence number seen in this writer's records.
     next: u64,
 }
 

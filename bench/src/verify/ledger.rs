@@ -56,7 +56,7 @@ impl Ledger {
         }
     }
 
-    /// The run id.
+    /// The id of the load run, which each of its records contains.
     pub fn run(&self) -> u64 {
         self.run
     }

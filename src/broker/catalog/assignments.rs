@@ -1,4 +1,4 @@
-//! Reads `[[assignment]]` tables, and places the shards that have none.
+//! Reads a catalog file's `[[assignment]]` tables, and chooses the replicas that these do not name.
 
 use std::collections::HashMap;
 use std::sync::Arc;

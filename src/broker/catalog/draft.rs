@@ -35,12 +35,12 @@ pub struct DraftNode {
     pub internal: String,
 }
 
-/// One tenant and its key-set file, relative to the catalog.
+/// One tenant, with the public keys that verify its clients' tokens.
 #[derive(Debug, Clone, Serialize)]
 pub struct DraftTenant {
     /// Its id.
     pub id: String,
-    /// A JSON key set.
+    /// The path of a JSON Web Key Set, relative to the catalog file.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub jwks_file: Option<String>,
     /// Keys written into the catalog itself.
@@ -70,7 +70,7 @@ pub struct DraftSharded {
     pub shards: u32,
     /// How many nodes hold each shard.
     pub replicas: u16,
-    /// `modulo` or `jump_hash`; streams only.
+    /// How a record's key selects its shard: `modulo` or `jump_hash`; streams only.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub routing: Option<String>,
     /// `leader` or `quorum`.
@@ -99,7 +99,7 @@ pub struct DraftAssignment {
     pub shard: u32,
     /// The node that takes writes.
     pub leader: String,
-    /// Every node that holds the shard; empty lets placement choose the followers.
+    /// Every node that holds the shard. If empty, the followers are chosen by rendezvous hashing.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub replicas: Vec<String>,
     /// The generation of this shard alone.

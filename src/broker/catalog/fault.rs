@@ -32,7 +32,7 @@ impl fmt::Display for CatalogError {
     }
 }
 
-/// Every mistake found in one run, in the order of the file.
+/// Every mistake found in a file, in the order of its lines.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}", Vec::from_iter(.0.iter().map(CatalogError::to_string)).join("\n"))]
 pub struct CatalogErrors(pub Vec<CatalogError>);
@@ -47,7 +47,7 @@ impl CatalogErrors {
     }
 }
 
-/// Collects mistakes while a file is read, so that one run names them all.
+/// Collects mistakes while a file is read, so that they can all be shown at once.
 #[derive(Debug)]
 pub struct Faults {
     file: PathBuf,

@@ -23,7 +23,7 @@ pub struct Shape {
     pub shards: Vec<Placement>,
 }
 
-/// Which of a shard's replicas an assignment names; the others are chosen by hashing.
+/// Which of a shard's replicas the catalog file names in an `[[assignment]]`; the others are chosen by hashing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Pinned {

@@ -1,6 +1,6 @@
-//! The catalog, without network I/O: parsing and reloading the file, the checks of a new version (`guard`,
-//! `transition`), the state machines for etcd (`engine`), and the route table. `felix_uring::catalog` states the
-//! invariants.
+//! The catalog, without network I/O: parsing and reloading the file, refusing edits that endanger stored data (`guard`,
+//! `transition`), the state machines for etcd (`engine`), and the lookup of a shard's leader and core (`routes`).
+//! `felix_uring::catalog` states the invariants.
 
 mod assignments;
 mod changes;

@@ -146,7 +146,7 @@ named_enum! {
     pub const fn as_str;
 }
 
-/// How long the shards of a stream keep records. Both limits are lower bounds, since records are trimmed in blocks.
+/// How long the shards of a stream keep records. A shard may exceed both limits, as it trims many records at a time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct StreamRetention {
     /// The bytes that a shard keeps at least. 0 is no limit; `None` uses the broker's setting.
@@ -182,7 +182,7 @@ pub struct ShardedSpec {
     pub namespace: Namespace,
     /// The name inside the namespace.
     pub name: StreamName,
-    /// How keys find their shard. Caches always use modulo.
+    /// How a key's hash selects its shard. Caches always take the hash modulo the shard count.
     pub routing: Routing,
     /// The number of replicas of each shard, unless the shard's `[[assignment]]` lists its replicas.
     pub replicas: u16,
@@ -230,7 +230,7 @@ pub struct Catalog {
     pub(super) node_index: HashMap<NodeId, NodeIdx>,
     pub(super) tenants: Vec<Tenant>,
     pub(super) tenant_index: HashMap<TenantId, usize>,
-    /// The tenant policies that differ from the default.
+    /// Each tenant's quotas, suspension, revoked tokens and operator flag, unless they are all the defaults.
     pub(super) policies: NameMap<TenantId, TenantPolicy>,
     pub(super) sharded: Vec<ShardedSpec>,
     pub(super) cluster: Option<String>,

@@ -17,15 +17,15 @@ use super::policy::{read_policy, TenantPolicy};
 use super::routes::NameMap;
 use super::section::{Located, Section};
 
-/// Most nodes of one cluster.
+/// The maximum number of nodes in a cluster.
 pub(super) const MAX_NODES: usize = 1024;
 /// The most keys of one tenant. A token without a matching key id costs a signature check for each.
 pub const MAX_KEYS_PER_TENANT: usize = 16;
-/// Most shards of the whole catalog.
+/// The maximum number of shards in the whole catalog.
 pub(super) const MAX_SHARDS_IN_ALL: u64 = 1_000_000;
 
-/// Reads the text of the catalog file `path`. Key-set files it names are looked up beside it
-/// and read through `read`, so that a caller decides what touches the disk.
+/// Parses `text`, the content of the catalog file `path`. A tenant's `jwks_file` is relative to the directory of `path`
+/// and is read through `read`, so that the caller controls all disk access.
 pub fn parse_catalog(
     path: &Path,
     text: &str,

@@ -1,4 +1,4 @@
-//! Writes the assignments that keep shards where they are when the node list changes.
+//! Adds `[[assignment]]` tables to a catalog file, so that shards placed by hashing stay put when its nodes change.
 
 use std::collections::HashMap;
 

@@ -57,7 +57,7 @@ pub struct TenantPolicy {
 }
 
 impl TenantPolicy {
-    /// Whether a broker that ignored this policy would allow more than the operator intends.
+    /// Whether the policy suspends the tenant, revokes any of its tokens or sets a quota.
     pub fn is_restrictive(&self) -> bool {
         self.is_suspended || !self.revoked.is_empty() || !self.quotas.is_unlimited()
     }

@@ -1,4 +1,4 @@
-//! Looking up where a record goes, on the data path: names to shard, leader and core.
+//! The route table, in which a request looks up a stream's or cache's shards, and each shard's leader and core.
 //!
 //! Lookups do not allocate and hash each name once. One table serves a whole broker, but a core that clones its `Arc`s
 //! often should build its own table, to avoid contention on the reference counts.

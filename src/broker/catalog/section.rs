@@ -152,7 +152,7 @@ impl<'t, 'i> Section<'t, 'i> {
         bytes
     }
 
-    /// A point in time that must be there, in seconds since the epoch.
+    /// A required point in time, in Unix seconds.
     pub(super) fn required_time(&mut self, faults: &mut Faults, key: &'static str) -> Option<u64> {
         const EXAMPLE: &str = "2026-01-31T12:00:00Z";
         let Some(found) = self.get(key) else {
@@ -210,7 +210,7 @@ impl<'t, 'i> Section<'t, 'i> {
         array.iter().filter_map(table).map(section).collect()
     }
 
-    /// Reports every key that was not read as unknown.
+    /// Reports an unknown-key error for every key that the caller has not read.
     pub fn finish(mut self, faults: &mut Faults) {
         self.known.dedup();
         for key in self.table.keys() {

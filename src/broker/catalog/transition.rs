@@ -18,7 +18,8 @@ pub fn check_transition(running: &Catalog, next: &Catalog) -> Result<(), Catalog
     CatalogErrors::unless_empty(faults(&Layout::of(running), next, generation_fault))
 }
 
-/// The errors in replacing the layout `before` with the catalog `next`. `of_shard` checks each changed shard.
+/// The errors in going from the shard placement `before` to the catalog `next`. `of_shard` gives the error, if any, for
+/// a shard whose nodes or generation differ.
 pub fn faults(
     before: &Layout,
     next: &Catalog,
@@ -80,7 +81,8 @@ fn removal_faults(before: &Layout, next: &Catalog) -> Vec<CatalogError> {
     .collect()
 }
 
-/// Checks the change of one shard. `node` is the broker that runs the check, if it is run by a broker.
+/// Refuses a shard's new assignment if it moves the shard away from its data or has too low a generation. `node` is the
+/// calling broker, if the caller is a broker.
 pub fn shard_fault(change: &ShardChange, node: Option<&str>) -> Option<Fault> {
     let ShardChange { was, is, .. } = change;
     if change.is_drift && is.generation >= was.generation {
@@ -91,8 +93,8 @@ pub fn shard_fault(change: &ShardChange, node: Option<&str>) -> Option<Fault> {
                 .into(),
         ));
     }
-    // A broker that was down during a safe move in several steps sees one jump that keeps no replica. It accepts that
-    // jump if it neither held the shard nor is the new leader.
+    // A broker that was down while a shard moved over several generations may find that none of the old replicas
+    // remains. It accepts the new assignment if it neither held the shard nor is the new leader.
     let is_bystander = node.is_some_and(|node| !was.holds(node) && is.leader() != node);
     let may_have_missed_steps = is_bystander && is.generation.saturating_sub(was.generation) > 1;
     let keeps_a_replica = was.replicas.iter().any(|replica| is.holds(replica));

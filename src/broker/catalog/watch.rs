@@ -1,8 +1,7 @@
 //! The catalog file on disk: read once at start, then looked at every second.
 //!
-//! Runs on a control thread; it blocks on the disk. A file that is bad, half written or would
-//! break a rule of [`check_transition`] leaves the running catalog in force and is reported
-//! once.
+//! Runs on a control thread; it blocks on the disk. A file that is invalid, half written or an unsafe edit (such as a
+//! lower generation; see [`check_transition`]) leaves the running catalog in force and is reported once.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,7 +16,7 @@ use super::transition::check_transition;
 
 /// How often the file is checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The size limit of a catalog or key-set file. A larger one was probably named by mistake.
+/// The size limit of a catalog file or a tenant's key set (JWKS). A larger file was probably named by mistake.
 const MAX_FILE_BYTES: u64 = 256 << 20;
 
 type Judge<'a> = &'a dyn Fn(&Catalog, &Catalog) -> Result<(), CatalogErrors>;

@@ -22,7 +22,7 @@ pub struct BackoffLimits {
     pub refused_base: Duration,
     /// The longest delay of the long schedule.
     pub refused_max: Duration,
-    /// How long a link must stay up to count as a recovery.
+    /// How long a link must stay up for the failure count to be reset.
     pub stable_after: Duration,
 }
 

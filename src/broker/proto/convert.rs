@@ -1,6 +1,6 @@
 //! Converts between broker-to-broker wire messages and the state machines' inputs and outputs.
 //!
-//! Tables only: no decision is made here.
+//! The functions only map one type to another; the state machines decide how to react.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ use crate::wire::internal::{
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PeerReply {
     Appended(Appended),
-    /// The value of a cache operation; `None` for a miss or a put. Reused for the encoded report in a `SurveyOk`.
+    /// The value of a cache operation (`None` for a miss or a put), or a peer's encoded answer to a survey.
     Cached(Option<Bytes>),
     /// One past the follower's last durable record.
     Durable(Offset),

@@ -1,7 +1,7 @@
 //! The life of one forwarded request: which broker to ask, when to ask again, when to stop.
 //!
 //! This implements the retry rules of the broker-to-broker protocol. The caller sends each attempt and reports its
-//! result. A redirect may name this broker itself; the caller then applies its own ownership check.
+//! result. A redirect may name this broker itself; the caller then checks whether this broker leads the shard.
 //!
 //! Invariants:
 //! * FWD-1: exactly one [`Step::Finish`] per request, and nothing after it.
@@ -120,7 +120,7 @@ pub struct Forward {
     legacy_tried: bool,
     /// Every (broker, generation) the request was written to.
     visited: Vec<Target>,
-    /// Set once an attempt of a write may have been applied.
+    /// Set once an attempt has ended without a usable answer, so that it may have been applied.
     doubt: Option<UnknownCause>,
     /// The refusal to report if the attempts or the time run out during a wait.
     last: Option<Refused>,
@@ -392,7 +392,7 @@ impl Forward {
         }
     }
 
-    /// Ends without success: refused when every attempt is known to have changed nothing.
+    /// Fails the request: as `Refused` if no attempt can have changed anything, otherwise as `Indeterminate`.
     fn abandon<R>(&mut self) -> Step<R> {
         let outcome = match self.last.take() {
             // A read has no effect, so it can be reported as refused even if an earlier attempt's answer was lost.

@@ -74,7 +74,7 @@ impl OrderChain {
         !self.unsent.is_empty()
     }
 
-    /// Whether another request of the chain is in flight, so that `token` must use the same stream.
+    /// Whether another request of the chain is in flight, so that `token` must share its QUIC stream to the leader.
     pub fn follows_another(&mut self, token: u64) -> bool {
         let own = self.position(token);
         let is_sent = own.is_some_and(|at| self.entries[at].state == State::Sent);
@@ -160,8 +160,8 @@ impl OrderChain {
         }
     }
 
-    /// The first held request that need not wait any longer, with [`Turn::Send`] (it counts as sent then)
-    /// or [`Turn::GiveUp`]. Call until `None` after every change.
+    /// The first held request that need not wait any longer, with [`Turn::Send`] (it then counts as sent) or
+    /// [`Turn::GiveUp`]. Call until `None` whenever a request has been refused, retried or finished.
     pub fn next_release(&mut self) -> Option<(u64, Turn)> {
         if self.overtaken_held > 0 {
             let mut overtaken = self.entries.range(..self.overtaken);

@@ -160,7 +160,7 @@ impl Refused {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum IndeterminateCause {
     Unknown(UnknownCause),
-    /// The owner tried and its disk failed.
+    /// The owner tried to store the request, and its disk failed.
     StorageFailed,
     /// The owner answered a code that has no meaning for a forward.
     UnexpectedCode(PeerCode),

@@ -1,8 +1,8 @@
 //! How tenants share a core: [`Pool`] divides a limited resource, [`Queues`] orders their work, [`Slices`] divides CPU
 //! time.
 //!
-//! A pool uses dynamic thresholds: a tenant may take more while it holds less than [`HELD_TO_FREE`] times what is
-//! free. The first tenant to take all it can gets three quarters of a limit, the next three quarters of the rest, and
+//! A pool uses dynamic thresholds: a tenant may take more while it holds less than [`HELD_TO_FREE`] times what is free.
+//! The first tenant to take all it can gets three quarters of a limit, the second gets three quarters of the rest, and
 //! so on. Tenants that compete converge on equal shares. Nothing is set aside for a tenant that takes nothing.
 
 use std::collections::VecDeque;
@@ -228,8 +228,9 @@ struct Account {
     turn: u64,
 }
 
-/// Deficit round robin over a core's time. A tenant that overruns its slice sits out turns until it has made up for
-/// that. Empty turns take microseconds, so the core idles with work waiting only if the [`Pacer`] pauses a tenant.
+/// Deficit round robin over a core's time. A tenant that overruns its slice skips turns until the excess is paid back.
+/// A turn that all tenants skip takes only microseconds, so the core idles with work waiting only if the [`Pacer`]
+/// (which throttles busy tenants to keep latency low for the rest) pauses a tenant.
 #[derive(Debug, Default)]
 pub(crate) struct Slices {
     accounts: Vec<Account>,

@@ -73,7 +73,7 @@ pub enum EndReason {
     ShardMoved { owner: Option<Target> },
     /// The stream no longer exists.
     StreamDeleted,
-    /// The client stopped the event stream, so no final frame can be sent.
+    /// The client stopped the *event stream*, the QUIC stream of the subscription, so no final frame can be sent.
     StoppedByClient,
     /// Records the subscriber had not read were trimmed.
     Lagged,
@@ -130,8 +130,7 @@ pub struct SubscriptionLimits {
     pub in_flight_bytes: usize,
     /// Bytes of one event batch.
     pub batch_bytes: usize,
-    /// Bytes of one event batch while the subscribers together exceed their shared limit; each then has only one batch
-    /// in flight.
+    /// Bytes of one event batch while the subscriber is throttled by `Subscription::set_held_back`.
     pub held_back_batch_bytes: usize,
 }
 
@@ -170,7 +169,7 @@ pub struct Subscription {
     skipped: u64,
     readable_end: Offset,
     in_flight_bytes: usize,
-    /// The subscribers together exceed their shared limit on bytes in flight.
+    /// The subscriber is throttled by `set_held_back`.
     held_back: bool,
     fetching: bool,
     /// Whether the subscriber is catching up on stored records.
@@ -295,8 +294,8 @@ impl Subscription {
         self.in_flight_bytes == 0 || fits && !self.held_back
     }
 
-    /// Set while the subscribers together exceed their limit on bytes in flight. This one then has
-    /// at most one small batch in flight.
+    /// Throttles the subscriber to one small batch in flight. Set while subscribers exceed their shared limit on
+    /// memory, or while the tenant is near its quota of outgoing bytes.
     pub fn set_held_back(&mut self, held_back: bool) {
         self.held_back = held_back;
     }

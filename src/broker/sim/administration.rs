@@ -1,9 +1,9 @@
 //! Simulates an operator's mistakes with catalog files and data directories, in a random sequence for each seed.
 //!
-//! Catalogs are text that goes through the real parser, safety checks ([`Guard`]), `pin` (which keeps shards on their
-//! brokers when nodes are added) and route table. A log is modelled only by its length at its leader. So the checks
-//! cover which broker serves a shard and which retention applies (CAT-1 to CAT-4 in `catalog::guard`), and that the
-//! documented remedy for each mistake brings every shard back.
+//! Catalogs are text that goes through the real parser, [`Guard`] (which refuses a catalog that contradicts the data
+//! directory), `pin` (which keeps shards on their brokers when nodes are added) and route table. A log is modelled only
+//! by its length at its leader. So the checks cover which broker serves a shard and which retention applies (CAT-1 to
+//! CAT-4 in `catalog::guard`), and that the documented remedy for each mistake brings every shard back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -321,7 +321,7 @@ impl History {
     }
 
     /// Models the control thread: asks running peers to confirm which shards this broker leads, ends grace periods, and
-    /// stores the data directory's identity.
+    /// stores in the data directory which node and cluster it belongs to.
     fn tick(&mut self, node: usize) {
         let Some(mut process) = self.brokers[node].process.take() else {
             return;

@@ -214,8 +214,8 @@ impl Follower {
     }
 }
 
-/// Checks that no offset is acknowledged with two different records, and that one of the two
-/// leaders detects the other and closes.
+/// Checks that no offset is acknowledged with two different records, and that one of the two leaders detects the other
+/// and stops leading.
 pub(super) fn run(seed: u64) -> Result<(), String> {
     let mut choices = Choices::new(seed, 41);
     let [_, followers @ ..] = nodes();

@@ -114,8 +114,8 @@ impl Journal {
     /// Replaces a log while the broker is stopped, as a restore from a backup does.
     pub(super) fn replace(&mut self, key: LogKey, image: LogImage) {
         self.disk.insert(key, image);
-        // Restoring the device drops the generation history entries that end at a log's start offset, so the images
-        // must too.
+        // `restore` writes every log anew, which drops the history of generations that end at the log's start offset.
+        // Drop it from the images too.
         for image in self.disk.values_mut().filter(|image| image.exists) {
             image.apply(&Change::RaiseBase { base: image.base });
         }
@@ -243,7 +243,7 @@ impl Journal {
             .map_or(0, |log| disk.sim.machine.retention_bound(log))
     }
 
-    /// The offset below which records exceed the age limit, by the time that the event loop has given the storage.
+    /// The offset below which records exceed retention's age limit, on the clock that the event loop has set.
     pub(crate) fn expired_below(&mut self, key: LogKey) -> u64 {
         let mut disk = self.storage.disk();
         let time_us = disk.retention_origin_us + disk.sim.now_us;
@@ -445,7 +445,8 @@ impl Journal {
     }
 }
 
-/// The invariant that is broken if a log has the state of `found` and should have that of `expected`.
+/// If the logs differ in base, accepted generation or generation history: the number of the invariant (in
+/// `docs/invariants.md`) that this breaks.
 fn state_difference(found: &LogImage, expected: &LogImage) -> Option<u8> {
     let differences = [
         (4, found.base != expected.base),

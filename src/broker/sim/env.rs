@@ -65,7 +65,7 @@ pub enum Event {
         shard: usize,
     },
     StopLeader(Replacement),
-    /// A leader's report reaches the model catalog of the `reports` module.
+    /// A leader's list of in-sync replicas reaches the stand-in for etcd in `reports.rs`, which no run uses.
     Report {
         at: CoreAt,
         shard: usize,
@@ -87,7 +87,7 @@ pub enum Event {
     LastWords,
     /// Fault injection stops.
     Heal,
-    /// The operator deals with halted replicas, and a disk may be lost.
+    /// The simulated operator repairs halted replicas, and a disk may be lost.
     Incident,
     Etcd(super::etcd::EtcdEvent),
 }
@@ -160,7 +160,7 @@ named_enum! {
     pub const fn name;
 }
 
-/// How often things go wrong in this run, drawn from the seed.
+/// The cluster size, workload and fault rates of this run, drawn from the seed.
 #[derive(Debug, Clone)]
 pub struct Plan {
     pub nodes: usize,
@@ -180,7 +180,7 @@ pub struct Plan {
     pub bad_credential_per_mille: u64,
     pub stale_view_per_mille: u64,
     pub lane_capacity: usize,
-    /// Which brokers model an old release, without the message kinds that carry a credential.
+    /// Which brokers act as an old release, whose forwards cannot carry the client's token.
     pub legacy_nodes: Vec<bool>,
     pub sync_us: u64,
 }

@@ -202,8 +202,8 @@ impl World {
             (Acknowledge::Leader, _) => durable,
             (Acknowledge::Quorum, _) if leads => owner.may_forget_below(key),
             (Acknowledge::Quorum, Some((_, matched))) => matched,
-            // Trim up to the true commit offset, which only the checker knows. That is safe, and trims more than a
-            // follower in a large replica set would by itself.
+            // Trim up to the true commit offset, taken from the checker. That is safe, and may trim more than a real
+            // follower, whose knowledge of the commit offset lags.
             (Acknowledge::Quorum, None) => self.env.judge.committed_tail(key),
         };
         let base = self

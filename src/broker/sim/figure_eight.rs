@@ -9,8 +9,8 @@
 //! 4. To choose a fourth leader, the operator can reach the second leader and, of that majority, only the replica that
 //!    had the record already and so has no history entry for the third generation.
 //!
-//! The operator always promotes by the rule in `docs/replication.md`. The script only chooses which replicas it can
-//! reach.
+//! The operator always promotes a replica that has both the newest generation and the highest end offset (see
+//! `docs/replication.md`). The script only chooses which replicas the operator can reach.
 
 use super::core::CoreInput;
 use super::env::{Event, Fault};
@@ -186,7 +186,7 @@ impl World {
         }
     }
 
-    /// Stops the leader and promotes a replica by comparing the logs of `seen`. Returns the new leader, if any.
+    /// Stops the leader, and promotes one of the reachable replicas `seen`. Returns the new leader, if any.
     fn replace_seeing(&mut self, shard: usize, old: usize, seen: &[usize]) -> Option<usize> {
         if self.held[old] {
             return None;

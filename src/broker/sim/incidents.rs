@@ -1,5 +1,6 @@
 //! Injects *incidents*: lost disks, disks restored from a backup, and leaders that are named without comparing the
-//! replicas. The operator then applies the remedies that `/replication/halted` lists.
+//! replicas. The operator then applies the *remedies* that `/replication/halted` advises: name another leader, or
+//! delete a replica.
 //!
 //! A shard has one incident at a time, because several could destroy the data of a majority of its replicas.
 
@@ -24,7 +25,7 @@ pub(super) struct Incidents {
     backups: BTreeMap<(usize, usize), Vec<LogImage>>,
     /// Shards that have not opened since their leader lost records, or was named without comparing the replicas' logs.
     pub unsettled: BTreeSet<usize>,
-    /// The replica of each shard that was last damaged or restored.
+    /// For each shard, the replica whose disk was last damaged, wiped or restored from a backup.
     pub spoiled: BTreeMap<usize, usize>,
     refusals: u32,
 }
@@ -173,8 +174,8 @@ impl World {
             let mut halts = self.nodes[current.leader][shard % self.env.plan.cores].halts(shard);
             halts.retain(|halt| halt.generation.0 == current.generation);
             if self.env.etcd.is_on {
-                // With etcd, brokers repair halted replicas themselves, except after an injected false `LogConflict`
-                // answer.
+                // With etcd, brokers repair halted replicas themselves, unless a fault made a follower falsely claim
+                // that its log differs.
                 let has_lied = self.env.faults.contains_key(&Fault::FalseConflict);
                 halts.retain(|halt| has_lied && halt.reason == HaltReason::Diverged);
             }
@@ -184,7 +185,7 @@ impl World {
                 let keys = logs_of_shard(&world.env, shard);
                 !keys.iter().any(|key| journal.is_damaged(*key))
             };
-            // A broker refuses to lead with a damaged log, and its status advises naming another replica.
+            // A broker refuses to lead with a damaged log, so the operator must make another replica the leader.
             let is_stuck = !self.env.may_inject
                 && !self.env.etcd.is_on
                 && !is_whole(self, current.leader)
@@ -192,7 +193,7 @@ impl World {
             if is_stuck || with(HaltReason::LeaderBehind).is_some() {
                 self.env.judge.count("leaders_refused", 1);
                 // After faults have stopped, count the leaders that cannot open. From the eighth on, the operator may
-                // delete the replica that was damaged or restored from a backup.
+                // delete the replica that was damaged, wiped or restored from a backup.
                 self.incidents.refusals += u32::from(!self.env.may_inject);
                 // Delete that replica only while the most complete of the other replicas leads: a lagging leader could
                 // form a majority with the emptied replica and open.
@@ -231,8 +232,7 @@ impl World {
                 };
                 let best = current.replicas.iter().max_by_key(rank);
                 let best = *best.unwrap_or(&current.leader);
-                // While faults go on, do not name an empty replica: the current leader may still open and refill
-                // it.
+                // While faults go on, do not promote an empty replica: the current leader may still open and refill it.
                 if !self.env.may_inject || !self.images(shard, best)[0].records.is_empty() {
                     self.name_leader(shard, best);
                 }

@@ -1,4 +1,4 @@
-//! One log's records and state, and the changes that can be made to it.
+//! The simulator's in-memory log (`LogImage`), and the appends, truncations and other writes to it (`Change`).
 
 use bytes::Bytes;
 

@@ -1,7 +1,8 @@
 //! Invalid catalog files that an operator installs by mistake, and which a running broker must refuse.
 //!
-//! The real code decides: both files are written as TOML, parsed, and compared by [`check_transition`] and
-//! [`check_accepted`]. If a broker accepts the file, its cores get it and the checker reports a violation.
+//! The real code decides: the running catalog and the invalid one are written as TOML, parsed, and compared by
+//! [`check_transition`] and [`check_accepted`]. If a broker accepts the file, its cores get it and the checker reports
+//! a violation.
 
 use super::catalog::Assignment;
 use super::core::{logs_of_shard, CoreInput};
@@ -104,7 +105,7 @@ impl World {
         Some(shards)
     }
 
-    /// Whether the real transition rules let the broker go from version `running` to `version`.
+    /// Whether the broker's real reload code would replace catalog file number `running` with file number `version`.
     fn would_follow(&mut self, node: usize, running: usize, version: usize) -> bool {
         let (running, next) = (
             self.env.catalog.parsed(running),

@@ -12,8 +12,8 @@
 //! * `operator`, `moves`, `figure_eight`: changes of leader with a catalog file.
 //! * `check`: the cluster's invariants. `storage`: those of the on-disk format.
 //! * `etcd`: runs with automatic failover. `scenarios`: scripted runs.
-//! * `applications`: producers, locks, commits and a watcher, with the check of their history.
-//! * `administration`: an operator's edits and mistakes, checked by the real catalog rules.
+//! * `applications`: clients that use producers, locks, commits and a watch, and a check of the answers they get.
+//! * `administration`: an operator's catalog edits, which the broker's real code accepts or refuses.
 
 mod administration;
 mod ageing;

@@ -8,15 +8,15 @@
 //! 3. Name the new leader.
 //! 4. Widen the set again.
 //!
-//! If a leader is lost after a change of the set, the operator also compares the former replicas, until a majority of
-//! the new set holds what the leader had at the change.
+//! If a leader is lost after a change of the set, the operator also compares the former replicas' logs to choose the
+//! next leader, until a majority of the new set holds what the leader had at the change.
 
 use super::core::logs_of_shard;
 use super::env::{Event, Fault};
 use super::log::LogKey;
 use super::world::World;
 
-/// How often the operator polls a step before abandoning the move.
+/// How many times the operator polls for a step's completion before abandoning the move.
 const MOST_LOOKS: u32 = 40;
 
 #[derive(Debug, Clone)]

@@ -137,7 +137,7 @@ impl World {
     pub fn promote(&mut self, replacement: Replacement, reached: Option<&[usize]>) {
         let Replacement { shard, old } = replacement;
         let current = self.env.catalog.current(shard).clone();
-        // During a planned change of leader, the logs of the former replica sets must be compared too.
+        // A planned move changes the replica set, so acknowledged writes may be on the replicas of an earlier set.
         let moving = self.moves.get(&shard);
         let sets = moving.map(|planned| planned.sets(&current.replicas));
         let sets = sets.unwrap_or_else(|| vec![current.replicas.clone()]);

@@ -1,7 +1,7 @@
-//! Seeded randomness, with an independent stream for each part of the simulation.
+//! Seeded randomness, with an independent stream of random numbers for each part of the simulation.
 //!
-//! Separate streams keep a seed comparable while the code changes: one more draw by the disk does
-//! not shift what the network does.
+//! Separate streams keep a seed's run similar when the code changes: one more draw by the disk does not shift what the
+//! network does.
 
 use rand::rngs::ChaCha8Rng;
 use rand::{Rng, SeedableRng};
@@ -38,7 +38,7 @@ impl Choices {
         low + self.below(high.saturating_sub(low) + 1)
     }
 
-    /// An index below `len`, which is not 0.
+    /// A random index below `len`. `len` must not be 0.
     pub fn index(&mut self, len: usize) -> usize {
         self.below(len as u64) as usize
     }
@@ -66,7 +66,7 @@ pub struct Random {
     pub upkeep: Choices,
     /// For faults that are injected during a compaction.
     pub heirs: Choices,
-    /// For the model catalog that stores leaders' reports.
+    /// For delays and failures when leaders report their in-sync replicas in the `reports` module, which no run uses.
     pub reports: Choices,
     /// For invalid catalog files.
     pub mistakes: Choices,

@@ -5,7 +5,7 @@
 
 use storage_uring::sim::{run_history, HistoryCounts};
 
-/// Runs the storage history of a seed. Returns its counts, or the text of the broken invariant.
+/// Runs the storage history of a seed. Returns statistics of the run, or the text of the broken invariant.
 pub fn run(seed: u64) -> Result<HistoryCounts, String> {
     run_history(seed).map_err(|broken| broken.to_string())
 }

@@ -223,7 +223,7 @@ impl World {
         );
     }
 
-    /// A process has died, and its connections with it.
+    /// Disconnects the subscribers of broker `node`, whose process has died.
     pub(super) fn drop_subscribers_of(&mut self, node: usize) {
         for it in &mut self.subscribers.all {
             it.is_subscribed &= it.connection.take_if(|(at, _)| at.node == node).is_none();

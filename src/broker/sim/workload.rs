@@ -113,7 +113,7 @@ pub fn delta_of(id: u64) -> i64 {
 }
 
 impl Env {
-    /// The next request, for a client of any broker that is up.
+    /// Generates request number `id`: a random publish or cache operation on a random shard.
     pub fn next_request(&mut self, id: u64) -> Arc<Request> {
         let drawn = self.random.workload.index(self.catalog.shards.len());
         let shard = self.preferred_shard(drawn);

@@ -1,4 +1,4 @@
-//! Executes the catalog engine's requests as etcd calls. It stays with one endpoint until that fails.
+//! Executes reads, writes and watches of the catalog as etcd calls, on one endpoint until that endpoint fails.
 
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -61,7 +61,7 @@ impl Client {
         }
     }
 
-    /// A client for other keys of the same etcd, with the same token.
+    /// A client for the keys under `prefix` in the same etcd. It shares this client's authentication token.
     pub(super) fn with_prefix(&self, prefix: String) -> Self {
         let mut settings = Settings::clone(&self.settings);
         settings.url.prefix = prefix;

@@ -96,7 +96,7 @@ impl Connection {
         messages: impl Stream<Item = Bytes> + Send + 'static,
     ) -> Result<Streaming<Bytes>, Status> {
         let mut request = tonic::Request::new(messages);
-        // Require an etcd leader, so that a member that is cut off from its cluster refuses calls and ends watches.
+        // Require an etcd leader, so that a server that is cut off from its cluster refuses calls and ends watches.
         request
             .metadata_mut()
             .insert("hasleader", AsciiMetadataValue::from_static("true"));
@@ -298,7 +298,7 @@ fn classify(endpoint: &HostPort, status: &Status) -> StoreError {
         Code::ResourceExhausted if says("database space exceeded") => StoreError::Full,
         Code::ResourceExhausted if says("larger than max") => StoreError::Invalid(text),
         Code::NotFound if says("lease not found") => StoreError::LeaseExpired,
-        // etcd also gives this code for a future revision, as after a restore. Both cases need a full reload.
+        // The revision is compacted, or in the future (after an etcd restore). Either way the catalog must be reloaded.
         Code::OutOfRange => StoreError::Compacted,
         _ => StoreError::Unavailable(text),
     }

@@ -2,8 +2,8 @@
 //!
 //! `bench_append` drives a real `Storage` with closed-loop appends. `RawFiles` writes directly to pre-written files,
 //! which gives the upper bound. `bench_read` reads a log from the disk, beside raw reads of the same files.
-//! `per_shard_probe` measures the rejected layout with one file per shard. All block the calling thread and remove
-//! what they wrote.
+//! `per_shard_probe` measures a design that the storage does not use: one file per shard. All block the calling thread
+//! and remove what they wrote.
 
 mod load;
 mod probes;

@@ -28,8 +28,8 @@ pub struct ReplayReport {
     pub group: u64,
 }
 
-/// Replays `records` (16,000 at most) of 100 bytes as they were written, and again once their segment is rewritten;
-/// blocks the caller.
+/// Writes `records` (16,000 at most) of 100 bytes, each in its own commit group, and replays them before and after
+/// their segment is rewritten; blocks the caller.
 pub fn bench_replay(dir: &Path, records: u64) -> Result<[ReplayReport; 2]> {
     in_scratch_dir(dir, "replay", |dir| run(dir, records))
 }

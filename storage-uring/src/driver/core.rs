@@ -23,7 +23,7 @@ use crate::segment_index::scrub::{ScrubGauges, Scrubber};
 use crate::segment_pool::{PoolEvent, SegmentPool};
 use crate::stats::StorageStats;
 
-/// How many segments are requested before they are needed.
+/// How many empty segments the segment thread is asked to have ready before they are needed.
 const SEGMENTS_AHEAD: usize = 2;
 /// Delay before resubmitting operations that the kernel had no room for, unless a completion comes first.
 const RESUBMIT_AFTER: Duration = Duration::from_millis(1);
@@ -374,7 +374,7 @@ impl Core {
                 PoolEvent::NoSpace => self.on_no_space(),
                 PoolEvent::Freed { seq } => {
                     self.machine.on_segment_freed(seq);
-                    // Segments are freed one at a time, so look for the next one now instead of at the next tick.
+                    // Segments are freed one at a time, so look for the next now instead of at the next periodic sweep.
                     self.reclaim();
                 }
                 PoolEvent::NotFreed => self.machine.on_free_failed(),
@@ -387,7 +387,7 @@ impl Core {
         }
     }
 
-    /// Handles `PoolEvent::NoSpace`, which repeats every tick while a requested segment cannot be created.
+    /// Handles `PoolEvent::NoSpace`, which the segment thread keeps sending while it cannot create a requested segment.
     fn on_no_space(&mut self) {
         self.machine.on_no_space();
         let free_bytes = self.pool.gauges.free_bytes.load(Ordering::Relaxed);

@@ -156,7 +156,7 @@ async fn transfer(
         let read = result.map_err(io)?;
         done += read;
         if read == 0 || read % ALIGN != 0 {
-            // The end of the file.
+            // An empty or unaligned read means that the file has ended.
             break;
         }
     }

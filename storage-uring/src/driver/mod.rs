@@ -43,7 +43,7 @@ const RECLAIM_TICK: Duration = Duration::from_millis(200);
 
 struct Shared {
     core: RefCell<Core>,
-    /// Set when completions are waiting.
+    /// Set when *completions*, the outcomes of appends and control events, are waiting to be polled.
     completions: Signal,
     /// Set after the eventfd or a timer has caused a `turn`. `open` and `close` wait on it.
     progress: Signal,
@@ -152,8 +152,8 @@ impl Storage {
         self.append_labelled(log, generation, now_us, payloads, &[], token)
     }
 
-    /// [`Self::append`] with labels, as [`crate::machine::CommitMachine::append_labelled`] takes them. Reads
-    /// return them in [`ReadBatch::stamps`].
+    /// [`Self::append`] with `labels`: each is an index into `payloads` and the label of the records from there on, as
+    /// in [`crate::machine::CommitMachine::append_labelled`]. Reads return them in [`ReadBatch::stamps`].
     pub fn append_labelled<'a, I>(
         &self,
         log: LogRef,
@@ -286,7 +286,7 @@ impl Storage {
         self.machine().accepted(log)
     }
 
-    /// Base, tails, accepted generation and history of a log. Copies the history.
+    /// A log's base, tail, durable tail and accepted generation, and a copy of its generation history.
     pub fn state(&self, log: LogRef) -> LogView {
         self.machine().view(log)
     }
@@ -387,22 +387,23 @@ impl Storage {
         self.shared.core.borrow().stats()
     }
 
-    /// [`MachineStats::undos`](crate::MachineStats::undos); cheaper than calling `stats`.
+    /// How often a full disk caused an undo ([`MachineStats::undos`](crate::MachineStats::undos)); cheaper than
+    /// `stats`.
     pub fn undos(&self) -> u64 {
         self.machine().stats().undos
     }
 
-    /// [`StorageStats::machine`] alone, whose cost does not grow with the number of logs.
+    /// The commit machine's counters ([`StorageStats::machine`]). Unlike `stats`, this does not visit every log.
     pub fn machine_stats(&self) -> crate::MachineStats {
         self.machine().stats().clone()
     }
 
-    /// Bytes queued and in flight.
+    /// The appended bytes that are not yet durable: queued or being written.
     pub fn queued_bytes(&self) -> usize {
         self.machine().queued_bytes()
     }
 
-    /// Bytes that may be queued and in flight.
+    /// The limit on `queued_bytes`, beyond which appends are refused as overloaded.
     pub fn max_queued_bytes(&self) -> usize {
         self.machine().max_queued_bytes()
     }

@@ -18,8 +18,8 @@ use crate::machine::logs::LogState;
 use crate::machine::{LogRef, ReadBatch};
 use crate::walk::{ReadWalk, WalkStep, EXTENT_BYTES as LONGEST_EXTENT_BYTES};
 
-/// Allowance for the bytes that a read of several extents covers beyond the distance from the first to the last: block
-/// alignment before the first, and the length of the last.
+/// A stretch is measured from the start of its first extent to the start of its last. This allows for the extra bytes
+/// that its disk read covers: block alignment before the first extent, and the length of the last.
 const READ_AROUND_BYTES: u64 = 128 * 1024;
 /// Limits of one reader's read-ahead, in bytes and in stretches, including the stretch that the reader waits for.
 const BYTES_OF_A_READER: u64 = 2 << 20;

@@ -98,7 +98,7 @@ pub(super) struct Ring {
     /// The most operations that may be in the kernel at once.
     pub depth: usize,
     unsubmitted: bool,
-    /// A scratch list, kept to avoid an allocation on each call.
+    /// A scratch list, kept to avoid an allocation on each call of `reap`.
     entries: Vec<cqueue::Entry>,
 }
 

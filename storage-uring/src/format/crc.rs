@@ -1,14 +1,14 @@
 //! Fast CRC-32C for records and headers.
 //!
-//! A record's checksum covers its log, its offset and all its bytes but the checksum itself. Records are often small,
-//! and there are millions a second: for a small record, the `crc32c` crate spends more on set-up, alignment and calls
-//! than on arithmetic. All code paths give the same value.
+//! A record's checksum covers its log's id, its offset and all its bytes but the checksum itself. Records are often
+//! small, and there are millions a second: for a small record, the `crc32c` crate spends more on set-up, alignment and
+//! calls than on arithmetic. All code paths give the same value.
 
 use super::record::RECORD_HEADER_BYTES;
 use super::{get_u32, put_u64};
 use crate::name::LogId;
 
-/// Above this length the `crc32c` crate, which interleaves three streams, is faster.
+/// Above this length the `crc32c` crate, which computes three partial CRCs at once, is faster.
 #[cfg(target_arch = "x86_64")]
 const SHORT_MAX: usize = 4096;
 /// From this length on, `in_thirds` is faster than one sequential pass, despite the cost of combining its three CRCs.
@@ -169,7 +169,7 @@ fn short(log: u64, offset: u64, len: u32, rest: &[u8]) -> u32 {
 #[inline]
 fn append_short(register: u32, bytes: &[u8]) -> u32 {
     match bytes.len() >= THIRDS_FROM && is_x86_feature_detected!("pclmulqdq") {
-        // SAFETY: the CPU has both features.
+        // SAFETY: this function already requires SSE 4.2, and PCLMULQDQ was just detected.
         true => unsafe { in_thirds(register, bytes) },
         false => more(register, bytes),
     }

@@ -1,4 +1,5 @@
-//! The header of an extent: a run of consecutive records of one log inside a group, or one control event.
+//! The header of an extent: one log's part of a commit group. An extent holds consecutive records, a snapshot of the
+//! log's state, or one *control event* (a change other than an append, such as a truncation).
 
 use super::{crc, get_u16, get_u32, get_u64, put_u32, put_u64, HeaderFault, Place};
 use crate::name::{LogId, LogKind, LogName, MAX_NAME_BYTES};
@@ -125,7 +126,7 @@ impl ExtentHeader {
         put_u32(out, CRC_AT, crc);
     }
 
-    /// Decodes the header (and checks its name's checksum) at the start of `bytes`.
+    /// Decodes the header at the start of `bytes` and verifies its checksum, which also covers the log's name.
     pub fn decode(bytes: &[u8]) -> Result<Self, HeaderFault> {
         if bytes.len() < EXTENT_HEADER_BYTES {
             return Err(HeaderFault::Short);

@@ -47,7 +47,7 @@ pub struct GroupHeader {
     pub core: u16,
     /// `GROUP_FLAG_*`.
     pub flags: u16,
-    /// Number of all-zero sectors among the used bytes. If recovery finds more than this, the write did not finish.
+    /// Number of all-zero sectors among the used bytes. Segments start out zeroed, so finding more means a torn write.
     pub zero_sectors: u32,
     /// CRC-32C of the used bytes after the header.
     pub body_crc: u32,

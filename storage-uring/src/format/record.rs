@@ -34,7 +34,7 @@ pub enum RecordFault {
     Short,
     /// The checksum does not match.
     Checksum,
-    /// A kind this version does not write.
+    /// The record's kind byte, which says how its label is stored, has an unknown value.
     Kind(u8),
 }
 

@@ -170,7 +170,7 @@ impl FrameHeader {
         self
     }
 
-    /// Decodes a header. The caller must check that the frame belongs where it was read.
+    /// Decodes a header. The caller must check that it names the segment and frame number that were read.
     pub fn decode(uuid: &DataUuid, bytes: &[u8]) -> Result<Self, HeaderFault> {
         super::check_magic(bytes, FRAME_HEADER_BYTES, FRAME_MAGIC)?;
         if header_crc(uuid, bytes) != get_u32(bytes, CRC_AT) {

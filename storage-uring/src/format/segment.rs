@@ -26,7 +26,7 @@ pub const MAX_SEGMENT_BYTES: u64 = 2 << 30;
 /// Bytes of the smallest segment that takes a record of `record_bytes`, whatever its log's name.
 pub const fn smallest_segment_for(record_bytes: u64) -> u64 {
     let headers = GROUP_HEADER_BYTES + EXTENT_HEADER_BYTES + MAX_NAME_BYTES + RECORD_HEADER_BYTES;
-    // The group follows the segment header, and is padded to whole blocks.
+    // The commit group that holds the record follows the segment header, and is padded to whole blocks.
     SEGMENT_HEADER_BYTES + align_up(record_bytes + headers as u64 + ALIGN as u64)
 }
 

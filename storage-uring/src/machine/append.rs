@@ -17,8 +17,8 @@ use crate::format::{align_up, ALIGN};
 use crate::slab::SlabWriter;
 
 impl CommitMachine {
-    /// Queues records for `log` and returns their offsets. `time_us` is stored as their append time; `now_us` is
-    /// monotonic and times `commit_max_delay_us`. The outcome comes as a completion with `token`.
+    /// Queues records for `log` and returns their offsets. `time_us` is stored as their append time; `now_us` is the
+    /// monotonic time, from which `commit_max_delay_us` counts. The outcome comes as a completion with `token`.
     pub fn append<'a, I>(
         &mut self,
         log: LogRef,
@@ -103,7 +103,7 @@ impl CommitMachine {
         Ok(range)
     }
 
-    /// Queues a control event; its outcome comes as a completion with `token` and an empty range.
+    /// Queues a control event, such as a trim. Its outcome comes as a completion with `token` and no offsets.
     pub fn push_control(
         &mut self,
         log: LogRef,
@@ -238,8 +238,8 @@ impl CommitMachine {
         Ok(total)
     }
 
-    /// Checks the queue limit for events and `ReserveUse::Essential` records. That limit is an eighth above
-    /// `max_queued_bytes`, so that they still fit when ordinary records fill the queue.
+    /// Checks the queue limit for events and `ReserveUse::Essential` records (such as consumer positions and deletes).
+    /// It is an eighth above `max_queued_bytes`, so that they still fit when ordinary records fill the queue.
     pub(super) fn check_queue(&mut self, total: usize) -> Result<(), AppendError> {
         let max = self.config.max_queued_bytes;
         self.check_queue_up_to(max.saturating_add(max / 8), total)

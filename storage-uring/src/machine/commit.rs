@@ -291,8 +291,8 @@ impl CommitMachine {
         self.durable_end = flight.position + flight.region.len() as u64;
         if self.durable_segment != flight.segment {
             if self.index.groups > 0 {
-                // Queue the finished segment's index for the driver. Bound the queue in case the driver never takes the
-                // indexes; otherwise it holds at most one for each group in flight.
+                // Queue the finished segment's index for the driver. The bound matters only if the driver never takes
+                // indexes: normally at most one waits for each group in flight.
                 self.sealed.truncate(self.config.commits_in_flight);
                 self.sealed
                     .push_back((self.durable_segment, self.index.take()));

@@ -92,7 +92,7 @@ pub(crate) struct PendingChange {
     pub accepted_before: u64,
     pub base_before: u64,
     pub changes_before: u32,
-    /// If this event resets a damaged log: the description of the damage, which an undo restores.
+    /// For a *place* event on a damaged log: the description of the damage, which an undo restores.
     pub damage_before: Option<Arc<str>>,
 }
 
@@ -135,7 +135,7 @@ pub(crate) struct GroupLists {
 pub(crate) struct OpenGroup {
     pub ordinal: u64,
     pub position: u64,
-    /// Bytes that may be used; fixed by slab, segment and commit limits.
+    /// The most bytes in the group: limited by the room in its slab and segment, and by `commit_max_bytes`.
     pub capacity: usize,
     pub used: usize,
     pub records: u32,
@@ -197,7 +197,7 @@ impl OpenGroup {
         }
     }
 
-    /// Bytes a record of `record_len` (header included) of `log` would add.
+    /// The bytes by which the group grows if `log` appends a record of `record_len` bytes, header included.
     pub(crate) fn cost(
         &self,
         logs: &LogTable,

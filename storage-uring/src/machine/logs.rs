@@ -126,10 +126,10 @@ pub(crate) struct LogState {
     pub held_bytes: u64,
     pub retention: Retention,
     pub expiry: super::expiry::Expiry,
-    /// The base has risen and `poll_raised` has not returned the log yet.
+    /// The base has risen, and `CommitMachine::poll_raised` has yet to report that to the driver.
     pub base_rise_is_unpolled: bool,
-    /// The number of the last sweep that kept this log's records in some segment. That sweep must not trim the log's
-    /// records in later segments.
+    /// The number of the last sweep that kept this log's records in some segment. That sweep must not trim the log in
+    /// later segments, because a trim removes all earlier records too.
     pub kept_in_sweep: u64,
     /// Disk location of the newest sealed record extent, durable or not.
     pub last_sealed: Place,
@@ -244,7 +244,7 @@ pub(crate) struct LogTable {
 }
 
 impl LogTable {
-    /// The log with this name if it is open; an error if another name has its id.
+    /// The log with this name, if it is open; an error if another open log's name hashes to the same id.
     pub(crate) fn find(&self, name: &LogName) -> Result<Option<LogRef>, LogError> {
         let Some(log) = self.by_id.get(&name.id()).copied() else {
             return Ok(None);

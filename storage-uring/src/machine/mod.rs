@@ -1,7 +1,7 @@
 //! The commit machine of one core: appends in, device actions out.
 //!
-//! Sans-IO: no file, no clock, no waiting. A driver feeds it segments, time and results, and carries out the
-//! actions it returns. The same machine runs over io_uring and over the model device of the tests.
+//! Sans-IO: no file, no clock, no waiting. A driver feeds it segments, time and results, and carries out the actions it
+//! returns. The same machine runs over io_uring and over the simulated disk of the tests.
 //!
 //! Invariants:
 //! - INV-S1: completions leave in the order of the appends, and a successful one only after every byte of its group and
@@ -73,7 +73,7 @@ pub struct MachineConfig {
     pub max_transfer_bytes: usize,
     /// Most bytes that may be queued or in flight.
     pub max_queued_bytes: usize,
-    /// Bytes of durable groups kept for readers.
+    /// Bytes of the newest durable groups that stay in memory for readers.
     pub recent_bytes: usize,
     /// Whether a write needs a separate flush.
     pub flush_after_write: bool,
@@ -261,11 +261,11 @@ pub struct CommitMachine {
     sealed: VecDeque<(u64, SegmentIndex)>,
     reclaim: reclaim::Reclaim,
     moved: moved::MovedLogs,
-    /// Where `expire_newest_segment` resumes in the newest segment's list of logs.
+    /// The index, among the logs in the newest segment, of the next log to check against its age limit.
     #[cfg(any(test, feature = "runtime"))]
     newest_entry: usize,
     commit_offsets: commit_offsets::CommitOffsets,
-    /// How many entries of the segments' lists of logs the sweep examines in one step.
+    /// The most logs in one segment that the sweep examines before it yields to other work.
     pub(crate) step_entries: usize,
     stats: MachineStats,
     /// Called with the duration of each commit, in microseconds.

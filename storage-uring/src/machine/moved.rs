@@ -3,8 +3,9 @@
 //! The core that owns the log decides what has expired there, and publishes a *release*: the offset below which
 //! nothing is needed. The thread that sweeps the other directory then frees or rewrites the segments.
 //!
-//! Invariant: a release is published only once the log has written a state extent since the broker started, and covers
-//! only durably trimmed records. A release never falls, since the log writes nothing new to those segments.
+//! Invariant: a release is published only once the log has written a state extent in this run, which replaces its
+//! events in those segments. It covers only durably trimmed records. A release never falls, since the log writes
+//! nothing new to those segments.
 #![cfg_attr(not(feature = "runtime"), allow(dead_code))]
 
 use std::collections::{BTreeMap, HashMap};
@@ -44,7 +45,7 @@ pub(super) struct MovedLogs {
 }
 
 impl MovedLogs {
-    /// The offset below which the log's owning core has released its records, if it has published one.
+    /// The log's release, if the core that owns the log has published one.
     pub(super) fn released_below(&self, log: LogId) -> Option<u64> {
         self.known.below.get(&log).copied()
     }
@@ -176,8 +177,8 @@ impl CommitMachine {
         }
     }
 
-    /// Lets the newest segment be freed in a directory that no core appends to. If that segment holds extents, writes
-    /// an empty group, which starts a new segment because it is the directory's first since the broker started.
+    /// Lets the newest segment be freed in a directory that no core appends to. If that segment holds extents, seals it
+    /// by writing an empty commit group: the first group of a run always starts a new segment.
     pub(crate) fn leave_newest_segment(&mut self) {
         if self.entry(self.durable_segment, 0).is_some() {
             self.force_group();

@@ -13,7 +13,7 @@ use crate::slab::Region;
 
 /// How many emptied `RecentGroup::logs` vectors are kept for reuse.
 const SPARE_LISTS: usize = 64;
-/// How many extents ahead of the current one a log's state is prefetched.
+/// While a group is evicted, the `LogState` of the extent this far ahead is prefetched into the CPU cache.
 pub(super) const PREFETCH_AHEAD: usize = 12;
 
 /// Extent of a group that is still in memory.
@@ -23,7 +23,7 @@ struct RecentExtent {
     /// Number of the group in the ring.
     group: u32,
     record_count: u32,
-    /// First record's position in the group.
+    /// The byte position of the extent's first record in the commit group.
     records_at: u32,
     records_len: u32,
     time_us: u64,
@@ -71,7 +71,7 @@ impl RecentExtents {
         }
     }
 
-    /// Prefetches the slot of the next extent.
+    /// Prefetches into the CPU cache the memory to which the next `RecentExtent` will be pushed.
     #[inline]
     pub(crate) fn prefetch_end(&self) {
         let (first, second) = self.0.as_slices();

@@ -1,9 +1,9 @@
 //! The reclaim sweep: applies retention and frees the segments that no log needs.
 //!
-//! A sweep visits the sealed segments from oldest to newest, a bounded number of entries (one per log and segment) per
-//! step, and then starts over. In each segment it raises the bases that retention allows. When no records of a segment
-//! are needed, each log with events there and no later state extent gets a state extent at the end of the core log.
-//! Once those extents are durable, the segment is freed.
+//! A sweep visits the sealed segments from oldest to newest, a bounded number of *entries* (`LogUse`: what one log
+//! stores in one segment) per step, and then starts over. In each segment it raises the bases that retention allows.
+//! When no records of a segment are needed, each log with events there and no later state extent gets a state extent at
+//! the end of the core log. Once those extents are durable, the segment is freed.
 //!
 //! A segment of which little is needed is rewritten (`rewriting`), and so is a segment from which reading a single log
 //! is costly (`regrouping`).
@@ -46,14 +46,14 @@ pub(super) struct Reclaim {
     cursor: Cursor,
     /// Number of the current sweep.
     sweep: u64,
-    /// Something has changed since the current sweep began, so the next sweep may find work.
+    /// `note_change` was called since the current sweep began, so the next sweep may find a segment to free.
     has_changed: bool,
-    /// The last whole sweep found nothing to do, and nothing has happened since.
+    /// The last whole sweep found nothing to do, and `note_change` has not been called since.
     is_fruitless: bool,
 }
 
 impl Reclaim {
-    /// Something happened that may make a segment unneeded.
+    /// Notes that another sweep may free space, for example after a trim, a rewrite or a new retention limit.
     pub(super) fn note_change(&mut self) {
         self.has_changed = true;
         self.is_fruitless = false;
@@ -89,9 +89,9 @@ enum Step {
 struct Cursor {
     segment: u64,
     entry: usize,
-    /// Something in the segment is needed.
+    /// The segment cannot be freed: some log needs, or may need, its data.
     is_needed: bool,
-    /// State extents that must become durable before the segment can be freed.
+    /// How many logs still need a durable state extent before the segment can be freed.
     missing: usize,
     /// It is unknown for now whether some log needs the segment, so it is neither freed nor rewritten.
     is_unsure: bool,
@@ -111,7 +111,7 @@ impl Cursor {
 
 /// What one log still needs from a segment.
 enum Need {
-    /// Unknown for now: the log is not open or is damaged, or its base is about to rise.
+    /// Unknown for now: the log is damaged or not yet added to the machine, or a trim of it is pending.
     Unsure,
     /// The log needs its records in the segment.
     Needed,
@@ -308,8 +308,7 @@ impl CommitMachine {
         if entry.end > state.base {
             let is_old = self.is_expired_in(log, segment, newest_us, wall_us);
             let given_up = self.expire(log, entry, is_old, wall_us, now_us);
-            // While a trim is pending, the entry's bytes no longer count, but the segment must stay until the trim is
-            // durable.
+            // A queued trim sets the entry's `bytes` to 0 at once, but the segment must stay until the trim is durable.
             let is_raising = entry.bytes == 0 && self.logs.get(log).is_in_flux();
             return match (given_up, is_raising) {
                 (true, _) => (0, Need::Unsure),
@@ -387,7 +386,7 @@ impl CommitMachine {
     /// Queues a state extent for the log. Returns false if that is not possible now.
     pub(super) fn restate(&mut self, log: LogRef, wall_us: u64, now_us: u64) -> bool {
         let state = self.logs.get(log);
-        // A state extent holds the log's durable state, so it would omit any pending event.
+        // Refuse while an event of the log is pending: a state extent holds only durable state and would omit it.
         if state.restating || state.is_in_flux() || state.damage.is_some() {
             return false;
         }
@@ -434,7 +433,7 @@ impl CommitMachine {
             return;
         }
         let record = freed.encode(&self.config.uuid, self.config.core);
-        // If storing the `freed` list fails, a later list names a segment that still exists. That is harmless: no log
+        // The segment stays in this list even if storing the list fails and its file remains. That is harmless: no log
         // needs it.
         self.reclaim.freed = freed;
         self.reclaim.leaving = Some(segment);

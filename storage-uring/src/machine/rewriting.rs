@@ -22,7 +22,7 @@ use crate::usage::LogUse;
 /// below twice the needed data, and each byte copied frees at least one.
 const KEPT_SHARE: (u64, u64) = (1, 2);
 /// Replaces `KEPT_SHARE` for a segment with data of a deleted log, since its other logs may never expire. On a nearly
-/// full disk `KEPT_SHARE_IN_NEED` applies to such segments, so that moving even a few shards away frees space.
+/// full disk `KEPT_SHARE_IN_NEED` applies instead, so that moving even a few shards to other brokers frees space.
 const KEPT_SHARE_AFTER_DELETION: (u64, u64) = (2, 3);
 const KEPT_SHARE_IN_NEED: (u64, u64) = (7, 8);
 /// Most candidates collected in one sweep. Beyond that, an emptier segment replaces the fullest candidate.
@@ -225,7 +225,7 @@ impl CommitMachine {
             max_bytes: found.file_bytes / of * kept,
             regroups,
         };
-        // Do not regroup while freeing a deleted log's space: the disk may have no room for the larger file.
+        // Do not regroup while freeing a deleted log's space: a regrouped file is larger, and may not fit the disk.
         noted.regroups &= !(found.has_deleted_log && noted.frees_space());
         let is_new = found.tried_at == 0 || kept_bytes / 3 < found.tried_at / 4;
         if is_new && (noted.frees_space() || noted.regroups && is_regrouping_due) {

@@ -1,5 +1,5 @@
-//! Recovery of damaged segments never panics, never returns wrong bytes, and gives the verdicts that
-//! `docs/storage-format.md` specifies.
+//! Tests that recovery of damaged segments never panics, never returns wrong bytes, and cuts off torn tails or refuses
+//! logs as `docs/storage-format.md` specifies.
 
 use super::{payload, recover, Images, Rng, Sim, SimOptions};
 

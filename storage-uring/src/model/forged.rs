@@ -1,5 +1,5 @@
-//! Forged groups with valid checksums: an unreadable extent is damage, and no value of a field makes recovery or the
-//! machine panic.
+//! Tests commit groups that are forged with valid checksums. An extent that cannot be decoded counts as damage, and no
+//! value of a field makes recovery or the commit machine panic.
 
 use super::{payload, recover, write_id, Images, Rng, Sim, SimOptions, UUID};
 use crate::format::body;
@@ -101,7 +101,7 @@ fn the_event_number_wraps_around() {
         let event = ControlEvent::Accept(generation);
         assert_eq!(sim.machine.push_control(log, event, 7, 0, 99), Ok(()));
     };
-    // An undone event leaves the event count as it was.
+    // An event that a full disk undoes leaves `changes`, the log's count of events, as it was.
     accept(&mut sim, 3);
     sim.pump();
     let action = sim.pending.remove(0).action;

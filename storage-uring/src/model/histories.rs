@@ -1,5 +1,5 @@
-//! Property: whatever happens to logs, in whatever order writes finish, and however often the power is cut, they match
-//! the reference model.
+//! Runs *histories*, random series of log operations, disk faults and power cuts, and checks that the stored logs match
+//! a simple in-memory model.
 //!
 //! `FELIX_HISTORIES=10000` sets the number of histories; `FELIX_HISTORIES_SEED` the first seed (a failure prints its
 //! own).

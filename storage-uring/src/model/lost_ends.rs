@@ -1,5 +1,5 @@
-//! A core log that loses its last segment or part of it. The preallocated blank segments, and the file length in the
-//! segment header, reveal the loss.
+//! Tests that recovery notices a core log's lost end. A missing segment leaves a gap in the numbering before the
+//! preallocated *blank* segments, and a truncated segment is shorter than its header says.
 
 use std::collections::BTreeSet;
 
@@ -73,7 +73,7 @@ fn start_again_and_again(sim: &Sim, images: Images, last_epoch: u64, what: &str)
         next.pump();
         let mut images = next.durable.clone();
         if writes {
-            // A new log, which begins after the loss.
+            // Write to a new log. It begins after the loss, so recovery must not refuse it.
             next.append(SHARDS + start as u32, &[vec![7; 9000]]);
             next.pump();
             images = next.cut_power(|_, sector| sector > 2);

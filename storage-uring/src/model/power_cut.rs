@@ -150,8 +150,7 @@ fn a_power_cut_after_any_step_keeps_acknowledged_records() {
         (false, 1),
         (true, 1),
     ];
-    // A long run does the whole script with many samples per step. The default does its first part, in three
-    // configurations.
+    // With `FELIX_POWER_CUTS` above 1000, use more configurations, more steps and more samples per step.
     let (ways, steps, samples) = match wanted > 1000 {
         true => (&ways[..], 64, 40),
         false => (&ways[..3], 24, 2),

@@ -1,4 +1,5 @@
-//! Retention and the freeing of segments, with power cuts before, between and after every step.
+//! Tests retention and the freeing of segments under power cuts. A *reference model* keeps each log's expected content
+//! after every operation, as one *version* of the log.
 //!
 //! `FELIX_MODEL_HISTORIES` sets the number of random histories (default 40).
 
@@ -12,7 +13,7 @@ pub(super) const DAY_US: u64 = 86_400_000_000;
 /// Runs one reclaim sweep, and applies each of its trims to the reference model, as a new version of the log.
 pub(super) fn sweep(world: &mut World, wall_us: u64) {
     for _ in 0..200 {
-        // One step per call, so that each raised base is seen separately.
+        // Limit each call to one unit of work, so that each trim is seen separately.
         let is_done = world.sim.machine.reclaim(wall_us, 0, 1);
         for (shard, versions) in &mut world.logs {
             let Some(log) = world.sim.logs.get(shard) else {
@@ -120,7 +121,8 @@ fn random_history(seed: u64) -> (u64, bool) {
         world.random_step(&mut rng);
         match rng.below(12) {
             0 | 1 => {
-                // Shard 2 keeps more, so that segments in the middle of the core log are freed.
+                // Trim shard 2 less, so that old segments stay while newer ones, in the middle of the core log, are
+                // freed.
                 let shard = rng.below(5).min(2) as u32;
                 let plain = world.log(shard).1.newest().clone();
                 let up = plain.records.len() as u64;
@@ -308,7 +310,7 @@ fn records_appended_after_a_truncation_are_not_trimmed_with_the_truncated_ones()
         let base = world.sim.machine.base(log);
         assert!(base <= 15, "records from 15 on are new: {base}");
         assert_eq!(world.sim.machine.tail(log), 25);
-        // The next sweeps trim the old records; the new ones are in the segment being written.
+        // The next sweeps trim the old records. The new ones stay, because their segment is not sealed yet.
         for _ in 0..5 {
             sweep(&mut world, 2 * DAY_US);
             world.sim.settle();

@@ -19,7 +19,7 @@ pub(super) fn rewritten(
     rewrite_image(&UUID, 0, &images[&plan.segment], plan)
 }
 
-/// Checks a power cut just after the next pending rewrite has replaced its file.
+/// Checks that all logs recover from a power cut just after the next pending rewrite has replaced its file.
 pub(super) fn check_rewriting(world: &World) {
     let Some(plan) = world.sim.rewriting.front() else {
         return;
@@ -91,7 +91,8 @@ fn random_history(seed: u64, seen: &mut Seen) {
         world.random_step(&mut rng);
         match rng.below(12) {
             0..=2 => {
-                // Shard 2 keeps more, so that many segments hold a little needed data.
+                // Trim shard 2 less than the other shards, so that many segments hold a few records that are still
+                // needed.
                 let shard = rng.below(5).min(2) as u32;
                 let plain = world.log(shard).1.newest().clone();
                 let up = plain.records.len() as u64;
@@ -164,7 +165,7 @@ fn rewriting_segments_is_safe_under_power_cuts() {
     assert!(again > 0 && freed > 0, "{again} again, {freed} freed");
 }
 
-/// A slow log that keeps everything, beside a busy one whose records were trimmed.
+/// A rarely written (*slow*) log that is never trimmed, beside a *busy* log that is trimmed to its last record.
 pub(super) fn slow_beside_busy(rng: &mut Rng) -> World {
     let mut world = World::new(SimOptions::default());
     let begin = ControlEvent::Begin {
@@ -304,8 +305,8 @@ fn nothing_is_rewritten_for_a_base_that_is_not_durable() {
     assert!(rewritten(&world.sim.durable, plan).is_ok());
 }
 
-/// If a segment is rewritten while the sweep is partway through its per-log entries, the sweep must start that segment
-/// again. Otherwise it could skip a log that still needs the segment, and free the segment.
+/// The sweep visits each log that has data in a segment, a few logs at a time. If the segment is rewritten meanwhile,
+/// the sweep must start it again, or it could skip a log that still needs the segment, and free it.
 #[test]
 fn a_sweep_restarts_a_segment_that_is_rewritten_under_it() {
     let mut rng = Rng(82);

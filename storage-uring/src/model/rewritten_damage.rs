@@ -13,7 +13,7 @@ use crate::recovery::scan::{scan_core, ScanOptions, Since};
 use crate::recovery::{ImageSource, RecoveryProgress, SegmentInput, SegmentSource};
 use crate::rewrite::RewriteFault;
 
-/// Checks that each log is refused or equals its latest state in the reference model. Returns how many are refused.
+/// Checks that recovery refuses each log or returns exactly what `world` last wrote. Returns how many are refused.
 pub(super) fn check_damaged(world: &World, recovered: &Recovered) -> u64 {
     let mut refused = 0;
     for (shard, versions) in &world.logs {
@@ -383,7 +383,7 @@ impl SegmentSource for Replaced {
 }
 
 /// A scan lists a running broker's segments. The broker then rewrites some, because of a trim stored in a newer,
-/// unlisted segment. The scan must set `lost_end`, so that its caller scans again and then finds no damage.
+/// unlisted segment. The scan must report that the core log ends too early (`lost_end`); a second scan is clean.
 #[test]
 fn a_segment_that_is_rewritten_after_it_was_listed_is_read_again() {
     let mut rng = Rng(84);

@@ -31,7 +31,7 @@ use segment_file::SegmentFile;
 
 /// Bytes of payload read at once by the iterators.
 const BATCH_BYTES: usize = 256 * 1024;
-/// Records between two reports of a verification's progress.
+/// The number of records that `Reader::verify_with` reads between two calls of `on_progress`.
 const PROGRESS_RECORDS: u64 = 4096;
 /// Segment files kept open between reads.
 const OPEN_FILES_MAX: usize = 64;
@@ -104,7 +104,7 @@ pub struct GroupView {
     pub position: u64,
     /// Bytes on disk.
     pub total_len: u64,
-    /// Bytes in use.
+    /// Bytes without the padding at the end.
     pub used_len: u64,
     /// Group number.
     pub group: u64,
@@ -175,7 +175,7 @@ impl Reader {
         self
     }
 
-    /// What a broker's recovery would report.
+    /// The torn tails, damage and other findings that a broker's recovery of this directory would report.
     pub fn report(&self) -> &RecoveryReport {
         &self.report
     }
@@ -291,7 +291,7 @@ impl Reader {
         }
     }
 
-    /// Reads every record of every log and checks it.
+    /// Reads every record of every log and verifies its checksum.
     pub fn verify(&mut self) -> VerifyReport {
         self.verify_with(|_| {})
     }

@@ -38,7 +38,7 @@ pub(crate) struct Segment {
     pub first_header: Vec<u8>,
     /// The first group's header is present but damaged in a way that no torn write explains.
     pub has_damaged_link: bool,
-    /// What the segment originally held, if it has been rewritten.
+    /// For a rewritten segment: the original file's link, range of commit groups and end position.
     pub rewritten: Option<Rewritten>,
     /// The file's length; groups can start only before this position.
     pub len: u64,
@@ -101,8 +101,8 @@ impl Segment {
     }
 }
 
-/// For a rewritten segment: the boot epoch and core count of its creation, and what it originally held. Read from the
-/// segment header or, if that is damaged, from any frame.
+/// For a rewritten segment: the values of `Segment::born` and `Segment::rewritten`. They are read from the segment
+/// header or, if that is damaged, from any frame.
 fn rewritten_of(
     uuid: &DataUuid,
     core: u16,

@@ -40,7 +40,7 @@ pub(crate) enum ScanEvent {
     Suspect(Arc<str>),
     /// An extent of this log is damaged at this point of the scan; the range holds the affected offsets.
     Damaged(Range<u64>, Arc<str>),
-    /// The generation in the header of an extent that cannot be used.
+    /// The generation in the header of an unusable extent. A damaged log's accepted generation is raised to it.
     Rescued(u64),
 }
 
@@ -294,8 +294,8 @@ impl Assembly {
             // Stop suspecting the log: it lost no event, and lost records show up in `gaps`.
             self.suspect = None;
         }
-        // Whether an unseen truncation may precede these records. With a count of 0 it may: format version 1 did not
-        // number events, so one can vanish unnoticed with a freed segment.
+        // Whether an unseen truncation may precede these records. It always may if `run.changes` is 0: format version 1
+        // did not number events, so a truncation can vanish unnoticed with a freed segment.
         let may_be_cut = !no_change_lost || run.changes == 0;
         if run.first > self.seed.tail || (run.first < self.seed.tail && !may_be_cut) {
             let (from, to) = (self.seed.tail.min(run.first), self.seed.tail.max(run.first));

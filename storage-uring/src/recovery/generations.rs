@@ -1,5 +1,5 @@
-//! Rescues generations and log names from a damaged commit group or frame, so that a flipped bit cannot unfence a
-//! deposed leader.
+//! Rescues generations and log names from a damaged commit group or frame, so that a flipped bit cannot lower a log's
+//! accepted generation and so unfence a deposed leader.
 //!
 //! Extent headers have checksums of their own, and one flipped bit in a header is found by flipping each bit in turn.
 //! Nothing else is taken from the damaged group or frame: its logs stay refused.

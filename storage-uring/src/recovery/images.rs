@@ -41,7 +41,7 @@ pub struct ImageRecovery {
     maps: RewrittenMaps,
 }
 
-/// Recovers `images` and changes them as a broker start changes its files.
+/// Recovers `images` and truncates or removes them, as a starting broker does with its segment files.
 ///
 /// # Errors
 /// When a header of an unknown version is found.
@@ -138,7 +138,7 @@ impl ImageRecovery {
     }
 }
 
-/// Rewrites the segment `image` according to `plan`, and returns the new file.
+/// Rewrites the segment `image` with only the extents that `plan` keeps, and returns the new file.
 ///
 /// # Errors
 /// When the segment does not match the plan, or too much of it would be kept.
@@ -268,7 +268,7 @@ mod tests {
     }
 
     /// Recovery removes the only segment whose header gives the number of cores in the log's last boot epoch. It must
-    /// not rely on that number, or the next recovery would judge the log differently.
+    /// not use that number to rule out damage to the log, or it would accept a log that the next recovery refuses.
     #[test]
     fn a_segment_that_is_removed_tells_nothing_that_the_next_start_would_not_know() {
         let mut images = Images::new();

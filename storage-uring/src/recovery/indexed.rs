@@ -25,7 +25,7 @@ impl Scanner<'_> {
         fits.then_some(index)
     }
 
-    /// Recovers a segment that was never rewritten from its index. `None` if the segment must be read instead.
+    /// Recovers an original (not rewritten) segment from its index. `None` if the segment must be read instead.
     pub(super) fn take_indexed(&mut self, at: usize) -> Option<()> {
         let index = self.index_of(at)?;
         let (segment, next) = (&self.segments[at], self.segments.get(at + 1)?);

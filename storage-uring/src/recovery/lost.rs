@@ -10,7 +10,7 @@ use super::scan::{CoreScan, Damage, Scanner, SURVIVORS_MAX};
 use crate::end_marker::EndMarker;
 use crate::format::segment::SEGMENT_HEADER_BYTES;
 
-/// Most boot epochs that one loss is assumed to span. Epochs are read from disk, so the loop needs a bound.
+/// Most boot epochs that one loss is assumed to span. Bounds the loop in `report_stretch` against a corrupt epoch.
 const EPOCHS_MAX: u64 = 64;
 
 impl CoreScan {
@@ -38,8 +38,8 @@ impl Scanner<'_> {
         self.report_stretch(file, SEGMENT_HEADER_BYTES, reason, until.max(epoch));
     }
 
-    /// Compares the end of the log with what the end marker and rewritten segments prove was durable. `present` are
-    /// the segments that have a file.
+    /// Reports a loss if the core log ends before the point that the end marker or a rewritten segment proves was
+    /// durable. `present` holds the sequences of the segments that have a file.
     pub(super) fn check_end(&mut self, present: &BTreeSet<u64>) {
         let is_reported = self.missing_at == Some(self.out.next_group);
         if is_reported {

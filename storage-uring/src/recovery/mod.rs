@@ -62,8 +62,8 @@ pub struct RecoveryReport {
     pub boot_epoch: u64,
     /// Segments, commit groups, records and bytes, summed over all core directories.
     pub counts: ScanCounts,
-    /// Where each core log ends, and which of its files must change. A broker start makes the changes; a read-only scan
-    /// only reports them.
+    /// Where each core log ends, and which of its files must be truncated, removed or set aside. A starting broker does
+    /// that; a read-only scan only reports it.
     pub cores: Vec<CoreVerdict>,
     /// Number of logs found.
     pub logs: u64,
@@ -218,8 +218,8 @@ pub(crate) fn recover_locked(
         progress,
     };
     let scans = scan_all(layout, &data_dir.meta, threads, options)?;
-    // Record the too-short segments before raising the boot epoch. Once it is raised, a later start could not otherwise
-    // tell them from the segments that this start truncates.
+    // Store which segment files are shorter than they were created, which is damage, before raising the boot epoch. A
+    // later start would otherwise assume that this recovery had truncated them.
     for scan in &scans {
         layout.forget_restored(scan.core)?;
         for segment in &scan.shortened {
@@ -577,7 +577,7 @@ pub(crate) fn count_held(table: &mut SegmentTable, logs: &mut Logs) {
             }
         }
     }
-    // Zero the byte counts of trimmed entries, or the sweep would subtract them from a `held_bytes` that lacks them.
+    // Zero the bytes of trimmed records in `table`, or the sweep would subtract what `held_bytes` never included.
     for (seq, at) in given_up {
         table.set_bytes(seq, at, 0);
     }

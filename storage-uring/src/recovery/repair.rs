@@ -226,7 +226,7 @@ impl Scanner<'_> {
     }
 
     /// Records the position of damage, and keeps its segment from being freed, so that later starts find the damage
-    /// too. Returns true if an operator has accepted the loss.
+    /// too. Returns true if an operator has listed this damage as accepted, so that it causes no log to be refused.
     pub(super) fn note_place(&mut self, at: usize, position: u64) -> bool {
         self.note_damaged_place(at, position, true)
     }

@@ -39,7 +39,7 @@ struct Faults {
 }
 
 impl Scanner<'_> {
-    /// Scans one rewritten segment. Always returns true: it has no torn tail, so the log continues after it.
+    /// Scans one rewritten segment. Always returns true, "the core log continues", since it cannot have a torn tail.
     pub(super) fn scan_rewritten(&mut self, at: usize, whole: &Rewritten) -> bool {
         self.enter(at);
         let segment = &self.segments[at];

@@ -1,8 +1,9 @@
 //! Scans the commit groups of one core directory, and decides whether a bad group is a torn tail or damage.
 //!
 //! The rules (also in `docs/storage-format.md`):
-//! - A bad last group with signs of an unfinished write is cut off; so are trailing bytes that never were a group. A
-//!   complete last group that does not match its checksum may have been acknowledged, and is damage.
+//! - A bad last group that looks unfinished (cut short, or with unwritten sectors) is cut off; so are trailing bytes
+//!   that never were a group. A complete last group that does not match its checksum may have been acknowledged, and is
+//!   damage.
 //! - A bad group with signs of an unfinished write is cut off together with the groups after it, if none of them
 //!   vouches for it (records it as durable) and their numbers exceed its own by at most `SURVIVORS_MAX`.
 //! - Everything else is damage: the logs in it are refused, and the scan continues after it.
@@ -91,15 +92,15 @@ pub(crate) struct CoreScan {
     pub losses: Vec<UnknownLoss>,
     pub cuts: Vec<Cut>,
     pub damages: Vec<Damage>,
-    /// The locations of all damage, whether or not an operator has accepted it.
+    /// The locations of all damage, including damage whose data an operator has accepted as lost.
     pub places: Places,
     /// New segments get this sequence number or a higher one, because the end marker records the lower ones as used.
     pub first_unused: u64,
-    /// The segment, if any, that is cut exactly at the position named by the link of a later segment's first group.
-    /// This cut must be made before that later segment is removed.
+    /// The segment, if any, that is cut exactly where the link of a later segment's first group points. It must be cut
+    /// before that later segment is removed, since only the link shows that the bytes are not part of the log.
     pub linked_cut: Option<u64>,
-    /// The log ends before a group that was durable. With a running broker, that group may instead have been written
-    /// after the directory was listed.
+    /// A group that is known to have been durable is missing from the end of the core log. If a broker is running, this
+    /// may be a false alarm: the group may have been written after the directory was listed.
     pub lost_end: bool,
     /// Damage was found, so no tail may be cut: the groups after the damage are the evidence that it is no torn write.
     pub keeps_tail: bool,
@@ -118,7 +119,8 @@ pub(crate) struct CoreScan {
     /// Segments recorded as freed whose files a crash left behind.
     pub given_back: Vec<u64>,
     pub unused: Vec<u64>,
-    /// The `unused` segments with no readable header to show that they belong to this directory.
+    /// Those `unused` segments (which never held a group) with no readable header to show that they belong to this
+    /// directory.
     pub unknown: Vec<u64>,
     pub strays: Vec<(u64, &'static str)>,
     /// The core log's newest segment, and the position after which it holds only zeros.
@@ -127,7 +129,7 @@ pub(crate) struct CoreScan {
     pub core_counts: Vec<(u64, u16)>,
     /// The boot epoch in which each segment of the core log was written, if its header is readable.
     pub epochs: HashMap<u64, u64>,
-    /// What each segment holds of each log.
+    /// For each segment, how many bytes of records and events it holds of each log.
     pub uses: SegmentTable,
     /// Segment of the newest state extent of each log.
     pub restated: HashMap<LogId, u64>,
@@ -167,7 +169,7 @@ pub(crate) struct Since<'a> {
     pub shortened: Option<&'a BTreeSet<u64>>,
     /// The end marker: what the last run is known to have written.
     pub marker: Option<EndMarker>,
-    /// Damage that an operator has accepted.
+    /// The locations of damage whose data an operator has accepted as lost.
     pub accepted: Option<&'a Places>,
     /// Loads segment indexes. With `None`, every segment is read.
     pub indexes: Option<Indexes<'a>>,
@@ -432,8 +434,8 @@ impl Scanner<'_> {
                 // An earlier recovery found the end of the log lost, and skipped the lost group numbers.
                 let reason = "durable groups before this segment are missing";
                 self.report_gap(at, reason, self.epoch);
-                // Keep the previous segment from being freed: its end shows later starts that only these groups are
-                // missing.
+                // Keep the previous segment from being freed: a later recovery needs its end to see that only these
+                // groups are missing.
                 if let Some(before) = at.checked_sub(1) {
                     self.out.uses.mark_damaged(self.segments[before].seq);
                 }
@@ -513,7 +515,7 @@ impl Scanner<'_> {
         let reason = "the segments before this one are missing";
         if segment.is_behind_hole() {
             self.missing_at = Some(self.out.next_group);
-            // Keep the previous segment from being freed: its end shows later starts where the missing groups begin.
+            // Keep the previous segment from being freed: a later recovery needs its end to see where the gap begins.
             if let Some(before) = at.checked_sub(1) {
                 self.out.uses.mark_damaged(self.segments[before].seq);
             }

@@ -50,8 +50,8 @@ impl RecoveredSet {
         found.filter(|(_, accepted)| *accepted > 0).collect()
     }
 
-    /// The logs that no core has taken yet and that were last written on `core` in a run with `core_count` cores. A
-    /// log's core depends only on the number of cores, so they still belong there.
+    /// The logs that no core has taken yet and that were last written on `core` in a run with `core_count` cores. A log
+    /// changes cores only when the number of cores changes, so `core` still owns them.
     pub fn logs_at_home(&self, core: u16, core_count: u16) -> Vec<LogName> {
         let logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
         let at_home = logs
@@ -67,7 +67,8 @@ impl RecoveredSet {
         self.take_of(name, core, None)
     }
 
-    /// The initial state of a log that recovery did not find: empty, and damaged if lost data may have held it.
+    /// The initial state of a log that recovery did not find: empty, and marked damaged if all its records may have
+    /// been in a missing or unreadable part of a core log.
     pub(crate) fn unknown_seed(&self, core: u16, core_count: Option<u16>) -> LogSeed {
         let concerns = |spot: &&BlindSpot| {
             spot.core == core || spot.core_count.is_none() || spot.core_count != core_count

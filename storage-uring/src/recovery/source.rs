@@ -228,7 +228,8 @@ impl Window {
 
     fn fill(&mut self, position: u64, len: usize) {
         let start = position / ALIGN as u64 * ALIGN as u64;
-        // For most segments, recovery needs only the headers in the first two blocks.
+        // Read only two blocks at the start of a file: if the segment has an index, recovery needs just the headers in
+        // them.
         let ahead = if start == 0 {
             2 * ALIGN
         } else {

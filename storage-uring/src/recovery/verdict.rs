@@ -28,8 +28,8 @@ pub(super) enum Verdict {
     Damaged(&'static str),
 }
 
-/// The lowest number that a torn group can have if the next valid group is number `found`. More groups vouch for a
-/// lower number, so this estimate errs towards reporting damage.
+/// The lowest number that a torn group can have if the next valid group is number `found`. This errs towards reporting
+/// damage: the lower the number, the likelier that a later group vouches for it, which rules out a torn write.
 fn lowest_before(found: u64, next_group: u64) -> u64 {
     let lowest = found.saturating_sub(SURVIVORS_MAX as u64);
     lowest.max(next_group)

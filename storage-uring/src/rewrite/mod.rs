@@ -1,5 +1,5 @@
 //! Rewrites a segment without its obsolete data, or with its extents grouped by log. Extents are still addressed by
-//! their positions in the original file, not by their offsets in the new one.
+//! their positions in the original file, not by those in the new one.
 //!
 //! The commit machine decides which segment and which extents ([`RewritePlan`]); `Rewriter` turns the bytes of the old
 //! file into those of the new one; [`RewrittenMap`] translates positions to the new file for readers. None of them

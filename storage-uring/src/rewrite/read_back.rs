@@ -10,8 +10,8 @@ use crate::format::segment::{SegmentHeader, SEGMENT_HEADER_BYTES};
 use crate::format::{DataUuid, ALIGN};
 use crate::recovery::Window;
 
-/// Reads a whole rewritten file with the checks that recovery makes. Returns its map and totals, or `None` if any
-/// check fails.
+/// Reads a whole rewritten file and verifies its headers, its checksums and the order of its extents. Returns the map
+/// from original to new positions and the amounts kept of each log, or `None` if the file is invalid.
 pub(crate) fn read_back(
     uuid: DataUuid,
     plan: &RewritePlan,

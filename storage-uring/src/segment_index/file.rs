@@ -195,7 +195,7 @@ pub(super) fn store(layout: &Layout, core: u16, seq: u64, bytes: &[u8]) -> io::R
     remove(layout, core, seq)?;
     let mut file = File::create_new(path(layout, core, seq))?;
     file.write_all(bytes)?;
-    // Only start the write-back: a sync would delay commits, and the next new segment flushes the device anyway.
+    // Only start the write-back: a sync would delay commits, and creating the next segment flushes the device anyway.
     // SAFETY: a call on a descriptor of ours.
     unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
     Ok(())

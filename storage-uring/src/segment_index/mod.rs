@@ -1,8 +1,8 @@
 //! The index of a sealed segment: what recovery would learn by reading it.
 //!
-//! An index is a cache. It exists only for durable groups, and recovery reads the segment if the index fails any check.
-//! The commit machine builds the index as it commits, and [`verify`] builds an identical index from the segment's
-//! bytes.
+//! An index is a cache. It exists only for durable groups, and recovery reads the segment if the index is missing,
+//! corrupt or out of date. The commit machine builds the index as it commits, and [`verify`] builds an identical index
+//! from the segment's bytes.
 
 pub(crate) mod file;
 pub(crate) mod scrub;
@@ -64,7 +64,7 @@ pub(crate) struct OpenSpan(Option<u32>);
 pub(crate) struct SegmentIndex {
     /// The header of the first group or frame. It identifies the data directory, core, segment and boot epoch.
     pub first_header: Vec<u8>,
-    /// Position one past the last group of the original segment.
+    /// Position one past the segment's last commit group; for a rewritten segment, in the file before any rewrite.
     pub end: u64,
     pub newest_time_us: u64,
     /// Flags of the last group.

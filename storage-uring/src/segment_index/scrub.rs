@@ -163,7 +163,7 @@ struct ScrubWorker {
 
 impl ScrubWorker {
     fn run(mut self, mut sealed: Vec<SealedSegment>) {
-        // An index file's mtime is when its segment was last verified. Oldest first, so that restarts starve no
+        // An index file's mtime is when its segment was last scrubbed. Oldest first, so that restarts starve no
         // segment.
         sealed.sort_by_cached_key(|it| {
             let index = file::path(&self.data_dir.layout, self.core, it.seq);
@@ -228,8 +228,8 @@ impl ScrubWorker {
                 match self.segments.get(&seq) {
                     _ if core != self.core => {}
                     Some(entry) if entry.is_indexed => self.index_again(seq),
-                    // Keep the `Entry` unchanged: a change aborts a running check, so a client that retries would keep
-                    // aborting it.
+                    // Changing the `Entry` would abort a running scrub of the segment, each time that a client retries
+                    // its failed read.
                     Some(_) => _ = self.urgent.insert(seq),
                     None => self.unsealed_suspect = self.unsealed_suspect.max(Some(seq)),
                 }
@@ -273,8 +273,7 @@ impl ScrubWorker {
         }
     }
 
-    /// Verifies a segment and stores its index. An error means that the check must be repeated, not that there is
-    /// damage.
+    /// Scrubs a segment and stores its index. An error means that the scrub must be repeated, not that there is damage.
     fn try_check(&mut self, seq: u64, entry: Entry, is_urgent: bool) -> io::Result<()> {
         let data_dir = Arc::clone(&self.data_dir);
         let (layout, core) = (&data_dir.layout, self.core);
@@ -313,8 +312,8 @@ impl ScrubWorker {
         Ok(())
     }
 
-    /// Handles a segment without a file. Freeing is recorded before the file is removed, so a segment that is not
-    /// recorded as freed is lost.
+    /// Handles a segment without a file. A segment is listed in the `freed` file before its own file is removed, so an
+    /// unlisted segment is lost.
     fn on_missing(&mut self, seq: u64) -> io::Result<()> {
         let DataDir { layout, meta, .. } = &*self.data_dir;
         let (freed, _) = read_freed(layout, &meta.uuid, self.core).map_err(io::Error::other)?;
@@ -325,7 +324,7 @@ impl ScrubWorker {
         Ok(())
     }
 
-    /// Verifies a segment at the scrub's pace, and handles notices in the pauses.
+    /// Verifies a segment's checksums at the scrub's read rate, and handles notices in the pauses.
     fn read(
         &mut self,
         seq: u64,

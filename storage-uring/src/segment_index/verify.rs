@@ -19,8 +19,8 @@ pub(crate) enum Unverified {
     Interrupted,
 }
 
-/// Verifies a segment whose groups end at `end`. The callback gets the bytes read so far, and returns false to
-/// interrupt.
+/// Verifies the headers and checksums of a segment whose commit groups end at byte `end`. `goes_on` gets the number of
+/// bytes read so far, and returns false to interrupt.
 pub(crate) fn verify(
     uuid: &DataUuid,
     core: u16,
@@ -61,7 +61,7 @@ pub(crate) fn verify(
 
 struct Verifier<'a> {
     uuid: &'a DataUuid,
-    /// Location of the last extent.
+    /// Location of the extent that was indexed most recently.
     last: Place,
     last_key: PieceKey,
     index: SegmentIndex,
@@ -125,7 +125,7 @@ impl Verifier<'_> {
         Some(())
     }
 
-    /// Checks and indexes the extent at the start of `bytes`, and returns its length.
+    /// Indexes the extent at the start of `bytes` and returns its length; `None` if it is malformed or out of order.
     fn take_extent(&mut self, position: u32, bytes: &[u8]) -> Option<usize> {
         let extent = ExtentHeader::decode(bytes).ok()?;
         let bytes = bytes.get(..extent.total_len())?;

@@ -1,9 +1,9 @@
 //! Zeroes a new segment file, either by writing zeros or by allocating a zeroed range with `fallocate`.
 //!
-//! A commit over written zeros costs one write. A commit into a range that is only allocated also costs a commit of the
-//! file system's journal. But writing zeros takes device time from current commits. So zeros are written while the
-//! device has spare time, and not at all while it is the bottleneck or while commits are so large that the journal's
-//! cost is negligible.
+//! A *commit* (a core's synced write of records) over written zeros costs one write. A commit into a range that is only
+//! allocated also costs a commit of the file system's journal. But writing zeros takes device time from current
+//! commits. So zeros are written while the device has spare time, and not at all while it is the bottleneck or while
+//! commits are so large that the journal's cost is negligible.
 
 use std::fs::File;
 use std::io;

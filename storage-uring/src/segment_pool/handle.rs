@@ -29,7 +29,7 @@ pub struct SegmentPoolConfig {
     pub spares: usize,
     /// New spares are created once fewer than this are left; at least 1.
     pub refill_below: usize,
-    /// Whether the spares' zeros are written or only allocated.
+    /// Whether spares are zeroed by writing zeros, or only with `fallocate`.
     pub zeros: SegmentZeros,
     /// The reserve, in bytes: free space kept for rewrites, and for the writes that a full disk still accepts.
     pub reserve_bytes: u64,
@@ -88,7 +88,7 @@ pub struct RewrittenSegment {
     pub file: File,
     /// Translates the segment's original positions to the new file.
     pub map: RewrittenMap,
-    /// What the new file holds.
+    /// The size of the new file, and totals of the data that it holds.
     pub totals: RewriteTotals,
 }
 
@@ -111,7 +111,7 @@ pub struct PoolGauges {
     pub commits: AtomicU64,
     /// Bytes committed so far, set by the core.
     pub committed_bytes: AtomicU64,
-    /// Highest group that the next recovery must find; set by the core.
+    /// The highest commit group that the next recovery must find. The core sets it, for the end marker.
     pub durable_group: AtomicU64,
     /// Segment of the newest durable group.
     pub durable_segment: AtomicU64,

@@ -1,7 +1,7 @@
 //! The segment thread, one for each core, which creates, frees and rewrites segment files.
 //!
-//! It keeps everything that blocks or allocates on the file system off the shard cores. A new file is zeroed (`fill`)
-//! and synced as a *spare*. When the core needs a segment, a spare gets its header, is synced again and renamed to its
+//! It keeps everything that blocks or allocates on the file system off the cores. A new file is zeroed (`fill`) and
+//! synced as a *spare*. When the core needs a segment, a spare gets its header, is synced again and renamed to its
 //! segment name, and the directory is synced, before the core is notified. The thread also watches the free space.
 //!
 //! To free a segment, it lists the segment in the `freed` file and then recycles the segment's file as a spare, or

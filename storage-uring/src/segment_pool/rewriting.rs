@@ -34,7 +34,7 @@ enum Fault {
     Interrupted,
     Io(io::Error),
     /// The directory sync after the rename failed, so a power cut may leave the old file or the new one. This fails the
-    /// core log, because later changes might rely on the new file.
+    /// core log, which cannot go on without knowing which file recovery will find.
     Directory(io::Error),
 }
 
@@ -194,7 +194,7 @@ impl Worker {
             }
             let took = started.elapsed();
             self.serve();
-            // If the core waits for a segment, create it here. A regrouping that was aborted each time might never
+            // A regrouping creates a segment that the core waits for right here: if it aborted instead, it might never
             // finish.
             while !plan.frees_space() && self.is_waited_for() && !self.stopped {
                 self.add_spare();

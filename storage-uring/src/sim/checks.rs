@@ -1,5 +1,5 @@
-//! Checks the invariants between the commit machine, the simulated device and the reference model of each log. Their
-//! numbers are those of `docs/invariants.md`.
+//! Checks the commit machine and the simulated device against each log's *reference model* (`Tracked`), a plain copy of
+//! its submitted and acknowledged operations. I1, I4 and so on are the invariants of `docs/invariants.md`.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;

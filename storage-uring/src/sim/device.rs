@@ -1,4 +1,4 @@
-//! The model device under the real commit machine.
+//! A simulated disk (the *device*), to which the real commit machine writes.
 //!
 //! Synchronous and in memory. A write that was started and not finished survives a power cut in any subset of its
 //! 512-byte sectors; without O_DSYNC that also holds for finished writes no flush covers.
@@ -40,7 +40,7 @@ pub struct Shadow {
     pub acknowledged: u64,
 }
 
-/// The machine over the model device.
+/// A commit machine and the simulated disk that it writes to.
 pub struct Sim {
     /// The core's commit machine.
     pub machine: CommitMachine,

@@ -1,4 +1,4 @@
-//! A history: random operations on the logs of one core, generated from a seed, with a check after each step.
+//! A history: random operations on one core's logs, generated from a seed and checked against a reference model.
 
 use std::ops::AddAssign;
 
@@ -175,7 +175,7 @@ fn read_some(rig: &mut Rig, rng: &mut Rng) {
     rig.check_read(shard, from, max_bytes);
 }
 
-/// Trims the logs, then rewrites and frees segments. Checks a power cut after some of the steps.
+/// Trims the logs, then rewrites and frees segments. Checks recovery from a power cut at some points in between.
 fn reclaim(rig: &mut Rig, rng: &mut Rng, counts: &mut HistoryCounts) {
     for shard in 0..SHARDS as u32 {
         let log = &rig.logs.entry(shard).or_default().submitted;
@@ -209,7 +209,7 @@ fn reclaim(rig: &mut Rig, rng: &mut Rng, counts: &mut HistoryCounts) {
     }
 }
 
-/// Half of the time, checks what a power cut now would leave.
+/// Half of the time, checks that the logs would recover correctly from a power cut now.
 fn may_lose_power(rig: &Rig, rng: &mut Rng) {
     if rng.below(2) == 0 {
         let images = rig.sim.cut_power(|_, _| rng.below(2) == 0);
@@ -238,7 +238,7 @@ fn no_space(rig: &mut Rig, rng: &mut Rng) -> bool {
     rig.sim
         .machine
         .on_write_done(write_id(&action), &action, Err(libc::ENOSPC), now_us);
-    // Check a power cut now, while earlier groups may still be in flight and the errors are not delivered yet.
+    // Check recovery from a power cut now: earlier groups may be in flight, and no append has got its error yet.
     let images = rig.sim.cut_power(|_, _| rng.below(2) == 0);
     rig.check_cut(images, rng);
     rig.settle();

@@ -1,8 +1,8 @@
 //! Deterministic simulation of one core's storage: the real commit machine and recovery over a model device.
 //!
 //! A seed generates a *history* for a few logs of one core: appends, events, reads, writes that finish in any order,
-//! torn sectors, full disks, failed syncs, power cuts, restarts, segments rewritten and freed. [`run_history`] checks
-//! the contract of the logs at each step, and names the invariant that is broken.
+//! torn sectors, full disks, failed syncs, power cuts, restarts, segments rewritten and freed. [`run_history`] compares
+//! the logs with a reference model at each step, and names the invariant that is broken.
 //!
 //! * [`device`]: the machine over a device in memory.
 //! * [`recovered`]: recovery over images of segments, complete or interrupted.

@@ -88,7 +88,7 @@ impl Recovered {
 /// The key in `Images` of the `freed` file, which lists the freed segments. No segment has this sequence.
 pub const FREED: u64 = 0;
 
-/// Stands for an unknown last boot epoch. The scan then assumes that a recovery may have shortened any segment.
+/// Stands for an unknown last boot epoch. Recovery then assumes that any short segment was cut by an earlier recovery.
 pub const UNKNOWN_EPOCH: u64 = u64::MAX;
 
 /// Runs recovery's scan of the core log over `images`. `since` is the state that earlier runs left.
@@ -293,7 +293,7 @@ pub fn read_all(images: &Images, log: &LogName, seed: &LogSeed) -> Vec<Vec<u8>> 
     all
 }
 
-/// The record of freed segments. One that is missing or damaged counts as empty.
+/// Decodes the `freed` file. A missing or damaged file counts as an empty list.
 pub(super) fn freed_of(images: &Images) -> FreedRuns {
     let decode = |bytes: &Vec<u8>| FreedRuns::decode(&UUID, 0, bytes).ok();
     images.get(&FREED).and_then(decode).unwrap_or_default()

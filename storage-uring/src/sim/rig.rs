@@ -1,5 +1,5 @@
 //! The commit machine on the simulated device, together with the reference model of every log. Each operation is
-//! submitted to both, and each completion updates the model. The checks are in `super::checks`.
+//! submitted to both, and each completion updates the model. `super::checks` compares the two.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::Rc;
@@ -15,7 +15,7 @@ use crate::machine::{Action, ControlEvent, LogSeed, ReadBatch};
 
 /// The machine, the device, and what its logs should hold.
 pub struct Rig {
-    /// The machine over the device.
+    /// The commit machine and its simulated device.
     pub sim: Sim,
     /// The expected state of each log, by shard.
     pub logs: BTreeMap<u32, Tracked>,
@@ -168,7 +168,7 @@ impl Rig {
         self.undone.insert(from);
     }
 
-    /// Finishes one pending operation.
+    /// Completes the write or flush at index `at` of `sim.pending`.
     pub fn finish(&mut self, at: usize) {
         self.sim.finish(at);
         self.collect();

@@ -175,8 +175,7 @@ fn retention_keeps_what_it_was_told_to_over_changes_of_the_number_of_cores() {
         };
         let waiting = Arc::new(AtomicU8::new((1 << cores) - 1));
         let after = async move |storage: &Storage, core: u16| {
-            // Whether this core must free a segment. Only a core with segments from an earlier run must: core 1 only in
-            // round 3.
+            // A core must free a segment if its directory has some from an earlier run. Core 1's has only in round 3.
             let gives_back = matches!((round, core), (1.., 0) | (3, 1));
             let freed = || storage.stats().machine.segments_freed;
             for _ in 0..600 {
@@ -184,7 +183,7 @@ fn retention_keeps_what_it_was_told_to_over_changes_of_the_number_of_cores() {
                     waiting.fetch_and(!(1 << core), Ordering::Relaxed);
                 }
                 // A core's segments also hold records of logs that moved to the other core, so both keep retention on
-                // until both are done.
+                // until neither waits for a segment to be freed.
                 if waiting.load(Ordering::Relaxed) == 0 {
                     break;
                 }

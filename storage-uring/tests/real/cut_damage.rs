@@ -21,7 +21,7 @@ fn record(version: u8) -> Vec<u8> {
     vec![version; RECORD_BYTES]
 }
 
-/// Ten records in a commit of their own.
+/// Appends ten records in a commit group of their own.
 async fn append(storage: &Storage, log: LogRef, version: u8) {
     let records: Vec<Vec<u8>> = (0..10).map(|_| record(version)).collect();
     let records = records.iter().map(Vec::as_slice);
@@ -30,7 +30,7 @@ async fn append(storage: &Storage, log: LogRef, version: u8) {
     outcomes(storage, 1).await;
 }
 
-/// Zeroes the first block of the commit that holds records of `version`.
+/// Zeroes the first block of the commit group whose records are filled with the byte `version`.
 fn damage(dir: &Path, version: u8) {
     let wanted = record(version);
     let layout = Layout::new(dir);

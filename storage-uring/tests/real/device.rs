@@ -1,4 +1,4 @@
-//! A real storage on a real file system with O_DIRECT.
+//! Tests appends, reads and restarts of `Storage` on a real file system with O_DIRECT.
 
 use std::time::{Duration, Instant};
 
@@ -181,7 +181,8 @@ fn a_commit_starts_early_while_the_caller_is_still_appending() {
                 .append(log, 1, 1, [record.as_slice()].into_iter(), token)
                 .expect("appends");
         }
-        // Neither `kick` nor `poll_completions` was called, so the storage must have started this commit by itself.
+        // The test has not called `kick` or `poll_completions`, which start writes, so the storage must start one
+        // itself.
         let started = Instant::now();
         while storage.stats().machine.commits == 0 {
             assert!(started.elapsed() < Duration::from_secs(20), "not started");

@@ -258,7 +258,7 @@ fn a_file_whose_sync_failed_is_thrown_away_and_another_made() {
         while storage.tail(log) < 60 {
             match append_large(&storage, log).await {
                 Ok(()) => {}
-                // Appends are refused until a replacement file has been created.
+                // Appends are refused until the spare segment file whose sync failed has been replaced.
                 Err(CommitError::DiskFull) => {
                     assert!(
                         asked.elapsed() < Duration::from_secs(60),

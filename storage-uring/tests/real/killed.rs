@@ -1,6 +1,6 @@
 //! A writer process is killed at any moment, also while it recovers; everything it had seen acknowledged must be there
-//! afterwards. Runs on the file system of the build, and on small file systems whose power is cut at that moment: data,
-//! directory entries and file lengths not yet sent to the device are lost.
+//! afterwards. Runs on the file system of the build, and on loop devices with a simulated power cut at that moment:
+//! data, directory entries and file lengths not yet sent to the device are lost.
 //!
 //! `FELIX_STORAGE_KILLS=200` and `FELIX_STORAGE_POWER_CUTS=50` set the number of rounds.
 
@@ -93,7 +93,7 @@ fn writer_process() {
     settings.commits_in_flight = 4;
     // Small segments, so that many are sealed and rewritten before the kill.
     settings.segment_bytes = 256 << 10;
-    // Recovery must find the end of a core log whether the segment's zeros were written or only allocated.
+    // Recovery must find a core log's end whether new segments are filled with zeros or only allocated.
     if seed.is_multiple_of(2) {
         settings.segment_zeros = SegmentZeros::Never;
     }
@@ -206,7 +206,7 @@ fn control(storage: &Storage, shard: u32, log: LogRef, op: Op, token: u64) -> us
     1
 }
 
-// -- the checker --
+// -- the parent test, which kills the writer and checks its logs --
 
 /// The expected state of one log.
 #[derive(Debug, Default)]
@@ -400,7 +400,7 @@ fn power_cuts(kind: Kind, bytes: u64, sector: u32, rounds: u64) {
         run_and_kill(&mut book, &data, round + 1000);
         let left = disk.power_cut(kind, sector);
         book.check(&left.at.join("data"));
-        // A real recovery agrees with the offline reader, and a second one finds nothing to do.
+        // Recovery agrees with the offline `Reader`, and a second recovery finds no torn tail to cut.
         let first = recovered(&left.at.join("data"), 1);
         assert!(first.report().damages.is_empty(), "{:?}", first.report());
         let read = Reader::open(&left.at.join("data"), 1).expect("opens");

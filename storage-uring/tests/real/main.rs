@@ -1,4 +1,4 @@
-//! Tests of a real storage with O_DIRECT, on the file system of the build directory and on small ones.
+//! Tests of `Storage` with O_DIRECT, on the build directory's file system and on small loop devices.
 
 mod common;
 mod core_counts;

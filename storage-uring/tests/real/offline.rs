@@ -1,4 +1,4 @@
-//! Tests of the offline reader, and of recovery from damaged copies of a data directory.
+//! Tests recovery from damaged copies of a data directory, and `Reader`, which reads one without starting the storage.
 
 use std::path::Path;
 
@@ -108,8 +108,8 @@ fn damaged_copies_keep_every_whole_record() {
     let damage = |change: &dyn Fn(&Path), expected: usize| {
         let dir = disk_dir();
         copy(original.path(), dir.path());
-        // Simulate a start that raised the boot epoch and crashed. Its recovery might have shortened the segment, so
-        // the next recovery does not take a short file for damage.
+        // Raise the boot epoch, like a start that crashed. That start's recovery could have shortened the segment, so
+        // the next recovery accepts the files that this test shortens instead of reporting damage.
         drop(DataDir::open(dir.path()).expect("opens"));
         change(&dir.path().join(&relative));
         start_twice(dir.path(), expected);
@@ -434,7 +434,7 @@ fn a_segment_with_the_last_number_stops_the_start_and_stays() {
     let newest = *layout.segments(0).expect("lists").last().expect("some");
     let mut bytes = std::fs::read(layout.segment(0, newest)).expect("reads");
     bytes[32..40].copy_from_slice(&SEQUENCE_MAX.to_le_bytes());
-    // Give the new segment an early boot epoch, so that recovery does not attribute it to the most recent start.
+    // Use boot epoch 0: within the last run's epoch, recovery would take the gap in segment numbers for lost files.
     bytes[40..48].copy_from_slice(&0u64.to_le_bytes());
     let crc = crc32c::crc32c(&bytes[..4092]);
     bytes[4092..4096].copy_from_slice(&crc.to_le_bytes());

@@ -78,7 +78,7 @@ fn sequential_reads_use_read_ahead_and_a_single_read_starts_none() {
         assert_eq!(end, 6000);
         let after = storage.stats();
         assert!(after.reads_ahead > 5, "{} were used", after.reads_ahead);
-        // Nothing is read twice: 6 MB take reads of about 200 KiB, and a few more at segment ends.
+        // Nothing is read twice: 6 MB need about 30 disk reads of 200 KiB, and a few more at segment ends.
         assert!(after.reads - before < 60, "{} reads", after.reads - before);
         storage.close().await.expect("closes");
     });

@@ -52,7 +52,7 @@ fn old_segments_go_and_what_is_kept_stays() {
     let again = settings.clone();
     let path = dir.path().to_owned();
     on_core(settings, |storage| async move {
-        // A log that is idle from the start: its state has to outlive its segment.
+        // This log stores only the start of a generation, which must survive when the segment with that event is freed.
         let idle = storage.open_log(&name(9)).expect("opens");
         let begin = ControlEvent::Begin {
             generation: 4,
@@ -123,7 +123,7 @@ fn files_of_old_segments_are_used_again() {
 
 fn use_old_segments_again(zeros: SegmentZeros) {
     let dir = disk_dir();
-    // Create new spares only when none is left, so that there is room to keep freed segments' files as spares.
+    // Create new spares only when none is left, so that the pool of 8 spares has room for freed segments' files.
     let settings = StorageConfig {
         prewritten_segments: 8,
         refill_below_segments: 1,
@@ -239,7 +239,7 @@ fn a_lost_record_of_freed_segments_is_reported_and_serves_nothing_wrong() {
         for (offset, record) in records {
             assert_eq!(record[..8], offset.to_le_bytes());
         }
-        // Recovery cannot know whether this log had more records in the missing segments.
+        // Without a valid `freed` file the freed segments look lost, and might have held records of this untrimmed log.
         assert!(reader.log(&name(1)).expect("is known").damage.is_some());
     }
     std::fs::write(&freed, good).expect("writes");

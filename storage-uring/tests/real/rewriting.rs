@@ -134,7 +134,8 @@ fn one_slow_shard_keeps_little_beside_a_busy_one() {
         let slow_bytes: u64 = (0..ROUNDS)
             .map(|it| payload(SLOW, it).len() as u64 + 100)
             .sum();
-        // Allow twice `slow_bytes`, two blocks per segment, `BUSY_KEEPS`, and 5 MiB for the newest segments.
+        // The limit on disk use: twice `slow_bytes`, two blocks per segment, `BUSY_KEEPS`, and 5 MiB for the newest
+        // segments.
         let segments = written / (1 << 20) + 1;
         let bound = 2 * slow_bytes + segments * 8192 + BUSY_KEEPS + 5 * (1 << 20);
         assert!(bound < written / 3, "{bound} of {written}");
@@ -150,7 +151,8 @@ fn one_slow_shard_keeps_little_beside_a_busy_one() {
         assert_eq!(stats.rewrite_failures, 0, "{stats:?}");
         assert!(stats.segment_bytes < bound, "{stats:?}");
         slow_is_whole(&storage, ROUNDS).await;
-        // The offline reader can verify the directory while the storage is running.
+        // The offline `Reader`, which reads the files directly, can verify their checksums while the storage is
+        // running.
         let mut offline = Reader::open(&path, 1).expect("opens");
         let report = offline.verify();
         assert!(

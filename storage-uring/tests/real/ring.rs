@@ -1,4 +1,4 @@
-//! Commits continue while the io_uring is full, the kernel refuses submissions, or a file is slow to open.
+//! Tests that appends complete although the io_uring is full, the kernel refuses submissions, or a file opens slowly.
 
 use shard_executor::rt::{spawn_local, yield_now};
 use storage_uring::{FaultEffect, FaultOp, FaultPlan, FaultRule, Storage, StorageConfig};

@@ -68,7 +68,7 @@ fn awkward_sizes_on_xfs_with_large_sectors() {
     sizes_come_back(Kind::Xfs, 4096);
 }
 
-// -- full --
+// -- a full disk --
 
 const RECORD_BYTES: usize = 100 << 10;
 /// The time limit for an append's answer. A full disk must refuse at once, but the test host may be busy.

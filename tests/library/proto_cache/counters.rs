@@ -1,4 +1,4 @@
-//! A property test that compares `CounterIndex` with a map of sums, under random adds, completions and failures.
+//! Compares `CounterIndex`, a shard's counters in memory, with a plain map, while random adds are stored or fail.
 
 use super::*;
 

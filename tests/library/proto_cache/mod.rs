@@ -1,5 +1,5 @@
-//! Compares the cache and counter indexes with simple models, under random sequences of completed and failed writes,
-//! evictions, expiry passes and clock changes. Every prefix of the resulting log is also replayed.
+//! Compares the *indexes*, a cache shard's values and counters in memory, with plain maps, under random writes,
+//! failures, evictions, expiries and clock changes. An index is also rebuilt from every prefix of the log.
 
 mod counters;
 mod times;

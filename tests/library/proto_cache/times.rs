@@ -1,4 +1,4 @@
-//! Tests TTL expiry across restarts and clock changes, and that the cache index's memory stays bounded.
+//! Tests `CacheIndex`, a cache's in-memory key map: TTLs across restarts and clock changes, and its memory use.
 
 use super::*;
 
@@ -81,7 +81,7 @@ fn an_expired_value_stays_gone_when_the_clock_steps_back() {
     owner.put(T, "k", b"v", Some(2_000));
     assert_eq!(owner.get(T + 2_500, "k"), None);
     assert_eq!(owner.get(T - 3_600_000, "k"), None, "within the process");
-    // The expiry pass writes a delete, after which setting the clock back cannot revive the value.
+    // `sweep` logs a delete of the expired key, after which setting the clock back cannot revive the value.
     assert_eq!(owner.sweep(T - 3_600_000), 1);
     let mut restarted = Owner::start(owner.log.clone());
     assert_eq!(restarted.get(T - 3_600_000, "k"), None);
@@ -127,7 +127,7 @@ fn a_put_that_refreshes_an_expired_entry_wins_over_its_delete() {
     assert_eq!(restarted.get(now, "k").as_deref(), Some(&b"new"[..]));
 }
 
-/// Overwriting one key repeatedly must not grow the index's internal queues.
+/// Overwriting one key repeatedly must not grow the queues that order keys for expiry and eviction.
 #[test]
 fn overwriting_a_key_does_not_grow_the_index() {
     let mut index = CacheIndex::new(0);

@@ -1,5 +1,5 @@
-//! Compares the cache index with a plain map, under any order of completed writes, failed writes, evictions and expiry
-//! passes.
+//! Compares `CacheIndex`, a cache shard's keys and values in memory, with a plain map, under any order of completed
+//! writes, failed writes, evictions and deletions of expired keys.
 
 use super::*;
 

@@ -1,8 +1,8 @@
-//! Tests of a `StreamSession`: the encoding of each answer, refusals, and how the client's QUIC stream ends.
+//! Tests `StreamSession`, which serves one QUIC stream of a client: its answers, refusals, and the stream's end.
 
 use super::*;
 
-/// Each optional field of an ack depends on the protocol flags that the client offered.
+/// An ack has an optional field only if the client set that field's capability flag when it authenticated.
 #[test]
 fn an_ack_carries_what_the_client_offered() {
     for flags in [0x0000, 0x0080, 0x1000, 0x1080, 0x0200, 0x0600, 0x0400] {

@@ -1,4 +1,4 @@
-//! Authentication of a stream, requests that are refused on it, and answers during a shutdown.
+//! Tests how a client's QUIC stream is authenticated, which requests it refuses, and its answers in a shutdown.
 
 use super::*;
 
@@ -92,7 +92,7 @@ fn refusals_on_a_unidirectional_stream_are_reported_for_counting() {
     let publish = RefusedFrame::SilentPublish;
     let (invalid, limit) = (ErrorCode::InvalidRequest, ErrorCode::LimitExceeded);
     let oversize = Incoming::OversizePublish { request_id: 3 };
-    // Each case is a frame, the kind and error code under which its refusal is counted, and whether the stream ends.
+    // Each case: a frame, the frame type and error code that its refusal reports, and whether the stream ends.
     let cases = [
         (bad(PublishReply::Silent), publish, invalid, false),
         (bad(BINARY), publish, invalid, false),
@@ -133,7 +133,7 @@ fn refusals_on_a_unidirectional_stream_are_reported_for_counting() {
         let behind = session.on_frame(now(), Incoming::Publish(PublishReply::Silent));
         assert_eq!(behind == Verdict::Dropped, is_over, "{said}");
     }
-    // Publishes before authentication, and during a shutdown.
+    // A refusal is also reported for a publish before authentication, and for one during a shutdown.
     let mut session = new_stream(StreamDirection::FromClient);
     let verdict = session.on_frame(now(), Incoming::Publish(BINARY));
     let first = ErrorCode::Unauthenticated;

@@ -1,4 +1,4 @@
-//! How incoming frames are classified.
+//! Tests how a client's frames are classified: as publishes, other requests, unsupported or unreadable.
 
 use super::*;
 

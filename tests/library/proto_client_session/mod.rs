@@ -22,7 +22,7 @@ use felix_uring::wire::client::{
 };
 use proptest::prelude::*;
 
-/// The protocol flags that the `felix-client` crate offers.
+/// The capability flags that the `felix-client` crate sends in its `auth` request.
 const CLIENT_FLAGS: u16 = 0x1FFF;
 const CLIENT_FEATURES: u32 = 0xFB77_FFFF;
 

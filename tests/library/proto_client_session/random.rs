@@ -1,4 +1,4 @@
-//! Random sequences: each publish that requests an ack is answered once.
+//! Feeds random inputs to the state machine of a client's QUIC stream, and checks its answers to publishes.
 
 use super::*;
 

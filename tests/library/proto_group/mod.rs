@@ -1,5 +1,6 @@
-//! Consumer groups against a plain model: random histories of polls, acks, nacks, expired claims, redrives, seeks,
-//! trims and failed writes, cut by crashes that keep a random prefix of the writes in flight.
+//! Checks a consumer group against a model of its claimed, acked and dead-lettered records, in random histories of
+//! polls, acks, nacks, expired claims, redrives, seeks, trims and failed writes, cut by crashes that keep a random
+//! prefix of the writes in flight.
 //!
 //! `FELIX_GROUP_HISTORIES` is the number of histories (400 unless set), `FELIX_GROUP_SEED` the
 //! first seed. A failure names its seed.
@@ -65,7 +66,7 @@ impl Rng {
     }
 }
 
-/// A write in flight: the group's position, or the dead-letter entry of an offset. `None` deletes the value.
+/// A write in flight: the group's position, or an offset's dead-letter entry (dead or redriven). `None` deletes it.
 #[derive(Debug, Clone, Copy)]
 enum Write {
     Cursor(Option<u64>),

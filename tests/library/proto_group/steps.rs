@@ -1,4 +1,4 @@
-//! The steps of a history: requests, disk completions, crashes, passing time, and the final run without faults.
+//! Drives a consumer group with random requests, disk completions, crashes and delays, and finally without faults.
 
 use super::*;
 

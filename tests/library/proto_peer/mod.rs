@@ -28,7 +28,7 @@ struct Pair {
     now: MonoTime,
     epoch: ConnectionEpoch,
     next_token: u32,
-    /// The caller's id and the correlation id of each request in flight.
+    /// For each request in flight: the `token` that the test gave it, and the correlation id that the link gave it.
     sent: Vec<(u32, CorrelationId)>,
     results: HashMap<u32, SendResult<Reply>>,
     closes: Vec<LinkClose>,

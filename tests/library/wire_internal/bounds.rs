@@ -1,4 +1,4 @@
-//! Every size limit of the internal protocol, at its value and one past it, when encoding and when decoding.
+//! Tests each size limit of the broker-to-broker protocol, at its value and one past it, in encoding and decoding.
 
 use bytes::{Bytes, BytesMut};
 use felix_uring::ids::{CorrelationId, Generation, Offset};

@@ -1,4 +1,4 @@
-//! What a restored stream or cache holds.
+//! Tests what a stream or cache holds after it is restored from a backup.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -183,7 +183,7 @@ async fn a_backup_adds_only_what_is_new_unless_the_log_was_replaced() {
     backups.run("restore @first --as @large");
     assert_eq!(s.must_publish("large", "next").await, 2);
 
-    // On a replaced disk the same offsets hold other records.
+    // Wipe the disk and write other records at the same offsets: the next backup must not reuse the saved ones.
     brokers.kill(0);
     std::fs::remove_dir_all(brokers.cluster.node(0).data_dir()).unwrap();
     brokers.start_node(0);

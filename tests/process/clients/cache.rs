@@ -368,7 +368,7 @@ async fn an_owner_answers_forwarded_operations_as_the_protocol_says() {
     brokers.assert_alive(0);
 }
 
-/// After a lost answer a read or a delete is resent; a put or an add never is.
+/// If the owner's answer is lost, the forwarding broker resends a get or a delete, but never a put or a counter add.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_gets_and_deletes_are_resent_after_a_lost_answer() {
     let mut brokers = Brokers::prepare_with(2, |spec| spec.caches = caches());
@@ -469,8 +469,8 @@ async fn compaction_trims_logs_and_changes_no_value() {
     for turn in 1..=150 {
         assert_eq!(client.add(&hot, 2).await, 2 * turn);
     }
-    // Every compaction pass copies at least the one record that is never overwritten. How many others it copies depends
-    // on the concurrent writes.
+    // Expect only one copied record per compaction: `kept` or `cold`, which are never overwritten. How many others are
+    // copied depends on the concurrent writes.
     let counted = |name| brokers.metric(0, name);
     let waited = Instant::now();
     while counted("felix_cache_compactions_total") < 2.0

@@ -52,7 +52,8 @@ async fn producers_state_publishers_and_times_outlive_a_kill() {
         let answer = ask(&mut s, FIRST, batch(sequence, "a")).await;
         assert_eq!(answer["offset"], sequence + 1);
     }
-    // Append 3 MB more, so that after the restart the broker needs several reads to find the producer and the commit.
+    // Append 3 MB more, so that a restarted broker needs several reads of the log to restore the producer's sequence
+    // and the committed key.
     for _ in 0..6 {
         s.must_publish(FIRST, vec![0; 500_000]).await;
     }

@@ -11,7 +11,7 @@ use crate::support::client::Client;
 use crate::support::group_client::{GroupClient, Refused};
 use crate::support::within;
 
-/// Four shards over two cores of one node.
+/// A stream whose four shards are spread over the two cores of one node.
 const WIDE: &str = "wide";
 /// A visibility timeout short enough for a test to wait until the claim expires.
 const BRIEF_MS: u64 = 50;
@@ -54,8 +54,7 @@ async fn settled_records_stay_settled_and_the_others_come_again() {
         member.ack(6).await,
         refused("invalid_request", RetryClass::Fatal)
     );
-    // A nack makes the record deliverable at once. A nack or extension that names a finished delivery attempt is
-    // refused.
+    // A nack makes the record deliverable at once. Nacking or extending that same delivery attempt is then refused.
     assert_eq!(member.nack(3, 1).await, Ok(()));
     assert_eq!(
         member.nack(3, 1).await,
@@ -77,7 +76,7 @@ async fn settled_records_stay_settled_and_the_others_come_again() {
         member.ack(3).await,
         refused("stale_claim", RetryClass::Retry)
     );
-    // The ack of offset 4 and the nack of offset 3 may have been stored before the kill.
+    // Two results are valid: the ack of offset 4 and the nack of 3 may or may not have been stored before the kill.
     let again = member.poll(10, 0).await;
     assert!(
         matches!(

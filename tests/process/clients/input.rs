@@ -1,5 +1,4 @@
-//! Invalid input on the client port gets a typed error or ends that stream. It is counted, and the broker keeps
-//! serving.
+//! Invalid input on the client port gets an error code or ends its QUIC stream. The broker counts it and keeps serving.
 
 use felix_uring::cluster::{NAMESPACE, TENANT};
 use felix_uring::wire::client::{Answer, RetryClass, ToClient};
@@ -135,7 +134,7 @@ async fn an_invalid_publish_is_refused_under_its_request_id() {
     assert_eq!(ack.request_id, 77);
     assert_eq!(refusal(ack.outcome).0, "limit_exceeded");
 
-    // One record over the record limit.
+    // A record one byte over the size limit of 11 MiB is refused.
     let big = vec![7u8; (11 << 20) + 1];
     assert_eq!(
         refusal(stream.publish(FIRST, &big).await).0,
@@ -195,7 +194,7 @@ async fn unauthenticated_clients_get_a_refusal_and_nothing_more() {
     flipped[middle] = if flipped[middle] == b'A' { b'B' } else { b'A' };
     let flipped = String::from_utf8(flipped).expect("ASCII");
     let client = Client::connect(&brokers, 0).await;
-    // One authenticated stream keeps the connection open.
+    // Authenticate one stream, or the broker would close the connection at its authentication timeout.
     let mut bystander = client.stream(&good).await;
     for (what, tenant, token) in [
         ("another tenant's token", TENANT, other_tenant.as_str()),
@@ -359,7 +358,7 @@ async fn publishes_dropped_on_a_unidirectional_stream_are_counted_by_reason() {
         .expect("the connection lives");
     brokers.wait_metric(0, refused, 1.0);
 
-    // A publish before authentication.
+    // A publish before authentication is dropped and counted as `forbidden`.
     let mut stranger = client.conn.open_uni().await.expect("a stream");
     let publish = silent_publish(FIRST, b"stranger");
     stranger

@@ -145,7 +145,7 @@ async fn limits_on_subscriptions_and_connections_are_reported_to_clients() {
         }
         other => panic!("{other:?}"),
     }
-    // A cancelled subscription frees its slot when the broker notices, which is when it sends the next event.
+    // A cancelled subscription counts towards the limit until the broker notices, on sending it the next event.
     drop(first);
     let mut stream = client.stream(&token).await;
     stream.must_publish(FIRST, b"an event").await;
@@ -174,7 +174,7 @@ async fn limits_on_subscriptions_and_connections_are_reported_to_clients() {
         1.0,
     );
     let deadline = std::time::Instant::now() + SOON;
-    // The connection's slot is free only after QUIC's draining period.
+    // The closed connection counts towards `--max-connections` until QUIC's draining period ends.
     while Client::dial(addr, brokers.cluster.ca(), None)
         .await
         .is_err()
@@ -393,7 +393,7 @@ async fn keyed_publishes_are_refused_until_the_right_shard_count_is_declared() {
             ),
         }
     }
-    // Another QUIC stream of the same client has declared no shard count.
+    // A declared shard count applies to one QUIC stream. A new stream has none, so its publish is accepted.
     let mut other = client.stream(&token).await;
     other.send(keyed(Some(9), b"undeclared")).await;
     assert!(matches!(

@@ -1,4 +1,4 @@
-//! What clients are told by a broker that is cut off or stops, and after a cache has moved.
+//! What a broker tells clients when it is *cut off* (reaches neither etcd nor peers) or stops, or a cache has moved.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ fn with_cache(spec: &mut ClusterSpec) {
     spec.caches = vec![replicated(NAME, 3, "quorum").led_by(&[0])];
 }
 
-/// Lengthens the timeouts, so that a busy test machine is not mistaken for a failure.
+/// Lengthens the time before a silent peer is suspected, so that a busy test machine is not taken for a failure.
 fn patient(spec: &mut ClusterSpec) {
     spec.extra_args.push("--suspect-after-ms=2000".into());
 }
@@ -38,7 +38,7 @@ fn pause_peers(brokers: &mut Brokers) {
 fn wait_isolated(brokers: &Brokers) {
     eventually("not ready", || readiness(brokers).1.contains("cut off"));
     assert_eq!(readiness(brokers).0, 503);
-    // The broker's other cores notice within a second that it is cut off.
+    // Each core may need a second longer than `/ready` to notice that the broker is cut off.
     sleep_s(2);
 }
 
@@ -211,7 +211,8 @@ async fn a_watch_that_follows_a_move_past_a_compaction_is_told_that_it_lags() {
     };
     within(LATER, "a compaction", compacted).await;
 
-    // Open 40 authenticated streams, by which the broker recognises the cluster client of the `felix-client` crate.
+    // With 40 open streams this client passes for `felix_client::ClusterClient`, which ignores `resnapshot` (discard
+    // your state). So its first watch from a compacted offset gets a lag error instead.
     let client = Client::connect(&brokers, 1).await;
     for _ in 0..40 {
         client.stream(&token).await;

@@ -1,5 +1,5 @@
-//! Clusters on etcd. Without `etcd` and `etcdctl` on the path their tests are skipped, or fail if
-//! `FELIX_ETCD=required`.
+//! Starts and inspects test clusters whose catalog is in etcd. If `etcd` or `etcdctl` is not in `PATH`, the tests are
+//! skipped, or fail if `FELIX_ETCD=required`.
 
 use std::process::Command;
 use std::time::{Duration, Instant};

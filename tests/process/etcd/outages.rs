@@ -120,7 +120,7 @@ fn a_new_broker_waits_for_etcd_and_can_be_stopped_meanwhile() {
 
 #[test]
 fn a_broker_reloads_the_catalog_when_its_watch_was_compacted() {
-    // `many` pushes the tested streams' shards onto the second page of the catalog's listing from etcd.
+    // etcd lists the catalog in pages. The stream `many` pushes the tested streams' shards onto the second page.
     let Some(mut brokers) = start(3, |spec| spec.streams.push(ShardedSpec::new("many", 1100)))
     else {
         return;

@@ -49,7 +49,8 @@ async fn a_client_stream_keeps_to_one_stream_over_a_reconnect() {
         }
         let mut travelled: HashMap<String, HashSet<quinn::StreamId>> = HashMap::new();
         let mut came: HashMap<String, Vec<String>> = HashMap::new();
-        // Answer only when all have arrived: a forward with no predecessor in flight may use any stream.
+        // Answer only when all have arrived: a client stream with no forward in flight may switch to another peer
+        // stream.
         let mut unanswered = Vec::new();
         for _ in 0..STREAMS * WAITING {
             let request = owner.next().await;

@@ -1,7 +1,7 @@
 //! Forwarding over networks that misbehave: every request is answered once, nothing is stored twice, and
 //! the link comes back when the network does.
 //!
-//! `FELIX_NETWORK_BATCHES` (24) sets how many batches go over each path.
+//! `FELIX_NETWORK_BATCHES` (default 24) sets how many batches are sent under each network condition.
 
 use std::time::{Duration, Instant};
 

@@ -277,7 +277,7 @@ async fn past_the_in_flight_bound_requests_are_shed_at_once() {
         started.elapsed()
     );
     assert!(owner.try_next().is_none(), "a shed request was sent");
-    // The full link does not block a publish to a shard that the ingress itself leads.
+    // The link's in-flight limit does not block a publish to a shard that the ingress itself leads.
     stream.must_publish(FIRST, b"local").await;
     for (at, request) in held.iter().enumerate() {
         request.stored_at(at as u64).await;
@@ -378,7 +378,7 @@ async fn an_owner_nobody_can_reach_is_not_sent_to() {
         "{:?}",
         started.elapsed()
     );
-    // During the reconnect backoff, a publish is refused at once.
+    // A publish during the reconnect backoff gets the same refusal.
     let started = Instant::now();
     let said = refusal(stream.publish(SECOND, b"x").await);
     assert_eq!(said, ("shard_unavailable".to_string(), RetryClass::Retry));

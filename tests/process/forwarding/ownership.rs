@@ -169,7 +169,7 @@ async fn requests_of_features_not_served_get_their_family_s_refusal() {
             }
         }
     }
-    // Cache operations are checked like publishes.
+    // As for publishes, the owner checks a cache operation's generation and then its credential.
     for (op, generation, credential, code) in [
         (CacheOpKind::Put, 1, None, ErrorCode::Unauthorized),
         (CacheOpKind::CounterAdd, 1, None, ErrorCode::Unauthorized),

@@ -258,7 +258,7 @@ async fn run(brokers: Arc<Brokers>, token: Arc<str>, case: Case, log: Log) {
     let asked = log.lock().expect("no panic").get(case.name).cloned();
     let asked = asked.unwrap_or_default();
     assert_eq!(asked.len(), sends + sends_besides, "{what}: {asked:?}");
-    // Every request carries the credential, except the retry after the owner answered `UnsupportedKind`.
+    // Every request carries the credential, except the retry after `UnsupportedKind`, which uses an older format.
     for (nth, (generation, has_credential)) in asked.iter().enumerate() {
         let is_legacy = nth == 1
             && matches!(
@@ -286,7 +286,7 @@ async fn until_dial_failed(brokers: &Brokers, node: usize) {
     let name = format!("node-{}", node + 1);
     let deadline = Instant::now() + SOON;
     loop {
-        // The status request blocks, and must not stall the scripted owners on this thread.
+        // Fetching `/status` blocks, and must not stall the scripted owners on this thread.
         let status = block_in_place(|| brokers.cluster.node(0).status());
         let status = status.unwrap_or_else(|e| panic!("{e}"));
         let peers = status["peers"].as_array().cloned().unwrap_or_default();

@@ -114,7 +114,7 @@ impl Run {
         self.record(key, operation);
     }
 
-    /// Waits until `count` more operations are recorded, however busy the machine is.
+    /// Waits until `count` more operations are recorded; a fixed sleep could yield too few on a busy host.
     pub async fn wait_operations(&self, count: usize) {
         let recorded = || -> usize {
             let histories = self.histories.lock().expect("no client panicked");

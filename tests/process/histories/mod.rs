@@ -145,8 +145,8 @@ async fn judge_moves(consistency: &str) {
     for round in 0..rounds(MOVES.len()) {
         let how = MOVES[round % MOVES.len()];
         tokio::time::sleep(BETWEEN).await;
-        // Wait until all replicas have caught up: a former leader that has not truncated its log yet could have the
-        // highest tail and be promoted.
+        // Wait until all replicas have caught up. Otherwise a former leader that has not yet truncated its divergent
+        // records could have the longest log, and `fail_over` would promote it.
         run.pause().await;
         let since_ns = run.now_ns();
         wait_level(&shard.brokers, shard.leader, LOG, 0).await;

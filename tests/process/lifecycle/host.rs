@@ -122,7 +122,7 @@ fn a_host_without_io_uring_is_named_by_start_and_check() {
     for args in [&serve, &check] {
         let ran = run(starve(&mut felix(args), 64 << 10), limit);
         let words = ["65536", "LimitMEMLOCK", "ulimit"];
-        // The runtime checks `RLIMIT_MEMLOCK` itself, so the start fails for root too.
+        // The broker checks `RLIMIT_MEMLOCK` itself instead of relying on the kernel, so the start fails for root too.
         assert_unfit(&brokers, &ran, "little lockable memory", &["MEMLOCK"]);
         let text = ran.text();
         assert!(words.iter().any(|word| text.contains(word)), "{text}");
@@ -148,7 +148,7 @@ fn a_host_without_io_uring_is_named_by_start_and_check() {
 fn mistakes_in_settings_are_all_named_in_one_run() {
     let brokers = Brokers::prepare_with(1, |_| {});
     let limit = Duration::from_secs(10);
-    // A misspelt flag, a misspelt variable, a misspelt key.
+    // Misspell a flag, then an environment variable, then a key in the configuration file.
     let mut args = serve_args(&brokers);
     args.push("--segment-byte=4194304".into());
     let ran = run(&mut felix(&args), limit);

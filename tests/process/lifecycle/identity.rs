@@ -127,8 +127,8 @@ async fn assert_all_continue_at(brokers: &Brokers, node: usize, offset: u64) {
     }
 }
 
-/// Prepares brokers without data directories, as an operator would. The launcher's directories would mark the cluster
-/// as new, so that brokers would not ask their peers before serving shards.
+/// Prepares brokers without data directories, as an operator would. Such a broker leads shards only once its peers
+/// confirm their placement; the launcher's directories mark the cluster as new, which skips that wait.
 fn unprepared(nodes: usize, replicas: u16) -> Brokers {
     let brokers = Brokers::prepare_with(nodes, |spec| spec.streams = hashed_streams(replicas));
     for node in 0..nodes {
@@ -198,7 +198,7 @@ async fn a_new_directory_waits_for_its_peers_or_for_the_operator() {
     let mut brokers = unprepared(2, 1);
     let (first, second) = (data_dir(&brokers, 0), "node-2 has not answered");
     brokers.start_node(0);
-    // After a restart, the broker still waits for its peer to answer.
+    // A restart changes nothing: a broker with a new directory withholds its shards until its peer has answered.
     brokers.cluster.node_mut(0).restart().expect("restarted");
     wait_log(&brokers, 0, second);
     let dry = catalog_command(
@@ -254,7 +254,7 @@ async fn a_changed_shard_count_is_refused_at_a_start() {
     catalog_command(&brokers, "accept", &["--data-dir", text(&dir)]);
     catalog_command(&brokers, "accept", &["--data-dir", text(&dir), "--dry-run"]);
     assert_refused(&mut brokers, 2, "had 1 shards and now has 4");
-    // `catalog accept` overrides the check for that version of the catalog file only.
+    // `catalog accept` allows the changed shard count only for the file as it is now; the next edit is refused again.
     force_catalog(&brokers, 0);
     set(&brokers, "cache", "shards", 3);
     assert_refused(&mut brokers, 2, "had 1 shards and now has 3");
@@ -277,7 +277,7 @@ async fn the_directory_of_another_node_is_refused() {
     let identity = std::fs::read_to_string(&path).expect("an identity");
     std::fs::write(&path, identity.replacen("node-2", "node-1", 1)).expect("written");
     assert_refused(&mut brokers, 5, "identity is damaged");
-    // Earlier releases wrote no `identity` file. Without it, the check infers the node from the logs.
+    // Earlier releases wrote no `identity` file. Without it, the broker infers from the logs whose directory this is.
     std::fs::remove_file(&path).expect("removed");
     assert_refused(&mut brokers, 2, "not to node-1");
     swap(&first, &second);
@@ -297,7 +297,7 @@ async fn the_directory_of_another_cluster_is_refused() {
     swap(&data_dir(&ours, 0), &data_dir(&theirs, 0));
 
     // The broker still accepts its directory after the CA and the addresses have changed. Once the cluster has a name,
-    // the token keys may change too.
+    // that name identifies it, so the keys that sign tokens may change too.
     let mut spec = Brokers::spec(&scratch(), 1);
     spec.dir = ours.cluster.dir().to_path_buf();
     for count in [2, 3] {

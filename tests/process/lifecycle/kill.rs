@@ -111,7 +111,7 @@ impl Book {
                     "record {place} of {batch} changed"
                 );
             }
-            // One client stream sent them all, so they must be in the order they were sent.
+            // All batches came on one QUIC stream, so the log must hold them in the order in which they were sent.
             assert!(newest < Some(batch), "batch {batch} behind {newest:?}");
             newest = Some(batch);
             let doubled = starts.insert(batch, at as u64);
@@ -197,7 +197,7 @@ async fn run(cores: usize, rounds: u64) {
             .node_mut(1)
             .kill()
             .unwrap_or_else(|e| panic!("{e}"));
-        // Half of the time the broker is back before its peer has noticed.
+        // In every second round, the owner restarts before the ingress has noticed the kill.
         if round % 2 == 0 {
             brokers.start_node(1);
         }

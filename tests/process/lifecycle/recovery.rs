@@ -21,7 +21,7 @@ async fn readiness_says_how_far_a_recovery_is() {
     let stopped = brokers.cluster.node_mut(0).stop();
     stopped.unwrap_or_else(|e| panic!("{e}"));
     let core = brokers.cluster.node(0).data_dir().join("core-log/0");
-    // Reading the `freed` file now blocks until there is a writer.
+    // Reading `freed` will block until this test opens the pipe for writing.
     let pipe = core.join("freed");
     let made = Command::new("mkfifo").arg(&pipe).status();
     assert!(made.expect("mkfifo runs").success());
@@ -33,7 +33,7 @@ async fn readiness_says_how_far_a_recovery_is() {
     let answer = loop {
         let ready = felix_uring::admin::get(admin, "/ready", Duration::from_secs(2));
         match ready {
-            // Until recovery has listed the directory, it reports no logs.
+            // Poll for this text: `/ready` counts the core log only after recovery has listed the data directory.
             Ok(answer) if answer.body.contains("0 of 1 core logs") => break answer,
             Ok(answer) => assert_ne!(answer.status, 200, "ready before it can be"),
             Err(_) => {}

@@ -1,4 +1,4 @@
-//! All health checks agree with each other, and a change that is reported as done is in effect for clients.
+//! The health commands and gauges agree, and a `cluster` command reports "done" only once clients see its effect.
 
 use felix_uring::wire::client::PublishOutcome;
 use tokio::runtime::Runtime;

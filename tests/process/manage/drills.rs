@@ -96,7 +96,7 @@ fn detached_copies_keep_a_stream_that_their_cluster_has_removed() {
     );
     Operator::of(&drill).is_refused(&mixed, 2, "different clusters");
     assert_eq!(registered(), before);
-    // No copy may dial an original broker. Their CAs differ, so an attempt would have failed and logged the address.
+    // No broker of `drill` may dial an original broker. Their CAs differ, so an attempt would fail and log the address.
     let logs = String::from_iter((0..3).map(|node| drill.log(node)));
     for node in original.cluster.nodes() {
         assert!(!logs.contains(&node.internal_addr().to_string()), "{logs}");

@@ -1,4 +1,4 @@
-//! Tests what each consistency guarantees, and that consumer groups keep their state while their shard changes.
+//! Tests what each consistency guarantees, and that consumer groups survive changes of a shard's replicas or leader.
 
 use std::time::{Duration, Instant};
 
@@ -92,7 +92,7 @@ async fn three_replicas_are_quorum_and_a_weaker_choice_says_what_it_can_lose() {
         "{shown}"
     );
 
-    // A change of consistency completes only when the leader has confirmed it, at a new generation.
+    // Setting the consistency raises the generation, and the command waits for the leader to take up that generation.
     let before = brokers.shard_of("cache", "jobs").generation;
     operator.change("set cache/t1/default/jobs --consistency quorum");
     assert_eq!(brokers.shard_of("cache", "jobs").generation, before + 1);
@@ -112,7 +112,7 @@ async fn one_disk_acknowledges_nothing_as_quorum() {
         "set {JOBS} --replicas 3 --consistency quorum --yes"
     ));
     assert_eq!(set["outcome"], "started");
-    // Until the leader sees the catalog change, it still acknowledges from its own disk alone.
+    // Until the leader sees `quorum` in its view of the catalog, it still acknowledges from its own disk alone.
     let (mut stored, deadline) = (1, Instant::now() + LATER);
     while !is_error(&ask(&brokers, publish()).await) {
         stored += 1;

@@ -93,8 +93,8 @@ fn an_accepted_loss_opens_the_shard_and_fences_replicas_that_return() {
     );
 }
 
-/// `/catalog` must not lag behind the generations that the logs have accepted, because `cluster recover` refuses to run
-/// when a log has accepted a generation that no broker's view names.
+/// The view that the admin endpoint `/catalog` returns must not lag behind the logs' accepted generations: `cluster
+/// recover` reads it, and refuses to run if a log has accepted a generation that is in no broker's view.
 #[test]
 fn a_broker_reports_the_catalog_that_its_cores_follow() {
     let Some(brokers) = start(3, |_| {}) else {

@@ -1,4 +1,4 @@
-//! What a cluster handles without an operator: leftover replicas, full disks, damage, reused node ids and zones.
+//! Tests faults that need no operator: leftover replicas, full disks, damage, reused node ids, a majority in one zone.
 
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
@@ -98,7 +98,7 @@ fn deleting_one_log_by_hand_leaves_the_other_shards_alone() {
     );
     assert_eq!(ran.code(), 0, "{}", ran.text());
     brokers.start_all();
-    // The only replica of the stream `alone` is in the same data directory, and must be unaffected.
+    // The only replica of the stream `alone` shares a data directory with the deleted log, and must be unaffected.
     Operator::of(&brokers).wait_healthy();
     assert_eq!(brokers.shard("alone").leader, 0);
     assert!(!brokers
@@ -245,7 +245,7 @@ fn a_broker_that_joins_under_a_forgotten_name_is_not_suspected() {
     eventually("three brokers", || operator.column("holds").len() == 3);
     std::fs::remove_dir_all(brokers.cluster.node(3).data_dir()).unwrap();
     brokers.start_all();
-    // Give the peers time to wrongly report the new broker as failed, which would fail the health check.
+    // Give the peers time to wrongly report the new broker as unreachable, which would make `wait_healthy` fail.
     crate::etcd::harness::sleep_s(3);
     operator.wait_healthy();
 }

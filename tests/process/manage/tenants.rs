@@ -1,4 +1,4 @@
-//! Changing a tenant's keys, quotas and access.
+//! Tests the commands that change a tenant's token keys and quotas, suspend the tenant, or revoke its tokens.
 
 use felix_uring::auth::SigningKey;
 use serde_json::{json, Value};

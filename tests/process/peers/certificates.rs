@@ -47,7 +47,7 @@ fn identity(issued: &IssuedCert) -> Identity {
     }
 }
 
-/// Asserts that node 0 rejects the scripted `owner` in at most `most` handshakes, counts `reason` and logs `words`.
+/// Asserts that node 0 rejects `owner` in at most `most` handshakes, counts a failed one as `reason`, and logs `words`.
 async fn assert_owner_is_refused(
     brokers: &Brokers,
     owner: ScriptedOwner,
@@ -117,7 +117,7 @@ async fn an_owner_that_greets_as_another_node_is_refused() {
     let owner = ScriptedOwner::start_as(&brokers, 1, &identity, "node-3");
     let words = "peer link refused";
     assert_owner_is_refused(&brokers, owner, "hello_wrong_node", words, 2).await;
-    // Node 0 now delays redialling the address at which the wrong node answered, but dials a new one at once.
+    // Node 0 now delays redialling the address at which the wrong node answered, but dials a new address at once.
     let (mut right, addr) = ScriptedOwner::start_anywhere(&brokers, &identity, "node-2");
     brokers.set_internal_addr("node-2", addr);
     let token = brokers.token();
@@ -128,7 +128,7 @@ async fn an_owner_that_greets_as_another_node_is_refused() {
     assert!(taken.0 < SOON);
 }
 
-/// Node 1 refuses the peer certificate of node 0, whose own CA file lets it pass the check at start.
+/// Node 1 refuses node 0's peer certificate. Node 0 still starts, because its own CA file trusts that certificate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_broker_whose_own_certificate_is_refused_says_so() {
     let foreign = DevCa::generate("another authority").expect("an authority");
@@ -270,7 +270,7 @@ impl Drop for StandIn {
     }
 }
 
-/// Certificate, key and CA files, to try with a configuration check and a start.
+/// Certificate, key and CA files with which to run `serve`, with or without `--check-config`.
 struct Bundle {
     dir: tempfile::TempDir,
     brokers: Brokers,

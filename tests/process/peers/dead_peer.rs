@@ -1,7 +1,7 @@
 //! A peer that dies without closing its connections.
 //!
-//! The documented bound: a peer not heard from for `peer-idle-timeout-ms` (4 s) is gone, and
-//! everything in flight to it is answered then.
+//! The documented bound: a peer not heard from for `peer-idle-timeout-ms` (4 s) counts as dead, and the clients'
+//! requests that were forwarded to it then fail.
 
 use std::time::{Duration, Instant};
 

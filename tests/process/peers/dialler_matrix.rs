@@ -339,7 +339,7 @@ async fn serve(
             let ReadEvent::Frame { kind, body } = event else {
                 panic!("the broker sent {event:?}");
             };
-            // Write errors are ignored: the test checks whether the broker closed the connection.
+            // Write errors are ignored: the broker closes the connection to a listener that it rejects.
             match decode_body(kind, body).expect("a readable request") {
                 Message::Hello(greeting) => {
                     assert_eq!(greeting.correlation, GREETING);

@@ -52,8 +52,8 @@ async fn small_forwards_pass_large_ones_on_the_same_link() {
     );
 }
 
-/// Large and small forwards must use separate QUIC streams even when retried. A retry's stream is chosen in advance,
-/// not by the link code that normally separates requests by size.
+/// Large and small forwards must use separate QUIC streams even when retried. That needs its own test, because
+/// different code chooses the stream for a retry than for a first attempt.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_and_small_forwards_that_are_retried_share_no_stream() {
     let brokers = one_of_two();
@@ -69,7 +69,8 @@ async fn large_and_small_forwards_that_are_retried_share_no_stream() {
                 owner.next().await.refuse(ErrorCode::Overload).await;
                 tokio::select! {
                     retry = owner.next() => break retry,
-                    // On a busy host the retry deadline can pass before the owner's refusal arrives.
+                    // On a busy host the time for retries can run out, and the client is answered instead. Publish
+                    // again.
                     _ = stream.answers.ack() => {}
                 }
             };
@@ -198,7 +199,7 @@ fn held(brokers: &Brokers, what: &str) -> u64 {
         .sum()
 }
 
-/// Waits until the broker's count of `what`, which can be a second old, has fallen to `most`.
+/// Waits until `/status`, which can be a second old, counts at most `most` of the resource `what`.
 async fn held_falls_to(brokers: &Brokers, what: &str, most: u64) {
     let deadline = Instant::now() + SOON;
     loop {
@@ -262,7 +263,7 @@ async fn reconnects_leave_nothing_behind() {
     held_falls_to(&brokers, "peer_requests", 0).await;
     held_falls_to(&brokers, "forwards", 0).await;
     held_falls_to(&brokers, "appends", 0).await;
-    // Timers are not cancelled when their work ends, but all fire within the longest timeout.
+    // Some timers may remain: the broker does not cancel a timeout when its request or connection ends.
     held_falls_to(&brokers, "timers", 40).await;
     // Poll, because a connection to the admin port may briefly hold a descriptor.
     let deadline = Instant::now() + SOON;

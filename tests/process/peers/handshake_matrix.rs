@@ -25,7 +25,7 @@ enum Cert {
     NotYetValid,
     /// A valid certificate of another node.
     OtherNode,
-    /// A valid certificate whose only name is a wildcard that matches the node id.
+    /// A valid certificate whose only name is a wildcard. The broker accepts no node id with it.
     Wildcard,
 }
 
@@ -236,8 +236,8 @@ impl Bundle {
                 assert_eq!(answer.correlation(), CorrelationId(7));
                 assert_eq!(answer.kind(), Kind::ForwardPublishError);
                 let code = answer.error_code().expect("a refusal");
-                // A connection that survives the refusal answers the second `Hello`, with an error if the certificate
-                // is a wildcard.
+                // A connection that survives the refusal answers the second `Hello`. With a wildcard certificate, which
+                // proves no node id, that answer is an error.
                 let goes_on = match stream.next().await {
                     Ok(Message::HelloOk(ok)) => ok.correlation == CorrelationId(8),
                     Ok(other) => cert == Cert::Wildcard && other.error_code().is_some(),

@@ -214,7 +214,7 @@ async fn the_rules_of_hello_are_enforced() {
     let mut brokers = one_of_two();
     let token = brokers.token();
 
-    // A request before Hello.
+    // A request before `Hello` ends the stream without an answer.
     let peer = PeerClient::connect(&brokers, 1, 0).await;
     let mut stream = peer.open().await;
     stream
@@ -237,7 +237,7 @@ async fn the_rules_of_hello_are_enforced() {
         "{again:?}"
     );
 
-    // A name the certificate does not carry.
+    // A `Hello` with a node id that is not in the certificate is refused.
     let peer = PeerClient::connect(&brokers, 1, 0).await;
     let mut stream = peer.open().await;
     stream.send(hello(3, "node-1")).await;
@@ -425,7 +425,7 @@ async fn a_peer_that_reads_no_answers_cannot_fill_the_broker() {
         "200 MB of requests were taken without one answer read"
     );
     let grown = rss(&brokers).saturating_sub(before);
-    // The bound is a stream's 68 MiB flow-control window plus the limit on queued answers.
+    // The broker may buffer one QUIC flow-control window of requests (68 MiB), and a bounded queue of answers.
     assert!(grown < 160 << 20, "grown by {} MiB", grown >> 20);
     assert_serves(&mut brokers).await;
     // When the answers are finally read, they are complete and in order.

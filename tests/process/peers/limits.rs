@@ -95,7 +95,7 @@ async fn connections_over_a_limit_are_refused_and_places_come_back() {
     again.greeted("node-2").await;
 }
 
-/// Retries until a connection is admitted: a closed one keeps its slot until it has drained.
+/// Retries until a connection is admitted: a closed one counts against the limits during QUIC's draining period.
 async fn until_admitted(brokers: &Brokers, from: usize) -> PeerClient {
     let identity = brokers.peer_identity(from);
     let deadline = Instant::now() + SOON;

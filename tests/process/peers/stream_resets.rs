@@ -1,5 +1,5 @@
-//! A peer stops or resets a request stream, as dialler and as listener, at every stage. Only the requests on that
-//! stream are affected: each is answered once, accepted ones complete, and no stream, request or connection leaks.
+//! A peer stops or resets a QUIC stream at every stage of a request. If the peer dialled, only that stream is affected;
+//! if the broker dialled, it closes the link. No publish is answered twice, and nothing leaks.
 
 use felix_uring::ids::{CorrelationId, Offset};
 use felix_uring::wire::client::{PublishOutcome, RetryClass};
@@ -362,7 +362,7 @@ async fn an_owner_breaks_a_stream_off_at_every_stage() {
         for breaks in Breaks::ALL {
             let what = format!("{breaks:?}, {when:?}");
             for _ in 0..BATCHES {
-                // Too large to be merged with other publishes.
+                // Too large for the broker to merge with other publishes, so each is one forward.
                 publisher.start_publish(SECOND, &[[1; 20_000]]).await;
             }
             let incoming = within(SOON, "a link", endpoint.accept()).await;

@@ -1,4 +1,4 @@
-//! Quorum caches, counters, group positions and dead letters over the loss of their leader.
+//! Tests that `quorum` caches, counters, group positions and dead letters survive the loss of their leader.
 
 use felix_uring::wire::client::RetryClass;
 use storage_uring::LogKind;
@@ -134,8 +134,8 @@ async fn expiry_writes_nothing_to_a_shard_that_is_not_open() {
     for follower in [1, 2] {
         brokers.cluster.node_mut(follower).kill().expect("killed");
     }
-    // Without a majority the leader cannot open the shard at the new generation. Meanwhile the key expires, and the
-    // expiry pass runs twice.
+    // Without a majority the leader cannot open the shard at the new generation. Sleep until the key has expired, and
+    // the broker's periodic deletion of expired keys has run twice.
     assign(&brokers, "cache", CACHE, 2, &[0, 1, 2]);
     tokio::time::sleep(std::time::Duration::from_millis(TTL_MS + 2000)).await;
     assert_eq!(brokers.metric(0, EXPIRED), 0.0);

@@ -1,4 +1,4 @@
-//! Caches, counters and consumer groups continue on a promoted leader. Other tests compare the replicas byte for byte.
+//! Tests that clients find the same cache values, counters and consumer group positions after a failover.
 
 use std::time::Duration;
 
@@ -131,7 +131,7 @@ async fn a_promoted_leader_resumes_each_group_where_it_had_come_to() {
         assert_eq!(member.ack(offset).await, Ok(()));
     }
     assert_eq!(member.dead_letter(2).await, Ok(()));
-    // This ack advances the position to 4, and that write also stores the ack of 5.
+    // This ack advances the group's position to 4. The record that stores the position also lists 5 as acked.
     assert_eq!(member.ack(1).await, Ok(()));
     STREAM.wait_level(&brokers, 0).await;
     let leader = fail_over(&mut brokers, STREAM).await;

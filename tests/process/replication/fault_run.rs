@@ -1,4 +1,4 @@
-//! Three brokers on separate hosts replicate one stream under load. One fault follows another: kills, stops, one-way
+//! Three brokers on separate hosts replicate one stream under load. One fault follows another: kills, SIGSTOP, one-way
 //! and two-way partitions, restarts, replaced leaders and moves.
 //!
 //! No record acknowledged at `quorum` may be missing on whoever leads next, and in the end all replicas are equal to
@@ -156,7 +156,7 @@ impl Run<'_> {
         self.random.pick(&followers)
     }
 
-    /// A line of the run's own log, which a failure shows.
+    /// Prints a progress line, which the test harness shows if the test fails.
     fn say(&self, what: &str) {
         println!(
             "{:>7.3} s: leader {} at generation {}, {} acknowledged: {what}",
@@ -312,8 +312,8 @@ impl Run<'_> {
         self.checked_below = last + 1;
     }
 
-    /// Moves the shard as docs/replication.md says: narrow the set to the old and new leader, change the leader, widen
-    /// it again.
+    /// Makes `next` the leader: narrows the replica set to the old leader and `next`, switches, and widens the set
+    /// again.
     async fn move_under_load(&mut self, next: usize) {
         let (old, third) = (self.leader, NODES - self.leader - next);
         self.assign(&[old, next]);

@@ -47,7 +47,7 @@ async fn a_leader_of_golden_vectors_is_followed_in_all_five_logs() {
         let over = ask(&mut stream, &bootstrap(log, 7, 5000)).await;
         assert_eq!(over.map_err(|e| e.0), Err(ErrorCode::LogConflict));
         assert_eq!(ask(&mut stream, &records(log, 7, 104, &[])).await, Ok(104));
-        // Requests of an older generation get `FencedEpoch`, and those of a newer one get `StaleRoute`.
+        // The follower is at generation 7: requests of generation 6 get `FencedEpoch`, and those of 8 get `StaleRoute`.
         for request in [
             records(log, 6, 104, &["x"]),
             bootstrap(log, 6, 100),
@@ -80,7 +80,7 @@ async fn a_leader_of_golden_vectors_is_followed_in_all_five_logs() {
     );
     assert_eq!(site.brokers.metric(0, "felix_follower_records_total"), 20.0);
 
-    // What was acknowledged is there after a crash, and equal to what was sent.
+    // The acknowledged records survive a crash: the follower finds no conflict when they are resent.
     site.kill_and_restart().await;
     let (_peer, mut stream) = site.leader(1).await;
     for of in &LOGS {
@@ -154,7 +154,7 @@ async fn a_dead_leader_s_suffix_is_dropped_for_the_next_one() {
     assert_eq!(ask(&mut third, &records(log, 9, 2, &batch)).await, Ok(4));
     let dropped = "felix_follower_dropped_records_total";
     assert_eq!(site.brokers.metric(0, dropped), 2.0);
-    // The records of generation 9 that replaced them survive a crash.
+    // Record t3, which replaced s3 and s4, survives a crash.
     site.kill_and_restart().await;
     let (_third, mut third) = site.leader(1).await;
     let all = ["r0", "r1", "r2", "t3", "t4"];
@@ -237,7 +237,7 @@ async fn a_follower_that_comes_to_lead_refuses_its_former_leader() {
     }
     let request = records(log, 8, 1, &["b"]);
     assert_eq!(stream.refused(&request).await, ErrorCode::Unauthorized);
-    // As a follower again, it continues from its tail.
+    // When the broker is a follower again, it continues from its tail.
     site.assign(9, "node-2");
     let (_peer, mut stream) = site.leader(1).await;
     let batch = ["a", "b"];

@@ -1,4 +1,4 @@
-//! A follower that is killed or stopped while a leader ships to it, or whose batches arrive on another core.
+//! A follower that is killed or stopped during replication, or gets batches on a core that does not own the shard.
 
 use std::time::Duration;
 

@@ -322,8 +322,8 @@ async fn a_shard_opens_only_once_a_majority_is_fenced() {
         .await;
 }
 
-/// A follower confirms an offset beyond what was shipped, as it does if its log was trimmed and the leader has lost
-/// data.
+/// A follower confirms an offset beyond the leader's tail. That shows that the leader has lost records, so it must stop
+/// taking writes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_answer_beyond_what_was_shipped_is_no_vote_and_closes_the_shard() {
     let mut s = Scripted::opened("quorum", 9000).await;

@@ -1,5 +1,5 @@
 //! Brokers that restart with lost data, replicas that are made leader before they have caught up, and cloned brokers:
-//! no acknowledged record is lost, and the remedies of `docs/replication.md` work.
+//! no acknowledged record is lost, and promoting a complete replica makes the shard writable again.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -66,8 +66,8 @@ fn replace_disk(brokers: &mut Brokers, node: usize, backup: Option<&Path>) {
     brokers.start_node(node);
 }
 
-/// Waits until a leader lists a follower as halted for `reason`, and both its status and its log say that the shard is
-/// closed.
+/// Waits until a leader lists a follower as halted for `reason`, and both `/status` and its log output say that the
+/// shard is closed to writes.
 async fn wait_closed(brokers: &Brokers, leader: usize, reason: &str) -> Value {
     let deadline = Instant::now() + LATER / 3;
     loop {

@@ -39,7 +39,7 @@ async fn a_member_is_added_and_another_removed() {
     let (_client, mut stream) = client(&brokers, 0).await;
     publish(&mut stream, "three", 40).await;
 
-    // The fourth broker joins: it is sent the whole log, and counts towards the majority.
+    // Add a fourth replica: it is sent the whole log, and counts towards the majority.
     assign(&brokers, "stream", NAME, 2, &[0, 1, 2, 3]);
     wait_tail(&brokers, 3, LOG, 40).await;
     wait_level(&brokers, 0, LOG, 40).await;

@@ -63,8 +63,8 @@ impl Site {
         site
     }
 
-    /// Raises the top-level `generation` for later writes of the catalog file, as a broker requires when an entry is
-    /// removed.
+    /// Raises the top-level `generation` for later writes of the catalog file. Without that, a broker refuses a file
+    /// that removes a stream or cache.
     pub fn raise_file_generation(&mut self) {
         let line = |line: &&str| line.starts_with("generation = ");
         let old = self.plain_catalog.lines().find(line);
@@ -85,7 +85,7 @@ impl Site {
         std::fs::rename(&fresh, path).expect("a rename");
     }
 
-    /// Changes the assignment of a running broker and waits until it is in force.
+    /// Assigns both shards to `leader` at `generation`, and waits until the broker has reloaded the catalog file.
     pub fn assign(&self, generation: u64, leader: &str) {
         let reloads = "felix_catalog_reloads_total";
         let before = self.brokers.metric(0, reloads);
@@ -123,7 +123,7 @@ impl Site {
         }
     }
 
-    /// Stops the broker, and verifies its data directory offline.
+    /// Stops the broker, and asserts that `felix-uring log verify` finds no damage in its data directory.
     pub async fn verify_offline(&mut self) {
         let exit = self.brokers.cluster.node_mut(0).stop().expect("stopped");
         assert!(exit.is_clean(), "{exit:?}");

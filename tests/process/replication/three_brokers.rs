@@ -85,7 +85,7 @@ async fn a_killed_leader_is_replaced_and_no_acknowledged_record_is_missing() {
     let acked = publisher.await.expect("no panic");
     assert!(acked.len() >= 100, "{}", acked.len());
 
-    // The operator chooses the replica with the highest tail.
+    // Choose the replica with the highest tail as the new leader, as an operator would.
     let deadline = Instant::now() + LATER;
     let mut before = None;
     let furthest = loop {

@@ -48,7 +48,7 @@ async fn publish(brokers: &Brokers, node: usize, count: usize) {
 
 /// A replica's base after several retention sweeps.
 async fn base_later(brokers: &Brokers, node: usize) -> u64 {
-    // A follower that has restarted lists a log only after its leader has sent it a request.
+    // A restarted follower lists a log in its `/status` only after the leader has sent it a request.
     let deadline = Instant::now() + LATER;
     while status_of(brokers, node, KEPT).is_null() {
         assert!(Instant::now() < deadline, "node {node} lists no such log");

@@ -1,4 +1,4 @@
-//! Handling of hand-edited files that can be tested only with a real process.
+//! Configuration files, catalog files and tokens as people write them, in cases that need a real process to test.
 
 use std::process::Command;
 

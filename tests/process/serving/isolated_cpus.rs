@@ -51,7 +51,8 @@ fn isolated_cpus_take_the_data_cores_and_no_control_thread() {
         let chosen = format!("data cores on CPU {cpu},");
         assert!(ran.code() == 0 && ran.stdout.contains(&chosen), "{ran:?}");
     }
-    // A mask that differs from the non-isolated CPUs was set on purpose, so `check` refuses CPUs outside it.
+    // A process's default mask is the non-isolated CPUs. Any other was set on purpose, so `check` refuses CPUs outside
+    // it.
     let check = felix(&["check", "--cores", &format!("{0}-{0}", others[0])]);
     let ran = run(&mut on_host(&brokers, &cpus, isolated, &check), SOON);
     assert!(

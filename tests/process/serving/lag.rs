@@ -1,4 +1,4 @@
-//! What `status` and the gauges say of followers, groups and subscribers.
+//! How the `status` command and the metrics report lagging or lost followers, and lagging groups and subscribers.
 
 use felix_uring::cluster::ShardedSpec;
 use felix_uring::wire::client::messages::StartAt;

@@ -36,7 +36,7 @@ fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// Status and body of the first broker's answer; 0 when there is none.
+/// GETs `path` from the first broker's admin port. Returns the HTTP status (0 without an answer) and the body.
 fn fetch(brokers: &Brokers, path: &str) -> (u16, String) {
     let answer = felix_uring::admin::get(brokers.cluster.node(0).admin_addr(), path, SOON);
     answer
@@ -44,8 +44,8 @@ fn fetch(brokers: &Brokers, path: &str) -> (u16, String) {
         .unwrap_or_default()
 }
 
-/// The command that runs the first broker of a prepared cluster. Its settings are environment variables, so that a test
-/// can change them.
+/// The command that runs the first broker of `brokers`, whose files exist but which has not been started. Its settings
+/// are environment variables, so that a test can change them.
 fn serve(brokers: &Brokers) -> Command {
     let node = brokers.cluster.node(0);
     let mut command = felix(&["serve", "--segment-bytes=12582912"]);

@@ -1,4 +1,4 @@
-//! A lost or damaged segment closes its logs until an operator accepts the loss, or a leader rebuilds them.
+//! A broker refuses the logs in a lost or damaged segment until `log accept-loss` is run or a leader rebuilds them.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -61,7 +61,7 @@ async fn assert_refused(brokers: &mut Brokers) {
     stop(brokers);
 }
 
-/// Accepts the loss with the command that the refusals recommend, and checks that the next record gets offset `next`.
+/// Runs `log accept-loss`, which discards the damaged data, and checks that the next record gets offset `next`.
 async fn accept_loss(brokers: &mut Brokers, options: &str, next: u64) -> String {
     let said = log(brokers, &format!("accept-loss {options}"), 0).stdout;
     for offset in next..next + 2 {
@@ -73,7 +73,7 @@ async fn accept_loss(brokers: &mut Brokers, options: &str, next: u64) -> String 
     said
 }
 
-/// Starts a broker that must exit with status 2, and returns its log.
+/// Starts a broker that must exit with status 2, and returns its log output.
 fn refused_start(brokers: &mut Brokers) -> String {
     let node = brokers.cluster.node_mut(0);
     node.start().expect("spawned");
@@ -281,7 +281,7 @@ async fn the_scrub_lists_what_a_start_did_not_read_and_a_restart_rebuilds_the_fo
     });
     let kill = |brokers: &mut Brokers| brokers.cluster.node_mut(1).kill().expect("killed");
     wait_open(&brokers, 0, RECORDS).await;
-    // Publish a record large enough that the sweep does not rewrite its segment, which the test corrupts below.
+    // The test corrupts this segment below. A large record keeps the sweep from rewriting it as mostly padding.
     client(&brokers, 0)
         .await
         .1
@@ -302,7 +302,7 @@ async fn the_scrub_lists_what_a_start_did_not_read_and_a_restart_rebuilds_the_fo
     eventually(|| index.metadata().is_ok_and(|it| it.len() > 0));
     kill(&mut brokers);
 
-    // Corrupt the segment but keep its modification time, as a failing device would.
+    // Corrupt the segment but keep its modification time, so that recovery trusts its index and does not read it.
     let time = file
         .metadata()
         .and_then(|it| it.modified())

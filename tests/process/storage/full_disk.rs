@@ -110,7 +110,7 @@ async fn a_full_disk_refuses_writes_and_heals() {
     assert_eq!(brokers.metric(0, "felix_storage_failed_logs"), 0.0);
     brokers.assert_alive(0);
 
-    // A start on the full disk serves reads.
+    // A broker that restarts on the full disk still serves reads.
     let exit = brokers
         .cluster
         .node_mut(0)

@@ -1,5 +1,5 @@
-//! The key-value state of client commits and idempotent producers survive retention: the leader appends them again as
-//! *copy records*, which no reader sees.
+//! A stream's key-value state and its idempotent producers' sequences survive retention: before trimming, the leader
+//! appends them again as *copy records*, which no reader sees.
 
 use std::time::{Duration, Instant};
 
@@ -141,7 +141,7 @@ async fn a_producer_outlives_its_batches_and_their_leader() {
     wait_trimmed(&brokers, 0, 1).await;
     fail_over(&mut brokers).await;
     let (_client, mut s) = client(&brokers, 1).await;
-    // Send the new batch before the duplicate: its ack ensures that the new leader has a commit offset.
+    // Send a new batch first: acknowledging the duplicate needs a commit offset, which a new leader may not have yet.
     assert_eq!(ask(&mut s, batch(2)).await["type"], "publish_ok");
     assert_eq!(ask(&mut s, batch(0)).await["offset"], 0);
 }

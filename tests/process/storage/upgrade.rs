@@ -62,7 +62,7 @@ impl Clients {
             let client = Client::connect(brokers, streams.len()).await;
             match client.stream_of(TENANT, &token).await {
                 Ok(stream) => streams.push((client, stream)),
-                // A broker learns of a new token key a moment after etcd has stored it.
+                // Retry: a broker learns of the key that verifies the token a moment after etcd has stored it.
                 Err(refusal) => {
                     assert!(Instant::now() < deadline, "{refusal:?}");
                     tokio::time::sleep(Duration::from_millis(50)).await;
@@ -87,7 +87,7 @@ impl Clients {
                 return answer;
             }
             assert!(Instant::now() < deadline, "{request}: {answer}");
-            // A refusal can end the stream.
+            // Open a new QUIC stream, since the broker may close one after a refusal.
             *stream = client.stream(&self.token).await;
             self.streams.rotate_left(1);
             tokio::time::sleep(Duration::from_millis(10)).await;

@@ -1,4 +1,4 @@
-//! The state of a broker's disks, as stored in its registration. It is rewritten only after a significant change.
+//! A broker's disk usage, full cores and damaged shards, as stored in its registration in etcd.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use crate::ids::{NodeId, ShardId};
 
 /// The most damaged shards that a registration lists. Further shards appear as the listed ones are rebuilt.
 pub(crate) const MAX_DAMAGED: usize = 32;
-/// A broker whose disks are this full gets new replicas only if no other broker is as suitable.
+/// From this disk usage on, the planner prefers other brokers for new replicas.
 const TIGHT_PERCENT: u8 = 80;
 /// A smaller change in disk usage is not written to etcd.
 const PERCENT_STEP: u8 = 5;

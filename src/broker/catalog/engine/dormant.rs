@@ -19,7 +19,7 @@ use super::values::{Cluster, Gone, Id, PlannerLimits, Spec, TenantKeys, Unknown}
 use super::view::{Versioned, View};
 use crate::ids::{Generation, NodeId, ShardId};
 
-/// Feature flag: the broker accepts the logs of a name that is being restored, and plans no shards for it.
+/// Feature flag: the broker accepts the logs of a name being restored and, as planner, does not create its shards.
 pub const RESTORES: &str = "restores";
 /// Feature flag: the broker keeps the logs of a removed name during its grace period.
 pub const REMOVAL_GRACE: &str = "removal-grace";
@@ -32,7 +32,7 @@ const RESTORED: &str = "restored";
 const KEPT: &str = "kept";
 const GRACE_S: &str = "removal_grace_s";
 
-/// A restore in progress, stored in the name's spec.
+/// A restore in progress, stored in the name's `Spec`, its definition in etcd.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restore {
     pub id: String,
@@ -51,7 +51,7 @@ pub struct RestoreTarget {
 
 /// What is needed to undo a removal, stored in the name's `gone` key (its tombstone in etcd).
 ///
-/// Brokers delete the name's logs only once this value is gone, so an undo that still finds it in etcd is safe.
+/// Brokers delete the name's logs only after this value is deleted, so an undo that still finds it in etcd is safe.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Kept {
     pub spec: Spec,
@@ -193,7 +193,7 @@ impl View {
     }
 
     /// Adds the feature to those that a broker needs in order to join. The key `cluster` is written even if unchanged,
-    /// which makes a concurrent [`Self::release_features`] fail.
+    /// so that a concurrent [`Self::release_features`] finds a new revision and cannot remove the feature.
     pub fn require(&self, feature: &str) -> Option<Change> {
         let mut cluster = Cluster::clone(self.cluster.as_ref()?);
         if cluster.needs.iter().all(|it| it != feature) {

@@ -9,7 +9,7 @@ use crate::catalog::{DraftAssignment, DraftNode, DraftSharded, Quotas};
 use crate::ids::ShardKind;
 use crate::wire::routing::Routing;
 
-/// The exported file. Unlike [`crate::catalog::CatalogDraft`], it includes tenants' quotas and revocations.
+/// The exported file. Unlike [`crate::catalog::CatalogDraft`], it includes tenants' quotas and revoked tokens.
 #[derive(Default, Serialize)]
 struct File<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]

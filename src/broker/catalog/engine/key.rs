@@ -90,8 +90,8 @@ pub enum Key {
 }
 
 impl Key {
-    /// Parses a key. `None` for keys of a later release, and for most keys of another cluster whose prefix lies inside
-    /// this cluster's.
+    /// Parses a key. `None` for keys of a later release, and for most keys of a *nested* cluster: another cluster whose
+    /// etcd prefix starts with this cluster's.
     pub fn parse(text: &str) -> Option<Self> {
         Some(match text.split_once('/').unwrap_or((text, "")) {
             ("cluster", "") => Self::Cluster,

@@ -24,7 +24,7 @@ pub enum Notice {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fenced {
     pub name: Name,
-    /// The highest generation that the removal covers.
+    /// The confirmation applies up to this generation; a stream or cache created again has higher ones.
     pub generation: Generation,
     pub node: NodeId,
     /// Which of `parts` confirmations this is. The local broker sends one for each core, a remote broker one in

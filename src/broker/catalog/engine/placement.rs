@@ -44,8 +44,8 @@ impl View {
         self.live.keys().filter(|node| self.is_active(node))
     }
 
-    /// The best active broker that is not in `held`. The criteria, in order: its disk is not full, it is in another
-    /// zone and rack, it has ample disk space, and its hash score.
+    /// The best *active* broker (registered, and not stopping or being drained) outside `held`. The criteria, in order:
+    /// its disk is not full, it is in another zone and rack, it has ample disk space, and its hash score.
     pub fn next_replica(&self, shard: &ShardId, held: &[NodeId]) -> Option<NodeId> {
         let free = self.active().filter(|node| !held.contains(node));
         let rank = |node: &&NodeId| {

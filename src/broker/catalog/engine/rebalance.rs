@@ -1,4 +1,5 @@
-//! Spreading replicas, bytes and leaderships over the active brokers.
+//! Spreads replicas, bytes and leaderships over the *active* brokers: those that are registered, and not draining,
+//! stopping or being decommissioned. A broker's *share* of each is proportional to its weight.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -35,7 +36,7 @@ impl View {
     pub fn rebalance_with(&self, sizes: &Sizes) -> Vec<(ShardId, Goal)> {
         let mut placed: Vec<Placed> = Vec::new();
         for (id, state) in self.served_shards() {
-            // Unlike `View::place`, ignore how full the disks are, since the moves will change that.
+            // Choose brokers regardless of how full their disks are, since the moves will change that.
             let mut replicas = Vec::new();
             for _ in state.target() {
                 let free = self.active().filter(|node| !replicas.contains(*node));

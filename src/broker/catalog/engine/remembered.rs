@@ -18,8 +18,8 @@ pub struct Remembered {
     pub snapshot: Snapshot,
 }
 
-// These methods handle megabytes of JSON. `inline(never)` stops them from being inlined into the `felix-uring` crate,
-// which is compiled without optimisation.
+// These methods handle megabytes of JSON. `inline(never)` keeps their code in this optimised crate, and out of the
+// calling `felix-uring` crate, which is compiled without optimisation.
 impl Remembered {
     #[inline(never)]
     pub fn encode(&self) -> Arc<str> {

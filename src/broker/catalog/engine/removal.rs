@@ -1,11 +1,11 @@
 //! Removes a stream or cache so that its name can safely be used again.
 //!
-//! Brokers keep serving without etcd, so a removal is complete only once they are known to have stopped serving the
-//! name. Until then the etcd key that records the removal (`gone`) lists them in a [`Fence`], and the name gets no new
-//! shards.
+//! Brokers keep serving without etcd, so a removal is complete only once they *confirm* in etcd that they have stopped
+//! serving the name, or can no longer acknowledge writes. Until then the etcd key that records the removal (`gone`)
+//! lists them in a [`Fence`], and the name gets no new shards.
 //!
-//! Clients can distinguish two uses of a name only by offsets and versions. So each use gets its own range of
-//! offsets, and those of an earlier use look trimmed.
+//! Clients can distinguish two uses of a name only by offsets, which are also the versions of cache values. So each use
+//! gets its own range of offsets, and those of an earlier use look trimmed.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,8 +24,8 @@ use crate::ids::{Generation, NodeId, ShardId};
 
 /// The generations skipped between two uses of a name, to allow for promotions that race with the removal.
 const REMOVAL_MARGIN: u64 = 1000;
-/// The size of the offset range for each use of a name. It is fixed because a log's end offset is not in the
-/// catalog, and its broker may be dead.
+/// The size of the offset range for each use of a name. A new use cannot simply start where the old logs ended: their
+/// end offsets are not in the catalog, and their brokers may be dead.
 pub(crate) const OFFSETS_PER_USE: u64 = 100_000_000_000_000;
 /// Keeps all offsets within `i64`, because some clients store them in signed integers.
 const MAX_FIRST_OFFSET: u64 = i64::MAX as u64 - OFFSETS_PER_USE;
@@ -158,7 +158,7 @@ impl View {
         }
         let is_planned = !is_held_back && !self.is_dormant(name);
         if is_planned && self.shards_of(name).count() < spec.shards as usize {
-            // The planner may be placing the missing shards on any live broker right now.
+            // Wait for every registered broker: the planner may be placing the missing shards on any of them right now.
             fence.holders.extend(self.live.keys().cloned());
             fence.minority = 0;
         }

@@ -153,8 +153,8 @@ impl ShardState {
         }
     }
 
-    /// The state with another replica set. `None` if that would drop the leader, or an in-sync replica that is
-    /// still needed.
+    /// The state with another replica set. `None` if that would drop the leader, or leave too few in-sync replicas for
+    /// a majority.
     pub fn held_by(&self, replicas: Vec<NodeId>, joining: Vec<NodeId>) -> Option<Self> {
         let mut next = Self {
             replicas,
@@ -174,8 +174,8 @@ impl ShardState {
         (next.in_sync.len() >= needed && next.replicas.contains(&self.leader.node)).then_some(next)
     }
 
-    /// Whether cores would act the same on both states. A leader's own reports do not count as a
-    /// change.
+    /// Whether the states agree in all that a broker's cores must be told of. The in-sync replicas do not count: the
+    /// leader writes those itself.
     pub(super) fn is_same_assignment(&self, other: &Self) -> bool {
         self.generation == other.generation
             && self.successor == other.successor

@@ -1,6 +1,6 @@
 //! The values of a cluster's keys in etcd, except shard states.
 //!
-//! Each is a JSON object with a version. Fields that this release does not know are written back.
+//! Each is a JSON object with a format version. Rewriting a value preserves the fields that this release does not know.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,8 +19,8 @@ use crate::wire::routing::Routing;
 
 const VERSION: u64 = 1;
 const IN_SYNC_REPLICAS: &str = "in-sync-replicas";
-/// Feature flag: the broker confirms removals of streams and caches. No cluster requires it, so older releases can
-/// still join.
+/// Feature flag: the broker confirms in etcd that it has stopped serving a removed stream or cache. No cluster requires
+/// this feature, so older releases can still join.
 pub(crate) const FENCES_REMOVALS: &str = "fences-removals";
 /// Feature flag: the broker's leader leases last a quarter as long as those of older releases.
 pub(crate) const SHORT_LEASES: &str = "short-leases";
@@ -150,7 +150,7 @@ pub struct PlannerLimits {
     pub replace_after_s: u64,
     /// Seconds until a broker that has returned gets its leaderships back; 0 is never.
     pub return_after_s: u64,
-    /// Time until a step of a move is abandoned; 0 is never.
+    /// Seconds that a joining replica has to catch up before its move is abandoned; 0 is no limit.
     pub move_timeout_s: u64,
     /// The rate at which one broker may send to joining replicas; 0 is no limit.
     pub move_bytes_per_second: u64,
@@ -269,7 +269,7 @@ pub struct Gone {
     pub unknown: Unknown,
 }
 
-/// A tenant: its keys, and the fields of its [`TenantPolicy`].
+/// A tenant: the public keys that verify its tokens, and the fields of its [`TenantPolicy`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TenantKeys {
     pub keys: Vec<PublicKey>,

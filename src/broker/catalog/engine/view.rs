@@ -55,8 +55,8 @@ pub struct View {
     /// The removed streams and caches in `gone` that some brokers may still be serving.
     pub fenced_names: BTreeSet<Name>,
     pub shards: BTreeMap<ShardId, Versioned<ShardState>>,
-    /// Keys that cannot be read, and why. Each keeps its last readable value and revision here, so
-    /// no write to it can succeed.
+    /// Keys whose values cannot be decoded, and why. The view keeps each one's last readable value and revision, so a
+    /// write to it expects an outdated revision and fails.
     pub unreadable: BTreeMap<Key, String>,
 }
 
@@ -107,8 +107,8 @@ impl View {
         view
     }
 
-    /// Clones the view into an `Arc`. `inline(never)` stops this costly clone from being inlined into the `felix-uring`
-    /// crate, which is compiled without optimisation.
+    /// Clones the view into an `Arc`. `inline(never)` keeps this costly clone in this optimised crate, and out of the
+    /// calling `felix-uring` crate, which is compiled without optimisation.
     #[inline(never)]
     pub fn shared(&self) -> Arc<Self> {
         Arc::new(self.clone())
@@ -255,7 +255,7 @@ impl View {
         self.is_running() && !self.live.contains_key(node)
     }
 
-    /// Whether the broker is registered, and neither draining, leaving nor stopping.
+    /// Whether the broker is registered, and not draining, stopping or being decommissioned.
     pub fn is_active(&self, node: &NodeId) -> bool {
         self.live.get(node).is_some_and(|live| !live.stopping)
             && self
@@ -295,7 +295,8 @@ impl View {
         (self.live.get(&holder.node)?.process == holder.process).then_some(holder)
     }
 
-    /// Whether this view lacks a write that `earlier` has. Both must be of the same cluster epoch.
+    /// Whether this view lacks a write that `earlier` has, as after etcd was restored from a backup. Both must be of
+    /// the same cluster epoch.
     pub(super) fn has_lost_writes_of(&self, earlier: &Self) -> bool {
         let is_lost = |key: Key, revision| {
             self.revision_of(&key) < revision && !self.unreadable.contains_key(&key)
@@ -311,8 +312,7 @@ impl View {
                 .is_some_and(|now| now.generation < state.generation)
         };
         let is_reverted = |key: Key| self.revision_of(&key) < earlier.revision_of(&key);
-        // A key that was written before `earlier.revision` but is missing from `earlier` shows that its deletion was
-        // lost.
+        // If this view has a key that predates `earlier`, but `earlier` lacks it, then the key's deletion was lost.
         let is_revived =
             |key: Key| earlier.revision_of(&key) == 0 && self.revision_of(&key) <= earlier.revision;
         let mut tenants = self.tenants.keys().cloned().map(Key::Tenant);

@@ -1,4 +1,4 @@
-//! Telling one cluster from another.
+//! Decides whether two catalogs belong to different clusters.
 //!
 //! If both catalogs name their cluster, the names decide. Otherwise peer CAs, token keys and addresses are compared.
 //! Each of those may be replaced over time, so two clusters differ only if they share none.

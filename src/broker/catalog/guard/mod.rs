@@ -8,7 +8,7 @@
 //!   data.
 //! * CAT-3: a new directory leads a shard placed by hashing only after every other node has named it as the leader.
 //!   Until then the shard is *withheld*, because any of those nodes may have its data.
-//! * CAT-4: retention is lowered only after the catalog has said so for a whole grace period.
+//! * CAT-4: a lower retention limit applies only after it has been in the catalog for a whole grace period.
 
 mod cluster;
 mod retention;
@@ -43,7 +43,7 @@ pub struct Identity {
     pub joined: bool,
     /// `layout` comes from the catalog file with which the directory first started, and peers have not confirmed it.
     unconfirmed: bool,
-    /// The cluster has automatic failover, so leading by a catalog file would be unsafe.
+    /// The catalog is in etcd, where leaders change automatically, so a catalog file could name a deposed leader.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_on_etcd: bool,
     /// The placement in the last accepted catalog.
@@ -90,7 +90,7 @@ pub struct Guard {
     identity: Option<Identity>,
     stored: Stored,
     grace: Grace,
-    /// Peers that agree with the accepted catalog.
+    /// Peers that have named this broker as the leader of every withheld shard of the accepted catalog.
     agreed: BTreeSet<String>,
 }
 
@@ -161,7 +161,7 @@ impl Guard {
         errors
     }
 
-    /// The reasons, if any, why the directory must not join the etcd cluster whose catalog is `next`.
+    /// The reasons, if any, why the directory must not be used with `next`, the first catalog read from etcd.
     pub fn judge_first_view(&self, next: &Catalog) -> Vec<CatalogError> {
         let Some((known, view)) = self.identity.as_ref().zip(next.view()) else {
             return self.adoption_faults(next);
@@ -187,7 +187,8 @@ impl Guard {
         errors
     }
 
-    /// Checks a catalog against the logs of a directory that has no stored identity.
+    /// For a directory without an `Identity`: an error for each stored shard that is beyond the shard count in `next`,
+    /// or that `next` gives to other nodes at the same generation.
     fn adoption_faults(&self, next: &Catalog) -> Vec<CatalogError> {
         let layout = Layout::of(next);
         let fault = |(id, generation): (&ShardId, &Generation)| {

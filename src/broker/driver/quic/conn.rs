@@ -19,7 +19,7 @@ use super::{ConnId, EndpointId, StreamError, StreamMap};
 pub(super) enum Phase {
     Handshaking,
     Connected,
-    /// `Closed` or `HandshakeFailed` was reported; waits for quinn-proto to drain.
+    /// The pump has emitted a `Closed` or `HandshakeFailed` event, and waits for quinn-proto to drain the connection.
     Closed,
 }
 
@@ -43,7 +43,7 @@ pub(super) struct Conn {
     /// Streams whose send queue may be able to make progress.
     to_push: Vec<StreamId>,
     queued_bytes: usize,
-    /// The configured send window; `None` unless the connection uses the congestion controller of `close_gate`.
+    /// The configured send window, read from the congestion controller of `close_gate`; `None` with another controller.
     send_window_bytes: Option<u64>,
     /// Whether opening a stream has failed at the peer's stream limit, for each kind of stream (bidirectional,
     /// unidirectional).

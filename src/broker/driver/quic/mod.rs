@@ -1,8 +1,8 @@
 //! All QUIC of one core: a [`Pump`] drives quinn-proto over UDP sockets.
 //!
-//! The pump owns sockets, connections, timers and send queues. It knows nothing of frames, requests or
-//! shards: it reports events and takes commands. It is single-threaded, takes time as an argument and does
-//! I/O only through the [`DatagramIo`] trait, so that tests can run two pumps on virtual time.
+//! The pump owns sockets, connections, timers and send queues. It knows nothing of application frames, requests or
+//! shards: it reports events and takes commands. It is single-threaded, takes time as an argument and does I/O only
+//! through the [`DatagramIo`] trait, so that tests can run two pumps on virtual time.
 //!
 //! Invariants: a connection id names its core, and a datagram is processed only by the core that owns its connection;
 //! every send error is counted; work per turn, connections and handshakes are bounded.

@@ -1,9 +1,9 @@
 //! Sends the datagrams of one socket, with fallbacks for what the kernel refuses.
 //!
-//! Some kernels accept segmentation offload on the socket and refuse it on the first real batch, or refuse
-//! the ECN mark. A refused batch is sent again at once as single datagrams, and a refused datagram without
-//! its ECN mark. A feature is switched off only when the send succeeds without it, because an undeliverable
-//! datagram gives the same errors. Nothing waits for a QUIC timeout.
+//! Some kernels accept segmentation offload on the socket and refuse it on the first *batch* (several datagrams in one
+//! send call), or refuse the ECN mark. A refused batch is sent again at once as single datagrams, and a refused
+//! datagram without its ECN mark. A feature is switched off only when the send succeeds without it, because an
+//! undeliverable datagram gives the same errors. Nothing waits for a QUIC timeout.
 //!
 //! Invariants: every error but `WouldBlock` is counted by reason; at most one warning per socket; datagrams
 //! held back by `WouldBlock` go out before any newer one.
@@ -36,7 +36,7 @@ pub struct SendCounters {
     pub invalid: u64,
     /// Sends that failed with EMSGSIZE, which is expected for path MTU probes.
     pub too_large: u64,
-    /// No route or a down interface.
+    /// Sends that failed because there was no route, or the interface was down.
     pub unreachable: u64,
     /// EPERM or EACCES: a firewall.
     pub forbidden: u64,
@@ -194,8 +194,8 @@ impl Outbox {
             if sent == Single::Blocked {
                 return Some(offset);
             }
-            // Judge batching by the first datagram only: a short last one may fit a path MTU that the others
-            // exceed.
+            // Turn batching off only if the first datagram succeeds alone: a short last one may just fit a lower path
+            // MTU.
             if let (Some(error), Single::Sent) = (batch_error.take(), sent) {
                 self.counters.batching_off = true;
                 self.warn_once(&error, "turning UDP segmentation offload off");

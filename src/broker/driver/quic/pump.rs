@@ -125,8 +125,8 @@ pub struct Pump {
     pub(super) queued_bytes: usize,
     /// Limits each connection to one send call a turn. Set while several tenants are using the core.
     pub(crate) has_short_turns: bool,
-    /// Keeps the queue in the clients' socket very short. Set while the core throttles a busy tenant to cut the latency
-    /// of the other tenants.
+    /// Set while the core throttles a busy tenant to cut the other tenants' latency. The pump then receives less per
+    /// turn, and slows clients with ECN marks at a shorter socket backlog.
     pub(crate) is_pacing: bool,
     /// The endpoint that clients connect to. The others carry links between brokers, which tenants share.
     pub(crate) client_endpoint: Option<EndpointId>,
@@ -163,7 +163,7 @@ impl Pump {
         })
     }
 
-    /// Adds a socket. Shared ports must be added in the same order on every core.
+    /// Adds a socket. Add shared ports in the same order on every core, so that their `EndpointId`s match.
     pub fn add_endpoint(&mut self, spec: EndpointSpec) -> Result<EndpointId, SetupError> {
         let id = u8::try_from(self.endpoints.len())
             .ok()
@@ -171,7 +171,7 @@ impl Pump {
             .ok_or(SetupError::TooMany)?;
         let core = self.config.core as u8;
         let keys = match spec.server {
-            // All cores of a listening port act as one QUIC endpoint, so they need the same keys.
+            // All cores of a listening port act as one QUIC endpoint, so they share stateless-reset and token keys.
             Some(_) => self.config.keys.derive(&[spec.role]),
             None => self.config.keys.derive(&[spec.role, core, id]),
         };
@@ -231,7 +231,7 @@ impl Pump {
         &self.counters
     }
 
-    /// What an endpoint's socket did so far.
+    /// The send counters of an endpoint's socket.
     pub fn send_counters(&self, endpoint: EndpointId) -> SendCounters {
         self.endpoints
             .get(endpoint.index())
@@ -344,7 +344,7 @@ impl Pump {
                 .poll_transmit(now, packets, &mut self.send_buffer)
             {
                 Some(transmit) => {
-                    // A closed connection sends nothing but its CONNECTION_CLOSE frame.
+                    // If the connection is closed, this transmit can only be its CONNECTION_CLOSE frame.
                     conn.close_unsent = false;
                     endpoint.outbox.send(&transmit, &self.send_buffer);
                     // A transmit smaller than the MTU usually means that the connection has no more to send. One extra

@@ -25,12 +25,11 @@ impl Pump {
                 mark_dirty(conn, &mut self.dirty);
             }
         }
-        // Reuse the list's allocation. Any connection added to `self.touched` during the loop is already in
-        // `self.dirty`.
+        // Put the emptied list back, to reuse its allocation.
         self.touched = touched;
     }
 
-    /// Passes events between a connection and its endpoint. Returns true if the connection is drained.
+    /// Passes events between a connection and its endpoint. Returns true if it is *drained*: closed and safe to drop.
     fn exchange_endpoint_events(&mut self, index: u32) -> bool {
         let Some(conn) = self.conns.at(index) else {
             return false;

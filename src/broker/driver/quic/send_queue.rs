@@ -1,9 +1,9 @@
 //! Bytes that a caller has queued on one stream and flow control has not yet let through.
 //!
-//! Small parts are copied together: quinn-proto keeps a list of unacknowledged pieces and walks it for every
-//! packet, so thousands of tiny pieces would cost more than copying them. Large parts are passed on by
-//! reference, in slices: quinn-proto counts a piece against the send window until all of it is acknowledged,
-//! so one as large as the window would block every stream until its last byte has arrived.
+//! Each buffer that the caller queues is a *part*. Small parts are copied together: quinn-proto keeps a list of
+//! unacknowledged pieces and walks it for every packet, so thousands of tiny pieces would cost more than copying them.
+//! Large parts are passed on by reference, in slices: quinn-proto counts a piece against the send window until all of
+//! it is acknowledged, so one as large as the window would block every stream until its last byte has arrived.
 //!
 //! The streams of a connection share one send window. [`order`] and [`share`] schedule them: the stream with
 //! the least queued goes first, and each gets a bounded quantum in turn, so that a small request never waits
@@ -29,7 +29,7 @@ pub(super) const QUANTUM_BYTES: usize = 256 * 1024;
 
 /// Replaces `QUANTUM_BYTES` on a link that several tenants are using.
 pub(super) const CONTENDED_QUANTUM_BYTES: usize = 16 * 1024;
-/// The bytes per turn that each stream may send beyond [`contended_window`], on a link that several tenants are using.
+/// The bytes per turn that each stream may send beyond [`contended_window`], so that small requests need not wait.
 pub(super) const EXPEDITED_BYTES: usize = 4 * 1024;
 
 /// The send window of a link that several tenants are using: the bandwidth-delay product at 10 Gbit/s, and at least 64
@@ -60,7 +60,7 @@ pub(super) struct SendQueue {
     queued_bytes: usize,
     /// The caller has finished the stream; the FIN is sent after the last queued byte.
     pub(super) finish_requested: bool,
-    /// The stream is in its connection's `to_push` list.
+    /// The stream is in `to_push`, its connection's list of streams with bytes to pass to quinn-proto.
     pub(super) listed: bool,
     /// Flow control has blocked the queue since it was last empty, so emptying it raises a `Drained` event.
     pub(super) held_back: bool,

@@ -50,7 +50,7 @@ pub enum SetupError {
 }
 
 impl TransportSettings {
-    /// The settings for client connections. A stream's receive window is as large as the largest frame, 16 MiB.
+    /// The settings for client connections. A stream's receive window fits the largest client message, 16 MiB.
     pub fn client_facing() -> Self {
         Self {
             idle_timeout: Duration::from_secs(30),
@@ -132,7 +132,7 @@ pub enum ServerTls {
 /// What an endpoint needs to accept connections.
 #[derive(Clone)]
 pub struct ServerSetup {
-    /// Certificates, client verification, protocols.
+    /// The server's certificates, how it verifies client certificates, and its ALPN protocols.
     pub tls: ServerTls,
     /// From [`TransportSettings::build`].
     pub transport: Arc<TransportConfig>,
@@ -180,7 +180,7 @@ pub struct PumpConfig {
     pub keys: SharedKeys,
     /// A handshake that takes longer than this times out.
     pub handshake_timeout: Duration,
-    /// Receive calls per socket and turn; each takes up to 16 batches of up to 64 KiB.
+    /// Receive calls per socket and turn; each fills up to 16 buffers with up to 64 KiB of coalesced datagrams.
     pub receive_calls_per_turn: usize,
     /// Send calls per connection and turn; each carries up to 64 KiB.
     pub send_calls_per_turn: usize,

@@ -25,7 +25,7 @@ pub trait DatagramIo {
     /// Receives without waiting into `buffers`; each may get several datagrams of `stride` bytes.
     fn recv(&mut self, buffers: &mut [IoSliceMut<'_>], meta: &mut [RecvMeta]) -> io::Result<usize>;
 
-    /// Ready when `recv` would return something. A pending wait carries over to later turns.
+    /// Ready when `recv` would return a datagram. After `Pending`, later calls reuse the same readiness request.
     fn poll_readable(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>>;
 
     /// Datagrams one send may carry.
@@ -178,8 +178,8 @@ fn size_buffers(socket: &Socket) {
     }
 }
 
-/// Attaches a BPF filter to the `SO_REUSEPORT` group that picks the socket by the core byte of the connection
-/// id.
+/// Attaches a BPF filter to the `SO_REUSEPORT` group that picks the socket by the connection id's first byte, a core
+/// index.
 ///
 /// That is byte 1 of a short-header packet and byte 6 of a Handshake packet. Other packets, above all
 /// Initial, carry an id that the client chose. For them the filter returns an invalid index, which makes the

@@ -275,7 +275,7 @@ mod tests {
         let (first, _) = ping_pong(&mut ends, 2_000, Duration::ZERO);
         let (later, _) = ping_pong(&mut ends, 2_000, Duration::ZERO);
         assert!(first < (WIRE + WAKE) * 1_000, "found out late: {first:?}");
-        // The first message of a run reaches an end that is not polling yet, which costs a few wake-ups.
+        // The first message of each `ping_pong` reaches an end that is not polling yet, which costs a few wake-ups.
         assert!(later <= WIRE * 2_000 + WAKE * 4, "{later:?}");
     }
 

@@ -67,8 +67,8 @@ impl LimitTable {
         ages.fold(self.defaults.age_us, Option::max).unwrap_or(0)
     }
 
-    /// The table's limits for a stream, or `declared` if the stream is not in it. The defaults fill in limits
-    /// that are unset.
+    /// The table's limits for a stream, or the caller's fallback `declared` if the stream is not in the table. The
+    /// defaults fill in limits that are unset.
     pub(super) fn limits(&self, stream: u64, declared: Limits) -> Limits {
         let at = self.streams.binary_search_by_key(&stream, |(key, _)| *key);
         at.map_or(declared, |at| self.streams[at].1)

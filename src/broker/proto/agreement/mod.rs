@@ -54,8 +54,8 @@ impl Agreement {
         let Some(age_us) = limits.age_us.filter(|age| *age > 0) else {
             return limits;
         };
-        // Just after a start, a clock that is ahead looks like a long downtime. So the age limit is off until peers
-        // have confirmed the clock, or the age limit or grace period has elapsed.
+        // After a start, records may look old because the broker was down for long or because its clock is ahead. So
+        // the age limit is off until peers confirm the clock, or the uptime reaches that limit or `grace_us`.
         let has_waited = now.as_micros() >= age_us.min(self.policy.grace_us);
         let is_sure = self.may_delete() && (self.time.is_confirmed || has_waited);
         limits.age_us = is_sure.then(|| age_us.saturating_add(self.time.lag_us(age_us, now)));

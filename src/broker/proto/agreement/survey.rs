@@ -122,7 +122,8 @@ impl Survey {
         }
     }
 
-    /// A connection has ended. A peer of an older release may come back upgraded, so it is surveyed again.
+    /// The connection to `node` has ended. If the peer refused the survey as an older release (`is_older`), it may come
+    /// back upgraded, so it is surveyed again.
     pub(crate) fn on_disconnected(&mut self, node: &NodeId, now: MonoTime) {
         if let Some(peer) = self.peers.get_mut(node).filter(|it| it.is_older) {
             (peer.is_older, peer.heard_at) = (false, now);

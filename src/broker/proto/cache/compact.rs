@@ -376,9 +376,8 @@ impl Compaction {
         self.count_failure();
     }
 
-    /// The trim is not allowed yet, or has failed. This counts towards
-    /// [`CompactionLimits::failures`], so that a stuck pass does not block the compaction of other
-    /// logs.
+    /// The trim is not allowed yet, or has failed. This counts towards [`CompactionLimits::failures`], so that a stuck
+    /// pass ends: a core compacts one log at a time.
     pub fn on_raise_refused(&mut self, now: MonoTime) {
         self.phase = Phase::Copying;
         self.resume_at = now + RETRY_DELAY;

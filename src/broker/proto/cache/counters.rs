@@ -151,7 +151,7 @@ impl CounterIndex {
         self.next_offset
     }
 
-    /// Ends a compaction pass. `raised` says that the log was trimmed to the offset at which the pass began.
+    /// Ends a compaction pass. `raised` says that the log was trimmed to the cut.
     pub fn end_compaction(&mut self, raised: bool) {
         self.log_use.end(raised);
     }
@@ -188,7 +188,7 @@ impl CounterIndex {
         sum
     }
 
-    /// The add was not written. The ones staged after it, if any, must be abandoned as well.
+    /// Drops a staged add that was not written. Later adds were checked against it, so abandon them too.
     pub fn abandoned(&mut self, add: StagedAdd) {
         self.unstage(&add.key, add.delta);
     }

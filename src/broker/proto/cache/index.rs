@@ -137,7 +137,7 @@ impl LogIndex {
         either!(self, index => index.replay(offset, record))
     }
 
-    /// The damage found in the log as a whole. Call it after the whole log has been replayed.
+    /// The fault, if a counter's final sum is out of range. Call it after the whole log has been replayed.
     pub fn fault(&self) -> Option<RecordFault> {
         match self {
             Self::Values(_) => None,
@@ -145,8 +145,8 @@ impl LogIndex {
         }
     }
 
-    /// Answers from the durable state, or stages a record. A request for another log is refused as not
-    /// ready, and so is a conditional write while a write to its key is in flight. With `is_full`, writes
+    /// Answers from the durable state, or stages a record. Fails with `NotReady` for a counter operation on a key-value
+    /// index or the reverse, and for a conditional write while a write to its key is in flight. With `is_full`, writes
     /// that would add a key are refused.
     pub fn serve(
         &mut self,
@@ -226,7 +226,7 @@ impl LogIndex {
         }
     }
 
-    /// A record was not written. The ones staged after it must be abandoned as well.
+    /// Drops a staged record that was not written. The caller must also abandon all records staged after it.
     pub fn abandoned(&mut self, staged: Staged) {
         match (self, staged) {
             (Self::Values(index), Staged::Value(write)) => index.abandoned(write),
@@ -246,7 +246,7 @@ impl LogIndex {
         either!(self, index => index.begin_compaction())
     }
 
-    /// Ends a compaction pass. `raised` says that the log was trimmed to the offset at which the pass began.
+    /// Ends a compaction pass. `raised` says that the log was trimmed to the offset from `begin_compaction`.
     pub fn end_compaction(&mut self, raised: bool) {
         either!(self, index => index.end_compaction(raised))
     }

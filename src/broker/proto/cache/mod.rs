@@ -265,7 +265,7 @@ impl CacheRequest {
 }
 
 impl CacheReply {
-    /// The value field of a `ForwardCacheOk`; `None` if it is absent.
+    /// The optional value in `ForwardCacheOk`, the leader's answer to a forwarded cache request.
     pub fn to_wire(&self) -> Option<Bytes> {
         match self {
             Self::Stored | Self::Watch(_) => None,

@@ -43,7 +43,7 @@ pub(crate) fn is_copy(record: &[u8]) -> bool {
 pub enum ValueRecord<'a> {
     Put {
         key: &'a str,
-        /// Milliseconds since the epoch; 0 is never.
+        /// The expiry time in milliseconds since the Unix epoch; 0 is never.
         expires_at_ms: u64,
         value: &'a [u8],
     },
@@ -159,7 +159,7 @@ pub(crate) fn copied_version(record: &[u8]) -> Option<u64> {
     Some(u64::from_le_bytes(*version))
 }
 
-/// The record that compaction appends for `put`: `OP_COPY` with `version`, or else `OP_PUT`, for older brokers.
+/// Compaction's copy of `put`: an `OP_COPY` with `version`, or if `None` an `OP_PUT`, which older brokers can decode.
 pub(super) fn copy_of(put: &Bytes, version: Option<u64>) -> Bytes {
     if copied_version(put) == version {
         return put.clone();

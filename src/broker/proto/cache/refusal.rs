@@ -17,7 +17,7 @@ pub enum CacheFailure {
     Overloaded,
     /// The disk is full; writes succeed again when there is space.
     DiskFull,
-    /// The memory limit for the keys of this core is reached.
+    /// The tenant has used up its share of this core's memory for cache keys.
     IndexFull,
     /// The record does not fit a commit group.
     TooLarge,
@@ -43,7 +43,7 @@ pub enum CacheFailure {
     OldFollower,
     /// The tenant has used up its share of this limit.
     Full(Limit),
-    /// The answer needs this many bytes, more than were reserved for it. Nothing was changed.
+    /// The answer needs this many bytes, more than the memory (*room*) reserved for it. Nothing was changed.
     NeedsRoom(u32),
 }
 
@@ -136,8 +136,8 @@ impl CacheFailure {
             Self::BadDelta => (PeerCode::Malformed, "the delta is not eight bytes"),
             Self::LogFailed => (PeerCode::StorageFailed, "the log is closed after a failure"),
             Self::StorageFailed => (PeerCode::StorageFailed, "the write or its flush failed"),
-            // `StorageFailed` is the only code that the forwarding broker neither retries nor reads as "nothing was
-            // written".
+            // These two writes may still take effect, so they use `StorageFailed`: the only code that the forwarding
+            // broker neither retries nor reads as "nothing was written".
             Self::QuorumTimeout => (PeerCode::StorageFailed, QUORUM_TIMEOUT),
             Self::LeadershipLost => (PeerCode::StorageFailed, LEADERSHIP_LOST),
             Self::BadCondition => (PeerCode::Malformed, BAD_CONDITION),

@@ -26,7 +26,7 @@ pub(crate) const NO_OP_KEY: &str = "\0no-op\0";
 const SWEEP_SLACK: usize = 64;
 /// The overhead of a value held in memory: its map slot, its eviction queue entry and the rest of its record.
 const RESIDENT_OVERHEAD_BYTES: usize = 160;
-/// The memory of an entry in `CacheIndex::expiries`, without a key on the heap.
+/// The memory of an entry in `CacheIndex::expiries`, not counting the heap allocation of a long key.
 const EXPIRY_BYTES: usize = 64;
 
 #[derive(Debug, Clone)]
@@ -105,7 +105,7 @@ pub struct CacheIndex {
 }
 
 impl CacheIndex {
-    /// The state of a log that starts at `base`.
+    /// An empty index for a log that starts at `base`.
     pub fn new(base: u64) -> Self {
         Self {
             next_offset: base,
@@ -120,7 +120,7 @@ impl CacheIndex {
         }
     }
 
-    /// In a dead-letter log, the keys of `group` and any keys that cannot be parsed.
+    /// In a dead-letter log, whose keys name a consumer group: the keys of `group`, and any malformed keys.
     pub(crate) fn letters_of(&self, group: &str) -> Vec<Arc<str>> {
         self.letters
             .iter()
@@ -262,7 +262,7 @@ impl CacheIndex {
         scanned
     }
 
-    /// Whether any value may be larger than `bytes`. If not, a size check need not look up the key in `value_bytes`.
+    /// Whether any value may be larger than `bytes`. If not, callers can skip the key lookup of `value_bytes`.
     pub(crate) fn may_exceed(&self, bytes: usize) -> bool {
         self.largest_value_bytes > bytes
     }
@@ -530,7 +530,7 @@ impl CacheIndex {
         self.add_expiry(old.expires_at_ms, to, key);
     }
 
-    /// Takes an entry that is replaced or removed out of the totals.
+    /// Drops the value and expiry of a replaced or removed entry, and stops counting its record as live.
     fn forget(&mut self, key: &str, entry: &Entry) {
         self.log_use.removed(entry.offset, record_bytes(key, entry));
         self.evict_value(entry.offset);

@@ -21,7 +21,7 @@ pub enum Applied {
     Stored,
     /// What a delete removed.
     Removed(Lookup),
-    /// An expired entry is gone for good.
+    /// An expired entry was deleted.
     Expired,
     /// Compaction has moved an entry to a later offset, unchanged.
     Copied,

@@ -21,7 +21,7 @@ pub(crate) struct CacheRoutes {
 }
 
 impl CacheRoutes {
-    /// Notes a topology request. A client sends those only to its entry broker, the one that it first connected to.
+    /// Notes a `topology` request (for the list of brokers), which a client sends only to its entry broker.
     pub(crate) fn on_topology(&mut self) {
         self.is_entry = true;
     }

@@ -1,7 +1,7 @@
 //! Whether a broker is cut off from its cluster, and which shards it can then still serve.
 //!
-//! Such a broker cannot learn that its shards have failed over, so unless it refuses its clients they wait for the
-//! whole partition. It keeps its leaderships, so its shards resume when the peers return, even without etcd.
+//! Such a broker cannot learn that its shards have failed over, so unless it refuses its clients they wait until the
+//! network partition heals. It keeps its leaderships, so its shards resume when the peers return, even without etcd.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -2,8 +2,8 @@
 //!
 //! [`ConnectionSession`] knows when a connection must close: nothing authenticated in time, or the broker is stopping
 //! and all answers are out. [`StreamSession`] tracks one QUIC stream: who the client is, which answers are outstanding,
-//! where a refusal goes, when to finish. [`classify()`] reduces a decoded frame to an `Incoming`, the input of
-//! `StreamSession`. Tokens are verified, shards looked up and bytes written elsewhere.
+//! how a refusal is sent, when to finish the stream. [`classify()`] reduces a decoded frame to an `Incoming`, the input
+//! of `StreamSession`. Tokens are verified, shards looked up and bytes written elsewhere.
 
 mod cache_routes;
 mod classify;

@@ -1,7 +1,7 @@
 //! The messages that tell a subscriber that its subscription began, was refused or ended.
 //!
-//! A client gets only messages that it announced support for. If that excludes the message for an `EndReason`, the
-//! client gets an `error`, never a clean end of the QUIC stream, which would look like the end of the data.
+//! A client gets only messages that it announced support for. A client that does not support the message for an
+//! `EndReason` gets an `error`, never a clean end of the QUIC stream, which would look like the end of the data.
 
 use crate::proto::subscription::{EndReason, Ended, Opened, StartRefusal};
 use crate::wire::client::answers::{
@@ -12,7 +12,7 @@ use crate::wire::client::{
     Answer, ClientOffer, ErrorCode, Features, Flags, Refusal, RetryClass, ShardOwner,
 };
 
-/// How the event stream of a subscription ends.
+/// How to end a subscription's *event stream*, the QUIC stream that carries its events.
 #[derive(Debug, Clone, PartialEq)]
 pub enum EventStreamEnd {
     /// Write this, then finish the stream.

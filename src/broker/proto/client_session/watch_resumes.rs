@@ -2,8 +2,8 @@
 //!
 //! The published client library's `ClusterClient` resumes such a watch by itself and ignores the answer's `resnapshot`
 //! flag ("discard your state"), so its application would keep deleted keys. The broker cannot tell that resume from a
-//! request by the application. So the first request gets a lag error, which does reach the application, and the next
-//! gets the current values.
+//! request by the application. So the first request gets a *lag error* (`CacheWatchLagged`), which does reach the
+//! application, and the next gets the current values.
 
 use std::collections::VecDeque;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -11,8 +11,8 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use crate::ids::{Generation, ShardId};
 use crate::proto::cache::watch::WatchFilter;
 
-/// `ClusterClient` is recognised by having opened this many QUIC streams before its first request. Other clients must
-/// not get the lag error: a client that reconnects for each attempt would get it for ever.
+/// A watch is assumed to come from `ClusterClient` if its QUIC stream has at least this number, as that client opens
+/// this many streams first. Other clients get no lag error: one that reconnects for each attempt would always get it.
 const CLUSTER_CLIENT_STREAMS: u64 = 40;
 const MAX_REMEMBERED: usize = 1024;
 

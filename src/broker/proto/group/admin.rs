@@ -1,4 +1,4 @@
-//! An operator's requests to a consumer group: redrive, discard, seek, describe, delete.
+//! An operator's requests: redrive or discard a dead letter; seek, describe or delete a consumer group.
 
 use super::machine::{DeliveryState, Group};
 use super::ranges::Ranges;

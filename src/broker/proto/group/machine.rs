@@ -62,7 +62,7 @@ pub(super) struct AfterGap {
 #[derive(Debug)]
 pub struct Group {
     pub(super) limits: GroupLimits,
-    /// The bounds of the shard's log as last reported; `tail` is the end of the readable records.
+    /// The bounds of the shard's log as last passed to `on_bounds`; `tail` is the end of the readable records.
     pub(super) base: u64,
     pub(super) tail: u64,
     /// The position as last written or about to be written.
@@ -161,8 +161,8 @@ impl Group {
         self.actions.pop_front()
     }
 
-    /// The shard's log starts at `base` and may be shown to readers below `tail`, which can fall
-    /// for a while when the replica set changes.
+    /// Updates the bounds of the shard's log: it starts at `base`, and the records below `tail` may be delivered.
+    /// `tail` can be lower than in the previous call when the shard's replica set has changed.
     pub fn on_bounds(&mut self, now: MonoTime, base: u64, tail: u64) {
         self.tail = tail;
         self.trim(base);
@@ -253,8 +253,8 @@ impl Group {
         !self.polls.is_empty()
     }
 
-    /// Whether the group must be told at once of a trim to `base`, because it has no stored position yet. Being told
-    /// makes it store one, without which the next leader could not tell how many records the group lost to the trim.
+    /// Whether a trim to `base` must be passed to `on_bounds` at once: it skips records of a group that has no stored
+    /// position. The call stores one, without which the next leader could not tell how many records the group missed.
     pub(crate) fn awaits_trim(&self, base: u64) -> bool {
         self.has_members && self.cursor.committed.is_none() && base > self.position
     }
@@ -269,7 +269,7 @@ impl Group {
         tickets.extend(cursors.map(|(ticket, _)| ticket));
         let entries = std::mem::take(&mut self.entry_writes);
         tickets.extend(entries.into_values().filter_map(EntryWrite::waiter));
-        // A group's deletion ends (`is_last`) by deleting the stored position, so its ticket was then among `cursors`.
+        // A group deletion in its last step (`is_last`) waits for a position write, so `cursors` held its ticket.
         let deleting = self.deleting.take().filter(|deleting| !deleting.is_last);
         tickets.extend(deleting.map(|deleting| deleting.ticket));
         for ticket in tickets {

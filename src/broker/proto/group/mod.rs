@@ -101,7 +101,7 @@ pub struct Member {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Poll {
     pub max_records: usize,
-    /// How long to wait for work; cut to the limit.
+    /// How long to wait for records; capped at `GroupLimits::longest_wait`.
     pub wait: Duration,
     /// How long the claims last; `None` or zero means the group's default.
     pub visibility: Option<Duration>,
@@ -246,7 +246,7 @@ pub enum GroupAction {
 pub struct Restored {
     pub position: Option<u64>,
     pub entries: Vec<(u64, DeadEntry)>,
-    /// The offsets of dead-letter entries past the position whose records a failover may have replaced. The entries are
-    /// ignored, and deleted before the position passes them: a restore trusts every entry below the position.
+    /// Offsets past the position that have a dead-letter entry, but may hold a different record since a failover. The
+    /// entries are ignored, and deleted before the position passes them: below it, a reload would take them as valid.
     pub stale: Vec<u64>,
 }

@@ -303,7 +303,7 @@ impl Group {
         }
     }
 
-    /// The log is trimmed up to `base`.
+    /// Completes a `GroupAction::Read` that failed because the log is trimmed up to `base`.
     pub fn on_trimmed(&mut self, now: MonoTime, base: u64) {
         if self.active.is_none() {
             return self.on_bounds(now, base, self.tail);

@@ -1,5 +1,5 @@
-//! The progress that a group stores with its position: counts of failed deliveries, the records finished out
-//! of order, and how many trimmed records it has yet to report.
+//! The progress that a group stores with its position: counts of failed deliveries, the records finished out of order,
+//! and the number of trimmed records that it skipped, which members are told.
 //!
 //! Progress is part of every write of the position, so a seek replaces it atomically. It is also written
 //! shortly after it changes. No request waits for it: losing it in a crash only causes redeliveries.
@@ -46,7 +46,7 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// Decodes a stored position's progress, leaving out offsets whose records a failover has replaced.
+    /// Decodes the progress in a cursor-log value, without the offsets that a later leader reused for other records.
     pub(crate) fn decode(value: Option<&[u8]>, ends: &KnownEnds) -> Self {
         let (value, mut progress) = (value.unwrap_or_default(), Self::default());
         let Ok((position, generation)) = of_position_value(value) else {
@@ -156,8 +156,8 @@ impl Group {
 
     pub(super) fn progress(&self) -> Progress {
         let mut finished = self.ahead.clone();
-        // The finished ranges are the gaps between `open` offsets. The loop stops once the remaining offsets are
-        // contiguous up to `next`, so with in-order acks it ends at once, however many records are claimed.
+        // The finished ranges are the gaps between the unsettled offsets (`open`). The loop stops once the remaining
+        // offsets are contiguous up to `next`, so with in-order acks it ends at once, however many records are claimed.
         let (mut from, mut left) = (self.position, self.open.len() as u64);
         for &open in self.open.keys() {
             if from + left == self.next {

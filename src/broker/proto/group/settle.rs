@@ -1,5 +1,4 @@
-//! Finishes records (acks, nacks, expired claims, dead letters), and writes the group's position to
-//! its log.
+//! Handles a consumer group's acks, nacks, expired claims and dead letters, and stores the group's position.
 
 use std::time::Duration;
 
@@ -133,7 +132,7 @@ impl Group {
             // The ack is already durable, or was out of order and is stored with the next write.
             return self.answer(ticket, Ok(GroupReply::Settled));
         }
-        // The position has passed the record, but its write is in flight or has failed.
+        // The position has passed the record, but the write of that position is in flight or has failed.
         self.cursor.waiting.push((ticket, AfterWrite::Settled));
         self.cursor.is_dirty = true;
         self.write_cursor();

@@ -1,14 +1,14 @@
 //! The ownership checks that a broker makes before it touches a log.
 //!
-//! There are three, each with a fixed order: whether a forwarded request may be applied here
-//! ([`admit_forward`]), where a client's request goes ([`route_local`]), and whether a replication
-//! message is accepted ([`check_replication`]). Nothing here parses, verifies a token or writes.
+//! Each of three functions tests its conditions in a fixed order, to decide whether a forwarded request may be applied
+//! here ([`admit_forward`]), where a client's request goes ([`route_local`]), and whether a replication message is
+//! accepted ([`check_replication`]). Nothing here parses, verifies a token or writes.
 //!
 //! Invariants:
 //! * OWN-1: a forward is served only by the owner, at the same generation, when the shard is ready and
 //!   the credential allows it.
 //! * OWN-2: a forward's credential (the client's token) is checked last. So any peer that completed the handshake may
-//!   learn who owns a shard, and no verification is spent on a misrouted request.
+//!   learn who owns a shard, and no token is verified for a misrouted request.
 //! * OWN-3: a broker never forwards a request that a peer forwarded to it.
 
 use crate::ids::{Generation, NodeId};
@@ -40,7 +40,7 @@ pub enum Serving {
     Fenced,
     /// The lease has expired, so this broker cannot prove that it still leads.
     LeaseLapsed,
-    /// A flush failed earlier; final until a restart.
+    /// A disk sync has failed, so the shard is not served until the broker restarts.
     StorageFailed,
 }
 
@@ -176,7 +176,7 @@ pub enum RouteRefusal {
 }
 
 impl RouteRefusal {
-    /// What the client may do about it.
+    /// How the client may retry after this refusal.
     pub const fn retry_class(self) -> RetryClass {
         match self {
             Self::NotFound | Self::Shedding => RetryClass::RetryAfter,
@@ -236,7 +236,7 @@ pub struct ReplicaSetView<'a> {
 }
 
 /// Checks a replication message's generation, then that its sender leads the shard and this broker follows it. It runs
-/// after decoding and before the checksum, and changes nothing.
+/// before the checksum of the message's records is verified, and changes nothing.
 ///
 /// `accepted` is the newest generation that this broker has persisted for the log. The generation is checked first so
 /// that a new replica with a stale catalog answers with a retryable error, and so that even a broker that left the

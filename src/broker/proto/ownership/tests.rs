@@ -1,4 +1,4 @@
-//! Tests the ownership checks with every combination of inputs.
+//! Tests when a broker serves, redirects or refuses a forward, a client's request or a replication message.
 
 use super::*;
 
@@ -20,7 +20,7 @@ const VERDICTS: [CredentialVerdict; 4] = [
     CredentialVerdict::NotAllowed,
 ];
 
-/// Compares every combination of inputs with an independent statement of the order of checks.
+/// Compares `admit_forward` with the independent `expected_forward`, for every combination of inputs.
 #[test]
 fn forward_admission_follows_the_order_of_checks() {
     let (me, other) = (node("me"), node("other"));

@@ -11,8 +11,8 @@ pub(crate) struct Heartbeat {
 }
 
 impl Heartbeat {
-    /// Counts one ping. `answers` is the connection's running total of QUIC acknowledgements, `None` without a
-    /// connection; the ping is missed unless it has changed. Returns whether `is_silent` has changed.
+    /// Counts one ping, as missed unless `answers` has changed. `answers` is the connection's running total of QUIC
+    /// acknowledgements, `None` without a connection. Returns whether `is_silent` has changed.
     pub(crate) fn on_ping(&mut self, answers: Option<u64>) -> bool {
         let was_silent = self.is_silent();
         let has_answered = answers.is_some() && answers != self.answers;
@@ -29,7 +29,7 @@ impl Heartbeat {
         self.missed >= PINGS_TO_SILENCE
     }
 
-    /// True once every [`PINGS_TO_SILENCE`] missed pings while the peer is silent.
+    /// Whether to dial a silent peer again: true once every [`PINGS_TO_SILENCE`] missed pings.
     pub(crate) fn is_redial_due(&self) -> bool {
         self.is_silent() && self.missed.is_multiple_of(PINGS_TO_SILENCE)
     }

@@ -125,7 +125,7 @@ impl<T: Copy, R> PeerLink<T, R> {
         }
     }
 
-    /// The number of failures since the link last stayed up for `stable_after`.
+    /// Failed or lost connections since the link last stayed up long enough to reset its backoff.
     pub fn failures(&self) -> u32 {
         self.backoff.failures()
     }
@@ -186,7 +186,7 @@ impl<T: Copy, R> PeerLink<T, R> {
         !self.actions.is_empty()
     }
 
-    /// Dials without a request, unless a connection exists, is being made, or may not be made yet.
+    /// Dials without a request, unless a connection exists or is being made, or the link is in backoff or shut down.
     pub fn connect(&mut self, now: MonoTime) {
         if matches!(self.state, State::Idle) || self.retry_at().is_some_and(|at| now >= at) {
             self.dial(now);

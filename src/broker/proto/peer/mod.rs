@@ -26,7 +26,7 @@ pub use streams::{StreamSlot, Streams, ALL_STREAMS, MAX_STREAMS, REPLICATION_SLO
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LinkLimits {
-    /// Requests accepted and not yet answered, those waiting for the connection included.
+    /// The most unanswered requests, including those that wait for the connection.
     pub in_flight: usize,
     /// The most bytes of unanswered requests. A single request may exceed it if there is no other.
     pub in_flight_bytes: u64,
@@ -38,7 +38,7 @@ pub struct LinkLimits {
     pub idle_close: Duration,
     /// How long an orderly close waits for answers.
     pub drain_timeout: Duration,
-    /// Streams of a connection, 1 to [`MAX_STREAMS`].
+    /// The number of QUIC streams per connection, 1 to [`MAX_STREAMS`], besides those kept for replication.
     pub streams: u8,
     /// Requests of more bytes than this use the streams that are set aside for large requests.
     pub large_request_bytes: u32,
@@ -70,7 +70,7 @@ pub struct ConnectionEpoch(pub u32);
 pub struct Request<T> {
     pub token: T,
     pub family: Family,
-    /// The preferred format of a forward. The link uses `ForwardKind::Legacy` if the peer does not support it.
+    /// Whether a forward is to carry the client's token. The link omits the token if the peer does not support that.
     pub kind: ForwardKind,
     /// Size of the encoded frame.
     pub bytes: u32,
@@ -154,13 +154,13 @@ named_enum! {
     pub const fn name;
 }
 
-/// A change worth a log line and a counter.
+/// A connection's success, failure or loss, for the driver to log and count.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LinkReport {
     /// The Hello handshake has succeeded.
     Up,
-    /// A dial or a handshake failed; [`HandshakeFailure::doubts_address`] says whether the catalog should be read
-    /// again.
+    /// A dial or a handshake failed. [`HandshakeFailure::doubts_address`] says whether the peer's address may be
+    /// outdated, so that the catalog should be read again.
     NeverUp(HandshakeFailure),
     /// An established link was lost, which left the outcome of `unknown_requests` requests unknown.
     Lost {

@@ -1,4 +1,4 @@
-//! Which of a connection's streams a request travels on.
+//! Chooses the QUIC stream on which a request to a peer travels.
 //!
 //! A stream is ordered, so whatever is written behind a large batch waits for it. Half of the streams take small
 //! requests and half large ones; within its half a request takes the stream with the fewest unanswered bytes. Nothing

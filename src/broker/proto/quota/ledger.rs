@@ -14,7 +14,7 @@ use crate::proto::MonoTime;
 
 /// How long a peer's usage report stays valid.
 const REPORT_LIFETIME: Duration = Duration::from_secs(4);
-/// How many rounds of reports, one a second, carry a change on one core to all cores of the cluster.
+/// How many rounds it takes until all cores of the cluster know of a change in one core's usage.
 const ROUNDS_TO_SPREAD: u32 = 2;
 /// Until the other cores have learnt that a tenant uses a core, that core gets the tenant's rate divided by the number
 /// of cores in the cluster. This caps that divisor.
@@ -30,7 +30,7 @@ const MAX_LABELS: usize = 256;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Totals {
     pub bytes: [u64; 2],
-    /// For each direction, how often the rate limit made a request or a subscription wait.
+    /// For inbound and outbound traffic, how often the rate limit made a request or a subscription wait.
     pub throttled: [u64; 2],
     pub writes_refused: u64,
     pub connections_refused: u64,
@@ -118,8 +118,8 @@ impl Ledger {
         let bytes_per_s = Direction::BOTH.map(|direction| {
             let total = account.rate(direction)?;
             Some(match rounds > ROUNDS_TO_SPREAD {
-                // Use this core's demand of the previous round, since the other cores computed their shares from that
-                // figure.
+                // Use the traffic that this core reported in the previous round, since the other cores computed their
+                // shares of the rate from that figure.
                 true => account.share_of_core(total, direction, before),
                 false => total / cluster_cores.clamp(1, MOST_PARTS),
             })

@@ -1,7 +1,8 @@
 //! Quotas of tenants, which hold for a whole cluster.
 //!
-//! Each core meters its own clients, and slows them with a [`Limiter`] for each direction. Once a second it enters
-//! their use in the broker's [`Ledger`] and gets its [`Allowance`] back. Brokers exchange the totals of their ledgers.
+//! Each core meters its own clients, and slows them with a [`Limiter`] for each direction. Once a second it records
+//! each tenant's usage in the broker's [`Ledger`] and gets back an [`Allowance`], the tenant's limits on that core.
+//! Brokers exchange their usage totals.
 
 mod ledger;
 mod limiter;

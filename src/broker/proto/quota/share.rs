@@ -2,7 +2,7 @@
 
 use super::Demand;
 
-/// The part of `total` bytes a second that one broker or core may use.
+/// The part of `total` bytes a second that one *party* (a broker or a core) may use.
 ///
 /// While no party is throttled, each gets its current rate and an equal part of the rest. Otherwise the division is
 /// max-min fair: parties below an equal share keep their rate, and the remainder is split equally among the rest.

@@ -1,4 +1,4 @@
-//! Simulates three brokers of two cores on virtual time, with their once-a-second quota updates staggered.
+//! Tests quotas on three simulated brokers of two cores. Each core renews its rate limit once a virtual second.
 
 use std::time::Duration;
 

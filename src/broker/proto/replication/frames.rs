@@ -213,7 +213,7 @@ impl Answered {
                 expected: error.expected_offset.0,
             },
             SendResult::NotSent(_) => Self::NotSent,
-            // The link passes on only answers that fit a replication request, so these replies cannot occur.
+            // Only `Unknown` can occur here: the link passes on only answers that fit a replication request.
             SendResult::Ok(
                 PeerReply::Appended(_) | PeerReply::Cached(_) | PeerReply::Versioned(_),
             )

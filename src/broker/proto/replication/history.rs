@@ -92,13 +92,13 @@ impl History {
         self.forget_oldest();
     }
 
-    /// The log was truncated to `tail`.
+    /// Drops the entries that have no records once the log is truncated to `tail`.
     pub fn truncate(&mut self, tail: u64) {
         let kept = self.entries.partition_point(|entry| entry.start < tail);
         self.entries.truncate(kept);
     }
 
-    /// The log was bootstrapped or rebuilt.
+    /// Drops all entries, for a log that was bootstrapped or rebuilt.
     pub fn clear(&mut self) {
         self.entries.clear();
     }

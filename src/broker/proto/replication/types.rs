@@ -283,7 +283,7 @@ pub enum ReplicateAnswer {
     Refused {
         /// The reason, which decides what the leader does next.
         code: PeerCode,
-        /// With [`PeerCode::LogGap`] the offset to send from; otherwise a hint.
+        /// With [`PeerCode::LogGap`], the offset to send from. With `FencedEpoch`, it may be `DUPLICATE_LEADER`.
         expected_offset: u64,
         /// A human-readable explanation.
         detail: &'static str,

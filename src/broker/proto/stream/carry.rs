@@ -46,7 +46,7 @@ pub(crate) struct CarryView {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum CarryStep {
     Wait,
-    /// The index must first scan the log back to its base.
+    /// The `StreamIndex` must first read the log back to its base, to learn all keys and producers.
     Scan,
     /// Read the log at this offset and pass the records to [`Carry::on_records`].
     Read(u64),

@@ -6,8 +6,8 @@
 //! the version of each key: u64 | producers
 //! ```
 //!
-//! Numbers are little-endian. The record is labelled as a commit, with a publisher that no token can name.
-//! A follower of an older version refuses it because of the bytes after the puts.
+//! Numbers are little-endian. The record is labelled as a commit, with a publisher name that no client can have. A
+//! follower that runs an older release refuses it because of the bytes after the puts.
 
 use bytes::{Buf, BufMut};
 
@@ -20,7 +20,7 @@ const TRAILER: u8 = 2;
 
 pub(crate) const COPY_MARK: Mark<'static> = Mark {
     role: RecordRole::Commit,
-    // Not UTF-8, so no token can name this publisher.
+    // Not UTF-8, so it cannot equal a client's publisher name, which comes from the client's token.
     publisher: Some(b"\xFFcopy"),
 };
 
@@ -29,7 +29,7 @@ pub(super) struct CopyRecord<K> {
     /// Every record from this offset up to this record is a copy record.
     pub events_end: u64,
     pub last_commit: Option<u64>,
-    /// Each key with its version.
+    /// Each key with its version: the offset of the commit that wrote its value.
     pub keys: Vec<(K, u64)>,
     pub producers: Vec<Snapshot>,
 }

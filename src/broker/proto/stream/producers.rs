@@ -45,8 +45,8 @@ impl Verdict {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Unread {
     Nothing,
-    /// Only old records. A batch with sequence 0 is checked for duplicates among recent records only, or every new
-    /// producer would wait for the whole scan.
+    /// Only records further back than `IndexLimits::recent` and `recent_bytes`. These are not searched for a duplicate
+    /// of a batch with sequence 0, or every new producer would wait for the whole scan.
     Old,
     Recent,
 }

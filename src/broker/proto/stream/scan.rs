@@ -1,7 +1,7 @@
 //! Scans a log backwards for producer batches, commits and copy records.
 //!
-//! Storage reads only forwards, so the scan takes one range of offsets at a time, notes what is in it without
-//! keeping payloads, and returns that newest first. Ranges grow while their records are small.
+//! Storage reads only forwards, so the scan takes one range of offsets at a time, notes what is in it without keeping
+//! payloads, and returns these findings newest first. Ranges grow while their records are small.
 
 use crc32fast::Hasher;
 use storage_uring::ReadBatch;

@@ -114,8 +114,8 @@ pub(super) fn stream(
                     && tail >= known_end(operation)
                     && is_sent(tail, operation)
             }
-            // Once all commits and copy records are trimmed, a read has no `as_of` (last commit's offset), so try each
-            // offset.
+            // Once all commits and copy records are trimmed, a read has no `as_of` (the last commit's offset). It is
+            // then valid if the key was absent at any offset at which the read may have happened.
             (Ask::State { key }, Outcome::Read(None, None)) if has_copies => (known_end(operation)
                 ..=ids.len() as u64)
                 .any(|end| value_at(*key, end).is_none() && is_sent(end, operation)),

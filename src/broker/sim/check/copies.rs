@@ -21,8 +21,8 @@ impl Judge {
     ) {
         if matches!(change, Change::Accept { generation } if *generation <= journal.seen(key).accepted())
         {
-            // Repeating an accepted generation changes nothing. The follower does it only to learn when earlier writes
-            // are durable.
+            // Accepting a generation again changes nothing. The follower does it only as a barrier: when that write
+            // completes, its earlier writes are durable.
             return;
         }
         let answered_at = self.replication.answered_at.get(&(node, key)).copied();

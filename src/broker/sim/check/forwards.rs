@@ -1,4 +1,4 @@
-//! Checks of a request's lifetime: its attempts are bounded, and it ends exactly once.
+//! Checks that a client's request ends exactly once, after a bounded number of *attempts* to forward it to the leader.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

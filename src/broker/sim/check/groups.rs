@@ -1,6 +1,6 @@
-//! Checks of consumer groups. No record is lost: a group's position passes only *finished* (acked or discarded)
-//! records, durable dead letters, and trimmed records that it counts as skipped. A record stored as finished is not
-//! delivered again, deliveries are bounded, and each request gets one answer.
+//! Checks of consumer groups. No record is lost: a group's position passes only *finished* records (acked, or dead
+//! letters that a client discarded), durable dead letters, and trimmed records that it counts as skipped. A record
+//! stored as finished is not delivered again, deliveries are bounded, and each request gets one answer.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -405,8 +405,7 @@ fn log_of(journal: &Journal, shard: usize, log: SimLog) -> Option<&LogImage> {
 struct Written {
     offset: u64,
     generation: Generation,
-    /// Checksum of the whole value. The same position may be written again only if the rest of the
-    /// value differs.
+    /// Checksum of the cursor record's value. A position may be written again only if the rest of that value differs.
     checksum: u32,
 }
 

@@ -72,7 +72,7 @@ impl Judge {
                 Some(Ended::Stored { node, at }) if at.first_written().is_some() => {
                     let holders: Vec<usize> = match catalog.is_replicated(shard) {
                         false => node.iter().copied().collect(),
-                        // A failover may lose a write that only the leader had acknowledged.
+                        // With `leader` consistency, a failover may lose an acknowledged write.
                         true if catalog.shards[shard].acknowledge == Acknowledge::Leader => {
                             continue
                         }

@@ -88,7 +88,7 @@ struct Watched {
     /// The leaders that reported its records durable, and the offsets.
     durable: Vec<(usize, Appended)>,
     ended: Option<Ended>,
-    /// How many requests, and in `first_lookup` how many cache lookups, preceded this request.
+    /// The number of requests before this one. `first_lookup` is the number of cache reads before it.
     sequence: usize,
     first_lookup: usize,
     /// The generation at which the request was appended.
@@ -123,8 +123,8 @@ pub struct Judge {
     pub subscribers: SubscribersWatch,
     handovers: Handovers,
     pub(super) promises: promises::Promises,
-    /// The end offset that an emptied replica must reach to count as complete again. Kept for replicas that were
-    /// rebuilt without a comparison with the leader's records: they held no committed record, or run an old release.
+    /// For a replica emptied by a bootstrap or rebuild, the end offset that it must reach to count as complete again.
+    /// Kept only if it held no committed record, or its broker simulates an old release.
     pub(super) refilled: BTreeMap<(usize, LogKey), u64>,
     lookups: Vec<answers::Lookup>,
 }
@@ -158,7 +158,7 @@ impl Judge {
         }
     }
 
-    /// Checks records that a broker is about to append as the leader of a generation.
+    /// Checks, before an append, that the broker leads this generation and that the records' requests may be written.
     pub fn on_append(
         &mut self,
         catalog: &SimCatalog,

@@ -72,7 +72,8 @@ impl Judge {
         }
     }
 
-    /// If a confirmed ack advanced the group's position, that position must survive a failover from now on.
+    /// The broker has answered a group member's ack with success. If the ack advanced the group's position, that
+    /// position must now survive a failover.
     pub(crate) fn on_ack_confirmed(&mut self, node: usize, at: GroupAt, offset: u64) {
         // If the record was trimmed, the position may have passed it without this ack, which then guarantees nothing.
         if self

@@ -185,8 +185,8 @@ impl Judge {
         }
     }
 
-    /// I44: a leader that trims a compacted log to `base` must keep the same state. The values that it appended
-    /// again end at `held`.
+    /// I44: a leader's trim of a compacted log to `base` must not change the result of a replay. The live values that
+    /// it appended again end at `held`.
     pub fn on_give_up(
         &mut self,
         node: usize,

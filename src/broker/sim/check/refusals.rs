@@ -1,7 +1,7 @@
 //! I15, I22: a request that is refused for its generation, sender, recipient or checksum changes nothing.
 //!
-//! The checker applies the rules independently, and compares the follower's state machine with a clone from before
-//! the request. So it notices any check that the machine makes too late.
+//! The checker decides by itself which requests must be refused, and compares the follower's state machine with a clone
+//! from before the request. So it notices a machine that changes its state before it refuses.
 
 use super::Judge;
 use crate::ids::{Generation, NodeId};

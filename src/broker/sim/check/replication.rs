@@ -198,7 +198,8 @@ impl Judge {
         }
     }
 
-    /// Checks a new commit offset of a leader.
+    /// Checks that a leader's new commit offset has not fallen, is durable on a majority, and was not set after a
+    /// fence.
     pub fn on_mark(
         &mut self,
         node: usize,
@@ -318,7 +319,7 @@ impl Judge {
         };
         let committed = self.replication.committed.entry(key).or_default();
         if image.base > committed.tail() {
-            // A `Leader` shard may trim records that are not committed yet, so restart the model at the log's base.
+            // A shard with `leader` consistency may trim uncommitted records, so restart `committed` at the log's base.
             *committed = Committed {
                 base: image.base,
                 records: Vec::new(),
@@ -336,7 +337,7 @@ impl Judge {
         }
     }
 
-    /// Checks a message that a leader sends to a follower.
+    /// Checks that a sending leader is not fenced, overstates no commit offset, and rebuilds only halted followers.
     pub fn on_ship(
         &mut self,
         (node, to): (usize, usize),
@@ -401,8 +402,8 @@ impl Judge {
         committed.map_or(0, Committed::tail)
     }
 
-    /// I26: checks an answer that waited for the commit offset to reach `end`, which is the end of the write, or
-    /// the end of the log that a read saw.
+    /// I26: an answer must not be sent before the commit offset reaches `end`, which is the end of the write, or the
+    /// end of the log that a read saw.
     pub fn on_quorum_release(&mut self, key: LogKey, end: u64, reply: &PeerReply) {
         if let PeerReply::Appended(at) = reply {
             self.acked_quorum += at.last.0 - at.first.0 + 1;
@@ -414,7 +415,7 @@ impl Judge {
         }
     }
 
-    /// Checks a log's accepted generation and history on disk: after a commit group, after a crash, and at the end.
+    /// Checks that a log's accepted generation on disk never falls, and that its generation history ascends.
     pub fn on_disk(&mut self, node: usize, key: LogKey, image: &LogImage) {
         let before = self.replication.accepted.entry((node, key)).or_default();
         let (was, is) = (*before, image.accepted);

@@ -62,8 +62,8 @@ impl Judge {
         self.count("subscriptions_refused", 1);
     }
 
-    /// Checks an open leader's refusal to resume a subscription after the records that the subscriber has received. On
-    /// a `Quorum` shard the commit offset may still lag, but those records must exist.
+    /// Checks a leader's refusal to resume a subscription where it left off. On a `Quorum` shard, the records already
+    /// delivered must exist: `NotShownYet` (the commit offset lags) is allowed, but `InFuture` is not.
     pub fn on_resume_refused(&mut self, who: Subscribed, refusal: StartRefusal) {
         match refusal {
             StartRefusal::NotShownYet { .. } => {
@@ -104,7 +104,7 @@ impl Judge {
         }
     }
 
-    /// Checks a record that any kind of reader receives from a `Quorum` shard.
+    /// Checks that a record read from a `Quorum` shard is committed, and is the same for every reader.
     pub fn on_shown(&mut self, node: usize, (key, offset): (LogKey, u64), record: &Bytes) {
         let committed = self.replication.committed.get(&key);
         let is_known = committed.is_some_and(|committed| offset >= committed.base);

@@ -6,8 +6,9 @@ use crate::sim::disk::LogKey;
 use crate::sim::reports::Draft;
 
 impl Judge {
-    /// I33, I34: a catalog that a broker accepts must not lower a shard's generation, or change the leader or replicas
-    /// within one. Only the versions that simulate an operator's mistake can fail this, so only they are checked.
+    /// I33, I34: an accepted catalog must not lower a shard's generation, or change its leader or replicas without
+    /// raising the generation. Only catalog files that simulate an operator's mistake can fail this, so only they are
+    /// checked.
     pub fn on_view(
         &mut self,
         catalog: &SimCatalog,

@@ -1,8 +1,8 @@
 //! The clients of one core: encodes their requests as frames of the client protocol, and decodes
 //! the answers.
 //!
-//! Publishes share one QUIC stream, whose order must hold. Every other request has a stream to itself, because an error
-//! answer carries no request id. Each subscriber has its own connection.
+//! Publishes share one QUIC stream, so the broker must keep their order. Every other request has a stream to itself,
+//! because an error answer carries no request id. Each subscriber has its own connection.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -46,7 +46,7 @@ pub(super) struct Io {
     pub events: VecDeque<PumpEvent>,
     /// The number that the network gives to its next connection.
     pub next_conn: u32,
-    /// The turn's outputs, each with the number of storage changes that were queued before it.
+    /// The turn's outputs, each with the number of log writes queued before it, so that both can be checked in order.
     pub outputs: Vec<(usize, Output)>,
     conns: BTreeMap<(u32, u32), Conn>,
     serial: u64,

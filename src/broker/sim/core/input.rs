@@ -34,7 +34,7 @@ pub enum CoreInput {
         from: usize,
         message: LaneMsg,
     },
-    /// The process has read the catalog file of this version.
+    /// The broker has read the catalog file of this *version*: the simulator numbers a run's catalogs in order.
     View(usize),
     /// The same as [`Self::DiskRead`].
     ReplicaRead {
@@ -65,7 +65,7 @@ pub enum CoreInput {
         from: u64,
         most: u64,
     },
-    /// The same as [`Self::DiskRead`].
+    /// Handled like [`Self::DiskRead`]; the fields are ignored.
     CompactionRead {
         key: LogKey,
         generation: Generation,

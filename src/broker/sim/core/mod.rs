@@ -1,8 +1,7 @@
 //! One core of a simulated broker: hosts the broker's own event loop.
 //!
-//! The loop gets a turn after each input or, to model a busy core, later for several inputs
-//! together. The turn's outputs are then replayed in order for the network, the clients and the
-//! checkers.
+//! The loop gets a turn after each input or, to model a busy core, later for several inputs together. The turn's
+//! outputs are buffered, and then passed in order (`replay`) to the network, the clients and the checkers.
 
 mod clients;
 mod host;
@@ -33,13 +32,13 @@ pub use input::{CoreInput, GroupLife, LaneMsg, MemberMsg, ServeRefusal, Work};
 pub use settings::GROUP_LIMITS;
 pub use views::{logs_of_shard, stream_of, ReaderAnswer};
 
-/// Capacity of a cross-core queue once faults have stopped.
+/// Capacity of a cross-core queue once the simulator has stopped injecting faults.
 const HEALED_QUEUE_CAPACITY: usize = 256;
 
 /// One core for the life of a process. Its disk, the `Journal`, survives restarts.
 pub struct Core {
     pub at: CoreAt,
-    /// The catalog version in force.
+    /// The *version* of the catalog that this core uses: the simulator numbers a run's catalogs in order.
     pub view: Option<usize>,
     pub journal: Journal,
     cores: usize,
@@ -94,8 +93,8 @@ impl Core {
 
     /// Takes an input, and runs a turn unless the core is busy.
     pub fn on_input(&mut self, env: &mut Env, input: CoreInput) {
-        // Most races in the event loop involve a new catalog, so catalog inputs more often share a turn with other
-        // inputs.
+        // A busy core takes several inputs in one turn. Make that likelier after a new catalog, which most races
+        // involve.
         let busy_per_mille = if matches!(input, CoreInput::View(_) | CoreInput::Member(_)) {
             500
         } else {
@@ -283,8 +282,8 @@ impl Core {
         let mut outputs = outputs.into_iter().peekable();
         for step in 0.. {
             while let Some((_, output)) = outputs.next_if(|(after, _)| *after <= step) {
-                // While `follower_work` is set, the next storage change counts as a follower's write. Clear it, in case
-                // storage refused that write and the next change is unrelated.
+                // While `follower_work` is set, the checkers take the next log write for one that a follower makes for
+                // its leader. Clear it, in case storage refused the follower's write and the next write is unrelated.
                 self.seen.follower_work = None;
                 output(self, env);
             }

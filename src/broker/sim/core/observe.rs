@@ -1,4 +1,5 @@
-//! Reports the event loop's decisions and disk changes to the checkers, in the order in which they happened.
+//! Shows the checkers, in order, the event loop's writes to logs (`Change`) and the actions of its state machines
+//! (`Decision`), such as opening a shard or answering a cache read.
 
 use std::collections::BTreeMap;
 
@@ -239,7 +240,8 @@ fn counted(shard: &ShardId, machine: &ShardLeader) -> Vec<Counted> {
 }
 
 impl Core {
-    /// Once a leader has verified its logs, gives them to the checker as the reference for its followers.
+    /// Once a new leader has compared its logs with its followers' (`is_verified`), gives the logs to the checker as
+    /// the content that the followers must match in this generation.
     pub(super) fn note_verified(&mut self, env: &mut Env, shard: usize, is_verified: bool) {
         let led = self.seen.led.get_mut(&shard);
         let is_checked = is_verified && !env.etcd.reuses_names;
@@ -392,7 +394,7 @@ impl Core {
         }
     }
 
-    /// Checks a change that the storage has queued and that the simulator's model of the log does not include yet.
+    /// Shows the checkers a newly queued write to a log, before `self.journal` (the simulated disk) reflects it.
     pub(super) fn on_change(&mut self, env: &mut Env, key: LogKey, change: &Change) {
         let (node, seen, journal) = (self.at.node, &mut self.seen, &self.journal);
         env.note(|| format!("n{node} {key:?}: queues {change:?}"));
@@ -482,7 +484,7 @@ impl Core {
         }
     }
 
-    /// Checks a change that has become durable or has failed.
+    /// Shows the checkers a write to a log that has become durable or has failed.
     pub(super) fn on_done(&mut self, env: &mut Env, done: &Done) {
         if env.etcd.reuses_names {
             return;

@@ -1,5 +1,5 @@
-//! Frames between brokers. Each request is decoded and checked when it is sent. It may then be altered, duplicated
-//! or answered here, to model an older or a faulty peer.
+//! Carries frames between simulated brokers. Each request is decoded and shown to the checkers when it is sent. It may
+//! then be altered, duplicated or answered here, to model an older or a faulty peer.
 
 use bytes::Bytes;
 
@@ -137,8 +137,8 @@ impl Core {
         }
     }
 
-    /// Injects faults into each publish of a `MultiPublish` as if it were forwarded alone, and sends the remaining ones
-    /// in one frame.
+    /// Injects faults into each publish of a `MultiPublish` as if it were forwarded alone. The publishes that no fault
+    /// has answered or replaced are sent on in one frame.
     fn on_multi_publish(&mut self, mut wire: Wire<'_>, mut shared: MultiPublish) {
         let [tenant, namespace, stream] = &shared.names;
         shared.publishes.retain(|it| {

@@ -44,8 +44,8 @@ const COMPACTION: CompactionLimits = CompactionLimits {
 
 pub(super) fn limits(choices: &mut Choices, is_hurried: bool, has_old_nodes: bool) -> Limits {
     Limits {
-        // Compaction stores values with their versions only if no broker models an old release, which cannot store
-        // them.
+        // Old releases cannot store a compacted cache value with its version (the number that conditional writes
+        // compare).
         copies_keep_versions: !has_old_nodes,
         stream_index: IndexLimits {
             first_range: 2,

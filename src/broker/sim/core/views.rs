@@ -1,4 +1,4 @@
-//! Read-only views of a core for the simulated operator, subscribers and checkers.
+//! Read-only queries of a simulated core's state, for the simulated operator, subscribers and checkers.
 
 use bytes::Bytes;
 

@@ -1,4 +1,5 @@
-//! The real commit state machine and recovery, on an in-memory device.
+//! Runs the real commit machine and recovery on an in-memory device. The parent module's `Journal` wraps this disk, and
+//! keeps a *model* of each log: its expected content, as a `LogImage`.
 
 use std::cell::{RefCell, RefMut};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -19,7 +20,7 @@ use crate::sim::catalog::node_index;
 /// Payload of the record that `Disk::corrupt` appends and then damages.
 const ROTTING: &[u8] = b"this record rots";
 
-/// A step of the commit machine that the `Journal` has yet to apply to its models of the logs.
+/// A queued write, a completed write or a read that the `Journal` has yet to apply to or compare with its models.
 pub(super) enum Observed {
     Queued(Operation),
     /// The oldest queued operation has ended.
@@ -207,7 +208,8 @@ impl Disk {
         true
     }
 
-    /// Completes the writes in flight, newest first. With `is_short`, one first writes 0 bytes and has to be retried.
+    /// Completes the writes in flight, newest first. With `is_short`, the newest reports 0 bytes written and is
+    /// retried.
     pub(super) fn finish_writes(&mut self, is_short: bool) {
         self.is_writing = false;
         if self.has_failed() {

@@ -15,7 +15,7 @@ use crate::sim::env::Env;
 use crate::sim::log::LogKey;
 use crate::sim::world::World;
 
-/// A cluster counts as at rest only once nothing has been written to etcd for this long.
+/// The cluster counts as settled (see `unrest`) only once nothing has been written to etcd for this long.
 const REST_US: u64 = 3_000_000;
 
 #[derive(Debug, Default)]
@@ -27,7 +27,7 @@ pub(super) struct Watch {
     /// The synced tail with which the latest process began to lead a shard at a generation.
     began: BTreeMap<(usize, u64), u64>,
     opened_since_healing: BTreeSet<usize>,
-    /// The sum of etcd's revision and the checker's change counters. `check_in_sync` is skipped until it changes.
+    /// A running count of etcd writes, commits and acknowledgements. `check_in_sync` is skipped while it is unchanged.
     stamp: u64,
     pub written_at_us: u64,
 }
@@ -48,7 +48,8 @@ impl Env {
         replica.storage == Some(self.etcd.brokers[node_index(&replica.node)].storage)
     }
 
-    /// The shard states that etcd would store if it now applied the in-flight writes that brokers sent for `task`.
+    /// The shard states that etcd would store if it now applied the in-flight writes of the kind `task`.
+    /// `Task::Propose` selects the writes of leaders.
     fn pending_states(&self, shard: usize, task: Task) -> Vec<ShardState> {
         let of_task = self
             .etcd
@@ -83,8 +84,8 @@ impl Env {
     /// Whether the shard state names a data directory that no longer exists.
     pub(crate) fn names_a_lost_disk(&self, shard: usize) -> bool {
         if self.etcd.reuses_names {
-            // The checker does not track the replicas of recreated streams and caches. Report a lost disk, which keeps
-            // the fault injection from damaging any disk.
+            // The checker does not track the replicas of recreated streams and caches. Answer true, because the
+            // simulator damages no further disk while one is lost.
             return true;
         }
         let state = self.state(shard);
@@ -330,7 +331,7 @@ impl World {
         }
     }
 
-    /// Why the cluster is not at rest, and the invariant that is broken if that lasts.
+    /// Why the cluster has not yet settled after the faults, and the invariant that is broken if it never does.
     pub(crate) fn unrest(&self) -> Option<(u8, String)> {
         let env = Some(&self.env).filter(|env| env.etcd.is_on)?;
         if env.now_us < env.etcd.watch.written_at_us + REST_US {
@@ -357,7 +358,7 @@ impl World {
         ))
     }
 
-    /// Finds a shard and a broker that still has records of it although it is not a replica.
+    /// Finds a broker that still stores records of a shard that is not assigned to it. Returns (shard, broker).
     fn surplus_replica(&self) -> Option<(usize, usize)> {
         let env = Some(&self.env).filter(|env| !env.etcd.reuses_names)?;
         let mut all = (0..env.catalog.shards.len())

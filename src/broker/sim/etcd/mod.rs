@@ -63,7 +63,7 @@ pub(super) struct Etcd {
     pub transport: Transport,
     pub down_until_us: u64,
     pub full_until_us: u64,
-    /// For each etcd revision that raised a shard's generation, the matching version of `SimCatalog`.
+    /// For each etcd revision that raised a generation, its index in `SimCatalog`, the history of all assignments.
     versions: BTreeMap<Revision, usize>,
     watch: check::Watch,
     choices: Choices,
@@ -146,7 +146,7 @@ impl Env {
         self.follow_store();
     }
 
-    /// Passes etcd's new changes to the checkers, the simulator's catalog and the watches.
+    /// Passes etcd's new changes to the checkers, the simulator's history of assignments and the brokers' watches.
     fn follow_store(&mut self) {
         let (from, to) = (self.etcd.view.revision + 1, self.etcd.store.revision);
         for entry in self.etcd.store.changes(from, to).to_vec() {

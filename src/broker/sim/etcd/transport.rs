@@ -1,5 +1,4 @@
-//! The network between a member and etcd. It delivers watches, and loses, delays or repeats requests, or their
-//! answers.
+//! The simulated network between brokers and etcd. It delivers watches, and loses, delays or repeats messages.
 
 use std::collections::BTreeMap;
 
@@ -35,7 +34,7 @@ pub(crate) struct Sent {
 #[derive(Debug, Default)]
 pub(crate) struct Transport {
     pub in_flight: BTreeMap<u64, Sent>,
-    /// The fate that a scripted scenario has fixed for all requests of one `Task` of a broker's catalog member.
+    /// The fates that a scripted scenario has fixed, by sending broker and purpose of the request.
     pub fates: BTreeMap<(usize, Task), Fate>,
     pub(super) faults_per_mille: u64,
     sent: u64,

@@ -74,7 +74,7 @@ impl World {
         self.env.judge.committed_tail(key(Stream))
     }
 
-    /// Waits until `node` leads at `generation` and acknowledges a publish. The invariant checkers verify its log.
+    /// Waits until `node` leads the stream at `generation` and acknowledges a publish.
     #[track_caller]
     fn expect_leader(&mut self, node: usize, generation: u64) {
         self.until(|it| {

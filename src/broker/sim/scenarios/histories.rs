@@ -252,7 +252,7 @@ fn histories(w: &mut World, has_retention: bool) {
         (0..28).for_each(|step| run.step(2 + step * step * 3 / 2));
     }
     run.w.stop_faults();
-    // With `last_words` above 0, the simulated operator also deletes replicas that are halted as diverged.
+    // With `last_words` above 0, `remedy` also deletes replicas that are halted as diverged, as an operator would.
     run.w.last_words = 1;
     for _ in 0..4 {
         run.remedy();

@@ -1,12 +1,12 @@
-//! Scripted runs, for situations that random runs reach too rarely. They use the same invariant checkers, and a seed
-//! varies only timing and limits. Each scenario also runs as a unit test with the same name.
+//! *Scenarios*: scripted simulator runs, for situations that random runs reach too rarely. They use the same invariant
+//! checkers, and a seed varies only timing and limits. Each also runs as a unit test with the same name.
 
 use super::world::World;
 
 pub(super) struct Scenario {
     pub name: &'static str,
     pub aliases: &'static [&'static str],
-    /// Builds the starting world from the seed, and whether events are printed.
+    /// Builds the simulated cluster from a seed. The `bool` says whether to print the run's events.
     pub world: fn(u64, bool) -> World,
     pub script: fn(&mut World),
 }

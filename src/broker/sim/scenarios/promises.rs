@@ -1,4 +1,4 @@
-//! The guarantees of `quorum`, conditional writes and consumer groups while an operator changes a shard on etcd.
+//! Scenarios for `quorum`, conditional writes and consumer groups while a shard on etcd changes replicas or leader.
 
 use serde_json::json;
 
@@ -76,7 +76,7 @@ fn acks_are_stored_before_a_hand_over(w: &mut World) {
     let next = crate::sim::catalog::node_index(&w.env.state(STREAM).in_sync[0].node);
     w.env.set_goal(STREAM, &[next, 0, 3 - next], true);
     w.until(|w| w.env.state(STREAM).successor.is_some());
-    // A core gets a new catalog at most every 50 ms, so the ack comes just before the leader learns of its successor.
+    // A core gets a new catalog at most every 50 ms, so the ack below arrives just before the hand-over begins.
     w.pass(35);
     // Send the ack without advancing time, so that the timer that stores the group's acks has not yet run.
     w.send_to_group(0, 1, GroupOp::Ack { offset: 1 });
@@ -93,7 +93,7 @@ fn a_group_goes_on_while_replicas_change(w: &mut World) {
     let generation = w.env.state(STREAM).generation;
     w.env.set_replicas(STREAM, 4);
     w.until(|w| w.env.state(STREAM).generation > generation);
-    // Each ack causes a write of the group's position, so some acks still wait for theirs while the shard reopens.
+    // Each ack causes a write of the group's position. Some of those writes are still pending when the shard reopens.
     for offset in 0..5 {
         w.send_to_group(0, offset, GroupOp::Ack { offset });
         w.pass(1);

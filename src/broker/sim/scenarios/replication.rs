@@ -289,8 +289,8 @@ fn a_trim_of_unsynced_records(w: &mut World) {
     assert_eq!(w.log(2, Cache).records.len() as u64, base_offset);
 }
 
-/// Group positions are shipped only after their dead letters. Only one log is rebuilt at a time, so a rebuild of the
-/// positions must not block that of the dead letters.
+/// Group positions are shipped only after their dead letters, and only one log is rebuilt at a time. So the positions
+/// must not take the rebuild slot while the dead-letter log, which may need it first, is halted.
 fn diverged_positions_behind_halted_dead_letters(w: &mut World) {
     w.tamper(
         2,

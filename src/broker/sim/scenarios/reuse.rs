@@ -1,7 +1,8 @@
 //! A stream and a cache are removed and declared again, under random faults, while a client of every broker writes to
 //! them.
 //!
-//! * I68: no write that is sent after a removal has finished is acknowledged by the removed stream or cache.
+//! * I68: no write that is sent after a removal has finished (its fence is gone) is acknowledged by the removed stream
+//!   or cache.
 //! * I69: a reader or watcher with an offset from before the removal is refused, or gets a new snapshot.
 
 use std::collections::BTreeMap;
@@ -33,7 +34,7 @@ scenarios! {
 struct Known {
     /// The offset at which the stream or cache restarts after its last finished removal.
     floor: u64,
-    /// The highest offset or version that was acknowledged.
+    /// The highest offset that a publish, or the highest version that a cache put, was acknowledged with.
     highest: Option<u64>,
 }
 

@@ -1,4 +1,4 @@
-//! The end of a run: faults stop, rounds of final writes are made, and every replica has to catch up.
+//! The end of a simulator run: faults stop, each shard gets rounds of *final writes*, and all replicas must catch up.
 
 use super::World;
 use crate::sim::core::CoreInput;
@@ -58,8 +58,7 @@ impl World {
         }
     }
 
-    /// Whether a round of final writes has begun, so that leaders have retried their halted
-    /// replicas.
+    /// Whether a round of final writes has begun. Each reloads the catalog file, so leaders retry halted followers.
     pub(in crate::sim) fn has_retried_halts(&self) -> bool {
         self.last_words > 0
     }

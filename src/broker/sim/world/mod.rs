@@ -43,7 +43,7 @@ pub struct World {
     pub file_floor: Vec<usize>,
     /// Brokers that the simulated operator keeps stopped.
     pub held: Vec<bool>,
-    /// The shard the operator last dealt with.
+    /// The shard of the simulated operator's last action, which the next action often picks again.
     pub last_moved: Option<usize>,
     /// Planned changes of leader (*moves*) in progress, by shard.
     pub moves: BTreeMap<usize, PlannedMove>,

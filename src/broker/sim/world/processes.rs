@@ -33,7 +33,7 @@ impl World {
         }
     }
 
-    /// Sometimes restarts a broker with an older catalog file; the newest one arrives later.
+    /// Sometimes gives a broker that is about to restart an older catalog file; the newest file arrives later.
     pub(super) fn maybe_put_old_file(&mut self, node: usize) {
         if !self.env.injects(Fault::OldFile, 60) {
             return;

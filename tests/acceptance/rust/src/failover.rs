@@ -86,7 +86,8 @@ pub async fn run(site: &Site) -> Result<()> {
         match soon(watch.recv()).await? {
             Some(CacheWatchItem::Change(change)) => seen.extend(change.value),
             Some(CacheWatchItem::ShardMoved(_)) => {}
-            // The 0.6 client resumes a watch by itself when its shard moves, but not after a lost connection.
+            // Start the watch again: `felix_client` 0.6 does so itself when the shard moves, but not after a lost
+            // connection.
             _ => watch = call!(cluster.watch_cache(c, filter(), Some(watch.resume_from()))),
         }
     }

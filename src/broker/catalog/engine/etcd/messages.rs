@@ -1,6 +1,6 @@
 //! The fields of etcd's `rpc.proto` and `kv.proto` that this client uses.
 //!
-//! Types are the simplest with the same encoding: a `oneof` is optional fields, a count is unsigned.
+//! Types are simplified where the encoding stays the same: a `oneof` becomes optional fields, an `int64` count `u64`.
 
 use prost::Message;
 

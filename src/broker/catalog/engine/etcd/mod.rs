@@ -214,7 +214,7 @@ impl Keyspace<'_> {
         }
     }
 
-    /// Decodes the result of each step of a transaction; `None` if one is missing.
+    /// Decodes the result of each `Step`, a conditional write sent as a nested transaction; `None` if one is missing.
     fn written(&self, steps: &[Step], response: &pb::TxnResponse) -> Option<Body> {
         if !response.succeeded {
             return Some(Body::ClusterChanged);

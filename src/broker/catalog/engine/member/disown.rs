@@ -14,14 +14,14 @@ use crate::catalog::engine::values::Id;
 use crate::ids::ShardId;
 
 impl Member {
-    /// Withdraws this broker's replicas of `shards`. Call it before the first poll; the caller may forget the list
-    /// once the broker has registered.
+    /// Withdraws this broker's replicas of `shards`. Call it before the first `Member::poll`. Once the broker has
+    /// registered, the withdrawals are stored in etcd and need not be repeated after a restart.
     #[doc(hidden)]
     pub fn disown(&mut self, shards: BTreeSet<ShardId>) {
         self.disowned = shards;
     }
 
-    /// The writes that withdraw the replicas; empty once no shard state relies on a deleted log.
+    /// The etcd writes for the `disowned` shards that still name this broker's disk as leader or in-sync replica.
     pub(super) fn withdrawals(&self) -> Vec<Step> {
         let is_mine = |it: &Replica| {
             it.node == self.config.me && it.storage.is_none_or(|id| id == self.config.storage)

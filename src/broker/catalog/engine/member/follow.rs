@@ -17,13 +17,13 @@ const SUSPENDED_PERIOD: Duration = Duration::from_secs(1);
 /// After the etcd watch has lagged this long, its progress is requested; after twice as long, it is reopened.
 const LAG_LIMIT: Duration = Duration::from_secs(1);
 
-/// An etcd server that was paused may answer with stale data. A store whose revision is still too low after this
-/// long has lost writes.
+/// How long etcd may report a revision below the highest one seen before it counts as having lost writes. The delay
+/// allows for stale answers from an etcd server that was paused.
 const STALE_READS_END: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 enum Stage {
-    /// Reading the key `cluster`.
+    /// Reading the key `cluster`, to check that etcd holds the same cluster and has lost no writes.
     #[default]
     Checking,
     /// Reading all keys. The old view stays in force until the new one is complete.
@@ -130,15 +130,15 @@ impl Member {
         }
     }
 
-    /// Stops writing until the store has been checked, and then starts a new watch.
+    /// Returns to `Stage::Checking`, which suspends writes to etcd. A new watch starts if that check passes.
     pub(super) fn check_again(&mut self) {
         self.planned.clear();
         let is_reading = self
             .calls
             .get(&Task::Read)
             .is_some_and(|call| call.in_flight.is_some());
-        // Do not interrupt `Stage::Loading`: it also ends by checking the store, and the answer to its pending read
-        // would be mistaken for the answer to a check.
+        // Do not interrupt `Stage::Loading`: it ends with the same check (`may_follow`), and the answer to its pending
+        // read would be mistaken for the answer to a read of the key `cluster`.
         if self.is_current() || !is_reading {
             self.following.stage = Stage::Checking;
         }

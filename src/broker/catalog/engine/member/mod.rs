@@ -188,7 +188,7 @@ impl Member {
             .is_some_and(|holder| holder.process == self.config.process)
     }
 
-    /// Whether the view has a routing change that has not been sent to the cores yet.
+    /// Whether the view has a change, such as a new leader, broker or tenant, that is due to be sent to the cores.
     #[doc(hidden)]
     pub fn has_news(&self) -> bool {
         self.routes_changed
@@ -285,7 +285,7 @@ impl Member {
 
     fn on_failure(&mut self, task: Task, error: StoreError) {
         if task == Task::Health {
-            // The health request may need permissions that brokers lack, so its failure is not reported.
+            // Reading etcd's status may need permissions that brokers lack, so a failure is not a `Trouble`.
             self.health = None;
             self.pause(task, HEALTH_PERIOD);
             return;
@@ -378,7 +378,7 @@ impl Member {
         if self.is_current() && self.is_ready(Task::Health) {
             self.send(Task::Health, Request::Health);
         }
-        // Do not write to a full store: some etcd versions apply nested transactions despite their NOSPACE alarm.
+        // Do not write to a full etcd: our writes are nested transactions, which some versions apply despite NOSPACE.
         if self.is_current() && !self.health.as_ref().is_some_and(|health| health.is_full) {
             self.register();
             self.propose();
@@ -462,7 +462,7 @@ impl Member {
         self.outputs.push_back(Output::Request(task, request));
     }
 
-    /// Sends the steps that fit one transaction. The others are dropped, and the task computes them again.
+    /// Sends as many `steps` (conditional writes) as fit one transaction. The task later recomputes the rest.
     fn write(&mut self, task: Task, mut steps: Vec<Step>) {
         steps.truncate(Step::fitting(&steps));
         if let Some(cluster) = self.view.cluster.as_ref().filter(|_| !steps.is_empty()) {

@@ -165,8 +165,8 @@ impl Member {
                     }
                 }
                 Some(Err(_)) => {}
-                // The shard was reassigned or deleted, so the proposal is obsolete. Leave the view to the etcd watch,
-                // which delivers a shard state after the keys that it refers to.
+                // The shard was reassigned or deleted, so the proposal is obsolete. Do not put the new shard state in
+                // the view: it may refer to keys, such as a new broker's, that the etcd watch has yet to deliver.
                 Some(Ok(_)) | None => {
                     self.proposals.remove(&id);
                     continue;

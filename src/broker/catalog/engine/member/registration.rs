@@ -207,9 +207,9 @@ impl Member {
         step.if_unchanged(&key, self.view.revision_of(&key))
     }
 
-    /// Writes a `claim` key for this node id while another process is registered under it. If alive, that process
-    /// rejects the claim. Otherwise this one registers when the old lease expires, or after `confirm_after` if storage
-    /// id and address match.
+    /// Writes a `claim` key for this node id, under which the process `other` is registered. If alive, `other` rejects
+    /// the claim. If not, this process registers when the old lease expires, or after `confirm_after` if both have the
+    /// same storage id and address.
     fn claim(&mut self, other: &Live, lease: LeaseId) -> Option<Step> {
         let me = &self.config.me;
         if self

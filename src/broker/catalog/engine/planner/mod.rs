@@ -33,7 +33,7 @@ pub(crate) struct Planner {
     grace_ends: BTreeMap<(Name, Generation), MonoTime>,
 }
 
-/// The inputs of one round of planning.
+/// The inputs of one call of `Planner::plan`.
 #[derive(Clone, Copy)]
 struct Facts<'a> {
     view: &'a View,
@@ -77,7 +77,7 @@ impl Planner {
                     rest.push(facts.relying_on(step, &next.joining));
                 }
             }
-            // A removed stream or cache that is declared again gets no shards until its removal is complete.
+            // A name that is declared again after a removal gets no shards while a broker may still serve the old ones.
             if existing < spec.shards && view.fence(name).is_none() {
                 rest.extend(facts.create(name, spec));
             }
@@ -177,8 +177,7 @@ impl Facts<'_> {
             state.revision,
             &state.led_by(chosen.clone(), false),
         );
-        // Require the old leader's registration to be unchanged, so that a late write cannot depose it after its
-        // return.
+        // The promotion fails if the old leader has registered again meanwhile, so that it is not deposed needlessly.
         let old = Key::Live(state.leader.node.clone());
         Some(
             self.relying_on(step, [&chosen.node])
@@ -186,8 +185,8 @@ impl Facts<'_> {
         )
     }
 
-    /// Makes `step` conditional on these brokers' `node` keys, so that it fails if one changes its data directory or
-    /// starts draining or leaving.
+    /// Makes the write `step` fail if the etcd key that describes one of these brokers has changed, as it does when the
+    /// broker gets a new data directory, or is drained or decommissioned.
     fn relying_on<'a>(&self, step: Step, nodes: impl IntoIterator<Item = &'a NodeId>) -> Step {
         let keys = nodes.into_iter().map(|node| Key::Node(node.clone()));
         keys.fold(step, |step, key| {

@@ -90,8 +90,8 @@ impl<'a> Moves<'a> {
         let unwanted = unwanted.map(|(id, _)| id).collect();
         let (mut copies, mut handovers) = (BTreeMap::new(), BTreeMap::new());
         for (_, state) in view.served_shards() {
-            // A joining replica whose leader is absent makes no progress, so it does not count towards
-            // `copies_at_once`.
+            // A joining replica whose leader is down receives nothing, so it does not count towards its broker's limit
+            // of joining replicas.
             for node in state
                 .joining
                 .iter()

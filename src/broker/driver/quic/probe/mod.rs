@@ -1,5 +1,5 @@
-//! Benchmarks of the bare transport: bulk, echo and handshakes over one `Pump` (the broker's QUIC driver), without a
-//! broker.
+//! *Probes*, benchmarks of the bare transport: bulk, echo and handshakes over one `Pump` (the broker's QUIC driver),
+//! without a broker.
 //!
 //! The load tool runs a server and a client of this module in two processes, and compares the results with those of the
 //! same benchmarks over another QUIC driver. The broker uses nothing here.
@@ -47,7 +47,7 @@ pub enum ProbeError {
     Silent,
     #[error(transparent)]
     Stream(#[from] StreamError),
-    /// Certificate or TLS configuration.
+    /// The certificate or the TLS configuration could not be built.
     #[error("TLS: {0}")]
     Tls(String),
 }
@@ -104,9 +104,9 @@ impl End {
     }
 }
 
-/// Serves until `stop`: discards the data of unidirectional streams and echoes bidirectional ones. `on_end`
-/// gets a report when a connection ends; its CPU time is that of the whole process during the connection.
-/// `spin` is given to [`Pump::spin`] before every wait.
+/// Serves until `stop`: discards the data of unidirectional streams and echoes bidirectional ones. `on_end` gets a
+/// connection's measurements when it ends; the CPU time is that of the whole process during the connection. `spin` is
+/// how long [`Pump::spin`] busy-polls before a wait.
 pub async fn serve(
     io: UdpIo,
     identity: &ProbeIdentity,
@@ -184,8 +184,8 @@ pub struct Client {
 }
 
 impl Client {
-    /// A client of the server at `remote`, whose certificate is `certificate`; `spin` is given to
-    /// [`Pump::spin`] before every wait.
+    /// A client of the server at `remote`, whose certificate is `certificate`. `spin` is how long [`Pump::spin`]
+    /// busy-polls before a wait.
     pub fn new(
         remote: SocketAddr,
         certificate: &[u8],
@@ -368,7 +368,7 @@ impl Client {
         })
     }
 
-    /// Connects and closes, one after the other.
+    /// Opens and closes one connection after another for `duration`, and times each handshake.
     pub async fn handshakes(&mut self, duration: Duration) -> Result<ProbeReport, ProbeError> {
         let span = Span::start();
         let end = Instant::now() + duration;

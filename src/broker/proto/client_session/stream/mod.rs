@@ -165,7 +165,7 @@ pub struct StreamSession {
     /// The client reads nothing more of this stream.
     client_deaf: bool,
     draining: bool,
-    /// The refusal with which the stream ends once no answer is outstanding.
+    /// Set when the client's token is no longer valid: the error that ends the stream after its last answer.
     withdrawn: Option<Box<Refusal>>,
     actions: VecDeque<StreamAction>,
 }
@@ -225,7 +225,7 @@ impl StreamSession {
         self.owed.len() + self.serving
     }
 
-    /// When [`Self::on_time`] has something to do.
+    /// When the oldest unanswered publish times out, and [`Self::on_time`] must be called.
     pub fn next_deadline(&self) -> Option<MonoTime> {
         self.owed.next_deadline()
     }
@@ -343,7 +343,7 @@ impl StreamSession {
         self.finish_if_done();
     }
 
-    /// The answer of a request being served.
+    /// Queues the answer to a request that got `Verdict::Serve`.
     pub fn answer(&mut self, answer: Answer) {
         if self.end_serving() {
             self.write(Reply::Answer(answer));
@@ -545,7 +545,8 @@ impl StreamSession {
     }
 }
 
-/// `redirect` sends a plain `NotLeader` error to clients without `Features::REDIRECT`; its class must redirect them.
+/// `redirect` sends a plain `NotLeader` error to clients without `Features::REDIRECT`. That error's retry class must
+/// tell them to try another broker.
 const _: () = assert!(matches!(
     ErrorCode::NotLeader.usual_class(),
     RetryClass::Redirect

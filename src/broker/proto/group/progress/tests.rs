@@ -251,8 +251,8 @@ fn records_that_replace_lost_ones_inherit_no_progress() {
     assert_eq!(kept(100), (2, Some(9..100), 3));
 }
 
-/// `restore` drops a dead-letter entry as stale if a later generation than the entry's wrote its offset. Valid entries
-/// can look stale, because a follower that catches up stores old records under its leader's newer generation.
+/// Both dead letters are from generation 0 and the log's records from generation 1, so both look *stale*: meant for
+/// records lost in a failover. Offset 7 is stored as finished and is never redelivered, so its dead letter must stay.
 #[test]
 fn a_dead_letter_that_counts_as_finished_is_never_taken_for_stale() {
     let (value, letter) = (

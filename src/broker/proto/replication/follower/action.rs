@@ -1,4 +1,4 @@
-//! The requests that a follower's log receives, and the actions that it returns to its driver.
+//! The inputs and actions of the machine that handles a leader's replication requests for one log of a follower.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::wire::internal::Payloads;
 pub struct FollowerRequest {
     /// An id that the answer repeats.
     pub request: u64,
-    /// The node id from the sender's handshake; verified if peers are authenticated.
+    /// The node id from the sender's `Hello`. If peers are authenticated, it matches the sender's certificate.
     pub sender: Arc<str>,
     /// The number of the connection that carried the request. A later connection has a higher number, and may come from
     /// a restarted or duplicate leader process.

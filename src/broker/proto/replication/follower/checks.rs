@@ -57,7 +57,8 @@ impl FollowerLog {
         self.usable(&request.body)
     }
 
-    /// Checks the request's generation, then that its sender leads the shard and this broker follows it.
+    /// Checks that the request's generation is current, that its sender leads the shard and that this broker follows
+    /// it.
     fn authorise(&self, request: &FollowerRequest) -> Result<(), Objection> {
         let accepted = (self.health != LogHealth::Opening).then_some(self.at.accepted);
         let (me, view) = (&self.me, self.view.as_ref());
@@ -116,8 +117,8 @@ impl FollowerLog {
         });
     }
 
-    /// The previous generation's matched offset, if still valid. It is if one leader process has led since the log's
-    /// newest records arrived: the catalog has named no other leader, and the connection is the same.
+    /// The previous generation's matched offset, provided that one leader process has led since the log's newest
+    /// records arrived: the catalog has named no other leader, and the connection is the same.
     fn carried_mark(&self, request: &FollowerRequest, newest: Newest) -> Option<u64> {
         let was = self.matched.as_ref()?;
         let same_leader = self.leader_since <= newest.generation;

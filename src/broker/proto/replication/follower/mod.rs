@@ -1,12 +1,11 @@
 //! One follower's replica of one log.
 //!
-//! Every request passes these checks in order: offset overflow, generation, membership, checksum and the log's
-//! health. Then its generation is persisted, and it is handled according to its kind. The requests of a log are
-//! decided one at a time, in arrival order. Their disk work is pipelined, and each is answered, in order, once
-//! all the work that it depends on is durable.
+//! Every request passes these checks in order: offset overflow, generation, membership (the sender leads the shard and
+//! this broker follows it), checksum and the log's health. Then its generation is persisted, and it is handled
+//! according to its kind. The requests of a log are decided one at a time, in arrival order. Their disk work is
+//! pipelined, and each is answered, in order, once all the work that it depends on is durable.
 //!
-//! This module does no I/O. It gets the stored records to compare through bounded reads
-//! ([`FollowerAction::Read`]).
+//! This module does no I/O. Stored records that a batch overlaps are read for comparison ([`FollowerAction::Read`]).
 //!
 //! Invariants:
 //! * I8, I9: the accepted generation only grows, and is on disk before any positive or `LogGap` answer at that
@@ -118,7 +117,7 @@ enum Change {
     Rebuild { base: u64 },
 }
 
-/// Disk work started and not reported yet.
+/// Disk work that has been started and is not yet reflected in `durable_tail`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Pending {
     ticket: u64,
@@ -159,8 +158,7 @@ pub struct FollowerLog {
     me: NodeId,
     /// The log is compacted, so it is trimmed whenever the leader announces a new base.
     takes_base: bool,
-    /// The log is a companion log. It is never trimmed past the matched offset, since a new leader may lack its
-    /// records.
+    /// The log is a companion log. Unlike a main log, it refuses a leader's request to trim past the matched offset.
     is_companion: bool,
     view: Option<ReplicaView>,
     /// The generation since which the current leader is known to have led without interruption.
@@ -403,8 +401,7 @@ impl FollowerLog {
         }
     }
 
-    /// Completes a [`FollowerAction::Disk`]. The driver may report a refusal at once, before it polls the next
-    /// action.
+    /// Completes a [`FollowerAction::Disk`]. The driver may pass an error at once, before it polls the next action.
     pub fn on_disk_done(&mut self, ticket: u64, result: Result<(), DiskError>) {
         match result {
             Ok(()) => self.work_is_durable(ticket),
@@ -424,7 +421,7 @@ impl FollowerLog {
         }
     }
 
-    /// One step of work; false when nothing can be done now.
+    /// Continues a `Resync` or the current request, or else starts the next request. Returns false if all must wait.
     fn advance(&mut self) -> bool {
         if let Some(resync) = self.resync {
             let is_drained = self.pending.is_empty();

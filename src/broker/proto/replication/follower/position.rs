@@ -1,5 +1,5 @@
-//! Pure functions over the offsets of a follower's log: where a batch may start, which part of it is compared,
-//! and when a differing suffix may be truncated.
+//! Pure functions over the offsets of a follower's log: where a leader's batch may start, which part of it is compared
+//! with stored records, and when a suffix that differs from the leader's log may be truncated.
 
 use std::ops::Range;
 
@@ -40,9 +40,9 @@ pub fn mark_at_first_contact(
     (newest?.generation == generation).then_some(tail)
 }
 
-/// The highest first offset of a batch that this follower accepts. A batch that starts higher is answered with
-/// `LogGap` even if it starts at or below the tail, because the records in between are of an older generation
-/// and have not been compared.
+/// The highest first offset of a batch that this follower accepts. A batch that starts higher is answered with `LogGap`
+/// even if it starts at or below the tail, because it would skip stored records of an older generation that have not
+/// been compared with the leader's.
 pub fn highest_start(at: &Positions) -> u64 {
     if let Some(mark) = at.match_mark {
         return mark.max(at.base);

@@ -1,4 +1,4 @@
-//! Handles batches of records: checks their position, compares the overlap and appends the rest.
+//! Handles a leader's batch: checks its first offset, compares the part that is already stored, and appends the rest.
 
 use std::ops::Range;
 
@@ -178,8 +178,8 @@ impl FollowerLog {
         self.store_behind(request);
     }
 
-    /// Appends the part of the batch beyond the tail and queues the acknowledgement. The batch's position
-    /// and overlap must have been checked.
+    /// Appends the part of the batch beyond the tail and queues the acknowledgement. The caller has checked that the
+    /// batch leaves no gap and equals the stored records that it overlaps.
     fn store_behind(&mut self, request: &FollowerRequest) {
         let Some((range, payloads)) = batch(request) else {
             return;

@@ -15,8 +15,8 @@ pub enum Answered {
     Ok { durable: u64 },
     Refused {
         code: PeerCode,
-        /// With `LogGap`, the offset to resend from; with `LogConflict`, the first differing offset. With `FencedEpoch`
-        /// it may be `DUPLICATE_LEADER`.
+        /// With `LogGap`, the offset to resend from; with `LogConflict`, the first differing offset. With
+        /// `FencedEpoch`, the value `DUPLICATE_LEADER` means that another process leads under this broker's node id.
         expected: u64,
     },
     /// No byte of the request was sent.
@@ -114,7 +114,7 @@ impl Cursor {
             Answered::Ok { durable } if durable > self.shipped => at.effects.ahead = Some(durable),
             Answered::Ok { durable } => self.on_ok(sent, durable, at),
             Answered::Refused { code, expected } => {
-                // Put the request back first, so that `discard` rewinds to its offset too.
+                // `discard` rewinds `next` to the lowest offset in `window`, which must include this request.
                 self.window.push_front((id, sent));
                 self.discard();
                 self.on_refused(sent, code, expected, at);
@@ -252,9 +252,8 @@ impl Cursor {
             self.position = Some(expected);
             at.effects.moved = true;
         }
-        // The follower's log is uncompared and starts so high (above `heads_end`) that it may have trimmed another
-        // leader's records at offsets where this log has different ones. Shipping from `expected` would never send this
-        // log's.
+        // A follower that has acknowledged nothing and asks for an offset above `heads_end` may have trimmed records
+        // that differ from this leader's. Shipping from `expected` would skip the leader's records at those offsets.
         let is_anothers = self.position.is_none() && expected > at.log.heads_end;
         // An empty stream replica that starts above the leader's base has no record to compare, so it too gets a
         // bootstrap at the leader's base, which loses nothing.
@@ -263,7 +262,7 @@ impl Cursor {
         }) && expected > at.log.base;
         let is_anothers =
             is_anothers || (is_empty_ahead && self.position.is_none() && at.log.restated.is_none());
-        // The follower wants a record to compare and the leader has none there, so it gets a bootstrap.
+        // The follower wants the record at `expected` to compare, but the leader has none, so it sends a bootstrap.
         let has_nothing = sent == Sent::Probe { at: expected } && expected >= at.log.synced;
         let is_progress = self.gaps == 0 || expected < self.last_gap;
         self.gaps = if is_progress { 1 } else { self.gaps + 1 };

@@ -73,8 +73,9 @@ impl QuorumMark {
         self.floor.is_some() && self.released.is_none()
     }
 
-    /// Raises the commit offset to `mark`, a result of [`Self::candidate`]. If promotion relies on reports in the
-    /// catalog, the caller must have stored the report for `mark` first.
+    /// Raises the commit offset to `mark`, a result of [`Self::candidate`]. If new leaders are chosen from the
+    /// followers that the catalog lists as caught up, the caller must first have stored there which followers hold
+    /// `mark`.
     pub fn release(&mut self, mark: u64) {
         if self.released.is_none_or(|released| mark > released) {
             self.released = Some(mark);

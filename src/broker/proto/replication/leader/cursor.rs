@@ -70,8 +70,8 @@ pub struct LogView {
     /// The known commit offset, on the main log of a `Quorum` shard only. No bootstrap or rebuild may use a higher
     /// base: the follower's answer would advance the commit offset over records that the follower does not hold.
     pub committed: Option<u64>,
-    /// The highest base that a follower may have before its records are compared with this log. With a higher base it
-    /// may have trimmed records that this log never had.
+    /// The highest base that is accepted from a follower whose records have not been compared with this log. A follower
+    /// with a higher base may have trimmed records that this log never had.
     pub heads_end: u64,
     /// The shard is not open yet, so retries wait between `ShipLimits::probe_base` and `probe_max`.
     pub is_probing: bool,
@@ -98,9 +98,9 @@ pub enum PauseCause {
     Unreachable,
     /// The follower's disk is full or has failed; it is retried periodically.
     StorageFailed,
-    /// The follower keeps answering `LogGap` without progress.
+    /// The follower keeps answering `LogGap` (resend from a given offset) without accepting a batch.
     GapLoop,
-    /// The follower finds every resend of a batch damaged.
+    /// Never set: a follower that finds every resend of a batch damaged is halted, not paused.
     Damaged,
     /// The follower acknowledged less than it was sent.
     Behind,
@@ -253,7 +253,7 @@ impl Cursor {
         self.halt.is_none()
     }
 
-    /// Why shipping has stopped, if the reason is one to show an operator.
+    /// Why the follower is halted. A pause for its full or failed disk counts too, as `HaltReason::Storage`.
     pub fn halted(&self) -> Option<HaltReason> {
         let paused = self
             .pause
@@ -372,7 +372,7 @@ impl Cursor {
             return Want::Fetch { from: self.next };
         }
         match self.position {
-            // The follower is at the tail but has only answered `LogGap`. Send the last record, or a probe, to get an
+            // The follower is at the tail but has acknowledged nothing. Send the last record, or a probe, to get an
             // ack.
             None if is_alone && self.probe_refused && log.synced > log.base => Want::Fetch {
                 from: log.synced - 1,
@@ -521,7 +521,7 @@ impl Cursor {
     }
 
     /// Replaces a due bootstrap with a probe, since the follower may hold more than it has acknowledged. Does nothing
-    /// if the follower rejects empty batches: the records that could be sent instead are trimmed.
+    /// if the follower rejects empty batches: the records that could stand in for the probe are trimmed.
     pub(super) fn ask_before_offer(&mut self) {
         if !self.probe_refused {
             (self.must_offer, self.is_started) = (false, false);
@@ -540,7 +540,7 @@ impl Cursor {
         self.restart_if(was_unsupported.is_some());
     }
 
-    /// The catalog was reloaded, and this shard's assignment is unchanged.
+    /// Retries a follower that refused requests, after a catalog reload that left this shard's assignment unchanged.
     pub fn on_view(&mut self) {
         self.pause
             .take_if(|pause| pause.cause == PauseCause::StaleRoute);
@@ -568,7 +568,8 @@ impl Cursor {
         }
     }
 
-    /// Ends a halt that waits for a rebuild and requests a status, since an operator may have repaired the replica.
+    /// If the halted follower awaits a rebuild, ends the halt and requests its status: an operator may have repaired
+    /// it.
     pub(super) fn look_again(&mut self) {
         let waits = |halt: &mut Halt| halt.reason.is_rebuildable() && !halt.is_asked;
         if self.halt.take_if(waits).is_some() {

@@ -4,8 +4,7 @@ named_enum! {
     /// Why shipping to a follower stopped.
     #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
     pub enum HaltReason {
-        /// The follower's records differ from the leader's, and truncation is not allowed to repair
-        /// that.
+        /// The follower's log differs from the leader's at a record that it may not truncate, such as a committed one.
         Diverged = "diverged",
         /// The follower's log is not empty, and needs records that the leader has trimmed.
         NeedsBootstrap = "needs_bootstrap",

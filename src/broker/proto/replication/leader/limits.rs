@@ -27,12 +27,12 @@ pub struct ShipLimits {
     /// The first wait before an empty batch (a *probe*) is resent to a follower while the shard is not open yet;
     /// doubles.
     pub probe_base: Duration,
-    /// The longest wait between probes, and the wait after `StorageFailed`.
+    /// The longest wait between probes, and the wait after a follower answers that its disk is full or has failed.
     pub probe_max: Duration,
     /// How often the leader retries a rebuild that the limit on concurrent rebuilds has put off.
     pub slot_poll: Duration,
-    /// How many `LogGap` answers without progress cause a pause, and how many resends of a damaged
-    /// batch cause a halt.
+    /// How often a follower may answer `LogGap` (resend from a given offset) without progress before shipping pauses,
+    /// and how often a batch that it finds damaged is resent before it is halted.
     pub patience: u32,
 }
 

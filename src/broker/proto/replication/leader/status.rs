@@ -28,10 +28,10 @@ pub(super) struct Exchange {
     pub must_ask: bool,
     /// The follower has answered a status request on this connection.
     has_answered: bool,
-    /// The next status request also fences any other process with this leader's node id.
+    /// The next status request also makes the follower refuse any other process with this leader's node id.
     pub claims: bool,
     must_confirm: bool,
-    /// A `LogConflict` has already caused one repeated status request.
+    /// The status request has already been repeated once because the follower refused a batch with `LogConflict`.
     has_asked_again: bool,
     /// The follower's last offset of this generation. That record is resent first, for the follower to compare.
     pub compare_at: Option<u64>,
@@ -49,13 +49,13 @@ pub(super) struct Exchange {
     /// A base that the follower must trim to, and the offset that its log must reach before the trim is sent. Later
     /// bases do not replace the pair, or a lagging follower would never be sent a trim.
     pub owed_base: Option<(u64, u64)>,
-    /// The highest base of the follower that the leader tolerates, without a rebuild, above its own base.
+    /// A follower whose base is above the leader's is not rebuilt for that while its base is at most this offset.
     pub allowed_start: u64,
 }
 
 impl Exchange {
-    /// Resets the state for a new connection, behind which the process, its version and its disk may all have
-    /// changed.
+    /// Resets the state for a new connection, because the follower may have restarted with another release or another
+    /// disk.
     pub(super) fn restart(&mut self, is_main: bool) {
         *self = Self {
             heard: self.heard,
@@ -130,8 +130,8 @@ impl Cursor {
         self.exchange.must_ask && !self.exchange.has_answered
     }
 
-    /// Returns a request that is due for an open shard's main log, or else `other`: a status request with `confirm`,
-    /// which fences this leader's older connections, or a probe that carries the commit offset.
+    /// The next request for an open shard's main log. If one is due, it is a status request with `confirm` (the
+    /// follower then refuses this leader's older connections) or a probe with the commit offset; otherwise `other`.
     pub(super) fn want_of_open(&self, other: Want, floor: u64, commit: u64) -> Want {
         let exchange = &self.exchange;
         let is_free = self.pause.is_none() && self.fetching.is_none() && !exchange.must_ask;
@@ -146,8 +146,8 @@ impl Cursor {
         }
         let is_idle = other == Want::Nothing && self.window.is_empty() && self.next == position;
         let is_owed = exchange.takes_commit && exchange.commit_told < commit.min(position);
-        // A follower that refused record metadata may have been upgraded. Probe it to find out, because writes that
-        // need metadata are refused until then.
+        // A follower that refused record metadata may have been upgraded. Probe it to find out, because until then the
+        // leader refuses writes that need metadata, such as an idempotent producer's.
         let may_take_marks =
             exchange.refused_marks && exchange.takes_marks && exchange.is_understood();
         let is_due = is_owed && exchange.commit_due.is_none() || may_take_marks;
@@ -189,9 +189,9 @@ impl Cursor {
                 (exchange.heard, exchange.must_ask) = (Some(Heard::Damaged), false);
                 return false;
             }
-            // The follower's last status showed a log that ends at or before this batch, which cannot conflict, so ask
-            // again. Retention may have emptied its log since, and an empty log may be rebuilt without waiting for
-            // other replicas.
+            // By its last status the follower's log does not overlap this batch, so it cannot conflict: request a new
+            // status. Retention may have emptied that log since, and an empty log is rebuilt without waiting for other
+            // replicas.
             (Sent::Records { first, .. }, _, Some(LogConflict))
                 if self.position.is_none()
                     && !exchange.has_asked_again

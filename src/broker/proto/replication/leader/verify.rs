@@ -1,8 +1,8 @@
 //! Checks, from the followers' statuses, that a new leader's logs hold every committed record.
 //!
 //! This is Raft's election restriction, for a leader that a catalog names. A follower stores replicated records under
-//! its current leader's generation, even if they are older. So, unlike in Raft, a newer generation lets this broker's
-//! log beat a longer log only if this broker led that generation. Reasons:
+//! its current leader's generation, even if they are older. So, unlike in Raft, ending in a newer generation makes this
+//! broker's log more up to date than a longer log only if this broker led that generation. Reasons:
 //! `docs/decisions/0006-trust-nothing-at-start.md`.
 
 use std::fmt;

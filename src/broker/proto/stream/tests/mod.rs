@@ -12,7 +12,7 @@ mod retention;
 
 const HOUR_US: u64 = 3_600_000_000;
 
-/// A shard's log, and its current leader's index of it.
+/// A shard's log, and its current leader's index of the producers and keys in that log.
 struct Shard {
     /// The payload and label of each record.
     log: Vec<(Bytes, Bytes)>,

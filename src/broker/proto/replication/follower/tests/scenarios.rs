@@ -318,7 +318,7 @@ fn a_replica_trimmed_past_its_leaders_tail_acknowledges_no_record_it_lacks() {
         );
         assert_eq!(f.synced.tail(), 55, "and nothing of it goes");
     }
-    // One equal record proves that the leader's log matches the start of the replica.
+    // If the record at the base equals the leader's, the logs also agreed below it, so the batch is accepted.
     let mut f = trimmed_to(50, 55);
     let mut sent = names("a", 50..53);
     sent.extend(names("b", 53..56));

@@ -5,7 +5,7 @@
 //! and a repeated delivery changes nothing (I18). At the end the newest leader makes the replica match its log, with a
 //! rebuild if necessary.
 //!
-//! `FELIX_FOLLOWER_DEPTH` (2) is the length of the exhaustive sequences, `FELIX_FOLLOWER_SEEDS` (300) the
+//! `FELIX_FOLLOWER_DEPTH` (default 2) is the length of the exhaustive sequences, `FELIX_FOLLOWER_SEEDS` (300) the
 //! number of random ones of 60 events.
 
 use super::super::*;

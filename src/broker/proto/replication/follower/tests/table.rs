@@ -92,8 +92,8 @@ fn a_match_with_a_former_leader_does_not_count_for_the_current_one() {
     assert_eq!(f.machine.matched_with_leader(), Some(16));
     f.set_view(view(3, "next"));
     assert_eq!(f.machine.matched_with_leader(), None);
-    // The match does not count yet: until the log has a record of the new leader's generation, a later failover could
-    // still replace the matched records.
+    // `matched_with_leader` stays `None` until the log has a record of the new leader's generation, because until then
+    // a later failover could still replace the matched records.
     f.reconnect();
     let held = ["r10", "r11", "r12", "r13", "r14", "r15"];
     assert_eq!(f.records(3, 10, &held), ok(16));
@@ -440,7 +440,7 @@ fn a_full_queue_refuses_with_overload() {
     let mut f = matched();
     f.syncs_at_once = false;
     let first = f.send_from("lead", 2, ReplicateBody::records(15, payloads(&["x"])));
-    // A batch whose comparison waits for a sync delays the requests after it.
+    // A resent record is compared with the stored one only once that is synced, so later requests queue up.
     let resend = || ReplicateBody::records(15, payloads(&["x"]));
     let waiting: Vec<u64> = (0..=FOLLOWER_WAITING_REQUESTS)
         .map(|_| f.send_from("lead", 2, resend()))

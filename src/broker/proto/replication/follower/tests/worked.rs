@@ -79,7 +79,7 @@ fn below_commit() {
     let mut stored = with_dead_suffix();
     stored.commit = 12;
     let mut f = Replica::new(stored, view(3, "new"));
-    // With commit offset 12, comparing from 11 would do. This leader starts lower, and differs at committed offset 10.
+    // The batch differs from the follower's log at offset 10, which is below the commit offset, 12.
     let answer = f.records(3, 9, &["a9", "c10"]);
     assert_eq!(refusal(answer), refused(PeerCode::LogConflict));
     assert_eq!(f.synced.tail(), 13);

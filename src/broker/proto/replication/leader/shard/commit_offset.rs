@@ -1,5 +1,6 @@
-//! Advances the commit offset with a catalog file. The offset that a majority holds is published once the `ReportGate`,
-//! a hook that may store the followers' offsets in the catalog, has accepted a *report* of them.
+//! Advances the commit offset when the catalog is not in etcd. The offset that a majority holds is published once a
+//! *report* of the followers' offsets has passed the `ReportGate`. This hook may first store the report, as the record
+//! of who may be promoted; the default gate stores nothing and passes it at once.
 
 use super::{ReportGate, ShardEvent, ShardLeader};
 use crate::proto::replication::leader::cursor::Cursor;
@@ -12,7 +13,7 @@ impl<G: ReportGate> ShardLeader<G> {
         let Some((_, mark)) = self.pending_report.take_if(|(pending, _)| *pending == id) else {
             return;
         };
-        // A follower that the report counted may have halted or lost its replica since.
+        // Compute the majority's offset again: a follower may have halted or lost its log since the report.
         let now = self.candidate();
         if let Some(mark) = mark.filter(|mark| is_stored && now >= Some(*mark)) {
             self.release(mark);

@@ -54,11 +54,11 @@ pub struct ShardLeader<G = MajorityAlone> {
     verifying: Option<verifying::Verifying>,
     dispute: Option<Dispute>,
     gate: G,
-    /// The in-sync replicas, with a catalog on etcd. They decide the commit offset instead of `gate`.
+    /// With etcd: the in-sync replicas, which decide the commit offset. `gate` is then unused.
     in_sync: Option<Box<in_sync::InSync>>,
-    /// The report that is being stored, and the commit offset to publish afterwards, if any.
+    /// The report of followers' offsets that `gate` is storing, and the commit offset to publish afterwards.
     pending_report: Option<(ReportId, Option<u64>)>,
-    /// Reused buffer for reports, with one entry for each follower.
+    /// Reused buffer for the followers' offsets that are reported to `gate`.
     positions: Vec<FollowerPosition>,
     random: u64,
     events: VecDeque<ShardEvent>,
@@ -78,8 +78,8 @@ impl<G: ReportGate> ShardLeader<G> {
             if at == 0 {
                 (floor, run_start) = (own.generation_start, own.run_start);
             }
-            // Comparison with a follower starts at the base for a companion log, because other implementations of the
-            // protocol keep no generation history for such logs.
+            // The offset from which a follower's records are compared with the leader's. For a companion log it is the
+            // base, because other implementations of the protocol keep no generation history for such logs.
             let from = match at {
                 0 => own.generation_start.saturating_sub(1).max(start.state.base),
                 _ => start.state.base,
@@ -163,9 +163,9 @@ impl<G: ReportGate> ShardLeader<G> {
         self.find_want(follower, now).is_some()
     }
 
-    /// The next request for that follower. The driver must carry it out and report back with
-    /// [`Self::on_fetched`] and [`Self::on_answer`]. All requests to one follower must travel on one ordered
-    /// stream, in the order in which they were returned and fetched.
+    /// The next request for that follower. The driver reads any records that it needs and calls [`Self::on_fetched`],
+    /// then sends it and calls [`Self::on_answer`]. All requests to one follower must travel on one ordered stream, in
+    /// the order in which they were returned and their records read.
     pub fn next_ask(
         &mut self,
         follower: FollowerIdx,
@@ -186,8 +186,8 @@ impl<G: ReportGate> ShardLeader<G> {
         let shipped = &mut self.logs[at];
         let log = shipped.log;
         if let (ReplicaLog::GroupCursors, Want::Fetch { from }) = (log, want) {
-            // A follower must not get a group position before the dead letters of the records below it. `find_want`
-            // checked that only for the positions synced now, so read no further.
+            // A follower must get a dead letter before any group position that passes it. `find_want` ensured this only
+            // for the positions synced so far, so end the batch there.
             let known = shipped.synced.saturating_sub(from).max(1);
             limits.batch_records = limits
                 .batch_records
@@ -207,8 +207,8 @@ impl<G: ReportGate> ShardLeader<G> {
         if want == Want::Bootstrap && self.in_sync.is_some() {
             // Forget the acknowledged offset: a replica that retention has emptied may be bootstrapped below it.
             cursor.position = None;
-            // If compaction emptied the leader's log, no record can be compared, so after a `Trim` the follower could
-            // count as in sync while it holds values deleted since. Send a bootstrap instead: its refusal leads to a
+            // If compaction emptied the leader's log, no record can be compared, so a follower that is merely told to
+            // trim could count as in sync while holding deleted values. Send a bootstrap: its refusal leads to a
             // rebuild.
             cursor.exchange.trim_refused |= view.restated == Some(view.base);
         }
@@ -247,8 +247,8 @@ impl<G: ReportGate> ShardLeader<G> {
         cursors.any(|cursor| cursor.exchange.lacks_marks())
     }
 
-    /// Reports the result of an [`Ask::Fetch`](super::Ask::Fetch). Returns true if the records are to be
-    /// sent now, as request `id`.
+    /// Reports the result of reading the leader's log for an [`Ask::Fetch`](super::Ask::Fetch). Returns true if the
+    /// records are to be sent now, as request `id`.
     pub fn on_fetched(
         &mut self,
         follower: FollowerIdx,
@@ -476,8 +476,8 @@ impl<G: ReportGate> ShardLeader<G> {
             return None;
         }
         let cursors = self.logs.iter().flat_map(|log| &log.cursors);
-        // Skip halted cursors until the shard is open: their rebuilds cannot start, and an overdue one would hide later
-        // deadlines.
+        // Skip halted cursors until the shard is open: no rebuild can start before then, so their deadlines would stay
+        // in the past and hide all later deadlines.
         let cursors = cursors.filter(|cursor| self.is_open() || cursor.is_shipped_to());
         let stragglers = self
             .verifying
@@ -489,7 +489,7 @@ impl<G: ReportGate> ShardLeader<G> {
             .min()
     }
 
-    /// Ends the pauses and waits that have expired by `now`.
+    /// Handles the timers that have expired by `now`, such as retry delays and the wait for followers' statuses.
     pub fn on_time(&mut self, now: MonoTime) {
         for cursor in self.logs.iter_mut().flat_map(|log| &mut log.cursors) {
             cursor.on_time(now);

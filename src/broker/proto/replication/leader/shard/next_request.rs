@@ -19,8 +19,9 @@ impl<G: ReportGate> ShardLeader<G> {
             base: shipped.base,
             synced: shipped.synced,
             committed: is_bounded.then(|| self.committed.max(self.mark.get().unwrap_or(0))),
-            // The highest base accepted from a follower without comparing records. A leader is chosen for its main log,
-            // so that log includes all that a follower trimmed before this generation. A companion log may not.
+            // The highest base that a follower may have before its records are compared with this log. A leader is
+            // chosen by its main log, so that log had every record that a follower trimmed before this generation. A
+            // companion log may never have had them.
             heads_end: if at == 0 { shipped.began } else { shipped.base },
             is_probing: !self.opening.is_open(),
             restated: is_a_state(shipped.log).then_some(shipped.restated),
@@ -83,9 +84,8 @@ impl<G: ReportGate> ShardLeader<G> {
     }
 
     /// Whether log `at` could be refilled right after being discarded. Group positions are shipped only after dead
-    /// letters, so their log must not take one of the few rebuild slots while the dead-letter log lags or is halted:
-    /// that log may need the slot. This holds even for a halted log that is caught up, as its next record needs a
-    /// rebuild.
+    /// letters, so their log must not take a rebuild slot that a lagging or halted dead-letter log may need. Even if a
+    /// halted dead-letter log is caught up, it must be rebuilt before it can take another record.
     pub(super) fn may_be_filled(&self, at: usize, follower: FollowerIdx) -> bool {
         if self.logs[at].log != ReplicaLog::GroupCursors {
             return true;

@@ -126,8 +126,8 @@ impl<G: ReportGate> ShardLeader<G> {
         let cursors = &self.logs[0].cursors;
         let position = cursors[place].position;
         let needed = position.min(self.mark.get());
-        // The count includes the follower to be rebuilt but not the leader, so it equals the number of replicas that
-        // keep the records.
+        // `holders` includes this follower, which loses the records, and omits the leader, which keeps them. The two
+        // cancel out.
         let holders = cursors.iter().filter(|it| it.counted() >= needed).count();
         let is_empty = cursors[place].exchange.status().map(|it| it.base) == position;
         needed.is_some() && (is_empty || holders >= self.mark.majority())

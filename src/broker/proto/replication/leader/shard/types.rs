@@ -40,8 +40,8 @@ pub enum ShardEvent {
     Opened,
     /// The commit offset rose to `mark`: writes that end at or below it are on a majority.
     Marked { mark: u64 },
-    /// A newer generation exists, or a follower has shown that this broker must not lead. The
-    /// driver must stop accepting and acknowledging writes, and reload the catalog.
+    /// A newer generation exists, or a follower is ahead of this leader or follows another process with its node id.
+    /// The driver must stop accepting and acknowledging writes, and reload the catalog.
     Superseded,
     Halted {
         follower: FollowerIdx,
@@ -79,7 +79,7 @@ pub struct HaltedReplica {
 }
 
 impl Ask {
-    /// Whether this is a bootstrap or a rebuild: the requests of the message family `Family::ReplicateControl`.
+    /// Whether this is a bootstrap or a rebuild request.
     pub const fn is_control(self) -> bool {
         matches!(self, Self::Bootstrap { .. } | Self::Rebuild { .. })
     }

@@ -1,5 +1,5 @@
-//! Checks a leader's logs against its followers': before the shard opens, at every later answer, and
-//! before a replica is discarded.
+//! Checks that a leader lacks no committed records, by comparing its logs with its followers' *statuses* (offsets and
+//! generation): before the shard opens, at every later answer, and before a replica is discarded.
 
 use std::time::Duration;
 
@@ -24,8 +24,8 @@ pub(super) struct Verifying {
     pub until: Option<MonoTime>,
     /// How many followers' statuses the check waits for.
     expected: usize,
-    /// This broker has led at this generation before, so a process with a copy of its data directory may be leading
-    /// too.
+    /// The followers must yet be asked to refuse other processes with this node id. Set if this broker has led at this
+    /// generation before, since a process with a copy of its data directory may then be leading too.
     must_claim: bool,
 }
 
@@ -226,8 +226,8 @@ impl<G: ReportGate> ShardLeader<G> {
         holds_nothing || 1 + agreeing.count() >= self.mark.majority()
     }
 
-    /// Whether every later leader will hold the records that this one inherited: a majority holds
-    /// them under this generation, or every replica holds them.
+    /// Whether every later leader will hold the records that this one inherited: either every replica holds them, or a
+    /// majority does and also has this generation in its generation history.
     pub(super) fn is_inheritance_safe(&self) -> bool {
         let Some(main) = self.logs.first().filter(|_| self.asks_status) else {
             return false;

@@ -330,7 +330,7 @@ fn storage_failed_is_asked_again_every_2_s() {
     assert_eq!(lead.leader.mark(), Some(20));
 }
 
-/// Random answers in random order never break the invariants of `Cursor`.
+/// Under random answers, the commit offset never falls or passes what a follower has acknowledged.
 #[test]
 fn any_answers_in_any_order_keep_the_rules() {
     for seed in 0..400u64 {
@@ -374,7 +374,7 @@ fn any_answers_in_any_order_keep_the_rules() {
                 _ => {
                     let (follower, id, _) = waiting.remove(draw(waiting.len() as u64) as usize);
                     let answer = match draw(14) {
-                        // Any error code but `FencedEpoch`, which would stop the leader.
+                        // `FencedEpoch` is left out, because it would stop the leader.
                         0 => refused(PeerCode::StaleRoute),
                         1 => refused(PeerCode::LogConflict),
                         2 => refused(PeerCode::Malformed),

@@ -159,7 +159,7 @@ fn the_slowest_replica_of_any_log_is_the_lag() {
     assert_eq!(lead.leader.lag(), 0);
 }
 
-/// A follower may hold more than it acknowledged. Trimming it before it has all of compaction's copies loses values.
+/// Probe first: the follower may hold only some of compaction's copies, and trimming it then would lose values.
 #[test]
 fn what_a_follower_holds_is_asked_before_it_is_offered_the_base() {
     let asked_after = |answer: Answered| {
@@ -194,11 +194,11 @@ fn a_replica_that_asks_for_a_record_to_compare_is_told_where_the_log_begins_if_t
     assert_eq!(fetch_from(lead.ask_main(B)), 0);
 }
 
-/// Promotion ignores companion logs, so a new leader may lack the copies that a compaction appended. A follower that
-/// has trimmed the originals would lose those values when it is truncated to the leader's tail.
+/// A new leader is chosen by its main log, so a companion log may lack a compaction's copies. A follower that has
+/// trimmed the originals must be rebuilt: truncating it to the leader's tail would lose those values.
 #[test]
 fn a_replica_of_a_companion_that_begins_higher_than_its_leaders_is_rebuilt() {
-    // The leader missed a compaction at offset 20. Its log ends at 22, and those of the other two replicas at 25.
+    // The other two replicas hold offsets 20..25 after a compaction. The leader missed the trim, and ends at 22.
     let inherited = |log, base| LogStart {
         log,
         ..main_log(base, 22, 22)
@@ -230,7 +230,7 @@ fn a_replica_of_a_companion_that_begins_higher_than_its_leaders_is_rebuilt() {
     let (log, asked) = lead.ask(B).expect("records");
     assert_eq!((log, fetch_from(Some(asked))), (SUMS, 20));
 
-    // The main log needs no rebuild: the promotion ensures that the leader has the values that a follower trimmed.
+    // The main log needs no rebuild: it is trimmed only once every possible leader holds compaction's copies.
     let mut lead = asked_after(VALUES, 0, gap(20));
     let (log, asked) = lead.ask(B).expect("records");
     assert_eq!((log, fetch_from(Some(asked))), (VALUES, 20));
@@ -249,7 +249,7 @@ fn the_replicated_offset_covers_every_follower_that_may_lead() {
     );
     ship(&mut lead, C, 22);
     assert_eq!(lead.leader.replicated_offset(SUMS), 22);
-    // C's disk is briefly full. C still limits `replicated_offset`, because it may be promoted once it has space.
+    // C's disk is briefly full. C may yet be promoted, so it still limits the offset that all possible leaders hold.
     let (_, asked) = lead.ask(C).expect("the rest");
     let fetched = Fetched::Records {
         end: Offset(25),
@@ -336,7 +336,7 @@ fn a_follower_that_refuses_empty_batches_is_bootstrapped_after_a_trim() {
 
 #[test]
 fn a_new_leader_announces_its_base_only_to_caught_up_followers() {
-    // A new leader does not know where compaction's copies end, so a follower must reach its tail before it trims.
+    // A new leader does not know where compaction's copies end, so only followers at the leader's tail may trim.
     let mut lead = cache(20, 30);
     lead.answer_probe_of(B, VALUES, ok(25));
     lead.answer_probe_of(C, VALUES, ok(25));

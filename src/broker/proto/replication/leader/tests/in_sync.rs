@@ -106,7 +106,7 @@ impl Rig {
         }
     }
 
-    /// Answers one request, if there is one.
+    /// Answers the leader's next request to `follower`. Returns false if there is none.
     fn step(&mut self, follower: FollowerIdx) -> bool {
         let Some((log, Asked { id, ask })) = self.lead.ask(follower) else {
             return false;

@@ -177,7 +177,7 @@ impl Lead {
         Some(asked)
     }
 
-    /// Takes the leader's next request, which must be a fetch, and completes it with the records up to `end`.
+    /// Expects the leader to ask for a read of records to ship (`Ask::Fetch`), and completes the read up to `end`.
     pub(super) fn send(&mut self, follower: FollowerIdx, end: u64) -> AskId {
         let asked = self.ask_main(follower).expect("something to send");
         let Ask::Fetch { from, .. } = asked.ask else {

@@ -207,8 +207,7 @@ fn after_a_failover_a_trimmed_log_is_offered_before_the_first_commit_offset() {
 
 #[test]
 fn a_replica_that_starts_past_the_inherited_records_is_bootstrapped() {
-    // The leader inherited 40 records and wrote 20. The follower starts at 50, and its trimmed records were never
-    // compared.
+    // The leader inherited offsets 0..40. B's log starts at 50, so none of them can be compared with B's records.
     let mut lead = Lead::with(spec(2, true), &[main_log(0, 40, 60)]);
     lead.answer_probe(C, ok(39));
     lead.answer_probe(B, gap(50));
@@ -325,7 +324,7 @@ fn fetch(from: u64) -> Ask {
     }
 }
 
-/// A fetch leaves out group positions appended after it was requested: they may depend on unshipped dead letters.
+/// A read for shipping omits group positions appended since its request: their dead letters may be unshipped.
 #[test]
 fn cursors_are_read_only_as_far_as_they_reached_when_the_dead_letters_were_caught_up() {
     let [letters, cursors] = [ReplicaLog::GroupDeadLetters, ReplicaLog::GroupCursors];

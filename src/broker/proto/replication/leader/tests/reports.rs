@@ -1,4 +1,4 @@
-//! Tests of which followers a leader's reports list, and of changes that happen while a report is being stored.
+//! Tests of which followers a leader reports to the catalog as in sync, also as they halt or are rebuilt.
 
 use std::cell::RefCell;
 use std::rc::Rc;

@@ -137,7 +137,7 @@ fn a_follower_with_a_bad_disk_counts_nothing_new_and_quorum_goes_on() {
 #[test]
 fn what_the_leader_has_not_synced_is_neither_shipped_nor_counted() {
     let mut lead = Lead::caught_up(10);
-    // A failed flush leaves the leader's synced tail at 10, so nothing more is shipped or committed.
+    // After a failed flush the leader is told no tail above 10, so nothing more is shipped or committed.
     assert_eq!(lead.ask(B), None);
     lead.append(10);
     assert_eq!(lead.leader.mark(), Some(10));
@@ -153,7 +153,7 @@ fn a_halted_follower_counts_for_nothing_until_it_is_caught_up_again() {
     assert_eq!(lead.cursor(B).counted(), None);
     let asked = lead.ask_main(B).unwrap();
     lead.answer(B, asked.id, ok(0));
-    // Follower b restarts at offset 0, and counts towards the commit offset only as far as it has been refilled.
+    // The rebuild has emptied b's log, which counts towards the commit offset only as far as it has been refilled.
     lead.append(30);
     let id = lead.send(B, 15);
     lead.answer(B, id, ok(15));
@@ -198,7 +198,7 @@ fn a_generation_bump_under_the_same_leader_carries_its_records() {
 #[test]
 fn what_the_leaders_disk_undid_is_shipped_to_nobody_and_its_offsets_are_used_again() {
     let mut lead = Lead::caught_up(10);
-    // An append of five records failed on a full disk, so the storage reports no new tail.
+    // Suppose that an append failed on a full disk. The leader is told no new tail, so it has nothing to ship.
     assert_eq!((lead.ask(B), lead.ask(C)), (None, None));
     assert_eq!(lead.leader.mark(), Some(10));
     // The next append reuses the offsets of the failed append.
@@ -345,7 +345,7 @@ fn retention_keeps_what_no_majority_holds() {
     assert_eq!(asked.ask, Ask::Bootstrap { base: Offset(400) });
     assert!(lead.leader.mark() >= Some(400), "never above the mark");
 
-    // A new leader trims nothing before its first commit offset.
+    // A new leader trims nothing until it knows a commit offset.
     let fresh = Lead::with(spec(2, true), &[main_log(50, 100, 120)]);
     assert_eq!(fresh.leader.may_forget_below(MAIN), 50);
     // With `leader` consistency, retention does not wait for the followers.
@@ -355,7 +355,7 @@ fn retention_keeps_what_no_majority_holds() {
 
 #[test]
 fn a_new_generation_begins_without_a_report() {
-    // All records of generation 3 were reported. The same leader starts generation 4 with the same followers.
+    // The leader of generation 3 starts generation 4 with the same followers, and must report them as in sync again.
     let mut next = spec(2, true);
     next.generation = Generation(4);
     let gate = ToCatalog::default();
@@ -372,7 +372,7 @@ fn a_new_generation_begins_without_a_report() {
     leader.on_answer(B, MAIN, asked.id, ok(10), MonoTime::ZERO, &slots);
     assert_eq!(submitted.get(), 1, "its own report, of answers at 4");
     assert_eq!(leader.mark(), None, "which is not stored yet");
-    // A report of the previous generation does not count for this one.
+    // Id 9 stands for a report of the previous generation. Storing it commits nothing in this generation.
     leader.on_report(ReportId(9), true);
     assert_eq!(leader.mark(), None);
     leader.on_report(ReportId(1), true);

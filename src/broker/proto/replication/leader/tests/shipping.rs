@@ -197,7 +197,7 @@ fn a_slow_follower_delays_neither_the_commit_offset_nor_the_other() {
     assert_eq!(lead.leader.lag(), 189);
 }
 
-/// A `ReportGate` whose reports stay pending until the test completes them.
+/// Stands in for the catalog, which stores a leader's reports: each stays pending until the test calls `on_report`.
 #[derive(Default)]
 struct SlowGate {
     submitted: Vec<Option<u64>>,

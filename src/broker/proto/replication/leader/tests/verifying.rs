@@ -113,7 +113,8 @@ fn a_follower_is_asked_again_before_a_conflict_past_its_records_halts_it() {
     }
 }
 
-/// A follower's extra group positions may rely on dead letters that the leader lacks and will overwrite.
+/// A follower's newer group positions may have moved past records whose dead letters only that follower holds. If the
+/// leader overwrites those dead letters, the positions must be discarded too.
 #[test]
 fn positions_that_only_a_follower_holds_are_rebuilt_unless_its_dead_letters_stay() {
     let companions = [ReplicaLog::GroupDeadLetters, ReplicaLog::GroupCursors];

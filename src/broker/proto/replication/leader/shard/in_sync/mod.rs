@@ -102,7 +102,7 @@ pub(super) struct InSync {
     promised: u64,
     /// Commits are paused so that a follower can catch up and join the in-sync set.
     is_held: bool,
-    /// The deadline for the first report.
+    /// When the first report stops waiting for the followers to answer their probes.
     open_by: Option<MonoTime>,
     /// When commits were last paused for a follower to catch up.
     held_at: Option<MonoTime>,
@@ -268,8 +268,8 @@ impl<G: ReportGate> ShardLeader<G> {
         self.in_sync = Some(set);
     }
 
-    /// Requests a status again from the followers known to have damage, unless they are being rebuilt. A replica that
-    /// was busy at the first request shows its damaged log only in a later answer.
+    /// Requests a status again from the followers known to have damage, unless they are being rebuilt. A follower marks
+    /// a log as damaged only while no work on it is in flight, so its first answer may not show the damage.
     pub(crate) fn ask_damaged(&mut self) {
         let followers = self.in_sync.iter().flat_map(|set| &set.followers);
         for (place, _) in followers.enumerate().filter(|(_, it)| it.facts.is_damaged) {

@@ -30,8 +30,8 @@ fn reaches(held: Option<Offsets>, target: Offsets) -> bool {
 
 #[derive(Debug, Default)]
 pub(super) struct Progress {
-    /// The follower's acknowledged offsets; `None` unless it has answered for every log and none is
-    /// halted or needs refilling.
+    /// The follower's acknowledged offsets; `None` unless it has answered for every log and none is halted or needs a
+    /// bootstrap or rebuild.
     pub held: Option<Offsets>,
     /// The follower holds all committed and inherited records and all acknowledged conditional writes, so it may join
     /// the in-sync set.

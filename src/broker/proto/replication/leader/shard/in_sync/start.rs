@@ -1,4 +1,4 @@
-//! A leader's start on etcd, from its assignment to its first report.
+//! How a leader starts when the catalog is in etcd, up to its first report of in-sync replicas.
 //!
 //! Only an in-sync replica is promoted, so no majority has to confirm that the leader's logs are complete. The
 //! followers' statuses are requested only because one might prove that the leader's disk was restored from a backup.
@@ -11,7 +11,7 @@ use crate::proto::replication::leader::opening::{LeadRefusal, LogStart};
 use crate::proto::MonoTime;
 
 impl ShardLeader {
-    /// Starts leading a shard that has followers and whose state is on etcd. Its `ReportGate` is not used.
+    /// Starts leading a shard that has followers and whose shard state is in etcd.
     pub(crate) fn begin_in_sync(
         mut spec: ShardSpec,
 
@@ -19,8 +19,8 @@ impl ShardLeader {
         in_sync: InSyncSpec,
         facts_of: impl Fn(&NodeId) -> FollowerFacts,
     ) -> Result<Self, LeadRefusal> {
-        // On etcd, followers learn of a new generation moments after its leader, so the empty batches that fence them
-        // (*probes*) are retried sooner.
+        // A follower refuses probes until it learns of the new generation. With etcd that takes only moments, so
+        // shorten the delay before a probe is retried.
         spec.limits.probe_base /= 8;
         let followers = spec.followers.iter().map(|_| Follower::default()).collect();
         let mut leader = Self::begin_unverified(spec, logs)?;
