@@ -257,8 +257,10 @@ pub(super) async fn run(
         };
         let (barrier, begun) = (Rc::clone(&barrier), Rc::clone(&begun));
         workers.push(spawn_local(async move {
-            worker.fill(&mut session).await?;
+            // A worker that has failed must reach the barrier too, or the others would wait for ever.
+            let filled = worker.fill(&mut session).await;
             barrier.wait().await;
+            filled?;
             let measure_from = *begun.get_or_init(Instant::now) + warmup;
             worker
                 .run(&mut session, measure_from, measure_from + duration)

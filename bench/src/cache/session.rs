@@ -60,11 +60,19 @@ pub(crate) enum Reply {
 }
 
 pub(crate) async fn connect(plan: &CachePlan) -> Result<(quinn::Endpoint, quinn::Connection)> {
+    connect_with_idle_timeout(plan, Duration::from_secs(30)).await
+}
+
+pub(crate) async fn connect_with_idle_timeout(
+    plan: &CachePlan,
+    idle: Duration,
+) -> Result<(quinn::Endpoint, quinn::Connection)> {
     let plan = &plan.broker;
     let crypto = QuicClientConfig::try_from(plan.tls.as_ref().clone())?;
     let mut config = quinn::ClientConfig::new(Arc::new(crypto));
     let mut transport = quinn::TransportConfig::default();
-    transport.keep_alive_interval(Some(Duration::from_secs(2)));
+    transport.max_idle_timeout(Some(idle.try_into()?));
+    transport.keep_alive_interval(Some(Duration::from_secs(2).min(idle / 4)));
     transport.max_concurrent_uni_streams((WATCHES_OF_A_CONNECTION as u32).into());
     config.transport_config(Arc::new(transport));
     let endpoint = quinn::Endpoint::client(any_local(plan.addr.is_ipv4()))?;

@@ -16,7 +16,7 @@ use serde_json::json;
 use tokio::task::spawn_local;
 
 use super::kinds::{json_frame, Data, Kind};
-use crate::cache::session::{connect, CachePlan};
+use crate::cache::session::{connect, connect_with_idle_timeout, CachePlan};
 use crate::cpu::CpuShare;
 use crate::quic::tokio_side::block_on;
 
@@ -26,6 +26,9 @@ const STREAMS: usize = 16;
 const RUN_BYTES: usize = 16 << 10;
 /// The most requests in flight while the initial data is stored.
 const FILL_WINDOW: usize = 1000;
+/// quinn does not send a close while the congestion window is full. The unread answers of such a connection would
+/// fill the tenant's share of memory and stall its next round, until the broker finds the connection idle.
+const IDLE_TIMEOUT: Duration = Duration::from_millis(1500);
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Counts of the answers that the noisy tenant received, as evidence that the brokers worked on its requests.
@@ -127,7 +130,7 @@ pub(super) fn make(
     block_on(async {
         let mut connections = Vec::new();
         for _ in 0..CONNECTIONS {
-            connections.push(connect(plan).await?);
+            connections.push(connect_with_idle_timeout(plan, IDLE_TIMEOUT).await?);
         }
         for (index, (_, connection)) in connections.iter().enumerate() {
             // Only one connection leaves answers unread: two would use up the tenant's buffer quota in the broker and
