@@ -131,7 +131,8 @@ fn auth_offering(tenant: &str, token: &str, features: u32) -> Bytes {
 
 /// A JSON request for the cluster's tenant and its stream or cache `name`.
 pub fn json_request(name: &str, mut request: Value) -> Vec<u8> {
-    let is_cached = request["type"].to_string().contains("cache");
+    let kind = request["type"].to_string();
+    let is_cached = kind.contains("cache") || kind.contains("counter");
     request[if is_cached { "cache" } else { "stream" }] = name.into();
     (request["tenant_id"], request["namespace"]) = (TENANT.into(), NAMESPACE.into());
     let body = request.to_string();

@@ -174,7 +174,7 @@ fn dialling_a_dead_address_times_out() {
 }
 
 #[test]
-fn a_wrong_server_name_is_refused_by_us() {
+fn an_untrusted_server_certificate_is_refused_by_us() {
     let mut pair = Pair::new(1);
     let other = Tls::new();
     pair.dial_with(other.client(&[]));
