@@ -52,13 +52,13 @@ fn run_in_short_slices() -> std::io::Result<()> {
     attr.size = std::mem::size_of::<libc::sched_attr>() as u32;
     attr.sched_policy = libc::SCHED_OTHER as u32;
     attr.sched_runtime = SHORTEST_SLICE_NS;
-    // SAFETY: the call reads as many bytes as the structure says it has; it lives until the call returns.
+    // SAFETY: the call reads `attr.size` bytes, which is the size of `attr`, and `attr` outlives the call.
     os_result(unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &attr, 0) })
 }
 
 fn run_at_idle_priority() -> std::io::Result<()> {
     let param = libc::sched_param { sched_priority: 0 };
-    // SAFETY: the call reads the structure, which lives until it returns.
+    // SAFETY: the call only reads `param`, which outlives the call.
     os_result(unsafe { libc::sched_setscheduler(0, libc::SCHED_IDLE, &param) })
 }
 
@@ -114,7 +114,7 @@ pub struct CpuPlan {
 }
 
 impl CpuPlan {
-    /// The plan for a cluster that is already running, which places only the load generator.
+    /// Picks a CPU for the load generator only, for a benchmark against brokers that are already running.
     pub(crate) fn without_brokers() -> Self {
         Self {
             brokers: Vec::new(),
@@ -158,7 +158,7 @@ pub fn plan_cpus(cpus: &[usize], brokers: usize, cores_per_broker: usize) -> Cpu
     }
 }
 
-/// The CPUs this process may use, in the order in which a broker would take them.
+/// The CPUs this process may use, in the order in which a broker would pin its cores to them.
 pub fn usable_cpus() -> Vec<usize> {
     use shard_executor::topology::{allowed_cpus, place, CoreRequest, Topology};
     let allowed = allowed_cpus().unwrap_or_default();

@@ -18,7 +18,7 @@ use io_uring::{opcode, types, IoUring};
 use crate::cpu::thread_cpu_seconds;
 use crate::meter::Latency;
 
-/// Offsets and lengths are multiples of this.
+/// The block size for O_DIRECT: file offsets, write lengths and buffer addresses are multiples of it.
 pub const ALIGN_BYTES: usize = 4096;
 /// The size of each write with which a new file is filled with zeros.
 const FILL_BYTES: usize = 4 << 20;
@@ -183,7 +183,7 @@ impl WriteRing {
 
     /// Whether a write finished and was not reaped.
     pub fn has_finished(&self) -> bool {
-        // SAFETY: looking at the length does not move the queue, and `&self` is on the ring's thread.
+        // SAFETY: `is_empty` consumes no completion, and only one thread uses the ring.
         !unsafe { self.ring.completion_shared() }.is_empty()
     }
 

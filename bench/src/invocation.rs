@@ -1,4 +1,4 @@
-//! Warns of command-line flags that have no effect, and records the effective flags for the report.
+//! Warns of command-line flags that have no effect, and records the other flags for the benchmark's JSON report.
 
 use std::sync::OnceLock;
 

@@ -28,7 +28,7 @@ const OWNER: usize = 1;
 const LEAD: Duration = Duration::from_secs(1);
 /// The polling interval of `wait_until`.
 const STEP: Duration = Duration::from_millis(2);
-/// The timeout of [`wait_until`], which must exceed the brokers' idle timeout.
+/// The timeout of [`wait_until`]. Detecting a kill takes `--peer-idle-timeout-ms`, so this must be longer.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 /// Metrics of the ingress: links lost, seconds from each loss until all its pending requests were answered, and the
 /// number of those requests.
@@ -72,7 +72,7 @@ pub struct LoseArgs {
     pub serve: ServeArgs,
 }
 
-/// One kill.
+/// The measurements for one kill of the owner.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct Loss {
     /// From the kill until the ingress had declared the connection lost; accurate to a few milliseconds.

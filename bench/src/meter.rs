@@ -1,7 +1,7 @@
 //! The measurements of a run: latencies, rates, and a time series of both.
 //!
 //! Invariants: latencies exclude batches that were *due* (scheduled to be sent) in the warm-up, and rates exclude
-//! batches that were answered in it. The text, the JSON and the plot use the same numbers.
+//! batches that were answered in it. A run's printed report, JSON report and plot all use these numbers.
 
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
@@ -114,7 +114,7 @@ pub struct LatencySummary {
 /// A quarter of a second of a run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct SeriesPoint {
-    /// Its start, in seconds from the start of the measured time.
+    /// The interval's start, in seconds since the end of the warm-up.
     pub t_s: f64,
     /// Records acknowledged.
     pub records: u64,
@@ -143,7 +143,7 @@ pub struct Meter {
 }
 
 impl Meter {
-    /// A meter that measures from `measure_from_ns` to `end_ns`.
+    /// Creates a meter whose *measured time* runs from `measure_from_ns`, the end of the warm-up, to `end_ns`.
     pub fn new(measure_from_ns: u64, end_ns: u64) -> Self {
         Self {
             measure_from_ns,

@@ -198,7 +198,7 @@ fn latencies(run: &RunReport, pick: fn(&SeriesPoint) -> f64) -> Vec<(f64, f64)> 
         .collect()
 }
 
-/// The records per second over the measured time. A stall has no points in `run.series`, and is drawn as zero.
+/// Records per second over time. An interval without acknowledgements is missing from `run.series`: draw it as 0.
 fn rates(run: &RunReport) -> Vec<(f64, f64)> {
     let end = end_s(run);
     let (mut rates, mut next) = (Vec::new(), 0.0);

@@ -12,7 +12,7 @@ const CRC_AT: usize = 24;
 /// The unique identity of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct RecordId {
-    /// The run's random id.
+    /// The random id of the benchmark run that made the record.
     pub run: u64,
     /// Identifies the QUIC stream that published the record; a new connection has new writers.
     pub writer: u32,

@@ -49,7 +49,7 @@ pub struct Schedule {
     measure_from_ns: u64,
     end_ns: u64,
     taken: u64,
-    /// Since when a batch could have been sent at once; `None` while the limit of batches in flight is reached.
+    /// Since when the number of batches in flight has been below its limit; `None` while it is at the limit.
     free_since_ns: Option<u64>,
     report: ScheduleReport,
 }

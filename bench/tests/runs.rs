@@ -382,8 +382,8 @@ fn small_publishes_run_beside_large_ones() {
         assert!(count > Some(0), "{path}: {report}");
         measured += count.unwrap_or(0);
     }
-    // Expect only one large batch (15 records), which is acknowledged before the small publishes start. On a busy host,
-    // no further large batch may complete.
+    // Only the first large batch (15 records) is certain to be stored: it is acknowledged before the small publishes
+    // start. On a busy host it can be the only large batch that completes.
     assert!(
         report["checked"].as_u64() >= Some(measured + 15),
         "{report}"
@@ -399,7 +399,7 @@ fn a_killed_owner_s_waiters_are_released() {
     let losses = report["losses"].as_array().unwrap();
     assert_eq!(losses.len(), 2, "{report}");
     for loss in losses {
-        // At the kill, the closed loop had between 1 and 2 x 16 batches in flight.
+        // `released` counts the batches that were in flight when the owner was killed: at most 2 connections x 16.
         let released = loss["released"].as_u64().unwrap();
         assert!((1..=32).contains(&released), "{report}");
         assert!(loss["release_ms"].as_f64() > Some(0.0), "{report}");
@@ -619,7 +619,7 @@ fn failover_reports_the_pause_of_every_operation() {
     let operations = "cache_put cache_get counter_add conditional_put commit state_get group_poll_ack subscribe_latest";
     for name in operations.split(' ') {
         let pause = &report["kills"][0]["operation_pause_s"][name];
-        // `pause` is how long the operation stalled. A shorter one would mean that the killed broker did not lead its
+        // `pause` is how long the operation stalled. Under 0.7 s, the killed broker cannot have led the operation's
         // shard.
         assert!(
             pause.as_f64().is_some_and(|it| it > 0.7),

@@ -1,4 +1,4 @@
-//! The value of `cores`: a number, or the list of CPUs.
+//! Parses the `cores` setting: a number of cores, or a list of CPUs.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,8 +8,8 @@ const MAX_CPU: usize = 8_191;
 /// The most cores that a broker may run.
 const MAX_CORES: usize = 1_024;
 
-/// How many cores the broker runs, or on which CPUs. Has the same text form as the executor's `CoreRequest`, but is a
-/// separate type so that a configuration can be checked in builds without the executor.
+/// How many cores the broker runs, or on which CPUs. Has the same text form as `shard_executor`'s `CoreRequest`, but is
+/// a separate type so that builds without that crate can validate a configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CoreSelection {
     /// This many cores, on CPUs that the broker chooses.

@@ -130,7 +130,8 @@ pub(super) fn warnings(config: &Config) -> Option<String> {
     let cores = config.executor.cores.count() as u64;
     let wanted = storage.segment_bytes.saturating_mul(cores);
     let is_short = (storage.segment_bytes..wanted).contains(&storage.reserve_bytes);
-    // Only a warning: with one segment in reserve, a core that has records to trim can free space for the others.
+    // Less than a segment per core is no error: one core can use the reserve to trim, which frees space for the other
+    // cores.
     is_short
         .then(|| {
             format!(

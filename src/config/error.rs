@@ -14,7 +14,7 @@ pub struct ConfigError {
     pub value: String,
     /// Where the value comes from.
     pub origin: String,
-    /// The rule that is broken.
+    /// Why the value is refused, such as "must be a multiple of 4096".
     pub rule: String,
     /// How the operator can correct the mistake.
     pub remedy: String,

@@ -11,7 +11,7 @@
 //! * A setting is declared once; a setting nobody reads fails a test.
 //! * An unknown key or a misspelt variable is an error; any other `FELIX_` variable draws a
 //!   warning.
-//! * What [`Config::print`] writes can be fed back in and holds no secret.
+//! * What [`Config::print`] writes is a valid configuration file and holds no secret.
 
 #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
 mod admin;

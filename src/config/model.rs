@@ -53,7 +53,7 @@ pub struct StorageSettings {
     pub sync_method: SyncMethod,
     /// Most bytes that a core may hold that are not durable yet.
     pub max_queued_bytes: usize,
-    /// Segments zeroed in advance.
+    /// How many segment files a core creates and zeroes before it needs them.
     pub prewritten_segments: usize,
     /// Bytes of recent records that a core keeps in memory.
     pub recent_bytes: usize,
@@ -82,7 +82,7 @@ pub struct PeerSettings {
     pub connections: usize,
     /// Most connections that a core accepts from one broker, as identified by its certificate.
     pub connections_per_node: usize,
-    /// How long an answer may take.
+    /// How long a peer may take to answer a request.
     pub request_timeout: Duration,
     /// How long connecting and the Hello exchange may take.
     pub connect_timeout: Duration,
@@ -90,7 +90,7 @@ pub struct PeerSettings {
     pub keep_alive: Duration,
     /// A link is closed after this long without hearing from the peer.
     pub idle_timeout: Duration,
-    /// A link without requests is closed after this.
+    /// A link is closed once it has carried no request for this long.
     pub unused_close: Duration,
     /// First wait before dialling again.
     pub backoff_min: Duration,
@@ -108,16 +108,16 @@ pub struct PeerSettings {
     pub rebuilds_at_once: usize,
 }
 
-/// Bounds of a forwarded request.
+/// Limits on retrying a request that is forwarded to its shard's leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ForwardSettings {
     /// Most times that a request is sent, redirects included.
     pub attempts: u8,
-    /// No attempt begins after this much time.
+    /// How long after forwarding began a request may still be sent again.
     pub budget: Duration,
 }
 
-/// Settings towards clients.
+/// Settings of client connections.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientSettings {
     /// Certificate and key files. Without them, a self-signed certificate is generated at start.
@@ -138,13 +138,13 @@ pub struct ClientSettings {
     pub idle_timeout: Duration,
     /// How long a connection may stay without a verified token.
     pub auth_timeout: Duration,
-    /// Largest frame.
+    /// The largest request frame that the broker accepts from a client.
     pub max_frame_bytes: u32,
     /// Receive window of a QUIC stream.
     pub stream_window_bytes: u32,
     /// Receive window of a connection.
     pub connection_window_bytes: u32,
-    /// The longest that a client waits for a publish's acknowledgement or error.
+    /// The broker answers a publish within this time, with `outcome_unknown` if it has no result yet.
     pub publish_answer_timeout: Duration,
     /// How long a quorum publish waits for a majority.
     pub quorum_timeout: Duration,
@@ -152,7 +152,7 @@ pub struct ClientSettings {
     pub token_cache_entries: usize,
 }
 
-/// What a broker does if its data directory is a copy that is started at a new address.
+/// What a broker does when it starts on a copy of a data directory, at another address than the original's broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum IfCopied {
     Refuse,
@@ -186,7 +186,7 @@ pub struct Config {
     pub storage: StorageSettings,
     /// The links between brokers.
     pub peer: PeerSettings,
-    /// Forwarded requests.
+    /// The retry limits of forwarded requests.
     pub forward: ForwardSettings,
     /// The settings for client connections.
     pub client: ClientSettings,

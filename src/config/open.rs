@@ -1,5 +1,4 @@
-//! Validates the settings, their relations, and the files they name. Opens files for reading
-//! and nothing else.
+//! Validates the settings, singly and against each other, and the files that they name. Writes no file.
 
 use std::net::SocketAddr;
 
@@ -30,8 +29,8 @@ pub struct Loaded {
 }
 
 impl Config {
-    /// Finds and validates every value without opening the files they name, as `--print-config`
-    /// needs. The configuration file itself is read.
+    /// Collects the settings from flags, environment and configuration file, and validates them, for `--print-config`.
+    /// Does not open the files that the settings name.
     pub fn resolve(
         args: &ServeArgs,
         environment: &[(String, String)],

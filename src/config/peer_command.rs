@@ -49,7 +49,7 @@ fn settings() -> impl Iterator<Item = &'static Setting> {
 }
 
 impl PeerArgs {
-    /// Resolves the settings as a broker does, and checks the certificate at `now_s` seconds since the epoch.
+    /// Reads the settings from flags, environment and file, and checks the certificate's validity at Unix time `now_s`.
     pub(crate) fn load(&self, now_s: u64) -> Result<PeerAccess, ConfigErrors> {
         let mut errors = Vec::new();
         let values = gather(&self.0, &Config::process_environment(), &mut errors);

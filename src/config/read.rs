@@ -63,8 +63,8 @@ impl<'a> ValueReader<'a> {
         self.errors.borrow_mut().push(error);
     }
 
-    /// A number in its declared range. A wrong one is reported and the default stands in for
-    /// it, so that the other checks go on with something sensible.
+    /// Parses a whole number within the setting's range. For an invalid value it records an error and returns the
+    /// default, so that the other settings can still be validated.
     pub(super) fn whole(&self, name: &'static str) -> u64 {
         let Some(
             setting @ &Setting {

@@ -131,7 +131,7 @@ const MINUTE_MS: u64 = 60_000;
 /// A segment must hold the largest record, because a record is never split.
 const LEAST_SEGMENT_BYTES: u64 = smallest_segment_for(limits::MAX_RECORD_BYTES as u64);
 
-/// Settings of the configuration file whose flags and variables are defined for every command, not only `serve`.
+/// Kept apart from `SETTINGS` because their flags and environment variables belong to every command, not only `serve`.
 const LOGGING: &[Setting] = &[
     setting("Logging", "log", Text, Unset, "What to log"),
     setting(

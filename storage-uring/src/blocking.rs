@@ -61,7 +61,7 @@ impl BlockingCore {
         Ok(())
     }
 
-    /// Carries out one action or waits for one event of the segment thread. Returns false if there was nothing to do.
+    /// Carries out one action of the machine, or waits for one reply of the segment thread. Returns false if idle.
     pub(crate) fn step(&mut self) -> Result<bool, StorageError> {
         if let Some(action) = self.machine.poll_action(0) {
             self.carry_out(action)?;

@@ -35,7 +35,7 @@ pub enum SegmentZeros {
 pub struct StorageConfig {
     /// Data directory of the broker.
     pub dir: PathBuf,
-    /// This core.
+    /// The number of the core that this storage belongs to, below `core_count`.
     pub core_index: u16,
     /// Number of cores in this run. Which core owns a log must depend only on the log's name and this number.
     pub core_count: u16,
@@ -73,7 +73,7 @@ pub struct StorageConfig {
     /// Disk space, in bytes, that creating an ordinary segment must leave free. Only rewrites, and segments that are
     /// created for the writes that free space, may use this reserve.
     pub reserve_bytes: u64,
-    /// Free space below which the low-space warning is given.
+    /// Free bytes on the file system below which the storage reports that disk space is low.
     pub low_space_bytes: u64,
     /// Faults to inject; none in production.
     pub faults: Option<FaultPlan>,

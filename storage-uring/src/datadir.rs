@@ -620,7 +620,7 @@ mod tests {
             data_dir.note_core(core);
         }
         drop(data_dir);
-        // Recorded cores stay recorded across starts that do not use them.
+        // `meta` keeps listing a core's directory across starts that do not use that core.
         for epoch in 2..4 {
             let again = DataDir::open(dir.path()).expect("opens");
             assert_eq!(again.meta.boot_epoch, epoch);

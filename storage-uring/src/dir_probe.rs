@@ -78,7 +78,7 @@ pub enum ProbeError {
     },
 }
 
-/// Probes `dir`, creating it if need be.
+/// Tests direct I/O in `dir` with a temporary file, and reads the device's limits. Creates `dir` if need be.
 pub fn probe(dir: &Path) -> Result<DirProbe, ProbeError> {
     let io = |source| ProbeError::Io {
         dir: dir.to_owned(),

@@ -18,8 +18,8 @@ pub(crate) struct EndMarker {
     pub next_segment: u64,
     /// Every commit group up to this number was durable.
     pub durable_group: u64,
-    /// The sequence of a segment that the core log has reached. `durable_group` alone would not reveal that segment's
-    /// loss, because undone groups in the previous segment may have the same numbers as the lost groups.
+    /// The sequence of a segment that holds a durable group. `durable_group` alone would not reveal its loss: group
+    /// numbers are reused after an undo, so undone groups in the previous segment could pass for the lost groups.
     pub durable_segment: u64,
 }
 

@@ -43,16 +43,16 @@ pub enum FaultEffect {
     DelayMs(u64),
 }
 
-/// One fault.
+/// A fault to inject into `count` consecutive operations of one kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FaultRule {
-    /// The operation.
+    /// The kind of operation that the rule applies to.
     pub op: FaultOp,
     /// The first operation of this kind that the rule applies to, counted from 1.
     pub nth: u64,
-    /// How many operations it applies to.
+    /// How many consecutive operations the rule applies to.
     pub count: u64,
-    /// What happens.
+    /// What the fault does to each of those operations.
     pub effect: FaultEffect,
 }
 

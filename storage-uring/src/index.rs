@@ -49,7 +49,7 @@ pub struct LogIndex {
     last: Option<Place>,
 }
 
-/// The extents between two index entries: where a read starts walking back, and the offset at which it ends.
+/// The extents between two index entries. A read finds them by following back pointers from `newest`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Interval {
     /// Newest extent of the interval.

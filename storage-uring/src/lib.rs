@@ -2,8 +2,8 @@
 //!
 //! Every core writes one *core log*: a sequence of preallocated segment files into which all shards of the core append.
 //! A commit is one aligned, synced write, however many shards take part in it. The layouts are in [`mod@format`] (and
-//! byte by byte in `docs/storage-format.md`), the decisions in [`machine`] (sans-IO), start-up in [`recovery`], and the
-//! io_uring driver in `Storage` (feature `runtime`).
+//! byte by byte in `docs/storage-format.md`), the commit and retention logic in [`machine`] (sans-IO), start-up in
+//! [`recovery`], and the io_uring driver in `Storage` (feature `runtime`).
 //!
 //! The crate stores records per log, in order, and reports when they are durable. It does not replicate, route or
 //! authorise.

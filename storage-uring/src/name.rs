@@ -7,7 +7,7 @@
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-/// Longest encoded name, in bytes. Bounds the extent header on disk and in recovery.
+/// The most bytes of an encoded log name, as stored in an extent.
 pub const MAX_NAME_BYTES: usize = 2048;
 
 /// Which of a shard's logs this is.
@@ -81,7 +81,7 @@ impl std::fmt::Display for LogName {
     }
 }
 
-/// First eight bytes of the SHA-256 of a log's canonical encoding.
+/// A log's id: the first eight bytes of the SHA-256 of its encoded name (`LogName::encode`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct LogId(pub u64);
 

@@ -1,4 +1,4 @@
-//! Aligned memory for group buffers and reads.
+//! Aligned memory for building commit groups and for disk reads.
 //!
 //! A slab is one 4096-aligned allocation. Its single writer fills it front to back and freezes what it has filled into
 //! regions (through a draft, which is still writable); a region is immutable and shared, so the same bytes are written
@@ -180,12 +180,12 @@ impl SlabWriter {
         }
     }
 
-    /// Bytes not frozen yet.
+    /// The number of bytes not yet split off as drafts.
     pub fn room(&self) -> usize {
         self.slab.len - self.used
     }
 
-    /// The bytes not frozen yet. They may hold anything a former use left there.
+    /// The bytes not yet split off as drafts. In a reused slab they still hold old data.
     pub fn tail(&mut self) -> &mut [u8] {
         // SAFETY: no region covers [used, len), and `&mut self` makes this the only slice of it.
         unsafe {

@@ -1,4 +1,4 @@
-//! Numbers of one core's storage, for metrics and status.
+//! Statistics of one core's storage, for metrics and `/status`.
 
 use crate::machine::MachineStats;
 
@@ -7,7 +7,7 @@ use crate::machine::MachineStats;
 pub struct StorageStats {
     /// The core.
     pub core: u16,
-    /// Commit counters.
+    /// The commit machine's counters.
     pub machine: MachineStats,
     /// Bytes appended and not durable.
     pub queued_bytes: u64,
@@ -23,7 +23,7 @@ pub struct StorageStats {
     pub segments_recycled: u64,
     /// Failed attempts to free a segment.
     pub free_failures: u64,
-    /// Attempts to rewrite a segment that failed.
+    /// Failed attempts to rewrite a segment.
     pub rewrite_failures: u64,
     /// Segments that hold groups.
     pub segments: u64,
@@ -49,7 +49,7 @@ pub struct StorageStats {
     pub reads_ahead: u64,
     /// Device reads that failed, even if a retry then found the records.
     pub read_failures: u64,
-    /// Disk reads of records that are in flight.
+    /// The number of disk reads in flight.
     pub active_reads: u64,
     /// Logs open on this core.
     pub logs: u64,

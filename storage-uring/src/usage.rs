@@ -1,7 +1,7 @@
 //! The segment table: what each segment of a core log holds of each log.
 //!
-//! There is one entry per log and segment. The machine keeps the table up to date as groups become durable; recovery
-//! rebuilds it from disk.
+//! There is one entry per log and segment. The commit machine keeps the table up to date as groups become durable;
+//! recovery rebuilds it from disk.
 //!
 //! A log needs a segment while its base is below the entry's end offset. A truncation lowers that end to the new tail
 //! and no further: each extent points back to its log's previous one, so reads of older records pass through the
@@ -86,14 +86,14 @@ impl GroupUse {
     }
 }
 
-/// Caches the position of a log's entry in the current segment's list. The default refers to no segment.
+/// Caches the index of a log's entry in the current segment's `logs`. The default refers to no segment.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct UseSlot {
     segment: u64,
     at: usize,
 }
 
-/// One segment.
+/// The table's data on one segment: its range of commit groups, its size, any damage, and the logs in it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SegmentUse {
     /// First group in the segment.
@@ -151,12 +151,12 @@ impl SegmentUse {
 #[derive(Debug, Default)]
 pub struct SegmentTable {
     segments: BTreeMap<u64, SegmentUse>,
-    /// The segment being written, and the position of each log's entry in its list.
+    /// The sequence of the segment being written. `slots` has the index of each log's entry in that segment's `logs`.
     current: u64,
     slots: HashMap<LogId, usize>,
     /// Sum of the bytes of all entries.
     held_bytes: u64,
-    /// Segments whose files are grouped by log.
+    /// Segments whose extents a rewrite has sorted by log.
     regrouped: BTreeSet<u64>,
 }
 

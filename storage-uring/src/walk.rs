@@ -57,7 +57,7 @@ impl WantedRead {
 pub enum WalkStep {
     /// Carry this read out and call `step` with the bytes.
     Read(WantedRead),
-    /// Finished.
+    /// The walk has finished, with these records.
     Done(ReadBatch),
 }
 
@@ -79,9 +79,9 @@ pub struct ReadWalk {
     hops: u32,
     found: Vec<Found>,
     window: Option<(WantedRead, Bytes)>,
-    /// Length of the last extent visited, and the bytes worth reading before the next one.
+    /// For `narrow_window`: the length of the last extent visited, and how many bytes early to start the next read.
     guess: Option<(u64, u64)>,
-    /// Bytes walked back since a back pointer last led further than `BEHIND` or into another segment.
+    /// Bytes walked back in consecutive hops of at most `BEHIND` within one segment. Caps `guess`'s early start.
     near_bytes: u64,
     /// A first read that probably covers the whole walk. Anything that it misses is read separately.
     at_once: Option<WantedRead>,
@@ -91,7 +91,7 @@ pub struct ReadWalk {
 }
 
 impl ReadWalk {
-    /// A read of `[from, interval.end)`, ending early once `max_bytes` of payload are gathered.
+    /// A walk for the offsets `[from, interval.end)`, which ends early once it has gathered `max_bytes` of payload.
     pub fn new(log: LogId, from: u64, max_bytes: usize, interval: Interval) -> Self {
         Self {
             log,
@@ -263,8 +263,8 @@ impl ReadWalk {
         }
     }
 
-    /// A read that assumes the extent is as long as the last one. While extents lie close together, it includes the
-    /// earlier blocks that the rest of the walk is likely to need.
+    /// A read that assumes the extent at `place` is as long as the last extent visited. While extents lie close
+    /// together, it includes the earlier blocks that the rest of the walk is likely to need.
     fn narrow_window(&self, place: Place) -> Option<WantedRead> {
         let (len, before) = self.guess?;
         let position =
@@ -294,7 +294,7 @@ impl ReadWalk {
             .map(|(_, window)| window.slice(at..at + total))
     }
 
-    /// Takes the wanted records of one extent; false when enough were gathered.
+    /// Adds the wanted records of one extent to `batch`. Returns false if the next record would exceed `max_bytes`.
     fn take(&mut self, found: &Found, bytes: &Bytes) -> Result<bool, ReadError> {
         let mut at = found.header.records_at();
         let end = found.header.end_offset().min(found.cap);

@@ -23,7 +23,7 @@ static ALONE: Mutex<()> = Mutex::new(());
 struct Counting;
 
 fn count(allocations: u64, bytes: i64) {
-    // A thread that is ending may have no counters left; what it does then is not measured.
+    // An exiting thread may have lost its thread-local counter; its allocations are then not counted.
     let _ = ALLOCATIONS.try_with(|cell| cell.set(cell.get() + allocations));
     HELD_BYTES.fetch_add(bytes, Ordering::Relaxed);
 }
@@ -152,8 +152,8 @@ fn an_append_allocates_nothing() {
     }
 }
 
-/// How often to measure; the best attempt counts. Each sleep and wake-up of the executor allocates, and a slow device
-/// causes more of them.
+/// The most times to measure; the attempt with the fewest extra allocations counts. Counts vary because each sleep and
+/// wake-up of the executor allocates, and a slow device causes more of them.
 const ATTEMPTS: usize = 10;
 /// How many more allocations the larger run may make, for example for the logs' growing offset indexes.
 const FEW: u64 = 400;

@@ -260,7 +260,7 @@ fn what_a_start_would_do_is_said_and_not_done() {
     }
     assert!(snapshot(dir.path()) == before, "reading changes nothing");
 
-    // A real recovery does what the command predicted.
+    // A real recovery makes the changes that `log inspect` predicted.
     drop(recover(dir.path(), 1).unwrap());
     let after = snapshot(dir.path());
     assert!(!after

@@ -23,7 +23,7 @@ fn note(bytes: usize) {
 unsafe impl GlobalAlloc for Observed {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         note(layout.size());
-        // SAFETY: the caller's contract is the same.
+        // SAFETY: `System.alloc` has the same contract as this method, which the caller upholds.
         unsafe { System.alloc(layout) }
     }
 
@@ -34,7 +34,7 @@ unsafe impl GlobalAlloc for Observed {
     }
 
     unsafe fn dealloc(&self, ptr: *mut u8, layout: Layout) {
-        // SAFETY: the caller's contract is the same, and `ptr` came from `System`.
+        // SAFETY: the caller upholds the contract of `GlobalAlloc::dealloc`, and `ptr` came from `System`.
         unsafe { System.dealloc(ptr, layout) }
     }
 

@@ -37,7 +37,7 @@ fn request() -> MintRequest {
     }
 }
 
-/// Signs any header and claims, however wrong.
+/// Builds a correctly signed JWT from any header and claims, even invalid ones.
 fn sign(key: &SigningKey, header: &Value, claims: &str) -> String {
     let encode = |text: &str| URL_SAFE_NO_PAD.encode(text);
     let signed = format!("{}.{}", encode(&header.to_string()), encode(claims));

@@ -40,7 +40,7 @@ fn leaders_and_followers_are_spread_evenly() {
             holds[usize::from(node.0)] += 1;
         }
     }
-    // Each node should lead 2,000 shards; four standard deviations are 163.
+    // Each node should lead 2,000 shards, give or take four standard deviations (163).
     assert!(
         leads.iter().all(|n| (1_837..=2_163).contains(n)),
         "{leads:?}"
@@ -108,7 +108,7 @@ fn cores_are_even_also_among_the_shards_of_one_node() {
             per_core[usize::from(core_of(&shard(n), 4).0)] += 1;
         }
     }
-    // Each core should get 1,000 shards; four standard deviations are about 120.
+    // Each core should get 1,000 shards, give or take 130, which is just over four standard deviations.
     assert!(
         per_core.iter().all(|n| (870..=1_130).contains(n)),
         "{per_core:?}"

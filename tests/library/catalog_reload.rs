@@ -86,7 +86,7 @@ impl Site {
             .watch(self.now)
     }
 
-    /// Polls the file a second later. Returns "same", "new", or the error text.
+    /// Polls the catalog file a second later. Returns "same" if it is unchanged, "new" if it loaded, or the error text.
     fn look(&mut self, watch: &mut CatalogWatch) -> String {
         assert!(
             watch.poll(self.now, &|_| Ok(())).is_none(),

@@ -7,7 +7,7 @@ use std::path::Path;
 
 const CASES: &str = include_str!("../mutations/cases");
 
-/// One change: the file, and the text that is replaced.
+/// One replacement in a mutation case: the case's name, the source file, and the text that is replaced.
 struct Change {
     case: String,
     file: String,

@@ -48,7 +48,7 @@ fn state(is_counters: bool, base: u64) -> LogIndex {
     LogIndex::new(log, base)
 }
 
-/// Maps each key to its value or sum.
+/// The expected contents of the cache: each key's value, or its counter's sum.
 type Model = BTreeMap<Arc<str>, Held>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]

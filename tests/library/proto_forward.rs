@@ -455,7 +455,7 @@ fn check(op: ForwardOp, trace: &Trace) {
     assert!(legacy.count() <= usize::from(limits.max_attempts));
 }
 
-/// Every owner behaviour for the first three attempts, for every operation.
+/// Checks the invariants for every operation, with every combination of results for its first three attempts.
 #[test]
 fn every_sequence_of_three_answers_keeps_the_invariants() {
     for op in ForwardOp::ALL {

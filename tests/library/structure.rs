@@ -1,5 +1,5 @@
-//! Checks that modules, and the submodules (*parts*) of `driver::core`, use each other only in the order that
-//! `docs/architecture.md` gives.
+//! Checks that modules, and the submodules (*parts*) of `driver::core`, respect the layers in `docs/architecture.md`:
+//! none imports from a layer that is listed later.
 //!
 //! The order is total, so any dependency cycle contains an import that violates the order.
 

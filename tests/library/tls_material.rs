@@ -306,7 +306,7 @@ fn renewed_files_are_swapped_in_and_half_written_ones_are_not() {
     assert!(not_after_s >= first_expiry + 99 * 86_400);
     assert_eq!(look(false), None);
 
-    // Another node's certificate is not loaded, and a missing file is not fatal.
+    // The current certificate stays in use if the new one names another node, or if its key file is missing.
     bundle.write(&bundle.issue(|r| r.names = vec!["broker-2".into()]));
     assert!(matches!(look(false), Some(CertEvent::Kept(_))));
     std::fs::remove_file(bundle.file("key.pem")).expect("removed");

@@ -167,7 +167,7 @@ fn no_binary_body_cut_short_is_read() {
     }
 }
 
-/// Every value of the header's flags, with a zeroed body, selects a frame layout or is refused, and never panics.
+/// Tries every value of the header's flags with a zeroed body. Each selects a body format or is refused; none panics.
 #[test]
 fn every_flag_word_is_answered() {
     let mut layouts = 0;
@@ -224,7 +224,7 @@ proptest! {
         read_as_either(&bytes);
     }
 
-    /// Frames of the golden vectors, some damaged, are concatenated and read in chunks of arbitrary size.
+    /// Reads golden vectors, some damaged, in chunks of any size. A decoded message must survive being encoded again.
     #[test]
     fn what_is_read_survives_being_written(
         step in 1u8..=255,

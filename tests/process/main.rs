@@ -1,4 +1,4 @@
-//! Tests of real broker processes under faults, which check their answers, stored data and exit statuses.
+//! Runs real broker processes under faults, and checks their answers, stored data and exit statuses.
 
 #[path = "../support/mod.rs"]
 mod support;

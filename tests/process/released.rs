@@ -108,7 +108,7 @@ fn released_metrics_and_status_fields_exist() {
     assert_none_gone(wanted, fields);
 }
 
-/// Stops compiling if one of these public variants is removed, which the tests of earlier releases would not notice.
+/// Stops compiling if a released variant of the cross-core message enums is removed, which would break the public API.
 #[test]
 #[allow(deprecated)]
 fn released_core_messages_keep_their_variants() {

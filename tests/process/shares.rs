@@ -17,7 +17,7 @@ const MIB: usize = 1 << 20;
 /// A long timeout: a debug build on a busy host takes a second to encode a large value, and dozens may be queued.
 const PATIENCE: Duration = Duration::from_secs(180);
 
-/// Two brokers, of which the first leads `FIRST` and `CACHE`. A second tenant has the same names and leaders.
+/// Two brokers; the first leads `FIRST` and `CACHE`. Their catalog entries are duplicated for the tenant `OTHER`.
 fn prepare(flags: &[&str]) -> Brokers {
     let brokers = Brokers::prepare_with(2, |spec| {
         spec.caches = vec![ShardedSpec::new(CACHE, 1).led_by(&[0])];
@@ -212,8 +212,8 @@ async fn unread_pages_state_and_polls_are_bounded() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unread_answer_that_exceeds_a_share_leaves_room_to_another_tenant() {
-    // Answers may use half of `--client-queued-bytes`, 8 MiB. The client's flow-control window of 16 MiB takes the
-    // first answer, and leaves over 8 MiB of the second queued at the broker.
+    // Unread answers may use half of `--client-queued-bytes`, 8 MiB. This test leaves two answers of 13 MB unread: the
+    // client's flow-control window takes 16 MiB of them, so over 8 MiB stays queued at the broker.
     let brokers = start(&["--client-queued-bytes=16MiB"]);
     let get = json!({"type": "cache_get", "key": "k"});
     let put = |bytes| json!({"type": "cache_put", "key": "k", "value": text_of(bytes)});

@@ -10,7 +10,7 @@ use super::client::{code_and_class, Stream};
 /// The payload of each acknowledged record, by offset.
 pub type Acked = BTreeMap<u64, String>;
 
-/// Publishes to a stream, again and again whatever the answer, until told to stop.
+/// Publishes numbered records until `stop` changes, and returns those that were acknowledged.
 pub async fn keep_publishing(
     mut stream: Stream,
     name: &str,

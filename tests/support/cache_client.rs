@@ -1,4 +1,4 @@
-//! A client of caches and counters, which checks that each answer echoes its request's names and id.
+//! A client of caches and counters. It checks that each answer has its request's id, and each value its key.
 
 use bytes::Bytes;
 use felix_uring::cluster::{NAMESPACE, TENANT};
@@ -10,7 +10,7 @@ use felix_uring::wire::client::{encode_message, Answer, Blob, RetryClass};
 use super::brokers::Brokers;
 use super::client::{Client, Stream};
 
-/// The cache a client asks unless told otherwise.
+/// The cache that a `CacheClient` uses by default.
 pub const CACHE: &str = "first";
 
 /// Sends cache and counter requests on one QUIC stream.

@@ -65,7 +65,7 @@ impl Client {
         self.conn = connected.unwrap_or_else(|e| panic!("{e}"));
     }
 
-    /// A bidirectional stream without authentication.
+    /// Opens a bidirectional QUIC stream without authenticating.
     pub async fn open(&self) -> Stream {
         let (send, recv) = self.conn.open_bi().await.expect("a stream");
         Stream::of(send, recv)
@@ -81,13 +81,13 @@ impl Client {
         }
     }
 
-    /// An authenticated stream of the cluster's tenant; a refusal fails the test.
+    /// Opens a QUIC stream and authenticates with `token` for `TENANT`; a refusal fails the test.
     pub async fn stream(&self, token: &str) -> Stream {
         let opened = self.stream_of(TENANT, token).await;
         opened.unwrap_or_else(|answer| panic!("refused: {answer:?}"))
     }
 
-    /// An authenticated stream that does not offer `PUBLISH_PIPELINE`, so its publishes may be answered in any order.
+    /// Like `stream`, but without announcing the `PUBLISH_PIPELINE` feature, so publishes may be answered in any order.
     pub async fn stream_without_window(&self, token: &str) -> Stream {
         let mut stream = self.open().await;
         let features = FEATURES & !PUBLISH_PIPELINE;
@@ -172,7 +172,7 @@ pub fn publish_frame<P: AsRef<[u8]>>(request_id: u64, stream: &str, payloads: &[
     .expect("a frame")
 }
 
-/// A bidirectional stream of a client.
+/// A client's bidirectional QUIC stream, for requests and their answers.
 pub struct Stream {
     pub send: quinn::SendStream,
     pub answers: Answers,
@@ -240,7 +240,7 @@ impl Stream {
     }
 }
 
-/// The refusal of a publish that must have failed.
+/// The error code and retry class of a refused publish. Panics if the publish was accepted.
 pub fn refusal(outcome: PublishOutcome) -> (String, RetryClass) {
     match outcome {
         PublishOutcome::Accepted { offset } => panic!("accepted at {offset:?}"),
@@ -257,7 +257,7 @@ pub fn code_and_class(refusal: &Refusal) -> (String, RetryClass) {
     )
 }
 
-/// The frames that a broker sends on one stream.
+/// Reads the frames that a broker sends on one QUIC stream.
 pub struct Answers {
     recv: quinn::RecvStream,
     reader: FrameReader,
@@ -402,7 +402,7 @@ impl Way {
         }
     }
 
-    /// An authenticated stream, if the broker can be reached at all.
+    /// Connects and opens an authenticated QUIC stream; `None` if the broker is unreachable or refuses the token.
     pub async fn stream(&self) -> Option<(Client, Stream)> {
         let dialled = Client::dial(self.addr, &self.ca, Some(CLIENT_ALPN));
         let client = dialled.await.ok()?;

@@ -73,7 +73,7 @@ fn reader(from: Option<impl Read + Send + 'static>) -> std::thread::JoinHandle<S
     std::thread::spawn(move || {
         let mut text = Vec::new();
         if let Some(mut from) = from {
-            // A read error shows up as missing text in the test's assertions.
+            // Ignore a read error: the test's assertions then find the output incomplete.
             let _ = from.read_to_end(&mut text);
         }
         String::from_utf8_lossy(&text).into_owned()

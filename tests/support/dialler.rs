@@ -75,7 +75,7 @@ impl PeerClient {
         PeerStream::of(send, recv)
     }
 
-    /// A stream on which `Hello` has been exchanged.
+    /// Opens a QUIC stream, sends `Hello` as the node `as_node`, and waits for `HelloOk`.
     pub async fn greeted(&self, as_node: &str) -> PeerStream {
         let mut stream = self.open().await;
         stream.send(hello(1, as_node)).await;

@@ -43,7 +43,7 @@ impl CopiedShard {
         }
     }
 
-    /// Waits until a leader reports that all its followers have caught up.
+    /// Waits until a leader's `/status` shows that all its followers have caught up.
     pub async fn wait_level(self, brokers: &Brokers, leader: usize) {
         brokers.wait_fresh_status(leader).await;
         let deadline = Instant::now() + LATER;

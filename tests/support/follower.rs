@@ -118,7 +118,7 @@ impl ScriptedFollower {
 }
 
 impl Shipped {
-    /// Confirms all records below `durable`.
+    /// Answers that this follower has durably stored all records below the offset `durable`.
     pub async fn ok(&self, durable: u64) {
         let mut frame = golden("k08-random");
         frame[20..28].copy_from_slice(&durable.to_be_bytes());
@@ -134,7 +134,7 @@ impl Shipped {
 
     async fn answer(&self, mut frame: Vec<u8>) {
         frame[12..20].copy_from_slice(&self.correlation.to_be_bytes());
-        // Write errors are ignored: the test checks whether the broker closed the connection.
+        // Ignore a write error: the broker may already have closed the connection.
         let _ = self.send.lock().await.write_all(&frame).await;
     }
 }

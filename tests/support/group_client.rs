@@ -129,7 +129,7 @@ impl GroupClient {
         pairs(Self::records(self.ask(&poll).await).expect("a poll"))
     }
 
-    /// Polls as the member named `consumer`, and takes back that member's earlier claims.
+    /// Polls as the member named `consumer`, and asks to be delivered that member's earlier claims again.
     pub async fn poll_as(&mut self, consumer: &str, max_records: u32) -> Vec<(u64, u32)> {
         let poll = self.poll_request(max_records, 0, 0, Some(consumer));
         pairs(Self::records(self.ask(&poll).await).expect("a poll"))

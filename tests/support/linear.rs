@@ -80,8 +80,8 @@ impl Held {
 
 /// A key's state, and the earlier states to which later `Lose` operations will return it, oldest first.
 ///
-/// At each write, the search branches on whether a `Lose` will return to the replaced state. Remembering all earlier
-/// states would make each order of concurrent writes a separate search state.
+/// At each write, the search branches on whether a `Lose` will return to the replaced state. Keeping every earlier
+/// state instead would make each order of concurrent writes a separate search state.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 struct State {
     now: Held,
@@ -162,8 +162,8 @@ pub fn is_linearizable(history: &[Operation], most: usize) -> Option<bool> {
         let is_near = |it: &&Operation| it.call == Call::Lose && it.sent_ns <= kept;
         let losses = left.filter(is_near).count();
         let mut next: Vec<_> = ready.collect();
-        // Prune the search: a read that matches the current state can always go next, and deletes of unknown outcome
-        // are interchangeable.
+        // Prune the search. If a read matches the key's current state, try only that read: it changes nothing. Deletes
+        // of unknown outcome are interchangeable, so try at most one.
         let fits = |it: &Operation| it.is_read() && state.now.after(it).is_some();
         if let Some(read) = next.iter().find(|(_, it)| fits(it)) {
             next = vec![*read];

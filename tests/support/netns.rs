@@ -97,7 +97,7 @@ pub struct Net {
 }
 
 impl Net {
-    /// Makes the namespaces and their links. Err says why this system does not allow it.
+    /// Creates the namespaces and connects each host to the hub. The error says why this system does not allow that.
     pub fn of(hosts: usize) -> Result<Self, String> {
         assert!(hosts < usize::from(HUB), "one octet numbers the hosts");
         let net = Self {
@@ -222,7 +222,7 @@ impl Net {
     /// Brings a host's interface up again, and heals the cuts from that host to the others.
     pub fn plug(&self, host: usize) {
         let done = self.hosts[host].ip("link set eth0 up\n");
-        // Taking the link down flushed the neighbour table.
+        // Refill the neighbour table, which the kernel flushed when the interface went down.
         let done = done.and_then(|()| self.know_all(host));
         done.unwrap_or_else(|e| panic!("host {host}: {e}"));
     }

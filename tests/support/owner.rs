@@ -131,7 +131,7 @@ impl ScriptedOwner {
         self.cache_requests.try_recv().ok()
     }
 
-    /// The next forwarded request of either kind, however long it takes; none when the listener is gone.
+    /// Waits without a timeout for the next forwarded publish or cache operation; `None` once the listener is gone.
     pub async fn next_or_end(&mut self) -> Option<Asked> {
         tokio::select! {
             request = self.requests.recv() => request.map(Asked::Publish),
@@ -206,7 +206,7 @@ fn bytes_of(message: &Message) -> bytes::Bytes {
     encode(message).expect("a frame")
 }
 
-/// A forwarded request of either kind.
+/// A forwarded publish or cache operation.
 pub enum Asked {
     Publish(Request),
     Cache(CacheRequest),
@@ -318,7 +318,7 @@ impl Request {
 
     /// Writes any bytes on the stream the request came on.
     pub async fn write(&self, bytes: impl AsRef<[u8]>) {
-        // Write errors are ignored: the test checks whether the broker closed the connection.
+        // Ignore a write error: the broker may already have closed the connection.
         let _ = self.send.lock().await.write_all(bytes.as_ref()).await;
     }
 

@@ -115,7 +115,7 @@ pub fn assert_replicas_equal(brokers: &mut Brokers, nodes: &[usize], log: Log) -
     equal_replicas(brokers, nodes, log)
 }
 
-/// Compares the replicas of brokers that are already stopped.
+/// Like `assert_replicas_equal`, for brokers that are already stopped.
 pub fn equal_replicas(brokers: &Brokers, nodes: &[usize], log: Log) -> Copy {
     let copy = |node| {
         let copy = replica_of(brokers, node, log);
@@ -177,7 +177,7 @@ pub async fn wait_tail(brokers: &Brokers, node: usize, log: Log, least: u64) {
     }
 }
 
-/// Waits until the leader has at least `least` records and reports that every follower has caught up.
+/// Waits until the leader's `/status` shows at least `least` durable records, and every follower caught up.
 pub async fn wait_level(brokers: &Brokers, leader: usize, log: Log, least: u64) {
     // `/status` lags, so wait until it has been refreshed. If a retried publish was stored twice, a status from before
     // the last publish can already show `least` records.
@@ -316,7 +316,7 @@ impl History {
         self.0.last().copied()
     }
 
-    /// A node's records from an offset on; its broker may run.
+    /// Reads a log's records from offset `from` on, from the disk of a broker that may be running.
     pub fn records(brokers: &Brokers, node: usize, log: Log, from: u64) -> BTreeMap<u64, Bytes> {
         let (mut reader, found) = open_replica(brokers, node, log);
         let mut next = from.max(found.base);

@@ -1,4 +1,4 @@
-//! A network of our own between two brokers: a relay for UDP datagrams that loses, delays, reorders, duplicates and
+//! Injects network faults between two brokers: a relay for UDP datagrams that loses, delays, reorders, duplicates and
 //! blocks them, and changes the port they come from.
 //!
 //! It stands in front of one listener. Every dialler gets a socket of its own towards that listener, as

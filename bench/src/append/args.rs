@@ -70,7 +70,7 @@ pub struct AppendArgs {
     /// Measure all tables, and batches of 64 as well as single records
     #[arg(long)]
     pub matrix: bool,
-    /// Zero segments while they are written to, instead of before
+    /// Fill new segment files with zeros during the load, instead of before it
     #[arg(long)]
     pub zeroing: bool,
     /// CPU for the storage engine and for the plain file writes it is compared with; by default the first

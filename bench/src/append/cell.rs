@@ -57,7 +57,7 @@ pub struct AppendCell {
     pub segments_zeroed: u64,
 }
 
-/// The state that all workloads of a run share.
+/// The files and options that all workloads of a run share.
 pub(super) struct Bench {
     pub dir: PathBuf,
     raw: RawFiles,

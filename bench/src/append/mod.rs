@@ -43,7 +43,7 @@ pub struct AppendReport {
     pub groups: Vec<AppendCell>,
     /// Appends with and without readers at the tail.
     pub tails: Vec<TailCell>,
-    /// Recovery of idle shards.
+    /// Recovery time and memory use, by the number of idle shards.
     pub starts: Vec<StartCell>,
     /// Reads of records that are no longer in memory.
     pub reads: Vec<ReadCell>,
@@ -77,7 +77,7 @@ fn measure(args: &AppendArgs, dir: &WorkDir, out: &mut dyn Write) -> anyhow::Res
         }
     }
     if args.matrix {
-        // Repeat the one-shard workloads while segments are zeroed concurrently.
+        // Repeat the one-shard workloads, now with new segment files zero-filled during the load instead of before it.
         for shape in args.shapes().into_iter().filter(|s| s.shards == 1) {
             let cell = bench.measure(&shape, FileState::Zeroing)?;
             add(

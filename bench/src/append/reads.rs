@@ -19,9 +19,9 @@ pub struct TailCell {
     pub payload_bytes: u64,
     /// Records of one append.
     pub batch: u32,
-    /// Records a second without readers.
+    /// Records appended per second without readers.
     pub alone_per_s: Spread,
-    /// Records a second with readers.
+    /// Records appended per second with readers.
     pub with_readers_per_s: Spread,
     /// The rate with readers divided by the rate without, per round.
     pub ratio: Spread,
@@ -48,7 +48,7 @@ pub struct ReadCell {
     pub ratio_to_raw: Spread,
     /// The fraction of a CPU that the core used.
     pub cpu_share: f64,
-    /// Recovery of all that was written, in seconds.
+    /// Seconds that recovery took to open the data directory that this workload wrote.
     pub recovery_s: Spread,
     /// Seconds of recovery per GiB of segments.
     pub recovery_s_per_gib: Spread,

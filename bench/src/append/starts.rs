@@ -20,7 +20,7 @@ pub struct StartCell {
     pub recovery_s: Spread,
     /// Seconds of recovery per GiB of segments.
     pub recovery_s_per_gib: Spread,
-    /// Seconds until all logs were open.
+    /// Seconds from the start of recovery until all logs were open.
     pub start_s: Spread,
     /// Median growth of the process's memory until all logs were open.
     pub grown_bytes: u64,

@@ -99,7 +99,7 @@ pub struct CacheArgs {
     /// Rounds of each kind of request, with --beside-publishes
     #[arg(long, default_value_t = 3, value_name = "N")]
     pub rounds: usize,
-    /// Where data and report go.
+    /// Where the brokers' data and the run's report are written.
     #[command(flatten)]
     pub output: OutputArgs,
     /// Extra flags for the brokers.

@@ -129,7 +129,7 @@ fn finish(
 
 fn on_own_cluster(args: &CacheArgs, plan: &CpuPlan, dir: &Path) -> Result<Described<CacheReport>> {
     let mut cluster = start(args, plan, dir)?;
-    // The leader of shard 0: the broker after the ingress, unless there is only one.
+    // Broker 1 leads shard 0, or broker 0 if it is the only broker.
     let owner = usize::from(cluster.nodes().len() > 1);
     let entry = CachePlan::of(&cluster, if args.direct { owner } else { 0 })?;
     let other = CachePlan::of(&cluster, owner)?;
@@ -232,7 +232,7 @@ async fn drive(args: &CacheArgs, entry: &[CachePlan], other: &CachePlan) -> Resu
     let cpu_before = thread_cpu_seconds();
     load::run(args, entry, &shared).await?;
     shared.borrow_mut().client_cpu_s = thread_cpu_seconds() - cpu_before;
-    // Read the keys back through `other`, which need not be the broker that took the load: all must answer alike.
+    // Read the keys back through broker `other`: any broker must return them, not just the one that took the load.
     let (_endpoint, connection) = connect(other).await?;
     load::read_back(other, &connection, &shared, args.read_back).await?;
     Ok(shared.take())

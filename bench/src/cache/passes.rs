@@ -48,7 +48,7 @@ pub(super) fn watch<T>(
     (result, spans_of(&seen))
 }
 
-/// The intervals between samples in which the count grew, with adjacent ones merged.
+/// The time spans in which the sampled count of copied records grew. Adjacent spans are merged.
 fn spans_of(seen: &[(Instant, u64)]) -> Vec<(Instant, Instant)> {
     let mut spans: Vec<(Instant, Instant)> = Vec::new();
     for pair in seen.windows(2) {

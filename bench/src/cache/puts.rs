@@ -51,7 +51,7 @@ pub struct PutsReport {
     pub publishes: OneKind,
     /// The put rate divided by the publish rate of the same round.
     pub ratio: Spread,
-    /// Left empty if a connection has more requests in flight than keys, because a conditional put needs the version
+    /// Not measured if a connection has more requests in flight than keys, because a conditional put needs the version
     /// from the answer to the previous put of its key.
     #[serde(default)]
     pub conditional_puts: OneKind,
@@ -166,8 +166,8 @@ fn kind_of(rounds: Vec<PutsRound>) -> OneKind {
     }
 }
 
-/// Checks that every key holds its newest put. Each value carries its writer's put number, so the highest numbers must
-/// also account for exactly `puts` acknowledged puts. Returns the number of keys found.
+/// Checks that every key holds its newest put. A writer numbers its values, so its highest stored number tells how many
+/// puts it made; those counts must add up to `puts`. Returns the number of keys found.
 async fn read_back(plan: CachePlan, run: u64, writers: u32, puts: u64) -> Result<u64> {
     let (_endpoint, connection) = connect(&plan).await?;
     let mut session = Session::open(&plan, &connection).await?;

@@ -12,7 +12,7 @@ use crate::report::{count, micros, Host};
 /// The name and version of the report's format.
 const SCHEMA: &str = "felix-bench-cache/1";
 
-/// A run of `cache`.
+/// The parameters and results of one run of `felix-bench cache`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct CacheReport {
     pub schema: String,
@@ -80,7 +80,7 @@ pub struct CacheMemory {
     pub rss_before_bytes: u64,
     /// Resident bytes after the run.
     pub rss_after_bytes: u64,
-    /// Memory of the index without the values, as the broker reports it.
+    /// Memory of the cache's key index, without the values, as the broker reports it.
     pub index_bytes: u64,
     /// Memory of the values, as the broker reports it.
     pub value_bytes: u64,

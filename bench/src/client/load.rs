@@ -5,7 +5,8 @@
 //! after the run.
 //!
 //! Invariants: a connection never has more than `in_flight` batches outstanding; a batch ends in exactly one of
-//! acknowledged, refused or unknown; a retry carries fresh records, so a refused record must never appear in a log.
+//! acknowledged, refused or unknown; a retry carries newly numbered records, so a refused record must never appear in a
+//! log.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -83,7 +84,7 @@ pub(super) struct Load {
     pub(super) free: VecDeque<Slot>,
     pub(super) retries: VecDeque<Retry>,
     pub(super) encoder: Encoder,
-    /// The connection and stream index of each buffer written in this turn.
+    /// The QUIC streams, as (connection index, stream index), whose buffered requests `pump` has yet to get.
     pub(super) unflushed: Vec<(usize, usize)>,
     pub(super) cores: Arc<Cores>,
     sockets: Vec<libc::pollfd>,
@@ -346,7 +347,7 @@ impl Load {
     }
 }
 
-/// The transport settings of the Felix client library, with a flow-control window for large batches.
+/// The QUIC settings of a broker's client port, with the Felix client library's idle timeout and keep-alive.
 pub fn transport_settings() -> TransportSettings {
     TransportSettings {
         idle_timeout: Duration::from_secs(6),

@@ -37,9 +37,9 @@ pub struct FelixNames {
     pub tenant: String,
     /// Namespace of the stream.
     pub namespace: String,
-    /// The stream.
+    /// The name of the stream or, for puts, of the cache.
     pub stream: String,
-    /// The token.
+    /// The token with which each QUIC stream authenticates.
     pub token: String,
 }
 
@@ -121,7 +121,7 @@ impl Protocol {
         }
     }
 
-    /// Encodes a batch as two parts: the request header, and `section` (a count, then length-prefixed records).
+    /// Encodes a request, as two consecutive chunks, from a payload `section`: a count, then length-prefixed records.
     pub fn publish(
         &self,
         request_id: u64,

@@ -194,7 +194,7 @@ pub(crate) fn follow_shard(
                 next = offset + 1;
                 gaps.note(shard, Instant::now());
             };
-            // An error means that the leader was lost; the loop subscribes again.
+            // A read error or timeout may mean that the leader was lost, so the loop subscribes again.
             let _ = session.read_events(from, u64::MAX, &mut each).await;
         }
         fault.map_or(Ok(()), |fault| Err(LoadError::Setup(fault)))
@@ -251,7 +251,7 @@ fn unexpected(answer: &Answer) -> LoadError {
 
 /// One connection with one authenticated request stream.
 struct ReadSession {
-    /// Ends the reading of events early.
+    /// Once this flag is true, `read_events` returns early.
     is_cancelled: Option<Arc<AtomicBool>>,
     pump: Pump,
     alarm: rt::Alarm,

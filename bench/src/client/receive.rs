@@ -106,7 +106,7 @@ impl Load {
         }
     }
 
-    /// The next answer on QUIC stream `lane`, if it still exists: handling an answer can close the connection.
+    /// The next answer on QUIC stream number `lane`. The stream is gone if an earlier answer closed its connection.
     fn next_answer(&mut self, index: usize, lane: usize) -> Option<Response> {
         self.conns[index].lanes.get_mut(lane)?.decoder.decode_next()
     }

@@ -25,14 +25,14 @@ pub struct Target {
     pub shards: Vec<u32>,
 }
 
-/// One load run.
+/// The parameters of one load run.
 #[derive(Debug, Clone)]
 pub struct LoadSpec {
     /// The run id, which every record carries.
     pub run: u64,
     /// Whether the load goes to brokers or to the relay probe, and with which requests.
     pub protocol: Protocol,
-    /// Connection `i` goes to target `i` modulo their number.
+    /// The servers to publish to. Connection `i` goes to `targets[i % targets.len()]`.
     pub targets: Vec<Target>,
     /// The name in the servers' certificates.
     pub server_name: String,
@@ -44,11 +44,11 @@ pub struct LoadSpec {
     pub streams: usize,
     /// The most batches in flight on each connection.
     pub in_flight: usize,
-    /// Records of a batch.
+    /// The number of records in each batch.
     pub batch: u32,
-    /// Bytes of a record.
+    /// The size of each record, in bytes.
     pub payload_bytes: usize,
-    /// Shards of the stream.
+    /// The stream's shard count.
     pub shard_count: u32,
     /// For each shard, a key that routes to it; none when the stream has one shard.
     pub keys: Vec<Option<Bytes>>,
@@ -60,7 +60,7 @@ pub struct LoadSpec {
     pub duration: Duration,
     /// A batch unanswered for this long is of unknown outcome.
     pub request_timeout: Duration,
-    /// UDP sockets the connections share.
+    /// The number of UDP sockets that the connections share.
     pub sockets: usize,
     /// The CPU to pin the load generator's thread to; `None` leaves the choice to the scheduler.
     pub cpu: Option<usize>,
@@ -162,7 +162,7 @@ pub enum LoadError {
     /// The broker refused the load.
     #[error("the broker refused: {0}")]
     Refused(String),
-    /// The run was asked to end early.
+    /// The caller aborted the run by setting its `stop` flag.
     #[error("stopped")]
     Stopped,
 }
@@ -185,7 +185,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Creates counters with which the load also records the time of each acknowledgement in `gaps`.
+    /// Like `default`, but the load also passes each acknowledgement's time to `gaps`, which measures the pauses.
     pub(crate) fn with_gaps(gaps: Arc<Gaps>) -> Self {
         Self {
             gaps: Some(gaps),

@@ -31,7 +31,7 @@ const PAYLOAD_BYTES: usize = 100;
 const LOADED_SHARDS: usize = 64;
 /// The least time that the load runs before a kill. A random delay of up to the same length is added.
 const LEAD: Duration = Duration::from_millis(500);
-/// Successes within this time of a kill do not count as recovery: the killed broker may still have sent them.
+/// Answers that arrive this soon after a kill do not prove recovery: the broker may have sent them before it died.
 const AFTERMATH: Duration = Duration::from_millis(300);
 
 #[derive(Debug, Args)]
@@ -118,7 +118,7 @@ fn measure(
     };
     let cpus = usable_cpus();
     let mut plan = plan_cpus(&cpus, args.brokers.into(), 1);
-    // All brokers have the same work here, so assign the CPUs round-robin.
+    // Every broker leads shards in this benchmark, so give each one CPU, round-robin.
     plan.brokers = cpus
         .iter()
         .cycle()
@@ -187,7 +187,7 @@ impl FailoverRun {
         operations::move_to(self.destination.cluster()?, victim)?;
         let pauses = Pauses::new();
         let entry = CachePlan::of(self.destination.cluster()?, survivor)?;
-        // Subscribe to the victim's last shard, which is the last to get a new leader.
+        // Subscribe to the victim's highest-numbered shard, which is the last to get a new leader.
         let watched = *led.last().context("no shard has a leader")?;
         let spaced = (0..self.destination.shards).step_by(owners.len().div_ceil(LOADED_SHARDS));
         let target = &mut self.destination.targets[0];

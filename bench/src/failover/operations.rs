@@ -1,6 +1,7 @@
 //! Measures the failover pause of requests other than publishes. For each `Operation`, one client repeats the request.
 //!
-//! These clients use their own stream and cache, because `failover` checks its main stream against its own publishes.
+//! These clients use their own stream and cache, because `failover` expects only its publishers' records in its main
+//! stream.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -78,7 +78,7 @@ impl Usage {
         self.appended_bytes.checked_div(self.fsyncs)
     }
 
-    /// The broker's entry in the report. `records` and `bytes` are the totals of the run.
+    /// The broker's entry in the benchmark report. `records` and `bytes` count the whole cluster's measured publishes.
     pub(super) fn report(
         &self,
         node_id: &str,

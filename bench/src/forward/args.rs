@@ -14,7 +14,7 @@ use crate::remote::{resolve, RemoteArgs};
 use crate::run_args::{OutputArgs, ServeArgs};
 use crate::units::{parse_bytes, parse_duration, parse_rate};
 
-/// The brokers' default `--spin-us`.
+/// The brokers' default `--spin-us`: how long an idle core busy-polls before it sleeps.
 pub const BROKER_SPIN_US: u64 = SPIN_BUDGET.as_micros() as u64;
 
 /// How a record is made durable.
@@ -119,7 +119,7 @@ pub struct ForwardArgs {
     /// Publish as idempotent producers, which only a shard's owner serves
     #[arg(long, requires = "direct")]
     pub idempotent: bool,
-    /// Skip the relay probe and the measurements of the host's disk and CPU limits
+    /// Skip the baselines: the relay probe, the disk's raw write rate and the CPU cost of a QUIC hop
     #[arg(long)]
     pub no_probe: bool,
     /// How a record is made durable
@@ -134,7 +134,7 @@ pub struct ForwardArgs {
     /// Where the brokers keep their catalog; etcd must be on the PATH
     #[arg(long, default_value = "file", value_parser = ["file", "etcd"], conflicts_with = "addr")]
     pub catalog: String,
-    /// Where data and report go.
+    /// The paths of the brokers' data and of the JSON report.
     #[command(flatten)]
     pub output: OutputArgs,
     /// Leave the data where it is after the run

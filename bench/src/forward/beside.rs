@@ -58,7 +58,7 @@ pub struct BesideArgs {
     /// Most large batches in flight
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub large_in_flight: u16,
-    /// Where data and report go.
+    /// The paths of the brokers' data and of the JSON report.
     #[command(flatten)]
     pub output: OutputArgs,
     /// Extra flags for the brokers.
@@ -74,7 +74,7 @@ pub struct BesideRound {
     pub beside_us: LatencySummary,
     /// Throughput of the large batches.
     pub large_mb_per_s: f64,
-    /// Acknowledged records of large batches, over the whole length of their load.
+    /// Acknowledged records of large batches, including those of the warm-up.
     pub large_records: u64,
     /// The small publishes' latency split into client, ingress, link and owner, without other load.
     pub alone_stages: Stages,
@@ -88,7 +88,7 @@ pub struct BesideReport {
     pub schema: String,
     /// Every round.
     pub rounds: Vec<BesideRound>,
-    /// The p99 with large batches divided by the p99 without, over the rounds.
+    /// The median and range of the rounds' ratios `beside_us.p99 / alone_us.p99`.
     pub p99_ratio: Spread,
     /// Records read back.
     pub checked: u64,

@@ -166,7 +166,7 @@ impl Destination {
         self.own.as_mut().context("no cluster of our own")
     }
 
-    /// Starts brokers: the shards live on all but the first, which forwards.
+    /// Starts a cluster in which the first broker forwards and the other brokers lead the shards.
     pub fn start(args: &ForwardArgs, dir: &Path, plan: &CpuPlan) -> Result<Self> {
         let (spec, owners) = spec_of_own(dir, plan, args.brokers.into())?;
         Self::launch(args, spec, owners)

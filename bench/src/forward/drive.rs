@@ -33,7 +33,7 @@ pub fn drive(
     drive_on(label, spec, Vec::new(), at_edge, watch)
 }
 
-/// Like [`drive`], with the load spread over further cores.
+/// Like [`drive`], but the load generator runs on `more_cpus` as well as on `spec.cpu`.
 pub(super) fn drive_on(
     label: &str,
     spec: LoadSpec,

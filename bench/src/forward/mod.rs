@@ -204,8 +204,8 @@ fn has_retention(args: &ForwardArgs) -> bool {
     flags.any(|flag| flag.starts_with("--retention"))
 }
 
-/// The disk space that a run needs even on a slow host. A faster host writes more, so free space is also checked during
-/// the run.
+/// A lower bound on the disk space that a run needs, assuming a slow host. A faster host writes more, so free space is
+/// also checked during the run.
 fn least_bytes(args: &ForwardArgs) -> u64 {
     let segments = u64::from(args.brokers) * u64::from(args.cores_per_broker) * SEGMENT_BYTES;
     let probes = if args.no_probe {

@@ -57,8 +57,8 @@ pub fn compare_replicas(destination: &Destination) -> Result<ReplicaCounts> {
     compare(destination, false)
 }
 
-/// Like `compare_replicas`. With `has_retention`, brokers trim at different times, so only records that both still hold
-/// are compared.
+/// Like `compare_replicas`. With `has_retention`, brokers trim at different times, so only records that both leader and
+/// follower still hold are compared.
 pub(super) fn compare(destination: &Destination, has_retention: bool) -> Result<ReplicaCounts> {
     let mut counts = ReplicaCounts::default();
     let Some(own) = &destination.own else {

@@ -152,7 +152,7 @@ impl<'a> Rounds<'a> {
                 shards: vec![0],
             }],
             shard_count: 1,
-            // The probe measures the host's maximum, even if the brokers are loaded at a fixed rate.
+            // The relay probe measures the host's maximum throughput, even if the brokers are loaded at a fixed rate.
             pace: Pace::Closed,
             ..spec
         };
@@ -241,7 +241,7 @@ impl<'a> Rounds<'a> {
     }
 
     /// Builds the run's report. The caller adds the result of reading the acknowledged records back, the host's
-    /// description, and its disk and CPU limits.
+    /// description, and the measurements of the disk's write rate and of QUIC's CPU cost.
     pub(super) fn report(&self, destination: &Destination) -> RunReport {
         let rounds = self.round_reports();
         let result = self.result(&rounds, destination.shards);

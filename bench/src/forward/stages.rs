@@ -1,8 +1,8 @@
 //! The latency of forwarded publishes by stage, from the brokers' histograms before and after a load.
 //!
 //! The figures are estimates. Quantiles are interpolated linearly within coarse buckets, and a stage's time is its
-//! median minus that of the stage nested in it, although medians are not additive. If a bulk load runs beside the
-//! measured one, its batches are counted too, but are too few to move a median much.
+//! median minus that of the stage nested in it, although medians are not additive. If a background load of large
+//! batches runs too, the histograms include them, but they are too few to move a median much.
 
 use std::time::Duration;
 

@@ -91,7 +91,7 @@ struct FullReport {
 pub struct HopCost {
     /// CPU seconds per 10^9 bytes over one QUIC hop, both ends together.
     pub cpu_s_per_gb: f64,
-    /// 10^6 bytes a second.
+    /// The hop's throughput, in 10^6 bytes a second.
     pub mb_per_s: f64,
 }
 

@@ -185,8 +185,8 @@ pub(super) fn run(server: &Server, args: &ForwardArgs) -> Result<Sample> {
     let acked: u64 = writers.iter().map(|writer| writer.acked).sum();
     let (mut records, mut seconds, mut latency) =
         (meter.records(), meter.seconds(), meter.latency().clone());
-    // NATS acknowledges a long queue in rare bursts, which can fall outside the measured time. So if there are no
-    // samples, or the median latency exceeds a tenth of that time, measure the whole run, warm-up included.
+    // With many publishes in flight, NATS acknowledges in rare bursts, which can all miss the `--duration` window. So
+    // if there are no samples, or the median latency exceeds a tenth of the window, measure the whole run.
     if latency.count() == 0 || latency.at(0.5) / 1e6 > seconds / 10.0 {
         (records, seconds) = (acked, start.elapsed().as_secs_f64());
         cpu = vec![cpu_at_start, cpu_now()];

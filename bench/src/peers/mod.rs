@@ -97,7 +97,7 @@ enum LoadShape {
 enum System {
     /// One broker
     Direct,
-    /// Two brokers, one forwarding to the other; with only two CPUs, the owner shares the load generator's
+    /// Two brokers, one forwarding to the other; with only two CPUs, the owner shares one with the load generator
     Forwarded,
     /// Redis Streams with appendfsync always
     Redis,

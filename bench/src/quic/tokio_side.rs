@@ -2,7 +2,7 @@
 //! `felix_uring::driver::quic::probe`.
 //!
 //! That module runs them over the broker's own QUIC driver, with the same certificate, cipher order, transport settings
-//! and messages. It uses one core, so the runtime here has one thread.
+//! and messages. That module uses one core, so the runtime here has one thread.
 
 use std::collections::VecDeque;
 use std::net::{SocketAddr, UdpSocket};
@@ -71,7 +71,7 @@ pub async fn serve(
             Some(incoming) = endpoint.accept() => {
                 let ended = ended.clone();
                 tokio::spawn(async move {
-                    // A handshake that fails has no report.
+                    // `on_end` is not called for a connection whose handshake fails.
                     if let Ok(connection) = incoming.await {
                         let _ = ended.send(serve_connection(connection).await);
                     }

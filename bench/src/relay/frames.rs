@@ -1,6 +1,7 @@
 //! The minimal frames in which the relay probe carries a batch and its answer.
 //!
-//! A request is `u32 body length`, `u64 id`, body; an answer is `u64 id`, `u64 position`.
+//! A request is `u32 body length`, `u64 id`, body; an answer is `u64 id`, `u64 position` (the number of batches stored
+//! before this one).
 
 use bytes::Bytes;
 

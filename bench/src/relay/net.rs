@@ -199,7 +199,7 @@ pub(crate) async fn wait(
     .await;
 }
 
-/// The longest sleep of a probe's server.
+/// The longest time that the event loop of a probe's server process sleeps when it has no I/O.
 pub(crate) const TICK: Duration = Duration::from_millis(100);
 
 /// Tells the parent process that this one is ready, by atomically writing `addr` to the file `path`.

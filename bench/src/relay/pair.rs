@@ -120,7 +120,7 @@ impl RelayPair {
     }
 }
 
-/// What one of the processes is started with.
+/// The settings with which one relay process is started.
 pub(crate) struct Starter<'a> {
     pub authority: &'a Authority,
     /// The process's directory, for its certificates, log and address file.

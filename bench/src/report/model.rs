@@ -113,7 +113,7 @@ pub struct RunResult {
     pub mb_per_s: f64,
     /// The median, lowest and highest of the rounds' records per second.
     pub records_per_s_spread: Spread,
-    /// Records of failed batches, warm-up included.
+    /// Records of the batches that were refused permanently or not retried again, warm-up included.
     pub failed: u64,
     /// Records of unknown outcome, warm-up included.
     pub unknown: u64,
@@ -169,7 +169,7 @@ pub struct BrokerAccount {
     pub max_rss_bytes: u64,
     /// Group commits made durable.
     pub fsyncs: u64,
-    /// Bytes written to the log, padding included.
+    /// Bytes written to the broker's core logs, padding included.
     pub appended_bytes: u64,
     /// Mean records per commit group.
     pub commit_group_records_mean: f64,
@@ -229,7 +229,7 @@ pub struct OneOutstanding {
 /// The host on which the run was measured.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Host {
-    /// Name of the machine.
+    /// The host name.
     pub name: String,
     /// The processor's model name.
     pub cpu: String,

@@ -78,7 +78,7 @@ pub struct SubscribeArgs {
 }
 
 impl SubscribeArgs {
-    /// Rejects flags that contradict each other.
+    /// Rejects flags that are out of range or contradict each other.
     pub fn check(&self) -> Result<(), CommandError> {
         let fail = |why: String| Err(CommandError::usage(why));
         if self.payload_bytes < RECORD_HEADER_BYTES as u64 {

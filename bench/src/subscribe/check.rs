@@ -16,7 +16,7 @@ pub struct FanoutVerify {
     pub missing: u64,
     /// Records a subscriber got again.
     pub duplicated: u64,
-    /// Deliveries that are not what was published.
+    /// Delivered records whose payload is not one that this run published.
     pub corrupt: u64,
     /// Deliveries whose offset does not follow the previous one.
     pub misplaced: u64,
@@ -48,7 +48,7 @@ pub(super) struct DeliveryCheck {
 
 impl DeliveryCheck {
     /// Expects the record whose payload has sequence number 0 first. With `is_shared` (other clients also publish to
-    /// the stream), unrecognised records are skipped, so a corrupt record counts as missing.
+    /// the stream), any payload not from this run is skipped, so a corrupt record counts as missing.
     pub(super) fn new(is_shared: bool) -> Self {
         Self {
             is_shared,

@@ -40,7 +40,7 @@ const MAX_PENDING_SUBSCRIBES: usize = 512;
 /// The most UDP sockets, which the connections share. Real clients would have one each.
 const MAX_SOCKETS: usize = 64;
 
-/// Runs the load once on its own core, and blocks until it ends. Its records are tagged with a new random id.
+/// Runs the load once on its own core, and blocks until it ends. A random id in each record identifies the run.
 pub(super) fn round(spec: &FanSpec) -> Result<FanReport> {
     let spec = spec.clone();
     on_executor("fan", Some(spec.cpu), async move || {
@@ -290,7 +290,7 @@ impl Fan {
     }
 
     fn on_connected(&mut self, conn: ConnId) -> Result<()> {
-        // The fan-out probe has no authentication.
+        // The fan-out probe has no authentication, so a connection to it is ready at once.
         let is_probe = matches!(self.spec.protocol, Protocol::Relay);
         self.ready += usize::from(is_probe);
         if conn == self.conns[0] {

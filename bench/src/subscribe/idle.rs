@@ -16,7 +16,7 @@ use crate::report::{describe_host, Host};
 /// The name and version of the report's format.
 const SCHEMA: &str = "felix-bench-idle/1";
 
-/// A run with `--idle-connections`.
+/// The results of a run with `--idle-connections`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct IdleReport {
     pub schema: String,

@@ -1,8 +1,8 @@
 //! The fan-out probe: a baseline that delivers the same bytes on the same host, without a broker.
 //!
 //! One process with the broker's QUIC driver. A stream says with its first byte whether it publishes or subscribes;
-//! every whole frame of a publisher goes, as one shared `Bytes`, to every subscriber, and is answered. Nothing is
-//! stored, routed or parsed.
+//! every whole frame of a publisher goes, as one shared `Bytes`, to every subscriber, and is then acknowledged. Nothing
+//! is stored, routed or parsed.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -28,7 +28,7 @@ pub(super) const SUBSCRIBER: u8 = b'S';
 /// The name in the probe's certificate.
 const PROBE_ID: &str = "fanout-probe";
 
-/// Runs until the process is ended.
+/// Runs the fan-out probe's server until the process is killed.
 pub fn run_fanout(args: ListenerArgs) -> Result<()> {
     rt::spawn_core(args.core(PROBE_ID), move || async move {
         let (pump, addr) = net::listen(args.listen, args.listener()?)?;
@@ -109,7 +109,7 @@ impl Fanout {
     }
 
     fn send(&mut self, end: End, bytes: Bytes) {
-        // Fails only on a stream that has just ended; a `Closed` event follows.
+        // The error is ignored: sending fails only on a QUIC stream that has just ended.
         let _ = self.pump.send(end.0, end.1, bytes);
     }
 }

@@ -16,7 +16,7 @@ const SCHEMA: &str = "felix-bench-subscribe/1";
 /// The network hops of a record: publisher to broker, and broker to subscriber.
 const HOPS: u32 = 2;
 
-/// A run of `subscribe`.
+/// The parameters and results of one run of `subscribe`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct SubscribeReport {
     pub schema: String,

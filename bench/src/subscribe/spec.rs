@@ -15,7 +15,7 @@ pub(super) struct FanSpec {
     pub protocol: Protocol,
     /// The server's address.
     pub addr: SocketAddr,
-    /// The name in its certificate.
+    /// The name in the server's certificate.
     pub server_name: String,
     /// Whether clients other than this tool may also publish to the stream.
     pub is_shared: bool,

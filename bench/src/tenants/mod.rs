@@ -116,7 +116,7 @@ struct Run<'a> {
     quiet: Destination,
     plan: CpuPlan,
     data: Arc<Data>,
-    /// Rounds so far; gives each round its own range of request numbers.
+    /// Rounds so far. Each round numbers the noisy tenant's requests from `rounds_run << 32`, so no number repeats.
     rounds_run: u64,
 }
 

@@ -26,8 +26,8 @@ const STREAMS: usize = 16;
 const RUN_BYTES: usize = 16 << 10;
 /// The most requests in flight while the initial data is stored.
 const FILL_WINDOW: usize = 1000;
-/// quinn does not send a close while the congestion window is full. The unread answers of such a connection would
-/// fill the tenant's share of memory and stall its next round, until the broker finds the connection idle.
+/// Short, because quinn sends no close while the congestion window is full. The broker then keeps the connection until
+/// this timeout, and its unread answers fill the tenant's memory quota and stall the next round.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(1500);
 const PATIENCE: Duration = Duration::from_secs(60);
 

@@ -1,4 +1,4 @@
-//! Benchmarks QUIC without a broker: our driver against tokio with quinn, in the same run and on the same CPUs.
+//! Benchmarks the broker's QUIC driver, without a broker, against tokio with quinn, in one run on the same CPUs.
 
 mod command;
 mod measure;

@@ -52,7 +52,7 @@ pub struct ServerArgs {
     /// Microseconds that our driver polls for input before it sleeps
     #[arg(long, default_value_t = 0)]
     pub spin_us: u64,
-    /// Directory for the address and the certificate
+    /// Directory to which the server writes its address and certificate
     #[arg(long)]
     pub dir: PathBuf,
 }

@@ -98,8 +98,7 @@ struct Seen {
 pub struct ShardCheck<L> {
     ledger: L,
     shard: u32,
-    /// Whether other clients also write to the stream. A corrupt record is then taken for theirs, and so counts as
-    /// missing.
+    /// Whether other clients also write to the stream. If so, an unparsable record counts as `foreign`, not `corrupt`.
     shared: bool,
     counts: VerifyCounts,
     seen: HashMap<u32, Seen>,
@@ -107,7 +106,7 @@ pub struct ShardCheck<L> {
 }
 
 impl<L: Borrow<Ledger>> ShardCheck<L> {
-    /// A check of a shard; `shared` when others write to the stream as well.
+    /// Starts comparing the log of `shard` with `ledger`. Set `shared` if other clients also write to the stream.
     pub fn new(ledger: L, shard: u32, shared: bool) -> Self {
         Self {
             ledger,

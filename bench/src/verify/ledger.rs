@@ -83,7 +83,7 @@ impl Ledger {
         self.writers.get(&(shard, writer))
     }
 
-    /// Records that a batch was sent.
+    /// Records that the batch that starts at sequence number `first` was sent.
     pub fn on_sent(&mut self, writer: u32, shard: u32, first: u64) {
         let end = first + u64::from(self.batch);
         let entry = self.writers.entry((shard, writer)).or_default();
@@ -115,7 +115,7 @@ impl Ledger {
         entry.refused.insert(first, first + u64::from(self.batch));
     }
 
-    /// Records of unknown outcome.
+    /// The number of records that were sent, but neither acknowledged nor refused.
     pub fn unknown_records(&self) -> u64 {
         self.writers
             .values()
@@ -123,7 +123,7 @@ impl Ledger {
             .sum()
     }
 
-    /// Records acknowledged.
+    /// The number of acknowledged records in all shards.
     pub fn acked_records(&self) -> u64 {
         self.shards.iter().map(|s| s.acked_records).sum()
     }

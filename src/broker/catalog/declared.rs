@@ -26,7 +26,7 @@ pub(super) struct Declared {
     pub generation: Option<u64>,
 }
 
-/// How messages name the stream or cache of a shard.
+/// The name of a shard's stream or cache for error messages, such as `stream t1/default/events`.
 pub(super) fn title_of(id: &ShardId) -> String {
     format!("{} {}", id.kind.word(), id.names().join("/"))
 }

@@ -84,7 +84,7 @@ pub struct DraftSharded {
     pub retention_age: Option<String>,
 }
 
-/// One shard placed by hand.
+/// An explicit leader and replicas for one shard, in place of the automatic placement.
 #[derive(Debug, Clone, Serialize)]
 pub struct DraftAssignment {
     /// `stream` or `cache`.
@@ -93,9 +93,9 @@ pub struct DraftAssignment {
     pub tenant: String,
     /// The namespace.
     pub namespace: String,
-    /// The name.
+    /// The name of the shard's stream or cache.
     pub name: String,
-    /// The shard.
+    /// The shard's number, from 0.
     pub shard: u32,
     /// The node that takes writes.
     pub leader: String,

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use crate::units::{parse_duration, parse_size};
 
-/// Errors shown at once.
+/// The most errors that are reported for one file.
 pub const MAX_ERRORS: usize = 50;
 pub const MORE_ERRORS: &str = "only the first 50 errors are shown";
 
@@ -32,7 +32,7 @@ impl fmt::Display for CatalogError {
     }
 }
 
-/// Every mistake found in a file, in the order of its lines.
+/// The mistakes found in a file, in the order of its lines.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}", Vec::from_iter(.0.iter().map(CatalogError::to_string)).join("\n"))]
 pub struct CatalogErrors(pub Vec<CatalogError>);

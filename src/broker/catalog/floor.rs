@@ -8,7 +8,7 @@ use crate::ids::{Generation, ShardId};
 use super::fault::CatalogErrors;
 use super::model::Catalog;
 
-/// Refuses a catalog that assigns a shard at a generation below the one `accepted` names for it.
+/// Refuses a catalog that assigns any shard at a generation below `accepted(shard)`, its accepted generation.
 pub fn check_accepted(
     next: &Catalog,
     accepted: &dyn Fn(&ShardId) -> Option<Generation>,
@@ -38,8 +38,8 @@ pub fn check_accepted(
 
 #[cfg(feature = "runtime")]
 impl Catalog {
-    /// The rule of [`check_accepted`] for etcd, where a catalog cannot be refused: keeps this broker from leading the
-    /// shards that are assigned below their accepted generation. Returns one of them.
+    /// Like [`check_accepted`], but for etcd, where a catalog cannot be refused: keeps this broker from leading the
+    /// shards that are assigned below their accepted generation. Returns one such shard, if any.
     #[doc(hidden)]
     pub fn withhold_below(&mut self, accepted: &super::guard::Stored) -> Option<ShardId> {
         let view = self.view()?;

@@ -41,7 +41,7 @@ struct Key {
 }
 
 impl Key {
-    /// Keys of other kinds may stand in the same set and are skipped.
+    /// Whether this is an Ed25519 signature key. A key set may also hold other kinds of key, which are skipped.
     fn is_ed25519_signature(&self) -> bool {
         self.kty == "OKP"
             && self.crv.as_deref() == Some("Ed25519")

@@ -12,11 +12,11 @@ use crate::wire::routing::Routing;
 pub struct Layout {
     pub generation: u64,
     pub nodes: BTreeSet<String>,
-    /// Streams and caches, keyed by [`ShardedSpec::title`].
+    /// Streams and caches, keyed by [`ShardedSpec::title`], such as `stream t1/ns/orders`.
     pub names: BTreeMap<String, Shape>,
 }
 
-/// One stream or cache.
+/// How one stream or cache maps keys to shards, and the placement of each shard.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shape {
     pub jump_hash: bool,
@@ -32,7 +32,7 @@ pub enum Pinned {
     Replicas,
 }
 
-/// One shard.
+/// The generation and replicas of one shard.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
     pub generation: u64,
@@ -50,7 +50,7 @@ impl Placement {
         self.replicas.iter().any(|replica| replica == node)
     }
 
-    /// Whether every replica of `other` is one of these.
+    /// Whether every replica of `other` is also a replica of `self`.
     pub fn includes(&self, other: &Self) -> bool {
         other.replicas.iter().all(|node| self.holds(node))
     }

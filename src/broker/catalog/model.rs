@@ -149,9 +149,9 @@ named_enum! {
 /// How long the shards of a stream keep records. A shard may exceed both limits, as it trims many records at a time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct StreamRetention {
-    /// The bytes that a shard keeps at least. 0 is no limit; `None` uses the broker's setting.
+    /// The size in bytes down to which a shard may be trimmed. 0 is no limit; `None` uses the broker's setting.
     pub bytes: Option<u64>,
-    /// How long a shard keeps records at least. Zero is for ever; `None` uses the broker's setting.
+    /// The age from which records may be trimmed. Zero is no limit; `None` uses the broker's setting.
     pub age: Option<Duration>,
 }
 
@@ -221,7 +221,7 @@ impl ShardedSpec {
     }
 }
 
-/// Everything the broker is told about the cluster. Never changes once made.
+/// An immutable snapshot of the cluster's nodes, tenants, streams, caches and shard assignments.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Catalog {
     pub(super) generation: Generation,
@@ -230,7 +230,7 @@ pub struct Catalog {
     pub(super) node_index: HashMap<NodeId, NodeIdx>,
     pub(super) tenants: Vec<Tenant>,
     pub(super) tenant_index: HashMap<TenantId, usize>,
-    /// Each tenant's quotas, suspension, revoked tokens and operator flag, unless they are all the defaults.
+    /// Each tenant's policy (such as quotas, suspension and revoked tokens), unless it is the default.
     pub(super) policies: NameMap<TenantId, TenantPolicy>,
     pub(super) sharded: Vec<ShardedSpec>,
     pub(super) cluster: Option<String>,

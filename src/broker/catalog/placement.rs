@@ -52,7 +52,7 @@ pub(super) fn weighted_score(shard: &ShardId, node: &NodeId, weight: u8) -> u64 
     (0..weight).fold(0, |best, draw| best.max(mix(hash ^ mix(draw.into()))))
 }
 
-/// The nodes that hold `shard` by default, leader first, `count` of them.
+/// The `count` nodes, leader first, that hold `shard` unless the catalog assigns it explicitly.
 pub fn rank_nodes(shard: &ShardId, nodes: &[NodeId], count: usize) -> Vec<NodeIdx> {
     let hash = hash_of(shard);
     let hashed: Vec<(u64, &NodeId)> = nodes.iter().map(|id| (node_hash(id), id)).collect();

@@ -1,5 +1,5 @@
-//! What the operator has decided about a tenant besides its keys: quotas, suspension, revocations and
-//! whether it may inspect other tenants.
+//! A tenant's *policy*, which the operator sets: its quotas, its suspension, its revoked tokens, and whether its tokens
+//! may see other tenants in `felixctl inspect`.
 
 use std::collections::BTreeMap;
 
@@ -50,7 +50,7 @@ pub struct TenantPolicy {
     pub quotas: Quotas,
     /// No token of the tenant is accepted.
     pub is_suspended: bool,
-    /// This tenant's tokens with the `node.view` permission may inspect all tenants, not only their own.
+    /// This tenant's tokens with the `node.view` permission see all tenants in `felixctl inspect`, not only their own.
     pub is_operator: bool,
     /// For each token subject, a Unix time in seconds. Its tokens that were issued before then are refused.
     pub revoked: BTreeMap<String, u64>,

@@ -21,7 +21,7 @@ pub struct ShardRoute {
     pub shard_id: Arc<ShardId>,
     /// The node that takes writes.
     pub leader: NodeIdx,
-    /// Whether this node is the leader and may serve the shard.
+    /// Whether this node is the leader and may serve the shard, that is, the shard is not withheld.
     pub is_local: bool,
     /// Whether this node holds the shard without leading it.
     pub is_follower: bool,
@@ -33,7 +33,7 @@ pub struct ShardRoute {
     pub replicas: Arc<[NodeIdx]>,
 }
 
-/// One stream or cache.
+/// The settings and the shards of one stream or cache.
 #[derive(Debug)]
 pub struct StreamRoute {
     /// How a key finds its shard.

@@ -1,5 +1,5 @@
 //! Detects changes between two catalogs that would let two leaders write one shard, map a key to a different shard, or
-//! move a shard away from its data.
+//! move a shard *away from its data*: to brokers that do not hold its records.
 
 use std::collections::HashSet;
 
@@ -8,12 +8,12 @@ use super::layout::{Layout, ShardChange};
 use super::model::{Catalog, ShardedSpec};
 use crate::wire::routing::Routing;
 
-/// A cause and its remedy.
+/// The two texts of an error: what is wrong, and how the operator can correct it.
 type Fault = (String, String);
 
-/// Refuses to replace `running` with `next` if a generation goes down, a shard's leader or replicas change without a
-/// higher generation, a stream changes its shard count or routing, or a stream or cache is removed without raising the
-/// file's generation.
+/// Refuses to replace `running` with `next` if a shard's generation goes down, its leader or replicas change without a
+/// higher generation, a stream changes its shard count or its mapping of keys to shards, or a stream or cache is
+/// removed without raising the `generation` at the top of the file.
 pub fn check_transition(running: &Catalog, next: &Catalog) -> Result<(), CatalogErrors> {
     CatalogErrors::unless_empty(faults(&Layout::of(running), next, generation_fault))
 }

@@ -21,7 +21,7 @@ const MAX_FILE_BYTES: u64 = 256 << 20;
 
 type Judge<'a> = &'a dyn Fn(&Catalog, &Catalog) -> Result<(), CatalogErrors>;
 
-/// A catalog file and the content it was last read with.
+/// A loaded catalog file: the parsed catalog, and the text that it was parsed from.
 #[derive(Debug, Clone)]
 pub struct CatalogFile {
     /// The parsed catalog.
@@ -104,7 +104,7 @@ impl CatalogFile {
         })
     }
 
-    /// Starts looking for changes.
+    /// Returns a `CatalogWatch`, which reloads the file when polled if its content has changed.
     pub fn watch(self, now: Instant) -> CatalogWatch {
         CatalogWatch {
             running: self.catalog,
@@ -137,9 +137,8 @@ impl CatalogWatch {
         self.due
     }
 
-    /// Looks at the file when a second has passed. `None`: nothing changed. `Some(Ok)`: a new
-    /// catalog is in force. `Some(Err)`: the file changed into something that is refused, and
-    /// the old one stays in force.
+    /// Looks at the file when a second has passed. `None`: nothing changed. `Some(Ok)`: a new catalog is in force.
+    /// `Some(Err)`: the changed file is refused, and the running catalog stays in force.
     ///
     /// `judge` may refuse a file that is otherwise valid.
     pub fn poll(

@@ -47,7 +47,7 @@ pub enum Severity {
     Refused,
 }
 
-/// The schedule of one link.
+/// The failure counts of one link, from which the delay before its next dial is computed.
 #[derive(Debug, Clone)]
 pub struct Backoff {
     limits: BackoffLimits,

@@ -17,9 +17,9 @@ const ABSENT_WAIT_MS: u64 = 500;
 /// Why a local append did not happen, or is not known to have happened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum AppendFailure {
-    /// The append queue is full; nothing was taken.
+    /// The append queue is full; nothing was appended.
     QueueFull,
-    /// The disk is full; nothing was written. Heals when space is freed.
+    /// The disk is full; nothing was written. Appends succeed again once space is freed.
     DiskFull,
     /// The log failed earlier and takes nothing until a restart.
     LogFailed,

@@ -139,7 +139,7 @@ fn error_of(code: internal::ErrorCode, detail: &Text, expected_offset: Offset) -
     }
 }
 
-/// Converts an inbound frame to the handshake's input; `None` if the frame closes the connection.
+/// Converts a peer's frame to an input of the listener's `Hello` handshake; `None` if it closes the connection.
 pub fn greeting_of(inbound: &Inbound) -> Option<Incoming<'_>> {
     match inbound {
         Inbound::Request(Message::Hello(hello)) => Some(Incoming::Hello {

@@ -28,7 +28,7 @@ pub enum Family {
     Cache,
     /// Records of a log: kinds 7, 14, 16, 18 and 20.
     ReplicateRecords,
-    /// Bootstraps and the rebuild: kinds 10, 15, 17, 19, 21 and 24.
+    /// A request to bootstrap or rebuild a follower's log (message kinds 10, 15, 17, 19, 21 and 24).
     ReplicateControl,
     /// The handshake of a connection (message kind 5).
     Hello,
@@ -230,7 +230,7 @@ impl<C> Slots<C> {
         }
     }
 
-    /// Takes a request back without an answer, for instance because it was never written.
+    /// Frees a request's slot without an answer, as when the request was never sent, and returns its context.
     pub fn take(&mut self, id: CorrelationId) -> Option<C> {
         let index = self.find(id)?;
         self.release(index).map(|live| live.context)

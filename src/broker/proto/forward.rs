@@ -118,7 +118,7 @@ pub struct Forward {
     attempts: u8,
     waits: u8,
     legacy_tried: bool,
-    /// Every (broker, generation) the request was written to.
+    /// Every (broker, generation) that the request was sent to.
     visited: Vec<Target>,
     /// Set once an attempt has ended without a usable answer, so that it may have been applied.
     doubt: Option<UnknownCause>,

@@ -39,7 +39,7 @@ enum State {
 #[derive(Debug, Clone, Copy)]
 struct Entry {
     token: u64,
-    /// The request's sequence number within its client stream; entries are sorted by it.
+    /// The request's sequence number within its chain; entries are sorted by it.
     sequence: u64,
     /// Identifies the broker that the request is sent to, or was last sent to: its route.
     way: u64,
@@ -352,7 +352,7 @@ mod tests {
             self.entries.remove(at);
         }
 
-        /// Everything that could be released now.
+        /// Each held request that need not wait any longer, and whether it is to be sent or to fail.
         fn releasable(&self) -> Vec<(u64, Turn)> {
             let held = (0..self.entries.len()).filter(|at| self.entries[*at].2 == State::Held);
             held.map(|at| (self.entries[at].0, self.turn_of(at)))

@@ -33,7 +33,7 @@ pub struct NotLeader {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerError {
     pub code: PeerCode,
-    /// The peer's error message, used only for logging.
+    /// The peer's error message. With `Unauthorized`, it tells an invalid token from one that lacks a permission.
     pub detail: Box<str>,
     /// The offset in a replication error, such as where to resend from with [`PeerCode::LogGap`], or the first
     /// differing record with `LogConflict`.

@@ -1,8 +1,8 @@
-//! Pacing: while a light tenant uses a core, each busy tenant is held to a share of the core's time.
+//! Pacing: while a light tenant uses a core, each busy tenant is held to a configured *share* of the core's time.
 //!
 //! Giving each tenant a time slice per turn is fair, but leaves the core saturated, together with its disk and its
-//! followers, and a light tenant's request then waits at every step. Pacing gives up throughput of the busy tenant to
-//! keep those waits short.
+//! followers, and a light tenant's request then queues for each of them. Pacing gives up throughput of the busy tenant
+//! to keep those waits short.
 //!
 //! A tenant becomes *busy* when it uses more than the share within one [`PERIOD`]; any other tenant is *light*. Busy
 //! tenants are paused between turns, by the generic cell rate algorithm (a token bucket kept as a point in time).
@@ -34,7 +34,7 @@ struct Account {
     /// The end of the current period, and the time used in it.
     period: Option<(Instant, Duration)>,
     busy_until: Option<Instant>,
-    /// The time at which the tenant, at its share of the core, will have earned all the time charged during pacing.
+    /// When the tenant's charged work is paid off. At a share of 10 %, each 1 ms of work moves this 10 ms later.
     covered_at: Option<Instant>,
 }
 

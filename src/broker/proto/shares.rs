@@ -22,7 +22,7 @@ const ACTIVE_FOR: Duration = Duration::from_secs(1);
 /// process was suspended.
 const MAX_DEBT: Duration = Duration::from_millis(50);
 
-/// A tenant's number on one core.
+/// A tenant's index in one core's per-tenant tables.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Tenant(pub usize);
 
@@ -31,7 +31,7 @@ impl Tenant {
     pub(crate) const NONE: Self = Self(0);
 }
 
-/// The size of a limit, and whether the catalog has several tenants that share it.
+/// The total amount of a limited resource, and whether the catalog has several tenants that share it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Cap {
     pub max: usize,
@@ -268,7 +268,7 @@ impl Slices {
         }
     }
 
-    /// Whether the tenant has time left in this turn. If so, it is charged from `now` until the next call.
+    /// Whether the tenant has time left in this turn. If so, it is charged from `now` until the next `start` or `stop`.
     pub(crate) fn start(&mut self, tenant: Tenant, activity: Activity, now: Instant) -> bool {
         self.stop(now);
         self.note_active(tenant, now);

@@ -2,8 +2,8 @@
 //!
 //! `Subscription` is a state machine that holds no records. It is told when records become readable and when the client
 //! can take more, and says what to fetch: records just written are taken from memory while the subscriber keeps up, and
-//! read from the log once it does not. A slow subscriber therefore costs one cursor, never a queue, and never holds up
-//! a publisher.
+//! read from the log once it does not. A slow subscriber therefore costs one *cursor* (the next offset to deliver),
+//! never a queue, and never holds up a publisher.
 //!
 //! Invariants:
 //! * SUB-1: offsets are delivered in order, each once, without a gap the client is not told of.
@@ -103,7 +103,7 @@ pub enum SubscriptionStep {
     },
     /// Everything readable is delivered: wait for [`Subscription::on_readable`].
     AwaitRecords,
-    /// The client has not taken what it was sent: wait for [`Subscription::on_taken`].
+    /// Too many bytes are in flight to the client to send another batch: wait for [`Subscription::on_taken`].
     AwaitRoom,
     /// A fetch is in flight.
     AwaitFetch,
@@ -128,7 +128,7 @@ pub enum Delivery {
 pub struct SubscriptionLimits {
     /// Bytes handed to the transport and not yet taken by the client.
     pub in_flight_bytes: usize,
-    /// Bytes of one event batch.
+    /// The most bytes in one batch of events.
     pub batch_bytes: usize,
     /// Bytes of one event batch while the subscriber is throttled by `Subscription::set_held_back`.
     pub held_back_batch_bytes: usize,
@@ -160,7 +160,7 @@ impl SubscriptionLimits {
     }
 }
 
-/// The cursor of one subscriber.
+/// One subscriber's progress through a log: the next offset to deliver, and the bytes in flight.
 #[derive(Debug, Clone)]
 pub struct Subscription {
     limits: SubscriptionLimits,
@@ -288,7 +288,7 @@ impl Subscription {
     }
 
     /// Whether another batch may be sent. Always true with nothing in flight, so that other subscribers cannot starve
-    /// this one by using up the shared limit.
+    /// this one by using up the memory that all subscribers share.
     fn has_room(&self) -> bool {
         let fits = self.in_flight_bytes + self.limits.batch_bytes <= self.limits.in_flight_bytes;
         self.in_flight_bytes == 0 || fits && !self.held_back
@@ -333,7 +333,8 @@ impl Subscription {
         self.skipped = offsets;
     }
 
-    /// Counts bytes as in flight that were sent to the client without advancing the cursor.
+    /// Counts `bytes` as in flight without advancing the cursor, as for the current values that a cache watch sends
+    /// first.
     pub(crate) fn on_sent(&mut self, bytes: usize) {
         self.in_flight_bytes = self.in_flight_bytes.saturating_add(bytes);
     }

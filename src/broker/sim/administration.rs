@@ -38,10 +38,10 @@ enum Act {
     SwapDirectories,
     ForeignDirectory,
     HalfWriteRetention,
-    /// A legitimate change, after which no broker may refuse to start.
+    /// Replaces the token key and the certificate authority. This is legitimate: no broker may refuse to start.
     RotateKeyAndAuthority,
-    /// Also legitimate: a start from another working directory. The data directory begins with `~`, or is a
-    /// relative path that the broker warned of.
+    /// Also legitimate: a start from another working directory. The data directory's configured path begins with `~`,
+    /// or is a relative path that the broker warned of.
     StartElsewhere,
 }
 

@@ -196,7 +196,7 @@ impl Env {
         }
     }
 
-    /// The tolerated clock error, plus the lead of the fastest monotonic clock, which may run 25 % too fast.
+    /// `SLACK_US`, plus how far the fastest broker's monotonic clock (up to 25 % fast) is ahead of the true time.
     fn slack_us(&self) -> u64 {
         let fastest = (0..self.plan.nodes).map(|node| self.clock_us(node)).max();
         SLACK_US + fastest.unwrap_or(0).saturating_sub(self.now_us)

@@ -1,7 +1,7 @@
 //! The members of consumer groups, which poll, ack, nack, dead-letter, redrive and discard.
 //!
-//! Members connect to their shard's leader, as the protocol requires. Once faults have stopped,
-//! they ack what they get and poll until nothing is left.
+//! Members connect to their shard's leader, as the protocol requires. Once the simulator stops injecting faults, they
+//! poll and ack until no records are left.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -83,14 +83,14 @@ pub struct Journal {
     /// The logs including pending changes. A log without an entry equals its image in `disk`. Cleared by a restart.
     seen: BTreeMap<LogKey, LogImage>,
     pending: VecDeque<Operation>,
-    /// Operations that failed; the next recovery may find some of them.
+    /// Operations whose write or sync failed. Some may still have reached the disk, where recovery will find them.
     failed: Vec<Operation>,
     /// Logs whose bytes on disk were corrupted.
     damaged: BTreeSet<LogKey>,
 }
 
 impl Journal {
-    /// What is on the disk: everything synced or recovered.
+    /// The image of the log as it is on disk, with every change that was synced or that recovery found.
     pub fn on_disk(&self, key: LogKey) -> Option<&LogImage> {
         self.disk.get(&key)
     }
@@ -99,7 +99,7 @@ impl Journal {
         self.disk.iter()
     }
 
-    /// What the process sees, changes in flight included.
+    /// The image of the log as the broker process sees it, including changes that are not yet durable.
     pub fn seen(&self, key: LogKey) -> LogImageRef<'_> {
         LogImageRef(self.seen.get(&key).or_else(|| self.disk.get(&key)))
     }
@@ -236,7 +236,7 @@ impl Journal {
         self.storage.disk().is_full = is_full;
     }
 
-    /// The offset at which the event loop stops retention from trimming.
+    /// The offset past which the event loop does not let retention trim this log.
     pub(crate) fn retention_bound(&self, key: LogKey) -> u64 {
         let disk = self.storage.disk();
         disk.find(key)
@@ -275,7 +275,7 @@ impl Journal {
                 .is_ok()
     }
 
-    /// Whether the event loop has something to poll.
+    /// Whether completions or finished reads are waiting for the event loop to poll them.
     pub(crate) fn has_completions(&self) -> bool {
         let disk = self.storage.disk();
         !disk.completions.is_empty() || !disk.finished_reads.is_empty()

@@ -65,7 +65,7 @@ pub enum Event {
         shard: usize,
     },
     StopLeader(Replacement),
-    /// A leader's list of in-sync replicas reaches the stand-in for etcd in `reports.rs`, which no run uses.
+    /// A leader's report of its in-sync replicas reaches the etcd stand-in of `reports.rs`. No run uses that stand-in.
     Report {
         at: CoreAt,
         shard: usize,
@@ -245,7 +245,7 @@ impl Env {
         self.queue.push(self.now_us + after_us, event);
     }
 
-    /// Hands a core an input after a while.
+    /// Schedules `input` to reach the core `at` after `after_us` of virtual time.
     pub fn to_core(&mut self, after_us: u64, at: CoreAt, input: CoreInput) {
         self.schedule(after_us, Event::Core { at, input });
     }

@@ -7,7 +7,7 @@
 //! 2. The second leader lacks that record, and writes another at its offset.
 //! 3. The third leader has the first record, ships it to a majority, and writes nothing.
 //! 4. To choose a fourth leader, the operator can reach the second leader and, of that majority, only the replica that
-//!    had the record already and so has no history entry for the third generation.
+//!    had the record already and so lacks the third generation in its generation history.
 //!
 //! The operator always promotes a replica that has both the newest generation and the highest end offset (see
 //! `docs/replication.md`). The script only chooses which replicas the operator can reach.
@@ -19,9 +19,9 @@ use super::world::World;
 
 /// The script needs five replicas: two that hold the first record, and three as the second leader's majority.
 pub const MEMBERS: usize = 5;
-/// Duration of a partition; longer than the step that needs it.
+/// How long each network partition lasts; longer than any step of the script needs it.
 const CUT_US: u64 = 4_000_000;
-/// How often a step is polled before the script is abandoned.
+/// How many times the script polls for a step's completion before it is abandoned.
 const MOST_LOOKS: u32 = 250;
 
 #[derive(Debug, Clone)]

@@ -45,7 +45,7 @@ pub enum Verdict {
     Undecided,
 }
 
-/// Searches from the default state. `spans` holds the time of each operation, sorted by start.
+/// Searches for a valid order, from `S::default()`. `spans` holds each operation's start and end, sorted by start.
 ///
 /// `successors` lists the ready operations whose answers fit a state, each with the state that it leads to. The last
 /// entry of that list is tried first.

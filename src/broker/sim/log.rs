@@ -67,7 +67,7 @@ pub struct Began {
     pub leader: usize,
 }
 
-/// A log's records and state.
+/// One log in memory: its records, base, accepted generation and generation history.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LogImage {
     /// Whether any change has ever been applied to the log.
@@ -96,7 +96,8 @@ impl LogImage {
         (generation, self.tail())
     }
 
-    /// The changes that build these records and this state from an empty log.
+    /// The `Change`s that recreate this log's records, base, generation history and accepted generation in an empty
+    /// log.
     pub(super) fn changes(&self) -> Vec<Change> {
         let oldest = self
             .history
@@ -182,7 +183,7 @@ impl LogImage {
     }
 }
 
-/// A change of one log.
+/// One write to a log: an append, or an event such as a truncation.
 #[derive(Debug, Clone)]
 pub enum Change {
     Append {

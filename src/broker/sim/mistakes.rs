@@ -29,7 +29,7 @@ enum Mistake {
 }
 
 impl World {
-    /// Draws when wrong files come in this run.
+    /// Chooses at random whether, when and to which brokers invalid catalog files are given in this run.
     pub fn plan_mistakes(&mut self) {
         let mistakes = &mut self.env.random.mistakes;
         if !mistakes.chance(RUNS_PER_MILLE) {

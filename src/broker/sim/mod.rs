@@ -2,7 +2,7 @@
 //!
 //! A run uses one thread, and the same seed gives the same events, byte for byte. The seed chooses a cluster, a
 //! workload and faults. Checkers look at every step, and at the disks in the end. `docs/simulation.md` says how to use
-//! it, what it injects, and what it checks. Its parts are internal:
+//! it, what it injects, and what it checks. The simulator's modules are internal:
 //!
 //! * `world`, `env`, `queue`, `random`, `trace`: virtual time, randomness and the event trace.
 //! * `network`, `disk`, `log`, `catalog`: a broker's simulated surroundings.
@@ -82,7 +82,7 @@ pub struct SeedReport {
     pub handed_hash: u64,
 }
 
-/// What replication did in one run.
+/// Counts of replication events in one run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize)]
 pub struct ReplicationCounts {
     pub openings: u64,
@@ -91,7 +91,8 @@ pub struct ReplicationCounts {
     pub conflicts: u64,
     pub bootstraps: u64,
     pub rebuilds: u64,
-    /// Requests that a follower with no pending work had to refuse. The checker verified that they changed nothing.
+    /// Requests with a wrong generation, sender, recipient or checksum that reached an idle follower. The checker
+    /// verified that each left the follower unchanged.
     pub refused_requests: u64,
 }
 

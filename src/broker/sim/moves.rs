@@ -1,6 +1,6 @@
 //! Planned moves: a shard gets another leader while the old one lives and takes writes.
 //!
-//! It follows the documented procedure:
+//! The simulated operator takes these steps:
 //!
 //! 1. Narrow the replica set to the old and the new leader, so that every acknowledged write is on both.
 //! 2. Wait until the new leader holds all that the old one had by then. That includes the companion logs, which the

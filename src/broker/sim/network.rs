@@ -66,7 +66,7 @@ struct Conn {
     flows: BTreeMap<(u8, Side), Flow>,
 }
 
-/// What reaches one end of a connection.
+/// An event that the network delivers to one end of a connection.
 #[derive(Debug)]
 pub enum Arrival {
     /// The dialler's handshake is complete.

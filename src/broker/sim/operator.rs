@@ -121,7 +121,8 @@ impl World {
         if self.held[old] || !self.env.may_inject {
             return;
         }
-        // Do not trim in runs with idempotent producers: their linearizability check needs the whole stream.
+        // Sometimes trim a log first, but not in runs with idempotent producers: checking their writes needs the whole
+        // stream.
         if self.env.random.faults.chance(300) && !self.env.judge.has_resends {
             self.trim_a_log(shard);
         }

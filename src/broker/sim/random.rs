@@ -6,7 +6,7 @@
 use rand::rngs::ChaCha8Rng;
 use rand::{Rng, SeedableRng};
 
-/// One sequence of choices, fixed by its seed and its number.
+/// One stream of random numbers, determined by a seed and a stream number.
 #[derive(Debug)]
 pub struct Choices(ChaCha8Rng);
 

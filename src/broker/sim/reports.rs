@@ -1,4 +1,5 @@
-//! A model of a catalog that stores leaders' reports. No run uses it; it remains because its items are public.
+//! A simulated catalog that stores leaders' reports of in-sync replicas. Unused; it remains because its items are
+//! public.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -35,10 +36,10 @@ pub struct Desk {
     perhaps_stored: BTreeMap<ReportId, Vec<usize>>,
 }
 
-/// Decides when a leader's report counts as stored. Clones share their state.
+/// Decides when a leader's report counts as stored in the catalog. Clones share one `Desk`.
 #[derive(Debug, Clone)]
 pub enum SimGate {
-    /// The catalog is a file: nothing is stored.
+    /// The catalog is a file: no report is sent, and each counts as stored at once.
     MajorityAlone,
     Engine {
         followers: Rc<[usize]>,
@@ -186,7 +187,7 @@ impl Env {
 }
 
 impl World {
-    /// Draws whether this run has an engine.
+    /// Decides at random whether this run uses the simulated catalog `Reports`.
     #[deprecated(since = "0.2.0", note = "simulated leaders send no reports")]
     pub fn plan_reports(&mut self) {
         let shards = 0..self.env.catalog.shards.len();

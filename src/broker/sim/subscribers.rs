@@ -10,12 +10,12 @@ use crate::proto::subscription::{EndReason, Ended, StartRefusal};
 use crate::wire::client::messages::{CursorErrorReason, StartAt};
 use crate::wire::client::{Answer, ToClient};
 
-/// Something that happens to a subscriber.
+/// A scheduled action of the simulated subscriber whose index is `number`.
 #[derive(Debug, Clone, Copy)]
 pub enum SubscriberEvent {
     /// The subscriber subscribes if it is not connected, and otherwise may disconnect.
     Turn { number: usize },
-    /// Has no effect.
+    /// Unused: the simulator never schedules this event, and ignores it.
     Read { number: usize, life: u64 },
     /// The subscriber reads `bytes` of the events that were sent on its connection number `life`.
     Taken {

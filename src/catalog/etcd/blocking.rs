@@ -82,7 +82,7 @@ impl BlockingClient {
                     body: Body::Entries { entries, .. },
                     ..
                 }) if !entries.is_empty() => found.push(outer.to_owned()),
-                // The etcd user may lack permission to read outside its own prefix.
+                // Treat `Denied` as no cluster found: the etcd user may lack permission to read outside its own prefix.
                 Ok(_) | Err(StoreError::Denied(_)) => {}
                 Err(error) => return Err(error),
             }

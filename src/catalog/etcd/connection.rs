@@ -27,7 +27,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Long, because etcd's password hashing can take seconds with a high bcrypt cost or on a busy server.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The authentication token. A client's connections share it, because every etcd member accepts it.
+/// The authentication token. A client's connections share it, because every etcd server accepts it.
 #[derive(Default)]
 pub(super) struct Login {
     token: Mutex<Option<AsciiMetadataValue>>,
@@ -159,7 +159,8 @@ impl Connection {
         result.map_err(|status| self.error(&status))
     }
 
-    /// Repeats `probe` until the server hangs. No token is sent, since a refusal also proves that the server is alive.
+    /// Repeats the call `probe` until one goes unanswered. Sends no token: a refusal also shows that the server is
+    /// alive.
     pub(super) async fn monitor(&self, probe: Call) {
         let send = || self.exchange(probe.clone(), None);
         self.liveness.monitor(send).await;

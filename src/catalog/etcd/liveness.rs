@@ -16,7 +16,7 @@ const PROBE_ROUND_TRIPS: u32 = 4;
 /// The probe timeout is split into this many sleeps, so that a stall of this thread uses up only one of them.
 const TIMEOUT_STEPS: u32 = 4;
 
-/// The liveness state of one connection.
+/// Tracks when and how fast the etcd server of one connection answers, and whether it has hung.
 #[derive(Default)]
 pub(super) struct Liveness {
     answers: Mutex<Option<Answers>>,

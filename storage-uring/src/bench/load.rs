@@ -24,9 +24,9 @@ const TAIL_READ_BYTES: usize = 1 << 20;
 pub struct AppendBench {
     /// Number of logs, which are appended to round robin.
     pub shards: u32,
-    /// Bytes of a record.
+    /// Payload bytes in each record.
     pub payload_bytes: usize,
-    /// Records of one append.
+    /// Number of records in each append.
     pub batch: u32,
     /// Most appends that may be pending at once.
     pub outstanding: u32,
@@ -78,7 +78,7 @@ impl AppendBench {
 /// The result of [`bench_append`].
 #[derive(Debug, Clone, Serialize)]
 pub struct AppendReport {
-    /// Durable records.
+    /// Records that became durable during the measurement.
     pub records: u64,
     /// Length of the measured time.
     pub seconds: f64,
@@ -90,7 +90,7 @@ pub struct AppendReport {
     pub latency_us: Percentiles,
     /// CPU seconds of the core's thread, including the time to generate the appends.
     pub cpu_s: f64,
-    /// Times a commit waited for a segment.
+    /// How often a commit had to wait for the next segment file to be ready.
     pub segment_waits: u64,
     /// Segment files that were zeroed during the measurement.
     pub segments_zeroed: u64,
@@ -318,7 +318,7 @@ impl<'a> AppendLoad<'a> {
         self.outstanding -= left;
         self.records += u64::from(left) * u64::from(self.bench.batch.max(1));
         while left > 0 {
-            // Completions come in the order of the appends.
+            // Completions come in the order of the appends, so these belong to the oldest entry of `sent`.
             let Some(first) = self.sent.front_mut() else {
                 break;
             };
@@ -343,7 +343,7 @@ impl<'a> AppendLoad<'a> {
         Ok(())
     }
 
-    /// Reads what became durable, as subscribers at the tail do.
+    /// Reads the newly durable records of the logs in `done`, as subscribers at the tail do.
     fn read_tails(&mut self, done: &[Completion]) {
         let mut last = None;
         for log in done.iter().map(|done| done.log) {

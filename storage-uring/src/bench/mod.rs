@@ -1,7 +1,7 @@
 //! Benchmarks of the storage alone, and the baselines that it is compared with.
 //!
 //! `bench_append` drives a real `Storage` with closed-loop appends. `RawFiles` writes directly to pre-written files,
-//! which gives the upper bound. `bench_read` reads a log from the disk, beside raw reads of the same files.
+//! which gives the best possible rate. `bench_read` reads a log from the disk, beside raw reads of the same files.
 //! `per_shard_probe` measures a design that the storage does not use: one file per shard. All block the calling thread
 //! and remove what they wrote.
 
@@ -87,7 +87,7 @@ pub(crate) fn thread_cpu() -> Duration {
     )
 }
 
-/// Runs `work` on a path below `dir`, and removes the directory that it makes there.
+/// Passes `work` a path below `dir` at which to create a directory, and removes that directory afterwards.
 fn in_scratch_dir<T>(dir: &Path, name: &str, work: impl FnOnce(&Path) -> Result<T>) -> Result<T> {
     let dir = dir.join(format!("bench-{name}-{}", std::process::id()));
     let result = work(&dir);

@@ -1,4 +1,4 @@
-//! Baseline measurements directly on io_uring: no commit machine, no executor, one thread that waits in the kernel.
+//! *Probes*: baseline disk measurements that bypass the storage. One thread submits to an io_uring and blocks on it.
 
 use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
@@ -22,9 +22,9 @@ use crate::slab::SlabWriter;
 /// What a probe measured.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct RawReport {
-    /// Synced writes.
+    /// Number of synced writes or, in a read probe, of reads.
     pub writes: u64,
-    /// Synced writes a second.
+    /// `writes` per second.
     pub writes_per_s: f64,
     /// Megabytes (10^6) a second.
     pub mb_per_s: f64,
@@ -121,7 +121,7 @@ impl Writer {
         self.queue(&entry, tag)
     }
 
-    /// A read into the part of the buffer that belongs to `tag`.
+    /// Queues a read into the buffer at `tag * len`, so that concurrent reads do not overlap.
     fn read(&mut self, file: &File, position: u64, len: usize, tag: u64) -> Result<()> {
         let at = tag as usize * len;
         let start = self.buffer.tail()[at..at + len].as_mut_ptr();

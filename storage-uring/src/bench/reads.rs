@@ -22,9 +22,9 @@ use crate::recovery::recover;
 pub struct ReadBench {
     /// Number of logs. They are written round robin, then read one after the other.
     pub shards: u32,
-    /// Bytes of a record.
+    /// Payload bytes in each record.
     pub payload_bytes: usize,
-    /// Records of one append.
+    /// Number of records in each append.
     pub batch: u32,
     /// Total payload bytes to write.
     pub total_bytes: u64,

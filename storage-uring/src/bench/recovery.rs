@@ -16,7 +16,7 @@ pub struct RecoveryBench {
     pub shards: u32,
     /// Total payload bytes to write; each log gets at least one record.
     pub total_bytes: u64,
-    /// Bytes of a record.
+    /// Payload bytes in each record.
     pub payload_bytes: usize,
     /// CPU to run on.
     pub cpu: Option<usize>,

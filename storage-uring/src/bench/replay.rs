@@ -121,7 +121,7 @@ fn run_sharded(dir: &Path, round: &ReadBench, records: u64) -> Result<ShardedRep
     on_core(dir, round, async move |storage, logs, round| {
         let sealed = storage.stats().segments;
         storage.regroup_after(Some(Duration::ZERO));
-        // The first write after reopening the storage seals the segment that was written last.
+        // Only sealed segments are regrouped, and the first write after reopening seals the last old segment.
         write(storage, logs, round).await?;
         until_rewritten(storage, sealed).await?;
         Ok(ShardedReplayReport {

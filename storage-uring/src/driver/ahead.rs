@@ -2,8 +2,8 @@
 //!
 //! A reader that starts where an earlier read ended counts as sequential. The next *stretches* (offset ranges) of its
 //! log are then read while the reader processes the previous stretch, several at once if they are short, so that the
-//! disk and the reader do not wait for each other. What a stretch holds beyond the requested bytes is kept for the next
-//! request. A single read starts no read-ahead.
+//! disk and the reader do not wait for each other. A stretch's records beyond the requested bytes are kept for the next
+//! request. A reader's first read starts no read-ahead.
 //!
 //! Invariants: at most `READS_AHEAD_MAX` stretches and `BYTES_AHEAD_MAX` bytes are held; a stretch is returned only
 //! for the offset it begins at, and only while no event has changed the log since.
@@ -102,8 +102,8 @@ impl ReadsAhead {
         known.is_some()
     }
 
-    /// Caches a small read result. A consumer group takes a few of its records and then requests the rest again, which
-    /// without this cache can cost a disk block per record.
+    /// Caches a small read result. A consumer group uses only the first few records of a result and then requests the
+    /// rest again, which without this cache can cost one block read per record.
     pub(super) fn keep_answer(&mut self, version: Version, batch: &ReadBatch) {
         let mut sizes = batch
             .records
@@ -119,7 +119,7 @@ impl ReadsAhead {
         }
     }
 
-    /// The records from `from` on of a cached result that contains that offset.
+    /// If a cached read result contains offset `from`, returns its records from there on, up to `max_bytes`.
     pub(super) fn rest_of_answer(
         &self,
         version: Version,

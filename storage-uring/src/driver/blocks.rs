@@ -156,8 +156,8 @@ impl SharedBlocks {
         self.oldest_first = VecDeque::new();
     }
 
-    /// Frees the cache after a tick without reads. Also wakes all waiters, since the read they wait for may have been
-    /// dropped.
+    /// Frees the cache after a tick without reads. Also wakes all waiting readers, since the read that they wait for
+    /// may have been cancelled and would then never wake them.
     pub(super) fn on_tick(&mut self) {
         let is_idle = !std::mem::take(&mut self.was_used) && self.in_flight.is_empty();
         let wakers = self.in_flight.drain(..).flat_map(|(_, wakers)| wakers);

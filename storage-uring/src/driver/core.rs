@@ -25,7 +25,7 @@ use crate::stats::StorageStats;
 
 /// How many empty segments the segment thread is asked to have ready before they are needed.
 const SEGMENTS_AHEAD: usize = 2;
-/// Delay before resubmitting operations that the kernel had no room for, unless a completion comes first.
+/// Delay before resubmitting operations that the kernel had no room for, unless another I/O completes first.
 const RESUBMIT_AFTER: Duration = Duration::from_millis(1);
 /// How long appends may wait for a segment on a full disk. Chosen so that they fail within a second.
 const SPACE_WAIT_US: u64 = 400_000;
@@ -218,8 +218,8 @@ impl Core {
         self.retention_time = Some((time_us, self.now_us()));
     }
 
-    /// Runs a part of the reclaim sweep, a larger one when space is short. Returns true if the sweep has ended or must
-    /// pause.
+    /// Runs a part of the sweep, a larger part when space is short. Returns true if the sweep has ended or cannot go on
+    /// now, for example because many appends are queued.
     pub(super) fn reclaim(&mut self) -> bool {
         let gauges = &self.pool.gauges;
         let is_urgent =

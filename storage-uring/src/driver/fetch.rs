@@ -21,7 +21,7 @@ use crate::walk::WantedRead;
 /// How many overlapping reads of other readers a read waits for before it goes to the device itself.
 const WAITS_MAX: usize = 4;
 
-/// Asks the scrub to verify a segment now. Until the segment passes, recovery will not rely on its index file.
+/// Asks the scrub to check a segment's checksums now. Until they pass, recovery will not use its segment index.
 pub(super) fn suspect(shared: &Shared, core: u16, segment: u64) {
     shared
         .core

@@ -338,17 +338,17 @@ impl Storage {
         self.machine_mut().hold_retention(log, from);
     }
 
-    /// Sets how many bytes of the log do not count towards its byte limit.
+    /// Sets how many bytes of the log do not count towards its retention limit in bytes.
     pub fn exempt_from_limit(&self, log: LogRef, bytes: u64) {
         self.machine_mut().exempt_from_limit(log, bytes);
     }
 
-    /// An upper bound on the bytes that the log holds from `offset` on. Scans the whole segment table.
+    /// An upper bound on the bytes that the log holds from `offset` on. The cost grows with the number of segments.
     pub fn bytes_from(&self, log: LogRef, offset: u64) -> u64 {
         self.machine().bytes_from(log, offset)
     }
 
-    /// What retention has durably trimmed of a log since the last call.
+    /// The offsets that retention has durably trimmed from a log since the last call, and whether by age or by size.
     pub fn take_trim(&self, log: LogRef) -> Option<Trim> {
         self.machine_mut().take_trim(log)
     }

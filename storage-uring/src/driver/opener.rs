@@ -1,7 +1,7 @@
 //! The thread that opens and closes segment files for a core's readers, and pre-faults the pages of new buffers: all
 //! three can block.
 //!
-//! It reads the header of each file it opens, because any core may have rewritten the segment since it was last open.
+//! It reads each file's header to learn whether any core has rewritten the segment since it was last open.
 
 use std::fs::File;
 use std::io;

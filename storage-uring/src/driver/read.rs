@@ -18,8 +18,8 @@ use crate::machine::logs::LogState;
 use crate::machine::{LogRef, ReadBatch};
 use crate::walk::{ReadWalk, WalkStep, EXTENT_BYTES as LONGEST_EXTENT_BYTES};
 
-/// A stretch is measured from the start of its first extent to the start of its last. This allows for the extra bytes
-/// that its disk read covers: block alignment before the first extent, and the length of the last.
+/// An allowance for the bytes that a stretch's disk read covers beyond the span from its first extent's start to its
+/// last extent's start: block alignment before the first extent, and the length of the last.
 const READ_AROUND_BYTES: u64 = 128 * 1024;
 /// Limits of one reader's read-ahead, in bytes and in stretches, including the stretch that the reader waits for.
 const BYTES_OF_A_READER: u64 = 2 << 20;
@@ -145,7 +145,7 @@ async fn from_disk(
     }
 }
 
-/// Reads from the recent groups in memory; the batch is empty if they do not hold `from`.
+/// Reads from the recent commit groups that are still in memory; the batch is empty if they do not hold `from`.
 fn from_memory(shared: &Rc<Shared>, log: LogRef, from: u64, max_bytes: usize) -> ReadBatch {
     let core = shared.core.borrow();
     let batch = core.machine.read_recent(log, from, max_bytes);

@@ -14,7 +14,7 @@ use crate::name::LogId;
 use crate::rewrite::RewrittenMap;
 use crate::slab::{Draft, SlabPool, SlabWriter};
 
-/// Size of a pooled buffer: one huge page, which fits two of the largest transfers. A read into 4 KiB pages needs a
+/// Size of a pooled buffer: one huge page, which fits two of the largest disk reads. A read into 4 KiB pages needs a
 /// scatter-gather entry per page, which costs a virtual machine's disk a third of its throughput.
 const BUFFER_BYTES: usize = 2 << 20;
 /// How many idle buffers are kept.

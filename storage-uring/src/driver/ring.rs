@@ -1,4 +1,4 @@
-//! A private io_uring for the storage of one core.
+//! An io_uring that only the storage of one core uses, separate from the io_uring of the core's executor.
 //!
 //! Submits writes, flushes and reads, and returns their results. Completions signal an eventfd, which the core's
 //! executor watches; a busy core may also poll for them. Knows nothing of groups and logs.
@@ -233,7 +233,7 @@ impl Ring {
         !self.ring.completion().is_empty()
     }
 
-    /// Makes the eventfd readable.
+    /// Makes the eventfd readable, which wakes the core's executor as a completion would.
     pub(super) fn ring_bell(&self) {
         ring_bell(&self.eventfd);
     }

@@ -1,7 +1,7 @@
 //! Bodies of events: what follows the header and the log's name in an extent that holds no records.
 //!
-//! A body ends with its own CRC, which like a record's also covers the log id and offset, so that an event can still be
-//! verified in a group with other damage.
+//! A body ends with its own CRC, so that recovery can trust an event even if other parts of its commit group are
+//! damaged. Like a record's CRC, it also covers the log id and the offset.
 
 use super::extent::ExtentHeader;
 use super::{get_u32, put_u32, record_seed};

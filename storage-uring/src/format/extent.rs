@@ -26,7 +26,7 @@ pub enum ExtentKind {
     Accept = 5,
     /// From `first_offset` on, records are appended under `generation`; the body names its leader.
     Begin = 6,
-    /// A snapshot of the log's state: its tail is `first_offset`, and the extent's body holds the rest of that state.
+    /// A snapshot of the log's state. `first_offset` is its tail; the body has its base, commit offset and generations.
     State = 7,
 }
 
@@ -58,7 +58,7 @@ impl ExtentKind {
 pub struct ExtentHeader {
     /// Kind of extent.
     pub kind: ExtentKind,
-    /// Kind of log.
+    /// What the log holds, such as a stream's records or a cache's values.
     pub log_kind: LogKind,
     /// The log.
     pub log: LogId,

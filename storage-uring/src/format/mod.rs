@@ -23,7 +23,7 @@ use crate::name::LogId;
 pub const ALIGN: usize = 4096;
 /// Smallest unit a device writes atomically.
 pub const SECTOR: usize = 512;
-/// Version of the layouts in this module, and the one that is written.
+/// The format version that this build writes, which the layouts in this module describe.
 pub const FORMAT_VERSION: u32 = 2;
 /// Version of a data directory as a whole. From 4 on, records may have labels. Earlier builds would mistake such
 /// records for damage, so the version makes those builds refuse the directory.

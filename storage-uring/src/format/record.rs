@@ -10,7 +10,7 @@ use crate::name::LogId;
 
 /// Bytes of a record's header, which precedes its label, if any, and its payload.
 pub const RECORD_HEADER_BYTES: usize = 16;
-/// A record without a label.
+/// The value of the header's kind byte in a record without a label.
 pub const RECORD_KIND_PAYLOAD: u8 = 0;
 const KIND_OWN_LABEL: u8 = 1;
 const KIND_SHARED_LABEL: u8 = 2;
@@ -73,7 +73,7 @@ pub(crate) fn encode_labelled(
     // stores.
     let word = u64::from(kind) | u64::from(number) << 16 | u64::from(time_delta_us) << 32;
     put_u64(out, 8, word);
-    // Checksum the source of the payload: reading the copy back would stall until its stores are complete.
+    // Checksum `payload`, not its copy in `out`: reading the copy would stall the CPU until the stores complete.
     let len = (total - RECORD_HEADER_BYTES) as u32;
     let crc = crc::append(crc::of_record(log.0, offset, len, &out[8..start]), payload);
     out[start..total].copy_from_slice(payload);

@@ -1,5 +1,5 @@
-//! Appending: checks the limits, then copies each payload once, into the *open group*: the commit group that is being
-//! built.
+//! Appending: checks record sizes, queue length and disk space, then copies each payload once, into the *open group*:
+//! the commit group that is being built.
 
 use std::ops::Range;
 

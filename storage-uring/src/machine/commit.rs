@@ -291,8 +291,8 @@ impl CommitMachine {
         self.durable_end = flight.position + flight.region.len() as u64;
         if self.durable_segment != flight.segment {
             if self.index.groups > 0 {
-                // Queue the finished segment's index for the driver. The bound matters only if the driver never takes
-                // indexes: normally at most one waits for each group in flight.
+                // Queue the finished segment's index for the driver to store. `truncate` bounds the queue if the driver
+                // never takes from it; normally at most one index waits for each group in flight.
                 self.sealed.truncate(self.config.commits_in_flight);
                 self.sealed
                     .push_back((self.durable_segment, self.index.take()));
@@ -516,8 +516,8 @@ impl CommitMachine {
     /// flight.
     fn refuse_all(&mut self, undone: Vec<GroupLists>, first_undone: Option<(u64, u64)>) {
         for mut waiter in undone.into_iter().flat_map(|lists| lists.waiters) {
-            // `DiskFull` promises that nothing was stored. That is false if the batch began in an earlier group that
-            // is not undone.
+            // `DiskFull` promises that nothing was stored, so a batch that began in a surviving group gets
+            // `StorageFailed`.
             let is_partial = waiter.first_group.is_some() && waiter.first_group < first_undone;
             let error = match is_partial {
                 true => CommitError::StorageFailed,

@@ -16,8 +16,8 @@ use crate::format::{get_u32, get_u64, put_u32, put_u64};
 /// Most entries that a log's generation history keeps.
 pub const HISTORY_MAX: usize = 1024;
 
-/// The number of the event after event `number`. Never 0, which means "no event yet" and is in every header of format
-/// version 1. Overflow wraps to 1 and must not panic, because a header read from disk may hold any number.
+/// A log's events are numbered from 1; returns the number after `number`. Never 0, which means "no event yet" and is in
+/// every extent header of format version 1. Overflow wraps to 1, because a stored header may hold any number.
 pub(crate) const fn number_after(number: u32) -> u32 {
     match number.checked_add(1) {
         Some(next) => next,
@@ -124,7 +124,7 @@ impl Change {
         }
     }
 
-    /// The lowest offset whose record the event drops, if any. *Place* drops all records.
+    /// The offset from which a *truncate* or *place* event drops all records; `None` for other events.
     pub(crate) fn cuts_from(&self) -> Option<u64> {
         match self {
             Self::Truncate(offset) => Some(*offset),
@@ -177,7 +177,7 @@ impl Change {
 pub struct Control {
     /// Highest accepted generation.
     pub accepted: u64,
-    /// One past the last record known to be committed. Unlike the other fields, it may not be stored on disk yet.
+    /// The commit offset, as far as this replica knows it. Unlike the other fields, it may not be on disk yet.
     pub commit: u64,
     /// Number of events that the log has had.
     pub changes: u32,
@@ -319,7 +319,7 @@ pub struct LogView {
     pub durable_tail: u64,
     /// Highest accepted generation that is durable.
     pub accepted: u64,
-    /// One past the last record known to be committed.
+    /// The commit offset, as far as this replica knows it: a majority holds every record below it.
     pub commit: u64,
     /// The durable generation history, by ascending generation.
     pub history: Vec<HistoryEntry>,

@@ -1,8 +1,9 @@
 //! Building one commit group in memory: extents and records, in the order they were appended.
 //!
 //! A group's segment *ordinal* (a count of the segments used since the broker started) and position are fixed when it
-//! is opened, so that the first extent of a log in a segment can carry the log's name. Headers are filled in when the
-//! group is sealed, because only then are the segment's sequence and the highest durable group known.
+//! is opened, because an append must know its segment: a log's first extent in each segment carries the log's name.
+//! Headers are filled in when the group is sealed, because only then are the segment's sequence and the highest durable
+//! group known.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -26,7 +27,7 @@ pub(crate) const EXTENT_SOFT_BYTES: u32 = 64 * 1024;
 /// How far ahead of the write position the slab is prefetched.
 const PREFETCH_BYTES: usize = 2048;
 
-/// What the group remembers of one of its extents.
+/// The metadata of one extent of a group, from which the extent's header is written.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ExtentMeta {
     pub log: LogRef,

@@ -27,7 +27,7 @@ impl LogRef {
     }
 }
 
-/// What recovery knows about a log, handed to the core that opens it.
+/// The recovered state of a log, with which a core opens the log.
 #[derive(Debug, Clone, Default)]
 pub struct LogSeed {
     /// The log start offset.
@@ -201,8 +201,8 @@ impl LogState {
         self.cut_floor = self.cut_floor.min(offset);
     }
 
-    /// A cut became durable or was undone. `cut_floor` stays while other cuts are pending, so that `settled_tail`
-    /// falls only when a cut is queued.
+    /// Call when a cut becomes durable or is undone. `cut_floor` is reset only once no cut is pending, or
+    /// `settled_tail` would count records that a remaining cut is about to drop.
     pub(crate) fn on_cut_over(&mut self) {
         self.pending_cuts -= 1;
         if self.pending_cuts == 0 {
@@ -210,7 +210,7 @@ impl LogState {
         }
     }
 
-    /// Records of this log became durable.
+    /// Updates the durable tail, index, size and record times for a record extent that became durable.
     pub(crate) fn on_records(&mut self, extent: &ExtentMeta) {
         self.durable_tail = extent.first_offset + u64::from(extent.record_count);
         let bytes = u64::from(extent.records_len);

@@ -255,7 +255,7 @@ pub struct CommitMachine {
     spare_lists: Vec<GroupLists>,
     recent: RecentRing,
     segments: SegmentTable,
-    /// Index of the durable groups in the newest segment.
+    /// The segment index that is being built for the newest segment. It covers the groups that are durable.
     index: SegmentIndex,
     /// Indexes of recently sealed segments, until the driver takes them.
     sealed: VecDeque<(u64, SegmentIndex)>,
@@ -325,7 +325,7 @@ impl CommitMachine {
         }
     }
 
-    /// The log with this name, if it is open here.
+    /// The log with this name, if it is open on this core.
     pub fn find_log(&self, name: &LogName) -> Result<Option<LogRef>, LogError> {
         self.logs.find(name)
     }
@@ -487,7 +487,7 @@ impl CommitMachine {
         self.flights.front().map(|flight| flight.segment)
     }
 
-    /// Whether nothing waits for the device.
+    /// Whether no commit group is open, queued or in flight.
     pub fn is_idle(&self) -> bool {
         self.open.is_none() && self.queue.is_empty() && self.flights.is_empty()
     }

@@ -59,7 +59,7 @@ impl MovedLogs {
             .sum()
     }
 
-    /// The log was durably truncated to `offset`.
+    /// Shortens the log's remnants after the log was durably truncated to `offset`.
     pub(super) fn on_cut(&mut self, log: LogRef, offset: u64) {
         let remnants = self.remnants.get_mut(&log).into_iter().flatten();
         for remnant in remnants.filter(|it| it.end > offset) {
@@ -136,8 +136,8 @@ impl CommitMachine {
         (is_surplus || is_old).then_some((oldest.end, is_old))
     }
 
-    /// The offset below which the log has expired, counting its remnants in other directories. In this core's
-    /// directory, its records below `end` have expired, and those in its first unexpired segment end at `next`.
+    /// The offset below which the log has expired, counting its remnants. The arguments describe this core's directory:
+    /// records there below `end` have expired, and those in the first unexpired segment end at `next`.
     pub(super) fn expired_elsewhere_below(
         &self,
         log: LogRef,
@@ -177,8 +177,8 @@ impl CommitMachine {
         }
     }
 
-    /// Lets the newest segment be freed in a directory that no core appends to. If that segment holds extents, seals it
-    /// by writing an empty commit group: the first group of a run always starts a new segment.
+    /// For a directory that no core appends to: seals the newest segment if it holds extents, so that it can be freed.
+    /// An empty commit group does that, because the first group of a run always starts a new segment.
     pub(crate) fn leave_newest_segment(&mut self) {
         if self.entry(self.durable_segment, 0).is_some() {
             self.force_group();

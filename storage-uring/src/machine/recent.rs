@@ -13,7 +13,7 @@ use crate::slab::Region;
 
 /// How many emptied `RecentGroup::logs` vectors are kept for reuse.
 const SPARE_LISTS: usize = 64;
-/// While a group is evicted, the `LogState` of the extent this far ahead is prefetched into the CPU cache.
+/// Eviction goes through a group's `logs`, and prefetches the `LogState` this many entries ahead into the CPU cache.
 pub(super) const PREFETCH_AHEAD: usize = 12;
 
 /// Extent of a group that is still in memory.
@@ -46,7 +46,7 @@ impl RecentExtents {
         }
     }
 
-    /// Empties the log, which continues at `offset`.
+    /// Empties every entry, because the log has been emptied and restarts at `offset`.
     pub(crate) fn restart(&mut self, offset: u64) {
         self.empty_from(0, offset);
     }

@@ -128,7 +128,7 @@ impl CommitMachine {
         self.reclaim.freed = freed;
     }
 
-    /// Sets how long records of a log are kept.
+    /// Sets a log's retention limits, by age and by size.
     pub fn set_retention(&mut self, log: LogRef, retention: super::Retention) {
         let state = self.logs.get_mut(log);
         let has_bounds = retention.bytes > 0 || retention.age_us > 0;
@@ -142,7 +142,7 @@ impl CommitMachine {
         }
     }
 
-    /// How long records of a log are kept.
+    /// A log's retention limits, by age and by size.
     pub fn retention(&self, log: LogRef) -> super::Retention {
         self.logs.get(log).retention
     }
@@ -186,7 +186,7 @@ impl CommitMachine {
         if self.is_too_busy_to_reclaim() {
             return Step::Busy;
         }
-        // The segment with the newest durable group, and any later one, may still be written to.
+        // Stop before the segment with the newest durable group: it and later segments may still be written to.
         let finished_below = self.durable_segment;
         let Some(segment) = self.next_segment().filter(|seq| *seq < finished_below) else {
             self.reclaim.restart_sweep();
@@ -194,7 +194,7 @@ impl CommitMachine {
             return Step::Restarted;
         };
         if self.reclaim.cursor.segment == 0 {
-            // A sweep begins here. It will see every change so far, so only later changes call for another sweep.
+            // This new sweep covers every `note_change` call so far; only a later call needs another sweep.
             self.reclaim.has_changed = false;
         }
         if self.reclaim.cursor.segment != segment {
@@ -263,7 +263,7 @@ impl CommitMachine {
                 Need::Restate(_) if self.reclaim.cursor.is_needed => {}
                 Need::Restate(log) => {
                     self.reclaim.cursor.missing += 1;
-                    // If the state extent cannot be queued now, the next sweep must try again.
+                    // Keep the sweep from counting as fruitless: the next may have to queue this state extent.
                     self.reclaim.note_change();
                     if restated < STEP_RESTATEMENTS && self.restate(log, wall_us, now_us) {
                         restated += 1;

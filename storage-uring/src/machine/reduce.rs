@@ -11,7 +11,7 @@ use crate::format::group::GROUP_HEADER_BYTES;
 use crate::name::LogId;
 
 impl CommitMachine {
-    /// Adds a log of which only the id is known.
+    /// Adds a log for which recovery found an id but no name.
     pub(crate) fn add_unnamed_log(&mut self, id: LogId, seed: LogSeed) -> LogRef {
         self.logs.add_unnamed(id, seed)
     }

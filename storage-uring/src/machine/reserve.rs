@@ -1,8 +1,9 @@
 //! Which writes a full disk still takes.
 //!
-//! Once no further segment can be created, ordinary records stop shortly before the end of the last one. Events, and
-//! records that are appended [from the reserve](ReserveUse), use the rest of that segment and then *reserve segments*.
-//! Those are sparse files that are sealed early, so that the sweep can rewrite or free them while the disk stays full.
+//! Once no further segment can be created, *ordinary* records (those without a `ReserveUse`) are refused near the end
+//! of the last segment. Events, and records that are appended [from the reserve](ReserveUse), use the rest of that
+//! segment and then *reserve segments*. Those are sparse files that are sealed early, so that the sweep can rewrite or
+//! free them while the disk stays full.
 
 use super::{CommitMachine, ReadySegment};
 use crate::error::AppendError;
@@ -110,7 +111,7 @@ impl CommitMachine {
         self.space.awaits_reserve || (is_running_out && !self.is_planned_ahead())
     }
 
-    /// Whether `total` bytes of records may be queued.
+    /// Fails with `DiskFull` unless `total` bytes of records fit, may use the reserve, or may wait for space.
     pub(super) fn check_space_for_records(
         &mut self,
         total: usize,
@@ -215,7 +216,7 @@ impl CommitMachine {
     }
 
     /// Whether the next group must skip to the next segment. A reserve segment, or the segment before one, is sealed as
-    /// soon as it holds a group and has a successor.
+    /// soon as it holds a group and the next segment is ready.
     pub(super) fn must_seal_early(&self) -> bool {
         let (ordinal, position) = self.plan;
         ordinal <= self.space.reserve_ordinal

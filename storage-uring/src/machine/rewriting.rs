@@ -8,8 +8,8 @@
 //! - INV-S8: a rewrite drops only records below their log's durable base, records of a log that a *place* event has
 //!   emptied since, and events that a durable state extent in a later segment covers;
 //! - INV-S9: one segment is rewritten at a time, and a segment is never rewritten and freed at once;
-//! - INV-S10: a rewrite that does not regroup frees at least as many bytes as it writes, unless a log was deleted from
-//!   the segment.
+//! - INV-S10: a rewrite that does not regroup frees at least as many bytes as it writes, unless the segment holds data
+//!   of a deleted log.
 
 use super::{Action, CommitMachine};
 use crate::format::rewritten::{FRAME_BYTES, FRAME_HEADER_BYTES, PIECE_HEADER_BYTES};
@@ -21,13 +21,13 @@ use crate::usage::LogUse;
 /// A segment is rewritten when its needed data takes at most this fraction of its file. With a half, disk use stays
 /// below twice the needed data, and each byte copied frees at least one.
 const KEPT_SHARE: (u64, u64) = (1, 2);
-/// Replaces `KEPT_SHARE` for a segment with data of a deleted log, since its other logs may never expire. On a nearly
-/// full disk `KEPT_SHARE_IN_NEED` applies instead, so that moving even a few shards to other brokers frees space.
+/// Replaces `KEPT_SHARE` for a segment with data of a deleted log, which could otherwise stay for ever beside logs that
+/// never expire. On a nearly full disk `KEPT_SHARE_IN_NEED` applies, so that deleting even a few logs frees space.
 const KEPT_SHARE_AFTER_DELETION: (u64, u64) = (2, 3);
 const KEPT_SHARE_IN_NEED: (u64, u64) = (7, 8);
 /// Most candidates collected in one sweep. Beyond that, an emptier segment replaces the fullest candidate.
 const NOTED_MAX: usize = 64;
-/// Sweeps to skip after a failed rewrite, since the cause may take a while to clear.
+/// The number of sweeps for which rewriting pauses after a failed rewrite, since the cause may take a while to clear.
 const PAUSED_SWEEPS: u32 = 8;
 
 /// A segment worth rewriting.
@@ -53,7 +53,7 @@ impl Candidate {
     }
 }
 
-/// What is being rewritten, and what comes next.
+/// The candidate that is being rewritten, and the candidates that wait.
 #[derive(Debug, Default)]
 pub(super) struct Rewriting {
     in_progress: Option<Candidate>,
@@ -128,8 +128,7 @@ impl CommitMachine {
         self.rewrite_next();
     }
 
-    /// Reports that a rewrite failed and left the segment unchanged. If `fault` is `None`, it is retried some sweeps
-    /// later.
+    /// Reports that a rewrite failed and left the segment unchanged. With no `fault`, all rewriting pauses for a while.
     pub fn on_rewrite_failed(&mut self, segment: u64, fault: Option<RewriteFault>) {
         let Some(noted) = self.end_rewriting(segment) else {
             return;
@@ -151,7 +150,7 @@ impl CommitMachine {
             Some(RewriteFault::NoRoom) if !self.reclaim.rewriting.frees_space() => {
                 self.reclaim.rewriting.waiting.clear();
             }
-            // Another candidate may need less free space.
+            // Go on to the next candidate, which may need less free space.
             Some(RewriteFault::NoRoom) => {}
             None => {
                 self.reclaim.rewriting.waiting.clear();

@@ -16,7 +16,7 @@ fn written(rng: &mut Rng) -> Sim {
     sim
 }
 
-/// The byte position and used length of each commit group in a segment image.
+/// The byte position and unpadded length of each commit group in a segment image.
 fn groups(image: &[u8]) -> Vec<(usize, usize)> {
     let mut found = Vec::new();
     let mut at = 4096;
@@ -141,7 +141,7 @@ fn the_last_group_with_a_flipped_bit_is_refused_on_every_start() {
                 "flip at {flip}, epoch {epoch}"
             );
             assert_eq!(recovered.cuts, 0);
-            // Another log keeps writing; recovery's verdict on the damaged log must not change.
+            // Restart and write to a new log. The next recovery must still refuse the damaged log.
             let mut next = Sim::start(SimOptions::default(), recovered, epoch);
             let log = next
                 .machine

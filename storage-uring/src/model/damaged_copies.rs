@@ -1,8 +1,8 @@
 //! Random damage to copies of a core log, judged by an independent oracle.
 //!
-//! For every copy: no panic; a log that is not refused holds exactly what it held after the last group that recovery
-//! kept; a group is dropped from the end only if no remaining group vouches for it; no record is read that was not at
-//! that offset at some time; and a second recovery gives the same result.
+//! For every copy: no panic; a log that is not refused holds exactly what it held after the last commit group that
+//! recovery kept; a group is dropped from the end only if no remaining group vouches for it; no record is read that was
+//! not at that offset at some time; and a second recovery gives the same result.
 //!
 //! `FELIX_DAMAGED_COPIES=1000` sets the number of copies.
 
@@ -143,7 +143,7 @@ pub(super) fn damage(images: &mut Images, rng: &mut Rng) -> String {
         .unwrap_or(0)
         + 1;
     let image = images.get_mut(&segment).expect("exists");
-    // Mostly damage the used part of the file.
+    // In 7 of 8 cases, place the damage before the file's trailing zeros.
     let bound = if rng.below(8) == 0 {
         image.len()
     } else {

@@ -17,7 +17,7 @@ fn outcomes(sim: &mut Sim) -> Vec<Result<(), CommitError>> {
         .collect()
 }
 
-/// One failure hits ten pending appends to shard 0. The core log stays failed although the device works again.
+/// One write (or flush) fails with EIO. Its ten appends fail, and so do all later ones, although the disk works again.
 fn a_failure_is_final(flush: bool) {
     let options = SimOptions {
         flush,
@@ -199,7 +199,7 @@ fn a_write_without_space_is_undone_and_heals() {
     }
 }
 
-/// Reports a full disk, and sweeps until the machine knows that no segment can be freed either.
+/// Tells the commit machine that the disk is full, and sweeps until it knows that no segment can be freed either.
 fn no_space(sim: &mut Sim) {
     sim.machine.on_no_space();
     for _ in 0..2 {
@@ -465,7 +465,7 @@ fn an_interrupted_start_does_not_bring_back_what_was_undone() {
     }
     sim.append(0, &[payload(&mut rng, 3000)]);
     sim.pump();
-    // The next group goes to the next segment, and only its header gets there.
+    // The next commit group goes to a new segment. Cut the power so that only its first sector, the header, is stored.
     let images = sim.cut_power(|_, sector| sector == 0);
     let whole = recover(images.clone());
     assert_eq!((whole.damages, whole.logs[&0].1.len()), (0, 1));

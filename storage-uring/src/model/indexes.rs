@@ -114,8 +114,8 @@ fn torn_foreign_and_contradicting_indexes_are_not_used() {
     }
 }
 
-/// Damage below the file system changes neither a segment's inode, length nor modification time, so recovery still
-/// trusts its index.
+/// Recovery trusts a segment's index while the segment's inode, length and modification time are unchanged. Corruption
+/// by the disk changes none of these, so reads and the scrub must detect it.
 #[test]
 fn hidden_damage_yields_no_wrong_record_and_the_scrub_finds_it() {
     let mut failed_reads = 0;

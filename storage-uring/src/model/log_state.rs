@@ -1,7 +1,7 @@
 //! Checks appends and a log's events (such as truncations) against an in-memory model, under power cuts.
 //!
-//! Every operation on a log gives one more *version* of it. What a power cut leaves must be exactly one version, not
-//! older than the last acknowledged one, and a second recovery must find the same version.
+//! A *version* is a log's expected content after one appended record or event. What a power cut leaves must be exactly
+//! one version, not older than the last acknowledged one, and a second recovery must find the same version.
 //!
 //! `FELIX_MODEL_HISTORIES` sets the number of random histories (default 40).
 
@@ -376,7 +376,7 @@ fn a_lost_event_refuses_its_log_and_no_other() {
     let at = at.expect("written").next_multiple_of(4096);
     world.control(0, ControlEvent::Accept(9));
     world.sim.settle();
-    // Both logs continue without a gap, so their offsets cannot reveal that the `Accept` above will be erased.
+    // The `Accept` is erased below. It takes no offset, so recovery must notice its loss without a gap in the offsets.
     world.append(0, &[payload(&mut rng, 100)]);
     world.append(1, &[payload(&mut rng, 100)]);
     world.sim.settle();

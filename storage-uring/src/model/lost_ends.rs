@@ -11,7 +11,7 @@ use crate::recovery::scan::Since;
 
 const SHARDS: u32 = 3;
 
-/// Logs over several segments, written without a restart and followed by two preallocated blank segments.
+/// Fills several segments in one run; two blank ones follow. Also returns the number of the newest non-blank segment.
 fn written() -> (Sim, u64) {
     let mut rng = Rng(23);
     let mut sim = Sim::new(SimOptions::default());
@@ -172,8 +172,7 @@ fn a_newest_segment_that_is_shorter_than_it_was_made_is_damage_at_every_start() 
     }
 }
 
-/// Recovery shortens and removes segments of the previous run. Even if it is interrupted, that must not look like
-/// damage.
+/// Recovery shortens and removes segments. Even if it is interrupted, the next recovery must not report them as damage.
 #[test]
 fn segments_that_a_start_shortened_or_removed_are_no_damage() {
     let (sim, newest) = written();

@@ -38,7 +38,8 @@ fn cut_everywhere(rig: &Rig, rng: &mut Rng, samples: u64, cuts: &mut Cuts) {
     for alone in 0..rig.sim.pending.len() {
         check(rig, rng, &mut |at, _, _| at == alone);
         check(rig, rng, &mut |at, _, _| at != alone);
-        // Only the write's first sector survives, or all but that: the header without the body, and the reverse.
+        // The write stores only its first sector, or loses only that sector: a header without its body, and the
+        // reverse.
         check(rig, rng, &mut |at, sector, _| at == alone && sector == 0);
         check(rig, rng, &mut |at, sector, _| at != alone || sector != 0);
     }
@@ -85,7 +86,7 @@ fn rewrite(rig: &mut Rig, rng: &mut Rng, cuts: &mut Cuts) {
     cut_everywhere(rig, rng, 1, cuts);
 }
 
-/// One step of the script: appends to three logs that fill several segments, with every kind of event in between.
+/// Runs one step of the script on one of three logs: usually an append, otherwise an event that `step` selects.
 fn scripted(rig: &mut Rig, rng: &mut Rng, step: u64) {
     let shard = rng.below(3) as u32;
     let log = &rig.logs.entry(shard).or_default().submitted;

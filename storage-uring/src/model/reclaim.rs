@@ -94,7 +94,7 @@ pub(super) fn check_without_record(world: &World, rng: &mut Rng) {
     }
 }
 
-/// Carries out or fails the next pending `Action::Free`.
+/// Frees the next segment that the commit machine has asked to free, or tells the machine that freeing failed.
 pub(super) fn free(world: &mut World, succeeds: bool) {
     let Some((segment, record)) = world.sim.leaving.pop_front() else {
         return;

@@ -37,7 +37,7 @@ fn interleaved(rng: &mut Rng) -> World {
     world
 }
 
-/// Carries out every rewrite that sweeps at `wall_us` request, and returns how many.
+/// Runs sweeps at time `wall_us`, and carries out the rewrites that they request. Returns the number of rewrites.
 fn regroup(world: &mut World, wall_us: u64) -> usize {
     let mut done = 0;
     for _ in 0..3 {

@@ -42,8 +42,8 @@ fn groups(image: &[u8]) -> Vec<(usize, usize)> {
     found
 }
 
-/// Copies of the device with one bit flipped in a group of the first two segments, such that shard 0 is refused and
-/// shard 1 is not.
+/// Copies of `sim`'s segment files, each with one bit flipped in a commit group of the first two segments, such that
+/// recovery refuses shard 0 but not shard 1.
 fn damaged_for_one(sim: &Sim) -> Vec<Images> {
     let mut found = Vec::new();
     for segment in [1, 2] {
@@ -61,8 +61,8 @@ fn damaged_for_one(sim: &Sim) -> Vec<Images> {
     found
 }
 
-/// Starts a machine on the result of a recovery. It does not track the logs' expected content (`shadows`), which would
-/// not match a damaged log.
+/// Starts simulated storage on the result of a recovery. Tracking of the logs' expected content (`shadows`) is off,
+/// because a damaged log would not match it.
 fn start(recovered: Recovered, epoch: u64) -> Sim {
     let mut sim = Sim::start(SimOptions::default(), recovered, epoch);
     sim.keeps_shadows = false;
@@ -234,7 +234,7 @@ fn a_segment_with_damaged_records_is_freed_after_their_log_was_replaced() {
         }
         let after = recover(next.durable.clone());
         assert_eq!(after.logs[&0].1.len(), 20, "{}", after.notes);
-        // The damage is reported until its segment is freed, which never happens if the flipped bit hit an event.
+        // Recovery reports the damage until its segment is freed. A segment with a damaged event is never freed.
         let is_freed = ![1, 2].iter().any(|seq| next.durable.contains_key(seq));
         assert_eq!(after.damages == 0, is_freed, "{}", after.notes);
         freed += usize::from(is_freed);

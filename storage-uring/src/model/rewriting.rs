@@ -305,8 +305,8 @@ fn nothing_is_rewritten_for_a_base_that_is_not_durable() {
     assert!(rewritten(&world.sim.durable, plan).is_ok());
 }
 
-/// The sweep visits each log that has data in a segment, a few logs at a time. If the segment is rewritten meanwhile,
-/// the sweep must start it again, or it could skip a log that still needs the segment, and free it.
+/// The sweep checks a segment's logs a few at a time. If the segment is rewritten meanwhile, the sweep must start over
+/// at its first log, or it could skip a log that still needs the segment, and wrongly free the segment.
 #[test]
 fn a_sweep_restarts_a_segment_that_is_rewritten_under_it() {
     let mut rng = Rng(82);

@@ -195,8 +195,8 @@ fn a_lost_end_is_damage_once_segments_were_rewritten() {
         images
     };
     let mut copies = vec![
-        // Three losses: the segments after the last rewritten one, the last commit group, and that group's first
-        // sector.
+        // Lose the segments after the last rewritten one; zero the last commit group or its first sector; cut that
+        // group off.
         lose(&|images| drop(images.split_off(&(newest_rewritten + 1)))),
         lose(&|images| images.get_mut(&segment).expect("exists")[at..].fill(0)),
         lose(&|images| images.get_mut(&segment).expect("exists")[at..at + 512].fill(0)),
@@ -382,8 +382,8 @@ impl SegmentSource for Replaced {
     }
 }
 
-/// A scan lists a running broker's segments. The broker then rewrites some, because of a trim stored in a newer,
-/// unlisted segment. The scan must report that the core log ends too early (`lost_end`); a second scan is clean.
+/// A read-only recovery scan lists a running broker's segments. The broker then rewrites some, because of a trim in a
+/// newer, unlisted segment. The scan must report that the core log ends too early (`lost_end`); a rescan must not.
 #[test]
 fn a_segment_that_is_rewritten_after_it_was_listed_is_read_again() {
     let mut rng = Rng(84);

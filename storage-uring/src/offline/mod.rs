@@ -41,7 +41,7 @@ const OPEN_FILES_MAX: usize = 64;
 pub struct OfflineLog {
     /// The log's name; `None` if every extent that carried it is lost.
     pub name: Option<LogName>,
-    /// The log's id.
+    /// The 64-bit hash of the log's name, which identifies the log on disk.
     pub id: u64,
     /// The log start offset.
     pub base: u64,
@@ -57,7 +57,7 @@ pub struct OfflineLog {
     pub damage: Option<String>,
 }
 
-/// What reading every record of every log showed.
+/// The result of `Reader::verify`, which checks every record against its checksum.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct VerifyReport {
     /// Logs read.

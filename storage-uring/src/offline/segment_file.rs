@@ -1,4 +1,4 @@
-//! A segment file open for reading, rewritten or not.
+//! Reads a segment file, which a rewrite may have replaced since the *scan*: recovery's pass over the data directory.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -66,7 +66,7 @@ impl SegmentFile {
         self.source.use_page_cache()
     }
 
-    /// Whether the file has replaced the one that was scanned.
+    /// Whether a rewrite has replaced the segment's file since the scan.
     pub(crate) fn is_newer_than_the_scan(&self) -> bool {
         self.is_newer
     }

@@ -1,4 +1,4 @@
-//! The list of damaged places that an operator has accepted, one text file per core directory.
+//! The damaged places in segments whose data an operator has accepted as lost, one text file per core directory.
 //!
 //! Damaged bytes stay on disk, so every start finds them again. A listed place no longer causes logs to be refused.
 //! Lines that cannot be parsed are ignored.

@@ -48,7 +48,7 @@ pub(crate) struct Segment {
     pub freed_before: Option<(u64, u64)>,
     /// Group numbers may jump at the start of this segment, because its predecessor is missing.
     pub after_gap: bool,
-    /// Segments between the previous live one and this one are gone and not recorded as freed.
+    /// Segments between the previous live one and this one are gone, but not in the stored list of freed segments.
     pub missing_before: bool,
     /// Why the file itself is damaged, if it is. Data missing from it then counts as lost, not as a torn tail.
     pub fault: Option<&'static str>,
@@ -61,7 +61,7 @@ const SHORTENED: &str = "the file is shorter than when it was created";
 const MISNAMED: &str = "the file is another segment of this data directory";
 
 impl Segment {
-    /// Where the log ended before this segment, if that is readable.
+    /// The segment and position at which the core log ended before this segment; `None` if the link is unreadable.
     pub(super) fn link(&self) -> Option<(u64, u64)> {
         let rewritten = self.rewritten.map(|whole| whole.link);
         rewritten.or_else(|| self.first.as_ref().map(GroupHeader::link))
@@ -84,7 +84,7 @@ impl Segment {
         self.hole_before && self.link().is_none()
     }
 
-    /// Why it is damage that the file's data ends at `position`; `None` if the segment may end there.
+    /// Describes the damage if the file's data ends at `position`; `None` if that is a valid end for this segment.
     pub(super) fn lost_end(&self, position: u64) -> Option<&'static str> {
         match self.limit {
             Some(limit) if position < limit => Some("the file ends before its last commit group"),
@@ -136,7 +136,7 @@ pub(crate) struct Chain {
     pub live: Vec<Segment>,
     /// Segments that are no longer part of the core log: the link of a later segment skips them.
     pub skipped: Vec<u64>,
-    /// Segments that are recorded as freed.
+    /// Segments that still have a file, although the stored list of freed segments names them.
     pub given_back: Vec<u64>,
     /// Segments that never held a commit group.
     pub unused: Vec<u64>,
@@ -185,9 +185,9 @@ pub(crate) fn find_group(
 
 /// Sets `hole_before` on each segment whose predecessors from the same run are lost.
 ///
-/// A run numbers its segments without gaps, and each file name is durable before the next is created. Removal from the
-/// log's end goes newest first, durably. So a gap in the numbers means lost files, unless a later link skips the
-/// missing segments, which the function `link` checks.
+/// A run numbers its segments without gaps, and each file name is durable before the next is created. Trailing segments
+/// are removed newest first, with a sync after each. So a gap in the numbers means lost files, unless a later link
+/// skips the missing segments, which the function `link` checks.
 fn mark_holes(segments: &mut [Segment], freed: &FreedRuns) {
     // The very first run (epoch 1) begins with segment 1.
     let mut before = Some((0, 1));
@@ -200,7 +200,7 @@ fn mark_holes(segments: &mut [Segment], freed: &FreedRuns) {
     }
 }
 
-/// Whether any segment between `before` and `seq` is not recorded as freed.
+/// Whether any segment between `before` and `seq` is absent from the list of freed segments.
 fn is_hole(before: u64, seq: u64, freed: &FreedRuns) -> bool {
     let mut at = seq - 1;
     while at > before {
@@ -301,8 +301,8 @@ fn open_segment(
     let SegmentInput { seq, file, source } = input;
     let mut window = Window::new(source);
     let len = window.len();
-    // Only damage leaves a file shorter than its header: recovery never cuts there, and a new file is complete before
-    // it gets its name.
+    // Only damage leaves a file shorter than its header: recovery never cuts into the header, and a new file is
+    // complete before it gets its name.
     let mut fault = (len < SEGMENT_HEADER_BYTES).then_some(SHORTENED);
     let born = match SegmentHeader::decode(window.get(0, ALIGN)) {
         Err(HeaderFault::Version(found)) => {

@@ -17,7 +17,7 @@ use crate::machine::{Intact, LogSeed};
 use crate::name::{LogId, LogName};
 use crate::segment_index::Span;
 
-/// A contiguous run of records.
+/// Records of one log with consecutive offsets and no event between them.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Run {
     first: u64,
@@ -78,7 +78,8 @@ impl Chapters {
     fn events(&mut self, log: LogId, epoch: u64) -> &mut Vec<ScanEvent> {
         let chapters = self.logs.entry(log).or_default();
         if chapters.last().is_none_or(|chapter| chapter.epoch != epoch) {
-            // The log's first extents of this epoch may have been in data that was lost earlier in the scan.
+            // Suspect the log if this epoch already has a loss, which may have held the log's first extents of the
+            // epoch.
             let lost = self.unknown_loss.as_ref().filter(|(at, _)| *at == epoch);
             let events = lost.map(|(_, detail)| ScanEvent::Suspect(Arc::clone(detail)));
             chapters.push(Chapter {
@@ -133,7 +134,7 @@ impl Chapters {
             .push(ScanEvent::Damaged(offsets, Arc::clone(detail)));
     }
 
-    /// Notes the generation of an extent that cannot be used.
+    /// Notes the generation in a damaged extent's header, as a lower bound for its log's accepted generation.
     pub(crate) fn on_rescued(&mut self, extent: &ExtentHeader, epoch: u64) {
         self.events(extent.log, epoch)
             .push(ScanEvent::Rescued(extent.generation));
@@ -180,7 +181,7 @@ struct Assembly {
     /// Damaged extents. Each causes the log to be refused, unless a later state extent shows that the log needs none of
     /// its offsets.
     damage: Vec<(Range<u64>, Arc<str>)>,
-    /// Highest generation of extents that cannot be used.
+    /// The highest generation in the headers of extents that damage has made unusable.
     rescued: u64,
     /// The event numbers have a gap: an event of unknown content is missing.
     lost_change: bool,

@@ -56,8 +56,7 @@ impl Scanner<'_> {
         }
     }
 
-    /// Notes the name and generation of the extent at `position`. Returns its length, or `None` if its header is
-    /// unreadable.
+    /// Notes the log name and generation in the extent header at `position`. Returns the extent's length, if readable.
     fn rescue_extent(&mut self, at: usize, position: u64, epoch: u64) -> Option<u64> {
         let segment = Some(&mut self.segments[at]).filter(|it| position < it.len)?;
         let mut bytes = segment

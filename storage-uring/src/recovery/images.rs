@@ -35,7 +35,7 @@ pub struct ImageLog {
 
 /// What a recovery found.
 pub struct ImageRecovery {
-    /// The same report that a recovery of files gives.
+    /// The counts, torn tails and damage that were found, as a recovery of real files reports them.
     pub report: RecoveryReport,
     logs: Logs,
     maps: RewrittenMaps,
@@ -44,7 +44,7 @@ pub struct ImageRecovery {
 /// Recovers `images` and truncates or removes them, as a starting broker does with its segment files.
 ///
 /// # Errors
-/// When a header of an unknown version is found.
+/// When a header of an unknown format version is found.
 pub fn recover_images(uuid: &DataUuid, images: &mut Images) -> Result<ImageRecovery, StorageError> {
     let progress = RecoveryProgress::default();
     let options = ScanOptions {
@@ -97,7 +97,7 @@ fn settle_images(images: &mut Images, scan: &CoreScan) {
 }
 
 impl ImageRecovery {
-    /// All logs, by id.
+    /// All logs, sorted by id.
     pub fn logs(&self) -> Vec<ImageLog> {
         let view = |(id, (_, seed)): (&LogId, &(_, crate::machine::LogSeed))| ImageLog {
             id: id.0,
@@ -141,7 +141,7 @@ impl ImageRecovery {
 /// Rewrites the segment `image` with only the extents that `plan` keeps, and returns the new file.
 ///
 /// # Errors
-/// When the segment does not match the plan, or too much of it would be kept.
+/// When the segment is damaged or not as `plan` describes it, or the new file would exceed `plan.max_bytes`.
 pub fn rewrite_image(
     uuid: &DataUuid,
     core: u16,
@@ -267,8 +267,8 @@ mod tests {
         }
     }
 
-    /// Recovery removes the only segment whose header gives the number of cores in the log's last boot epoch. It must
-    /// not use that number to rule out damage to the log, or it would accept a log that the next recovery refuses.
+    /// An unchanged core count would show that another core's damage cannot affect the log. But only a segment that
+    /// recovery removes gives that count, so using it would accept a log that the next recovery refuses.
     #[test]
     fn a_segment_that_is_removed_tells_nothing_that_the_next_start_would_not_know() {
         let mut images = Images::new();

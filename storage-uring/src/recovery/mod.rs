@@ -129,7 +129,7 @@ pub struct RecoveredSet {
     pub data_dir: Arc<DataDir>,
     report: RecoveryReport,
     ends: HashMap<u16, CoreEnd>,
-    /// What each segment holds of the logs that no core has taken yet.
+    /// For each log that no core has taken yet, the size and end offset of its records in each segment.
     #[cfg(feature = "runtime")]
     remnants: Mutex<moved::Remnants>,
     /// For each log that moved to another core, the offset below which its former core directories may drop its
@@ -267,7 +267,7 @@ pub(crate) fn recover_locked(
     }))
 }
 
-/// Scans a directory that may be in use.
+/// Scans a data directory without changing it. A broker may be running on it.
 pub(crate) fn scan_read_only(
     layout: &Layout,
     threads: usize,
@@ -577,7 +577,7 @@ pub(crate) fn count_held(table: &mut SegmentTable, logs: &mut Logs) {
             }
         }
     }
-    // Zero the bytes of trimmed records in `table`, or the sweep would subtract what `held_bytes` never included.
+    // `held_bytes` omits trimmed records, so zero their bytes in `table`, or the sweep would later subtract them.
     for (seq, at) in given_up {
         table.set_bytes(seq, at, 0);
     }

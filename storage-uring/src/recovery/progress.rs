@@ -1,4 +1,4 @@
-//! Progress of a recovery or an offline scan; written by the scan threads, readable from any thread.
+//! Progress of a recovery or a read-only scan of segments; written by the scan threads, readable from any thread.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,11 +21,11 @@ pub struct ProgressView {
     pub total_bytes: u64,
     /// Bytes of the segments read so far.
     pub done_bytes: u64,
-    /// Segment files.
+    /// The number of segment files to read.
     pub total_segments: u64,
     /// Segments read so far.
     pub done_segments: u64,
-    /// Core directories.
+    /// The number of core directories to read.
     pub total_cores: u64,
     /// Core directories read in full.
     pub done_cores: u64,

@@ -187,8 +187,7 @@ impl Scanner<'_> {
             };
             if !is_taken {
                 match !good && extent.kind == ExtentKind::Records {
-                    // The damaged extent's header is intact, so the segment need be kept only while its log retains
-                    // these offsets.
+                    // The header says which records are damaged, so the segment can be freed once they are trimmed.
                     true => note_use(&mut self.out, &extent, seq),
                     false => hides_unknown = true,
                 }
@@ -204,7 +203,7 @@ impl Scanner<'_> {
         } else if !logs.is_empty() {
             self.report_known_damage(at, position, logs, reason, hides_unknown);
         } else {
-            // Only padding or unused header bytes differ; every record matches its own checksum.
+            // The damage is only in padding or unused header bytes: every record matches its own checksum.
             tracing::warn!(file = %self.segments[at].file.display(), position, "a commit group is damaged outside its records");
         }
     }

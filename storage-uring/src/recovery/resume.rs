@@ -1,5 +1,5 @@
-//! Continues a recovered core directory: creates its commit machine and its *segment thread*, which prepares and
-//! removes segment files.
+//! Resumes writing to a recovered core directory: creates its commit machine and its *segment thread*, which prepares
+//! and removes segment files.
 
 use std::sync::{Arc, PoisonError};
 

@@ -2,8 +2,8 @@
 //!
 //! The new file was durable before it replaced the original, so any fault in it is damage, never a torn write. A
 //! damaged frame is salvaged piece by piece. Where pieces cannot be identified, every log that may have written to the
-//! segment counts as possibly damaged, as with commit groups. Records that the rewrite dropped are not taken for a
-//! loss, because they lie below their logs' bases.
+//! segment counts as possibly damaged. Records that the rewrite dropped are not taken for a loss, because they lie
+//! below their logs' bases.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Scans the commit groups of one core directory, and decides whether a bad group is a torn tail or damage.
+//! Scans the commit groups of one core directory, and judges each *bad* (missing or invalid) one: torn tail or damage.
 //!
 //! The rules (also in `docs/storage-format.md`):
 //! - A bad last group that looks unfinished (cut short, or with unwritten sectors) is cut off; so are trailing bytes
@@ -46,11 +46,11 @@ pub struct Cut {
     pub file: PathBuf,
     /// The segment's sequence.
     pub segment: u64,
-    /// The byte position at which the log ends.
+    /// The byte position in the segment at which the core log ends.
     pub position: u64,
     /// Bytes after that position that were dropped.
     pub dropped_bytes: u64,
-    /// Logs with extents in what was dropped, as far as readable.
+    /// The logs that had extents in the dropped bytes, as far as those bytes are readable.
     pub logs: Vec<String>,
     /// Why the bytes were dropped.
     pub reason: &'static str,
@@ -102,10 +102,11 @@ pub(crate) struct CoreScan {
     /// A group that is known to have been durable is missing from the end of the core log. If a broker is running, this
     /// may be a false alarm: the group may have been written after the directory was listed.
     pub lost_end: bool,
-    /// Damage was found, so no tail may be cut: the groups after the damage are the evidence that it is no torn write.
+    /// Damage was found, so nothing is cut off the core log: the groups after the damage prove that it is no torn
+    /// write.
     pub keeps_tail: bool,
     pub counts: ScanCounts,
-    /// Where the log ends: segment and position.
+    /// Where the core log ends: segment and position.
     pub end: (u64, u64),
     pub next_group: u64,
     /// Whether the last group is the closing group of an orderly stop.
@@ -114,7 +115,7 @@ pub(crate) struct CoreScan {
     /// The segments of the core log that are shorter than they were created, although no recovery has truncated them.
     pub shortened: Vec<u64>,
     pub dead: Vec<u64>,
-    /// Segments that are not part of the log, because a later segment's link skips them.
+    /// Segments that are not part of the core log, because the link of a later segment's first group skips them.
     pub skipped: Vec<u64>,
     /// Segments recorded as freed whose files a crash left behind.
     pub given_back: Vec<u64>,
@@ -200,7 +201,7 @@ pub(crate) struct Scanner<'a> {
     pub(super) out: CoreScan,
     /// The number that the next group must have; `None` if any number is accepted.
     pub(super) expected: Option<u64>,
-    /// After damage: index of the segment in which the `expected` group was seen.
+    /// After damage: the index in `segments` of the segment in which the next valid group, `expected`, was found.
     pub(super) resumes_at: usize,
     pub(super) epoch: u64,
     /// Highest group that the end marker or a rewritten segment proves was durable.
@@ -291,7 +292,7 @@ pub(crate) fn scan_core(
 }
 
 impl Scanner<'_> {
-    /// Scans one segment. Returns false if the log ends in it, so that later segments are dropped.
+    /// Scans one segment. Returns false if the core log ends in it, so that later segments are dropped.
     fn scan_segment(&mut self, at: usize) -> Result<bool, StorageError> {
         self.enter(at);
         if self.take_indexed(at).is_some() {
@@ -311,7 +312,8 @@ impl Scanner<'_> {
                 continue;
             }
             if segment.limit.is_some_and(|limit| position >= limit) || position >= segment.len {
-                // The log never ends in a segment without a group; such a segment is removed if nothing follows it.
+                // The core log never ends in a segment without a group; recovery removes such a segment if it is the
+                // last.
                 if position > SEGMENT_HEADER_BYTES {
                     let end = position.min(segment.limit.unwrap_or(position));
                     self.out.end = (segment.seq, end);
@@ -324,7 +326,7 @@ impl Scanner<'_> {
                     .window
                     .get(position, header.total_len as usize);
                 if header.body_matches(group) {
-                    // The group counts even if the file ends inside its padding.
+                    // The group is valid even if the file ends inside the group's padding.
                     self.take_group(at, position, &header);
                     position += header.total_len;
                     continue;
@@ -354,8 +356,7 @@ impl Scanner<'_> {
                 Verdict::Damaged(reason) => {
                     self.out.keeps_tail = true;
                     position = self.damaged(at, position, header.as_ref(), reason)?;
-                    // An unreadable group already counts as the loss of the rest of the file, so do not report that
-                    // twice.
+                    // If this damage extends to the end of the file, do not also report that the file is too short.
                     is_end_reported = header.is_none() && position >= self.segments[at].len;
                 }
             }
@@ -431,7 +432,7 @@ impl Scanner<'_> {
         let lost = self.expected.filter(|it| is_linked || *it <= self.vouched);
         if let Some(first) = first.filter(|first| lost.is_some_and(|lost| *first > lost)) {
             if !self.segments[at].after_gap && self.segments[at].freed_before.is_none() {
-                // An earlier recovery found the end of the log lost, and skipped the lost group numbers.
+                // An earlier recovery found the core log's last groups lost, and skipped their numbers.
                 let reason = "durable groups before this segment are missing";
                 self.report_gap(at, reason, self.epoch);
                 // Keep the previous segment from being freed: a later recovery needs its end to see that only these

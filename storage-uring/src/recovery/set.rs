@@ -1,4 +1,4 @@
-//! How the cores take their logs and segments from what was recovered.
+//! The methods of `RecoveredSet`, the result of recovery, through which each core takes its logs and segments.
 
 use std::sync::PoisonError;
 
@@ -115,7 +115,7 @@ impl RecoveredSet {
         }
         log.taken_by = Some(core);
         let mut seed = std::mem::take(&mut log.seed);
-        // Count only the bytes in this core's directory; those in other directories are tracked separately.
+        // Count only the log's bytes in this core's directory; `take_elsewhere` covers the other directories.
         seed.held_bytes = match self.held.get(&name.id()) {
             Some(by_core) => by_core.get(&core).copied().unwrap_or(0),
             None if seed.home.is_some_and(|(home, _)| home == core) => seed.held_bytes,
@@ -142,7 +142,7 @@ impl RecoveredSet {
         of_log
     }
 
-    /// Directories that none of `core_count` cores serves and that still hold something of a log.
+    /// Core directories numbered `core_count` or higher, which no core serves, that still hold extents of a log.
     #[cfg(feature = "runtime")]
     pub(crate) fn retired_cores(&self, core_count: u16) -> Vec<u16> {
         let segments = self.segments.lock().unwrap_or_else(PoisonError::into_inner);

@@ -14,7 +14,7 @@ use crate::slab::{Region, SlabPool, SlabWriter};
 
 /// A segment's bytes.
 pub trait SegmentSource: Send {
-    /// Length of the file now.
+    /// Length of the file when the source was created or last refreshed.
     fn len(&self) -> u64;
     /// Whether there are no bytes.
     fn is_empty(&self) -> bool {

@@ -18,13 +18,13 @@ pub(super) struct LaterGroup {
 }
 
 pub(super) enum Verdict {
-    /// The log continues in the next segment.
+    /// The core log continues in the next segment.
     SegmentEnd,
-    /// The log ends here; nothing to report.
+    /// The core log ends here; nothing to report.
     End,
-    /// The log ends here; what follows is dropped.
+    /// The core log ends here; the bytes that follow are dropped.
     Cut(&'static str),
-    /// Data that was part of the log is unreadable.
+    /// Data that was part of the core log is unreadable.
     Damaged(&'static str),
 }
 

@@ -29,7 +29,7 @@ pub struct RewritePlan {
     pub whole: Rewritten,
     /// The logs in the segment, ascending by id.
     pub logs: Vec<LogNeed>,
-    /// Length of the file now.
+    /// Length of the segment's file before the rewrite.
     pub file_bytes: u64,
     /// Estimated length of the new file.
     pub expected_bytes: u64,
@@ -56,8 +56,8 @@ impl RewritePlan {
             ExtentKind::Records => extent.end_offset() > need.records_above,
             // Always kept: these events invalidate records in older segments, which may still exist.
             ExtentKind::Truncate | ExtentKind::Place => true,
-            // Keep events without a sequence number (`changes` is 0 in format version 1): recovery could not tell that
-            // they were dropped on purpose.
+            // `changes` numbers a log's events, but is 0 in format version 1. Keep such unnumbered events: recovery
+            // could not tell that they were dropped on purpose.
             ExtentKind::Base | ExtentKind::Accept | ExtentKind::Begin | ExtentKind::State => {
                 !need.drops_events || extent.changes == 0
             }

@@ -32,7 +32,7 @@ pub enum RewriteFault {
 pub struct Kept {
     /// Bytes of its records.
     pub bytes: u64,
-    /// Record extents.
+    /// Number of its extents that hold records.
     pub extents: u32,
     /// Bytes of its events.
     pub event_bytes: u32,
@@ -181,7 +181,7 @@ impl Rewriter {
         Ok(Some(output))
     }
 
-    /// Takes the next group or frame of the source, and returns its length.
+    /// Reads the old file's next group or frame, and buffers the extents to keep. Returns the bytes consumed.
     fn read(&mut self, position: u64, source: &mut Window) -> Result<u64, RewriteFault> {
         let len = match self.header.rewritten {
             Some(_) => self.take_frame(position, source)?,

@@ -76,7 +76,8 @@ pub(crate) struct SegmentIndex {
     pub frames: FrameTable,
     /// Ascending by first position.
     pub spans: Vec<Span>,
-    /// Position, length and bytes of each extent without records. An entry with position 0 holds a log's name instead.
+    /// Position, length and bytes of each extent that holds a log's event or state instead of records. An entry with
+    /// position 0 holds a log's name.
     pieces: Vec<u8>,
 }
 

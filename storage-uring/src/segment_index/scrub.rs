@@ -45,7 +45,7 @@ pub(crate) enum Notice {
     Sealed(u64, Box<SegmentIndex>),
     Rewritten(u64),
     Freed(u64),
-    /// A read failed in this segment of this core directory.
+    /// A read of a segment failed, so it may be damaged. Holds its core directory's number and its sequence.
     Suspect(u16, u64),
     Stop,
 }
@@ -57,7 +57,7 @@ pub(crate) struct SealedSegment {
     pub is_indexed: bool,
 }
 
-/// Totals of one or more scrub threads.
+/// What one or more scrub threads report: bytes read, segments without an index, and damaged segments.
 #[derive(Default)]
 pub(crate) struct ScrubGauges {
     pub bytes: AtomicU64,
@@ -228,8 +228,8 @@ impl ScrubWorker {
                 match self.segments.get(&seq) {
                     _ if core != self.core => {}
                     Some(entry) if entry.is_indexed => self.index_again(seq),
-                    // Changing the `Entry` would abort a running scrub of the segment, each time that a client retries
-                    // its failed read.
+                    // Keep the `Entry`: changing it aborts a running scrub, so a client that retries its read could
+                    // abort them all.
                     Some(_) => _ = self.urgent.insert(seq),
                     None => self.unsealed_suspect = self.unsealed_suspect.max(Some(seq)),
                 }

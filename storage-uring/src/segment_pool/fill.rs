@@ -22,7 +22,7 @@ use crate::slab::{Region, SlabWriter};
 
 /// Bytes of zeros per write while the core is short of segments.
 const LONG_STEP_BYTES: usize = 1 << 20;
-/// Bytes of zeros per write otherwise. A commit may have to wait for one such write.
+/// Bytes of zeros per write while the core has enough segments. A commit may have to wait for one such write.
 const SHORT_STEP_BYTES: usize = 128 << 10;
 /// From this commit size on, journal commits cost less than writing zeros does.
 const LARGE_COMMIT_BYTES: u64 = 512 << 10;
@@ -49,8 +49,8 @@ const READY_SEGMENTS: u64 = 2;
 /// Upper bound on a pause between two writes of zeros.
 const LONGEST_PAUSE: Duration = Duration::from_millis(20);
 
-/// The zeros that all segment threads write. On one huge page, a write pins one page instead of 256, which matters
-/// because the threads may share a single CPU.
+/// The zeros that all segment threads write. They lie on one huge page, so the kernel pins one page per write instead
+/// of 256. That saves CPU time, and the threads may all share a single CPU.
 static ZEROS: LazyLock<Region> =
     LazyLock::new(|| SlabWriter::new(2 << 20).split(LONG_STEP_BYTES).freeze());
 
@@ -109,7 +109,7 @@ struct FillInputs {
     pub is_waited_for: bool,
     /// Segments that the core has requested, to keep `READY_SEGMENTS` ready, and has not yet received.
     pub asked_for: usize,
-    /// Segments made since the start.
+    /// Segments that the core has been given since the broker started.
     pub made: u64,
     pub zeros: SegmentZeros,
     /// The file system supports `FALLOC_FL_ZERO_RANGE`.
@@ -204,7 +204,7 @@ fn allocate_zeros(file: &File, at: u64, len: u64) -> io::Result<bool> {
     let (Ok(at), Ok(len)) = (i64::try_from(at), i64::try_from(len)) else {
         return Ok(false);
     };
-    // SAFETY: a call on a descriptor of ours.
+    // SAFETY: `file` keeps the descriptor open, and the call takes no pointers.
     let done = unsafe { libc::fallocate(file.as_raw_fd(), libc::FALLOC_FL_ZERO_RANGE, at, len) };
     if done == 0 {
         return Ok(true);

@@ -31,9 +31,9 @@ pub struct SegmentPoolConfig {
     pub refill_below: usize,
     /// Whether spares are zeroed by writing zeros, or only with `fallocate`.
     pub zeros: SegmentZeros,
-    /// The reserve, in bytes: free space kept for rewrites, and for the writes that a full disk still accepts.
+    /// The reserve, in bytes: disk space that publishes may not use, kept for writes such as trims and rewrites.
     pub reserve_bytes: u64,
-    /// Free space below which a warning is given.
+    /// The thread logs a warning when the file system has fewer free bytes than this.
     pub low_space_bytes: u64,
     /// Open files with O_DIRECT.
     pub direct_io: bool,
@@ -54,12 +54,12 @@ pub enum PoolEvent {
         seq: u64,
         /// The segment's file, open for writing.
         file: File,
-        /// Whether it is a reserve segment: a sparse file for the writes that a full disk still accepts.
+        /// Whether it is a *reserve segment*: a sparse file, created on a full disk, that grows into the reserve.
         from_reserve: bool,
     },
     /// A segment was requested and the disk has no space for it. Repeated periodically until there is space.
     NoSpace,
-    /// A segment is recorded as freed and its file is gone.
+    /// A segment is now durably listed in the `freed` file, and the thread has tried to recycle or remove its file.
     Freed {
         /// The segment's sequence.
         seq: u64,
@@ -75,7 +75,8 @@ pub enum PoolEvent {
         /// Why the segment was not rewritten. `None` for a transient cause: an I/O error, or new segments had priority.
         fault: Option<RewriteFault>,
     },
-    /// The directory could not be synced, or a file with a new segment's name already exists. The core log must fail.
+    /// The directory could not be synced, or a file with a new segment's name already exists. The thread stops, and the
+    /// core log must take no more writes.
     Failed(String),
 }
 
@@ -88,7 +89,7 @@ pub struct RewrittenSegment {
     pub file: File,
     /// Translates the segment's original positions to the new file.
     pub map: RewrittenMap,
-    /// The size of the new file, and totals of the data that it holds.
+    /// The size of the new file, and how many bytes and extents of each log it holds.
     pub totals: RewriteTotals,
 }
 
@@ -99,13 +100,13 @@ pub struct PoolGauges {
     pub free_bytes: AtomicU64,
     /// Zeroed files ready.
     pub spares: AtomicU64,
-    /// Whether the last attempt to make a file found no space.
+    /// Whether the last attempt to create a spare failed, usually for lack of space, or had to use the reserve.
     pub no_space: AtomicBool,
     /// Whether free space is below `low_space_bytes`.
     pub low_space: AtomicBool,
-    /// Syncs of new files that failed; those files were thrown away.
+    /// New files that were discarded after an I/O error, such as a failed sync.
     pub sync_failures: AtomicU64,
-    /// Segments made.
+    /// Segments that the thread has given to the core.
     pub segments_made: AtomicU64,
     /// Commits so far, set by the core. The thread paces its own writes by their rate.
     pub commits: AtomicU64,

@@ -42,8 +42,8 @@ use spares::Refill;
 
 /// How often free space is checked, and a request that could not be met is retried.
 const TICK: Duration = Duration::from_millis(200);
-/// How long the thread keeps a rewritten segment's old file open. Earlier reads may still hold it, and the slow last
-/// close should happen here, not on the core.
+/// How long the thread keeps a rewritten segment's old file open, so that reads in flight close it first. The last
+/// close frees the file's blocks, which is too slow to happen on the core.
 const CLOSE_AFTER: Duration = Duration::from_millis(300);
 /// Capacity of the request and event queues; a core has only a few requests pending.
 const QUEUE: usize = 8;

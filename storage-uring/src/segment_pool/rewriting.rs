@@ -194,8 +194,8 @@ impl Worker {
             }
             let took = started.elapsed();
             self.serve();
-            // A regrouping creates a segment that the core waits for right here: if it aborted instead, it might never
-            // finish.
+            // If the core waits for a segment, a rewrite that only regroups stops to create one and then continues. If
+            // it aborted each time, as other rewrites do, it might never finish.
             while !plan.frees_space() && self.is_waited_for() && !self.stopped {
                 self.add_spare();
                 self.serve();

@@ -31,7 +31,7 @@ impl Shortage {
         is_due
     }
 
-    /// Returns the logged cause, once, when nothing has failed for `QUIET`.
+    /// Ends the shortage once nothing has failed for `QUIET`, and returns the cause that was logged for it.
     fn poll_over(&mut self, now: Instant) -> Option<&'static str> {
         self.failed_at.filter(|at| now >= *at + QUIET)?;
         self.logged.take().inspect(|_| self.logged_at = Some(now))

@@ -96,7 +96,7 @@ impl Worker {
 
     fn may_use_reserve(&self, free: u64) -> bool {
         let gauges = &self.gauges;
-        // The first segment after a start may use more of the reserve: trims, which free space, need a segment too.
+        // A run's first segment may use more of the reserve: without a segment, no trim can be stored to free space.
         let floor = match gauges.segments_made.load(Ordering::Relaxed) {
             0 => RESERVE_FLOOR_BYTES / 8,
             _ if self.pending > 0 && gauges.needs_reserve.swap(false, Ordering::Relaxed) => {

@@ -16,13 +16,13 @@ use super::Rng;
 use crate::format::group::GROUP_HEADER_BYTES;
 use crate::machine::LogRef;
 
-/// What can be read of a log: its base, and the records from there on.
+/// For each shard number, what can be read of its log: the base, and the records from there on.
 pub(super) type Contents = BTreeMap<u32, (u64, Vec<Bytes>)>;
 
 /// The records that a read may return: the acknowledged ones, and pending ones up to the first pending event. Also the
 /// lowest offset that a pending event truncates to.
 fn readable(tracked: &Tracked, has_failed: bool) -> (PlainLog, Option<u64>) {
-    // Part of a batch may be durable before the batch is acknowledged, or although the rest of it fails.
+    // Include unacknowledged records: part of a batch may be durable while the rest is pending, or has failed.
     let refused = tracked
         .refused
         .last()

@@ -97,7 +97,7 @@ impl Default for SimOptions {
 }
 
 impl Sim {
-    /// Starts on an empty directory.
+    /// Starts on an empty device.
     pub fn new(options: SimOptions) -> Self {
         Self::start(options, Recovered::empty(), 1)
     }
@@ -138,7 +138,7 @@ impl Sim {
             options,
             now_us: 0,
         };
-        // Use small sweep steps, so that other operations can run while the sweep is partway through a segment.
+        // Let the sweep examine only two of a segment's logs at a time, so that other operations run in between.
         sim.machine.step_entries = 2;
         sim.machine
             .adopt_segments(recovered.segments, recovered.freed);
@@ -197,7 +197,7 @@ impl Sim {
         )
     }
 
-    /// Supplies segments and takes all of the machine's actions.
+    /// Gives the commit machine empty segments, and queues the writes, flushes, rewrites and frees that it requests.
     pub fn pump(&mut self) {
         loop {
             while self.give_segments && self.machine.ready_segments() < 2 {

@@ -1,5 +1,5 @@
-//! Checks the loss of synced data: no log that lacks acknowledged records is served, at this start or a later one,
-//! until an operator accepts the loss. Works on copies of the device.
+//! Destroys synced data on copies of the simulated disk. Checks that no log that lacks acknowledged records is served,
+//! at this start or a later one, until an operator *accepts* the loss (`felix-uring log accept-loss`).
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use crate::machine::LogSeed;
 
-/// One operation on a log. A batch is as many operations as it has records: a power cut may keep a part.
+/// One operation on a log. Each record is its own operation, because a batch may survive a power cut only in part.
 #[derive(Debug, Clone)]
 pub enum Op {
     /// Appends a record.
@@ -170,7 +170,7 @@ impl Tracked {
         self.unclaimed = kept;
     }
 
-    /// All failures of one fault are delivered: recomputes `submitted` from `acked` and what is still pending.
+    /// Recomputes `submitted` from `acked` and `pending`. Call it after the last `refuse` for one fault.
     pub fn end_refusal(&mut self) {
         self.submitted = self.acked.clone();
         for op in &self.pending {

@@ -48,7 +48,7 @@ pub struct Recovered {
     pub damages: usize,
     /// What recovery did to the files.
     pub steps: Vec<SettleStep>,
-    /// What each segment holds of each log.
+    /// For each segment, the logs that have data in it, with their bytes and end offsets.
     pub segments: SegmentTable,
     /// The freed segments.
     pub freed: FreedRuns,
@@ -91,7 +91,7 @@ pub const FREED: u64 = 0;
 /// Stands for an unknown last boot epoch. Recovery then assumes that any short segment was cut by an earlier recovery.
 pub const UNKNOWN_EPOCH: u64 = u64::MAX;
 
-/// Runs recovery's scan of the core log over `images`. `since` is the state that earlier runs left.
+/// Runs recovery's scan of the core log over `images`. `since` has the previous run's boot epoch and end marker.
 pub(crate) fn scan_since(images: &Images, since: Since<'_>) -> CoreScan {
     let freed = freed_of(images);
     let segments = images.iter().filter(|(seq, _)| **seq != FREED);
@@ -195,7 +195,7 @@ pub(crate) fn recover_since(mut images: Images, since: Since<'_>) -> Recovered {
     count_held(&mut segments, &mut assembled);
     for (id, (found, mut seed)) in assembled {
         seed.restated_in = scan.restated.get(&id).copied().unwrap_or(0);
-        // Damage may have destroyed every extent that carried the name; then find the log by its id.
+        // If damage destroyed every extent that carried the log's name, find the name that has the log's id.
         let by_id = || (0..100).map(name).find(|name| name.id() == id);
         let found = found.or_else(by_id).expect("a log of these tests");
         let records = read_all(&images, &found, &seed);

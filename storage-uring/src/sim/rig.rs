@@ -30,7 +30,7 @@ pub struct Rig {
     last_answered: u64,
 }
 
-/// Node ids of leaders.
+/// The node ids that *begin* events can name as a generation's leader.
 pub const LEADERS: [&str; 3] = ["a", "broker-2", "broker-with-a-longer-name-3"];
 
 fn leader(found: &str) -> &'static str {
@@ -93,7 +93,7 @@ impl Rig {
         }
     }
 
-    /// Appends a batch, after making room in the queue if it is full.
+    /// Appends a batch. If the commit machine's queue is full, first completes all pending writes.
     pub fn append(&mut self, shard: u32, batch: &[Vec<u8>]) {
         let log = self.sim.log(shard);
         let (token, payloads) = (self.next_token, || batch.iter().map(Vec::as_slice));
@@ -153,7 +153,7 @@ impl Rig {
         self.logs.values_mut().for_each(Tracked::begin_refusal);
     }
 
-    /// Call this before the write `failing` fails with ENOSPC, which undoes its group and all later ones.
+    /// Like `begin_failure`, before the write `failing` gets ENOSPC. Also adds the affected segments to `undone`.
     pub fn begin_refusal(&mut self, failing: &Action) {
         self.begin_failure();
         let is_begun = |image: &Vec<u8>| !is_zero(&image[ALIGN..]);
@@ -209,8 +209,8 @@ impl Rig {
                 }
             }
             if is_durable && ops > 0 {
-                // A durable group links to the end of the log before any undone groups, so recovery can no longer find
-                // their operations.
+                // This group's link makes recovery skip the groups that were undone before it, so their operations
+                // (`refused`) can no longer reappear.
                 self.logs.values_mut().for_each(|log| log.refused.clear());
             }
         }

@@ -22,7 +22,7 @@ pub(super) struct SyncedGroup {
     pub header: GroupHeader,
 }
 
-/// What was synced of a core log.
+/// The durable commit groups and rewritten segments of a core log.
 #[derive(Debug, Default)]
 pub(super) struct Synced {
     /// The durable groups, by number.
@@ -74,8 +74,8 @@ impl Synced {
         synced
     }
 
-    /// I6: the steps of a recovery remove no synced group, and no data that precedes a synced group. The exception:
-    /// data may be cut from the segments in `undone`, which hold undone groups.
+    /// I6: recovery's changes to segment files (`steps`) remove no synced group, and no data that precedes a synced
+    /// group. The exception: data may be cut from the segments in `undone`, which hold undone groups.
     pub(super) fn check_steps(
         &self,
         images: &Images,

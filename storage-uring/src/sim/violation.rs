@@ -12,7 +12,7 @@ use std::panic::{catch_unwind, UnwindSafe};
 pub struct Violation {
     /// The invariant's number; `None` for a panic that did not come from a check.
     pub invariant: Option<u8>,
-    /// What was seen.
+    /// The panic message, without the invariant's number.
     pub seen: String,
 }
 
@@ -25,7 +25,7 @@ impl fmt::Display for Violation {
     }
 }
 
-/// Panics with an invariant's number and what was seen, unless the condition holds.
+/// Like `assert!`, but begins the panic message with the number of an invariant.
 macro_rules! holds {
     ($invariant:expr, $condition:expr, $($seen:tt)+) => {
         if !$condition {

@@ -40,8 +40,8 @@ pub fn config(dir: &Path) -> StorageConfig {
     }
 }
 
-/// Recovers a directory that this test has closed, waiting for its lock. A process that another test has just forked
-/// holds this process's descriptors, locks included, until it calls exec.
+/// Recovers a directory that this test has closed. Retries while the directory is still locked: a process that another
+/// test has just forked holds this process's descriptors, locks included, until it calls exec.
 pub fn recovered(dir: &Path, threads: usize) -> Arc<RecoveredSet> {
     let deadline = Instant::now() + Duration::from_secs(30);
     loop {

@@ -175,15 +175,15 @@ fn retention_keeps_what_it_was_told_to_over_changes_of_the_number_of_cores() {
         };
         let waiting = Arc::new(AtomicU8::new((1 << cores) - 1));
         let after = async move |storage: &Storage, core: u16| {
-            // A core must free a segment if its directory has some from an earlier run. Core 1's has only in round 3.
+            // Only a core with segments from an earlier run must free one: core 0 from round 1 on, core 1 in round 3.
             let gives_back = matches!((round, core), (1.., 0) | (3, 1));
             let freed = || storage.stats().machine.segments_freed;
             for _ in 0..600 {
                 if !gives_back || freed() > 0 {
                     waiting.fetch_and(!(1 << core), Ordering::Relaxed);
                 }
-                // A core's segments also hold records of logs that moved to the other core, so both keep retention on
-                // until neither waits for a segment to be freed.
+                // A segment may hold logs that moved to the other core, and is freed only once that core trims them. So
+                // both cores keep retention on until neither is waiting.
                 if waiting.load(Ordering::Relaxed) == 0 {
                     break;
                 }

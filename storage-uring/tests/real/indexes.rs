@@ -1,4 +1,4 @@
-//! Segment index files, which let recovery skip reading sealed segments, and the scrub, on a real file system.
+//! Tests the scrub and segment index files (which spare recovery from reading sealed segments) on a real file system.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -170,7 +170,7 @@ fn missing_torn_and_misplaced_indexes_are_built_in_the_background() {
 fn the_scrub_reports_an_index_that_contradicts_its_segment() {
     let dir = written();
     let mut bytes = std::fs::read(index(dir.path(), 1)).expect("reads");
-    // Change the index's `newest_time_us`, and fix the checksum.
+    // Falsify the index's `newest_time_us`, and recompute its checksum so that the index still looks valid.
     bytes[48] ^= 2;
     bytes.truncate(bytes.len() - 4);
     bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());

@@ -13,7 +13,7 @@ fn record(i: usize) -> Vec<u8> {
     (0..SIZES[i]).map(|n| (n * 7 + i + 1) as u8).collect()
 }
 
-/// Writes ten records of awkward sizes, each in its own group; without the closing group if `orderly` is false.
+/// Writes a record of each of `SIZES`, each in its own commit group. Shuts down cleanly only if `orderly`.
 fn written(dir: &Path, orderly: bool) {
     let mut settings = config(dir);
     settings.segment_bytes = 8 << 20;
@@ -45,7 +45,7 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// The segment file, position and used length of the last group that holds records.
+/// The segment file, position and unpadded length of the last commit group that holds records.
 fn last_group(dir: &Path) -> (std::path::PathBuf, u64, u64) {
     let mut found = None;
     let reader = Reader::open(dir, 1).expect("opens");
@@ -61,7 +61,7 @@ fn last_group(dir: &Path) -> (std::path::PathBuf, u64, u64) {
     found.expect("a group")
 }
 
-/// Starts the storage twice on a damaged directory, appends one record each time, and checks the log's records.
+/// Starts the storage twice, appending a record each time. Asserts that `expected` records survived the damage.
 fn start_twice(dir: &Path, expected: usize) {
     for start in 0..2 {
         let mut settings = config(dir);
@@ -434,7 +434,7 @@ fn a_segment_with_the_last_number_stops_the_start_and_stays() {
     let newest = *layout.segments(0).expect("lists").last().expect("some");
     let mut bytes = std::fs::read(layout.segment(0, newest)).expect("reads");
     bytes[32..40].copy_from_slice(&SEQUENCE_MAX.to_le_bytes());
-    // Use boot epoch 0: within the last run's epoch, recovery would take the gap in segment numbers for lost files.
+    // Give the copied segment boot epoch 0. If it had the original's, the gap in numbers would look like lost files.
     bytes[40..48].copy_from_slice(&0u64.to_le_bytes());
     let crc = crc32c::crc32c(&bytes[..4092]);
     bytes[4092..4096].copy_from_slice(&crc.to_le_bytes());

@@ -121,7 +121,7 @@ fn what_was_cut_meanwhile_is_never_handed_out() {
                 .await;
             }
         }
-        // Start a read-ahead whose result no reader collects: `close` must not wait for that.
+        // Start a read-ahead and never read its records: `close` must still return.
         read_on(&storage, log, 0, 2, |_| 1).await;
         storage.close().await.expect("closes");
     });

@@ -239,7 +239,8 @@ fn a_lost_record_of_freed_segments_is_reported_and_serves_nothing_wrong() {
         for (offset, record) in records {
             assert_eq!(record[..8], offset.to_le_bytes());
         }
-        // Without a valid `freed` file the freed segments look lost, and might have held records of this untrimmed log.
+        // The `freed` file lists the freed segments. Without it they look lost, possibly with this untrimmed log's
+        // records.
         assert!(reader.log(&name(1)).expect("is known").damage.is_some());
     }
     std::fs::write(&freed, good).expect("writes");

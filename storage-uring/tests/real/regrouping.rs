@@ -131,8 +131,8 @@ fn a_power_cut_at_any_step_of_regrouping_loses_nothing() {
         for step in steps {
             until("the next step", step).await;
             left.push(disk.power_cut(Kind::Ext4, 512));
-            // Also simulate a power cut after a directory sync, which stands in for a journal commit by the file
-            // system.
+            // Cut the power again after a directory sync: the file system may make directory changes durable at any
+            // time.
             let synced = std::fs::File::open(&dir).and_then(|it| it.sync_all());
             synced.expect("syncs");
             left.push(disk.power_cut(Kind::Ext4, 512));

@@ -1,4 +1,4 @@
-//! Rewriting of segments on a real file system.
+//! Tests segment rewrites on real files. The *busy* shard writes and trims a lot; the *slow* one keeps its few records.
 
 use std::cell::Cell;
 use std::path::Path;
@@ -34,7 +34,7 @@ async fn append(storage: &Storage, log: LogRef, record: &[u8]) {
         .expect("appends");
 }
 
-/// Rounds of ten large records of the busy shard and one small one of the slow shard, a group each round.
+/// Writes `count` commit groups, each with ten large records of the busy shard and a small one of the slow shard.
 async fn rounds(storage: &Storage, count: u64) {
     let busy = storage.open_log(&name(BUSY)).expect("opens");
     let slow = storage.open_log(&name(SLOW)).expect("opens");

@@ -225,7 +225,7 @@ fn a_full_disk_is_drained_though_every_segment_holds_something() {
             }
             filled.push(stored);
             drain(&storage, log).await;
-            // Wait until the segments shrink to twice the size of `kept`, plus 6 MiB for those in use.
+            // Wait until all segments total at most twice the size of `kept`, plus 6 MiB for the newest segments.
             let bound = 2 * storage.tail(kept) * RECORD_BYTES as u64 + (6 << 20);
             let asked = Instant::now();
             while storage.stats().segment_bytes > bound {

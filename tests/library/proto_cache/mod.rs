@@ -18,7 +18,7 @@ use proptest::prelude::*;
 
 const BASE: u64 = 7;
 
-/// How many random step sequences each property test tries: ten times as many with `--include-ignored`.
+/// How many random operation sequences each property test tries: ten times as many with `--include-ignored`.
 fn histories() -> u32 {
     match std::env::args().any(|arg| arg == "--include-ignored") {
         true => 10_000,

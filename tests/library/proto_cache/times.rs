@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// A cache's owner with its own wall clock. Only its log survives a restart.
+/// A stand-in for a cache shard's leader, with its own clock. Only `log` survives a restart.
 struct Owner {
     index: CacheIndex,
     clock: OwnerClock,
@@ -81,7 +81,7 @@ fn an_expired_value_stays_gone_when_the_clock_steps_back() {
     owner.put(T, "k", b"v", Some(2_000));
     assert_eq!(owner.get(T + 2_500, "k"), None);
     assert_eq!(owner.get(T - 3_600_000, "k"), None, "within the process");
-    // `sweep` logs a delete of the expired key, after which setting the clock back cannot revive the value.
+    // `sweep` appends a delete of the expired key, so even a restart with the clock set back cannot revive it.
     assert_eq!(owner.sweep(T - 3_600_000), 1);
     let mut restarted = Owner::start(owner.log.clone());
     assert_eq!(restarted.get(T - 3_600_000, "k"), None);

@@ -62,7 +62,7 @@ fn model_get(model: &Model, key: &str, now_ms: u64) -> Option<Bytes> {
     is_live.then(|| value.clone())
 }
 
-/// A write in flight, as the model sees it.
+/// The effect that a write in flight will have on the `Model` once it is durable.
 #[derive(Clone)]
 enum Wanted {
     Put(Bytes, Option<u128>),

@@ -1,4 +1,4 @@
-//! Tests how a client's QUIC stream is authenticated, which requests it refuses, and its answers in a shutdown.
+//! Tests how `StreamSession` authenticates a client's QUIC stream, refuses frames, and answers in a shutdown.
 
 use super::*;
 
@@ -133,7 +133,7 @@ fn refusals_on_a_unidirectional_stream_are_reported_for_counting() {
         let behind = session.on_frame(now(), Incoming::Publish(PublishReply::Silent));
         assert_eq!(behind == Verdict::Dropped, is_over, "{said}");
     }
-    // A refusal is also reported for a publish before authentication, and for one during a shutdown.
+    // `on_frame` also returns `Refused` for a publish that arrives before authentication or during a shutdown.
     let mut session = new_stream(StreamDirection::FromClient);
     let verdict = session.on_frame(now(), Incoming::Publish(BINARY));
     let first = ErrorCode::Unauthenticated;

@@ -63,7 +63,7 @@ proptest! {
                     }
                 }
                 Step::Settle(index, ok) if index < pending.len() => {
-                    // Sometimes keep the id, so that the publish is completed twice.
+                    // Keep a failed publish's id, to test that settling it again sends no second answer.
                     let id = if ok { pending.remove(index) } else { pending[index] };
                     session.settle(id, if ok { written(1) } else { Err(client_code::draining()) });
                 }

@@ -129,7 +129,7 @@ struct World {
     acked: BTreeSet<u64>,
     /// Records that were ever durably dead-lettered, including discarded ones.
     dead_lettered: BTreeSet<u64>,
-    /// The offsets of dead letters whose redrive (redelivery) was confirmed, and that have not been finished since.
+    /// The offsets of dead letters whose redrive request succeeded, and that have not been finished since.
     redriven: BTreeSet<u64>,
     /// The active claims, with their expiry and delivery attempt.
     claims: BTreeMap<u64, (MonoTime, u32)>,

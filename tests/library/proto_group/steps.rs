@@ -1,9 +1,9 @@
-//! Drives a consumer group with random requests, disk completions, crashes and delays, and finally without faults.
+//! Drives a consumer group with random requests, disk completions, crashes and delays, then lets it finish all records.
 
 use super::*;
 
 impl World {
-    /// Completes the oldest write, or fails all writes in flight, as the storage does.
+    /// If `ok`, makes the oldest write durable. Otherwise fails all writes in flight, as storage does on a full disk.
     pub fn finish_write(&mut self, ok: bool) {
         if ok {
             let Some(write) = self.writes.pop_front() else {

@@ -1,5 +1,5 @@
 //! Feeds a `PeerLink` every short sequence of events, and checks that each request gets a result (LINK-1), is `NotSent`
-//! only if never written (LINK-2), and does not outlive its connection (LINK-4).
+//! only if never written to the connection (LINK-2), and does not outlive that connection (LINK-4).
 
 use super::*;
 
@@ -94,7 +94,7 @@ fn check_bytes(pair: &Pair) {
     assert_eq!(pair.link.held_bytes(), 100 * held as u64);
 }
 
-/// Closes the link, and checks that every request has a result, which is `NotSent` only if it was never written.
+/// Closes the link, and checks that every request has a result, and that no request that went out is `NotSent`.
 fn conclude(mut pair: Pair, sequence: &[Input]) {
     pair.closed(CloseCause::Transport);
     assert!(pair.sent.is_empty(), "LINK-4: {sequence:?}");

@@ -100,8 +100,8 @@ fn a_real_socket_keeps_its_offload_after_an_undeliverable_datagram() {
     let port_zero = ([127, 0, 0, 1], 0).into();
     let mut io = UdpIo::bind(port_zero).expect("a socket");
     let (itself, offered) = (io.local_addr().expect("bound"), io.max_gso_segments());
-    // Both sends fail: one goes to port 0, and the other has a multicast source address, which gives EINVAL just as a
-    // vanished IPv6 source address does.
+    // Both sends fail. The first goes to port 0. The second has a multicast source address, to provoke the EINVAL that
+    // a real broker gets when its IPv6 source address has been removed from the host.
     for (destination, src_ip) in [(port_zero, None), (itself, Some([224, 0, 0, 1].into()))] {
         let transmit = Transmit {
             destination,

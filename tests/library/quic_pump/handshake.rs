@@ -198,7 +198,7 @@ fn newcomers_beyond_the_limit_are_refused_and_counted() {
     let config =
         felix_uring::driver::quic::client_config(Arc::new(tls), transport).expect("config");
     let now = pair.world.now;
-    // The endpoint admits 20 handshakes at a time.
+    // The server admits 20 handshakes at a time, so it must refuse 10 of these 30.
     for _ in 0..30 {
         pair.world.pumps[CLIENT]
             .connect(

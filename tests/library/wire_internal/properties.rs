@@ -304,7 +304,7 @@ fn fuzz_body_decode_on_seeded_input() {
     }
 }
 
-/// Runs the stream fuzz target on 4,000 inputs, or for `FELIX_FUZZ_SECONDS`. `FELIX_FUZZ_SEED` sets the seed.
+/// Runs the fuzz target `read_stream` on 4,000 inputs, or for `FELIX_FUZZ_SECONDS`. `FELIX_FUZZ_SEED` sets the seed.
 #[test]
 fn fuzz_body_stream_on_seeded_input() {
     let number = |name| {

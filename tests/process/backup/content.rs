@@ -154,7 +154,7 @@ async fn a_trimmed_stream_keeps_its_offsets_and_the_state_of_trimmed_commits() {
         );
     }
 
-    // The number of files to prune varies: it is higher if retention trimmed the log during the second backup.
+    // Expect no exact count: `prune` deletes more files if retention trimmed the log during the second backup.
     assert!(backups.run("prune --keep 1 --dry-run")["files"].as_u64() > Some(0));
     assert_eq!(
         backups.run("prune --keep 1 --keep-within 1h --yes")["backups"],

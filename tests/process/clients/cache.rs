@@ -418,7 +418,7 @@ async fn only_gets_and_deletes_are_resent_after_a_lost_answer() {
     assert!(owner.try_next_cache().is_none());
 }
 
-/// `Malformed` in answer to an add can mean that the sum overflowed. For a get, it can only mean a broken peer.
+/// `Malformed` to an add may be an overflow, so the link stays open. To a get it means a broken peer, so it closes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn malformed_to_a_get_closes_the_link_and_to_an_add_does_not() {
     let mut brokers = Brokers::prepare_with(2, |spec| spec.caches = caches());
@@ -463,14 +463,14 @@ async fn compaction_trims_logs_and_changes_no_value() {
         }
     }
     client.delete("gone").await;
-    // Long names bring the counter log to the minimum size for compaction.
+    // Long counter names make the counter log large enough to be compacted.
     let (hot, cold) = ("h".repeat(500), "c".repeat(500));
     client.add(&cold, -7).await;
     for turn in 1..=150 {
         assert_eq!(client.add(&hot, 2).await, 2 * turn);
     }
-    // Expect only one copied record per compaction: `kept` or `cold`, which are never overwritten. How many others are
-    // copied depends on the concurrent writes.
+    // Wait for two compactions and at least two records appended again: `kept` and `cold`, which are never overwritten.
+    // How many more are appended again depends on the concurrent writes.
     let counted = |name| brokers.metric(0, name);
     let waited = Instant::now();
     while counted("felix_cache_compactions_total") < 2.0

@@ -1,4 +1,4 @@
-//! Invalid input on the client port gets an error code or ends its QUIC stream. The broker counts it and keeps serving.
+//! Invalid client input gets an error code or ends its QUIC stream. The broker counts it in a metric and keeps serving.
 
 use felix_uring::cluster::{NAMESPACE, TENANT};
 use felix_uring::wire::client::{Answer, RetryClass, ToClient};
@@ -109,7 +109,7 @@ async fn an_invalid_publish_is_refused_under_its_request_id() {
     let client = Client::connect(&brokers, 0).await;
     let mut stream = client.stream(&token).await;
 
-    // A body truncated after its request id, an invalid ack mode, and a record count that exceeds the body.
+    // Three invalid publishes: a truncated body, an unknown ack mode, and more records declared than sent.
     let whole = publish_frame(41, FIRST, &[b"payload"]);
     let mut bad_ack = whole.to_vec();
     bad_ack[12 + 8] = 9;
@@ -326,7 +326,7 @@ async fn publishes_dropped_on_a_unidirectional_stream_are_counted_by_reason() {
     let client = Client::connect(&brokers, 0).await;
     let mut bystander = client.stream(&token).await;
 
-    // A record count that exceeds the body, an unknown stream, an oversized record; then a valid publish.
+    // Three publishes are dropped (wrong record count, unknown stream, oversized record), and a fourth is stored.
     let mut malformed = silent_publish(FIRST, b"payload");
     let count_at = malformed.len() - 4 - b"payload".len() - 4;
     malformed[count_at..count_at + 4].copy_from_slice(&u32::MAX.to_be_bytes());

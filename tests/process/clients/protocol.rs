@@ -32,7 +32,7 @@ fn code_of(answer: &Answer) -> String {
     }
 }
 
-/// The bits in the table under `heading` in docs/clients.md. A bit written `hi 0x..` is shifted left by 32.
+/// The feature or flag bits that docs/clients.md lists under `heading`. A bit written `hi 0x..` is shifted left by 32.
 fn documented(heading: &str) -> BTreeSet<u64> {
     let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/clients.md");
     let text = std::fs::read_to_string(path).expect("docs/clients.md");
@@ -96,7 +96,7 @@ async fn requests_that_are_not_served_are_named_and_cost_nothing() {
             other => panic!("{request_type}: {other:?}"),
         }
     }
-    // The same stream still publishes, and ends when the client ends it.
+    // The same QUIC stream still takes a publish, and stays open until the client finishes it.
     stream.send(publish_frame(1, FIRST, &[b"x"])).await;
     stream.answers.ack().await;
     stream.send.finish().expect("a stream");

@@ -162,7 +162,7 @@ async fn at_its_stored_bytes_a_tenant_can_only_read_and_delete() {
     let mut cache = CacheClient::connect(&brokers, 2).await;
     cache.put("key", b"value").await;
     let mut clients = Vec::new();
-    // Neither leader alone stores as much as the quota, and the third broker stores nothing.
+    // Store 600,000 bytes on each of two leaders, so that only the cluster's total exceeds the quota.
     for (node, stream) in [(0, FIRST), (2, SECOND)] {
         let client = Client::connect(&brokers, node).await;
         let mut publisher = client.stream(&brokers.token()).await;

@@ -1,4 +1,5 @@
-//! Fast and slow subscribers, back pressure, limits on subscriptions and buffered bytes, and declared shard counts.
+//! Tests fast and slow subscribers, back pressure, limits on subscriptions and buffered bytes, and the refusal of
+//! publishes from a client that assumes a wrong shard count.
 
 use std::time::Duration;
 

@@ -1,9 +1,9 @@
 //! Brokers and three etcd servers, each on a host of its own, under one or two faults at a time. The test only undoes
 //! each fault; the cluster must recover without an operator.
 //!
-//! `FELIX_CHAOS_SECONDS` (40) is how long faults go on, `FELIX_CHAOS_SEED` (1) which ones, and
-//! `FELIX_CHAOS_BROKERS` (4) is 3 to 5. The brokers' logs are kept in `FELIX_CHAOS_LOGS`, if set.
-//! Long runs need a release build as `FELIX_TEST_BROKER`: a debug build recovers its logs too slowly.
+//! `FELIX_CHAOS_SECONDS` (default 40) is how long faults go on, `FELIX_CHAOS_SEED` (1) picks them, and
+//! `FELIX_CHAOS_BROKERS` (4) sets 3 to 5 brokers. The brokers' logs are kept in `FELIX_CHAOS_LOGS`, if set. Long runs
+//! need a release build as `FELIX_TEST_BROKER`: a debug build recovers its logs too slowly.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -111,14 +111,14 @@ impl Chaos<'_> {
 
     /// Fills a broker's disk with a file, then publishes until its preallocated segments are full too.
     fn fill_disk(&mut self, node: usize) {
-        // Wait until an earlier clock fault is undone: with a shifted clock the broker would refuse the token.
+        // Let the broker's clock return from any earlier `StepClock`, or it could take the client's token for expired.
         std::thread::sleep(Duration::from_secs(3));
         self.filler = Some(self.hosts[node].0.fill(1 << 20));
         self.load.runtime.block_on(async {
             for bytes in [256 << 10, 4 << 10] {
                 let (_client, mut stream) = client(&self.brokers, node).await;
                 let (name, record) = (ballast(node).name, vec![0; bytes]);
-                // The last write may wait for space instead of being refused.
+                // Also stop on a timeout: the last publish may wait for disk space instead of being refused.
                 let patience = Duration::from_secs(5);
                 while let Ok(PublishOutcome::Accepted { .. }) =
                     timeout(patience, stream.publish(&name, &record)).await

@@ -211,8 +211,8 @@ async fn a_watch_that_follows_a_move_past_a_compaction_is_told_that_it_lags() {
     };
     within(LATER, "a compaction", compacted).await;
 
-    // With 40 open streams this client passes for `felix_client::ClusterClient`, which ignores `resnapshot` (discard
-    // your state). So its first watch from a compacted offset gets a lag error instead.
+    // The broker takes a client that opens 40 QUIC streams for `felix_client::ClusterClient`, which ignores
+    // `resnapshot` (discard your state). So its first watch from a compacted offset gets `cache_watch_lagged`.
     let client = Client::connect(&brokers, 1).await;
     for _ in 0..40 {
         client.stream(&token).await;

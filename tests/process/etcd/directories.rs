@@ -14,7 +14,7 @@ fn log_command(line: &str, dir: &Path) -> i32 {
     run(felix(&["log"]).args(line.split(' ')).arg(dir), LATER).code()
 }
 
-/// Kills all brokers, applies `loss` to an in-sync replica's directory, and checks that no follower is promoted.
+/// Kills all brokers, lets `loss` delete an in-sync replica's data, and checks that no restarted follower is promoted.
 fn is_not_promoted_after(loss: impl FnOnce(&Path)) {
     let Some(mut brokers) = start(3, |spec| spec.extra_args.push("--catalog-lease-s=3".into()))
     else {

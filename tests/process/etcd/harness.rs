@@ -160,7 +160,7 @@ impl Brokers {
         leader.unwrap()
     }
 
-    /// Shard 0 of a stream.
+    /// Reads the shard state of a stream's shard 0 from etcd.
     pub fn shard(&self, stream: &str) -> Shard {
         self.shard_of("stream", stream)
     }

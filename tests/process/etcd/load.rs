@@ -157,7 +157,7 @@ impl Load {
     }
 }
 
-/// Dumps a log as text. Uses `FELIX_TEST_BROKER` if set, since a release build reads large logs much faster.
+/// Dumps a log as text. Runs the binary in `FELIX_TEST_BROKER` if set: a release build reads large logs much faster.
 fn dump(brokers: &Brokers, node: usize, log: Log) -> String {
     let program = std::env::var_os("FELIX_TEST_BROKER").unwrap_or(BROKER.into());
     let mut command = std::process::Command::new(program);

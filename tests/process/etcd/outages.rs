@@ -1,4 +1,4 @@
-//! etcd is unreachable, full or compacted; and an idle cluster does not write to it.
+//! Tests brokers while etcd is unreachable, full or compacted, and that a stable cluster writes nothing to etcd.
 
 use std::time::Duration;
 

@@ -6,8 +6,8 @@ use crate::support::brokers::{Brokers, SECOND};
 use crate::support::client::Client;
 use crate::support::owner::ScriptedOwner;
 
-/// QUIC streams are not ordered among each other, so the forwards of one client stream must share one peer stream. That
-/// also holds when they all waited for a reconnect.
+/// QUIC streams are not ordered among each other, so the publishes of one client QUIC stream must be forwarded on one
+/// QUIC stream of the link (a *peer stream*), even if they all waited for a reconnect.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_stream_keeps_to_one_stream_over_a_reconnect() {
     const STREAMS: usize = 8;
@@ -42,7 +42,7 @@ async fn a_client_stream_keeps_to_one_stream_over_a_reconnect() {
         );
         for (nth, stream) in streams.iter_mut().enumerate() {
             for waiting in 0..WAITING {
-                // Too large to be merged with other publishes.
+                // Pad the record to 20 kB, so that the ingress does not merge these publishes into one forward.
                 let record = format!("{nth} {waiting:<20000}");
                 stream.start_publish(SECOND, &[record]).await;
             }

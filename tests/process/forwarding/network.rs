@@ -161,7 +161,7 @@ async fn a_path_that_shrinks_carries_on_with_smaller_packets() {
     let token = brokers.token();
     let client = Client::connect(&brokers, 0).await;
     let mut stream = client.stream(&token).await;
-    // Wait until MTU discovery has found the larger size.
+    // Publish until MTU discovery has raised the packet size above 1400 bytes.
     let deadline = Instant::now() + SOON;
     while relay.take_largest() <= 1400 {
         publish_all(&mut stream, "wide").await;
@@ -235,7 +235,7 @@ async fn a_cut_in_either_direction_ends_in_unknown_and_heals() {
             }
         }
         let took = started.elapsed();
-        // The answers come after the peer's idle timeout, and well before the request timeout.
+        // The publishes failed at the link's idle timeout (1.2 s), not at the request timeout (8 s).
         assert!(took > Duration::from_millis(600), "{what}: {took:?}");
         assert!(took < Duration::from_secs(8), "{what}: {took:?}");
         relay.set(Path::default());
@@ -247,7 +247,7 @@ async fn a_cut_in_either_direction_ends_in_unknown_and_heals() {
     }
     let lost = "felix_forwards_unknown_total{cause=\"connection_lost\"}";
     brokers.wait_metric(0, lost, 10.0);
-    // All pending forwards were answered when the connection was declared lost.
+    // This metric is the time from declaring a link lost to having answered all its pending forwards.
     brokers.wait_metric(0, "felix_link_loss_release_seconds_count", 2.0);
     let seconds = brokers.metric(0, "felix_link_loss_release_seconds_sum");
     assert!(seconds < 0.5, "released after {seconds} s");

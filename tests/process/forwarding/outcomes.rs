@@ -62,7 +62,7 @@ async fn a_lost_or_late_answer_is_unknown_once() {
     assert_eq!(ack.request_id, id);
     assert_eq!(ack.outcome, PublishOutcome::Accepted { offset: Some(41) });
 
-    // The owner never answers this forward.
+    // The owner does not answer this forward within the request timeout.
     let started = Instant::now();
     stream.start_publish(SECOND, &[b"dropped"]).await;
     let dropped = owner.next().await;
@@ -165,7 +165,7 @@ async fn redirects_are_followed_but_not_in_circles() {
     let mut stream = client.stream(&token).await;
     let (here, there) = (brokers.cluster.node(0), brokers.cluster.node(1));
 
-    // A redirect to the same broker at the same generation would be a loop.
+    // The ingress does not follow a redirect to the same broker at the same generation, which would loop.
     stream.start_publish(SECOND, &[b"loop"]).await;
     owner
         .next()
@@ -202,7 +202,7 @@ async fn redirects_are_followed_but_not_in_circles() {
     let ack = stream.answers.ack().await;
     let (_, class) = class_of(&ack).expect("a refusal");
     assert_eq!(class, RetryClass::Retry);
-    // A redirect to an unknown node.
+    // A redirect to a node that is not in the catalog gives the client a retryable refusal.
     stream.start_publish(SECOND, &[b"to a stranger"]).await;
     owner
         .next()

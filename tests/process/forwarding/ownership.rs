@@ -94,7 +94,7 @@ async fn an_owner_checks_generation_owner_and_credential_in_that_order() {
         let request = forward(4, shard(FIRST, 1), token.as_deref());
         assert_eq!(stream.refused(&request).await, code, "{what}");
     }
-    // Unknown names, a shard number out of range, an empty name.
+    // The owner refuses an unknown stream, a shard number out of range, and an empty stream name.
     let mut far = shard(FIRST, 1);
     far.shard = 7;
     for (named, code) in [
@@ -273,7 +273,7 @@ async fn a_shard_moves_while_it_is_used() {
         || brokers.metric(1, "felix_catalog_reloads_total") < 1.0
     {
         assert!(Instant::now() < deadline, "the catalog is not read again");
-        // Publishes go on meanwhile; while the brokers disagree they may be refused as retryable.
+        // Keep publishing. While the brokers disagree on the shard's leader, a publish may get a retryable refusal.
         for stream in [&mut via_first, &mut via_second] {
             if let felix_uring::wire::client::PublishOutcome::Failed(refusal) =
                 stream.publish(FIRST, b"during").await

@@ -65,7 +65,7 @@ enum Row {
     Unreadable,
     /// The attempt is *shed*: refused unsent, because the link is at its limit of requests in flight.
     Shed,
-    /// Nothing listens at first, and retries fall into the reconnect backoff.
+    /// The owner starts only after the first dial has failed, so retries must wait out the reconnect backoff.
     Unreachable,
 }
 
@@ -320,7 +320,7 @@ async fn every_operation_meets_every_row_of_the_table() {
     let mut brokers = Brokers::prepare_with(cases.len() + 2, |spec| {
         spec.extra_args.extend(
             [
-                // A scripted owner that answers later than this would pass for a silent one.
+                // Long enough that only `Row::Silent` owners time out, not those that are merely slow.
                 "--peer-request-timeout-ms=2000",
                 "--peer-connect-timeout-ms=1000",
                 // Long enough, on a busy machine, for an `Unreachable` owner to start or a `Shed` request to be

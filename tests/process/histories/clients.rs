@@ -28,13 +28,13 @@ const VALUE: &str = "value-";
 const SUM: &str = "sum-";
 /// How long a client waits for an answer: the request timeout of a forward, plus a margin.
 const ANSWER_LIMIT: Duration = Duration::from_secs(9);
-/// The least time that a broker takes to restart. An operation that was answered sooner cannot have been resent to a
-/// restarted owner.
+/// The least time that a broker takes to restart. If an operation was answered sooner, the ingress cannot have resent
+/// it to a restarted leader.
 const RESTART_NS: u64 = 50_000_000;
 /// The most steps that the linearizability search may take for one key.
 const MOST_STEPS: usize = 3_000_000;
 
-/// What the clients share.
+/// The state that all clients of one test share.
 pub struct Run {
     started: Instant,
     is_over: AtomicBool,

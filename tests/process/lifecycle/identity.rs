@@ -31,7 +31,7 @@ fn catalog_command(brokers: &Brokers, verb: &str, args: &[&str]) -> Ran {
     )
 }
 
-/// Makes a broker accept the catalog file, even if that abandons data.
+/// Runs `catalog accept`, so that a broker uses the catalog file even if that leaves stored records unreachable.
 pub fn force_catalog(brokers: &Brokers, node: usize) {
     let ran = catalog_command(
         brokers,
@@ -127,8 +127,8 @@ async fn assert_all_continue_at(brokers: &Brokers, node: usize, offset: u64) {
     }
 }
 
-/// Prepares brokers without data directories, as an operator would. Such a broker leads shards only once its peers
-/// confirm their placement; the launcher's directories mark the cluster as new, which skips that wait.
+/// Prepares brokers and removes the data directories that the launcher made. A broker that must create its own
+/// directory leads no shard until its peers confirm the shard's placement; the launcher's directories skip that wait.
 fn unprepared(nodes: usize, replicas: u16) -> Brokers {
     let brokers = Brokers::prepare_with(nodes, |spec| spec.streams = hashed_streams(replicas));
     for node in 0..nodes {

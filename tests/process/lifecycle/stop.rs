@@ -1,4 +1,4 @@
-//! A graceful shutdown loses nothing, and a forced one reports what it abandoned.
+//! A graceful shutdown loses no acknowledged record, and a forced one logs how many requests it left unanswered.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use crate::support::{within, SOON};
 const ROUNDS: u64 = 6;
 const WINDOW: usize = 32;
 
-/// A client that publishes until its stream ends.
+/// A client that publishes until its QUIC stream ends.
 struct Load {
     stream: Stream,
     client: u64,

@@ -71,7 +71,7 @@ fn a_drain_under_load_loses_nothing() {
     );
     assert_eq!(operator.json("status")["brokers"][0]["state"], "live");
     assert!(operator.column("leads")[0] >= 100);
-    // A shared host can stall for seconds, so only one of three drains must avoid failed publishes and long pauses.
+    // A shared host can stall for seconds, so allow three tries for a drain without failed publishes or long pauses.
     let is_smooth = (0..3).any(|_| {
         let failures = load.failures();
         load.take_longest_pause();

@@ -92,7 +92,7 @@ async fn three_replicas_are_quorum_and_a_weaker_choice_says_what_it_can_lose() {
         "{shown}"
     );
 
-    // Setting the consistency raises the generation, and the command waits for the leader to take up that generation.
+    // Setting the consistency raises the generation, and the command waits until the leader serves that generation.
     let before = brokers.shard_of("cache", "jobs").generation;
     operator.change("set cache/t1/default/jobs --consistency quorum");
     assert_eq!(brokers.shard_of("cache", "jobs").generation, before + 1);

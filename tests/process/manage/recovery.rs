@@ -163,7 +163,7 @@ fn a_cluster_recovers_from_a_restored_or_emptied_etcd() {
         load.wait_progress();
         if restore.is_some() {
             operator.is_refused("status --check", 1, "went back");
-            // Imitate the expiry of the restored etcd leases, which removes the planner's key.
+            // Delete the key that names the planner, as the expiry of the restored etcd leases would.
             if leader == 2 {
                 brokers.etcdctl("del /felix-uring/planner");
             }

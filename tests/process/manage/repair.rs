@@ -1,4 +1,5 @@
-//! Tests faults that need no operator: leftover replicas, full disks, damage, reused node ids, a majority in one zone.
+//! Tests faults that the cluster repairs itself: replicas left behind by a move, full disks, damaged records, reused
+//! node ids, and a majority of a shard's replicas in one zone.
 
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
@@ -142,7 +143,7 @@ fn a_full_cluster_refuses_only_publishes_and_puts_and_can_be_emptied() {
                 .await
         })
     };
-    // Enough records that storing their acks needs more space than is left in the last segment once the disk is full.
+    // So many records that a consumer group's acks of them overflow the last segment once the disk is full.
     const JOBS: u64 = 700;
     runtime.block_on(async {
         publish_all(&brokers, 0, (0..JOBS).map(|it| format!("r{it}").into())).await;
@@ -245,7 +246,7 @@ fn a_broker_that_joins_under_a_forgotten_name_is_not_suspected() {
     eventually("three brokers", || operator.column("holds").len() == 3);
     std::fs::remove_dir_all(brokers.cluster.node(3).data_dir()).unwrap();
     brokers.start_all();
-    // Give the peers time to wrongly report the new broker as unreachable, which would make `wait_healthy` fail.
+    // Give the peers time to report the new broker as unreachable, should they mistake it for its dead namesake.
     crate::etcd::harness::sleep_s(3);
     operator.wait_healthy();
 }

@@ -104,8 +104,8 @@ fn a_removal_is_done_only_when_no_broker_can_acknowledge_writes() {
     brokers.start_all();
     let operator = Operator::of(&brokers);
 
-    // A broker that is cut off from etcd learns of the removal from its peer, and keeps serving the other streams and
-    // caches.
+    // Node 0, cut off from etcd, learns from its peer that a stream or cache was removed, and stops serving only that
+    // stream or cache.
     relay.cut();
     assert_eq!(publish(&brokers, "alone"), Some(0));
     assert_eq!(put_if(&brokers, "a", "absent".into()), Some(0));
@@ -119,7 +119,7 @@ fn a_removal_is_done_only_when_no_broker_can_acknowledge_writes() {
     relay.heal();
     eventually("the new stream", || publish(&brokers, "alone").is_some());
 
-    // A removal waits even for a dead broker, which might only be partitioned and still be taking clients' writes.
+    // Removing a stream waits even for its dead leader, which might only be partitioned and still take writes.
     brokers.kill(1);
     let waits = |line: &str| {
         let line = format!("{line} --yes --wait --timeout 1s");

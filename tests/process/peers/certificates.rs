@@ -1,5 +1,5 @@
-//! Peer certificates: a refusal is logged on both sides and causes no reconnect loop, and an unusable certificate is
-//! reported before the broker starts.
+//! Tests that a refused peer certificate is logged by both brokers and causes no reconnect loop, and that a broker
+//! whose own certificate is unusable says so and does not start.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -47,7 +47,8 @@ fn identity(issued: &IssuedCert) -> Identity {
     }
 }
 
-/// Asserts that node 0 rejects `owner` in at most `most` handshakes, counts a failed one as `reason`, and logs `words`.
+/// Asserts that node 0 rejects `owner`, dials it at most `most` times in 3 s, counts the failed handshake under the
+/// metric label `reason`, and logs `words`.
 async fn assert_owner_is_refused(
     brokers: &Brokers,
     owner: ScriptedOwner,

@@ -1,5 +1,5 @@
-//! Every closed connection is counted once, under the right reason: outgoing and incoming peer connections, and those
-//! of clients.
+//! Tests that `felix_connections_closed_total` counts every closed connection once, under the right reason: outgoing
+//! and incoming peer connections, and those of clients.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -111,7 +111,7 @@ async fn connections_other_brokers_made_are_counted_once_by_the_reason_they_ende
     peer.conn.close(0u32.into(), b"done");
     ends.one_more("peer_closed").await;
 
-    // Bytes that are no frame.
+    // The peer sends bytes that are not a valid frame.
     let peer = PeerClient::connect(&brokers, 1, 0).await;
     let mut stream = peer.greeted("node-2").await;
     stream.send(b"GET / HTTP/1.1\r\n\r\n").await;
@@ -180,7 +180,7 @@ async fn connections_this_broker_dialled_are_counted_once_by_the_reason_they_end
     owner.close_connections();
     ends.one_more("peer_closed").await;
 
-    // An answer that cannot be decoded.
+    // The scripted owner answers a forwarded publish with bytes that cannot be decoded.
     stream.start_publish(SECOND, &[b"one"]).await;
     let request = owner.next().await;
     request.write(b"GET / HTTP/1.1\r\n\r\n").await;
@@ -264,7 +264,7 @@ async fn connections_of_clients_are_counted_once_by_the_reason_they_ended_for() 
     drop(client);
     ends.none().await;
 
-    // The other end falls silent.
+    // The relay starts dropping all packets, so the client's connection hits the idle timeout.
     let relay = UdpRelay::start(brokers.cluster.node(0).client_addr(), 3);
     let ca = brokers.cluster.ca();
     let client = Client::dial(relay.addr(), ca, Some(felix_uring::tls::CLIENT_ALPN)).await;

@@ -185,7 +185,7 @@ async fn an_owner_that_comes_back_at_once_is_used_at_once() {
     );
 }
 
-/// When the catalog drops a peer, the requests in flight end, and then its link is closed and removed.
+/// When a peer is removed from the catalog, the broker closes its link to that peer and drops it from `/status`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_peer_that_is_removed_from_the_catalog_is_disconnected() {
     let brokers = Brokers::start(2);
@@ -207,7 +207,7 @@ async fn a_peer_that_is_removed_from_the_catalog_is_disconnected() {
                 .filter_map(|one| one.as_table().cloned())
                 .collect()
         };
-        // Move all shards of the removed node.
+        // Remove `node-2`, and assign every shard to `node-1` at a higher generation.
         catalog.insert("generation".into(), 2.into());
         let nodes = catalog.get_mut("node").expect("nodes");
         let mut left = tables(nodes);

@@ -374,7 +374,7 @@ async fn serve(
     }
 }
 
-/// What `/status` says of a peer: its state and its last error.
+/// The state and last error of node 0's link to the peer `node`, from `/status`.
 fn peer_of(brokers: &Brokers, node: &str) -> (String, String) {
     let status = brokers.cluster.node(0).status();
     let status = status.unwrap_or_else(|e| panic!("{e}"));
@@ -411,7 +411,7 @@ async fn every_listener_is_taken_or_refused_as_the_rules_say() {
     let token = brokers.token();
     let client = Arc::new(Client::connect(&brokers, 0).await);
 
-    // Publish to all listeners' streams concurrently; each listener has its own link.
+    // Each listener leads one stream. Publish to all those streams at once, so that the broker dials every listener.
     let mut asked = tokio::task::JoinSet::new();
     for (nth, plays) in combinations.iter().copied().enumerate() {
         let (client, token, stream) = (client.clone(), token.clone(), streams(nth));
@@ -456,7 +456,7 @@ async fn every_listener_is_taken_or_refused_as_the_rules_say() {
     }
     assert_eq!(early.load(Ordering::Relaxed), 0, "sent before the greeting");
     brokers.assert_alive(0);
-    // Only the links to valid peers are up, and each kind of failure was counted.
+    // Exactly four combinations are valid, and the metrics count each kind of handshake failure.
     let up = combinations.iter().filter(|c| c.expected().is_none());
     assert_eq!(up.count(), 4);
     for reason in [

@@ -239,7 +239,7 @@ async fn reconnects_leave_nothing_behind() {
     stream.must_publish(FIRST, b"warm").await;
     held_falls_to(&brokers, "connections", 2).await;
     let before = descriptors(&brokers);
-    // Incoming connections.
+    // First churn incoming connections: the test dials the broker, and closes each connection again.
     for nth in 0..reconnects {
         let peer = PeerClient::connect(&brokers, 1, 0).await;
         let mut peer_stream = peer.greeted("node-2").await;
@@ -252,7 +252,7 @@ async fn reconnects_leave_nothing_behind() {
         }
         peer.conn.close(0u32.into(), b"again");
     }
-    // Outgoing connections: fewer, because each waits for its backoff.
+    // Then churn the broker's outgoing link. Fewer times, because the broker backs off before each redial.
     for nth in 0..(reconnects / 20).clamp(3, 20) {
         owner.close_connections();
         let answering = async { owner.next().await.stored_at(nth as u64).await };
@@ -342,7 +342,7 @@ async fn records_of_a_large_batch_are_consecutive_whatever_else_is_published() {
     }
 }
 
-/// A record that identifies itself; those of large batches are half a MiB.
+/// A record that begins with its batch's `name` and its index `nth`. In a large batch it is padded to half a MiB.
 fn large_record(name: &str, nth: usize) -> Vec<u8> {
     let mut record = format!("{name}/{nth}/").into_bytes();
     if !name.starts_with("small") {

@@ -100,7 +100,7 @@ impl First {
     }
 }
 
-/// The result of an attempt.
+/// How the broker reacts to a connection and its first frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum End {
     /// The TLS handshake fails.
@@ -230,7 +230,7 @@ impl Bundle {
             }
             Ok(Message::HelloOk(ok)) if ok.correlation == CorrelationId(7) => End::Greeted,
             Ok(Message::HelloOk(_)) => End::Ignored,
-            // The first answer is to the second frame, so the first was ignored.
+            // The first answer is to the second frame, so the first frame was ignored.
             Ok(answer) if answer.correlation() == CorrelationId(8) => End::Ignored,
             Ok(answer) => {
                 assert_eq!(answer.correlation(), CorrelationId(7));

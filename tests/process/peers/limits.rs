@@ -1,5 +1,5 @@
-//! Limits on incoming peer connections, in total and per certificate. Excess connections are visibly refused and
-//! counted, and freed slots are reused.
+//! Limits on incoming peer connections, in total and per certificate. An excess connection gets a QUIC error and is
+//! counted in a metric; closing a connection makes room for another.
 
 use std::time::{Duration, Instant};
 
@@ -22,7 +22,7 @@ async fn end_of(peer: &PeerClient) -> quinn::ConnectionError {
     within(SOON, "the close", peer.conn.closed()).await
 }
 
-/// Waits until the broker's status shows the expected incoming connections, and returns that part of it.
+/// Waits until `/status` shows the `expected` connection count for each peer, and returns its `accepted_peers`.
 async fn accepted(brokers: &Brokers, expected: &[(&str, u64)]) -> serde_json::Value {
     let deadline = Instant::now() + SOON;
     loop {

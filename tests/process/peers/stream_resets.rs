@@ -157,7 +157,7 @@ async fn what_is_asked_on_a_stream_without_answers_is_done_and_its_answers_are_c
         "{answer:?}"
     );
     deaf.stop(5);
-    // The broker responds by resetting the stream. Wait for that before the next request.
+    // After STOP_SENDING, quinn ends our reads of this stream at once, without waiting for a reset from the broker.
     let ended = within(SOON, "the broker's reset", deaf.next()).await;
     assert!(ended.is_err(), "{ended:?}");
     for nth in 0..ASKED {
@@ -408,7 +408,7 @@ async fn an_owner_breaks_a_stream_off_at_every_stage() {
                     }
                 }
             }
-            // The link is closed and counted once, and dialled again by the next publish.
+            // The broker closes the link and counts one protocol fault. The next publish makes it dial again.
             within(SOON, "the close", conn.closed()).await;
             broken += 1.0;
             brokers.wait_metric(0, faults, broken);

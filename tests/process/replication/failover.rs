@@ -44,7 +44,7 @@ async fn fail_over(brokers: &mut Brokers, shard: CopiedShard) -> usize {
 async fn a_promoted_leader_has_every_value_and_every_sum() {
     let mut brokers = Brokers::start_with(3, |spec| spec.caches = vec![copied("quorum")]);
     brokers.wait_metric_for(0, "felix_replicated_shards_open", 1.0, LATER);
-    // Through another broker: puts and adds are forwarded to the owner.
+    // Connect to a follower, which forwards the puts and counter adds to the leader.
     let mut client = cache_of(&brokers, 1).await;
     for nth in 0..20u64 {
         client.put(&format!("k{nth}"), &nth.to_be_bytes()).await;

@@ -1,5 +1,5 @@
-//! Three brokers on separate hosts replicate one stream under load. One fault follows another: kills, SIGSTOP, one-way
-//! and two-way partitions, restarts, replaced leaders and moves.
+//! Three brokers in separate network namespaces replicate one stream under load. One fault follows another: kills,
+//! SIGSTOP, one-way and two-way partitions, restarts, replaced leaders and moves.
 //!
 //! No record acknowledged at `quorum` may be missing on whoever leads next, and in the end all replicas are equal to
 //! the byte. `FELIX_FAULT_RUN_SECONDS` (default 25) sets how long faults go on, and `FELIX_FAULT_RUN_SEED` selects
@@ -101,7 +101,7 @@ async fn publish_through(way: Way, prefix: usize, told: Arc<Outcomes>) {
     }
 }
 
-/// What is done to the brokers.
+/// A fault that the test injects. `Stop` suspends a broker with SIGSTOP; `Cut` drops packets in one direction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Fault {
     KillFollower,

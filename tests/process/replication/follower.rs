@@ -35,7 +35,8 @@ async fn a_leader_of_golden_vectors_is_followed_in_all_five_logs() {
             let frame = encode(&answer).expect("a frame");
             assert_eq!(frame, vector("k08-typical"), "{log:?}");
         }
-        // A gap, a resend with more records, a conflicting record, and a bootstrap of a log that has records.
+        // Send a batch past the tail, a resend with new records, a conflicting record, and bootstraps of a non-empty
+        // log.
         let gap = ask(&mut stream, &records(log, 7, 103, &["late"])).await;
         assert_eq!(gap, Err((ErrorCode::LogGap, 102)), "{log:?}");
         let more = records(log, 7, 101, &["beta", "gamma", "delta"]);

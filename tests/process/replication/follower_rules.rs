@@ -82,8 +82,7 @@ async fn a_bad_checksum_is_answered_with_the_tail() {
 async fn no_generation_truncates_below_the_commit_offset_even_after_a_restart() {
     let (mut site, log) = (Site::start(), ReplicaLog::Stream);
     let (_peer, mut leader) = site.leader(1).await;
-    // Hand-build message kind 26: a plain batch's body, four empty labels, a byte for the log type, and commit offset
-    // 3.
+    // Build a batch with a commit offset (kind 26): a plain batch's body, four empty labels, the log type, offset 3.
     let plain = encode(&records(log, G, 0, &["a"; 4])).expect("a frame");
     let body = [&plain[12..], &[0; 4], &[log.code()], &3u64.to_be_bytes()].concat();
     leader

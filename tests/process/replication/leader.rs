@@ -105,8 +105,8 @@ async fn a_quorum_publish_is_answered_and_shown_once_a_follower_holds_it() {
     next.ok(3).await;
 }
 
-/// A subscriber resumes after records that an earlier leader delivered. This leader holds them, but its commit offset
-/// has not reached them yet.
+/// A subscription that starts past the commit offset but not past the tail gets a retryable error. After a failover, a
+/// subscriber can resume there, because the previous leader had committed and delivered those records.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_subscriber_past_the_commit_offset_must_wait_and_one_past_the_tail_is_refused() {
     let mut s = Scripted::opened("quorum", 5000).await;
@@ -312,7 +312,7 @@ async fn a_shard_opens_only_once_a_majority_is_fenced() {
     let again = s.c.next_of(RECORDS).await;
     assert!(again.payloads.is_empty());
     again.refuse(LOG_GAP, 0).await;
-    // A `LogGap` refusal counts as fencing the follower, although it confirms no offset.
+    // A follower answers `LogGap` only after accepting the generation, so it counts as fenced and the shard opens.
     s.brokers
         .wait_metric(0, "felix_replicated_shards_open", 1.0);
     // The follower answered the probe with a gap, and the leader has no record to fill it, so it sends a bootstrap.

@@ -111,8 +111,7 @@ async fn batches_from_the_disk_do_not_wait_for_the_answers_to_earlier_ones() {
     within(Duration::from_secs(2), "a full window", window).await;
 }
 
-/// A failed flush is final: no acknowledgement follows, whatever the followers hold, and a later flush that
-/// would succeed is not trusted.
+/// After one failed flush, a leader acknowledges no publish until it restarts, even if later flushes would succeed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failed_flush_of_a_leader_ends_its_acknowledgements() {
     let failed = "{ op = \"flush\", nth = 3, count = 1, effect = { error = 5 } }";

@@ -90,7 +90,7 @@ async fn a_killed_leader_is_replaced_and_no_acknowledged_record_is_missing() {
     let mut before = None;
     let furthest = loop {
         let (b, c) = (tail_of(&brokers, 1, LOG), tail_of(&brokers, 2, LOG));
-        // `/status` can be a second old, so wait for two equal readings. A leader with the shorter log would not open.
+        // Wait for two equal readings: a stale `/status` could select the shorter replica, which would not open.
         let is_final = before.replace((b, c)) == Some((b, c));
         if is_final && Some(b.max(c)) > acked.keys().next_back().copied() {
             break if c > b { 2 } else { 1 };

@@ -1,4 +1,4 @@
-//! What a token may do and see, and how its access ends. Node 0 leads everything that is used, and node 1 forwards.
+//! Tests what a token permits, and its expiry and revocation. Node 0 leads the shards in use; node 1 forwards.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 

@@ -1,4 +1,4 @@
-//! `check` and `serve` give the same warnings when the settings need more memory or disk space than the host has.
+//! The `check` and `serve` commands warn alike when the settings need more memory or disk space than the host has.
 
 use std::process::Command;
 
@@ -9,7 +9,7 @@ use crate::support::brokers::Brokers;
 use crate::support::command::{felix, run};
 use crate::support::SOON;
 
-/// Runs `check`, and returns its exit status and the result called `name`.
+/// Runs a `felix-uring check` command. Returns its exit status, and the entry `name` of its JSON output.
 fn checked(command: &mut Command, name: &str) -> (i32, Value) {
     let ran = run(command.arg("--json"), SOON);
     let report: Value = serde_json::from_str(&ran.stdout).unwrap_or_else(|_| panic!("{ran:?}"));

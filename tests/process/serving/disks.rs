@@ -1,4 +1,4 @@
-//! A broker on several data directories, as an operator grows, moves and loses them.
+//! Tests a broker with several data directories, which an operator adds, moves, removes or loses.
 
 use std::fs;
 use std::path::PathBuf;

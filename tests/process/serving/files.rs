@@ -1,4 +1,4 @@
-//! Configuration files, catalog files and tokens as people write them, in cases that need a real process to test.
+//! Tests log settings from a file, a token that ends in a newline, group settings, and huge invalid catalog files.
 
 use std::process::Command;
 

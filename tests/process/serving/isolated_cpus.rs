@@ -9,7 +9,7 @@ use crate::support::brokers::Brokers;
 use crate::support::command::{felix, run};
 use crate::support::SOON;
 
-/// `inner` with the affinity `mask`, on a host that lists `isolated` as its isolated CPUs.
+/// Wraps the command `inner` so that it runs on the CPUs `mask`, and sees the CPUs `isolated` listed as isolated.
 fn on_host(brokers: &Brokers, isolated: &[usize], mask: &[usize], inner: &Command) -> Command {
     let list = |cpus: &[usize]| {
         cpus.iter()
@@ -51,7 +51,7 @@ fn isolated_cpus_take_the_data_cores_and_no_control_thread() {
         let chosen = format!("data cores on CPU {cpu},");
         assert!(ran.code() == 0 && ran.stdout.contains(&chosen), "{ran:?}");
     }
-    // A process's default mask is the non-isolated CPUs. Any other was set on purpose, so `check` refuses CPUs outside
+    // An affinity mask other than the default (all non-isolated CPUs) is deliberate, so `check` refuses CPUs outside
     // it.
     let check = felix(&["check", "--cores", &format!("{0}-{0}", others[0])]);
     let ran = run(&mut on_host(&brokers, &cpus, isolated, &check), SOON);

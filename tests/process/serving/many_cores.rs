@@ -1,4 +1,4 @@
-//! A broker with far more data cores than this host has CPUs.
+//! Tests a broker that runs far more cores (`--oversubscribe`) than this host has CPUs.
 
 use bytes::Bytes;
 use felix_uring::cluster::{ShardedSpec, NAMESPACE, TENANT};

@@ -44,8 +44,8 @@ fn fetch(brokers: &Brokers, path: &str) -> (u16, String) {
         .unwrap_or_default()
 }
 
-/// The command that runs the first broker of `brokers`, whose files exist but which has not been started. Its settings
-/// are environment variables, so that a test can change them.
+/// The command that starts the first broker of `brokers`, whose catalog and certificates must already exist. Its
+/// settings are environment variables, so that a test can change them.
 fn serve(brokers: &Brokers) -> Command {
     let node = brokers.cluster.node(0);
     let mut command = felix(&["serve", "--segment-bytes=12582912"]);

@@ -21,7 +21,7 @@ fn give_away(path: &Path) -> bool {
     ran.unwrap().status.success()
 }
 
-/// The files at or below `path` that belong to another user.
+/// The files at or below `path` whose user and group are not `OWNER`.
 fn foreign(path: &Path) -> Vec<PathBuf> {
     let found = path.symlink_metadata().unwrap();
     let below = found.is_dir().then(|| fs::read_dir(path).unwrap());

@@ -26,7 +26,7 @@ async fn a_passing_eagain_of_io_uring_enter_ends_nothing() {
     assert!(trace.matches("INJECTED").count() > 20);
 }
 
-/// A core must not call `membarrier` to sleep: it interrupts all the process's threads and takes a host-wide mutex.
+/// A core must sleep without `membarrier`, which interrupts all the broker's threads and takes a host-wide mutex.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_core_sleeps_without_a_membarrier() {
     if !has_strace() {

@@ -1,4 +1,4 @@
-//! Environment variables, settings and certificate files in the forms that operators supply.
+//! Tests how a broker handles unknown environment variables, its settings, and unusual certificate files.
 
 use std::process::Command;
 
@@ -10,7 +10,7 @@ use crate::support::client::{refusal, Client};
 use crate::support::command::{felix, run, Ran};
 use crate::support::SOON;
 
-/// What `openssl x509 -req` makes without `-extfile`.
+/// An X.509 version 1 certificate, which `openssl x509 -req` makes if it is run without `-extfile`.
 const VERSION_1_CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----
 MIHeMIGRAhRFcKCurobd85djV1WsBesA1qtU8zAFBgMrZXAwETEPMA0GA1UEAwwG
 bm9kZS0xMCAXDTI2MTIyNDIzNTE1NVoYDzIxMjYxMTMwMjM1MTU1WjARMQ8wDQYD
@@ -24,7 +24,7 @@ fn check_config(command: &mut Command) -> Ran {
     run(command.arg("--check-config"), SOON)
 }
 
-/// Gives the first broker a certificate for clients from a new authority; returns the authority.
+/// Replaces the certificate of the first broker's client port with one from a new CA, and returns that CA.
 fn reissue_for_clients(brokers: &Brokers, names: &[String], days: i64) -> DevCa {
     let issuer = DevCa::generate("issuing authority").unwrap();
     let issued = issuer

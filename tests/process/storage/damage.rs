@@ -165,7 +165,7 @@ async fn a_follower_that_lost_all_its_segments_is_rebuilt() {
 async fn a_flipped_bit_does_not_erase_the_accepted_generation() {
     let brokers = written().await;
     let file = &segments(&brokers, 0, 0)[0];
-    // Damage the commit group that stores the generation: in turn its header, the event's header and the event's body.
+    // Flip a bit in turn in the commit group header, extent header and body of the event that stores the generation.
     for at in [
         4096 + 50,
         position_of(file, b"FXEX\x06") + 24,
@@ -281,7 +281,7 @@ async fn the_scrub_lists_what_a_start_did_not_read_and_a_restart_rebuilds_the_fo
     });
     let kill = |brokers: &mut Brokers| brokers.cluster.node_mut(1).kill().expect("killed");
     wait_open(&brokers, 0, RECORDS).await;
-    // The test corrupts this segment below. A large record keeps the sweep from rewriting it as mostly padding.
+    // A large record keeps the sweep from rewriting the first segment as mostly padding before the test corrupts it.
     client(&brokers, 0)
         .await
         .1

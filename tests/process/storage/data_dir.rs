@@ -22,7 +22,7 @@ async fn a_directory_that_is_renamed_away_ends_writes_and_readiness() {
     std::fs::rename(&dir, &away).expect("renamed");
     brokers.wait_metric(0, "felix_data_dir_lost", 1.0);
 
-    // Wait until the logs have failed. Writes must then be refused, since the next start would not find them.
+    // Wait until the broker has marked its logs as failed. It must refuse writes, which a restart would not find.
     let asked = Instant::now();
     while brokers.metric(0, "felix_storage_failed_logs") == 0.0 {
         assert!(asked.elapsed() < SOON, "the logs go on");

@@ -1,4 +1,4 @@
-//! A full disk refuses writes, keeps serving reads, and heals when space returns.
+//! A broker with a full disk refuses writes, keeps serving reads, and takes writes again once there is space.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -46,7 +46,7 @@ async fn a_disk_is_not_reported_full_while_prewritten_segments_take_publishes() 
     let client = Client::connect(&brokers, 0).await;
     let mut stream = client.stream(&brokers.token()).await;
     stream.must_publish(FIRST, b"first").await;
-    // Wait until the gauge has been set for the first time.
+    // This gauge starts at 0, so wait for its first update; otherwise the wait for 0 below could end too early.
     brokers.wait_metric(0, "felix_storage_headroom_bytes", 1.0);
     disk.fill(12 << 20);
     let state = || brokers.cluster.node(0).status().unwrap()["data_dirs"][0]["state"].clone();

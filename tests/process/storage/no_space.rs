@@ -8,7 +8,7 @@ use crate::support::brokers::{Brokers, FIRST, SECOND};
 use crate::support::cache_client::{CacheClient, CACHE};
 use crate::support::client::{refusal, Client};
 
-/// The second commit group of every core, and the two after it, find no space.
+/// Fault injection: on every core, the writes of the second to fourth commit groups fail with ENOSPC.
 const NO_SPACE: &str = "rules = [{ op = \"write\", nth = 2, count = 3, effect = { error = 28 } }]";
 
 fn start() -> Brokers {

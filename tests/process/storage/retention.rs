@@ -171,7 +171,7 @@ async fn wait_level(brokers: &Brokers, least: u64) {
     }
 }
 
-/// Both followers are down and the limit is tiny. Uncommitted records are kept, and shipped when a follower returns.
+/// While both followers are down, uncommitted records are kept beyond the retention limit, to be shipped later.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retention_trims_no_uncommitted_record() {
     let mut brokers = start(3, "quorum");

@@ -1,4 +1,4 @@
-//! How retention settings, the number of cores, the queue depth and the host's limits affect the storage.
+//! Tests of storage with various retention settings, core counts, io_uring depths, permissions and open-file limits.
 
 use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, Instant};

@@ -72,7 +72,7 @@ impl Clients {
         Self { token, streams }
     }
 
-    /// Tries the brokers in turn while the shard is elsewhere or not open yet.
+    /// Sends `request` to the brokers in turn, for as long as they answer `not_leader` or with a refusal.
     async fn request(&mut self, name: &str, mut request: Value) -> Value {
         request["request_id"] = 1.into();
         if request["type"] == "counter_get" {

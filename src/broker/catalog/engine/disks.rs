@@ -1,4 +1,4 @@
-//! A broker's disk usage, full cores and damaged shards, as stored in its registration in etcd.
+//! What a broker's registration in etcd says of its disks: usage, cores that are out of space, and damaged shards.
 
 use std::collections::BTreeSet;
 
@@ -56,7 +56,7 @@ impl Disks {
         *self == Self::default()
     }
 
-    /// Updates the summary from the latest report of each core.
+    /// Recomputes these fields from the latest `CoreDisk` of each core.
     pub(super) fn update<'a>(&mut self, cores: impl Iterator<Item = &'a CoreDisk> + Clone) {
         let stored: u64 = cores.clone().map(|it| it.stored_bytes).sum();
         let headroom = cores.clone().map(|it| it.headroom_bytes).min();

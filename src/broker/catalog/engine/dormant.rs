@@ -44,8 +44,8 @@ pub struct Restore {
 pub struct RestoreTarget {
     /// The data directory that receives the logs.
     pub storage: Id,
-    /// The state of the broker's disks when the restore began. Using the current state would change where shards are
-    /// placed as the restore fills the disks.
+    /// The broker's disk usage when the restore began. Placing shards by its current usage would give different results
+    /// as the restore fills the disks.
     pub disks: Disks,
 }
 
@@ -60,7 +60,7 @@ pub struct Kept {
     pub removed_s: u64,
     /// The cluster's epoch at the removal.
     pub epoch: u64,
-    /// The shards whose leaders were seen to have a log at the removal.
+    /// The shards whose leaders had records at the removal. An undo takes an empty log of such a shard as deleted.
     pub written: BTreeSet<u32>,
     /// The name's tenant, if that has been removed too.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -176,7 +176,7 @@ impl View {
             .find(|node| holds(*node))
     }
 
-    /// Ends the grace period of a removed name, after which the brokers delete its logs.
+    /// The etcd write that ends the grace period of a removed name, after which the brokers delete its logs.
     pub fn end_grace(&self, name: &Name) -> Step {
         let (key, gone) = (Key::Gone(name.clone()), &self.gone[name]);
         let mut step = Step::put(&key, gone.revision, &gone.with_kept(None));

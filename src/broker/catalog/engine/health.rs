@@ -51,7 +51,7 @@ impl Attention {
         }
     }
 
-    /// Splits a message of the form "cause; remedy".
+    /// Builds an `Attention` by splitting `message`, of the form "detail; remedy", into those two fields.
     pub fn told(cause: &'static str, message: &dyn ToString) -> Self {
         let message = message.to_string();
         let (detail, remedy) = message

@@ -1,4 +1,4 @@
-//! Recognises the keys of a cluster whose etcd prefix lies inside this cluster's. Names alone are ambiguous:
+//! Recognises the keys of a *nested* cluster, whose etcd prefix lies inside this cluster's. Key names are ambiguous:
 //! `live/planner` may register a broker called `planner`, or be the key `planner` of a cluster under `live/`.
 
 use serde::de::DeserializeOwned;

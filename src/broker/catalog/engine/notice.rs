@@ -33,7 +33,7 @@ pub struct Fenced {
     pub parts: u16,
 }
 
-/// A leader's change to its shard state. The member writes it until it is stored or superseded.
+/// A leader's change to its shard state. The member retries the write to etcd until it is stored or superseded.
 ///
 /// etcd may still apply the write at any time until a later proposal of the shard is confirmed as stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,6 +62,6 @@ pub enum Proposed {
     HandOver(NodeId),
     /// This broker cannot lead the shard. The reason is shown to operators.
     Refusal(String),
-    /// This broker cannot lead because of its disk, but is not known to lack a committed record.
+    /// Like `Refusal`, but for a failed or full disk with no known loss of committed records: the broker stays in sync.
     StepDown(String),
 }

@@ -75,8 +75,8 @@ impl View {
             .collect()
     }
 
-    /// Balances how often each broker is among the first `places` replicas of a shard. An overloaded broker loses
-    /// the shards for which it ranks lowest; `give` tries one such transfer.
+    /// Balances how often each broker is among a shard's first `places` replicas; with 1, that balances leaders. An
+    /// overloaded broker loses the shards for which its hash score is lowest; `give` tries one such transfer.
     fn even_out(
         &self,
         placed: &mut [Placed],
@@ -140,7 +140,7 @@ impl View {
         }
         let weights: u64 = load.keys().map(|node| u64::from(self.weight(node))).sum();
         let share = load.values().sum::<u64>() / weights.max(1);
-        // A broker's load, in thousandths of its usable capacity and of its fair share.
+        // `bytes` in thousandths of a broker's two limits: 90 % of its capacity, and 110 % of its share plus slack.
         let pressure = |node: &NodeId, bytes: u64| {
             let fair = share * u64::from(self.weight(node)) / 10 * 11 + SLACK_BYTES;
             let room = sizes

@@ -58,7 +58,7 @@ impl Fence {
 }
 
 impl View {
-    /// The last removed generation and the fence of `name`, if its removal still waits for brokers.
+    /// If the removal of `name` still awaits confirmations: a bound on the removed shards' generations, and the fence.
     pub fn fence(&self, name: &Name) -> Option<(Generation, &Fence)> {
         let gone = self.gone.get(name)?;
         // A name that was declared again by importing a catalog file resumes its old logs, so the fence does not apply.
@@ -76,7 +76,7 @@ impl View {
         })
     }
 
-    /// Replaces the fence of a removed name.
+    /// Returns the etcd write that replaces the fence of a removed name.
     pub fn set_fence(&self, name: &Name, fence: Option<Fence>) -> Step {
         let old = &self.gone[name];
         let gone = Gone {
@@ -103,7 +103,7 @@ impl View {
         (offset <= MAX_FIRST_OFFSET).then_some((Generation(gone.generation.0 + 1), offset))
     }
 
-    /// Removes a declared name. Without `is_fenced`, no broker is waited for.
+    /// Returns the etcd write that removes a stream or cache. Unless `is_fenced`, no broker has to confirm the removal.
     pub fn removal(&self, name: &Name, is_fenced: bool) -> Step {
         self.removal_keeping(name, is_fenced, None)
     }

@@ -174,8 +174,8 @@ impl ShardState {
         (next.in_sync.len() >= needed && next.replicas.contains(&self.leader.node)).then_some(next)
     }
 
-    /// Whether the states agree in all that a broker's cores must be told of. The in-sync replicas do not count: the
-    /// leader writes those itself.
+    /// Whether the generation, successor and goal are equal, so that a broker's cores need no update. The in-sync
+    /// replicas are not compared: the leader writes those itself.
     pub(super) fn is_same_assignment(&self, other: &Self) -> bool {
         self.generation == other.generation
             && self.successor == other.successor

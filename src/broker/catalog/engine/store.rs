@@ -10,11 +10,11 @@ use super::values::encode;
 
 /// The most `Step`s in one transaction. In etcd, their number plus the longest step's operations must not exceed 128.
 pub const MAX_STEPS: usize = 100;
-/// Bytes of the steps in one transaction, well below the 1.5 MiB that etcd allows.
+/// The most bytes of `Step`s in one transaction, well below the 1.5 MiB that etcd allows.
 const MAX_BYTES: usize = 1 << 20;
 /// The bytes added to each key in size estimates, for the cluster's prefix and the protobuf framing.
 const KEY_OVERHEAD_BYTES: usize = 512;
-/// Keys in one page.
+/// The most keys that one `Request::Page` reads.
 pub const PAGE_KEYS: usize = 1000;
 
 /// The store's write counter. A key that does not exist is at 0.
@@ -100,8 +100,8 @@ impl Step {
     }
 
     fn bytes(&self) -> usize {
-        // The first compared key counts twice, because a refused step reads it back. A deleted prefix does too, because
-        // it is sent as a key range.
+        // The first compared key counts twice, because the step reads it back if a comparison fails. A deleted prefix
+        // also counts twice, because it is sent as the two ends of a key range.
         let compared = self.unchanged.iter().chain(self.unchanged.first());
         let changed = self.changes.iter().map(|change| match change {
             Change::Put { key, value, .. } => key.len() + value.len(),

@@ -33,7 +33,7 @@ impl<T> Deref for Versioned<T> {
     }
 }
 
-/// A view without its leased keys, as a broker keeps it on disk.
+/// A view as a broker keeps it on disk: without the keys that expire with an etcd lease, such as registrations.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshot {
     pub revision: Revision,
@@ -197,7 +197,7 @@ impl View {
         Ok(affects_cores)
     }
 
-    /// The revision that a write to `key` must expect; 0 if the key is absent.
+    /// The revision of `key`'s last write, on which the next write is made conditional; 0 if the key is absent.
     pub fn revision_of(&self, key: &Key) -> Revision {
         fn of<T>(value: Option<&Versioned<T>>) -> Revision {
             value.map_or(0, |value| value.revision)
@@ -264,7 +264,7 @@ impl View {
                 .is_some_and(|node| node.intent == Intent::Active)
     }
 
-    /// The broker with the data directory it last registered.
+    /// Pairs `node` with the storage id of the data directory with which it last registered.
     pub fn replica(&self, node: &NodeId) -> Replica {
         Replica {
             node: node.clone(),
@@ -272,7 +272,7 @@ impl View {
         }
     }
 
-    /// Whether the broker is registered with that very data directory.
+    /// Whether the replica's broker is registered, and with the storage id that `replica` names.
     pub fn is_present(&self, replica: &Replica) -> bool {
         self.live
             .get(&replica.node)

@@ -43,7 +43,7 @@ pub struct Identity {
     pub joined: bool,
     /// `layout` comes from the catalog file with which the directory first started, and peers have not confirmed it.
     unconfirmed: bool,
-    /// The catalog is in etcd, where leaders change automatically, so a catalog file could name a deposed leader.
+    /// The catalog is in etcd. Catalog files are then refused: a file could name a leader that was since replaced.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_on_etcd: bool,
     /// The placement in the last accepted catalog.

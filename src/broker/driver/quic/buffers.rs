@@ -58,7 +58,7 @@ impl ReceiveBuffers {
         std::array::from_fn(|_| IoSliceMut::new(slots.next().map_or(&mut [], |s| &mut s[..])))
     }
 
-    /// The first `length` bytes of a slot, with or without a copy.
+    /// Takes a slot's first `length` bytes. They are copied only if they are few, or too many buffers are lent.
     pub(super) fn take(&mut self, slot: usize, length: usize) -> BytesMut {
         let length = length.min(BATCH_BYTES);
         if length >= COPY_BELOW_BYTES {

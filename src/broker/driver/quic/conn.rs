@@ -1,5 +1,5 @@
-//! The connections of a `Pump`, a core's QUIC driver: table slots with generation counters, deadlines, and the state
-//! each connection adds to that of quinn-proto.
+//! The connections of a `Pump`, a core's QUIC driver: their table slots (each with a *generation* that counts its
+//! reuses), timer deadlines, and the state each connection adds to that of quinn-proto.
 //!
 //! Invariants: a slot is freed only when quinn-proto reports the connection drained, and its generation
 //! then changes, so no stale id ever reaches a later connection; a connection has at most one entry in
@@ -43,7 +43,8 @@ pub(super) struct Conn {
     /// Streams whose send queue may be able to make progress.
     to_push: Vec<StreamId>,
     queued_bytes: usize,
-    /// The configured send window, read from the congestion controller of `close_gate`; `None` with another controller.
+    /// The configured send window; `None` unless the connection uses `close_gate`'s controller, which stores that
+    /// value.
     send_window_bytes: Option<u64>,
     /// Whether opening a stream has failed at the peer's stream limit, for each kind of stream (bidirectional,
     /// unidirectional).

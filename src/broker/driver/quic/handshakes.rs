@@ -1,4 +1,4 @@
-//! Admission control for incoming handshakes.
+//! Admission control for incoming handshakes. Each unfinished one occupies one of a limited number of *slots*.
 //!
 //! An Initial packet proves nothing about its sender and holds a slot until the handshake times out. So
 //! unvalidated senders get a small share of the slots; beyond it a client must first answer a Retry (RFC
@@ -9,8 +9,8 @@
 use std::collections::hash_map::{Entry, HashMap};
 use std::net::{IpAddr, Ipv6Addr};
 
-/// The least number of handshake slots for unvalidated senders, and for each validated address. Bursts of this size
-/// pass undelayed if the connection limit allows.
+/// The floor for both shares of the slots: that of all unvalidated senders, and that of each validated address. Bursts
+/// of this size pass undelayed if the connection limit allows.
 const SMALLEST_SHARE: usize = 32;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -35,7 +35,7 @@ impl SharedKeys {
         Self { secret }
     }
 
-    /// The form to persist; secret.
+    /// The bytes to store across restarts. They must be kept secret.
     pub fn to_bytes(&self) -> [u8; Self::BYTES] {
         self.secret
     }
@@ -101,9 +101,9 @@ impl ConnectionIdGenerator for CoreCids {
 
 /// The core that a datagram's connection id names, if it exists and is not `this_core`.
 ///
-/// Initial and 0-RTT packets carry an id that the client chose, so they name no core and stay where the
-/// kernel put them. An id outside `0..cores` is a stateless reset, garbage, or from a run with more cores:
-/// the receiving core handles it.
+/// Initial and 0-RTT packets carry an id that the client chose, so they name no core and stay where the kernel put
+/// them. So does a datagram that names a core outside `0..cores`: a stateless reset, garbage, or traffic for an earlier
+/// run with more cores.
 pub(super) fn foreign_core(datagram: &[u8], this_core: u16, cores: u16) -> Option<u16> {
     const LONG_HEADER: u8 = 0x80;
     const TYPE_MASK: u8 = 0x30;

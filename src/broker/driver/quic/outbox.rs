@@ -18,7 +18,7 @@ use super::socket::DatagramIo;
 const BATCHES_PER_WINDOW: u64 = 4;
 /// A batch may always be as large as QUIC's initial window.
 const MIN_BATCH_PACKETS: usize = 10;
-/// What one UDP datagram can carry, which bounds a whole batch as well.
+/// The largest UDP payload over IPv4. The kernel applies this limit to a whole batch as well.
 const MAX_BATCH_BYTES: usize = 65_507;
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub struct SendCounters {
     pub too_large: u64,
     /// Sends that failed because there was no route, or the interface was down.
     pub unreachable: u64,
-    /// EPERM or EACCES: a firewall.
+    /// Sends that failed with EPERM or EACCES, usually because of a firewall.
     pub forbidden: u64,
     /// Sends that failed with ENOBUFS or ENOMEM.
     pub no_buffers: u64,
@@ -95,7 +95,7 @@ struct Address {
     src_ip: Option<IpAddr>,
 }
 
-/// One socket and what it could not send yet.
+/// One socket, and the datagrams that are held back because its send buffer was full.
 pub(super) struct Outbox {
     pub(super) io: Box<dyn DatagramIo>,
     pub(super) counters: SendCounters,
@@ -127,7 +127,7 @@ impl Outbox {
         self.held_back.is_some()
     }
 
-    /// Sends, or keeps what the kernel cannot take now. Must not be called while blocked.
+    /// Sends `transmit`, and holds back the datagrams that would block. Must not be called while `is_blocked`.
     pub(super) fn send(&mut self, transmit: &quinn_proto::Transmit, buffer: &[u8]) {
         debug_assert!(self.held_back.is_none());
         let contents = &buffer[..transmit.size];
@@ -194,8 +194,8 @@ impl Outbox {
             if sent == Single::Blocked {
                 return Some(offset);
             }
-            // Turn batching off only if the first datagram succeeds alone: a short last one may just fit a lower path
-            // MTU.
+            // Turn batching off only if the batch's first datagram succeeds alone. The last can be shorter, so it may
+            // succeed even though the batch failed for exceeding the path MTU.
             if let (Some(error), Single::Sent) = (batch_error.take(), sent) {
                 self.counters.batching_off = true;
                 self.warn_once(&error, "turning UDP segmentation offload off");

@@ -35,9 +35,9 @@ pub struct PumpCounters {
     pub received_bytes: u64,
     /// Receive calls that failed.
     pub receive_errors: u64,
-    /// Datagrams that belonged to another core.
+    /// Datagrams received here for a connection that another core owns.
     pub strays_out: u64,
-    /// Datagrams other cores handed over.
+    /// Datagrams that other cores received for this core's connections, and passed on.
     pub strays_in: u64,
     /// Connections refused because the endpoint was at a limit.
     pub refused_at_limit: u64,
@@ -61,13 +61,13 @@ pub struct PumpCounters {
     pub dropped_after_reset_bytes: u64,
 }
 
-/// One socket to be driven.
+/// The socket and limits of a QUIC endpoint that is added to a pump.
 pub struct EndpointSpec {
     /// The caller's tag for the endpoint, which [`Pump::role`](super::Pump::role) returns.
     pub role: u8,
     /// The socket: [`UdpIo`](super::UdpIo), or a simulated one in tests.
     pub io: Box<dyn DatagramIo>,
-    /// Present if connections are accepted.
+    /// The TLS and transport settings for incoming connections; `None` if the endpoint only dials.
     pub server: Option<ServerSetup>,
     /// Whether the port is shared by all cores, so that datagrams of other cores may arrive here.
     pub shared_port: bool,

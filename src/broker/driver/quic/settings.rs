@@ -35,7 +35,7 @@ pub enum SetupError {
         keep_alive: Duration,
         idle: Duration,
     },
-    /// The number does not fit QUIC's 62 bits or the field's range.
+    /// The named setting does not fit a QUIC varint (62 bits), or is outside its allowed range.
     #[error("{0} is out of range")]
     OutOfRange(&'static str),
     /// The TLS configuration lacks TLS13_AES_128_GCM_SHA256, which QUIC needs for its first packets.
@@ -134,7 +134,7 @@ pub enum ServerTls {
 pub struct ServerSetup {
     /// The server's certificates, how it verifies client certificates, and its ALPN protocols.
     pub tls: ServerTls,
-    /// From [`TransportSettings::build`].
+    /// The QUIC timeouts, windows and limits of accepted connections, from [`TransportSettings::build`].
     pub transport: Arc<TransportConfig>,
 }
 

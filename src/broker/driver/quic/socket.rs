@@ -25,7 +25,7 @@ pub trait DatagramIo {
     /// Receives without waiting into `buffers`; each may get several datagrams of `stride` bytes.
     fn recv(&mut self, buffers: &mut [IoSliceMut<'_>], meta: &mut [RecvMeta]) -> io::Result<usize>;
 
-    /// Ready when `recv` would return a datagram. After `Pending`, later calls reuse the same readiness request.
+    /// Ready when `recv` would return a datagram. After `Pending`, later calls reuse the poll submitted to io_uring.
     fn poll_readable(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>>;
 
     /// Datagrams one send may carry.
@@ -169,7 +169,7 @@ fn bind_patiently(addr: SocketAddr, share: bool, patience: Duration) -> io::Resu
 }
 
 fn size_buffers(socket: &Socket) {
-    // Smaller buffers cost throughput, not correctness; `felix-uring check` reports the limits of the host.
+    // Smaller buffers only cost throughput, so go on. `felix-uring check` reports the kernel's maximum sizes.
     if let Err(error) = socket
         .set_recv_buffer_size(SOCKET_BUFFER_BYTES)
         .and_then(|()| socket.set_send_buffer_size(SOCKET_BUFFER_BYTES))

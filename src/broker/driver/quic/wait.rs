@@ -1,7 +1,7 @@
 //! Waiting for the next input of a `Pump`, a core's QUIC driver: datagrams, a timer, or room in a send buffer.
 //!
-//! Invariant: readiness and timer futures live from turn to turn, so that a turn does not cost a cancellation in
-//! io_uring.
+//! Invariant: the futures for socket readiness and the timer are kept between turns, because dropping one costs a
+//! cancellation in io_uring.
 
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
@@ -19,8 +19,7 @@ pub const SPIN_BUDGET: Duration = Duration::from_micros(50);
 /// During a trial this end answers at once, so the other end's occasional polls succeed and it starts polling too.
 /// After a failed trial, the next one comes later.
 pub(super) struct SpinHistory {
-    /// Rises by 2 for each poll that succeeds within the budget and falls by 1 for each other; within
-    /// `0..=MOST`.
+    /// Rises by 2 when a poll finds input within the budget, and otherwise falls by 1. Stays in `0..=MOST`.
     score: u8,
     waits: u32,
     /// The number of waits left before the next trial; `long_every` is the number between two trials.
@@ -138,9 +137,9 @@ impl Pump {
     /// the next turn has something to do.
     ///
     /// Sleeping in io_uring and being woken costs 30 to 40 us of CPU on both sides of a round trip, so polling for
-    /// about as long ([`SPIN_BUDGET`]) is never much worse and often much better: small echoes took a quarter of the
-    /// CPU and a sixth of the time. It polls only while that has paid lately, and never without a connection, so an
-    /// idle broker sleeps. An occasional trial polls for four times the budget.
+    /// about as long ([`SPIN_BUDGET`]) is never much worse and often much better: a ping-pong of small messages took a
+    /// quarter of the CPU and a sixth of the time. It polls only if recent polls found input, and never without a
+    /// connection, so an idle broker sleeps. An occasional trial polls for four times the budget.
     pub fn spin(&mut self, budget: Duration, mut other_work: impl FnMut() -> bool) -> bool {
         if self.has_work() || other_work() {
             return true;

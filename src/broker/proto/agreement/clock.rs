@@ -32,7 +32,7 @@ pub(crate) struct Time {
     origin: i64,
     /// The steady clock has been checked against other brokers' clocks.
     pub is_confirmed: bool,
-    /// A majority currently agrees with the steady clock, and this broker's wall clock does not.
+    /// This broker's steady clock agrees with a majority of the steady clocks, but not with its own wall clock.
     is_wall_outvoted: bool,
     /// Some peer has recently sent readings of its clocks.
     pub(super) has_witness: bool,

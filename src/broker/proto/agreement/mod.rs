@@ -26,7 +26,7 @@ pub(crate) struct Agreement {
     pub policy: Arc<Policy>,
 }
 
-/// The part of an agreement that seldom changes.
+/// The part of an `Agreement` that seldom changes: each broker's retention limits, and which peers answer surveys.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Policy {
     pub own: Arc<LimitTable>,
@@ -74,7 +74,7 @@ impl Agreement {
             wall_us,
             steady_us: self.time.steady_us(now),
             is_confirmed: self.time.is_confirmed,
-            // Until a catalog is loaded, `own` is an empty placeholder with digest 0. It is not sent to peers.
+            // Until a catalog is loaded, `own` is a placeholder, whose `digest` (hash) is 0. Do not send it.
             limits: Some(Arc::clone(&self.policy.own)).filter(|it| it.digest != 0),
         }
     }

@@ -17,7 +17,7 @@ const PERIOD: Duration = Duration::from_millis(900);
 /// remembered at least this long, in case an age limit is configured later.
 const LEAST_MEMORY_US: u64 = 3_600_000_000;
 
-/// Something that an operator should put right.
+/// A mismatch of clocks or default retention limits, which an operator should correct.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Concern {
     /// A wall clock is this many seconds ahead of the steady clock. `None` stands for this broker.

@@ -14,7 +14,7 @@ pub struct OwnerClock {
     is_step_reported: bool,
 }
 
-/// The smallest backward step of the wall clock that is reported. A smaller one may be measurement jitter.
+/// The smallest backward step of the wall clock that `take_step_back` returns. Less may be measurement jitter.
 const REPORTED_STEP_MS: u64 = 1000;
 
 impl OwnerClock {

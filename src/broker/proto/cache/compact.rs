@@ -223,7 +223,7 @@ pub struct Compaction {
     failures: u32,
     rounds: u32,
     lowest_busy: Option<u64>,
-    /// The log's end when the last live record below the cut was replaced.
+    /// The tail when no live record was left below the cut. Every possible next leader must reach it before the trim.
     held: Option<u64>,
     resume_at: MonoTime,
 }

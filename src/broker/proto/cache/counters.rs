@@ -72,7 +72,7 @@ pub struct CounterIndex {
 }
 
 impl CounterIndex {
-    /// The state of a log that starts at `base`.
+    /// An index without counters, for a log whose first offset is `base`.
     pub fn new(base: u64) -> Self {
         Self {
             next_offset: base,
@@ -188,7 +188,7 @@ impl CounterIndex {
         sum
     }
 
-    /// Drops a staged add that was not written. Later adds were checked against it, so abandon them too.
+    /// Drops an unwritten add. The caller must drop all later adds too, because their overflow checks included it.
     pub fn abandoned(&mut self, add: StagedAdd) {
         self.unstage(&add.key, add.delta);
     }

@@ -18,7 +18,7 @@ use crate::wire::client::messages::CacheCondition;
 
 /// The state of one log.
 #[derive(Debug)]
-// The size hardly matters with one `LogIndex` for each log, and boxing a variant would change the public API.
+// There is only one `LogIndex` per log, so the enum's size hardly matters; boxing would change the public API.
 #[allow(clippy::large_enum_variant)]
 pub enum LogIndex {
     Values(CacheIndex),

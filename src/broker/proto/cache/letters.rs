@@ -1,4 +1,5 @@
-//! Indexes a dead-letter log's keys by consumer group, so that loading one group does not scan all the keys.
+//! Each key of a dead-letter log names a consumer group and an offset. This module indexes the keys by group, so that
+//! loading one group's dead letters does not scan all the keys.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;

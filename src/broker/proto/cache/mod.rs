@@ -13,7 +13,7 @@
 //! * CACHE-3: when a staged write is abandoned, so is every later one, because the overflow checks of later counter
 //!   adds included it.
 //! * CACHE-4: a time to live becomes one absolute time when the owner stages the put. An expired entry is a miss for
-//!   get and delete, whether or not its delete has been written.
+//!   get and delete, even before the leader has written a delete record for it.
 //! * CACHE-5: compaction changes no value: a copied record holds the key's value as of its new offset, and the log is
 //!   not trimmed while a key's current record lies below the new base ([`LogUse`] counts such records).
 //!
@@ -56,8 +56,8 @@ pub(crate) use values::NO_OP_KEY;
 pub use watch::{WatchOpened, WatchStart};
 pub use write::{Applied, Lookup, StagedWrite};
 
-/// The logs whose state is kept in memory. A cache shard has the first two. A stream shard has the other
-/// two for its consumer groups, in the record format of the cache log.
+/// The logs whose state is kept in memory. A cache shard has `Values` and `Counters`. A stream shard has `Cursors` and
+/// `DeadLetters` for its consumer groups, in the same record format as `Values`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum CacheLog {
     Values,
@@ -132,7 +132,7 @@ pub enum CacheReply {
 }
 
 impl CacheRequest {
-    /// The request a peer forwarded. `Err` when its value does not fit its operation.
+    /// Parses a request that a peer forwarded. Fails if the value of a counter add is not 8 bytes long.
     pub fn of_forward(op: &CacheOp) -> Result<Self, CacheFailure> {
         let operation = match op.op {
             CacheOpKind::Put => Operation::Put {
@@ -275,7 +275,7 @@ impl CacheReply {
         }
     }
 
-    /// Decodes the owner's answer to a forwarded `op`; `None` if the value does not fit the operation.
+    /// Decodes the leader's answer to a forwarded `op`; `None` if `value` is not a possible result of `op`.
     pub fn of_wire(op: ForwardOp, value: Option<Bytes>) -> Option<Self> {
         match (op, value) {
             (ForwardOp::CachePut, None) => Some(Self::Stored),

@@ -153,7 +153,7 @@ impl<'a> ValueRecord<'a> {
     }
 }
 
-/// The version stored in a put that compaction has copied. Any other record's version is its own offset.
+/// The key's version, if `record` is a put that compaction has copied. Other puts use their own offset as version.
 pub(crate) fn copied_version(record: &[u8]) -> Option<u64> {
     let version = record.strip_prefix(&[VERSION, OP_COPY])?.last_chunk()?;
     Some(u64::from_le_bytes(*version))
@@ -196,7 +196,7 @@ impl<'a> CounterRecord<'a> {
 mod tests {
     use super::*;
 
-    /// The byte layout is a stored format that every later version and every follower must read.
+    /// Pins the byte layout: these records are stored and replicated, so every later release must read them.
     #[test]
     fn layouts_are_as_written() {
         let put = ValueRecord::Put {

@@ -23,25 +23,25 @@ pub enum CacheFailure {
     TooLarge,
     /// A counter's sum would overflow an `i64`.
     Overflow,
-    /// A forwarded add whose delta is not eight bytes.
+    /// A forwarded request to add to a counter carries a delta that is not eight bytes long.
     BadDelta,
-    /// The log failed earlier and is closed until the next start.
+    /// The log's storage failed earlier, so the log is closed until the broker restarts.
     LogFailed,
     /// The write or its flush failed, so it may or may not be on disk.
     StorageFailed,
     /// The write is durable on the leader, but did not reach a majority in time.
     QuorumTimeout,
-    /// The write is durable on this broker, which lost leadership before it was committed.
+    /// The write is durable on this broker, but the broker lost leadership before the write was committed.
     LeadershipLost,
-    /// The value cannot be read from the log. A get has changed nothing; a delete may have taken effect.
+    /// The stored value, which a get or delete returns, cannot be read from the log. A delete may have taken effect.
     ReadFailed,
-    /// A forwarded request has a condition that its operation does not support.
+    /// A forwarded request is conditional, but is neither a put nor a delete conditional on the key's version.
     BadCondition,
     /// A watch's initial snapshot would have too many keys.
     SnapshotTooLarge,
-    /// A follower runs a version that cannot store the write.
+    /// A follower runs an older broker release that cannot store the write.
     OldFollower,
-    /// The tenant has used up its share of this limit.
+    /// The tenant has used up its share of the resource that the `Limit` names.
     Full(Limit),
     /// The answer needs this many bytes, more than the memory (*room*) reserved for it. Nothing was changed.
     NeedsRoom(u32),
@@ -81,7 +81,7 @@ impl CacheFailure {
         Some(Self::NeedsRoom(bytes))
     }
 
-    /// What a client is told. `is_write` says whether the operation changes anything.
+    /// The refusal that a client gets for this failure. `is_write` says whether the operation changes anything.
     pub fn to_client(self, is_write: bool) -> Refusal {
         match self {
             Self::Moved => of_route_refusal(RouteRefusal::NotServing(Serving::Fenced)),
@@ -118,7 +118,7 @@ impl CacheFailure {
         }
     }
 
-    /// What a peer is told.
+    /// The error code and detail text for the broker that forwarded the request.
     pub fn to_peer(self) -> (PeerCode, &'static str) {
         match self {
             Self::Moved => (PeerCode::Unavailable, "ownership changed meanwhile"),

@@ -13,7 +13,7 @@ use super::watch::{Held, WatchOpened};
 use super::CacheFailure;
 use crate::limits::MAX_SNAPSHOT_KEYS;
 
-/// How many entries one step sorts.
+/// The most entries that one call of `Scan::sort` puts in order.
 const SORTED_PER_STEP: usize = 512;
 
 /// A prefix, with the snapshot and starting offset for its watches.

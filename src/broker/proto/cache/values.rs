@@ -22,7 +22,7 @@ use super::write::{Applied, Change, Lookup, StagedWrite};
 /// The prefix of the keys that [`CacheIndex::stage_nothing`] deletes.
 pub(crate) const NO_OP_KEY: &str = "\0no-op\0";
 
-/// Extra entries allowed before `sweep_resident` purges the eviction queue, so that it rarely runs on a small one.
+/// Extra entries allowed before `sweep_resident` purges the eviction queue, so that a short queue is rarely purged.
 const SWEEP_SLACK: usize = 64;
 /// The overhead of a value held in memory: its map slot, its eviction queue entry and the rest of its record.
 const RESIDENT_OVERHEAD_BYTES: usize = 160;
@@ -74,7 +74,7 @@ impl Entry {
     }
 }
 
-/// The index of one shard.
+/// The in-memory state of one cache shard: all its keys, and the values that have not been evicted.
 #[derive(Debug, Default)]
 pub struct CacheIndex {
     next_offset: u64,
@@ -96,7 +96,7 @@ pub struct CacheIndex {
     /// The size of the largest value that the index has ever had.
     largest_value_bytes: usize,
     scan: Option<Scan>,
-    /// The keys by consumer group; only for a dead-letter log.
+    /// Only for a dead-letter log, in which each key names a consumer group: a map from each group to its keys.
     letters: Option<Letters>,
     copies_keep_versions: bool,
     /// The sum of the wall clock's jumps since the index was created. Expiry times in memory exclude these jumps, so
@@ -187,7 +187,7 @@ impl CacheIndex {
         Ok(Copy::Staged(write))
     }
 
-    /// Whether a key keeps its version when compaction copies it. If not, it gets a new one.
+    /// Sets whether a key keeps its version when compaction copies it. If not, the copy's offset becomes its version.
     pub(crate) fn set_copies_keep_versions(&mut self, keep: bool) {
         self.copies_keep_versions = keep;
     }
@@ -274,7 +274,7 @@ impl CacheIndex {
             .map_or(0, |it| it.value_bytes as usize)
     }
 
-    /// Memory the values take.
+    /// The bytes that the values in memory take, including `RESIDENT_OVERHEAD_BYTES` for each.
     pub fn resident_bytes(&self) -> usize {
         self.resident_bytes
     }
@@ -304,7 +304,7 @@ impl CacheIndex {
         }
     }
 
-    /// The value of a key that is in memory, whether it has expired or not.
+    /// The key's value, expired or not, if that value is in memory.
     pub fn resident(&self, key: &str) -> Option<&Bytes> {
         self.values.get(&self.entries.get(key)?.offset)
     }
@@ -373,7 +373,7 @@ impl CacheIndex {
             let key = key.as_str();
             let entry = self.entries.get(key);
             let is_current = entry.is_some_and(|entry| entry.offset == offset);
-            // If the write in flight fails, `abandoned` queues the expiry again.
+            // Skip a key with a write in flight. If that write fails, `abandoned` queues the expiry again.
             if !is_current || self.staged.contains_key(key) {
                 continue;
             }
@@ -425,13 +425,13 @@ impl CacheIndex {
     /// Undoes a staged write whose append failed. All writes staged after it must be abandoned as well.
     pub fn abandoned(&mut self, write: StagedWrite) {
         self.unstage(&write.key);
-        // `stage_expired` may have skipped the entry's expiry while this write was in flight.
+        // Queue the entry's expiry again: `stage_expired` may have dropped it while this write was in flight.
         if let Some(entry) = self.entries.get(&write.key) {
             self.add_expiry(entry.expires_at_ms, entry.offset, &write.key);
         }
     }
 
-    /// Applies a record of the log.
+    /// Applies a record that was read back from the log, in order to rebuild the index.
     pub fn replay(&mut self, offset: u64, record: &[u8]) -> Result<(), RecordFault> {
         self.note_record(offset, record.len());
         match ValueRecord::decode(record)? {

@@ -51,7 +51,7 @@ impl WatchFilter {
     }
 }
 
-/// The key that a record changes.
+/// The key that a record changes; `None` for compaction's copies, no-op deletes and undecodable records.
 pub(crate) fn changed_key(record: &[u8]) -> Option<&str> {
     match ValueRecord::decode(record).ok()? {
         ValueRecord::Put { key, .. } => copied_version(record).is_none().then_some(key),
@@ -59,7 +59,7 @@ pub(crate) fn changed_key(record: &[u8]) -> Option<&str> {
     }
 }
 
-/// What a watcher is sent for a record.
+/// The event that a watching client receives for the record at `offset`; `None` if the record cannot be decoded.
 pub(crate) fn event_of(offset: u64, record: &Bytes) -> Option<CacheEvent> {
     let (key, value, expires_at_ms) = match ValueRecord::decode(record).ok()? {
         ValueRecord::Put {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-/// What a key holds.
+/// The result of looking up a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Lookup {
     Miss,
@@ -19,7 +19,7 @@ pub enum Lookup {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Applied {
     Stored,
-    /// What a delete removed.
+    /// A delete was applied. Holds the key's previous value.
     Removed(Lookup),
     /// An expired entry was deleted.
     Expired,

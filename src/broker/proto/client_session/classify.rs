@@ -12,7 +12,7 @@ pub enum PublishReply {
     Binary {
         request_id: u64,
     },
-    /// `publish_ok` or `publish_error`.
+    /// A JSON message: `publish_ok` or `publish_error`.
     Json {
         request_id: u64,
     },

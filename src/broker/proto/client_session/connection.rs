@@ -1,4 +1,4 @@
-//! When a client connection must close.
+//! Decides when a client connection must close: it has not authenticated in time, or the broker is stopping.
 //!
 //! Invariants: an authenticated connection is never closed for being idle. During a shutdown, a connection closes only
 //! when no answer is outstanding or the deadline has passed.
@@ -13,7 +13,7 @@ named_enum! {
     pub enum ConnectionClose {
         /// The broker is shutting down: code 0.
         ShuttingDown = "shutting down",
-        /// Nothing on the connection authenticated in time: code 1.
+        /// None of the connection's QUIC streams authenticated in time: code 1.
         AuthenticationTimeout = "authentication timeout",
     }
     /// The reason in the close frame.
@@ -38,7 +38,7 @@ enum State {
     Closed,
 }
 
-/// One client connection.
+/// Tracks whether one client connection has authenticated, and by when it must close.
 #[derive(Debug)]
 pub struct ConnectionSession {
     state: State,

@@ -9,8 +9,8 @@ use std::time::Duration;
 use crate::ids::NodeId;
 use crate::proto::MonoTime;
 
-/// How long both etcd and the peers must be unreachable before the broker counts as isolated. Longer than a leader
-/// election in etcd.
+/// How long both etcd and a majority of the brokers must be unreachable before this broker counts as isolated. Longer
+/// than a leader election in etcd.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 /// The peers that this broker cannot reach while it is cut off from its cluster.

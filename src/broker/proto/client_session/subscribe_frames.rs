@@ -24,8 +24,8 @@ pub enum EventStreamEnd {
     Reset,
 }
 
-/// The answer to a successful subscribe. It has `start_offset` and `live_offset` only if the client supports event
-/// offsets.
+/// The answer to a successful subscribe. Only a client that supports event offsets is told the first offset
+/// (`start_offset`) and where the stored backlog ends (`live_offset`).
 pub fn subscribed(subscription_id: u64, opened: Opened, offer: &ClientOffer) -> Answer {
     let reads_offsets = offer.may_send(Flags::EVENT_OFFSETS);
     Answer::Subscribed(Subscribed {
@@ -36,7 +36,7 @@ pub fn subscribed(subscription_id: u64, opened: Opened, offer: &ClientOffer) -> 
     })
 }
 
-/// The answer to a subscribe whose start offset is outside the log, which ends the request's stream. `None` if the
+/// The error for a subscribe whose start offset is outside the log; it ends the request's QUIC stream. `None` if the
 /// offset is merely not readable yet, so that the client should retry.
 pub fn cursor_error(refusal: StartRefusal) -> Option<Answer> {
     let (reason, requested, available) = match refusal {

@@ -4,9 +4,9 @@
 //! * The cursor log has one key for each group: its name. The value is the position and the generation it was written
 //!   at, eight little-endian bytes each, then 12-byte cells with failure counts and the ranges finished out of order
 //!   (see `progress.rs`). A delete removes the group.
-//! * The dead-letter log has one key for each entry: the offset in twenty decimal digits, a slash, the
-//!   group's name. The value is one byte (0 dead, 1 redriven) and the generation. A delete means that
-//!   the entry was discarded, or finished after a redrive.
+//! * The dead-letter log has one key for each *entry* (a dead letter): the offset in twenty decimal digits, a slash,
+//!   the group's name. The value is one byte (0 dead, 1 redriven) and the generation. A delete means that the entry was
+//!   discarded, or finished after a redrive.
 //!
 //! No entry expires. Any other content is a fault of the log, and requests to the shard's groups are then refused. A
 //! value without a generation is read as belonging to the newest generation.
@@ -14,8 +14,9 @@
 //! The generation matters after a failover of a stream with `leader` consistency. The new leader's log may end before
 //! records that the old one delivered, and other records then take those offsets. Positions and entries from the older
 //! generation do not apply to them; see [`KnownEnds`]. Entries below the position or in a finished range are always
-//! kept: those records are never delivered again, so dropping an entry would lose a dead letter. Such an entry can look
-//! stale when it is not, since a follower that catches up stores old records under its leader's newer generation.
+//! kept: those records are never delivered again, so dropping an entry would lose a dead letter. Such an entry can
+//! wrongly seem *stale* (meant for a lost record), since a follower that catches up stores old records under its
+//! leader's newer generation.
 
 use std::sync::Arc;
 

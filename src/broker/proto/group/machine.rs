@@ -248,19 +248,18 @@ impl Group {
         self.unsettled() + self.dead.len() + self.ahead.iter().len() + self.polls.len()
     }
 
-    /// Whether a poll waits for work.
+    /// Whether any poll is waiting for records.
     pub fn is_awaited(&self) -> bool {
         !self.polls.is_empty()
     }
 
     /// Whether a trim to `base` must be passed to `on_bounds` at once: it skips records of a group that has no stored
-    /// position. The call stores one, without which the next leader could not tell how many records the group missed.
+    /// position. `on_bounds` then stores the position and the number of skipped records for the next leader.
     pub(crate) fn awaits_trim(&self, base: u64) -> bool {
         self.has_members && self.cursor.committed.is_none() && base > self.position
     }
 
-    /// Fails every waiting request with `why`. The group must not be used afterwards, except to poll those
-    /// answers.
+    /// Fails every waiting request with `why`. Afterwards, only `poll_action` may be called, to get those answers.
     pub fn end(&mut self, why: GroupRefusal) {
         let mut tickets = self.poll_tickets();
         let writing = self.cursor.writing.take();
@@ -269,7 +268,8 @@ impl Group {
         tickets.extend(cursors.map(|(ticket, _)| ticket));
         let entries = std::mem::take(&mut self.entry_writes);
         tickets.extend(entries.into_values().filter_map(EntryWrite::waiter));
-        // A group deletion in its last step (`is_last`) waits for a position write, so `cursors` held its ticket.
+        // In its last step (`is_last`), a group deletion waits for a position write, so `tickets` has its ticket
+        // already.
         let deleting = self.deleting.take().filter(|deleting| !deleting.is_last);
         tickets.extend(deleting.map(|deleting| deleting.ticket));
         for ticket in tickets {
@@ -408,8 +408,8 @@ impl Group {
         self.advance();
     }
 
-    /// Moves the skips counted since `self.skipped` was `before` to `after_gap`, so that the next delivery of the
-    /// lowest unsettled record reports them. That record follows the gap, and goes out before any new one.
+    /// Moves the part of `self.skipped` that exceeds `before` to `after_gap`, so that members learn of those skipped
+    /// offsets with the lowest unsettled record. That record follows the gap, and is delivered before any new record.
     fn tell_first_open_of_skips(&mut self, before: u64) {
         let first = self.open.keys().next().filter(|_| self.skipped > before);
         let Some(&offset) = first else {

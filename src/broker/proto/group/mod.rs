@@ -45,11 +45,11 @@ pub use machine::Group;
 pub struct GroupLimits {
     /// How long a claim lasts if the poll does not specify it.
     pub claim: Duration,
-    /// The longest claim, delay or extension; longer ones are cut to it.
+    /// The cap on a claim's duration, on an extension of a claim, and on a nack's redelivery delay.
     pub longest_claim: Duration,
     /// Deliveries after which a record is a dead letter.
     pub attempts: u32,
-    /// The longest a poll may wait for work.
+    /// The longest that a poll may wait for records.
     pub longest_wait: Duration,
     /// Most records of one poll.
     pub poll_records: usize,
@@ -65,8 +65,8 @@ pub struct GroupLimits {
     pub waiting_polls: usize,
     /// How long a group without requests stays in memory.
     pub idle: Duration,
-    /// The delay before a failed background write is retried. Out-of-order acks are stored after a quarter of this
-    /// time.
+    /// The delay before a failed write of the position or of a dead letter is retried. Out-of-order acks are stored
+    /// after a quarter of this time.
     pub write_retry: Duration,
 }
 
@@ -171,7 +171,7 @@ pub struct Delivered {
 /// A group's position and counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GroupInfo {
-    /// The durable position; `None` for a group that never moved.
+    /// The durable position; `None` if the group has not stored a position yet.
     pub committed: Option<u64>,
     pub tail: u64,
     pub in_flight: u64,

@@ -195,7 +195,7 @@ impl Group {
         (self.next < self.tail && self.unsettled() < self.limits.unsettled).then_some(self.next)
     }
 
-    /// Advances `next` past the records that were finished or dead-lettered before the group was restored.
+    /// Advances `next` past the records that were already finished when the group was loaded from its logs.
     fn pass_finished(&mut self) {
         let before = self.next;
         while self.next < self.tail {
@@ -294,7 +294,7 @@ impl Group {
             || active.reads >= self.limits.poll_reads;
         let did_take = active.taken.len() > before;
         match self.next_work() {
-            // An offset whose read yielded no record is not read again.
+            // If the read gave the poll no record, do not repeat it at the same offset.
             Some(from) if !is_full && !active.is_cancelled && (did_take || from != active.from) => {
                 self.active = Some(active);
                 self.read_on(from);

@@ -4,7 +4,7 @@ use super::GroupRefusal;
 use crate::proto::client_code::invalid;
 use crate::wire::client::{ErrorCode, Refusal, RetryClass};
 
-/// How long a client is asked to wait when a limit on groups has been reached.
+/// How long a client is asked to wait when its group has too many unsettled records, dead letters or polls.
 const ROOM_WAIT_MS: u64 = 500;
 /// How long a client is asked to wait for a write in flight.
 const BUSY_WAIT_MS: u64 = 50;

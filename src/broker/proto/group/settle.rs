@@ -132,7 +132,7 @@ impl Group {
             // The ack is already durable, or was out of order and is stored with the next write.
             return self.answer(ticket, Ok(GroupReply::Settled));
         }
-        // The position has passed the record, but the write of that position is in flight or has failed.
+        // The position has passed the record but is not durable yet, so answer after the next write of the position.
         self.cursor.waiting.push((ticket, AfterWrite::Settled));
         self.cursor.is_dirty = true;
         self.write_cursor();

@@ -41,7 +41,7 @@ named_enum! {
 }
 
 impl CloseCause {
-    /// How soon dialling again can help.
+    /// Whether a redial may succeed soon, or only after an operator has acted.
     pub const fn severity(self) -> Severity {
         match self {
             Self::CertificateRefused | Self::PeerCertificateInvalid | Self::NoCommonProtocol => {
@@ -126,7 +126,7 @@ pub struct DiallerHandshake {
 }
 
 impl DiallerHandshake {
-    /// Hello is being sent to `dialled` under [`HELLO_CORRELATION`].
+    /// Starts the handshake with `dialled`. The caller sends Hello, with the correlation id [`HELLO_CORRELATION`].
     pub fn new(dialled: NodeId, now: MonoTime, timeout: Duration) -> Self {
         let deadline = Some(now + timeout);
         Self { dialled, deadline }
@@ -177,7 +177,7 @@ impl DiallerHandshake {
         })
     }
 
-    /// Something arrived that cannot be read as an answer.
+    /// Fails the handshake because the peer sent data that does not decode as an answer.
     pub fn on_unreadable(&mut self) -> DiallerStep {
         self.fail(HandshakeFailure::ProtocolViolation)
     }

@@ -5,7 +5,7 @@
 //! and does not answer requests.
 //!
 //! Invariants:
-//! * Nothing is delivered before the greeting, and never after a close.
+//! * No request reaches its handler before the greeting or after a close.
 //! * The identity of a greeted peer does not change for the life of the connection.
 //! * A frame that is itself an answer gets no reply.
 
@@ -42,7 +42,7 @@ pub enum StreamPlace {
     Later,
 }
 
-/// A frame, reduced to what the greeting has to know of it.
+/// A received frame, reduced to its kind and the fields that the handshake needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Incoming<'a> {
     Hello {
@@ -135,7 +135,7 @@ impl ListenerHandshake {
         }
     }
 
-    /// Whether requests may flow.
+    /// Whether the peer's Hello was accepted, so that its requests may be served.
     pub fn is_greeted(&self) -> bool {
         matches!(self.state, State::Greeted { .. })
     }

@@ -53,11 +53,11 @@ pub struct ShardView<'a> {
     pub serving: Serving,
 }
 
-/// How busy the shard's core is.
+/// Whether the core takes new requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Load {
     Normal,
-    /// A bounded queue on the way to the log is full.
+    /// New requests are refused as overload. The driver sets this for forwards while the broker is shutting down.
     Shedding,
 }
 
@@ -69,7 +69,7 @@ pub enum CredentialVerdict {
     Missing,
     /// The token does not verify: wrong key, expired, wrong tenant.
     Invalid,
-    /// The token verifies but does not allow this action here.
+    /// The token is valid, but does not permit this action on this stream or cache.
     NotAllowed,
 }
 
@@ -169,7 +169,7 @@ pub enum RouteRefusal {
     NotAssigned,
     /// This broker owns the shard but cannot serve it now.
     NotServing(Serving),
-    /// A bounded queue is full.
+    /// The core takes no new requests (`Load::Shedding`).
     Shedding,
     /// The token does not allow the request.
     Forbidden,

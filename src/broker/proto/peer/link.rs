@@ -82,7 +82,7 @@ pub struct PeerLink<T, R> {
 }
 
 impl<T: Copy, R> PeerLink<T, R> {
-    /// A link that has not dialled yet. `seed` spreads the redials of different brokers.
+    /// A link that has not dialled yet. `seed` seeds its backoff jitter, so that brokers do not all redial at once.
     pub fn new(peer: NodeId, limits: LinkLimits, seed: u64) -> Self {
         Self {
             peer,
@@ -159,7 +159,7 @@ impl<T: Copy, R> PeerLink<T, R> {
         self.in_flight.get(correlation).map(|sent| sent.stream)
     }
 
-    /// When [`Self::on_time`] has something to do.
+    /// When to call [`Self::on_time`]: the earliest timeout of the connection or of a request in flight.
     pub fn next_deadline(&self) -> Option<MonoTime> {
         let of_state = match &self.state {
             State::Idle | State::Backoff { .. } | State::Retired => None,
@@ -176,7 +176,7 @@ impl<T: Copy, R> PeerLink<T, R> {
         }
     }
 
-    /// The next thing to do. Call until `None` after every input.
+    /// The next action for the driver to carry out. Call until `None` after every input.
     pub fn poll_action(&mut self) -> Option<LinkAction<T, R>> {
         self.actions.pop_front()
     }
@@ -251,7 +251,7 @@ impl<T: Copy, R> PeerLink<T, R> {
         self.not_sent(request.token, request.kind, refusal);
     }
 
-    /// The transport has connected, TLS included, and stream 0 is open. The link is not up yet.
+    /// The QUIC handshake is complete and stream 0 is open. Sends `Hello`; the link is up only after `HelloOk`.
     pub fn on_connected(&mut self, epoch: ConnectionEpoch, now: MonoTime) {
         if let (&State::Connecting { deadline }, true) = (&self.state, epoch == self.epoch) {
             let handshake = DiallerHandshake::new(self.peer.clone(), now, deadline.since(now));

@@ -70,7 +70,7 @@ pub struct ConnectionEpoch(pub u32);
 pub struct Request<T> {
     pub token: T,
     pub family: Family,
-    /// Whether a forward is to carry the client's token. The link omits the token if the peer does not support that.
+    /// Whether a forward is to carry the client's credential. The link omits it for a peer that cannot decode it.
     pub kind: ForwardKind,
     /// Size of the encoded frame.
     pub bytes: u32,
@@ -135,7 +135,7 @@ pub enum LinkAction<T, R> {
         epoch: ConnectionEpoch,
         reason: LinkClose,
     },
-    /// Something to log and count.
+    /// Log and count that a connection came up, could not be set up, or was lost.
     Report(LinkReport),
 }
 

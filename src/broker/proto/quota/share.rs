@@ -4,8 +4,9 @@ use super::Demand;
 
 /// The part of `total` bytes a second that one *party* (a broker or a core) may use.
 ///
-/// While no party is throttled, each gets its current rate and an equal part of the rest. Otherwise the division is
-/// max-min fair: parties below an equal share keep their rate, and the remainder is split equally among the rest.
+/// While no party is throttled, each gets its current rate and an equal part of the unused quota. Otherwise the
+/// division is max-min fair: parties below an equal share keep their rate, and the other parties split the remainder
+/// equally.
 pub(super) fn share(total: u64, own: Demand, others: impl Iterator<Item = Demand>) -> u64 {
     let (mut throttled, mut rates) = (0, Vec::new());
     for other in others {

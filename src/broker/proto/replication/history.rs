@@ -75,7 +75,7 @@ impl History {
     /// Records that `generation` begins at `tail`. Entries that start at or past `tail` have no records
     /// and are dropped.
     ///
-    /// A generation that does not exceed the newest entry's is not recorded twice.
+    /// No entry is added unless `generation` exceeds that of the newest remaining entry.
     pub fn begin(&mut self, generation: Generation, tail: u64, leader: NodeId) {
         self.truncate(tail);
         if self

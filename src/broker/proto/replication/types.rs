@@ -12,8 +12,8 @@ use super::history::History;
 
 pub use crate::wire::internal::{ReplicaLog, ReplicaStatus};
 
-/// As the `expected_offset` of a `FencedEpoch` refusal, this value says that the sender was fenced by another process
-/// with its node id, rather than by a newer generation.
+/// As the `expected_offset` of a `FencedEpoch` refusal, this value tells the leader that it was fenced by another
+/// process with its node id, rather than by a newer generation.
 pub(crate) const DUPLICATE_LEADER: u64 = u64::MAX;
 
 /// One log of one shard: the key of every map of replicated logs. The shard carries its kind, because a
@@ -67,9 +67,9 @@ pub const fn is_main(log: ReplicaLog) -> bool {
     matches!(log, ReplicaLog::Stream | ReplicaLog::Cache)
 }
 
-/// Whether the log is compacted: it stores a state, whose live records are rewritten at the tail before the old ones
-/// are trimmed. Only the leader compacts, and followers adopt its base. A stream's follower instead trims by the
-/// retention limits, and no further than its leader.
+/// Whether the log is compacted: its live values are appended again, and the older records then trimmed. Only the
+/// leader compacts, and followers adopt its base. In a stream's main log, a follower instead trims by the retention
+/// limits, and no further than its leader.
 pub const fn is_a_state(log: ReplicaLog) -> bool {
     match log {
         ReplicaLog::Cache

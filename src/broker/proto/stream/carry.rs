@@ -78,7 +78,7 @@ enum Phase {
         below: u64,
         producers: Vec<u64>,
     },
-    /// The copy records end at `end`. Once they are replicated, the hold moves to `hold`.
+    /// Copying is done. The hold moves to `hold` once the records below `end`, copies included, are replicated.
     Releasing { hold: u64, end: u64 },
 }
 
@@ -86,7 +86,7 @@ enum Phase {
 #[derive(Debug, Default)]
 pub(crate) struct Carry {
     hold: u64,
-    /// The record at the hold is not indexed yet, and belongs to a commit or a producer.
+    /// The record at the hold is a commit or an idempotent producer's, and the `StreamIndex` has not read it yet.
     must_scan: bool,
     phase: Phase,
     /// Records read for copying, kept until appending is allowed.

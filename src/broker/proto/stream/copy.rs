@@ -15,7 +15,7 @@ use super::commit::CommitRecord;
 use super::producers::Snapshot;
 use crate::wire::internal::{Mark, RecordRole};
 
-/// The byte that marks the end of the puts. It stands where the next operation code (0 or 1) would.
+/// The byte that marks the end of the puts. It stands where a further change would begin with 0 (put) or 1 (delete).
 const TRAILER: u8 = 2;
 
 pub(crate) const COPY_MARK: Mark<'static> = Mark {
@@ -74,7 +74,7 @@ impl<'a, K: From<&'a str>> CopyRecord<K> {
     }
 }
 
-/// Whether a record that is labelled as a commit has the layout that its label promises.
+/// Whether a record that is labelled as a commit is well-formed: as a copy record for `COPY_MARK`, else as a commit.
 pub(crate) fn is_valid_commit(mark: Mark<'_>, record: &[u8]) -> bool {
     match mark == COPY_MARK {
         true => CopyRecord::<&str>::decode(record).is_some(),

@@ -3,8 +3,8 @@
 //! The index covers everything that this leader appended. Older records are read backwards (the *scan*), and only as
 //! far as a lookup needs, because the first record found for a producer or key is its newest.
 //!
-//! Reading backwards means remembering deleted keys too. If those fill the memory, the log is replayed
-//! forwards instead.
+//! The scan keeps tombstones, to ignore the older values of deleted keys. If memory for keys runs out, the log is
+//! *replayed* forwards instead, which needs no tombstones.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -72,7 +72,7 @@ pub struct Sequenced {
 /// it was refused.
 pub(crate) type Produced = Result<Option<u64>, RefusedReason>;
 
-/// What to append for some [`Sequenced`] batches.
+/// For each of the [`Sequenced`] batches, whether to append it; and the labels of the records to append.
 pub(crate) struct Plan {
     verdicts: Vec<Verdict>,
     pub labels: Labels,
@@ -273,7 +273,7 @@ impl StreamIndex {
         Some(plan)
     }
 
-    /// The plan's records were appended at `at`.
+    /// Updates the producer's state after the records that `plan` selected were appended at offset `at`.
     pub(crate) fn on_appended(&mut self, of: &Sequenced, plan: &Plan, mut at: u64, now_us: u64) {
         if plan.records == 0 {
             return;
@@ -293,7 +293,7 @@ impl StreamIndex {
         CommitRecord::read(record).any(|(key, _)| self.keys.get(key).is_none())
     }
 
-    /// A commit was appended to a log that starts at `base`.
+    /// Indexes the keys of the commit `record`, which was appended at `offset` to a log that starts at `base`.
     pub(crate) fn on_commit(&mut self, offset: u64, record: &[u8], base: u64) {
         let knows_all = self.knows_all(base) && !self.lacks_keys && self.next_replayed().is_none();
         for (key, value) in CommitRecord::read(record) {
@@ -309,7 +309,7 @@ impl StreamIndex {
     /// Looks up `key`; `Ok(None)` until more of the log has been read. Fails if the key may have been left
     /// out for lack of memory.
     pub(crate) fn state(&self, key: &str, base: u64) -> Result<Option<StateAt>, CacheFailure> {
-        // During a replay, a key's entry is reliable only if it comes from a record appended since the replay began.
+        // During a replay, trust only values appended since it began: an unread record may replace any other value.
         let unsure = self.replay.as_ref().filter(|it| !it.is_empty());
         let is_sure =
             |it: &Option<Place>| it.zip(unsure).is_none_or(|(it, left)| it.at >= left.end);
@@ -326,7 +326,7 @@ impl StreamIndex {
         }))
     }
 
-    /// Where to read next; `None` when everything from `base` on has been read.
+    /// The offset of the backward scan's next read; `None` once every record from `base` on has been scanned.
     pub(crate) fn next_read(&mut self, base: u64) -> Option<u64> {
         (self.scan.below > base).then(|| self.scan.next_read(base))
     }
@@ -390,7 +390,7 @@ impl StreamIndex {
         is_first
     }
 
-    /// Where to read for [`Self::on_replayed`].
+    /// The offset of the forward replay's next read, whose records go to [`Self::on_replayed`].
     pub(super) fn next_replayed(&self) -> Option<u64> {
         let left = self.replay.as_ref().filter(|_| !self.lacks_keys)?;
         (!left.is_empty()).then_some(left.start)
@@ -498,7 +498,7 @@ impl StreamIndex {
                 let Some((place, value)) = place.zip(value) else {
                     continue;
                 };
-                // 17 bytes for the two lengths, the operation code and the version.
+                // 17 bytes encode the lengths of the key and the value, the code for a put, and the key's version.
                 let size = key.len() + value.len() + 17;
                 if bytes > 0 && bytes + size > self.limits.copy_bytes {
                     copies.push(copy.encode(&values));

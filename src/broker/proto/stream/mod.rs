@@ -2,8 +2,8 @@
 //! key-value state that atomic commits build. `docs/streams.md` describes it for users.
 //!
 //! Invariants:
-//! * STREAM-1: the log is the only source of truth. A leader that reads it gives the same answers as the
-//!   leader that wrote it, within the bounds of [`IndexLimits`].
+//! * STREAM-1: the log is the only source of truth. A new leader detects duplicate batches and looks up keys just as
+//!   the leader that wrote the log would, within the bounds of [`IndexLimits`].
 //! * STREAM-2: each record of a producer's batch is appended once.
 //! * STREAM-3: retention trims no current value and no remembered producer before the copy record that
 //!   preserves it is replicated.

@@ -97,7 +97,7 @@ impl Scan {
         range.next
     }
 
-    /// Takes what was read at [`Self::next_read`]. Once the range is complete, returns its findings, newest first.
+    /// Scans the records read at [`Self::next_read`]. Once the range is complete, returns its findings, newest first.
     pub(super) fn on_records(&mut self, batch: &ReadBatch) -> Vec<Found> {
         let Some(range) = self
             .range

@@ -215,7 +215,7 @@ impl Applications {
         request
     }
 
-    /// The program's connection is gone, or it has waited too long.
+    /// Handles a program's lost connection or timeout. Only the producers (0 and 1) keep their requests to resend.
     pub fn on_lost(&mut self, number: usize) {
         if number > 1 {
             self.programs[number].open.clear();

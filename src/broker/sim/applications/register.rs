@@ -35,7 +35,7 @@ fn after(
     versions: &BTreeMap<u64, usize>,
 ) -> Option<Option<usize>> {
     let is = |version: Option<u64>| match version.map(|it| versions.get(&it)) {
-        // A version that no answer has shown can only belong to a put whose outcome is unknown.
+        // If no acknowledgement or read has tied the version to a put, its put must have an unknown outcome.
         Some(None) => held.is_some_and(|put| history[put].outcome == Outcome::Unknown),
         put => held == put.flatten().copied(),
     };

@@ -1,4 +1,4 @@
-//! Checks of a follower: the changes that it makes to its log, and its answers to the leader.
+//! The simulator's invariant checks of a follower's changes to its log, and of its answers to the leader.
 
 use bytes::Bytes;
 
@@ -51,12 +51,10 @@ impl Judge {
                     );
                 }
                 if (image.base(), image.tail()) != (*base, *base) {
-                    // If an empty log restarts at a higher offset, the follower's confirmations up to its old tail stay
-                    // valid.
+                    // If an empty log restarts higher, the offsets that it acknowledged up to its old tail stay valid.
                     let moves_ahead = image.base() == image.tail() && image.tail() < *base;
                     let kept = moves_ahead.then_some(image.tail());
-                    // Keep the follower's answers to earlier generations: they were true when sent, and may still
-                    // arrive.
+                    // Keep the follower's answers to earlier leaders: they were true when sent, and may still arrive.
                     self.forget_answers_from(node, key, generation, kept);
                 }
                 // Note in `refilled` the end offset that the emptied replica must reach to count as complete again.
@@ -142,13 +140,13 @@ impl Judge {
         verified.1 = verified.1.min(to);
     }
 
-    /// Forgets what a dead process knew only in memory: its commit offsets, and that it was fenced.
+    /// Forgets what a dead broker knew only in memory: its commit offsets, and which of its leaderships were fenced.
     pub(super) fn forget_process(&mut self, node: usize) {
         self.replication.fenced.retain(|(of, _, _)| *of != node);
         self.replication.marks.retain(|(of, _, _), _| *of != node);
     }
 
-    /// The log was replaced by an older state of it, through a restore or a lost disk.
+    /// Resets the checker's knowledge of a replica's log after a restore from a backup or the loss of its disk.
     pub(crate) fn on_log_replaced(&mut self, node: usize, key: LogKey, generation: u64) {
         self.replication.verified.remove(&(node, key));
         self.replication.accepted.remove(&(node, key));
@@ -161,7 +159,7 @@ impl Judge {
         self.forget_answers_from(node, key, 0, None);
     }
 
-    /// Forgets the offsets that a replica has confirmed to generations from `first` on, except offsets up to `kept`.
+    /// Forgets the offsets that a replica has acknowledged to leaders of generation `first` or later, if above `kept`.
     fn forget_answers_from(&mut self, node: usize, key: LogKey, first: u64, kept: Option<u64>) {
         self.replication.verified.remove(&(node, key));
         for ((of, generation), answered) in &mut self.replication.answered {
@@ -236,7 +234,7 @@ impl Judge {
                 .entry((key, generation))
                 .or_default();
             let answered = of_generation.entry(node).or_default();
-            // A rebuild discards the log, so earlier answers no longer count.
+            // A rebuild discards the log, so the offsets acknowledged before no longer count towards a majority.
             *answered = match is_rebuild {
                 true => durable_offset,
                 false => (*answered).max(durable_offset),

@@ -130,7 +130,7 @@ impl Judge {
         }
     }
 
-    /// Checks the answer to a group request, and the records that it delivers.
+    /// Checks that a group request is answered only once, and runs `on_delivery` on each record in the answer.
     #[deprecated(since = "0.2.0", note = "the simulator does not call it")]
     pub fn on_group_answer(
         &mut self,
@@ -179,7 +179,7 @@ impl Judge {
         let stream = LogKey::new(at.shard, SimLog::Stream);
         let image = journal.on_disk(stream);
         let stored = image.and_then(|i| i.record(offset));
-        // The record may have been trimmed since it was read.
+        // A delivered record must be on the disk, unless it has been trimmed since it was read.
         let is_trimmed = image.is_some_and(|image| offset < image.base);
         if offset >= tail || (stored != Some(&record.payload) && !is_trimmed) {
             let seen = format!("{owner:?} {at:?} hands out {offset} of {tail}; disk: {stored:?}");
@@ -212,7 +212,7 @@ impl Judge {
         }
     }
 
-    /// Checks a group position that has become durable in the leader's cursor log.
+    /// Checks a newly durable group position: it passes no record that is still due, and falls only after a failover.
     pub(super) fn on_cursor_durable(
         &mut self,
         node: usize,
@@ -405,7 +405,7 @@ fn log_of(journal: &Journal, shard: usize, log: SimLog) -> Option<&LogImage> {
 struct Written {
     offset: u64,
     generation: Generation,
-    /// Checksum of the cursor record's value. A position may be written again only if the rest of that value differs.
+    /// Checksum of the cursor record's whole value, which tells a repeated write from one with newly finished records.
     checksum: u32,
 }
 
@@ -455,7 +455,7 @@ fn progress_on_disk(at: GroupAt, journal: &Journal) -> Progress {
     Progress::decode(cursor_on_disk(at, journal).map(|it| it.1), &ends)
 }
 
-/// A group's last position below `end` of a cursor log.
+/// The group's position in its last cursor record before offset `end` of the cursor log `image`.
 fn position_in(image: &LogImage, end: u64, group: usize) -> Option<Written> {
     let below = end.saturating_sub(image.base) as usize;
     let records = image.records.iter().take(below).rev();

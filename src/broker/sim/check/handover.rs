@@ -1,5 +1,5 @@
 //! I36: checks a hand-over (here also *move*). The operator first reduces the replica set to the leader and its
-//! successor. When the successor is named leader, it must hold everything that the old leader held at that step.
+//! successor. Once named leader, the successor must hold all that the old leader had synced when the set was reduced.
 
 use std::collections::BTreeMap;
 

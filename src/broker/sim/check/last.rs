@@ -72,7 +72,8 @@ impl Judge {
                 Some(Ended::Stored { node, at }) if at.first_written().is_some() => {
                     let holders: Vec<usize> = match catalog.is_replicated(shard) {
                         false => node.iter().copied().collect(),
-                        // With `leader` consistency, a failover may lose an acknowledged write.
+                        // Skip replicated shards with `leader` consistency: a failover may lose their acknowledged
+                        // writes.
                         true if catalog.shards[shard].acknowledge == Acknowledge::Leader => {
                             continue
                         }

@@ -85,7 +85,7 @@ struct Watched {
     written_to: BTreeSet<(usize, u64)>,
     /// How often any leader has appended this request.
     appends: u32,
-    /// The leaders that reported its records durable, and the offsets.
+    /// Each leader whose storage has reported this request's records durable, with their offsets.
     durable: Vec<(usize, Appended)>,
     ended: Option<Ended>,
     /// The number of requests before this one. `first_lookup` is the number of cache reads before it.
@@ -123,8 +123,8 @@ pub struct Judge {
     pub subscribers: SubscribersWatch,
     handovers: Handovers,
     pub(super) promises: promises::Promises,
-    /// For a replica emptied by a bootstrap or rebuild, the end offset that it must reach to count as complete again.
-    /// Kept only if it held no committed record, or its broker simulates an old release.
+    /// For a replica that a bootstrap or rebuild emptied: its former end offset, capped at the commit offset. Until it
+    /// gets there again it counts as refilling. Set only if it held no committed record, or simulates an old release.
     pub(super) refilled: BTreeMap<(usize, LogKey), u64>,
     lookups: Vec<answers::Lookup>,
 }
@@ -158,7 +158,7 @@ impl Judge {
         }
     }
 
-    /// Checks, before an append, that the broker leads this generation and that the records' requests may be written.
+    /// Checks that the broker leads this generation, and appends no unauthorised, refused or wrongly repeated request.
     pub fn on_append(
         &mut self,
         catalog: &SimCatalog,

@@ -13,8 +13,7 @@ use crate::sim::disk::{Journal, LogKey, SimLog};
 #[derive(Debug, Default)]
 pub(crate) struct Promises {
     pub is_on: bool,
-    /// Rises with each acknowledged add or position, and each disk change other than an append. I49 is then checked
-    /// again.
+    /// Counts acknowledged adds and positions, and disk changes other than appends. A rise triggers a check of I49.
     pub changes: u64,
     /// Shard, offset and request id of each acknowledged counter add.
     additions: Vec<(usize, u64, u64)>,

@@ -19,7 +19,7 @@ pub(super) struct Whole {
     pub records: Vec<Bytes>,
 }
 
-/// Named counts of checked events, which show what a run covered.
+/// How often each named situation, such as a compaction, occurred in a run. Shows what the run has tested.
 pub type ReadingCounts = BTreeMap<&'static str, u64>;
 
 /// The checker's state for compacted logs.
@@ -28,7 +28,7 @@ pub struct ReadingWatch {
     pub(super) whole: BTreeMap<(LogKey, u64), Whole>,
     /// For each compaction, by log and new start offset: the end offset of the live values that it appended again.
     trimmed: BTreeMap<(LogKey, u64), u64>,
-    /// For each rebuilt replica, the end offset that it must reach to be complete again.
+    /// For each rebuilt replica, its leader's end offset when the rebuild began. The rebuild is complete there.
     rebuilt: BTreeMap<(usize, LogKey), u64>,
     /// The live values that compactions appended again, each with its log and offset.
     pub(super) own: BTreeSet<(LogKey, u64, Bytes)>,

@@ -77,11 +77,11 @@ pub struct ReplicationWatch {
     pub(super) marks: BTreeMap<(usize, LogKey, u64), u64>,
     /// Highest offset that each follower has confirmed as durable, by log and generation.
     pub(super) answered: BTreeMap<(LogKey, u64), BTreeMap<usize, u64>>,
-    /// The highest offset that each follower has ever reported, by log and generation. A rebuild does not reset it.
+    /// Like `answered`, but the highest offset that the follower has ever confirmed: a rebuild does not reset it.
     pub(super) said: BTreeMap<(LogKey, u64, usize), u64>,
     /// Highest generation at which each broker has answered a leader, by log.
     pub(super) answered_at: BTreeMap<(usize, LogKey), u64>,
-    /// For each replica, the generation and offset up to which it has been compared with the leader's log.
+    /// For each replica, the generation and offset up to which the checker has compared it with the leader's log.
     pub(super) verified: BTreeMap<(usize, LogKey), (u64, u64)>,
     pub(super) accepted: BTreeMap<(usize, LogKey), u64>,
     /// Leaders that have learnt of a newer generation, as (node, shard, generation).
@@ -198,8 +198,7 @@ impl Judge {
         }
     }
 
-    /// Checks that a leader's new commit offset has not fallen, is durable on a majority, and was not set after a
-    /// fence.
+    /// Checks that a new commit offset has not fallen and is durable on a majority, and that its leader is not fenced.
     pub fn on_mark(
         &mut self,
         node: usize,

@@ -62,8 +62,8 @@ impl Judge {
         self.count("subscriptions_refused", 1);
     }
 
-    /// Checks a leader's refusal to resume a subscription where it left off. On a `Quorum` shard, the records already
-    /// delivered must exist: `NotShownYet` (the commit offset lags) is allowed, but `InFuture` is not.
+    /// Checks a leader's refusal to resume a subscription where it left off. On a `Quorum` shard, delivered records are
+    /// never lost: the offset may be past the commit offset (`NotShownYet`), but not past the log's end (`InFuture`).
     pub fn on_resume_refused(&mut self, who: Subscribed, refusal: StartRefusal) {
         match refusal {
             StartRefusal::NotShownYet { .. } => {
@@ -94,7 +94,7 @@ impl Judge {
             let image = journal.on_disk(key);
             let is_durable = offset < journal.durable_tail(key)
                 && image.and_then(|image| image.record(offset)) == Some(record);
-            // The record may have been trimmed since it was read.
+            // A delivered record must be on the disk, unless it has been trimmed since it was read.
             if !is_durable && offset >= journal.seen(key).base() {
                 self.fail(48, format!("{who:?} gets {offset}, which is not on disk"));
             }
@@ -122,7 +122,7 @@ impl Judge {
         }
     }
 
-    /// Checks the resume offset that a client is given when its subscription ends.
+    /// Checks that a subscription ends with its next offset as the resume offset, or with a later one if it lagged.
     pub fn on_subscription_ended(&mut self, who: Subscribed, ended: &Ended) {
         let next = self.subscribers.next.remove(&who.number);
         let resume = ended.resume_from.0;

@@ -28,8 +28,8 @@ impl Judge {
         *known = base.max(*known);
     }
 
-    /// A leader tells a follower to trim its main log. Trimmed records that differ from the leader's are forgotten: the
-    /// follower then counts as one that was bootstrapped at the new base and never held them.
+    /// Called when a leader tells a follower to trim its main log. Forgets the follower's trimmed records that differ
+    /// from the leader's, so that it is checked as if it had been bootstrapped at the new base and never held them.
     pub(super) fn on_trimmed_by_leader(&mut self, node: usize, key: LogKey, generation: u64) {
         let leader = self.replication.leaders.get(&(key, generation));
         let records = self.trimmed.records.get_mut(&(node, key));

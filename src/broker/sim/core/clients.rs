@@ -38,8 +38,7 @@ pub(super) struct Clients {
     idle: Vec<usize>,
     publishes: BTreeMap<u64, Arc<Request>>,
     pending: BTreeMap<usize, Pending>,
-    /// Frames for subscribers: the connection, the frame's size if it came on the QUIC stream for events, and the
-    /// frame.
+    /// Frames for subscribers, as (connection, size, frame). The size is 0 unless the frame came on `event_stream()`.
     pub for_subscribers: Vec<(u32, usize, ToClient)>,
 }
 

@@ -1,5 +1,5 @@
-//! The simulated implementation of the event loop's `Host` traits. Inputs wait in queues, and outputs are buffered
-//! in order until the turn is over.
+//! Simulates the clock, network and cross-core queues that an event loop uses (`Host`, `Network`, `Mesh`). Inputs wait
+//! in queues, and outputs are buffered in order until the turn is over.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -34,7 +34,7 @@ pub(super) const CLIENT: u32 = 2;
 /// A deferred effect of a turn: a frame or message to send, or a decision of the event loop to show to the checkers.
 pub(super) type Output = Box<dyn FnOnce(&mut Core, &mut Env)>;
 
-/// What the event loop and the simulator exchange.
+/// The clocks, inputs, outputs and connections that one event loop shares with the simulator.
 #[derive(Default)]
 pub(super) struct Io {
     pub now_us: u64,

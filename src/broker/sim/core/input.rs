@@ -1,4 +1,4 @@
-//! What the simulator hands to a core.
+//! The inputs that the simulator delivers to a core, and the types that they carry.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::sim::network::{Arrival, ConnId, Side};
 use crate::sim::workload::Request;
 use crate::wire::internal::{Payloads, ReplicaLog};
 
-/// Something that happens to a core.
+/// An input to a simulated core, such as a timer, a message or a completed disk operation.
 #[derive(Debug)]
 pub enum CoreInput {
     /// A turn of the core's event loop is due.
@@ -59,7 +59,7 @@ pub enum CoreInput {
         ticket: u64,
         op: GroupOp,
     },
-    /// The same as [`Self::DiskRead`].
+    /// Handled like [`Self::DiskRead`]; the fields are ignored.
     GroupRead {
         of: GroupLife,
         from: u64,
@@ -139,7 +139,7 @@ impl std::fmt::Debug for LaneMsg {
     }
 }
 
-/// A consumer group in memory, and how often its process has loaded it.
+/// One in-memory instance of a consumer group. `life` counts the times that this process has loaded the group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct GroupLife {
     pub at: GroupAt,

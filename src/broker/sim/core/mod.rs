@@ -43,7 +43,7 @@ pub struct Core {
     pub journal: Journal,
     cores: usize,
     shards: Vec<ShardId>,
-    /// `None` until the process has read a catalog.
+    /// The event loop; `None` until the process has read a catalog.
     running: Option<Running>,
     io: Rc<RefCell<Io>>,
     /// The catalog version that takes effect in the next turn.
@@ -282,8 +282,8 @@ impl Core {
         let mut outputs = outputs.into_iter().peekable();
         for step in 0.. {
             while let Some((_, output)) = outputs.next_if(|(after, _)| *after <= step) {
-                // While `follower_work` is set, the checkers take the next log write for one that a follower makes for
-                // its leader. Clear it, in case storage refused the follower's write and the next write is unrelated.
+                // `follower_work` tells the checkers that the next log write is a follower's, made at its leader's
+                // request. Clear it, in case storage refused the follower's write and the next write is unrelated.
                 self.seen.follower_work = None;
                 output(self, env);
             }

@@ -27,7 +27,7 @@ use crate::wire::internal::{
 /// Correlation id of injected requests, whose answers nobody waits for.
 const UNAWAITED: CorrelationId = CorrelationId(u64::MAX - 1);
 
-/// The stream that a request was written to.
+/// The QUIC stream on which a request is being sent to node `to`.
 struct Wire<'a> {
     env: &'a mut Env,
     conn: ConnId,
@@ -137,8 +137,8 @@ impl Core {
         }
     }
 
-    /// Injects faults into each publish of a `MultiPublish` as if it were forwarded alone. The publishes that no fault
-    /// has answered or replaced are sent on in one frame.
+    /// Injects faults into each publish of a `MultiPublish` as if it were forwarded alone. The publishes for which
+    /// `passes` returns true are sent on in one frame.
     fn on_multi_publish(&mut self, mut wire: Wire<'_>, mut shared: MultiPublish) {
         let [tenant, namespace, stream] = &shared.names;
         shared.publishes.retain(|it| {
@@ -175,8 +175,8 @@ impl Core {
         }
     }
 
-    /// Reports a forward to the checker and injects faults. Returns false if a fault has answered or replaced the
-    /// frame, which the caller then must not send.
+    /// Reports a forward to the checker and injects faults. Returns false if this function has already sent an altered
+    /// frame or a made-up refusal; the caller then must not send `frame`.
     fn passes(&mut self, wire: &mut Wire<'_>, message: &mut Message, frame: &Bytes) -> bool {
         let (kind, correlation) = (message.kind(), message.correlation());
         let (shard, credential, records) = match message {
@@ -198,9 +198,9 @@ impl Core {
             env.judge.on_transmit(id, wire.to, generation.0);
         }
         if wire.is_legacy() {
-            // Emulate an old release, which does not know the message kinds that carry a credential and authorizes
-            // nothing: a forward with a credential gets an unknown kind, and a forward without one gets a valid
-            // credential.
+            // Make the receiver act like an old release, which knows no message kind with a credential and checks no
+            // tokens: change a forward with a credential to an unknown kind, and add a valid credential to a forward
+            // without one.
             wire.send(
                 match std::mem::replace(credential, Credential::new(token(true)).ok()) {
                     Some(_) => of_unknown_kind(frame),
@@ -304,7 +304,7 @@ impl Core {
         }
     }
 
-    /// Sometimes returns a batch that contradicts a record of this generation which the follower has acknowledged.
+    /// Sometimes returns a batch with different bytes for a record of this generation that the follower has acked.
     fn contradiction(
         &self,
         wire: &mut Wire<'_>,
@@ -369,7 +369,7 @@ fn batch(records: impl AsRef<[Vec<u8>]>) -> Payloads {
     Payloads::from_slices(records.as_ref()).expect("short records fit")
 }
 
-/// Sometimes repeats a forward with a bad credential: the leader must not rely on the forwarding broker's check.
+/// Sometimes repeats a forward with a bad token, to test that the leader checks the token itself.
 fn forge(wire: &mut Wire<'_>, message: Message) {
     let Message::ForwardPublish(mut forged) = message else {
         return;

@@ -44,8 +44,7 @@ const COMPACTION: CompactionLimits = CompactionLimits {
 
 pub(super) fn limits(choices: &mut Choices, is_hurried: bool, has_old_nodes: bool) -> Limits {
     Limits {
-        // Old releases cannot store a compacted cache value with its version (the number that conditional writes
-        // compare).
+        // Compaction preserves a cache key's version only if no broker is of an old release, which cannot store it.
         copies_keep_versions: !has_old_nodes,
         stream_index: IndexLimits {
             first_range: 2,

@@ -123,7 +123,7 @@ impl Disk {
         self.sim.machine.failure().is_some()
     }
 
-    /// The durable state of a log, without its records.
+    /// A log's durable base, accepted generation and generation history, without its records.
     pub(super) fn state(&self, key: LogKey) -> LogImage {
         let view = self
             .find(key)

@@ -14,7 +14,7 @@ use crate::driver::core::host::Storage;
 use crate::ids::{ShardId, ShardKind};
 use crate::sim::catalog::node_index;
 
-/// Every log of a shard, in the order of [`SimLog`].
+/// For each [`SimLog`], in declaration order: the storage's kind for that log, and the kind of shard that has it.
 pub(super) const KINDS: [(SimLog, LogKind, ShardKind); 5] = [
     (SimLog::Stream, LogKind::Stream, ShardKind::Stream),
     (SimLog::Cache, LogKind::Cache, ShardKind::Cache),

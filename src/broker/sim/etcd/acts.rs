@@ -191,8 +191,8 @@ impl World {
         self.send_burst(shard, for_us);
     }
 
-    /// Whether a disk can be wiped without data loss: every shard has an open leader and enough in-sync replicas, and
-    /// no leader's write to etcd is in flight.
+    /// Whether a disk can be wiped without data loss: every shard has an open leader, in-sync replicas for a majority
+    /// and no replica under repair, and no leader's write to etcd is in flight.
     pub(crate) fn can_lose_a_disk(&mut self) -> bool {
         (0..self.env.catalog.shards.len()).all(|shard| {
             self.leads_openly(shard) && self.mended(shard) && self.env.is_redundant(shard)

@@ -84,8 +84,8 @@ impl Env {
     /// Whether the shard state names a data directory that no longer exists.
     pub(crate) fn names_a_lost_disk(&self, shard: usize) -> bool {
         if self.etcd.reuses_names {
-            // The checker does not track the replicas of recreated streams and caches. Answer true, because the
-            // simulator damages no further disk while one is lost.
+            // The checker does not track the replicas of recreated streams and caches, so assume a lost disk. That is
+            // the safe answer: it keeps the simulator from damaging another disk.
             return true;
         }
         let state = self.state(shard);

@@ -29,10 +29,10 @@ use transport::Transport;
 
 pub(super) use transport::Fate;
 
-/// Period of lease expiry and watch delivery.
+/// How often the simulated etcd expires leases and sends undelivered changes to the brokers' watches.
 const TICK_US: u64 = 250_000;
 
-/// Something that happens in etcd or to a broker's catalog member.
+/// A scheduled event for the simulated etcd or for a broker's catalog member.
 #[derive(Debug)]
 pub struct EtcdEvent(Due);
 
@@ -63,7 +63,7 @@ pub(super) struct Etcd {
     pub transport: Transport,
     pub down_until_us: u64,
     pub full_until_us: u64,
-    /// For each etcd revision that raised a generation, its index in `SimCatalog`, the history of all assignments.
+    /// For each etcd revision that raised a generation: the index of the resulting catalog in `SimCatalog`'s history.
     versions: BTreeMap<Revision, usize>,
     watch: check::Watch,
     choices: Choices,

@@ -517,7 +517,7 @@ fn unknown_fields_survive_a_failover(w: &mut World) {
     assert_eq!(w.env.state(STREAM).unknown["new"], "field");
 }
 
-/// The first leader still holds every record, and leads again when the second is gone.
+/// Broker 0's disk fails, as does that of its successor `b`. Broker 0 has lost no record, so it can lead again.
 fn the_disks_of_two_leaders_fail(w: &mut World) {
     let (b, _) = w.begin();
     for node in [0, b] {

@@ -235,8 +235,8 @@ fn histories(w: &mut World, has_retention: bool) {
     };
     run.programs.has_copies = has_retention;
     for _ in 0..ROUNDS {
-        // Inject network faults only in some rounds: injected refusals of valid batches soon halt the followers, and
-        // end all progress.
+        // Enable random faults only in some rounds. They include refusals of valid batches, which soon make the leader
+        // halt its followers, so that nothing more is committed.
         run.w.env.may_inject = run.choices.chance(400);
         run.remedy();
         (0..run.choices.between(10, 20)).for_each(|_| run.step(3));

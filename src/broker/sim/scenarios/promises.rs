@@ -76,7 +76,7 @@ fn acks_are_stored_before_a_hand_over(w: &mut World) {
     let next = crate::sim::catalog::node_index(&w.env.state(STREAM).in_sync[0].node);
     w.env.set_goal(STREAM, &[next, 0, 3 - next], true);
     w.until(|w| w.env.state(STREAM).successor.is_some());
-    // A core gets a new catalog at most every 50 ms, so the ack below arrives just before the hand-over begins.
+    // A core gets a new catalog at most every 50 ms. Wait less, so that the ack arrives just before the hand-over.
     w.pass(35);
     // Send the ack without advancing time, so that the timer that stores the group's acks has not yet run.
     w.send_to_group(0, 1, GroupOp::Ack { offset: 1 });

@@ -175,7 +175,7 @@ fn trim_a_lost_record(w: &mut World, generations: usize) {
 }
 
 impl World {
-    /// Trims one replica without its leader, as a broker of an older release does by its own clock or settings.
+    /// Trims a replica although its leader has not asked for it, as an older release does by its own retention limits.
     fn trim_alone(&mut self, node: usize, base: u64) {
         let key = key(Stream);
         self.input(node, CoreInput::Trim { key, base });

@@ -1,4 +1,4 @@
-//! The operations of scripted scenarios, on a cluster without random faults.
+//! The steps from which *scenarios* (simulator runs that follow a script, not random faults) are written.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ pub(crate) enum Tamper {
 pub(crate) struct Wiretap {
     /// What to do to a batch, by its follower, its log, and whether it has records.
     rules: BTreeMap<(usize, SimLog, bool), Tamper>,
-    /// Requests that leaders have sent.
+    /// The number of replication requests that leaders have sent.
     pub requests: u64,
 }
 
@@ -216,8 +216,7 @@ impl World {
         rules.entry((to, log, has_records)).or_insert(tamper);
     }
 
-    /// Answers every further batch with records of `log` to the follower `to` with a refusal, so that the follower
-    /// lags.
+    /// Makes follower `to` lag: from now on, every non-empty batch of `log` that is sent to it is refused.
     pub(super) fn starve(&mut self, to: usize, log: SimLog) {
         self.tamper(to, log, true, Tamper::Refuse(PeerCode::Unavailable));
     }
@@ -237,7 +236,7 @@ impl World {
         self.env.judge.acked_records - before
     }
 
-    /// Puts a value and adds to a counter under that key.
+    /// Sends a cache put and a counter add, both for `key`, through broker `node`.
     pub(super) fn update(&mut self, node: usize, key: &str) {
         for mut request in self.extra_requests(CACHE) {
             if let Some(Work::Cache(it)) = Arc::get_mut(&mut request).map(|it| &mut it.work) {

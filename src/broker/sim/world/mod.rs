@@ -36,7 +36,7 @@ pub struct World {
     pub nodes: Vec<Vec<Core>>,
     /// For each paused broker, the inputs that have arrived since the pause began.
     pub paused: Vec<Option<VecDeque<Event>>>,
-    /// The catalog version on each broker's disk.
+    /// For each broker, which of the catalog's successive versions its catalog file holds.
     pub files: Vec<usize>,
     /// The oldest catalog version that each broker may start with. A replaced leader never starts with a version from
     /// before its replacement.
@@ -209,7 +209,7 @@ impl World {
         self.env.incarnation[node].is_some()
     }
 
-    /// A core of a broker that is up.
+    /// The address of a core in the broker's current process; `None` if the broker is down.
     pub fn core_at(&self, node: usize, core: usize) -> Option<CoreAt> {
         let incarnation = self.env.incarnation[node]?;
         Some(CoreAt {

@@ -1,4 +1,4 @@
-//! Starts, crashes and pauses brokers, and delivers their catalog files.
+//! Starts, crashes and pauses simulated brokers, and delivers each version of the catalog file to them.
 
 use std::collections::VecDeque;
 
@@ -94,7 +94,7 @@ impl World {
         for journal in &mut journals {
             journal.crash(&mut self.env.random.disk);
         }
-        // Cores of a broker that is down hold nothing but their disks.
+        // Replace the cores with fresh ones that keep only the simulated disks (`journals`), so that memory is lost.
         self.make_cores(node, 0, journals);
         let after_us = self.env.random.schedule.between(50_000, 4_000_000);
         self.env.schedule(after_us, Event::Restart { node });

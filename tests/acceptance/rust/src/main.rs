@@ -41,7 +41,7 @@ const NAMESPACE: &str = "default";
 /// The name shared by a stream and a cache that have several shards each.
 const WIDE: &str = "sharded";
 const SERVER: &str = "localhost";
-/// The `sub` of the cluster's token.
+/// The subject (`sub` claim) of the token that `cluster up` prints. Records name it as their publisher.
 const PRINCIPAL: &str = "local-cluster";
 
 struct Site {

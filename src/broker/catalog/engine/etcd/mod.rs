@@ -300,7 +300,7 @@ impl Keyspace<'_> {
         format!("{}{relative}", self.prefix).into_bytes()
     }
 
-    /// The first key after all that begin with `relative`.
+    /// The exclusive end of the range of keys that begin with the cluster's prefix followed by `relative`.
     fn end_of(&self, relative: &str) -> Vec<u8> {
         let mut key = self.key(relative);
         // The increment cannot overflow: UTF-8 has no byte 0xff.

@@ -14,7 +14,7 @@ use crate::time::MonoTime;
 /// What this broker knows of one removal.
 #[derive(Debug, Default)]
 struct Progress {
-    /// For each broker, the confirmations still awaited: one from each local core, and one from a remote broker.
+    /// The confirmations still awaited, by broker. This broker confirms once per core, any other broker only once.
     missing: BTreeMap<NodeId, BTreeSet<u16>>,
     outvoted_at: Option<MonoTime>,
 }

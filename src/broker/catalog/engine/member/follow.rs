@@ -1,5 +1,5 @@
-//! Keeps the view current: reads all keys from the store (etcd) at one revision and watches from there. After every
-//! interruption it checks that the store holds the same cluster and has lost no writes.
+//! Keeps the view current: reads all keys from the store (etcd) at one revision and watches from there. After a failed
+//! request or a broken watch, it checks that etcd still holds the same cluster and has lost no writes.
 
 use std::cmp::Ordering;
 use std::time::Duration;
@@ -12,9 +12,9 @@ use crate::catalog::engine::view::View;
 use crate::time::MonoTime;
 
 const CHECK_PERIOD: Duration = Duration::from_secs(60);
-/// How often etcd is checked again while its content cannot be trusted.
+/// How often the key `cluster` is read again after etcd has lost writes, or while a recovery rewrites the catalog.
 const SUSPENDED_PERIOD: Duration = Duration::from_secs(1);
-/// After the etcd watch has lagged this long, its progress is requested; after twice as long, it is reopened.
+/// A watch that lags etcd's revision this long is asked for its progress; after twice as long, it is reopened.
 const LAG_LIMIT: Duration = Duration::from_secs(1);
 
 /// How long etcd may report a revision below the highest one seen before it counts as having lost writes. The delay
@@ -51,7 +51,7 @@ pub(super) struct Following {
     /// The store has lost writes. Only a new epoch clears this, since the store reuses the lost revisions for other
     /// writes.
     went_back: bool,
-    /// Since when the store's revision has been below `highest`. Nothing is written meanwhile.
+    /// Since when the store's revision has been below `highest`. The member writes nothing to the store meanwhile.
     behind_since: Option<MonoTime>,
     must_load: bool,
     watch: u64,
@@ -313,7 +313,8 @@ impl Member {
     fn on_changed(&mut self, entries: &[Entry]) {
         let cluster = Key::Cluster.to_string();
         if entries.iter().any(|entry| entry.key == cluster) {
-            // The key `cluster` changed: all keys may have been deleted, or a recovery may be rewriting them.
+            // The key `cluster` changed, so reload all keys: they may have been deleted, or a recovery may be rewriting
+            // them.
             self.following.must_load = true;
             return self.check_again();
         }

@@ -33,8 +33,8 @@ use registration::Registration;
 const GATHER: Duration = Duration::from_millis(50);
 /// The delay before the cores get a catalog that differs only in leaders' reports of their in-sync replicas.
 const GATHER_REPORTS: Duration = Duration::from_secs(2);
-/// The pause after a failed request. After `QUICK_RETRIES` failures, which outlast an election in etcd, it doubles
-/// up to eight times this value.
+/// The pause after a failed request. It is constant for `QUICK_RETRIES` retries, long enough for an election in etcd to
+/// finish, and then doubles with each failure, up to eight times this value.
 const RETRY: Duration = Duration::from_millis(200);
 const QUICK_RETRIES: u32 = 8;
 /// How often the planner runs while the view is unchanged, so that its timeouts fire.
@@ -47,7 +47,7 @@ pub struct MemberConfig {
     pub storage: Id,
     /// A random id, new at each start of the process.
     pub process: Id,
-    /// Addresses, rack, zone and weight; the member fills in the rest.
+    /// This broker's addresses, rack, zone and placement weight. The member fills in the other fields of the `Node`.
     pub node: Node,
     /// When the process started, in seconds since the Unix epoch; for display only.
     pub started_s: u64,
@@ -78,7 +78,7 @@ pub enum Output {
         id: u64,
         from: Revision,
     },
-    /// Asks the watch for a progress event.
+    /// Asks etcd which revision the watch has reached.
     Progress,
     /// A catalog to send to every core. It supersedes all earlier catalogs.
     Catalog(Arc<Catalog>),
@@ -128,7 +128,8 @@ pub struct Member {
     health: Option<Health>,
     core_disks: BTreeMap<u16, CoreDisk>,
     disks: Disks,
-    /// Shards whose logs were deleted by hand.
+    /// Shards whose logs an operator deleted here. Before it registers, the broker withdraws as leader or in-sync
+    /// replica.
     disowned: BTreeSet<ShardId>,
     routes_changed: bool,
     /// When to send the cores a new catalog even if only the in-sync replicas have changed.
@@ -324,7 +325,7 @@ impl Member {
         self.pause(Task::Health, HEALTH_PERIOD);
     }
 
-    /// Logs each kind of trouble once.
+    /// Records and logs `trouble`, unless the current trouble is of the same kind.
     fn report(&mut self, trouble: Trouble) {
         let is_known = self
             .trouble

@@ -1,4 +1,4 @@
-//! The broker's lease and registration, the planner's election, and failure detection.
+//! The broker's etcd lease and registration, the planner's election, and failure detection.
 //!
 //! A broker lists unresponsive peers as suspects in its registration. A suspect that is alive sees this and rewrites
 //! its own registration. Otherwise the planner deletes that registration, as the expiry of its lease would later. This
@@ -32,7 +32,7 @@ pub(super) struct Registration {
     pub ttl: Duration,
     life: Life,
     has_registered: bool,
-    /// Whether this process has been recorded in its broker's `node` key since the last cluster recovery.
+    /// Whether the broker's `node` key in etcd has held this process's id at any time in the catalog's current epoch.
     owns_node: bool,
     claimed_at: Option<MonoTime>,
     /// For each suspect that has not rewritten its registration, when this broker first saw it listed in the store.
@@ -62,7 +62,8 @@ impl Member {
         self.config.storage
     }
 
-    /// Replaces [`MemberConfig::node`](super::MemberConfig::node), before the first registration.
+    /// Sets the addresses and other details that this broker writes to etcd
+    /// ([`MemberConfig::node`](super::MemberConfig::node)). Call it before the first registration.
     pub fn advertise(&mut self, node: Node) {
         self.config.node = node;
     }
@@ -207,9 +208,9 @@ impl Member {
         step.if_unchanged(&key, self.view.revision_of(&key))
     }
 
-    /// Writes a `claim` key for this node id, under which the process `other` is registered. If alive, `other` rejects
-    /// the claim. If not, this process registers when the old lease expires, or after `confirm_after` if both have the
-    /// same storage id and address.
+    /// Asks, by writing a `claim` key, to take over this node id from the registered process `other`. If alive, `other`
+    /// rejects the claim. If not, this process registers when the old lease expires, or after `confirm_after` if both
+    /// processes have the same storage id and address.
     fn claim(&mut self, other: &Live, lease: LeaseId) -> Option<Step> {
         let me = &self.config.me;
         if self
@@ -274,7 +275,7 @@ impl Member {
             if !self.presence.silent.contains(node) || !accusers().any(|at| *at == revision) {
                 continue;
             }
-            // Two brokers must suspect the peer, since a single accuser may itself be cut off from the network.
+            // With three or more registered brokers, two must suspect the peer: a single accuser may itself be cut off.
             let is_seconded = accusers().count() >= 2 || self.view.live.len() <= 2;
             let suspicion = (node.clone(), revision);
             let since = earlier.get(&suspicion).copied().unwrap_or(self.now);

@@ -24,12 +24,12 @@ pub struct Presence {
     pub silent: BTreeSet<NodeId>,
     /// When a registration was last written or deleted.
     pub changed_at: MonoTime,
-    /// Until this time a missing registration does not prove a failure, because contact with etcd was interrupted.
+    /// Until this time a missing registration proves no failure: brokers need time to register after an etcd outage.
     pub trusted_from: MonoTime,
 }
 
 impl Presence {
-    /// Compares the registrations with the last view. Returns whether one appeared or disappeared.
+    /// Notes the registrations in `view`. Returns whether a process has registered or gone since the last call.
     pub fn observe(&mut self, view: &View, now: MonoTime) -> bool {
         self.seen.retain(|node, _| view.nodes.contains_key(node));
         // Forget removed brokers, so that a new broker with the same name does not start as unresponsive.

@@ -230,7 +230,7 @@ impl StreamSession {
         self.owed.next_deadline()
     }
 
-    /// The next thing to do. Call until `None` after every input.
+    /// The driver's next action. Call until `None` after every input.
     pub fn poll_action(&mut self) -> Option<StreamAction> {
         let next = self.actions.pop_front();
         if next.is_none() && self.owed() == 0 {
@@ -358,7 +358,7 @@ impl StreamSession {
         }
     }
 
-    /// A request being served is refused.
+    /// Queues `refusal` as the answer to a request that got `Verdict::Serve`. A one-shot request's stream then ends.
     pub fn refuse(&mut self, class: Requested, refusal: Refusal) {
         if self.end_serving() {
             self.refuse_request(class, refusal);
@@ -404,7 +404,7 @@ impl StreamSession {
         self.client_deaf = true;
     }
 
-    /// The stream was reset, or its connection is gone: nobody is left to answer.
+    /// The stream was reset, or its connection is gone, so the outstanding answers are discarded.
     pub fn on_lost(&mut self) {
         self.state = State::Ended;
         self.actions.clear();
@@ -412,7 +412,7 @@ impl StreamSession {
         self.serving = 0;
     }
 
-    /// Answers publishes that took too long.
+    /// Answers `unacknowledged` to each publish that has had no outcome within `answer_timeout`.
     pub fn on_time(&mut self, now: MonoTime) {
         let late: Vec<_> = self.owed.expire(now).map(|(_, reply)| reply).collect();
         for reply in late {
@@ -507,7 +507,7 @@ impl StreamSession {
         }
     }
 
-    /// Whether the client would get an answer.
+    /// Whether an answer can reach the client: the stream is bidirectional, has not ended, and is still being read.
     pub(crate) fn can_answer(&self) -> bool {
         let has_way_back = self.direction == StreamDirection::Bidirectional;
         has_way_back && !self.client_deaf && self.state != State::Ended

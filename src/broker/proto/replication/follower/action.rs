@@ -45,7 +45,7 @@ pub enum FollowerAction {
         from: u64,
         /// One past the last offset wanted; fewer may be returned.
         to: u64,
-        /// Bytes to stop at, after at least one record.
+        /// The most bytes to return, except that the first record is returned whatever its size.
         max_bytes: usize,
     },
     /// Fetch the log's current offsets and generation history from storage, and pass them to `on_state`.
@@ -60,7 +60,7 @@ pub enum DiskWork {
     /// Persist the accepted generation. If it does not exceed the stored one, nothing changes, and the work completes
     /// once all earlier work is durable.
     Accept { generation: Generation },
-    /// Enter `generation` into the history at the log's tail.
+    /// Record in the log's generation history that `generation` starts at the log's tail.
     Begin {
         generation: Generation,
         /// The leader of that generation.
@@ -93,7 +93,7 @@ pub enum DiskWork {
         /// The new base.
         base: u64,
     },
-    /// Drop every record and the history, and start at `base`. The accepted generation stays.
+    /// Drop every record and the generation history, and restart the log at `base`. The accepted generation stays.
     Place {
         /// The generation of the leader that requested the bootstrap or rebuild.
         generation: Generation,
@@ -105,7 +105,7 @@ pub enum DiskWork {
 /// Why disk work was not done.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum DiskError {
-    /// A bounded queue is full; nothing was written.
+    /// The storage's queue of pending writes is full; nothing was written.
     Overloaded,
     /// The disk is full; no part of the work remains in the log.
     Full,
@@ -144,18 +144,18 @@ pub enum FollowerNote {
         /// How many records were removed.
         records: u64,
     },
-    /// A stored record differs from the leader's and may not be truncated.
+    /// A stored record differs from the leader's, and the follower is not allowed to truncate it.
     Conflict {
         /// The generation of the leader that sent the differing record.
         generation: Generation,
         /// The first offset that differs.
         at: u64,
-        /// Why the difference is not repaired.
+        /// Why the follower must keep its own record.
         why: Undroppable,
     },
     /// An empty log was started at the leader's base.
     Bootstrapped { base: u64 },
-    /// The replica was discarded.
+    /// The follower discarded its log at the leader's request, so that the leader can fill it again.
     Rebuilt {
         /// The base of the new, empty log.
         base: u64,

@@ -1,4 +1,4 @@
-//! The checks that every replication request passes, in order, before it is handled according to its kind.
+//! A follower's checks of every replication request: offset overflow, generation, sender, checksum and log health.
 
 use super::position::mark_at_first_contact;
 use super::{DiskWork, FollowerLog, FollowerNote, FollowerRequest, LogHealth, Matched};
@@ -71,8 +71,8 @@ impl FollowerLog {
             LogHealth::Open => Ok(()),
             LogHealth::Opening => Err((PeerCode::Unavailable, "the log is opening")),
             LogHealth::Broken if is_rebuild => Ok(()),
-            // A leader considers a rebuild when it gets `LogConflict`. The code fits a damaged log, whose records are
-            // no longer known to equal the leader's.
+            // Answer `LogConflict`, which makes the leader consider a rebuild: a damaged log's records are no longer
+            // known to equal the leader's.
             LogHealth::Broken => Err((
                 PeerCode::LogConflict,
                 "the replica is damaged and must be rebuilt",

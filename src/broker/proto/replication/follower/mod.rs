@@ -2,14 +2,15 @@
 //!
 //! Every request passes these checks in order: offset overflow, generation, membership (the sender leads the shard and
 //! this broker follows it), checksum and the log's health. Then its generation is persisted, and it is handled
-//! according to its kind. The requests of a log are decided one at a time, in arrival order. Their disk work is
-//! pipelined, and each is answered, in order, once all the work that it depends on is durable.
+//! according to its kind. The requests of a log are *decided* (checked, compared with the log, and their writes
+//! started) one at a time, in arrival order. Their disk work is pipelined, and each is answered, in order, once all the
+//! work that it depends on is durable.
 //!
 //! This module does no I/O. Stored records that a batch overlaps are read for comparison ([`FollowerAction::Read`]).
 //!
 //! Invariants:
-//! * I8, I9: the accepted generation only grows, and is on disk before any positive or `LogGap` answer at that
-//!   generation.
+//! * I8, I9: the accepted generation only grows, and is on disk before any positive or `LogGap` (resend from another
+//!   offset) answer at that generation.
 //! * I10: after an answer at a generation, the log is never changed for an older one.
 //! * I15: a request refused for its generation, membership or checksum changes nothing.
 //! * I16: a positive answer exceeds neither the durable tail nor the matched offset, below which the log is known to
@@ -73,9 +74,9 @@ pub struct FollowerState {
     pub accepted: Generation,
     /// The matched offset: below it, this process knows that the log equals the current leader's.
     pub match_mark: Option<u64>,
-    /// Requests not decided yet.
+    /// The number of requests that are queued or still being compared with the log.
     pub waiting: usize,
-    /// Requests decided whose disk work is not durable yet.
+    /// The number of requests whose answers wait for disk writes to become durable.
     pub owed: usize,
 }
 
@@ -396,7 +397,7 @@ impl FollowerLog {
                 next,
                 until,
             } if asked == ticket => self.take_read(current, next..until, result, marks),
-            // The result of a read that has been abandoned.
+            // Ignore the result: the current request is not waiting for this read.
             _ => self.current = Some(current),
         }
     }
@@ -409,7 +410,7 @@ impl FollowerLog {
         }
     }
 
-    /// The next thing to do. Actions are carried out in the order in which they are given.
+    /// The next action for the driver, which must carry out actions in the order in which they are returned.
     pub fn poll_action(&mut self) -> Option<FollowerAction> {
         loop {
             if let Some(action) = self.outbox.pop_front() {

@@ -108,7 +108,7 @@ impl FollowerLog {
         let request = current.request;
         let stored = match result {
             Ok((first, stored)) if first == wanted.start && !stored.is_empty() => stored,
-            // The log was trimmed during the read, so decide the request again.
+            // The log was trimmed during the read, so handle the request again from the start.
             Err(StoredReadError::Trimmed) if self.at.base > wanted.start => {
                 return self.wait(request, Stage::Decide);
             }
@@ -245,8 +245,7 @@ fn first_difference(
     let is_equal = |(sent, held): &(&[u8], &Bytes)| {
         let sent_mark = sent_marks.next().unwrap_or_default().0;
         let held_mark = held_marks.next().copied().unwrap_or_default();
-        // Records stored by an older version have no publisher, so publishers are compared only if both are
-        // known.
+        // Older releases did not store who published a record, so publishers are compared only if both labels have one.
         let publishers = sent_mark.publisher.zip(held_mark.publisher);
         *sent == &held[..]
             && sent_mark.role == held_mark.role

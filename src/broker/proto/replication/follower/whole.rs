@@ -11,7 +11,7 @@ impl FollowerLog {
     pub(super) fn decide_bootstrap(&mut self, request: FollowerRequest, base: u64) {
         let is_there = self.at.base == base;
         if self.at.base == self.at.tail {
-            // An empty log has nothing to keep.
+            // An empty log has no records to lose, so it may restart at any `base`.
             if is_there && self.at.history.is_empty() {
                 // The leader has no records below `base` either, so the logs match.
                 self.match_from(&request, base);
@@ -31,9 +31,9 @@ impl FollowerLog {
     /// Handles the notice that the leader has trimmed its log to `base`.
     ///
     /// A compacted log that matches up to `base` is trimmed too; the leader sends the notice only once this follower
-    /// holds the live values that compaction appended again. A main log that does not match that far drops its prefix,
-    /// which can no longer be compared, and keeps the rest; refusing would lead to a rebuild, which discards committed
-    /// records.
+    /// holds the live values that compaction appended again. A main log that does not match that far drops its records
+    /// below `base`, which can no longer be compared, and keeps the rest; refusing would lead to a rebuild, which
+    /// discards committed records.
     ///
     /// A stream keeps matched or committed records until this broker's own retention would trim them too, so a leader
     /// that trims too much cannot make this follower lose records.
@@ -64,7 +64,7 @@ impl FollowerLog {
         self.owe(request, OwedAnswer::Matched);
     }
 
-    /// Discards the log, unless this leader has contradicted a committed record of it.
+    /// Discards the log, unless this leader has sent a record that differs from one that the log holds as committed.
     pub(super) fn decide_rebuild(&mut self, request: FollowerRequest, base: u64) {
         if base < self.at.commit && self.below_commit == Some(request.generation) {
             let detail = "a record that a majority holds disagrees with this leader";

@@ -11,7 +11,7 @@ use crate::proto::MonoTime;
 /// The outcome of a request to a follower.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Answered {
-    /// The follower's durable offset.
+    /// The request succeeded: below `durable`, the follower's log is synced and equals the leader's.
     Ok { durable: u64 },
     Refused {
         code: PeerCode,
@@ -77,8 +77,8 @@ pub(super) struct Context<'a> {
 }
 
 impl Cursor {
-    /// Applies the answer to request `id`. If that request has been abandoned, only a `FencedEpoch` answer has an
-    /// effect.
+    /// Applies the answer to request `id`. If that request was *abandoned* (dropped from `window`, the list of requests
+    /// in flight), only a `FencedEpoch` answer has an effect.
     pub(super) fn on_answer(&mut self, id: AskId, answer: Answered, at: &mut Context<'_>) {
         if let Answered::Refused {
             code: PeerCode::FencedEpoch,
@@ -114,7 +114,7 @@ impl Cursor {
             Answered::Ok { durable } if durable > self.shipped => at.effects.ahead = Some(durable),
             Answered::Ok { durable } => self.on_ok(sent, durable, at),
             Answered::Refused { code, expected } => {
-                // `discard` rewinds `next` to the lowest offset in `window`, which must include this request.
+                // Put the request back, so that `discard` rewinds `next` far enough to resend it too.
                 self.window.push_front((id, sent));
                 self.discard();
                 self.on_refused(sent, code, expected, at);
@@ -252,8 +252,9 @@ impl Cursor {
             self.position = Some(expected);
             at.effects.moved = true;
         }
-        // A follower that has acknowledged nothing and asks for an offset above `heads_end` may have trimmed records
-        // that differ from this leader's. Shipping from `expected` would skip the leader's records at those offsets.
+        // `heads_end` is the highest base accepted from a follower that has acknowledged nothing. Above it, the
+        // follower may have trimmed records that differ from this leader's, and shipping from `expected` would hide
+        // that.
         let is_anothers = self.position.is_none() && expected > at.log.heads_end;
         // An empty stream replica that starts above the leader's base has no record to compare, so it too gets a
         // bootstrap at the leader's base, which loses nothing.

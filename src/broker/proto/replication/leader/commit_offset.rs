@@ -37,7 +37,7 @@ impl QuorumMark {
         self.majority
     }
 
-    /// The commit offset; `None` until this generation has published one.
+    /// The commit offset; `None` until the first call of `release`.
     pub fn get(&self) -> Option<u64> {
         self.released
     }
@@ -97,7 +97,7 @@ mod tests {
         for members in 1..=5usize {
             let followers = members - 1;
             for code in 0..6u64.pow(followers as u32) {
-                // A digit of 5 stands for a follower that has not answered.
+                // Each base-6 digit of `code` is one follower's offset; 5 means that it has not answered.
                 let positions: Vec<u64> = (0..followers)
                     .map(|i| code / 6u64.pow(i as u32) % 6)
                     .filter(|digit| *digit < 5)

@@ -90,7 +90,7 @@ impl LogView {
 /// Why shipping to a follower is paused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum PauseCause {
-    /// The follower has not seen this generation yet.
+    /// The follower's catalog does not have this generation yet.
     StaleRoute,
     Unavailable,
     Overload,
@@ -191,7 +191,7 @@ pub struct Cursor {
     pub(super) holds_slot: bool,
     /// The base that the follower was last told at this generation.
     pub(super) told_base: u64,
-    /// The follower has understood a request for this log on the current connection.
+    /// An answer on the current connection has shown that the follower supports this log's message kinds.
     pub(super) is_known_to_take_it: bool,
     pub(super) gaps: u32,
     pub(super) last_gap: u64,
@@ -213,7 +213,7 @@ pub(super) enum Want {
         from: u64,
     },
     Bootstrap,
-    /// Tell the follower of a compacted log the leader's new base.
+    /// For a compacted log: send the leader's new base, so that the follower trims too.
     Base,
     /// Allow the follower's retention to trim the stream below `base`.
     Release {
@@ -528,7 +528,7 @@ impl Cursor {
         }
     }
 
-    /// The connection to the follower has been established again.
+    /// Handles a reconnection to the follower: ends the pauses and halts that a reconnection or upgrade may cure.
     pub fn on_peer_up(&mut self) {
         // The follower may have restarted, so forget which requests it understood and which base it was told.
         (self.is_known_to_take_it, self.told_base) = (false, 0);

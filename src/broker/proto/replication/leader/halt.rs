@@ -18,9 +18,9 @@ named_enum! {
         Storage = "storage",
         /// The follower finds every resend of a batch malformed.
         Malformed = "malformed",
-        /// The follower holds records that the leader lacks; the shard is closed.
+        /// The follower holds records that the leader lacks, so the leader stops serving the shard.
         LeaderBehind = "leader_behind",
-        /// The follower follows another process with the leader's node id; the shard is closed.
+        /// The follower follows another process with the leader's node id, so this leader stops serving the shard.
         DuplicateLeader = "duplicate_leader",
     }
     /// The reason's name as written in listings and metrics.

@@ -1,4 +1,4 @@
-//! The bounds and intervals of shipping.
+//! The batch sizes, in-flight limits and retry delays with which a leader ships records to its followers.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ pub struct ShipLimits {
     /// The first wait after a follower answers `StaleRoute` (its catalog lags); doubles with each repeat.
     pub stale_base: Duration,
     pub stale_max: Duration,
-    /// Upper bound of the first, jittered wait after a transient fault; doubles.
+    /// Upper bound of the first, jittered wait after a transient fault, such as an unreachable follower; doubles.
     pub passing_base: Duration,
     pub passing_max: Duration,
     /// First wait after a refused rebuild; doubles.
@@ -31,8 +31,8 @@ pub struct ShipLimits {
     pub probe_max: Duration,
     /// How often the leader retries a rebuild that the limit on concurrent rebuilds has put off.
     pub slot_poll: Duration,
-    /// How often a follower may answer `LogGap` (resend from a given offset) without progress before shipping pauses,
-    /// and how often a batch that it finds damaged is resent before it is halted.
+    /// The number of `LogGap` answers (resend from a given offset) without progress after which shipping pauses. Also
+    /// the number of times that a batch refused as damaged is resent before the follower is halted.
     pub patience: u32,
 }
 

@@ -39,7 +39,7 @@ pub struct OwnRun {
     pub is_recorded: bool,
     /// Where this generation begins.
     pub generation_start: u64,
-    /// Where the unbroken run of this leader's generations begins, this one included.
+    /// The first offset of the consecutive generations, up to this one, that this broker has led.
     pub run_start: u64,
 }
 
@@ -79,8 +79,7 @@ impl LogStart {
                 entries = before;
             }
         }
-        // A gap in the generation numbers ends the run: a generation that this log never saw may
-        // have had another leader.
+        // Stop at a gap in the generation numbers: a generation that this log never saw may have had another leader.
         let mut expected = generation.0.checked_sub(1);
         for entry in entries.iter().rev() {
             if Some(entry.generation.0) != expected || entry.leader != *me {
@@ -102,12 +101,12 @@ named_enum! {
         Probing = "probing",
         /// The shard accepts writes.
         Open = "open",
-        /// A newer generation exists: nothing is accepted, shipped or committed any more.
+        /// This leader has stopped for good, as when a newer generation exists. It accepts, ships and commits nothing.
         Fenced = "fenced",
         /// The generation could not be made durable here.
         Failed = "failed",
     }
-    /// The phase's name as written in status reports.
+    /// The phase's name as shown to operators.
     pub const fn name;
 }
 
@@ -178,7 +177,7 @@ impl Opening {
         opens
     }
 
-    /// Closes the shard for good at this generation, because a newer one exists.
+    /// Closes the shard for good at this generation, for example because a newer generation exists.
     pub fn on_superseded(&mut self) {
         self.phase = OpeningPhase::Fenced;
     }

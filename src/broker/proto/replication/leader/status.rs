@@ -1,5 +1,5 @@
-//! A leader's use of the protocol extensions beyond message kinds 1 to 24: status requests, the commit offset and
-//! record metadata. A follower that does not support them still gets the records.
+//! A leader's use of the *extensions*, the message kinds above 24: status requests, and batches with the commit offset
+//! or record metadata (labels, here `marks`). A follower without them still gets the records.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::proto::outcome::PeerCode;
 use crate::proto::replication::types::ReplicaStatus;
 use crate::proto::MonoTime;
 
-/// How long the leader waits for a batch that can carry a new commit offset, before it sends a probe for it.
+/// How long the leader waits for a batch to carry a new commit offset, before it sends the offset in a probe.
 const COMMIT_LINGER: Duration = Duration::from_millis(200);
 
 /// A follower's answer to a status request.
@@ -35,7 +35,7 @@ pub(super) struct Exchange {
     has_asked_again: bool,
     /// The follower's last offset of this generation. That record is resent first, for the follower to compare.
     pub compare_at: Option<u64>,
-    /// The follower cannot trim to the leader's base, so it is sent a bootstrap instead.
+    /// Send a bootstrap in place of the next trim: the follower refused a trim, or a trim could leave stale values.
     pub trim_refused: bool,
     takes_commit: bool,
     commit_sent: bool,
@@ -49,7 +49,7 @@ pub(super) struct Exchange {
     /// A base that the follower must trim to, and the offset that its log must reach before the trim is sent. Later
     /// bases do not replace the pair, or a lagging follower would never be sent a trim.
     pub owed_base: Option<(u64, u64)>,
-    /// A follower whose base is above the leader's is not rebuilt for that while its base is at most this offset.
+    /// The follower's base may exceed the leader's up to this offset without causing a rebuild.
     pub allowed_start: u64,
 }
 
@@ -130,8 +130,8 @@ impl Cursor {
         self.exchange.must_ask && !self.exchange.has_answered
     }
 
-    /// The next request for an open shard's main log. If one is due, it is a status request with `confirm` (the
-    /// follower then refuses this leader's older connections) or a probe with the commit offset; otherwise `other`.
+    /// The next request for an open shard's main log: `other`, unless the follower is due a status request with
+    /// `confirm` (which makes it refuse this leader's older connections) or a probe with the commit offset.
     pub(super) fn want_of_open(&self, other: Want, floor: u64, commit: u64) -> Want {
         let exchange = &self.exchange;
         let is_free = self.pause.is_none() && self.fetching.is_none() && !exchange.must_ask;
@@ -189,9 +189,8 @@ impl Cursor {
                 (exchange.heard, exchange.must_ask) = (Some(Heard::Damaged), false);
                 return false;
             }
-            // By its last status the follower's log does not overlap this batch, so it cannot conflict: request a new
-            // status. Retention may have emptied that log since, and an empty log is rebuilt without waiting for other
-            // replicas.
+            // The follower's last status shows no overlap with this batch, so request a new status. If retention has
+            // emptied its log since, it can be rebuilt before a majority has confirmed the leader's records.
             (Sent::Records { first, .. }, _, Some(LogConflict))
                 if self.position.is_none()
                     && !exchange.has_asked_again
@@ -234,8 +233,8 @@ impl Cursor {
             // The follower's log has shrunk, so its disk was replaced or restored.
             self.start_over();
         }
-        // Resend the follower's last record of this generation for comparison. It would acknowledge such records
-        // unchecked, but a leader that was restored from a backup may have written different ones at the same offsets.
+        // Resend the follower's last record of this generation for comparison. Otherwise the follower acknowledges such
+        // records unchecked, although a leader restored from a backup may have different ones there.
         let first = status.generation_start.max(status.base).max(cx.log.base);
         let last = status.tail.checked_sub(1).filter(|last| *last >= first);
         self.exchange.compare_at = last.filter(|_| is_ours && !self.is_started);

@@ -63,8 +63,7 @@ impl OwnLog {
         both.is_some_and(|((generation, end), newest)| newest < generation && other.tail > end)
     }
 
-    /// Whether this broker wrote the newest records of `other`, and no accepted loss excuses it from
-    /// holding them.
+    /// Whether this broker, as leader, wrote the newest records of `other`, and no operator has accepted their loss.
     pub(super) fn wrote(&self, other: &ReplicaStatus, leading: Generation) -> bool {
         let is_forgiven = other.generation < self.loss.map(|(generation, _)| generation);
         let is_same = other.generation == self.generation;
@@ -111,8 +110,8 @@ pub(super) fn is_elected(members: usize, heard: &[Standing]) -> bool {
         votes += count(Standing::Blank);
     }
     if members.is_multiple_of(2) {
-        // The leader and the followers that are not ahead need only be half of an even number of replicas, since a half
-        // overlaps every majority. One `Longer` follower may therefore break the tie.
+        // With an even number of replicas, half of them overlap every majority, so half the votes are safe. One
+        // `Longer` follower may therefore supply the last vote for a majority.
         votes += count(Standing::Longer).min(1);
     }
     count(Standing::Proof) == 0 && votes > members / 2

@@ -7,8 +7,8 @@ use crate::proto::MonoTime;
 /// The writes of one shard that wait for the commit offset, in log order. `W` identifies the writer
 /// to answer.
 ///
-/// Invariant: every write leaves the queue exactly once, as released, expired or failed. A write
-/// keeps waiting across a change of generation under the same leader.
+/// Invariant: every write leaves the queue exactly once, as committed (*released*), expired or failed. A write keeps
+/// waiting across a change of generation under the same leader.
 #[derive(Debug)]
 pub struct QuorumWaits<W> {
     waiting: VecDeque<Wait<W>>,

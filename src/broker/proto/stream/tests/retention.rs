@@ -51,7 +51,7 @@ impl Shard {
         self.base = self.base.max(due.min(self.carry.hold()));
     }
 
-    /// Lets so much time pass that every record is due for retention.
+    /// Advances time by a second, then runs `tick` as if every record were replicated and due to be trimmed.
     fn expire(&mut self) {
         self.ticks += 1000;
         self.tick(self.tail(), u64::MAX, None);
@@ -88,8 +88,8 @@ fn keys_and_producers_outlive_any_mix_of_trims_and_failovers() {
                     let id = choices.index(2);
                     let of = batch(id as u64, sent[id].len() as u64, choices.between(1, 4));
                     let mut answer = shard.produce(&of);
-                    // A failover keeps only a part of the batch. The producer's state is copied before the batch is
-                    // resent.
+                    // A failover cuts the batch short. Before it is resent, the producer's state goes into a copy
+                    // record.
                     if choices.chance(300) {
                         shard.fail_over(1);
                         shard.expire();

@@ -12,7 +12,7 @@ fn refs(names: &[String]) -> Vec<&str> {
     names.iter().map(String::as_str).collect()
 }
 
-/// Records `[0, tail)` of generation 1 from leader a, everything synced.
+/// A follower that holds the records `[0, tail)` of generation 1 from leader `a`, all synced.
 fn holding(tail: u64) -> Replica {
     let mut f = Replica::new(Stored::default(), view(1, "a"));
     assert_eq!(f.records(1, 0, &refs(&names("a", 0..tail))), ok(tail));
@@ -152,7 +152,7 @@ fn a_replica_trims_no_records_that_it_has_not_matched() {
     assert_eq!(f.applied.base, 20);
 }
 
-/// The unsynced records may be compaction's copies of the records to trim; a crash would then lose both.
+/// The unsynced records may be compaction's copies of the old ones, so a trim followed by a crash could lose both.
 #[test]
 fn a_replica_does_not_trim_while_later_records_are_unsynced() {
     let mut f = holding_a_state();

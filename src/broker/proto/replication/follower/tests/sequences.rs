@@ -279,7 +279,7 @@ fn long_random_sequences_keep_the_invariants_and_converge() {
     }
 }
 
-/// I18: any batch delivered twice, and any prefix of the batches again, changes nothing.
+/// I18: resending batches that the follower already holds changes nothing.
 #[test]
 fn repeated_deliveries_change_nothing() {
     let log: Vec<String> = (0..12).map(|n| format!("r{n}")).collect();

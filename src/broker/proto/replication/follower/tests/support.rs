@@ -39,7 +39,7 @@ pub(super) fn payloads(records: &[&str]) -> Payloads {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Stored {
     pub base: u64,
-    /// Bytes and the generation they were appended under.
+    /// Each record's payload, and the generation under which it was appended.
     pub records: Vec<(Bytes, u64)>,
     pub accepted: u64,
     pub commit: u64,
@@ -174,7 +174,7 @@ pub(super) struct Replica {
     pub syncs_at_once: bool,
     view: Option<ReplicaView>,
     connection: u64,
-    /// The highest generation acknowledged. No record of an older leader may be stored after that.
+    /// The highest generation that the follower has answered with success or `LogGap`. No older one may write after it.
     answered_at: u64,
 }
 

@@ -1,4 +1,5 @@
-//! A follower's answers to batches, bootstraps and rebuilds in each state of its log, and the order of its checks.
+//! A follower's answers to batches, bootstraps and rebuilds in each state of its log, and which refusal takes
+//! precedence.
 
 use super::super::*;
 use super::support::*;
@@ -53,7 +54,7 @@ fn records_into_no_log_and_an_empty_one() {
         assert_eq!(refusal(f.records(2, first, records)), gap(7), "{first}");
         assert_eq!(f.synced.bytes(), [] as [bytes::Bytes; 0]);
     }
-    // A bootstrap at the same base shows that the leader has no earlier records either.
+    // After a bootstrap at the same base, which shows that the leader has no earlier records, such a batch is accepted.
     let mut f = empty(7);
     assert_eq!(f.bootstrap(2, 7), ok(7));
     assert_eq!(f.records(2, 5, &["x", "y", "z"]), ok(8));

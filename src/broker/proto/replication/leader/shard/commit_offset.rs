@@ -1,6 +1,6 @@
-//! Advances the commit offset when the catalog is not in etcd. The offset that a majority holds is published once a
-//! *report* of the followers' offsets has passed the `ReportGate`. This hook may first store the report, as the record
-//! of who may be promoted; the default gate stores nothing and passes it at once.
+//! Advances the commit offset when the catalog is not in etcd. The leader first gives a *report* of its followers'
+//! offsets to the `ReportGate`, a hook that may store it to record who may be promoted. Once the gate confirms, the
+//! commit offset rises to the offset that a majority holds. The default gate confirms at once.
 
 use super::{ReportGate, ShardEvent, ShardLeader};
 use crate::proto::replication::leader::cursor::Cursor;
@@ -40,7 +40,7 @@ impl<G: ReportGate> ShardLeader<G> {
             return;
         };
         if self.pending_report.is_some() {
-            // The next report will cover the answers that arrive meanwhile.
+            // Only one report is pending at a time. `on_report` calls this again, with the followers' newest offsets.
             return;
         }
         match self.submit(Some(candidate)) {
@@ -49,8 +49,8 @@ impl<G: ReportGate> ShardLeader<G> {
         }
     }
 
-    /// Submits a report that marks the followers that need a rebuild as halted, since no follower is rebuilt while a
-    /// stored report allows its promotion. The commit offset does not change.
+    /// Submits a report that lists the followers that need a rebuild as halted, and so not promotable. No follower is
+    /// rebuilt while a stored report allows its promotion. The commit offset does not change.
     pub(super) fn unname_the_halted(&mut self) {
         if self.pending_report.is_none() {
             if let Submitted::Pending(id) = self.submit(self.mark.get()) {

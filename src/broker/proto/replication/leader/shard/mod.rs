@@ -29,8 +29,8 @@ struct ShippedLog {
     log: ReplicaLog,
     base: u64,
     synced: u64,
-    /// The log's tail when its base last rose. Live state is appended again before a trim, and those copies all lie
-    /// below this offset.
+    /// The log's tail when its base last rose. Before a trim, the values that are still needed are appended again, and
+    /// those copies all lie below this offset.
     restated: u64,
     /// The offset at which this generation begins in the log.
     began: u64,
@@ -54,9 +54,9 @@ pub struct ShardLeader<G = MajorityAlone> {
     verifying: Option<verifying::Verifying>,
     dispute: Option<Dispute>,
     gate: G,
-    /// With etcd: the in-sync replicas, which decide the commit offset. `gate` is then unused.
+    /// With etcd: the in-sync replicas, which decide the commit offset. `None` with a catalog file.
     in_sync: Option<Box<in_sync::InSync>>,
-    /// The report of followers' offsets that `gate` is storing, and the commit offset to publish afterwards.
+    /// The report of followers' offsets that the hook `gate` must store before the commit offset rises; the new offset.
     pending_report: Option<(ReportId, Option<u64>)>,
     /// Reused buffer for the followers' offsets that are reported to `gate`.
     positions: Vec<FollowerPosition>,
@@ -186,8 +186,8 @@ impl<G: ReportGate> ShardLeader<G> {
         let shipped = &mut self.logs[at];
         let log = shipped.log;
         if let (ReplicaLog::GroupCursors, Want::Fetch { from }) = (log, want) {
-            // A follower must get a dead letter before any group position that passes it. `find_want` ensured this only
-            // for the positions synced so far, so end the batch there.
+            // A follower must get a record's dead letter before any group position beyond that record. `find_want`
+            // ensured this only for the positions synced so far, so end the batch after those.
             let known = shipped.synced.saturating_sub(from).max(1);
             limits.batch_records = limits
                 .batch_records
@@ -208,8 +208,8 @@ impl<G: ReportGate> ShardLeader<G> {
             // Forget the acknowledged offset: a replica that retention has emptied may be bootstrapped below it.
             cursor.position = None;
             // If compaction emptied the leader's log, no record can be compared, so a follower that is merely told to
-            // trim could count as in sync while holding deleted values. Send a bootstrap: its refusal leads to a
-            // rebuild.
+            // trim could count as in sync while holding deleted values. Send a bootstrap instead: a follower that
+            // refuses it is rebuilt.
             cursor.exchange.trim_refused |= view.restated == Some(view.base);
         }
         let asked = cursor.ask(want, &view, &limits)?;
@@ -241,7 +241,7 @@ impl<G: ReportGate> ShardLeader<G> {
         cursor.is_some_and(|cursor| cursor.exchange.take_marks())
     }
 
-    /// Whether a follower is known to run a version that cannot store record metadata.
+    /// Whether a follower is known to run an older release that cannot store records' labels.
     pub(crate) fn has_old_follower(&self) -> bool {
         let mut cursors = self.logs.first().into_iter().flat_map(|main| &main.cursors);
         cursors.any(|cursor| cursor.exchange.lacks_marks())
@@ -416,7 +416,7 @@ impl<G: ReportGate> ShardLeader<G> {
         }
     }
 
-    /// A newer generation exists: nothing more is sent, committed or acknowledged at this one (I28).
+    /// Stops sending, committing and acknowledging at this generation, as when a newer generation exists (I28).
     pub fn on_superseded(&mut self, slots: &dyn RebuildSlots) {
         if self.opening.phase() == OpeningPhase::Fenced {
             return;
@@ -453,7 +453,7 @@ impl<G: ReportGate> ShardLeader<G> {
         logs.filter_map(|log| log.cursors.get_mut(place))
             .for_each(Cursor::on_peer_up);
         self.ask_again(place);
-        // The follower may no longer be halted, and may complete a majority.
+        // If reconnecting ended the follower's halt, its offset counts again and may raise the commit offset.
         self.advance_mark();
     }
 
@@ -461,8 +461,8 @@ impl<G: ReportGate> ShardLeader<G> {
     pub fn on_view(&mut self) {
         for cursor in self.logs.iter_mut().flat_map(|log| &mut log.cursors) {
             cursor.on_view();
-            // Recheck halted replicas only with a catalog file, whose reload suggests that an operator repaired
-            // something.
+            // A reloaded catalog file suggests that an operator repaired something, so request halted replicas'
+            // statuses again.
             if self.asks_status && self.in_sync.is_none() {
                 cursor.look_again();
             }

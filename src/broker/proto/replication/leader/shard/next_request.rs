@@ -19,9 +19,9 @@ impl<G: ReportGate> ShardLeader<G> {
             base: shipped.base,
             synced: shipped.synced,
             committed: is_bounded.then(|| self.committed.max(self.mark.get().unwrap_or(0))),
-            // The highest base that a follower may have before its records are compared with this log. A leader is
-            // chosen by its main log, so that log had every record that a follower trimmed before this generation. A
-            // companion log may never have had them.
+            // The highest base accepted from a follower whose records have not been compared with this log. A leader is
+            // chosen by its main log, so that log had every record that a follower trimmed before this generation. The
+            // leader's companion logs have no such guarantee.
             heads_end: if at == 0 { shipped.began } else { shipped.base },
             is_probing: !self.opening.is_open(),
             restated: is_a_state(shipped.log).then_some(shipped.restated),
@@ -49,8 +49,8 @@ impl<G: ReportGate> ShardLeader<G> {
                 Want::Probe { .. } if self.in_sync.is_some() => !self.is_verifying(),
                 Want::Fetch { .. } if self.in_sync.is_some() && !self.is_open() => false,
                 Want::Bootstrap | Want::Rebuild if self.is_named(follower) => false,
-                // Send only status requests while the leader checks its logs, and hold companion logs back until the
-                // shard is open.
+                // Send only status requests while the leader checks that it lacks no committed record. Ship no
+                // companion log until the shard is open.
                 _ if self.is_verifying() || (at > 0 && !self.is_open()) => false,
                 Want::Probe { .. } => true,
                 Want::Fetch { .. } => {

@@ -1,5 +1,5 @@
 //! The log start offsets of a stream's followers. The leader tells them how far they may trim. It rebuilds a follower
-//! that has trimmed too far, or whose group positions have advanced past dead letters that it does not hold.
+//! that has trimmed records that retention must keep, or whose group positions lie past dead letters that it lacks.
 
 use super::{ReportGate, ShardLeader, ShippedLog};
 use crate::proto::replication::leader::answers::{Context, Effects};
@@ -24,7 +24,7 @@ impl ShippedLog {
         (is_owed && is_free && !cursor.must_offer).then_some(Want::Release { base })
     }
 
-    /// The follower's base, if it is above the leader's and has not yet been checked against the retention limits.
+    /// The follower's base, if it is above the leader's and `on_start_judged` has not yet allowed it.
     fn late_start(&self, cursor: &Cursor) -> Option<u64> {
         let exchange = &cursor.exchange;
         let start = exchange.status().filter(|_| !exchange.must_ask)?.base;
@@ -34,8 +34,8 @@ impl ShippedLog {
 }
 
 impl<G: ReportGate> ShardLeader<G> {
-    /// The lowest follower base that must be checked against the retention limits. The driver passes the result
-    /// to [`Self::on_start_judged`].
+    /// The lowest follower base above the leader's that is not yet allowed. The driver must decide whether the
+    /// retention limits permit trimming that far, and pass its answer to [`Self::on_start_judged`].
     pub(crate) fn start_to_judge(&self) -> Option<u64> {
         let main = self.logs.first().filter(|_| self.is_open())?;
         let places = (0..main.cursors.len()).filter(|place| self.can_spare(*place));

@@ -40,8 +40,8 @@ pub enum ShardEvent {
     Opened,
     /// The commit offset rose to `mark`: writes that end at or below it are on a majority.
     Marked { mark: u64 },
-    /// A newer generation exists, or a follower is ahead of this leader or follows another process with its node id.
-    /// The driver must stop accepting and acknowledging writes, and reload the catalog.
+    /// A newer generation exists, or a follower has records that this leader lacks, or follows another process with
+    /// this leader's node id. The driver must stop accepting and acknowledging writes, and reload the catalog.
     Superseded,
     Halted {
         follower: FollowerIdx,

@@ -75,8 +75,8 @@ impl<G: ReportGate> ShardLeader<G> {
         }
     }
 
-    /// How a follower's logs compare with the leader's, and the index of the deciding log; `None` if its statuses are
-    /// missing or unusable.
+    /// Whether a follower is ahead of the leader, and the index of the log that shows it (by default the main log).
+    /// `None` if the follower's statuses are missing or unusable.
     fn standing(&self, place: usize) -> Option<(Standing, usize)> {
         let is_vouched_for = self.in_sync.is_some();
         let is_blank = !is_vouched_for && self.logs.iter().all(|shipped| shipped.own.is_blank());
@@ -94,8 +94,8 @@ impl<G: ReportGate> ShardLeader<G> {
             if standing == Standing::Proof {
                 return Some((standing, at));
             }
-            // Only the main log decides whether a follower counts towards the majority, because each companion log may
-            // be longest on a different replica.
+            // Only the main log decides whether a follower counts towards the majority that the leader needs to open,
+            // because each companion log may be longest on a different replica.
             of_main = of_main.or((at == 0).then_some((standing, 0)));
         }
         // With etcd the leader was in sync and has all committed records, so it may open even if a follower's log is

@@ -1,4 +1,4 @@
-//! Read-only accessors of a shard's leader, for drivers, status reports and tests.
+//! Read-only accessors of `ShardLeader`, for its driver, the `/status` endpoint and tests.
 
 use super::{FollowerIdx, HaltedReplica, ReportGate, ShardLeader, ShippedLog};
 use crate::ids::{Generation, NodeId};
@@ -32,7 +32,7 @@ impl<G: ReportGate> ShardLeader<G> {
         self.opening.is_open()
     }
 
-    /// The commit offset of the main log; `None` until this generation has published one.
+    /// The commit offset of the main log; `None` until the leader has established one in this generation.
     pub fn mark(&self) -> Option<u64> {
         self.mark.get()
     }

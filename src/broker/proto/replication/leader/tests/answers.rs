@@ -1,4 +1,4 @@
-//! One test for each kind of follower answer.
+//! Tests of how a leader reacts to each answer that a follower can give to a batch or probe.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! When the followers of a compacted log are told the leader's base.
+//! Tests of when the leader of a compacted log sends its base to the followers, so that they trim too.
 
 use super::*;
 
@@ -159,7 +159,7 @@ fn the_slowest_replica_of_any_log_is_the_lag() {
     assert_eq!(lead.leader.lag(), 0);
 }
 
-/// Probe first: the follower may hold only some of compaction's copies, and trimming it then would lose values.
+/// A follower is probed before it is told to trim: with only some of compaction's copies, it would lose values.
 #[test]
 fn what_a_follower_holds_is_asked_before_it_is_offered_the_base() {
     let asked_after = |answer: Answered| {
@@ -378,7 +378,7 @@ fn nobody_is_told_of_a_base_above_what_is_known_committed() {
     lead.answer_probe_of(B, VALUES, ok(30));
     lead.answer_probe_of(C, VALUES, ok(10));
     assert_eq!(lead.leader.mark(), Some(10));
-    // Compaction never trims above the commit offset. If it did, the base is not sent: a follower could lose records.
+    // Force a base above the commit offset. The leader must not send that base: a follower could lose records.
     lead.leader.on_log(VALUES, 20, 30);
     assert_eq!(lead.ask(B), None);
     let third = FollowerIdx(2);

@@ -176,7 +176,7 @@ impl Rig {
         self.review();
     }
 
-    /// Tells the leader that etcd has stored its latest change of the shard state, and returns that change.
+    /// Tells the leader that etcd has stored the shard-state change that the leader last proposed. Returns the change.
     fn store(&mut self) -> Proposed {
         let (number, change) = self.proposals.drain(..).next_back().expect("a proposal");
         self.lead.leader.on_stored(number);

@@ -1,4 +1,4 @@
-//! Tests of the whole leader: one shard against scripted answers.
+//! Tests of `ShardLeader`, in which each test supplies the followers' answers. This file has the shared helpers.
 
 mod answers;
 mod base;
@@ -131,7 +131,7 @@ impl Lead {
         lead
     }
 
-    /// A stream shard with all its logs.
+    /// A stream shard whose main, dead-letter and group-position logs end at `tail`, `letters` and `cursors`.
     pub(super) fn stream(tail: u64, letters: u64, cursors: u64) -> Self {
         let companion = |log, tail| LogStart {
             log,
@@ -229,7 +229,7 @@ impl Lead {
         at.0
     }
 
-    /// The leader has made records up to `tail` durable.
+    /// Tells the leader that its main log is now durable up to `tail`.
     pub(super) fn append(&mut self, tail: u64) {
         self.leader.on_log(MAIN, 0, tail);
         self.collect();

@@ -1,4 +1,4 @@
-//! When a leader rebuilds a follower's replica.
+//! Tests of when a leader rebuilds a follower's replica, and of how it takes and frees rebuild slots.
 
 use super::*;
 
@@ -260,7 +260,7 @@ fn a_new_replica_of_cursors_lets_its_dead_letters_have_the_slot() {
     let rebuild = Ask::Rebuild { base: Offset(0) };
     assert_eq!(answer_next(&mut lead, cursors, ok(0)), rebuild);
     assert_eq!(lead.slots.free.get(), 0, "held until it is caught up");
-    // b's dead-letter log conflicts. The rebuild of its group positions must wait for that log, so it frees its slot.
+    // b's dead-letter log conflicts and must be rebuilt first, so the group-position log frees the rebuild slot.
     lead.leader.on_log(letters, 0, 4);
     let (log, asked) = lead.ask(B).expect("the new letter");
     assert_eq!((log, asked.ask), (letters, fetch(3)));
@@ -324,7 +324,7 @@ fn fetch(from: u64) -> Ask {
     }
 }
 
-/// A read for shipping omits group positions appended since its request: their dead letters may be unshipped.
+/// Group positions appended after an `Ask::Fetch` stay out of its batch: their dead letters may be unshipped.
 #[test]
 fn cursors_are_read_only_as_far_as_they_reached_when_the_dead_letters_were_caught_up() {
     let [letters, cursors] = [ReplicaLog::GroupDeadLetters, ReplicaLog::GroupCursors];

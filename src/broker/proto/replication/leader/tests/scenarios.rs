@@ -97,7 +97,8 @@ fn a_bootstrap_whose_answer_was_lost_is_offered_again() {
 
 #[test]
 fn gap_repair_goes_where_the_follower_says_not_to_its_tail() {
-    // The leader's own records begin at 100; the follower holds offsets 85..89 from a former leader.
+    // The leader's own records begin at 100. The follower's log ends in records of a former leader, so it asks for a
+    // resend from offset 84, below its tail.
     let mut lead = Lead::main(0, 100, 110);
     assert_eq!(lead.answer_probe(B, gap(84)), Offset(99));
     let id = lead.send(B, 110);
@@ -137,7 +138,7 @@ fn a_follower_with_a_bad_disk_counts_nothing_new_and_quorum_goes_on() {
 #[test]
 fn what_the_leader_has_not_synced_is_neither_shipped_nor_counted() {
     let mut lead = Lead::caught_up(10);
-    // After a failed flush the leader is told no tail above 10, so nothing more is shipped or committed.
+    // Suppose that a flush failed. Storage then reports no tail above 10, so nothing more is shipped or committed.
     assert_eq!(lead.ask(B), None);
     lead.append(10);
     assert_eq!(lead.leader.mark(), Some(10));
@@ -335,7 +336,7 @@ fn retention_keeps_what_no_majority_holds() {
     // Both followers go down; the leader writes on.
     lead.append(500);
     assert_eq!(lead.leader.may_forget_below(MAIN), 10);
-    // The followers return and are sent the missing records, with no bootstrap that would skip any.
+    // Follower b returns and is sent every record that it missed, since retention has kept them.
     let id = lead.send(B, 500);
     lead.answer(B, id, ok(500));
     assert_eq!(lead.leader.may_forget_below(MAIN), 500);

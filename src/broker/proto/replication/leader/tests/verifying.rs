@@ -118,7 +118,8 @@ fn a_follower_is_asked_again_before_a_conflict_past_its_records_halts_it() {
 #[test]
 fn positions_that_only_a_follower_holds_are_rebuilt_unless_its_dead_letters_stay() {
     let companions = [ReplicaLog::GroupDeadLetters, ReplicaLog::GroupCursors];
-    // The leader has 2 dead letters and 8 positions of generation 1. Each pair is a follower's (generation, tail).
+    // The leader has 2 dead letters and 8 positions of generation 1. The two pairs are the (generation, tail) of the
+    // follower's dead-letter log and position log.
     for (letters, positions, is_rebuilt) in [
         ((1, 7), (1, 20), true),
         ((2, 2), (2, 20), true),

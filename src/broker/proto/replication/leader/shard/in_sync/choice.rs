@@ -43,7 +43,7 @@ impl Rank {
 }
 
 impl Follower {
-    /// `None` if the follower must not be in the in-sync set, even when that leaves too few.
+    /// `None` if the follower must not be in the in-sync set, even if the set is then too small for a majority.
     fn rank(&self, place: usize, is_quorum: bool) -> Option<Rank> {
         let Self {
             facts, progress, ..

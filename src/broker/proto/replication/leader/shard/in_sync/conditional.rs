@@ -1,5 +1,5 @@
 //! Decides when conditional writes and clients' atomic commits may be acknowledged. They must survive a failover even
-//! with `leader` consistency, or a lock could be granted twice.
+//! with `leader` consistency, or two clients could both acquire a lock that is built on such writes.
 //!
 //! With three or more replicas they wait for the commit offset. With two, a majority needs both, so with `leader`
 //! consistency the leader acknowledges alone once its follower has left the in-sync set. That follower cannot be
@@ -57,7 +57,7 @@ impl<G: ReportGate> ShardLeader<G> {
         full > 0 && able < set.minimum
     }
 
-    /// Whether so many followers are gone that a conditional write could only time out.
+    /// Whether so many followers are absent or failing that a conditional write could never reach a majority.
     pub(crate) fn lacks_majority(&self) -> bool {
         let is_able = |it: &&Follower| !it.facts.is_absent && !it.progress.is_failing;
         let is_lacking =

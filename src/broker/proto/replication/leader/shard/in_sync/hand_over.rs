@@ -1,7 +1,7 @@
 //! Hands a shard's leadership over to the successor that the shard state names.
 //!
-//! Invariant I63: once the hand-over is proposed etcd may store it at any time, so the shard serves nothing until a
-//! later report of in-sync replicas is stored, which cancels the hand-over.
+//! Invariant I63: once the leader has *proposed* the hand-over (sent it to etcd), etcd may store it at any time, so the
+//! shard serves nothing until a later report of in-sync replicas is stored, which cancels the hand-over.
 
 use std::time::Duration;
 
@@ -76,12 +76,12 @@ impl<G: ReportGate> ShardLeader<G> {
             .map_or(Step::Idle, |set| set.hand_over.step)
     }
 
-    /// Whether new requests may start.
+    /// Whether new client requests may start: the shard is open, and no hand-over is in progress.
     pub(crate) fn takes_requests(&self) -> bool {
         self.is_open() && self.hand_over_step() == Step::Idle
     }
 
-    /// Whether requests in progress may write.
+    /// Whether client requests that have already started may write, which they may until a hand-over is proposed.
     pub(crate) fn takes_writes(&self) -> bool {
         self.is_open() && matches!(self.hand_over_step(), Step::Idle | Step::Draining)
     }
@@ -91,7 +91,7 @@ impl<G: ReportGate> ShardLeader<G> {
         self.is_open() && self.hand_over_step() == Step::Draining
     }
 
-    /// Reports that no write is in progress. Proposes the hand-over if all the shard's logs are fully committed.
+    /// Call when no write is in progress. Proposes the hand-over if all the shard's logs are fully committed.
     pub(crate) fn on_drained(&mut self) {
         let (synced, is_draining) = (self.offsets(|log| log.synced), self.is_draining());
         let Some(set) = self.in_sync.as_mut().filter(|_| is_draining) else {

@@ -30,7 +30,7 @@ impl<G: ReportGate> ShardLeader<G> {
     /// Whether the follower at index `place` could be promoted and its lease grant has expired by `at`.
     fn lacks_grant(&self, place: usize, at: MonoTime) -> bool {
         let follower = self.in_sync.as_ref().map(|set| &set.followers[place]);
-        // A follower too old to support status requests cannot read etcd either. It is never promoted, so its grant is
+        // A follower whose release lacks status requests cannot read etcd either. It is never promoted, so its grant is
         // not needed.
         follower.is_some_and(|it| it.is_named && it.lease_until <= at)
             && self.logs[0].cursors[place].exchange.heard != Some(Heard::Unsupported)

@@ -77,7 +77,7 @@ struct Follower {
     /// `Some` if the latest report lists the follower; the inner value is its storage id.
     listed: Option<Option<Id>>,
     is_named: bool,
-    /// The follower is in sync, but may no longer hold what it acknowledged.
+    /// The follower is in sync, but may have lost records that it acknowledged, as when its disk was replaced.
     is_lost: bool,
     /// The follower is joining, and has been reported as caught up.
     is_caught_up: bool,
@@ -171,8 +171,8 @@ impl InSync {
 }
 
 impl<G: ReportGate> ShardLeader<G> {
-    /// Updates the in-sync set, the commit offsets and the hand-over. Call it after each input, before polling.
-    /// `heard_at` returns when a broker last answered for any shard.
+    /// Updates the in-sync set, the commit offsets and the hand-over. Call it after each input, before `poll_proposal`
+    /// and `poll_event`. `heard_at` returns when a broker last answered for any shard.
     pub(crate) fn review(&mut self, now: MonoTime, heard_at: impl Fn(&NodeId) -> MonoTime) {
         if self.in_sync.is_some() {
             self.verify(now);
@@ -197,8 +197,8 @@ impl<G: ReportGate> ShardLeader<G> {
                 }
             }
         }
-        // Propose to step down if a follower is ahead or storage is faulty. While leading, first let a pending report
-        // be stored, since the new proposal would replace it.
+        // Propose to step down if a follower has records that this leader lacks, or this broker's storage is faulty.
+        // While leading, first let a pending report be stored, since the new proposal would replace it.
         if !set.has_refused && (set.pending.is_none() || !is_leading) {
             let dispute = self
                 .dispute()
