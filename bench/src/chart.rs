@@ -27,7 +27,7 @@ fn color(index: usize) -> RGBColor {
     RGBColor(red, green, blue)
 }
 
-/// An SVG with rows and columns of panels.
+/// Splits a titled figure into a grid of panels, calls `draw` to fill them, and returns the SVG text.
 pub(crate) fn figure(
     title: &str,
     rows: usize,
@@ -56,8 +56,8 @@ pub(crate) fn save(path: &Path, svg: Result<String>) -> Result<(), CommandError>
         .map_err(|error| CommandError::failed(format!("{}: {error}", path.display())))
 }
 
-/// Draws a horizontal bar for each `(label, value, stands_out)`: the median, with a line from minimum to maximum. Only
-/// bars that stand out are coloured; the rest are grey.
+/// Draws a horizontal bar for each `(label, value, stands_out)`: the median, with a line from minimum to maximum. A bar
+/// is coloured if `stands_out` is true, and grey otherwise.
 pub(crate) fn bars(panel: &Panel, caption: &str, bars: &[(&str, Spread, bool)]) -> Result<()> {
     let end = bars
         .iter()

@@ -80,12 +80,12 @@ pub fn resident_bytes_of(pid: u32) -> Option<u64> {
     Some(process(pid)?.status().ok()?.vmrss? * 1024)
 }
 
-/// The CPU seconds of a server; 0 if its process is unknown or has exited.
+/// The CPU seconds of the process `pid`; 0 if `pid` is `None` or the process has exited.
 pub(crate) fn cpu_seconds(pid: Option<u32>) -> f64 {
     pid.and_then(process_cpu_seconds_of).unwrap_or(0.0)
 }
 
-/// The resident bytes of a server; 0 if its process is unknown or has exited.
+/// The resident bytes of the process `pid`; 0 if `pid` is `None` or the process has exited.
 pub(crate) fn resident_bytes(pid: Option<u32>) -> u64 {
     pid.and_then(resident_bytes_of).unwrap_or(0)
 }

@@ -87,7 +87,7 @@ struct InKernel {
     len: usize,
 }
 
-/// Durable writes to one file.
+/// An io_uring that makes durable writes to one file.
 pub struct WriteRing {
     // `drop` waits for all writes in flight before the ring and the buffers are freed.
     ring: IoUring,

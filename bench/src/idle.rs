@@ -49,7 +49,7 @@ pub struct IdleArgs {
 /// The resource usage of one broker.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct BrokerIdle {
-    /// Its name.
+    /// The broker's node id.
     pub node: String,
     /// CPU seconds of all its threads during the measurement.
     pub cpu_s: f64,
@@ -59,7 +59,7 @@ pub struct BrokerIdle {
     pub sent_bytes: u64,
     /// Datagrams sent.
     pub sent_datagrams: u64,
-    /// Replicated shards that it leads.
+    /// The number of replicated shards that the broker leads.
     pub shards_led: u64,
     /// Resident bytes at the end.
     pub resident_bytes: u64,

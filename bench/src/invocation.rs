@@ -8,7 +8,8 @@ use serde_json::{Map, Value};
 
 static SETTINGS: OnceLock<Map<String, Value>> = OnceLock::new();
 
-/// `(flag, is_given, ignored)`: if the presence of `flag` equals `is_given`, the flags in `ignored` have no effect.
+/// `(flag, is_given, ignored)`: the flags in `ignored` have no effect with `flag` (if `is_given` is true) or without it
+/// (if false).
 const IGNORED: [(&str, bool, &str); 10] = [
     (
         "addr",

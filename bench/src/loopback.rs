@@ -16,7 +16,7 @@ use crate::sys::os_result;
 
 pub(crate) const ETHERNET_MTU: u16 = 1500;
 
-/// The commands that use no network.
+/// The `felix-bench` subcommands that use no network, and so get no `--mtu`.
 const OFFLINE: [&str; 4] = ["append", "compare", "generate", "plot"];
 
 /// Gives `--mtu` to a command that starts servers.
@@ -40,7 +40,7 @@ pub(crate) fn mtu_of(matches: &ArgMatches) -> Option<u16> {
     matches.try_get_one("mtu").ok().flatten().copied()
 }
 
-/// Moves this process, which must have one thread, into a new namespace.
+/// Moves this process, which must have one thread, into a new network namespace.
 ///
 /// # Errors
 ///

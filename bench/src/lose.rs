@@ -30,8 +30,8 @@ const LEAD: Duration = Duration::from_secs(1);
 const STEP: Duration = Duration::from_millis(2);
 /// The timeout of [`wait_until`]. Detecting a kill takes `--peer-idle-timeout-ms`, so this must be longer.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
-/// Metrics of the ingress: links lost, seconds from each loss until all its pending requests were answered, and the
-/// number of those requests.
+/// Metrics of the ingress. `LOSSES` counts lost links, and `RELEASED` the forwards that were pending on them. `RELEASE`
+/// sums the seconds from each loss until the clients of those forwards were answered.
 const LOSSES: &str = "felix_link_loss_release_seconds_count";
 const RELEASE: &str = "felix_link_loss_release_seconds_sum";
 const RELEASED: &str = "felix_forwards_unknown_total{cause=\"connection_lost\"}";
@@ -79,7 +79,7 @@ pub struct Loss {
     pub detected_ms: f64,
     /// From the detection until the last pending request was answered, as the ingress measured it.
     pub release_ms: f64,
-    /// Requests that were pending.
+    /// Forwards that were pending at the ingress when it detected the loss.
     pub released: u64,
     /// From the restarted owner being ready until the first new acknowledgement.
     pub back_ms: f64,

@@ -1,4 +1,4 @@
-//! The load tool; everything is in the library.
+//! The entry point of the load tool, which the `felix_bench` library implements.
 
 fn main() -> std::process::ExitCode {
     shard_executor::install_panic_exit();

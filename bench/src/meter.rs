@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 /// Latencies are capped at an hour.
 const LONGEST_NS: u64 = 3_600_000_000_000;
-/// Width of a point of the time series.
+/// The time interval that each point of the time series covers.
 pub(crate) const POINT_NS: u64 = 250_000_000;
 /// The most points in the time series. Later points of a longer run are dropped.
 const MAX_POINTS: usize = 20_000;
@@ -63,7 +63,7 @@ impl Latency {
         self.0.len()
     }
 
-    /// The summary that goes into the report.
+    /// The percentiles, maximum and sample count, for the benchmark's report.
     pub fn summary(&self) -> LatencySummary {
         LatencySummary {
             p50: self.at(0.5),
@@ -105,7 +105,7 @@ pub struct LatencySummary {
     pub p999: f64,
     /// The 99.99th percentile.
     pub p9999: f64,
-    /// The longest.
+    /// The highest latency.
     pub max: f64,
     /// The number of samples.
     pub count: u64,
@@ -126,7 +126,7 @@ pub struct SeriesPoint {
     pub max_us: f64,
 }
 
-/// Measures one run.
+/// Collects the latencies and throughput of one benchmark run.
 #[derive(Debug, Clone)]
 pub struct Meter {
     measure_from_ns: u64,
@@ -182,7 +182,8 @@ impl Meter {
         self.point_records += if in_time { records } else { 0 };
     }
 
-    /// Merges in another load thread's meter of the same period. Points of the same time keep the higher percentiles.
+    /// Merges in another load thread's meter of the same period. For each interval of the time series, adds the record
+    /// counts and keeps the higher percentiles.
     pub(crate) fn absorb(&mut self, other: &Self) {
         self.latency.absorb(&other.latency);
         self.records += other.records;

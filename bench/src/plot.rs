@@ -170,7 +170,8 @@ fn draw_runs(runs: &[(String, RunReport)]) -> anyhow::Result<String> {
     })
 }
 
-/// Latency by the percentile's number of nines: x is 1 for p90 and 2 for p99. The maximum is drawn at the last x.
+/// Latency by the percentile's number of nines: x is 1 for p90 and 2 for p99. The maximum, whose x would be infinite,
+/// reuses the previous point's x.
 fn percentiles(run: &RunReport) -> Vec<(f64, f64)> {
     let mut nines = 0.0;
     let points = run.latency_curve.iter().map(|&(quantile, us)| {

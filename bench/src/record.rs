@@ -38,8 +38,9 @@ pub enum RecordFault {
 pub struct RecordMaker {
     run: u64,
     filler: Vec<u8>,
-    /// Lookup tables that extend a CRC over the filler without reading it: one table for each byte of the CRC. This
-    /// works because the extension is an affine map.
+    /// Lookup tables that turn a header's CRC into the CRC of header plus filler, without reading the filler: one table
+    /// for each byte of the header's CRC. This works because, for a fixed filler, the result is an affine function of
+    /// that CRC.
     append_filler: Box<[[u32; 256]; 4]>,
     filler_crc: u32,
 }

@@ -255,7 +255,7 @@ fn escape(name: &str) -> String {
     escaped.collect()
 }
 
-/// The targets that get a connection, with a warning if that is not all of them.
+/// The first `connections` targets, since each needs a connection of its own. Warns if that leaves some out.
 pub(crate) fn connected(targets: &[Target], connections: usize) -> &[Target] {
     if connections < targets.len() {
         eprintln!("felix-bench: warning: --connections {connections} reaches only that many of {} brokers", targets.len());

@@ -24,12 +24,12 @@ use crate::run_args::{failed, OutputArgs};
 use crate::schedule::Pace;
 use crate::units::{parse_bytes, parse_duration, parse_rate};
 
-/// The follower that is stopped; the shard is led by node 1.
+/// The index of the broker that is stopped, a follower. The broker at index 1 leads the shard.
 const FOLLOWER: usize = 2;
 /// How long the follower may take to catch up.
 const PATIENCE: Duration = Duration::from_secs(600);
 const POLL: Duration = Duration::from_millis(50);
-/// How long each baseline, raw disk writes and a bare QUIC hop, is measured.
+/// The duration of each of the two baseline measurements: raw disk writes, and a QUIC transfer without a broker.
 const PROBE: Duration = Duration::from_secs(1);
 
 /// Let a follower fall behind, and measure how it catches up
@@ -70,7 +70,7 @@ pub struct ReplicateReport {
     pub schema: String,
     /// Payload bytes by which the follower lagged when it restarted.
     pub behind_bytes: u64,
-    /// Seconds from the follower's readiness until it had caught up; may be up to a second too high.
+    /// Seconds from when the restarted follower reported ready until it had caught up; may be up to a second too high.
     pub catch_up_s: f64,
     /// The catch-up rate in 10^6 payload bytes a second; null if the catch-up was too short to measure.
     pub mb_per_s: Option<f64>,

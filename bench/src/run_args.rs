@@ -25,7 +25,8 @@ pub struct OutputArgs {
 }
 
 impl OutputArgs {
-    /// A directory for the data of brokers with `cores` cores.
+    /// Creates the directory for the brokers' data, and checks that it has room for one segment for each of `cores`
+    /// cores.
     pub fn work_dir(&self, cores: usize) -> Result<WorkDir, CommandError> {
         let dir = WorkDir::for_logs(self.data_dir.as_deref(), cores, 128)?;
         dir.require_space(cores as u64 * SEGMENT_BYTES)?;

@@ -137,7 +137,7 @@ impl Schedule {
         }
     }
 
-    /// Batches due before a moment.
+    /// The number of batches that fall due before `at_ns`; 0 for a closed loop.
     fn due_before(&self, at_ns: u64) -> u64 {
         match self.pace {
             Pace::Closed => 0,

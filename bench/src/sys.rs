@@ -18,7 +18,7 @@ pub(crate) fn use_exact_timeouts() {
     unsafe { libc::prctl(libc::PR_SET_TIMERSLACK, 1 as libc::c_ulong) };
 }
 
-/// Blocks until a socket is ready, or `until`. It may return early.
+/// Blocks until a socket is ready or the deadline `until` has passed. May return early.
 pub(crate) fn wait(sockets: &mut [libc::pollfd], until: Instant) {
     let left = until.saturating_duration_since(Instant::now());
     let timeout = libc::timespec {

@@ -283,7 +283,8 @@ fn a_fan_out_checks_every_delivery_beside_a_bare_one() {
 #[test]
 fn idle_connections_and_subscriptions_are_counted_and_still_there_at_the_end() {
     let report = subscribe_to_json("--idle-connections 21 --subscriptions 2100 --quiet 1s");
-    // The run ends with one publish. Every subscription must get it, although that takes a core several turns.
+    // The run ends with one publish. Every subscription must get the record, although a core needs several turns of its
+    // event loop to serve them all.
     assert_eq!(report["verify"]["checked"], 2100, "{report}");
     assert!(
         report["bytes_per_connection"].as_f64().unwrap() > 0.0,
@@ -374,7 +375,7 @@ fn a_cache_run_checks_every_answer_and_comes_back_after_a_kill() {
 fn small_publishes_run_beside_large_ones() {
     let report = command_to_json("beside --rounds 1 --duration 3s");
     assert_eq!(report["clean"], true, "{report}");
-    // Both the small and the large publishes had records acknowledged, and all of them were read back.
+    // Count the small publishes that were measured, alone and beside the large batches. All must have been read back.
     let round = &report["rounds"][0];
     let mut measured = 0;
     for path in ["/alone_us/count", "/beside_us/count"] {
@@ -449,7 +450,8 @@ fn replicated_shards_that_are_left_alone_say_nothing_to_each_other() {
         .sum();
     assert_eq!((brokers.len(), led), (3, 200), "{report}");
     for broker in brokers {
-        // Idle shards send no heartbeats: one a second for each shard and follower would make about 25 KB.
+        // Idle shards send no heartbeats. With one a second for each shard and follower, a broker would send about 25
+        // KB in this run.
         let sent = broker["sent_bytes"].as_u64().unwrap();
         assert!(sent < 15_000, "{report}");
     }
@@ -619,8 +621,8 @@ fn failover_reports_the_pause_of_every_operation() {
     let operations = "cache_put cache_get counter_add conditional_put commit state_get group_poll_ack subscribe_latest";
     for name in operations.split(' ') {
         let pause = &report["kills"][0]["operation_pause_s"][name];
-        // `pause` is how long the operation stalled. Under 0.7 s, the killed broker cannot have led the operation's
-        // shard.
+        // `pause` is how long the operation stalled. A failover takes over 0.7 s, so a shorter pause would mean that
+        // the killed broker did not lead the operation's shard.
         assert!(
             pause.as_f64().is_some_and(|it| it > 0.7),
             "{name}: {report}"

@@ -1,4 +1,4 @@
-//! The settings that protect the admin port, for the broker and for commands.
+//! The TLS and token settings of the admin port, for the broker and for the CLI commands that connect to it.
 
 use std::path::PathBuf;
 
@@ -12,7 +12,7 @@ use crate::tls::{admin, ClientCertSource, ClientTls, PeerTls, TlsFault};
 pub(crate) struct AdminSettings {
     pub cert_and_key: Option<[PathBuf; 2]>,
     pub token_file: Option<PathBuf>,
-    /// The CA that commands use to verify an admin port. The broker itself does not need it.
+    /// The CA with which CLI commands verify an admin port's certificate. The broker itself does not need it.
     pub ca: Option<PathBuf>,
 }
 

@@ -15,7 +15,7 @@ const FRAME_HEADER_BYTES: u64 = 12;
 /// Writes and segments are aligned to this.
 const BLOCK_BYTES: u64 = 4096;
 
-/// Collects mistakes about a setting, quoting its value and origin.
+/// Collects configuration errors. Each quotes the setting's value and says where it was set.
 struct Rules<'a> {
     values: &'a Values,
     errors: Vec<ConfigError>,
@@ -100,7 +100,8 @@ fn check_storage(config: &Config, rules: &mut Rules) {
         ),
         format!("raise it to {least} or more"),
     );
-    // After a start on a full disk, space is freed by trims, and recording them needs a new segment from the reserve.
+    // A broker that starts on a full disk frees space by trimming logs. To write those trim events, it needs a new
+    // segment from the reserve.
     rules.require(
         storage.reserve_bytes >= storage.segment_bytes,
         "reserve-bytes",

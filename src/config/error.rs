@@ -12,7 +12,8 @@ pub struct ConfigError {
     pub key: String,
     /// Its value, hidden when it could be a secret.
     pub value: String,
-    /// Where the value comes from.
+    /// Where the value was set: a flag, an environment variable, a line of the configuration file, or the default. May
+    /// be empty.
     pub origin: String,
     /// Why the value is refused, such as "must be a multiple of 4096".
     pub rule: String,

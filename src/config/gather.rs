@@ -48,7 +48,7 @@ pub(super) struct Found {
 /// The unparsed value of every setting that is given or has a default.
 pub(super) type Values = BTreeMap<&'static str, Found>;
 
-/// A mistake about a setting, quoting its value and origin.
+/// Builds the error for a setting whose value breaks `rule`, quoting the value and its origin.
 pub(super) fn about(values: &Values, key: &str, rule: &str, remedy: &str) -> ConfigError {
     let found = values.get(key);
     ConfigError {

@@ -1,8 +1,8 @@
 //! Turns flags, environment and file into one validated configuration.
 //!
-//! Finds the value of every setting (flag over environment over file over default), refuses what
-//! cannot work, alone or together, and reports all mistakes in one run. One table, [`SETTINGS`],
-//! feeds the help, the names, the defaults and the ranges.
+//! Finds the value of every setting (flag over environment over file over default), refuses invalid values and invalid
+//! combinations, and reports all mistakes in one run. One table, [`SETTINGS`], feeds the help, the names, the defaults
+//! and the ranges.
 //!
 //! Opens no sockets and writes no files. [`load`] reads the catalog and the certificates, because
 //! most mistakes are there.

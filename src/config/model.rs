@@ -51,7 +51,7 @@ pub struct StorageSettings {
     pub commits_in_flight: usize,
     /// How a commit group reaches stable storage.
     pub sync_method: SyncMethod,
-    /// Most bytes that a core may hold that are not durable yet.
+    /// Most bytes of appended records that may wait on one core to become durable.
     pub max_queued_bytes: usize,
     /// How many segment files a core creates and zeroes before it needs them.
     pub prewritten_segments: usize,
@@ -74,7 +74,7 @@ pub struct PeerSettings {
     pub in_flight: usize,
     /// Most bytes of unanswered requests that a core may have to one peer.
     pub in_flight_bytes: u64,
-    /// QUIC streams over which a link spreads its requests.
+    /// The number of QUIC streams over which a link spreads its requests.
     pub streams: u8,
     /// Most requests, from all peers together, that a core works on at once.
     pub inbound_in_flight: usize,
@@ -86,17 +86,17 @@ pub struct PeerSettings {
     pub request_timeout: Duration,
     /// How long connecting and the Hello exchange may take.
     pub connect_timeout: Duration,
-    /// Ping interval.
+    /// A link sends a QUIC ping after this long without traffic.
     pub keep_alive: Duration,
     /// A link is closed after this long without hearing from the peer.
     pub idle_timeout: Duration,
     /// A link is closed once it has carried no request for this long.
     pub unused_close: Duration,
-    /// First wait before dialling again.
+    /// First wait before dialling a peer again after a connection failed.
     pub backoff_min: Duration,
     /// Longest wait before dialling again.
     pub backoff_max: Duration,
-    /// First wait before dialling again after a certificate or node id was refused.
+    /// First wait before dialling a peer again after the handshake failed because of a certificate or node id.
     pub refused_backoff: Duration,
     /// Receive window of a QUIC stream.
     pub stream_window_bytes: u32,
@@ -132,7 +132,7 @@ pub struct ClientSettings {
     pub max_subscriptions: usize,
     /// Once this many bytes are queued for all clients together, no further records are read for subscribers.
     pub queued_bytes: usize,
-    /// Most bytes buffered for incomplete client frames.
+    /// Most bytes buffered for the incomplete frames of all clients together; divided among the cores.
     pub buffered_bytes: usize,
     /// A connection is closed after this long without hearing from the client.
     pub idle_timeout: Duration,
@@ -152,7 +152,7 @@ pub struct ClientSettings {
     pub token_cache_entries: usize,
 }
 
-/// What a broker does when it starts on a copy of a data directory, at another address than the original's broker.
+/// What a broker does at startup if its data directory was copied from a broker at another address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum IfCopied {
     Refuse,
@@ -166,7 +166,7 @@ pub(crate) enum IfCopied {
 pub struct Config {
     /// This broker's name.
     pub node_id: NodeId,
-    /// Directory of the logs; the first, if there are several.
+    /// The data directory, or the first of them if several are configured.
     pub data_dir: PathBuf,
     /// The catalog file, or the URL of etcd.
     pub catalog: PathBuf,
@@ -180,9 +180,9 @@ pub struct Config {
     pub internal_listen: SocketAddr,
     /// Where operators connect.
     pub admin_listen: SocketAddr,
-    /// The executors.
+    /// The settings of the cores' async executors.
     pub executor: ExecutorSettings,
-    /// The storage of each core.
+    /// The settings of each core's log.
     pub storage: StorageSettings,
     /// The links between brokers.
     pub peer: PeerSettings,

@@ -29,8 +29,8 @@ pub struct Loaded {
 }
 
 impl Config {
-    /// Collects the settings from flags, environment and configuration file, and validates them, for `--print-config`.
-    /// Does not open the files that the settings name.
+    /// Collects the settings from flags, environment and configuration file, and validates them. Does not open the
+    /// files that the settings name.
     pub fn resolve(
         args: &ServeArgs,
         environment: &[(String, String)],
@@ -44,7 +44,7 @@ impl Config {
         }
     }
 
-    /// Like [`Self::resolve`], for `felix-uring check`, which needs none of the required settings. Without `data-dir`
+    /// Like [`Self::resolve`], but a missing required setting is no error; for `felix-uring check`. Without `data-dir`
     /// the path of the data directory is empty.
     #[cfg(feature = "runtime")]
     pub(crate) fn resolve_partial(

@@ -36,7 +36,7 @@ pub(crate) enum CatalogSource {
 
 pub(crate) struct PeerAccess {
     pub catalog: CatalogSource,
-    /// The name in the certificate, which need not be a broker's.
+    /// The name in the certificate that the command presents to brokers. It need not be a broker's name.
     pub node: NodeId,
     pub tls: PeerTls,
 }

@@ -9,7 +9,8 @@ use super::model::Config;
 use super::settings::{Absent, Kind, Setting, Unit, SETTINGS};
 
 impl Config {
-    /// The effective configuration as TOML, each value with its origin. It names key files but holds no secrets.
+    /// The effective configuration as TOML, noting where each value was set. It shows the paths of secret keys, never
+    /// the keys.
     pub fn print(&self) -> String {
         let mut text = String::new();
         let mut heading = "";

@@ -41,13 +41,13 @@ pub enum Absent {
 pub struct Setting {
     /// The setting's name as a flag (`--name`) and as a key of the configuration file.
     pub name: &'static str,
-    /// What its value looks like.
+    /// The type of the setting's value.
     pub kind: Kind,
     /// What happens when the setting is not given.
     pub absent: Absent,
     /// The heading under which the help lists the setting.
     pub heading: &'static str,
-    /// What it does, with its unit.
+    /// The help text: what the setting does, and its unit.
     pub help: &'static str,
 }
 

@@ -1,4 +1,5 @@
-//! Drives a `CommitMachine` with blocking I/O, for core logs that no running core owns.
+//! Drives a `CommitMachine` with blocking I/O: for offline edits, and for core logs left over from a run with more
+//! cores.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -30,8 +31,8 @@ impl BlockingCore {
         core: u16,
         scrub: Option<Arc<ScrubGauges>>,
     ) -> Result<Self, StorageError> {
-        // Segment headers record the core count (the last argument). Passing 0 keeps recovery from concluding that
-        // `core` owns the logs written here.
+        // Pass 0 as the core count, which segment headers record. If it matched a later run's core count, recovery
+        // would assume that `core` still owns the logs written here.
         let config = StorageConfig {
             segment_bytes: MIN_SEGMENT_BYTES,
             commits_in_flight: 1,

@@ -26,7 +26,7 @@ pub enum SegmentZeros {
     /// Zeros are written in advance while the device has spare time, so that a commit needs no update of file system
     /// metadata. Zeroing is skipped while commits are large, or while a commit waits for the segment.
     WhileTheyPay,
-    /// Segments are only allocated, so each commit also costs a commit of the file system's journal.
+    /// Segments are only allocated, so each write of a commit group also forces a write of the file system's journal.
     Never,
 }
 
@@ -43,8 +43,8 @@ pub struct StorageConfig {
     pub segment_bytes: u64,
     /// Size in bytes at which a commit group takes no further record.
     pub commit_max_bytes: usize,
-    /// Queued bytes at which `append` itself starts a commit, without waiting for the caller to finish its batch of
-    /// appends. Should be large enough to hide the fixed cost of a write, and small enough to keep the device busy.
+    /// Queued bytes at which `append` itself starts a commit, while the caller is still appending. A low value pays the
+    /// fixed cost of a write too often; a high one leaves the device idle while appends queue.
     pub early_commit_bytes: usize,
     /// How long a commit group may wait for more appends. With 0 it is committed as soon as `commits_in_flight` allows.
     pub commit_max_delay_us: u32,
@@ -70,8 +70,8 @@ pub struct StorageConfig {
     pub max_reads: usize,
     /// Size of the io_uring: the most reads, writes and flushes in the kernel at once.
     pub queue_depth: u32,
-    /// Disk space, in bytes, that creating an ordinary segment must leave free. Only rewrites, and segments that are
-    /// created for the writes that free space, may use this reserve.
+    /// Disk space, in bytes, that creating a segment must normally leave free. This reserve is only for freeing space
+    /// on a full disk: for rewrites, and for a segment that takes writes such as trims.
     pub reserve_bytes: u64,
     /// Free bytes on the file system below which the storage reports that disk space is low.
     pub low_space_bytes: u64,

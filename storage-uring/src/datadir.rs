@@ -204,7 +204,7 @@ fn is_short(path: &Path) -> std::io::Result<bool> {
     }
     let mut block = [0; ALIGN];
     file.read_exact_at(&mut block, 0)?;
-    // Without a readable header the full length is unknown, so the segment still counts as short.
+    // Without a readable header the full length is unknown, so assume that the segment is short.
     Ok(SegmentHeader::decode(&block).map_or(true, |header| len < header.segment_bytes))
 }
 
@@ -247,7 +247,7 @@ fn parse_name(name: &str, suffix: &str) -> Option<u64> {
         .filter(|seq| (1..=SEQUENCE_MAX).contains(seq))
 }
 
-/// Capacity of a `CoreSet`. Cores with higher numbers are not recorded.
+/// Capacity of a `CoreSet`. Cores with higher numbers are not recorded in the `meta` file.
 const CORES_NOTED: usize = 1024;
 const CORES_AT: usize = 40;
 const MARKED_AT: usize = CORES_AT + CORES_NOTED / 8;
@@ -257,8 +257,8 @@ const MARKED_AT: usize = CORES_AT + CORES_NOTED / 8;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CoreSet {
     present: [u64; CORES_NOTED / 64],
-    /// The cores with an end marker. An older broker version that does not update markers clears these bits, so that
-    /// the stale markers are ignored.
+    /// The cores with an end marker. An older broker version, which does not update markers, writes zeros here when it
+    /// rewrites `meta`, so the stale markers are later ignored.
     marked: [u64; CORES_NOTED / 64],
 }
 
@@ -479,9 +479,10 @@ impl DataDir {
         })
     }
 
-    /// Makes the boot epoch of this start durable.
+    /// Durably writes the boot epoch that `lock` picked to the `meta` file.
     pub(crate) fn raise(&self) -> Result<(), StorageError> {
-        // Sync first, so that after a power cut `meta` never exists without the `core-log` directory.
+        // Sync the data directory first, so that after a power cut `meta` never exists without the `core-log`
+        // directory.
         let dir = self.layout.dir();
         sync_dir(dir).map_err(|error| StorageError::io("syncing", dir, error))?;
         self.meta.write(&self.layout)?;

@@ -25,7 +25,7 @@ pub struct DirProbe {
     pub memory_align: u32,
     /// Offset and length alignment that direct I/O requires, in bytes; 0 if the kernel does not report it.
     pub offset_align: u32,
-    /// Largest single transfer to use.
+    /// The size limit for one read or write.
     pub max_transfer_bytes: usize,
     /// Kind of file system.
     pub fs_type: String,
@@ -65,7 +65,7 @@ pub enum ProbeError {
         fs_type: String,
         /// Mount point.
         mount: PathBuf,
-        /// Alignment needed.
+        /// The alignment that direct I/O requires, in bytes.
         needed: u32,
     },
     /// The directory cannot be written.
@@ -155,7 +155,7 @@ fn alignment(path: &Path) -> Option<(u32, u32)> {
     let path = std::ffi::CString::new(path.as_os_str().as_encoded_bytes()).ok()?;
     // SAFETY: a zeroed statx is a valid value to be overwritten.
     let mut stat: libc::statx = unsafe { std::mem::zeroed() };
-    // SAFETY: the path is nul-terminated and the struct is ours.
+    // SAFETY: the path is nul-terminated, and `stat` is a local that the call may overwrite.
     let answer = unsafe {
         libc::statx(
             libc::AT_FDCWD,

@@ -18,8 +18,9 @@ pub(crate) struct EndMarker {
     pub next_segment: u64,
     /// Every commit group up to this number was durable.
     pub durable_group: u64,
-    /// The sequence of a segment that holds a durable group. `durable_group` alone would not reveal its loss: group
-    /// numbers are reused after an undo, so undone groups in the previous segment could pass for the lost groups.
+    /// The sequence of the newest segment known to hold a durable commit group. `durable_group` alone would not reveal
+    /// the loss of that segment: group numbers are reused after an undo, so undone groups in the previous segment could
+    /// pass for the lost ones.
     pub durable_segment: u64,
 }
 
@@ -38,7 +39,8 @@ impl EndMarker {
         }
     }
 
-    /// The marker once segments below `next_segment` exist and the log has reached this group and segment.
+    /// The marker once the segments below `next_segment` exist and commit group `group` is durable in segment
+    /// `segment`.
     pub(crate) fn advanced(self, next_segment: u64, group: u64, segment: u64) -> Self {
         Self {
             next_segment,

@@ -25,7 +25,7 @@ pub enum StorageError {
         /// The format version that this build reads.
         known: u32,
     },
-    /// The file with the directory's identity is damaged.
+    /// The metadata file that holds the data directory's UUID is damaged.
     #[error("{} is damaged ({reason}); restore it from a copy: without it no segment can be checked", file.display())]
     MetaDamaged {
         /// The file.
@@ -33,12 +33,12 @@ pub enum StorageError {
         /// What is wrong with it.
         reason: String,
     },
-    /// Segments exist but the file with the directory's identity does not.
+    /// Segments exist, but the metadata file that holds the data directory's UUID does not.
     #[error("{} is missing although core logs exist in {}; restore it from a copy", file.display(), dir.display())]
     MetaMissing {
         /// The missing file.
         file: PathBuf,
-        /// The directory.
+        /// The directory that holds the core logs.
         dir: PathBuf,
     },
     /// A directory with a core's log is gone.
@@ -128,7 +128,7 @@ pub enum LogError {
     /// Another core of this process has already opened the log.
     #[error("log {0} is open on another core")]
     OpenElsewhere(String),
-    /// The name is too long.
+    /// The log's name is too long for the on-disk format.
     #[error("the name of log {0} is too long")]
     NameTooLong(String),
 }
@@ -176,8 +176,8 @@ pub enum AppendError {
 /// A queued append did not become durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CommitError {
-    /// A write or flush failed, and the core log is unusable until a restart; or the disk filled up after the first
-    /// part of the batch was stored. Any prefix of the records may survive.
+    /// A write or flush failed, and the core log is unusable until a restart; or the append spanned several commit
+    /// groups, and the disk filled up after some of them were stored. Any prefix of the records may survive.
     #[error("storage failed")]
     StorageFailed,
     /// The disk filled up before the records were stored. The whole append is undone.
@@ -201,14 +201,14 @@ pub enum ReadError {
     Damaged {
         /// Number of the core whose directory holds the segment.
         core: u16,
-        /// Segment sequence.
+        /// The segment's sequence number.
         segment: u64,
-        /// Byte position.
+        /// The byte position of the damaged data in the segment.
         position: u64,
         /// What is wrong.
         detail: &'static str,
     },
-    /// The device refused the read.
+    /// A segment file could not be opened or read.
     #[error("read failed: {0}")]
     Io(String),
     /// Too many reads are waiting. Retry later.

@@ -37,7 +37,7 @@ const KINDS: usize = 8;
 pub enum FaultEffect {
     /// The operation is not carried out, and fails with this errno.
     Error(i32),
-    /// Only this many bytes are stored; 0 stores nothing.
+    /// A short write: at most this many bytes are written and reported.
     Short(usize),
     /// The result is delayed by this many milliseconds.
     DelayMs(u64),

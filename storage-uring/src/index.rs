@@ -30,7 +30,8 @@ pub struct Stretch {
     pub interval: Interval,
     /// The oldest extent of the stretch.
     pub first: Place,
-    /// The extent that follows the stretch, if it is nearby in the same segment. The read can end there.
+    /// The log's first extent after the stretch, if it is nearby in the same segment. The disk read of the stretch can
+    /// stop where that extent starts.
     pub next: Option<Place>,
 }
 
@@ -60,7 +61,8 @@ pub struct Interval {
 
 impl LogIndex {
     /// Notes a record extent that became durable. If its back pointer `prev` is not the newest extent in the index,
-    /// `prev` leads to truncated data that may be unreadable. A new entry then keeps readers from following `prev`.
+    /// `prev` leads to truncated data that may be unreadable. The extent then starts a new interval, so that walks stop
+    /// at it and never follow `prev`.
     #[inline]
     pub fn on_extent(&mut self, offset: u64, place: Place, prev: Place, record_bytes: u64) {
         let before = self.last.unwrap_or(prev);
@@ -89,7 +91,7 @@ impl LogIndex {
         self.last = Some(Place { position, ..first });
     }
 
-    /// Appends the index of the records that follow this index's records.
+    /// Appends `later`, an index of the same log's subsequent records.
     pub fn append(&mut self, mut later: LogIndex) {
         if self.entries.is_empty() {
             *self = later;
@@ -112,8 +114,8 @@ impl LogIndex {
             self.entries.truncate(keep);
             self.bytes_since_entry = INDEX_EVERY_BYTES;
         }
-        // If no entry was dropped, `last` stays: its back pointers lead to the kept records, and readers skip the
-        // truncated ones.
+        // If no entry was dropped, `last` still points to the newest extent, even if that is truncated. Readers walk
+        // back from it to the kept records, and skip the truncated ones.
     }
 
     /// Forgets everything, because the log was emptied.
@@ -121,7 +123,7 @@ impl LogIndex {
         *self = Self::default();
     }
 
-    /// Forgets entries that only serve offsets below `base`.
+    /// Drops the entries whose intervals lie wholly below `base`.
     pub fn on_base(&mut self, base: u64) {
         let first_needed = self
             .entries
@@ -163,8 +165,8 @@ impl LogIndex {
         };
         let later = &self.entries[after..];
         let near = later.partition_point(|entry| is_near(entry.place));
-        // The stretch ends at the tail if all later entries are near, and otherwise with the last interval that is
-        // wholly near.
+        // The stretch ends at the tail if all later entries are within `reach`, and otherwise with the last interval
+        // that is wholly within `reach`.
         let (interval, next) = match later.get(near) {
             None => {
                 let newest = self.last?;
@@ -265,7 +267,8 @@ mod tests {
         assert_eq!(newest(15), Some(place(6000)));
     }
 
-    /// Readers also avoid dropped extents when no event records the truncation, as with an undone commit group.
+    /// A walk must not visit the extents of an undone commit group, although no truncate event records that they were
+    /// dropped.
     #[test]
     fn an_extent_that_points_to_an_unindexed_one_starts_a_new_entry() {
         let mut index = LogIndex::default();

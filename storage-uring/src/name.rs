@@ -21,7 +21,7 @@ pub enum LogKind {
     Cache = 2,
     /// Positions of consumer groups of a stream shard.
     Cursors = 3,
-    /// Offsets that consumer groups have moved to their dead letters.
+    /// Offsets of the records that consumer groups have dead-lettered.
     DeadLetters = 4,
     /// A cache shard's counters: the amounts added, and the totals that compaction writes.
     Counters = 5,
@@ -93,8 +93,8 @@ impl LogName {
         out.push(self.kind as u8);
         out.extend_from_slice(&self.shard.to_le_bytes());
         for part in [&self.tenant, &self.namespace, &self.name] {
-            // The length fits, because `fits` bounds the whole encoding by `MAX_NAME_BYTES` before a name reaches the
-            // disk.
+            // The length fits in a `u16`, because `fits` bounds the whole encoding by `MAX_NAME_BYTES` before a name
+            // reaches the disk.
             out.extend_from_slice(&(part.len().min(usize::from(u16::MAX)) as u16).to_le_bytes());
             out.extend_from_slice(part.as_bytes());
         }
@@ -143,7 +143,7 @@ impl LogId {
         name.map_or_else(|| format!("log {:016x}", self.0), LogName::to_string)
     }
 
-    /// The id of a canonical encoding.
+    /// The id of the log whose name `LogName::encode` encodes as `encoded`.
     pub fn of_encoded(encoded: &[u8]) -> Self {
         let digest = Sha256::digest(encoded);
         let mut first = [0u8; 8];

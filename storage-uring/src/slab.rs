@@ -1,12 +1,12 @@
 //! Aligned memory for building commit groups and for disk reads.
 //!
-//! A slab is one 4096-aligned allocation. Its single writer fills it front to back and freezes what it has filled into
-//! regions (through a draft, which is still writable); a region is immutable and shared, so the same bytes are written
-//! to disk, served to readers and reused, and a payload is copied only once. A slab goes back to its pool when the last
-//! region is gone.
+//! A slab is one 4096-aligned allocation. Its single writer fills it front to back and splits off each part as a
+//! *draft*, which is still writable. *Freezing* a draft makes it a *region*, which is immutable and shared. So the same
+//! bytes are written to disk and served to readers, and a payload is copied only once. A slab goes back to its pool
+//! when the last region is gone.
 //!
-//! Invariants: bytes below the writer's position are never written again while any region of the slab
-//! exists; there is at most one writer of a slab.
+//! Invariants: frozen bytes are never written again while any region of the slab exists; there is at most one writer of
+//! a slab.
 
 use std::alloc::{alloc_zeroed, dealloc, handle_alloc_error, Layout};
 use std::collections::VecDeque;
@@ -20,7 +20,7 @@ use crate::format::ALIGN;
 /// kernel then pins one page instead of 256.
 const HUGE_PAGE: usize = 2 << 20;
 
-/// How many new slabs a growing pool keeps ready, with their pages already faulted in.
+/// How many new slabs a pool keeps ready, with their pages already faulted in, while it finds none to reuse.
 #[cfg(feature = "runtime")]
 const PREPARED_SLABS: usize = 2;
 
@@ -41,7 +41,8 @@ struct Slab {
     len: usize,
 }
 
-// SAFETY: the memory is owned by the slab, and the writer/region split keeps mutable and shared parts apart.
+// SAFETY: the slab owns its memory. Bytes that a `SlabWriter` or `Draft` can write never overlap those of a shared
+// `Region`.
 unsafe impl Send for Slab {}
 // SAFETY: as for `Send`; regions only hand out shared slices of frozen bytes.
 unsafe impl Sync for Slab {}
@@ -90,8 +91,8 @@ impl Slab {
         let before = raw.align_offset(HUGE_PAGE);
         // SAFETY: `before` is below `HUGE_PAGE`, and the mapping is `len + HUGE_PAGE` bytes long.
         let start = unsafe { raw.add(before) };
-        // SAFETY: the unmapped ends are whole pages of the mapping that nothing points into. The advice changes no
-        // contents, and a system without huge pages uses small ones.
+        // SAFETY: the padding before `start` and after `start + len` is whole pages of the mapping that nothing points
+        // into. `MADV_HUGEPAGE` changes no contents, and a system without huge pages uses small ones.
         unsafe {
             if before > 0 {
                 libc::munmap(raw.cast(), before);
@@ -216,7 +217,7 @@ impl SlabWriter {
 pub struct Draft(Region);
 
 impl Draft {
-    /// The bytes.
+    /// The draft's bytes, for writing.
     pub fn bytes_mut(&mut self) -> &mut [u8] {
         let Region { slab, start, len } = &self.0;
         // SAFETY: a draft's range is split off its writer once and not shared before `freeze` consumes it.
@@ -253,7 +254,8 @@ pub(crate) struct Unfaulted(Arc<Slab>);
 impl Unfaulted {
     /// Faults the pages in, which blocks. A kernel before 5.14 refuses; the first write then faults them in.
     pub(crate) fn fault_in(self) {
-        // SAFETY: the mapping lives as long as `self`, and the advice changes no contents, so a writer may use it meanwhile.
+        // SAFETY: the mapping lives as long as `self`. `MADV_POPULATE_WRITE` changes no contents, so a writer may use
+        // the slab meanwhile.
         unsafe {
             libc::madvise(
                 self.0.start.as_ptr().cast(),
@@ -292,7 +294,7 @@ impl SlabPool {
         self.slab_bytes
     }
 
-    /// An idle slab, or a new one.
+    /// A writer over an *idle* slab (one that no region refers to any more), or else over a new one.
     pub fn take(&mut self) -> SlabWriter {
         // Oldest first; a slab pinned by a slow reader moves to the back and is checked again later.
         for _ in 0..self.retired.len().min(8) {

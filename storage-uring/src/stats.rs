@@ -11,11 +11,11 @@ pub struct StorageStats {
     pub machine: MachineStats,
     /// Bytes appended and not durable.
     pub queued_bytes: u64,
-    /// Segments that are ready and not written to yet.
+    /// Segments that the segment thread has handed to the commit machine, and that are still unused.
     pub ready_segments: u64,
     /// Zeroed files ready to become segments.
     pub spare_segments: u64,
-    /// Segments made since the start.
+    /// Segments created since the storage was opened.
     pub segments_made: u64,
     /// Segment files whose space was wholly or partly reserved with `fallocate`, instead of being written with zeros.
     pub segments_allocated: u64,
@@ -25,13 +25,13 @@ pub struct StorageStats {
     pub free_failures: u64,
     /// Failed attempts to rewrite a segment.
     pub rewrite_failures: u64,
-    /// Segments that hold groups.
+    /// Segments that hold at least one commit group.
     pub segments: u64,
-    /// Total file size of the segments that hold groups, in bytes.
+    /// Total file size of the segments that `segments` counts, in bytes.
     pub segment_bytes: u64,
     /// Bytes of untrimmed records, as of the reclaim sweep's last pass over each segment.
     pub held_bytes: u64,
-    /// New files thrown away because a sync failed.
+    /// New segment files that were discarded after an I/O error, such as a failed sync.
     pub segment_sync_failures: u64,
     /// Free bytes of the file system.
     pub free_bytes: u64,
@@ -39,7 +39,7 @@ pub struct StorageStats {
     pub low_space: bool,
     /// Whether the last attempt to make a segment found no space.
     pub no_space: bool,
-    /// Whether a commit is waiting for a segment.
+    /// Whether a commit group cannot be written because the next segment file is not ready.
     pub waiting_for_segment: bool,
     /// Device reads, for records that were no longer in memory.
     pub reads: u64,
@@ -67,7 +67,7 @@ impl StorageStats {
         self.machine.commits
     }
 
-    /// Mean records of a durable group.
+    /// The mean number of records per durable commit group.
     pub fn records_per_commit(&self) -> f64 {
         if self.machine.commits == 0 {
             0.0

@@ -3,9 +3,9 @@
 //! There is one entry per log and segment. The commit machine keeps the table up to date as groups become durable;
 //! recovery rebuilds it from disk.
 //!
-//! A log needs a segment while its base is below the entry's end offset. A truncation lowers that end to the new tail
-//! and no further: each extent points back to its log's previous one, so reads of older records pass through the
-//! truncated extents until the base reaches that tail.
+//! A log needs a segment while its base is below the entry's end offset. A truncation lowers that end offset only to
+//! the new tail, even if it removes all of the entry's records. The segment is still needed, because reads of older
+//! records follow back pointers through the truncated extents.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -20,7 +20,7 @@ use crate::segment_index::Span;
 /// What one segment holds of one log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogUse {
-    /// The log.
+    /// The id of the log that this entry describes.
     pub log: LogId,
     /// One past the last offset. The log needs the segment while its base is below this.
     pub end: u64,
@@ -55,7 +55,7 @@ impl LogUse {
     }
 }
 
-/// One group of a segment.
+/// The data on one commit group that `SegmentTable::on_group` needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GroupUse {
     /// The group's number.
@@ -108,7 +108,8 @@ pub struct SegmentUse {
     pub newest_time_us: u64,
     /// Length of its file.
     pub file_bytes: u64,
-    /// The estimate of needed bytes when a rewrite was last abandoned for freeing too little; 0 if none was.
+    /// How many bytes a rewrite of this segment was estimated to keep, when one was last abandoned for freeing too
+    /// little; 0 if none was.
     pub tried_at: u64,
     /// Part of the segment is unreadable.
     pub is_damaged: bool,
@@ -195,7 +196,7 @@ impl SegmentTable {
         self.segments.get(&seq)
     }
 
-    /// Takes the segments out.
+    /// Consumes the table and returns its segments, by sequence.
     pub fn into_segments(self) -> BTreeMap<u64, SegmentUse> {
         self.segments
     }
@@ -210,7 +211,7 @@ impl SegmentTable {
         self.segments.range(seq..).next().map(|(seq, _)| *seq)
     }
 
-    /// One segment.
+    /// The table's data on segment `seq`.
     pub fn get_mut(&mut self, seq: u64) -> Option<&mut SegmentUse> {
         self.segments.get_mut(&seq)
     }
@@ -229,7 +230,7 @@ impl SegmentTable {
         self.segments.len()
     }
 
-    /// Whether there are none.
+    /// Whether the table has no segments.
     pub fn is_empty(&self) -> bool {
         self.segments.is_empty()
     }
@@ -288,7 +289,8 @@ impl SegmentTable {
         }
     }
 
-    /// Updates a segment after its rewrite. Calls `on_dropped` with the bytes that each log lost.
+    /// Updates a segment's entries after its rewrite. Calls `on_dropped` with each log whose `LogUse::bytes` fell, and
+    /// by how much.
     pub fn on_rewritten(
         &mut self,
         seq: u64,
@@ -374,7 +376,7 @@ impl SegmentTable {
         entry.extents = entry.extents.saturating_add(span.extents);
     }
 
-    /// Whether the segment is here and nothing is known to be wrong with it.
+    /// Whether the segment is in the table and is not marked as damaged.
     pub(crate) fn is_intact(&self, seq: u64) -> bool {
         self.segments.get(&seq).is_some_and(|it| !it.is_damaged)
     }
@@ -548,7 +550,7 @@ mod tests {
             table.on_records(b, &mut UseSlot::default(), seq, 10);
         }
         assert_eq!(table.held_bytes(), 330);
-        // The two entries that reached past the truncation no longer count as held.
+        // The two entries that ended above the new tail no longer count towards `held_bytes`.
         assert_eq!(table.on_truncate(a, 15), 200);
         assert_eq!(table.held_bytes(), 130);
         assert_eq!(table.on_truncate(a, 15), 0);

@@ -16,8 +16,8 @@ use crate::index::{Interval, Stretch};
 use crate::machine::ReadBatch;
 use crate::name::LogId;
 
-/// The default read for an extent header is `WINDOW` bytes and starts two blocks early, so that it also covers small
-/// earlier extents.
+/// The default read for an extent header is `WINDOW` bytes long. It starts two 4 KiB blocks before the header's block,
+/// so that it also covers small earlier extents.
 const BEHIND: u64 = 2 * ALIGN as u64;
 const WINDOW: u64 = 4 * ALIGN as u64;
 /// Most bytes that are read before an extent in the hope of covering earlier ones.
@@ -79,9 +79,11 @@ pub struct ReadWalk {
     hops: u32,
     found: Vec<Found>,
     window: Option<(WantedRead, Bytes)>,
-    /// For `narrow_window`: the length of the last extent visited, and how many bytes early to start the next read.
+    /// For `narrow_window`: the length of the last extent visited, and how many bytes before the next extent to start
+    /// reading.
     guess: Option<(u64, u64)>,
-    /// Bytes walked back in consecutive hops of at most `BEHIND` within one segment. Caps `guess`'s early start.
+    /// The distance walked back since a back pointer last left the segment or spanned more than `BEHIND` bytes.
+    /// `narrow_window` reads at most about this far before an extent.
     near_bytes: u64,
     /// A first read that probably covers the whole walk. Anything that it misses is read separately.
     at_once: Option<WantedRead>,
@@ -176,7 +178,8 @@ impl ReadWalk {
             match self.take(&found, &bytes) {
                 Ok(true) => {}
                 Err(error) if self.batch.records.is_empty() => return Err(error),
-                // Deliver the good records before a bad one; the next read reports the damage.
+                // Return the good records before a bad one. The caller's next walk starts at the bad record and reports
+                // the damage.
                 Ok(false) | Err(_) => break,
             }
         }
@@ -305,7 +308,8 @@ impl ReadWalk {
             ));
         }
         let mut offset = found.header.first_offset;
-        // The last record that stores a label, which later records may share: its position, offset and label range.
+        // The last record that stores a label, which later records may share: its index in `bytes`, its log offset, and
+        // the label's range in `bytes`.
         let mut holder = (usize::MAX, 0, 0..0);
         let mut is_holder_checked = false;
         while offset < end {

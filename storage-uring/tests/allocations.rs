@@ -121,8 +121,8 @@ async fn append(storage: &Storage, logs: &[LogRef], records: u64, burst: u64) {
     }
 }
 
-/// Compares two runs with equally many commits and a tenfold difference in appends, so that any allocation per append
-/// shows.
+/// Counts the allocations of 4,000 and of 40,000 appends, each made in 20 bursts. Any allocation per append shows as a
+/// difference.
 #[test]
 fn an_append_allocates_nothing() {
     let _alone = ALONE.lock();
@@ -155,7 +155,7 @@ fn an_append_allocates_nothing() {
 /// The most times to measure; the attempt with the fewest extra allocations counts. Counts vary because each sleep and
 /// wake-up of the executor allocates, and a slow device causes more of them.
 const ATTEMPTS: usize = 10;
-/// How many more allocations the larger run may make, for example for the logs' growing offset indexes.
+/// How many more allocations 40,000 appends may make than 4,000, for example to grow the logs' offset indexes.
 const FEW: u64 = 400;
 
 /// Returns the allocations of 4,000 appends, those of 40,000, and the index entries that both added.
@@ -189,7 +189,7 @@ fn an_idle_log_takes_little_memory() {
         storage.close().await.expect("closes");
         held / i64::from(SHARDS)
     });
-    // The figure for recovered logs also includes everything else that the core allocates.
+    // Counting starts before recovery, so `recovered` includes all of the core's memory, not only that of its logs.
     let before = held_bytes();
     let recovered = on_core(dir.path(), move |storage| async move {
         let logs: Vec<LogRef> = (0..SHARDS).map(|shard| log(&storage, shard)).collect();

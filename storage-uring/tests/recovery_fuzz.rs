@@ -1,4 +1,4 @@
-//! Runs the body of the recovery fuzz target on seeded inputs.
+//! Runs the recovery fuzz target without a fuzzer, on inputs generated from seeds.
 //!
 //! `FELIX_FUZZ_INPUTS=1000000` sets the number of inputs, `FELIX_FUZZ_SEED` the first seed.
 
@@ -39,10 +39,10 @@ fn seeded_damage_is_recovered_the_same_way_twice() {
     }
 }
 
-/// A fuzz input that destroys the header of core 0's first segment and tears the first commit group of its second,
-/// which recovery then removes. Core 1 loses data of a boot epoch that has no segment header left. A second recovery,
-/// which lacks the removed segment's header, must reach the same verdict on whether that loss may affect a log of core
-/// 0.
+/// A fuzz input that destroys the header of core 0's first segment and tears the first commit group of its second.
+/// Recovery removes that second segment. Core 1 loses data written in a boot epoch that no remaining segment header
+/// records. A second recovery, which lacks the removed segment's header, must reach the same verdict on whether that
+/// loss may affect a log of core 0.
 const ONLY_A_REMOVED_SEGMENT_KNEW: [u8; 98] = [
     0x26, 0x3b, 0xff, 0x10, 0xff, 0xdb, 0xc6, 0xc6, 0x7f, 0xad, 0x2f, 0xfc, 0xf8, 0xed, 0x14, 0x23,
     0x33, 0x73, 0x29, 0x14, 0x16, 0xc6, 0xc6, 0xc7, 0xff, 0xf6, 0xfe, 0x00, 0x2a, 0x00, 0x02, 0xc6,

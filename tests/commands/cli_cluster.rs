@@ -178,7 +178,7 @@ fn nodes_are_killed_frozen_and_restarted_one_by_one() {
     cluster.node_mut(1).wait_ready().unwrap();
 
     cluster.node_mut(1).restart().unwrap();
-    // The launcher must resume a suspended broker, so that it can stop gracefully.
+    // A suspended broker cannot shut down gracefully, so `stop` must resume it first.
     cluster.node_mut(1).sigstop().unwrap();
     let exits = cluster.stop().unwrap();
     assert!(exits.iter().all(NodeExit::is_clean), "{exits:?}");

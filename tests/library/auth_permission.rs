@@ -264,8 +264,8 @@ fn group_grants_narrow_stream_grants() {
         both.allows(Action::StreamSubscribe, &stream("s")),
         "other actions are not"
     );
-    // A group grant narrows even if its stream is a wildcard and its action (`stream.subscribe`) merely implies the
-    // action that is checked, `group.consume`.
+    // A grant for group `g` excludes the stream's other groups even if it names the stream by a wildcard, and its
+    // action (`stream.subscribe`) only implies `group.consume`.
     let implied = grant(&[on_all, "stream.subscribe:group:t1/ns/*/g"]);
     assert!(!implied.allows(Action::GroupConsume, &group("s", "h")));
     assert!(implied.allows(Action::GroupConsume, &group("s", "g")));

@@ -57,7 +57,8 @@ enum Held {
     Sum(i128),
 }
 
-/// What an operation does to the model once it is durable. Compaction's copy of a record changes nothing.
+/// What an operation does to the model once it is durable. `Copy`, a live value that compaction appends again, changes
+/// nothing.
 enum Effect {
     Put(Arc<str>, Bytes),
     Delete(Arc<str>),
@@ -73,7 +74,8 @@ struct World {
     index: LogIndex,
     base: u64,
     log: VecDeque<Bytes>,
-    /// The operations in flight, in log order. A trim (`Effect::Raise`) writes no record, so it has no `Staged`.
+    /// The operations in flight, in log order, each with the record that it appends (`Staged`). A trim
+    /// (`Effect::Raise`) appends none.
     flights: VecDeque<(Option<Staged>, Effect)>,
     model: Model,
     pass: Option<Compaction>,
@@ -286,7 +288,8 @@ impl World {
         index
     }
 
-    /// Simulates a crash: a prefix of the writes in flight is durable, and the index and the pass are lost.
+    /// Simulates a crash: a prefix of the writes in flight is durable, and the index and any running compaction are
+    /// lost.
     fn crash(&mut self) {
         self.crashes += 1;
         for _ in 0..self.rng.below(self.flights.len() as u64 + 1) {
@@ -420,8 +423,9 @@ fn a_put_wins_over_the_copy_of_what_it_replaces() {
     ));
 }
 
-/// Compaction trims to its *cut*, the tail when it began, once the superseding records (up to `held`) are replicated.
-/// `held` does not move with retries or later writes. The compaction ends if its trim keeps being refused.
+/// Compaction trims the log to its *cut*, the tail when it began. The trim must wait until the log is replicated up to
+/// offset `held`, which covers the records that replace the trimmed ones. Retries and later writes do not change
+/// `held`, and compaction gives up if the trim keeps being refused.
 #[test]
 fn a_trim_waits_for_the_records_that_supersede_the_trimmed_ones() {
     let key = key(0);

@@ -124,7 +124,7 @@ fn a_full_table_refuses_and_expiry_is_in_order_and_never_early() {
 #[derive(Debug, Clone, Copy)]
 enum Op {
     Reserve,
-    /// Answers the n-th id ever handed out, counted from the newest.
+    /// Answers the n-th most recent request (0 is the newest), even if it is no longer in flight.
     Complete(usize),
     Take(usize),
     /// Advances the time, and expires overdue requests.

@@ -298,7 +298,8 @@ fn a_read_may_be_refused_after_a_lost_answer() {
     assert_eq!(classify(&step), Row::RefusedFatal);
 }
 
-/// Up to `hold_allowance`, the time for which an owner delays its answer does not count towards the retry deadline.
+/// An owner may hold a request while its shard moves. That wait extends the retry deadline, by at most
+/// `ForwardLimits::hold_allowance`.
 #[test]
 fn a_hold_is_not_counted_against_the_span_up_to_its_allowance() {
     for (held_ms, follows) in [(100, true), (1_900, true), (2_240, true), (2_300, false)] {
@@ -455,7 +456,8 @@ fn check(op: ForwardOp, trace: &Trace) {
     assert!(legacy.count() <= usize::from(limits.max_attempts));
 }
 
-/// Checks the invariants for every operation, with every combination of results for its first three attempts.
+/// Checks invariants FWD-1 to FWD-4 for every `ForwardOp`, with every combination of results for its first three
+/// attempts.
 #[test]
 fn every_sequence_of_three_answers_keeps_the_invariants() {
     for op in ForwardOp::ALL {

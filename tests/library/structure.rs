@@ -42,7 +42,7 @@ fn paths(text: &str) -> Vec<Vec<String>> {
     let lines = text.lines().take_while(|line| *line != "mod tests {");
     let code: Vec<&str> = lines.filter_map(|line| line.split("//").next()).collect();
     let (mut paths, mut groups, mut path) = (Vec::new(), Vec::new(), String::new());
-    // An alias becomes the last segment of its path.
+    // Read `a::b as c` as `a::b::c`, so that the alias `c` is not taken for a separate path.
     for c in code.join("\n").replace(" as ", "::").chars() {
         if c.is_alphanumeric() || "_:*".contains(c) {
             path.push(c);
@@ -76,7 +76,7 @@ fn resolve<'a>(module: &[&'a str], path: &'a [String]) -> Vec<&'a str> {
     full
 }
 
-/// The longest name in the map that is a prefix of `path`, and its row.
+/// The innermost module of `map` that contains `path`, and its row in the documented table.
 fn place<'a>(map: &'a BTreeMap<String, usize>, path: &[&str]) -> Option<(&'a String, &'a usize)> {
     (2..=path.len())
         .rev()

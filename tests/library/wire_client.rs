@@ -105,7 +105,7 @@ fn each_valid_frame_is_for_one_side() {
     }
 }
 
-/// Whether the broker and whether the client understands the frame.
+/// Returns (a broker can decode the frame, a client can decode it). Unknown message types count as not decodable.
 fn readable(frame: &Frame) -> (bool, bool) {
     let to_broker = match ToBroker::decode(frame.clone()) {
         Ok(ToBroker::Request(Request::Unknown { .. })) | Err(_) => false,
@@ -224,7 +224,8 @@ proptest! {
         read_as_either(&bytes);
     }
 
-    /// Reads golden vectors, some damaged, in chunks of any size. A decoded message must survive being encoded again.
+    /// Reads golden vectors, some damaged, in chunks of any size. Each decoded message must be unchanged after it is
+    /// encoded and decoded again.
     #[test]
     fn what_is_read_survives_being_written(
         step in 1u8..=255,

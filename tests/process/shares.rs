@@ -17,7 +17,7 @@ const MIB: usize = 1 << 20;
 /// A long timeout: a debug build on a busy host takes a second to encode a large value, and dozens may be queued.
 const PATIENCE: Duration = Duration::from_secs(180);
 
-/// Two brokers; the first leads `FIRST` and `CACHE`. Their catalog entries are duplicated for the tenant `OTHER`.
+/// Two brokers; the first leads `FIRST` and `CACHE`. The tenant `OTHER` gets the same streams, caches and assignments.
 fn prepare(flags: &[&str]) -> Brokers {
     let brokers = Brokers::prepare_with(2, |spec| {
         spec.caches = vec![ShardedSpec::new(CACHE, 1).led_by(&[0])];

@@ -1,4 +1,4 @@
-//! Clusters of real broker processes with two streams whose owners are known.
+//! Test clusters of real broker processes, with two streams, `FIRST` and `SECOND`, that fixed nodes lead.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -190,7 +190,7 @@ impl Brokers {
         }
     }
 
-    /// Waits until a node's status, which is up to a second old, shows what has happened before this call.
+    /// Waits until every core of a node has refreshed its part of `/status`, which can otherwise be a second old.
     pub async fn wait_fresh_status(&self, index: usize) {
         let called = Instant::now();
         while !self.has_reported_since(index, called) {
@@ -198,8 +198,8 @@ impl Brokers {
         }
     }
 
-    /// Waits until a node has reloaded its catalog file `count` times. The metric rises before the cores get the new
-    /// catalog, so this also waits for each core's next status.
+    /// Waits until a node has reloaded its catalog file `count` times. The reload counter rises before the cores get
+    /// the new catalog, so this also waits until each core has refreshed its part of `/status`.
     pub fn wait_reloads(&self, index: usize, count: f64) {
         self.wait_metric_for(
             index,

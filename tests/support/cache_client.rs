@@ -1,4 +1,5 @@
-//! A client of caches and counters. It checks that each answer has its request's id, and each value its key.
+//! A test client for caches and counters. It checks that each answer repeats the request's id and, if it returns a
+//! cache value, the request's key.
 
 use bytes::Bytes;
 use felix_uring::cluster::{NAMESPACE, TENANT};

@@ -129,7 +129,7 @@ fn auth_offering(tenant: &str, token: &str, features: u32) -> Bytes {
     .expect("a frame")
 }
 
-/// A JSON request for the cluster's tenant and its stream or cache `name`.
+/// Encodes `request` as a JSON frame, addressed to the stream or cache `name` in `TENANT` and `NAMESPACE`.
 pub fn json_request(name: &str, mut request: Value) -> Vec<u8> {
     let kind = request["type"].to_string();
     let is_cached = kind.contains("cache") || kind.contains("counter");
@@ -140,7 +140,7 @@ pub fn json_request(name: &str, mut request: Value) -> Vec<u8> {
     [b"FLX1\0\x01\0\0", &length[..], body.as_bytes()].concat()
 }
 
-/// A request to subscribe to shard 0 of a stream of the cluster's tenant.
+/// A frame that subscribes to shard 0 of `stream` in `TENANT` and `NAMESPACE`.
 pub fn subscribe_frame(stream: &str, start: StartAt) -> Bytes {
     encode_message(&Subscribe {
         tenant_id: TENANT.into(),
@@ -154,7 +154,7 @@ pub fn subscribe_frame(stream: &str, start: StartAt) -> Bytes {
     .expect("a frame")
 }
 
-/// A publish frame of the cluster's tenant.
+/// A frame that publishes `payloads` to `stream` in `TENANT` and `NAMESPACE`, and asks for one ack.
 pub fn publish_frame<P: AsRef<[u8]>>(request_id: u64, stream: &str, payloads: &[P]) -> Bytes {
     PublishBatch {
         ack: Some(AckRequest {
@@ -280,7 +280,7 @@ impl Answers {
         }
     }
 
-    /// The next frame.
+    /// The next frame, decoded; or how the QUIC stream ended.
     pub async fn next(&mut self) -> Result<ToClient, End> {
         loop {
             if let Some(event) = self.reader.next() {
@@ -370,7 +370,8 @@ impl Events {
         records
     }
 
-    /// The next frame that carries no records.
+    /// Skips events, and returns the next JSON message, such as the one that ends the subscription, or how the QUIC
+    /// stream ended.
     pub async fn last_words(&mut self) -> Result<Answer, End> {
         loop {
             match within(SOON, "the end of a subscription", self.answers.next()).await {

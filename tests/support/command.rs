@@ -16,7 +16,7 @@ pub struct Ran {
 }
 
 impl Ran {
-    /// The exit status, which must not be a signal.
+    /// The exit code. Panics if a signal ended the process.
     pub fn code(&self) -> i32 {
         self.status
             .code()

@@ -29,7 +29,7 @@ impl PeerClient {
         dialled.await.unwrap_or_else(|e| panic!("{e}"))
     }
 
-    /// Dials with any certificate and protocol.
+    /// Dials broker `to` with the given client certificate and ALPN protocol, either of which may be absent.
     pub async fn dial(
         brokers: &Brokers,
         to: usize,
@@ -127,7 +127,7 @@ impl PeerStream {
         }
     }
 
-    /// The next message, which must come.
+    /// The next message. Panics if the stream ends or the wait times out.
     pub async fn message(&mut self) -> Message {
         self.next().await.unwrap_or_else(|why| panic!("{why}"))
     }

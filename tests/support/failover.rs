@@ -9,7 +9,7 @@ use super::brokers::Brokers;
 /// The timeout of the waits here: long enough for a broker to restart and catch up on a busy machine.
 pub const LATER: Duration = Duration::from_secs(60);
 
-/// One shard of three replicas, as the catalog and `/status` name it.
+/// A shard that has three replicas, identified by the kind and name that the catalog and `/status` use.
 #[derive(Debug, Clone, Copy)]
 pub struct CopiedShard {
     /// `stream` or `cache`, which is also the name of its main log.

@@ -211,7 +211,7 @@ impl GroupClient {
         }
     }
 
-    /// The group's position, the shard's tail, and counts such as that of the claimed records.
+    /// The group's position, the shard's tail, and how many records are claimed, due for redelivery or dead-lettered.
     pub async fn describe(&mut self) -> GroupInfo {
         let request = request!(self, GroupDescribe {});
         match self.ask(&request).await {

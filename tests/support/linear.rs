@@ -1,11 +1,13 @@
 //! Is a recorded history of one key linearizable?
 //!
-//! This file models a cache key and a counter. The simulator's [`search`] looks for an order that explains all answers.
+//! This file models a cache key and a counter. [`search`], which is shared with the simulator, looks for an order of
+//! the operations that explains all answers.
 //!
 //! A write that only the leader holds may be lost with it, but in one way only: the next leader continues from a prefix
 //! of the old leader's log. [`Call::Lose`] models such a change of leader as an operation that returns the key to an
 //! earlier state, no older than the last [`Call::Keep`], at which all replicas were caught up. So the check still finds
-//! an add that was counted twice, a lost add followed by one that survived, and a lost add that every replica held.
+//! an add to a counter that was applied twice, a lost add followed by one that survived, and a lost add that every
+//! replica held.
 
 use felix_uring::sim::linearizability::{search, Verdict};
 

@@ -1,9 +1,9 @@
 //! What the process tests share: real broker processes, and clients and peers that are independent of the broker's
 //! code.
 //!
-//! The QUIC ends are `quinn` on `tokio`, not the broker's own driver, so that a fault of that driver is not repeated on
-//! both ends. Only the frame codecs (`felix_uring::wire`), tokens and certificates come from the library. Nothing here
-//! knows what a test is about.
+//! These clients and peers use `quinn` on `tokio`, so that a bug in the broker's QUIC driver cannot hide by being on
+//! both ends of a connection. Only the frame codecs (`felix_uring::wire`), tokens and certificates come from the
+//! library. Nothing here knows what a test is about.
 
 pub mod acked;
 pub mod brokers;

@@ -154,7 +154,7 @@ impl Net {
         address(number(host)).into()
     }
 
-    /// Where the brokers of a cluster live: node n on host n.
+    /// For each host, its address and the command prefix that starts a broker in its namespace. Node n runs on host n.
     pub fn sites(&self) -> Vec<NodeSite> {
         let sites = self.hosts.iter().enumerate();
         sites

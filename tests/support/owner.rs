@@ -221,7 +221,7 @@ impl Asked {
         }
     }
 
-    /// Whether the client's credential came along.
+    /// Whether the forwarded request carries the client's credential.
     pub fn has_credential(&self) -> bool {
         match self {
             Self::Publish(request) => request.publish.credential.is_some(),
@@ -299,13 +299,13 @@ fn redirect_of(
 }
 
 impl CacheRequest {
-    /// Answers with a value, or without one.
+    /// Answers that the operation succeeded, with `value` as its result.
     pub async fn done(&self, value: Option<&'static [u8]>) {
         let answer = Message::CacheOk(CacheOk {
             correlation: self.op.correlation,
             value: value.map(bytes::Bytes::from_static),
         });
-        // Write errors are ignored: the test checks whether the broker closed the connection.
+        // Ignore a write error: the broker may already have closed the connection.
         let _ = self.send.lock().await.write_all(&bytes_of(&answer)).await;
     }
 }
@@ -316,7 +316,7 @@ impl Request {
         self.publish.correlation
     }
 
-    /// Writes any bytes on the stream the request came on.
+    /// Writes raw bytes on the QUIC stream on which the request arrived.
     pub async fn write(&self, bytes: impl AsRef<[u8]>) {
         // Ignore a write error: the broker may already have closed the connection.
         let _ = self.send.lock().await.write_all(bytes.as_ref()).await;

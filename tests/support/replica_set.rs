@@ -109,7 +109,8 @@ pub fn replica_of(brokers: &Brokers, node: usize, log: Log) -> Option<Copy> {
     })
 }
 
-/// Stops all brokers, compares the replicas of a log on `nodes` byte for byte, and returns the first.
+/// Stops all brokers, asserts that the replicas of a log on `nodes` match byte for byte, and returns the replica of
+/// `nodes[0]`.
 pub fn assert_replicas_equal(brokers: &mut Brokers, nodes: &[usize], log: Log) -> Copy {
     brokers.cluster.stop().unwrap_or_else(|e| panic!("{e}"));
     equal_replicas(brokers, nodes, log)
@@ -179,8 +180,8 @@ pub async fn wait_tail(brokers: &Brokers, node: usize, log: Log, least: u64) {
 
 /// Waits until the leader's `/status` shows at least `least` durable records, and every follower caught up.
 pub async fn wait_level(brokers: &Brokers, leader: usize, log: Log, least: u64) {
-    // `/status` lags, so wait until it has been refreshed. If a retried publish was stored twice, a status from before
-    // the last publish can already show `least` records.
+    // Wait for a fresh `/status`. A stale one could pass the check below too early: if a retried publish was stored
+    // twice, the log had `least` records before the last publish.
     brokers.wait_fresh_status(leader).await;
     let deadline = Instant::now() + LATER;
     loop {

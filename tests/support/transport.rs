@@ -19,7 +19,7 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Reads the two files.
+    /// Reads a certificate and its key from PEM files.
     pub fn read(cert: &Path, key: &Path) -> Self {
         let read = |path: &Path| {
             std::fs::read_to_string(path).unwrap_or_else(|e| panic!("{}: {e}", path.display()))
@@ -39,7 +39,7 @@ impl Identity {
     }
 }
 
-/// The options for dialling.
+/// The address and TLS settings of an outgoing QUIC connection.
 pub struct Dial<'a> {
     pub addr: SocketAddr,
     pub server_name: &'a str,

@@ -1,8 +1,7 @@
 //! Injects network faults between two brokers: a relay for UDP datagrams that loses, delays, reorders, duplicates and
 //! blocks them, and changes the port they come from.
 //!
-//! It stands in front of one listener. Every dialler gets a socket of its own towards that listener, as
-//! behind an address translator.
+//! The relay forwards to one listener. Like a NAT, it uses a separate source socket for each dialler.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
@@ -88,7 +87,7 @@ impl UdpRelay {
         *self.shared.path.lock().expect("no panic") = path;
     }
 
-    /// From now on datagrams reach the listener from other ports.
+    /// Makes the relay send to the listener from new source ports, as in a NAT rebinding.
     pub fn change_ports(&self) {
         self.shared.change_ports.store(true, Ordering::Release);
     }
@@ -164,7 +163,7 @@ impl Relay {
             match self.front.recv_from(buffer) {
                 Ok((n, from)) => arrived.push((Way::Forth(from), buffer[..n].to_vec())),
                 Err(e) if e.kind() == ErrorKind::WouldBlock => break,
-                // An ICMP "port unreachable" for an earlier datagram.
+                // Ignore the error, which reports an ICMP "port unreachable" for an earlier datagram.
                 Err(_) => {}
             }
         }

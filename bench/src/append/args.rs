@@ -16,10 +16,10 @@ const GROUP_SHARDS: [u32; 3] = [1, 64, 10_000];
 const GROUP_BYTES: [u64; 3] = [4 << 10, 64 << 10, 1 << 20];
 /// Records per append in the batched rows of `--matrix`.
 const MATRIX_BATCH: u32 = 64;
-/// Payload written before cold reads are measured.
+/// The payload bytes that `--cold-reads` and `--recovery` write before they measure.
 const COLD_BYTES: u64 = 512 << 20;
 
-/// Flags of `append`.
+/// Flags of `felix-bench append`.
 #[derive(Debug, Clone, Args)]
 #[command(after_help = "Examples:\n  \
     # 1, 64 and 1000 shards at 100 B and 1 KiB\n  \

@@ -20,10 +20,10 @@ pub enum FileState {
     Zeroing,
 }
 
-/// The result of one workload: a row of a table.
+/// The parameters and results of one workload: one row of the benchmark's output.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct AppendCell {
-    /// Shards written to in turn.
+    /// Number of shards, which are appended to round robin.
     pub shards: u32,
     /// Bytes of a record.
     pub payload_bytes: u64,
@@ -47,7 +47,7 @@ pub struct AppendCell {
     pub group_records: f64,
     /// Mean bytes per commit group.
     pub group_bytes: f64,
-    /// Median latency from an append to its completion, in the median round.
+    /// Latency from an append to its completion: the median of the rounds' medians.
     pub p50_us: f64,
     /// The 99th percentile of that latency.
     pub p99_us: f64,
@@ -70,7 +70,8 @@ impl Bench {
     pub(super) fn prepare(dir: &Path, args: &AppendArgs) -> Result<Self> {
         let cpu = args.cpu.or_else(|| super::usable_cpus().first().copied());
         let mut raw = RawFiles::prepare(dir, 2, FILE_BYTES, cpu)?;
-        // Prepare as many files as 1 MiB writes could fill during one measurement of the raw writes.
+        // Measure the disk's peak rate with 1 MiB writes, and prepare enough files for one round of raw writes at that
+        // rate.
         let fastest = raw.write(&[1 << 20], 2, Duration::from_millis(200))?;
         let count = files_for(fastest.mb_per_s, args.duration / 2).min(FILES_MAX);
         drop(raw);

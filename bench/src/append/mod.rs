@@ -1,5 +1,5 @@
-//! `append`: the storage engine without a broker, compared with raw durable writes of the same sizes as its commit
-//! groups.
+//! The `append` command: measures the storage engine without a broker. The baseline is *raw writes*: plain synced file
+//! writes of the same sizes as the engine's commit groups.
 
 mod args;
 mod cell;
@@ -29,7 +29,7 @@ use cell::{Bench, FileState};
 const WARM_UP: Duration = Duration::from_millis(300);
 /// The size of each file for raw writes, which equals a broker's default segment size.
 const FILE_BYTES: u64 = 64 << 20;
-/// The most files that are prepared for raw writes, and the most spare segments: 4 GiB of each.
+/// Limits both the files prepared for raw writes and the storage engine's spare segments, to 4 GiB each.
 const FILES_MAX: usize = 64;
 
 /// The report of `append`.
@@ -116,7 +116,7 @@ fn measure(args: &AppendArgs, dir: &WorkDir, out: &mut dyn Write) -> anyhow::Res
     Ok(report)
 }
 
-/// Adds a result to its table in the report, and prints its row at once.
+/// Appends the result `cell` to `table` and prints `row`, with column headings if it is the table's first.
 fn add<C>(out: &mut dyn Write, row: Row, cell: C, table: &mut Vec<C>) -> std::io::Result<()> {
     table.push(cell);
     writeln!(out, "{}", row.render(table.len() == 1))

@@ -10,10 +10,10 @@ use super::cell::{Bench, FileState};
 use super::AppendBench;
 use crate::meter::Spread;
 
-/// Appends with and without readers at the tail.
+/// The measured append rates of one workload, with and without readers at the tail.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct TailCell {
-    /// Shards written to in turn, and read.
+    /// The number of shards. They are written round-robin, and read at the tail.
     pub shards: u32,
     /// Bytes of a record.
     pub payload_bytes: u64,
@@ -29,7 +29,7 @@ pub struct TailCell {
     pub read_share: f64,
 }
 
-/// Reads of records that are no longer in memory.
+/// The measured results of one workload that reads records which are no longer in memory.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ReadCell {
     /// The number of logs. They are written round-robin and then read one after the other.

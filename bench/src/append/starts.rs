@@ -22,7 +22,7 @@ pub struct StartCell {
     pub recovery_s_per_gib: Spread,
     /// Seconds from the start of recovery until all logs were open.
     pub start_s: Spread,
-    /// Median growth of the process's memory until all logs were open.
+    /// Growth of the process's resident memory from before recovery until all logs were open; the median of the rounds.
     pub grown_bytes: u64,
     /// Memory per additional log, compared with a start that has one log; `None` if there is only one log.
     pub bytes_per_shard: Option<f64>,

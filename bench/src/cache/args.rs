@@ -1,4 +1,4 @@
-//! The flags of `cache`.
+//! The flags of the `felix-bench cache` command.
 
 use std::time::Duration;
 

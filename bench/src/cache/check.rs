@@ -29,7 +29,7 @@ pub struct CacheVerify {
 }
 
 impl CacheVerify {
-    /// Whether nothing is wrong.
+    /// Whether no checked answer was wrong, missing or corrupt.
     pub fn is_clean(&self) -> bool {
         self.wrong + self.missing + self.corrupt == 0
     }
@@ -89,7 +89,7 @@ impl KeyState {
         self.answered = self.issued;
     }
 
-    /// The oldest write that a read beginning now may return.
+    /// The number of the oldest write whose value a read beginning now may return.
     pub(crate) fn low(&self) -> u64 {
         self.answered
     }

@@ -175,7 +175,7 @@ fn memory_of(cluster: &Cluster, owner: usize, rss_before_bytes: u64) -> Result<C
     })
 }
 
-/// Kills and restarts the owner, then sends gets until it answers.
+/// Kills and restarts the leader of shard 0 (`owner`), then sends gets until it answers.
 fn reopen(
     cluster: &mut Cluster,
     owner: usize,
@@ -207,7 +207,7 @@ fn start(args: &CacheArgs, plan: &CpuPlan, dir: &Path) -> Result<Cluster> {
     Ok(Cluster::start(&spec)?)
 }
 
-/// The state and the results of a run, which its workers share.
+/// The state and the results of a run, shared by the tasks that send its requests.
 #[derive(Default)]
 pub(crate) struct RunOutcome {
     pub keys: Vec<check::KeyState>,

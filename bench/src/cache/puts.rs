@@ -1,4 +1,5 @@
-//! `cache --beside-publishes`: forwarded publishes, puts and conditional puts of one size, in turn.
+//! `cache --beside-publishes`: compares forwarded publishes, puts and conditional puts of the same payload size,
+//! measured one after the other.
 //!
 //! All are driven by one load loop with the same connections, the same number in flight and one record in each request,
 //! so that any difference comes from the brokers and the protocol. Each key's newest put is read back at the end.
@@ -33,7 +34,7 @@ pub struct OneKind {
     /// CPU time per request of the forwarding broker.
     pub ingress_cpu_us: Spread,
     pub owner_cpu_us: Spread,
-    /// CPU time per request of the load generator.
+    /// The load generator's CPU time per request.
     pub client_cpu_us: Spread,
     pub acknowledged: u64,
 }

@@ -1,4 +1,4 @@
-//! The report of a cache run: as JSON and as text.
+//! The report of the cache benchmark, as JSON and as text.
 
 use serde::{Deserialize, Serialize};
 
@@ -22,7 +22,7 @@ pub struct CacheReport {
     pub probe: Option<CacheProbe>,
     pub memory: CacheMemory,
     pub recovery: Option<CacheRecovery>,
-    /// Present with `--compaction`.
+    /// Latency during compaction and outside it; measured only with `--compaction`.
     pub compaction: Option<CompactionEffect>,
     pub host: Host,
 }
@@ -30,7 +30,8 @@ pub struct CacheReport {
 /// The parameters of the run.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct CacheWorkload {
-    /// How requests reach the leader: `forward` or `direct`; with `--addr` also `mixed` or `unknown`.
+    /// How requests reach the leader: through another broker (`forward`) or `direct`. For an existing cluster
+    /// (`--addr`) it can also be `mixed` (some of each) or `unknown`.
     pub mode: String,
     pub mix: Mix,
     pub keys: u64,
@@ -89,7 +90,7 @@ pub struct CacheMemory {
     pub copied_records: u64,
 }
 
-/// The owner's recovery after a kill.
+/// Measurements of a cache leader's restart after it was killed.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct CacheRecovery {
     /// Seconds from the broker's restart until it was ready.

@@ -22,7 +22,7 @@ use crate::client::{any_local, auth_message, next_frame, ReadPlan};
 /// After this long without an answer, a request fails.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// The most watches on one connection. Each needs QUIC streams, and this stays below a broker's default limit.
+/// The most watches on one connection: few enough to stay below a broker's default limit on QUIC streams.
 pub(crate) const WATCHES_OF_A_CONNECTION: usize = 200;
 
 /// The broker and cache to send requests to, and the prefix of the keys.

@@ -51,7 +51,8 @@ pub(super) struct PublishStream {
 impl PublishStream {
     pub(super) fn flush(&mut self, pump: &mut Pump, conn: ConnId) {
         if !self.out.is_empty() {
-            // A failed send means that the connection is closing; `Conn::on_end` then counts the pending batches.
+            // A failed send means that the connection is closing. Once it has closed, its pending batches are counted
+            // as having an unknown outcome.
             let _ = pump.send(conn, self.stream, self.out.split().freeze());
         }
     }
@@ -121,7 +122,7 @@ impl Conn {
         self.backoff = BACKOFF_MIN;
     }
 
-    /// A slot for one more batch on this connection, which is number `index` of the load.
+    /// A slot for one more batch on this connection. `index` is the connection's index in the load generator's list.
     pub(super) fn slot(&self, index: usize) -> Slot {
         Slot {
             conn: index,

@@ -5,8 +5,8 @@
 //! after the run.
 //!
 //! Invariants: a connection never has more than `in_flight` batches outstanding; a batch ends in exactly one of
-//! acknowledged, refused or unknown; a retry carries newly numbered records, so a refused record must never appear in a
-//! log.
+//! acknowledged, refused or unknown; a retry sends new records in place of the refused ones, which must therefore never
+//! appear in a log.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -84,7 +84,8 @@ pub(super) struct Load {
     pub(super) free: VecDeque<Slot>,
     pub(super) retries: VecDeque<Retry>,
     pub(super) encoder: Encoder,
-    /// The QUIC streams, as (connection index, stream index), whose buffered requests `pump` has yet to get.
+    /// The QUIC streams, as (connection index, stream index), with buffered requests that have not been passed to
+    /// `pump` yet.
     pub(super) unflushed: Vec<(usize, usize)>,
     pub(super) cores: Arc<Cores>,
     sockets: Vec<libc::pollfd>,
@@ -201,7 +202,8 @@ impl Load {
         }
     }
 
-    /// Nanoseconds since the run started or, before the start, since `born` (used only to schedule dialling).
+    /// Nanoseconds since the run started. Before the start, counts from the creation of this `Load`, which serves only
+    /// to schedule connection attempts.
     pub(super) fn at_ns(&self, now: Instant) -> u64 {
         let zero = self.started.unwrap_or(self.born);
         now.saturating_duration_since(zero).as_nanos() as u64

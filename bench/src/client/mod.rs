@@ -1,4 +1,4 @@
-//! The load-generating client, and the reader that gets records back from a running cluster.
+//! The load-generating client, and the subscriber that reads its records back from a running cluster to verify them.
 
 mod connection;
 mod cores;

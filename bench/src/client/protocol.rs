@@ -26,7 +26,7 @@ pub enum Protocol {
     Idempotent(FelixNames),
     /// Like [`Self::Puts`], but each put is conditional on the version that the key's previous put returned.
     PutsIf(FelixNames),
-    /// The relay probe.
+    /// Batches sent to the relay probe, which imitates a forwarded publish without brokers.
     Relay,
 }
 
@@ -86,7 +86,7 @@ pub enum ResponseDecoder {
     Felix {
         /// Splits the received bytes into frames.
         reader: FrameReader,
-        /// Whether `auth` was answered.
+        /// Whether the broker has accepted this QUIC stream's `auth` message.
         authenticated: bool,
     },
     /// For the relay probe's answers.
@@ -121,7 +121,8 @@ impl Protocol {
         }
     }
 
-    /// Encodes a request, as two consecutive chunks, from a payload `section`: a count, then length-prefixed records.
+    /// Encodes a publish or put as two chunks, to be sent in order. `section` is its payload section: a record count,
+    /// then length-prefixed records.
     pub fn publish(
         &self,
         request_id: u64,
@@ -202,8 +203,8 @@ pub fn key_of_put(writer: u32, sequence: u64) -> String {
 
 /// The `auth` message that a QUIC stream begins with.
 pub fn auth_message(names: &FelixNames, features: Features) -> Auth {
-    // Offer the same protocol options as the Felix client library, except ACK_OWNER (acks name the shard's leader),
-    // because this tool never switches brokers.
+    // Offer the same protocol options as the Felix client library, except ACK_OWNER. That option makes acks name the
+    // shard's leader so that a client can switch to it, which this tool never does.
     let flags = 0x1FFF & !Flags::ACK_OWNER.bits();
     Auth {
         tenant_id: names.tenant.clone(),

@@ -35,7 +35,7 @@ const MAX_REDIRECTS: usize = 4;
 pub struct ReadPlan {
     /// Any broker of the cluster.
     pub addr: SocketAddr,
-    /// The name in its certificate.
+    /// The server name expected in the broker's TLS certificate.
     pub server_name: String,
     /// The TLS configuration, with the trusted CA.
     pub tls: Arc<rustls::ClientConfig>,
@@ -78,7 +78,7 @@ pub fn fetch_width(plan: &ReadPlan) -> Result<StreamWidth, LoadError> {
     })
 }
 
-/// Asks a broker at which address each shard's owner takes clients.
+/// Asks a broker for the client address of each shard's owner.
 pub fn fetch_owners(plan: &ReadPlan) -> Result<Vec<Option<SocketAddr>>, LoadError> {
     Ok(fetch_layout(plan, OwnedKind::Stream)?
         .owner_addrs()
@@ -282,7 +282,7 @@ impl ReadSession {
             alarm: rt::Alarm::new(),
             addr,
             conn,
-            // A placeholder until the connection is up.
+            // A placeholder id; the request stream is opened once the connection is up.
             request: StreamId::new(quinn_proto::Side::Client, quinn_proto::Dir::Bi, 0),
             answers: FrameReader::new(ReadLimits::AUTHENTICATED),
             events: FrameReader::new(ReadLimits::AUTHENTICATED),

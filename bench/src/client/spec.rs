@@ -30,7 +30,7 @@ pub struct Target {
 pub struct LoadSpec {
     /// The run id, which every record carries.
     pub run: u64,
-    /// Whether the load goes to brokers or to the relay probe, and with which requests.
+    /// What the load sends: publishes or cache puts to brokers, or batches to the relay probe.
     pub protocol: Protocol,
     /// The servers to publish to. Connection `i` goes to `targets[i % targets.len()]`.
     pub targets: Vec<Target>,
@@ -85,11 +85,12 @@ pub struct Tally {
     pub acked: u64,
     /// Refusals which guarantee that the batch was not written.
     pub refusals: u64,
-    /// Retries after a refusal, each with fresh records.
+    /// Batches sent in place of refused ones. Each has newly generated records.
     pub retried: u64,
     /// Batches that failed: refused permanently, or too often.
     pub failed: u64,
-    /// Batches that may or may not have been written: after a lost connection, a timeout or an inconclusive refusal.
+    /// Batches that may or may not have been written: after a lost connection, a timeout or an error that does not rule
+    /// out the write.
     pub unknown: u64,
     /// Answers that arrived after their batch had timed out.
     pub late_answers: u64,
@@ -131,11 +132,11 @@ impl Tally {
 pub struct LoadReport {
     /// Latencies and rates.
     pub meter: Meter,
-    /// How well an open loop kept its schedule.
+    /// For an open loop: how many batches fell due, were sent late, or were never sent.
     pub schedule: ScheduleReport,
     /// The outcome of each record.
     pub ledger: Ledger,
-    /// The counts of outcomes.
+    /// How many batches were acknowledged, refused or of unknown outcome.
     pub tally: Tally,
     /// Records sent to each shard.
     pub per_shard: Vec<u64>,
@@ -159,7 +160,7 @@ pub enum LoadError {
         /// How the attempt failed.
         reason: String,
     },
-    /// The broker refused the load.
+    /// The broker refused a request that the run depends on, for example because of a bad token or a missing stream.
     #[error("the broker refused: {0}")]
     Refused(String),
     /// The caller aborted the run by setting its `stop` flag.

@@ -1,5 +1,5 @@
 //! The `beside` command: measures the latency of small forwarded publishes, first alone and then while batches of
-//! nearly 16 MiB saturate the same link between the two brokers.
+//! nearly 16 MiB saturate the same link from the ingress broker to the leader.
 
 use std::io::Write;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,7 +24,7 @@ use crate::run_args::{failed, OutputArgs, ServeArgs};
 use crate::units::parse_duration;
 use crate::verify::Ledger;
 
-/// The record size of the large batches. Fifteen such records nearly fill the largest client frame.
+/// The record size of the large batches. Fifteen such records nearly reach the size limit of a client frame.
 const LARGE_RECORD_BYTES: usize = 1 << 20;
 const LARGE_BATCH: u32 = 15;
 /// The shard of the small publishes, and that of the large batches.

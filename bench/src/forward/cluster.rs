@@ -34,13 +34,13 @@ pub struct Destination {
     pub own: Option<Cluster>,
     /// The TLS configuration, with the trusted CA.
     pub tls: Arc<rustls::ClientConfig>,
-    /// The name in the certificates.
+    /// The server name expected in the brokers' certificates.
     pub server_name: String,
     /// Tenant, stream and token.
     pub names: FelixNames,
     /// The brokers to connect to, and the shards to publish to through each.
     pub targets: Vec<Target>,
-    /// Shards of the stream.
+    /// The stream's number of shards.
     pub shards: u32,
     /// For each shard, a key that routes to it.
     pub keys: Vec<Option<Bytes>>,
@@ -77,7 +77,8 @@ fn has_repeats(cpus: &[usize]) -> bool {
     (0..cpus.len()).any(|at| cpus[..at].contains(&cpus[at]))
 }
 
-/// Lets the brokers run more cores than there are CPUs, through environment variables that flags can override.
+/// Lets the brokers run more cores than there are CPUs. Uses environment variables, so that the user's `serve` flags
+/// take precedence.
 fn oversubscribe(spec: &mut ClusterSpec, cores: usize) {
     eprintln!("felix-bench: warning: {cores} cores of a broker share fewer CPUs; the run is a test, not a measurement");
     spec.cpus.fill(Vec::new());
@@ -172,7 +173,8 @@ impl Destination {
         Self::launch(args, spec, owners)
     }
 
-    /// Starts brokers that all lead shards. `beside` describes an additional stream and a cache.
+    /// Starts brokers that all lead shards. Besides the benchmark's stream, they get a second stream and a cache, both
+    /// defined by `beside`.
     pub(crate) fn start_beside(
         args: &ForwardArgs,
         dir: &Path,
@@ -186,8 +188,8 @@ impl Destination {
 
     pub(super) fn start_placed(args: &ForwardArgs, dir: &Path, placed: &Placement) -> Result<Self> {
         let (mut spec, owners) = spec_of_own(dir, &placed.plan, args.brokers.into())?;
-        // Each broker avoids the CPUs in the other entries of `spec.cpus`, so an extra entry keeps all brokers off
-        // `placed.reserved`.
+        // `spec.cpus` has one CPU list per broker, and each broker keeps its helper threads off the other lists. An
+        // extra list therefore keeps all helper threads off `placed.reserved`.
         spec.cpus.push(placed.reserved.clone());
         if let Some(program) = &placed.program {
             ensure!(
@@ -247,7 +249,7 @@ impl Destination {
         })
     }
 
-    /// A closed-loop load on the load generator's CPU. The caller sets its sizes and duration.
+    /// A closed-loop load on the load generator's CPU. The caller sets the batch size, payload size and duration.
     pub fn load_spec(&self, run: u64, plan: &CpuPlan) -> LoadSpec {
         LoadSpec {
             run,

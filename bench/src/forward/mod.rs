@@ -52,16 +52,17 @@ pub(crate) use tail::Tail;
 
 /// How long followers may take to catch up after the load.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long the disk's raw write rate, and then the CPU cost of a QUIC hop, are measured as baselines.
+/// The maximum duration of each of two baseline measurements: the disk's raw write rate, and the CPU cost of a QUIC
+/// hop.
 const LIMITS_DURATION: Duration = Duration::from_secs(2);
-/// The size of each file that the relay probe or the disk measurement writes.
+/// The size of each file that is written by the relay probe, or to measure the disk's raw write rate.
 const PROBE_FILE_BYTES: u64 = 256 << 20;
 /// The write rate that `least_bytes` assumes when it estimates the disk space that a run needs.
 const SLOW_BYTES_PER_S: f64 = 100e6;
 const SLOW_COMMITS_PER_S: f64 = 100.0;
-/// The write size of the disk measurement if no broker reports its commit group size.
+/// The write size for measuring the disk's raw write rate, if no broker reports its commit group size.
 const USUAL_GROUP_BYTES: u64 = 256 << 10;
-/// The writes that the disk measurement keeps in flight, which matches a broker's commit groups in flight.
+/// Writes in flight while the disk's raw write rate is measured. By default a core has as many commit groups in flight.
 const GROUPS_IN_FLIGHT: usize = 2;
 
 #[deprecated(since = "0.2.0", note = "renamed to `compare_replicas`")]

@@ -89,7 +89,7 @@ impl PathProbe {
     }
 }
 
-/// Compares each round's median latency with the lower bound measured in the same round.
+/// Compares each round's median publish latency (`p50_us`) with the lower bound measured in the same round.
 pub fn one_outstanding(
     hops: u32,
     p50_us: &[f64],

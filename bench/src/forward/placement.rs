@@ -23,7 +23,8 @@ pub(crate) struct Launch {
     /// at least three --rounds
     #[arg(long, conflicts_with_all = ["addr", "baseline_program"])]
     pub replay: bool,
-    /// Keeps the brokers' helper threads off unused CPUs, as well as off the load generator's.
+    /// Confines each broker's helper threads to the CPUs of that broker's cores. Otherwise they may also run on unused
+    /// CPUs.
     #[arg(skip)]
     pub is_confined: bool,
 }

@@ -15,8 +15,8 @@ use crate::verify::{Ledger, ShardCheck, VerifyCounts};
 
 /// Bytes of payload read at once.
 pub(super) const READ_BYTES: usize = 4 << 20;
-/// How many shards are read back concurrently by subscribing. Shards share disk blocks, so one block read then serves
-/// several.
+/// How many shards are read back concurrently by subscribing. Shards share disk blocks, so one disk read by the broker
+/// then serves several subscribers.
 const SUBSCRIBERS: usize = 16;
 
 /// Reads every shard back and compares its records with `ledger`. The brokers must be stopped for [`Verify::Log`] and

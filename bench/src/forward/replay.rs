@@ -1,5 +1,5 @@
-//! `forward --replay`: subscribers reread the stream from its start during every second round of publishing, to show
-//! how much that slows the publishers.
+//! `forward --replay`: subscribers reread the stream from its start during alternate rounds of publishing, to show how
+//! much that slows the publishers.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
@@ -9,13 +9,13 @@ use serde::Serialize;
 use crate::client::{replay_shard, LoadError, ReadPlan};
 use crate::meter::Spread;
 
-/// Shards that are replayed at once.
+/// The most shards that are replayed at once, each by one subscriber.
 const READERS: u32 = 8;
 
 /// The effect of a replay on the publishers.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub(crate) struct Replay {
-    /// The rate of each round with a replay, divided by the mean of the rounds before and after it.
+    /// The publish rate of each round with a replay, divided by the mean rate of the rounds before and after it.
     publish_ratio: Spread,
     /// Payload that the subscribers received, in 10^6 bytes a second.
     replay_mb_per_s: Spread,

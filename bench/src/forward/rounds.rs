@@ -315,8 +315,8 @@ impl<'a> Rounds<'a> {
         }
         let seconds = self.args.duration.as_secs_f64() * rounds.len() as f64;
         let rates = Spread::of(rounds.iter().map(|r| r.records_per_s));
-        // `self_late` counts batches that the tool itself sent late. Up to one in a thousand is taken as scheduling
-        // noise.
+        // `self_late` counts batches sent behind schedule through the load tool's own delay. Up to one in a thousand is
+        // tolerated as noise.
         result.schedule_kept = result.self_late * 1000 <= tally.acked;
         result.offered_per_s = self
             .args

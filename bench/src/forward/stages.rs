@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use felix_uring::cluster::Cluster;
 use serde::{Deserialize, Serialize};
 
-/// A wait that covers one update of a broker's metrics, which happens once a second.
+/// Long enough for a broker to update its metrics, which it does once a second.
 pub(super) const SETTLE: Duration = Duration::from_millis(1100);
 /// The histograms of the three nested stages: a publish at the ingress, its forward's round trip, and its time at the
 /// owner.
@@ -31,7 +31,7 @@ pub struct Stages {
     pub owner_us: f64,
 }
 
-/// The histograms of both brokers at one moment.
+/// The histograms of the ingress and the owner at one moment.
 pub(super) struct Histograms([Buckets; 3]);
 
 impl Histograms {
@@ -48,7 +48,8 @@ impl Histograms {
     }
 }
 
-/// The stage times between two samples; `client_us` is the median latency at the client.
+/// The stage times of the publishes between two snapshots of the histograms; `client_us` is the median latency at the
+/// client.
 pub(super) fn stages(from: &Histograms, to: &Histograms, client_us: f64) -> Stages {
     let [ingress, link, owner] =
         std::array::from_fn(|i| to.0[i].since(&from.0[i]).quantile(0.5) * 1e6);

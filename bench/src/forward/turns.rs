@@ -34,7 +34,7 @@ struct TurnsReport {
     pairs: Vec<Pair>,
 }
 
-/// Runs a pair for each of `--rounds`. Every run has a new cluster, one round and no probe.
+/// Runs `--rounds` pairs. Each run starts a new cluster, measures once, and skips the relay probe.
 pub(super) fn run(
     args: &ForwardArgs,
     launch: &Launch,

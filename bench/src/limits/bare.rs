@@ -11,7 +11,7 @@ use ring::aead::{Aad, LessSafeKey, Nonce, UnboundKey, AES_128_GCM};
 use crate::cpu::thread_cpu_seconds;
 use crate::sys::os_result;
 
-/// The UDP payload of an Ethernet frame.
+/// The largest UDP payload that fits a 1500-byte Ethernet MTU over IPv4.
 pub(super) const PACKET_BYTES: usize = 1472;
 /// The size of a batch: as many packets as one system call can send with UDP segmentation offload.
 const BATCH_BYTES: usize = 44 * PACKET_BYTES;

@@ -49,7 +49,7 @@ pub struct LimitsArgs {
     pub json: Option<PathBuf>,
 }
 
-/// The report of `limits`.
+/// The disk and QUIC measurements, and the bounds on publish throughput that follow from them.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct LimitsReport {
     /// The name and version of the report's format.
@@ -70,7 +70,7 @@ pub struct LimitsReport {
     pub quic_mb_per_s: f64,
     /// The number of CPUs that the throughput bounds assume.
     pub cpus: u64,
-    /// Upper bound on the throughput of publishes sent to the owner.
+    /// Upper bound on the throughput of publishes that clients send directly to the shard's leader.
     pub direct_bound_mb_per_s: f64,
     /// Upper bound on the throughput of forwarded publishes.
     pub forward_bound_mb_per_s: f64,
@@ -81,7 +81,7 @@ pub struct LimitsReport {
 struct FullReport {
     #[serde(flatten)]
     limits: LimitsReport,
-    /// None where the host has no UDP offload.
+    /// `None` if the host lacks UDP segmentation or receive offload (GSO, GRO).
     udp_cpu_s_per_gb: Option<f64>,
     cipher_cpu_s_per_gb: f64,
 }
@@ -209,7 +209,7 @@ mod tests {
 
     #[test]
     fn the_bound_is_the_lower_of_disk_and_cpu() {
-        // Two CPUs, 3 s/GB a hop, two hops: a third of a GB a second.
+        // Two hops at 3 CPU seconds per GB each: two CPUs carry a third of a GB a second.
         let cpu = bound_mb_per_s(1_500.0, 3.0, 2, 2);
         assert!((cpu - 333.3).abs() < 0.1, "{cpu}");
         assert_eq!(bound_mb_per_s(100.0, 3.0, 2, 2), 100.0);

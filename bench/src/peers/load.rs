@@ -79,7 +79,7 @@ impl Connection {
     }
 }
 
-/// Counts the records in the first `streams` streams. On NATS, the request also creates a missing stream.
+/// Counts the records in the first `streams` streams. On NATS, this also creates any of them that are missing.
 pub(super) fn stored(peer: Peer, addr: SocketAddr, streams: u32, timeout: Duration) -> Result<u64> {
     let mut conn = Connection::open(peer, addr, usize::MAX)?;
     let mut length_of = |stream| {

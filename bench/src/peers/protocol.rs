@@ -10,14 +10,15 @@ pub(super) enum Peer {
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Incoming<'a> {
-    /// The reply to the oldest request, which succeeded.
+    /// A success reply to the connection's oldest unanswered request.
     Reply(&'a [u8]),
     Ping,
     Notice,
 }
 
 impl Peer {
-    /// The handshake of connection number `conn`. On NATS it subscribes to the subject for replies.
+    /// What the client sends first on connection number `conn`. On NATS this subscribes to `r{conn}`, the reply subject
+    /// of the connection's requests.
     pub(super) fn hello(self, conn: usize) -> String {
         match self {
             Self::Redis => String::new(),

@@ -12,7 +12,7 @@ use crate::report::{count, micros, Host, RunReport};
 
 pub(crate) const SCHEMA: &str = "felix-bench-peers/1";
 
-/// One round of one server.
+/// One server's measurements in one round.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Sample {
     pub records_per_s: f64,

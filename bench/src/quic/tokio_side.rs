@@ -128,7 +128,7 @@ fn finish(span: Span, connection: &quinn::Connection, bytes: u64) -> ProbeReport
     }
 }
 
-/// A client of one server.
+/// A quinn client that runs the benchmarks against the server at `remote`.
 pub struct Client {
     endpoint: quinn::Endpoint,
     config: quinn::ClientConfig,

@@ -1,5 +1,5 @@
-//! The relay probe's stand-in for a forwarding broker: copies bytes both ways between clients and the probe's owner,
-//! unparsed.
+//! The relay probe's stand-in for a forwarding broker: copies unparsed bytes both ways between clients and the process
+//! that stands in for the shard's owner.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;

@@ -1,7 +1,8 @@
 //! The relay probe's storage: group commit to a single file.
 //!
-//! Bytes that arrive while earlier groups are in flight form the next group. Answers are released in order, once their
-//! bytes are durable. This is the policy of the broker's storage, without records, logs, shards, segments or recovery.
+//! Bytes that arrive while earlier groups are in flight form the next group. Each publish is answered, in order, once
+//! its bytes are durable. This is the policy of the broker's storage, without records, logs, shards, segments or
+//! recovery.
 
 use std::collections::VecDeque;
 use std::io;
@@ -35,7 +36,8 @@ struct Flight<A> {
     is_durable: bool,
 }
 
-/// Writes bytes in commit groups. An `A` is an answer to release once the bytes before it are durable.
+/// Writes bytes in commit groups. An `A` is the answer to a publish, which is held back until all bytes appended before
+/// it was queued are durable.
 pub(super) struct Journal<A> {
     ring: WriteRing,
     file_bytes: u64,

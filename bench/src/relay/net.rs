@@ -22,7 +22,7 @@ pub(crate) const INGRESS_ID: &str = "relay-ingress";
 /// The other processes of the relay must be reachable within this time.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Certificate files of one relay process, as brokers have them.
+/// The certificate files of one relay process, for the same mutual TLS that brokers use with each other.
 #[derive(Debug, Clone, clap::Args)]
 pub struct TlsFiles {
     /// Authority of all certificates
@@ -164,7 +164,7 @@ pub(crate) async fn dial(
     Ok(conns)
 }
 
-/// Adds a socket to the driver. Without `server` it only dials.
+/// Adds a socket to the QUIC driver as an endpoint. Without `server`, the endpoint accepts no connections.
 pub(crate) fn add_endpoint(
     pump: &mut Pump,
     io: UdpIo,

@@ -1,8 +1,9 @@
 //! The relay probe's stand-in for a shard's leader (its *owner*): reads batches, checksums them, makes them durable,
 //! answers.
 //!
-//! With replicas, which are further owner processes, it sends them every durable batch and can wait for the first
-//! acknowledgement before it answers. That gives the hops of a replicated publish without the replication protocol.
+//! Further processes of this command can act as followers. The owner sends them every durable batch, and can wait for
+//! one follower's acknowledgement before it answers the batch's sender. That gives the hops of a replicated publish
+//! without the replication protocol.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;

@@ -22,9 +22,9 @@ pub struct RelayPlan {
     pub ingress: Option<usize>,
     /// The owner's CPU.
     pub owner: usize,
-    /// The CPU of each replica.
+    /// The CPU of each follower.
     pub replicas: Vec<usize>,
-    /// Whether the owner waits for one replica before it answers.
+    /// Whether the owner waits for one follower's acknowledgement before it answers a publish.
     pub await_replica: bool,
     /// How long the processes poll for work before they sleep.
     pub spin_us: u64,
@@ -97,7 +97,7 @@ impl RelayPair {
         self.dir.join("ca.pem")
     }
 
-    /// CPU seconds ingress and owner have used.
+    /// The CPU seconds used so far, as `[ingress, owner]`.
     pub fn cpu_seconds(&self) -> [f64; 2] {
         let of = |child: &ChildProcess| process_cpu_seconds_of(child.pid()).unwrap_or(0.0);
         [self.ingress.as_ref().map_or(0.0, of), of(&self.owner)]

@@ -21,7 +21,7 @@ pub struct RunReport {
     pub workload: Workload,
     /// The results of all measured rounds together; rates are those of the median round.
     pub result: RunResult,
-    /// Each round, and the relay probe before and after it.
+    /// The results of each round, with the relay probe's rates before and after it.
     pub rounds: Vec<Round>,
     /// The result of checking the stored records against the acknowledgements.
     pub verify: VerifyCounts,
@@ -76,7 +76,7 @@ pub struct Workload {
     pub streams: u64,
     /// The most batches in flight on each connection.
     pub in_flight: u64,
-    /// Records a second of an open loop; null for a closed one.
+    /// The target rate of an open loop, in records a second; null for a closed loop.
     pub rate: Option<f64>,
     /// Brokers; 0 when unknown.
     pub brokers: u64,
@@ -86,7 +86,7 @@ pub struct Workload {
     pub replicas: u64,
     /// Shards of the stream.
     pub shards: u64,
-    /// The durability of acknowledged writes: `fsync`.
+    /// How writes are made durable before they are acknowledged; always `fsync`.
     pub durability: String,
     /// The stream's consistency: `leader`, `quorum` or `unknown`.
     pub ack: String,
@@ -113,11 +113,12 @@ pub struct RunResult {
     pub mb_per_s: f64,
     /// The median, lowest and highest of the rounds' records per second.
     pub records_per_s_spread: Spread,
-    /// Records of the batches that were refused permanently or not retried again, warm-up included.
+    /// Records of refused batches that the tool gave up on, at once or after retries; warm-up included.
     pub failed: u64,
-    /// Records of unknown outcome, warm-up included.
+    /// Records that may or may not have been stored, for example after a timeout or a lost connection; warm-up
+    /// included.
     pub unknown: u64,
-    /// Records of refused batches that were retried. A retry sends newly numbered records, not the same ones.
+    /// Records of refused batches that were retried. A retry sends fresh records in place of the refused ones.
     pub retried: u64,
     /// Records a second that the open loop's schedule called for; null for a closed loop.
     pub offered_per_s: Option<f64>,
@@ -165,9 +166,9 @@ pub struct BrokerAccount {
     pub role: String,
     /// CPU seconds.
     pub cpu_s: f64,
-    /// Largest resident size since its start.
+    /// The broker's peak resident memory since it started.
     pub max_rss_bytes: u64,
-    /// Group commits made durable.
+    /// The number of commit groups that the broker made durable.
     pub fsyncs: u64,
     /// Bytes written to the broker's core logs, padding included.
     pub appended_bytes: u64,
@@ -182,13 +183,14 @@ pub struct BrokerAccount {
 /// The host's disk and network baselines without a broker, measured in the same run.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Limits {
-    /// Throughput of raw durable writes of the size of the owner's commit groups.
+    /// The disk's throughput for synced writes without a broker, each as large as a typical commit group of the owner.
     pub disk_append_mb_per_s: Option<f64>,
     /// Bytes of each write in the measurement of `disk_append_mb_per_s`.
     pub disk_write_bytes: Option<u64>,
     /// CPU seconds per 10^9 bytes over one QUIC hop, both ends together.
     pub quic_cpu_s_per_gb: Option<f64>,
-    /// The lower of the disk's rate and the rate at which the CPUs can run QUIC over all hops.
+    /// The estimated maximum payload rate: the lower of the disk's rate and the rate at which QUIC, over all network
+    /// hops, would saturate the CPUs.
     pub bound_mb_per_s: Option<f64>,
     /// The run's rate divided by the relay probe's: the median over the rounds.
     pub ratio: Option<f64>,
@@ -204,8 +206,8 @@ pub struct Limits {
     pub relay_latency_us: Option<LatencySummary>,
     /// The relay probe: CPU seconds of ingress and owner per 10^9 payload bytes.
     pub relay_cpu_s_per_gb: Option<[f64; 2]>,
-    /// With one record in flight, its latency compared with that of the network round trips and the disk write alone;
-    /// null for other workloads.
+    /// Publish latency compared with the time that the network round trips and the disk write take without a broker.
+    /// Null unless the workload has only one record in flight.
     #[serde(default)]
     pub one_outstanding: Option<OneOutstanding>,
 }
@@ -214,7 +216,7 @@ pub struct Limits {
 /// in microseconds.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct OneOutstanding {
-    /// Median latency of a publish, over the rounds.
+    /// The median publish latency of each round, summarised over the rounds.
     pub p50_us: Spread,
     /// Network hops of a publish: 1 if direct, 2 if forwarded.
     pub hops: u64,

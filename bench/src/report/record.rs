@@ -41,7 +41,7 @@ pub fn record_dir() -> PathBuf {
         commit => commit,
     };
     let runs = Path::new(env!("CARGO_MANIFEST_DIR")).join("runs");
-    // On a host without the source tree, record below the current directory.
+    // On a host without the source tree, keep the reports below the current directory.
     let runs = match runs.parent().is_some_and(Path::is_dir) {
         true => runs,
         false => PathBuf::from("bench/runs"),

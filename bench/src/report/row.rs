@@ -1,4 +1,4 @@
-//! Text tables whose columns state their heading, width and value in one place.
+//! Builds text tables. One call gives a column's heading, width and value.
 
 use std::fmt::Display;
 

@@ -28,7 +28,7 @@ impl FanoutVerify {
         self.missing + self.duplicated + self.corrupt + self.misplaced == 0
     }
 
-    /// Adds the counts of another part of the run.
+    /// Adds the counts of `other`, such as those of another round.
     pub fn absorb(&mut self, other: &Self) {
         self.checked += other.checked;
         self.missing += other.missing;

@@ -1,8 +1,8 @@
 //! The load of the `subscribe` command: one thread runs a publisher and many subscribers, and checks every delivery.
 //!
-//! A turn reads input, publishes further batches, and flushes once. A batch is in flight until every subscriber has it,
-//! and batches in flight are limited. So delivery sets the pace, for a broker and for the fan-out probe (a baseline
-//! server without broker logic) alike.
+//! Each pass of the event loop receives packets, queues further batches, and then sends all queued packets. A batch is
+//! in flight until every subscriber has it, and batches in flight are limited. So delivery sets the pace, for a broker
+//! and for the fan-out probe (a baseline server without broker logic) alike.
 //!
 //! Invariants: nothing is published before every subscriber is subscribed; a batch's latency is counted once for each
 //! subscriber, from sending it to the arrival of its last record.
@@ -29,7 +29,7 @@ use crate::cpu::{cpu_seconds, on_executor, resident_bytes, thread_cpu_seconds};
 use crate::record::RecordMaker;
 use crate::relay::net::End;
 
-/// The longest wait for input.
+/// The longest that the event loop sleeps while it waits for packets.
 const TICK: Duration = Duration::from_millis(10);
 /// A run fails after this long without progress.
 const PATIENCE: Duration = Duration::from_secs(30);

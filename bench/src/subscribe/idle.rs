@@ -45,7 +45,7 @@ pub struct IdleReport {
     pub host: Host,
 }
 
-/// Starts a broker and measures it.
+/// Starts a broker, opens idle connections and subscriptions, and measures the broker's memory and CPU.
 pub(super) fn measure(
     args: &SubscribeArgs,
     connections: u32,

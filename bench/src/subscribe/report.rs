@@ -69,7 +69,7 @@ pub struct FanoutLimits {
     pub bare_deliveries_per_s: Option<Spread>,
     pub bare_latency_us: Option<LatencySummary>,
     pub bare_cpu_us_per_delivery: Option<f64>,
-    /// The latency of a single record, compared with one durable write and two QUIC round trips.
+    /// The latency of a single record, compared with the total time of one durable write and two QUIC round trips.
     pub one_outstanding: Option<OneOutstanding>,
 }
 

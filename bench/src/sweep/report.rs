@@ -11,7 +11,8 @@ use crate::report::{count, micros, Host, RunReport};
 
 pub(crate) const SCHEMA: &str = "felix-bench-sweep/1";
 const DEFAULT_DEPTH: u32 = 128;
-/// A measured rate counts as reaching the offered or the highest rate if it is at least this fraction of that rate.
+/// A throughput counts as reaching a target at this fraction of it. The target is the offered rate, or the highest
+/// throughput of all configurations.
 const NEARLY: f64 = 0.95;
 /// The highest p99 allowed at the knee, as a multiple of the lowest p99 of its curve.
 const KNEE_FACTOR: f64 = 3.0;
@@ -60,7 +61,8 @@ impl Point {
         }
     }
 
-    /// False if a run was so overloaded that it only sent batches due in the warm-up, whose latency is not recorded.
+    /// False if no latency was recorded: the load fell so far behind its schedule that it only sent the warm-up's
+    /// batches, which are not measured.
     fn has_latency(&self) -> bool {
         self.p99_us > 0.0
     }

@@ -7,10 +7,10 @@ use felix_uring::wire::client::{AckGranularity, AckRequest, PublishBatch};
 use felix_uring::wire::internal::Payloads;
 use serde_json::{json, Value};
 
-/// Each name is used for a stream and a cache: `STORED` is filled before the run, `FLOODED` is written during it.
+/// The stream and the cache named `STORED` are filled before the run; those named `FLOODED` are written during it.
 pub(super) const STORED: &str = "stored";
 pub(super) const FLOODED: &str = "flooded";
-/// The number of large values, and of large records, that are stored before the run.
+/// The number of large cache values, and of large stream records, that are stored before the run.
 pub(super) const LARGE_COUNT: u64 = 32;
 const SMALL: [u8; 100] = [7; 100];
 
@@ -25,7 +25,7 @@ pub(super) struct Kind {
     pub frame: fn(&Data, u64) -> Bytes,
 }
 
-/// The key count and the large payload from which requests are built.
+/// The inputs from which requests are built: the number of cache keys with small values, and the large payload.
 pub(super) struct Data {
     pub keys: u64,
     large: Vec<u8>,
@@ -164,7 +164,7 @@ pub(super) const KINDS: [Kind; 18] = [
         stored("subscribe", json!({"start": "earliest"}))
     }),
     one_shot("watch", |data, n| {
-        // The prefix usually matches ten keys, and every 64th time all keys.
+        // The watched prefix matches ten of the `key-` keys, or in every 64th request all of them.
         let prefix = match n % 64 {
             0 => "key-".to_owned(),
             _ => format!("key-{:08}", n % data.keys.div_ceil(10)),

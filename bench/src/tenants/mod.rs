@@ -90,7 +90,7 @@ struct Row {
     p99_us: Spread,
     /// The median of `p99_us` divided by that of `p99_alone_us`.
     p99_ratio: f64,
-    /// The quiet tenant's refusals, unknown outcomes and lost connections, with their reasons.
+    /// The total of the quiet tenant's refused publishes, unknown outcomes and lost connections.
     errors: u64,
     reasons: BTreeMap<String, u64>,
     leader_changes: usize,

@@ -24,10 +24,11 @@ pub(super) const CONNECTIONS: usize = 4;
 const STREAMS: usize = 16;
 /// Small requests are concatenated into writes of about this size.
 const RUN_BYTES: usize = 16 << 10;
-/// The most requests in flight while the initial data is stored.
+/// The most requests that `fill` has in flight.
 const FILL_WINDOW: usize = 1000;
-/// Short, because quinn sends no close while the congestion window is full. The broker then keeps the connection until
-/// this timeout, and its unread answers fill the tenant's memory quota and stall the next round.
+/// The QUIC idle timeout. It is short because quinn sends no CONNECTION_CLOSE while the congestion window is full. The
+/// broker then keeps the connection until this timeout, and its unread answers fill the tenant's memory quota and stall
+/// the next round.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(1500);
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -193,7 +194,8 @@ impl Noise {
         }
     }
 
-    /// Reads each subscription for a while, and then drops it to make room for a new one.
+    /// Reads each subscription for up to a second, then drops it, so that open subscriptions do not pile up and block
+    /// new ones.
     async fn read_events(self: Rc<Self>, connection: quinn::Connection) {
         while let Ok(events) = connection.accept_uni().await {
             let noise = Rc::clone(&self);

@@ -1,5 +1,5 @@
-//! Starts three brokers on etcd with a *noisy* (overloading) and a *quiet* (measured) tenant, and caps and measures
-//! their memory.
+//! Starts three brokers on etcd with a *noisy* (overloading) and a *quiet* (measured) tenant, and caps and measures the
+//! brokers' memory.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -24,7 +24,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Side {
-    /// The broker's own.
+    /// The broker's own QUIC driver.
     Felix,
     /// tokio with quinn.
     Tokio,

@@ -27,7 +27,7 @@ pub struct VerifyCounts {
     pub duplicated: u64,
     /// Found after a later record of the same writer.
     pub reordered: u64,
-    /// Changed, or in the wrong shard.
+    /// Records that differ from what was published, or are in the wrong shard.
     pub corrupt: u64,
     /// Records that were refused but are in the log.
     #[serde(default)]
@@ -38,7 +38,7 @@ pub struct VerifyCounts {
     /// Records of unknown outcome that are in the log, which is allowed.
     #[serde(default)]
     pub unknown_present: u64,
-    /// Records of other runs, which are allowed.
+    /// Records that this run of the load tool did not publish. They are no error.
     #[serde(default)]
     pub foreign: u64,
     /// Descriptions of the first few mismatches between the log and the ledger.

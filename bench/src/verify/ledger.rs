@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use super::ranges::RangeSet;
 
-/// The outcomes of one writer's records in one shard.
+/// Which of one writer's records for one shard were sent, acknowledged and refused.
 #[derive(Debug, Clone, Default)]
 pub struct WriterLedger {
     /// All sequences below this one were sent.
@@ -35,8 +35,8 @@ pub struct ShardLedger {
     pub placement_sum: u64,
 }
 
-/// All publish outcomes of a run. Memory grows with the gaps between ranges of sequences, not with the number of
-/// records.
+/// All publish outcomes of a run. Consecutive sequence numbers with the same outcome are stored as one range, so memory
+/// does not grow with every record.
 #[derive(Debug, Clone)]
 pub struct Ledger {
     run: u64,

@@ -86,7 +86,8 @@ fn sharded_changes(old: &Catalog, new: &Catalog, lines: &mut Vec<String>) {
         let (tenant, namespace) = (it.tenant.as_str(), it.namespace.as_str());
         (it.kind as u8, tenant, namespace, it.name.as_str())
     }
-    // Usually both catalogs list the same names in the same order, and then no map is needed.
+    // Both catalogs usually list the same streams and caches in the same order. Pair the common prefix by position, and
+    // look up only the rest by name.
     let pairs = old.sharded().iter().zip(new.sharded());
     let alike = pairs.take_while(|(a, b)| name(a) == name(b)).count();
     let rest = old.sharded()[alike..].iter();

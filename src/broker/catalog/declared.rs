@@ -1,4 +1,4 @@
-//! Reads `[[stream]]` and `[[cache]]` tables, before their shards are placed.
+//! Reads the catalog file's `[[stream]]` and `[[cache]]` tables, before their shards are assigned to brokers.
 
 use std::time::Duration;
 

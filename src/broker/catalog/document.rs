@@ -1,4 +1,4 @@
-//! The TOML of a catalog, parsed in pieces: the parser needs over thirty times the memory of its text.
+//! The TOML of a catalog, parsed in pieces: the parser needs over thirty bytes of memory for each byte of text.
 //!
 //! After the first mebibyte, the tables of streams, caches and assignments are cut out and parsed in batches.
 
@@ -11,13 +11,13 @@ use super::parse::{MAX_NODES, MAX_SHARDS_IN_ALL};
 use super::section::Section;
 
 const PIECE_BYTES: usize = 1 << 20;
-/// A text longer than this is first parsed only up to this size, to reject a wrong file cheaply.
+/// A longer text is first parsed only up to this size, so that a large file that is not a catalog is rejected cheaply.
 const SAMPLE_BYTES: usize = 4 * PIECE_BYTES;
 const PARSER_BYTES_PER_BYTE: usize = 32;
 /// The tables that can be parsed separately, because they have no subtables.
 const CUT_OUT: [&str; 3] = ["stream", "cache", "assignment"];
 
-/// Consecutive tables of one kind.
+/// Consecutive TOML tables with the same name, which is one of `CUT_OUT`.
 struct Piece {
     key: &'static str,
     bytes: Range<usize>,

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-/// The content of a catalog file before it is validated. Empty lists are left out.
+/// The unvalidated content of a catalog file. Empty lists, except `nodes`, are not written to the file.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct CatalogDraft {
     /// The generation of every shard that has none of its own.
@@ -19,7 +19,7 @@ pub struct CatalogDraft {
     /// The caches.
     #[serde(rename = "cache", skip_serializing_if = "Vec::is_empty")]
     pub caches: Vec<DraftSharded>,
-    /// Shards placed by hand.
+    /// Assignments that override the automatic placement of single shards.
     #[serde(rename = "assignment", skip_serializing_if = "Vec::is_empty")]
     pub assignments: Vec<DraftAssignment>,
 }
@@ -43,7 +43,7 @@ pub struct DraftTenant {
     /// The path of a JSON Web Key Set, relative to the catalog file.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub jwks_file: Option<String>,
-    /// Keys written into the catalog itself.
+    /// Public keys that are listed in the catalog file itself, rather than in `jwks_file`.
     #[serde(rename = "key", skip_serializing_if = "Vec::is_empty")]
     pub keys: Vec<DraftKey>,
 }
@@ -102,7 +102,7 @@ pub struct DraftAssignment {
     /// Every node that holds the shard. If empty, the followers are chosen by rendezvous hashing.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub replicas: Vec<String>,
-    /// The generation of this shard alone.
+    /// The shard's generation, if it overrides `CatalogDraft::generation`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub generation: Option<u64>,
 }

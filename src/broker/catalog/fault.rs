@@ -135,7 +135,7 @@ impl Faults {
         });
     }
 
-    /// True while nothing was found.
+    /// Whether no mistake has been recorded.
     pub fn is_empty(&self) -> bool {
         self.list.is_empty()
     }

@@ -1,7 +1,7 @@
 //! Refuses an assignment whose generation is below the one that this broker's log has accepted.
 //!
-//! A catalog file with such an assignment is an old one that was put back by mistake, or declares a shard again under
-//! an old name. The assigned leader would accept writes that the other replicas will always refuse.
+//! A catalog file with such an assignment is an old one that was put back by mistake, or reuses the name of a removed
+//! stream or cache. The assigned leader would accept writes that the other replicas will always refuse.
 
 use crate::ids::{Generation, ShardId};
 

@@ -76,7 +76,8 @@ pub struct ShardChange<'a> {
     pub shard: u32,
     pub was: &'a Placement,
     pub is: Placement,
-    /// Hashing changes the shard's leader or drops a follower, although no explicit assignment asks for that.
+    /// Whether automatic placement (rendezvous hashing), and not an `[[assignment]]`, changes the shard's leader or
+    /// drops a follower.
     pub is_drift: bool,
 }
 

@@ -108,7 +108,7 @@ impl fmt::Debug for HostPort {
 pub struct NodeInfo {
     /// Its id, also the DNS name its certificate carries.
     pub node_id: NodeId,
-    /// Where clients reach it, exactly as it is advertised to them.
+    /// The address for clients, exactly as advertised to them.
     pub client_addr: Arc<str>,
     /// Where other brokers reach it.
     pub internal_addr: HostPort,
@@ -117,7 +117,7 @@ pub struct NodeInfo {
 /// A public key that verifies a tenant's tokens.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TenantKey {
-    /// The key id a token may name.
+    /// The id by which a token's header may select this key.
     pub kid: String,
     /// The Ed25519 public key.
     pub x: [u8; 32],
@@ -192,7 +192,7 @@ pub struct ShardedSpec {
     pub retention: StreamRetention,
     /// The assignment of each shard, indexed by shard number.
     pub assignments: Box<[Assignment]>,
-    /// The line of the file that declared it.
+    /// The line of the catalog file that declares the stream or cache; 0 with etcd.
     pub line: u32,
 }
 
@@ -269,12 +269,12 @@ impl Catalog {
         }
     }
 
-    /// The file it came from.
+    /// The path of the catalog file; with etcd, the catalog's location as messages show it.
     pub fn source(&self) -> &std::path::Path {
         &self.source
     }
 
-    /// The file's generation, which is the default for its shards.
+    /// The default generation that the catalog file sets for its shards; 0 with etcd.
     pub fn generation(&self) -> Generation {
         self.generation
     }

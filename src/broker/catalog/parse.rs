@@ -19,7 +19,7 @@ use super::section::{Located, Section};
 
 /// The maximum number of nodes in a cluster.
 pub(super) const MAX_NODES: usize = 1024;
-/// The most keys of one tenant. A token without a matching key id costs a signature check for each.
+/// The most token verification keys of one tenant. A token without a matching key id is checked against every key.
 pub const MAX_KEYS_PER_TENANT: usize = 16;
 /// The maximum number of shards in the whole catalog.
 pub(super) const MAX_SHARDS_IN_ALL: u64 = 1_000_000;
@@ -297,7 +297,7 @@ fn read_keys(
         );
     }
     for (at, (key, line)) in keys.iter().enumerate() {
-        // Empty key ids may repeat: a key set need not name its keys, as a token is then tried against each.
+        // Empty key ids may repeat: a JWKS file may omit key ids, and a token is then checked against every key.
         if !key.kid.is_empty() && keys[..at].iter().any(|(other, _)| other.kid == key.kid) {
             let cause = format!("key id {:?} is used twice", key.kid);
             faults.at(*line, cause, "give every key its own kid");

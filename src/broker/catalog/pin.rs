@@ -1,4 +1,5 @@
-//! Adds `[[assignment]]` tables to a catalog file, so that shards placed by hashing stay put when its nodes change.
+//! Adds `[[assignment]]` tables to a catalog file, so that shards placed by hashing do not move when brokers are added
+//! or removed.
 
 use std::collections::HashMap;
 

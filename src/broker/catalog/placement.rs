@@ -28,8 +28,8 @@ pub(super) fn node_hash(node: &NodeId) -> u64 {
     key_hash(node.as_str().as_bytes())
 }
 
-/// The `count` best nodes for a shard, best first. Equal scores go to the smaller node id, so
-/// the order of the nodes in the file does not matter.
+/// The `count` nodes with the highest scores for a shard, highest first. Ties go to the smaller node id, so the order
+/// of the nodes in the catalog file does not matter.
 pub(super) fn rank(hash: u64, nodes: &[(u64, &NodeId)], count: usize) -> Vec<NodeIdx> {
     let mut scored: Vec<(u64, &NodeId, NodeIdx)> = nodes
         .iter()

@@ -224,7 +224,8 @@ mod tests {
             });
         }
         assert!(view.tenants.values().all(|it| it.unknown.is_empty()));
-        // A default policy must add no JSON fields: older releases compare this text to recognise an identical tenant.
+        // A default policy must add no fields to the tenant's JSON in etcd: older releases decide whether two tenants
+        // are identical by comparing that JSON as text.
         assert!(view.tenants["plain"].text.ends_with("\"}]}"));
         let exported = parse_whole(&export::to_toml(&view).unwrap()).unwrap();
         for other in [view.catalog("etcd".into()), exported] {

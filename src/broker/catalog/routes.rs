@@ -38,7 +38,7 @@ pub struct ShardRoute {
 pub struct StreamRoute {
     /// How a key finds its shard.
     pub routing: Routing,
-    /// When a write is acknowledged.
+    /// Whether a write is acknowledged from the leader's disk or from a majority's.
     pub consistency: Consistency,
     /// How long records are kept.
     pub retention: StreamRetention,
@@ -132,7 +132,8 @@ impl Hasher for NameHasher {
         for word in words {
             self.word(u64::from_le_bytes(*word));
         }
-        // Fold the last bytes one by one: copying them into a word would cost a call and a store-forwarding stall.
+        // Fold the last bytes one by one: copying them into a word would cost a `memcpy` call and a store-forwarding
+        // stall.
         let rest = rest.iter().rev();
         self.word(rest.fold(0, |word, byte| word << 8 | u64::from(*byte)));
     }
@@ -235,7 +236,7 @@ impl RouteTable {
         route.shards.get(usize::try_from(id.shard).ok()?)
     }
 
-    /// When a write to a shard is acknowledged.
+    /// The consistency setting of the stream or cache that a shard belongs to.
     pub fn consistency(&self, id: &ShardId) -> Option<Consistency> {
         Some(self.stream_of(id)?.consistency)
     }
@@ -256,7 +257,7 @@ impl RouteTable {
         self.routes.values().flat_map(|route| route.shards.iter())
     }
 
-    /// One node. `index` must come from this table.
+    /// The id and addresses of the node at `index`, which must come from this table.
     pub fn node(&self, index: NodeIdx) -> &NodeInfo {
         self.catalog.node(index)
     }

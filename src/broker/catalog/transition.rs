@@ -60,8 +60,8 @@ fn shape_fault(before: &Layout, spec: &ShardedSpec) -> Option<Fault> {
     })
 }
 
-/// Refuses removals unless the file's generation was raised. A half-written file can be valid and merely lack
-/// streams; only the generation, at its top, shows that a removal is deliberate.
+/// Refuses the removal of a stream or cache unless the `generation` at the top of the catalog file was raised. A
+/// half-written file can be valid and merely lack streams; only that number shows that a removal is deliberate.
 fn removal_faults(before: &Layout, next: &Catalog) -> Vec<CatalogError> {
     let generation = before.generation;
     if next.generation.0 > generation {

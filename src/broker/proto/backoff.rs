@@ -43,7 +43,7 @@ impl Default for BackoffLimits {
 pub enum Severity {
     /// A timeout, a refused port, a lost connection: try again soon.
     Passing,
-    /// The peer refused our certificate or our name: only an operator can heal that.
+    /// A certificate, node id or protocol was rejected: a redial cannot succeed until an operator acts.
     Refused,
 }
 
@@ -57,7 +57,7 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// A schedule with no failure yet. Equal seeds give equal schedules.
+    /// A backoff with no failures yet. `seed` determines the jitter of its delays.
     pub fn new(limits: BackoffLimits, seed: u64) -> Self {
         Self {
             limits,
@@ -95,7 +95,7 @@ impl Backoff {
         self.on_failure(now, Severity::Passing)
     }
 
-    /// Records the orderly end of a link that was up; no wait follows from it.
+    /// Resets the failure counts if the closed link was up for at least `stable_after`. Does not delay the next dial.
     pub fn on_link_closed(&mut self, now: MonoTime, up_since: MonoTime) {
         if now.since(up_since) >= self.limits.stable_after {
             self.forget();

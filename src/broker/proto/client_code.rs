@@ -21,11 +21,11 @@ pub enum AppendFailure {
     QueueFull,
     /// The disk is full; nothing was written. Appends succeed again once space is freed.
     DiskFull,
-    /// The log failed earlier and takes nothing until a restart.
+    /// The log had a storage failure earlier, and refuses appends until the broker restarts.
     LogFailed,
     /// A payload is larger than a log takes.
     TooLarge,
-    /// The batch was being written when the flush failed.
+    /// Writing or syncing the batch failed, so it may or may not be on disk.
     FlushFailed,
 }
 
@@ -73,7 +73,8 @@ pub fn of_refused(refused: &Refused) -> Refusal {
                 let message = format!("the owner is shedding load: {}", error.detail);
                 Refusal::new(ErrorCode::Overloaded, message).with_retry_after_ms(OVERLOAD_WAIT_MS)
             }
-            // This broker accepted the token, but the owner has a newer catalog or saw the token expire first.
+            // This broker accepted the token but the owner rejected it: the owner has a newer catalog, or saw the token
+            // expire first.
             PeerCode::Unauthorized if &*error.detail == INVALID_CREDENTIAL => Refusal::new(
                 ErrorCode::Unauthenticated,
                 "the owner no longer accepts the token; get a new one",
@@ -157,7 +158,8 @@ pub fn draining() -> Refusal {
     Refusal::new(ErrorCode::Draining, "the broker is shutting down")
 }
 
-/// The error from a broker that is cut off from its cluster. Its code makes the client try the next broker.
+/// The error from a broker that reaches neither etcd nor a majority of the brokers. Its code makes the client try the
+/// next broker.
 pub(crate) fn isolated() -> Refusal {
     let why = "the broker is cut off from its cluster";
     Refusal::new(ErrorCode::Draining, why)

@@ -139,7 +139,8 @@ fn error_of(code: internal::ErrorCode, detail: &Text, expected_offset: Offset) -
     }
 }
 
-/// Converts a peer's frame to an input of the listener's `Hello` handshake; `None` if it closes the connection.
+/// Converts a peer's frame to an input of the listener's `Hello` handshake; `None` if the frame is so malformed that
+/// the connection must close.
 pub fn greeting_of(inbound: &Inbound) -> Option<Incoming<'_>> {
     match inbound {
         Inbound::Request(Message::Hello(hello)) => Some(Incoming::Hello {
@@ -168,7 +169,7 @@ pub fn greeting_of(inbound: &Inbound) -> Option<Incoming<'_>> {
     }
 }
 
-/// The request family of a message kind, which decides the answers that it allows; `None` if the kind is an answer.
+/// The family (requests that allow the same kinds of answer) to which `kind` belongs; `None` if `kind` is an answer.
 pub fn family_of(kind: Kind) -> Option<Family> {
     let is_records = |log: &internal::ReplicaLog| Kind::records(*log) == kind;
     Some(match kind.request_family()? {
@@ -182,7 +183,7 @@ pub fn family_of(kind: Kind) -> Option<Family> {
     })
 }
 
-/// The request family under which `op` is forwarded, which decides the answers that it allows.
+/// The family (requests that allow the same kinds of answer) of the request that forwards `op`.
 pub(crate) fn family_of_op(op: ForwardOp) -> Family {
     match op {
         ForwardOp::Publish => Family::Publish,

@@ -1,4 +1,5 @@
-//! Requests in flight on one connection.
+//! The requests in flight on one connection to another broker. Each occupies a *slot* of a table, which holds the
+//! caller's data for it (its *context*).
 //!
 //! Hands out correlation ids, matches answers to them, and expires what was never answered. It
 //! does not send anything and knows nothing of what a request means beyond the answers it allows.
@@ -26,14 +27,14 @@ pub enum Family {
     Publish,
     /// A forwarded cache operation (message kinds 11 and 23).
     Cache,
-    /// Records of a log: kinds 7, 14, 16, 18 and 20.
+    /// A batch of records that a leader ships to a follower (message kinds 7, 14, 16, 18 and 20).
     ReplicateRecords,
     /// A request to bootstrap or rebuild a follower's log (message kinds 10, 15, 17, 19, 21 and 24).
     ReplicateControl,
     /// The handshake of a connection (message kind 5).
     Hello,
-    /// A forwarded cache operation with a key but no value. It is separate from `Cache` because a `Malformed` refusal
-    /// cannot be due to a client's value, and so shows a faulty peer.
+    /// A forwarded cache get, cache delete or counter get. Unlike `Cache`, it carries no client's value that could be
+    /// invalid, so a `Malformed` answer shows that the peer is faulty.
     CacheKey,
 }
 

@@ -52,7 +52,7 @@ impl ForwardOp {
         }
     }
 
-    /// Whether it changes anything; a read is never "applied".
+    /// Whether the operation changes stored data.
     pub const fn is_write(self) -> bool {
         match self {
             Self::Publish | Self::CachePut | Self::CacheDelete | Self::CounterAdd => true,
@@ -67,8 +67,8 @@ pub struct ForwardLimits {
     pub max_attempts: u8,
     /// No attempt begins later than this after the first, not counting `hold_allowance`.
     pub span: Duration,
-    /// The most by which time spent awaiting answers extends `span`. A leader may hold a request while its shard moves
-    /// and then refuse it, which would otherwise leave no time to retry.
+    /// Time spent waiting for answers extends `span`, by at most this much in total. A leader may hold a request while
+    /// its shard moves and then refuse it, which would otherwise leave no time to retry.
     pub hold_allowance: Duration,
     /// The first wait before asking the same owner again; doubles with each wait.
     pub first_wait: Duration,
@@ -87,7 +87,7 @@ impl Default for ForwardLimits {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step<R> {
-    /// Send the request to the broker in `target`, with its generation, and report with [`Forward::on_result`].
+    /// Send the request to `target.node` at `target.generation`, and pass the result to [`Forward::on_result`].
     Send { target: Target, kind: ForwardKind },
     /// Call [`Forward::on_time`] at this time.
     WaitUntil(MonoTime),
@@ -430,7 +430,8 @@ mod tests {
     use super::*;
     use crate::ids::{Generation, NodeId};
 
-    /// The milliseconds until a publish that expects a failover ends, if every attempt has this result.
+    /// How many milliseconds a forwarded publish takes to finish, with `expect_failover`, if every attempt gets
+    /// `result`.
     fn ends_after_ms(result: SendResult<()>) -> u64 {
         let target = Target {
             node: NodeId::new("a").unwrap(),

@@ -74,7 +74,8 @@ impl OrderChain {
         !self.unsent.is_empty()
     }
 
-    /// Whether another request of the chain is in flight, so that `token` must share its QUIC stream to the leader.
+    /// Whether a request other than the one identified by `token` is in flight. If so, both must use the same QUIC
+    /// stream to the leader.
     pub fn follows_another(&mut self, token: u64) -> bool {
         let own = self.position(token);
         let is_sent = own.is_some_and(|at| self.entries[at].state == State::Sent);

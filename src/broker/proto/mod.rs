@@ -12,7 +12,7 @@
 //! * [`ownership`]: whether this broker may serve a request for a shard.
 //! * [`replication`]: leaders, followers, commit offsets, in-sync replicas and leases.
 //! * [`client_code`], [`client_session`]: client errors, connections and streams.
-//! * [`subscription`], `replay_budget`: a subscriber's position, and the rate of replays.
+//! * [`subscription`], `replay_budget`: a subscriber's position, and how fast subscribers may read old records.
 //! * [`cache`], [`group`], `stream`: the state of caches, consumer groups, producers and commits.
 //! * `agreement`: the time and retention limits that brokers agree on.
 //! * `quota`, `shares`: tenants' quotas, and their fair shares of a core.

@@ -142,9 +142,9 @@ pub enum Refused {
     Peer(PeerError),
     /// The request was never sent.
     NotSent(NotSentCause),
-    /// A redirect named a broker that had already been tried at that generation.
+    /// A redirect named a broker and generation that this request had already tried.
     RedirectLoop(Target),
-    /// Redirects used up the attempts.
+    /// The request was redirected until it reached its limit of attempts.
     RedirectsExhausted(Target),
 }
 
@@ -169,10 +169,10 @@ pub enum IndeterminateCause {
 /// The final result of a forwarded request, after any retries.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome<R> {
-    /// The owner applied it and it is durable there.
+    /// The owner applied the request, and any write is durable on its disk.
     Done { reply: R, owner: Target },
     /// Surely not applied.
     Refused(Refused),
-    /// It may have been applied.
+    /// The request may have been applied.
     Indeterminate(IndeterminateCause),
 }

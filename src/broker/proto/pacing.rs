@@ -18,7 +18,7 @@ const BUSY_FOR: Duration = Duration::from_secs(1);
 const PACED_FOR: Duration = Duration::from_millis(20);
 /// How far a busy tenant may run ahead of its share. It makes up for timers that fire late.
 const BURST: Duration = Duration::from_millis(1);
-/// The most that one piece of work is charged. If it took longer, the thread was probably preempted.
+/// The most time that one call of `charge` or `observe` counts. Longer work probably means a preempted thread.
 const MAX_CHARGE: Duration = Duration::from_millis(4);
 /// The time charged per byte, to cover encryption, checksums and copies, which are not timed per tenant.
 const NANOS_PER_BYTE: u64 = 2;
@@ -59,8 +59,8 @@ pub(crate) struct Pacer {
 }
 
 impl Pacer {
-    /// Begins a turn with a share of `percent`, and returns how many tenants it pauses. Pauses begin only here: a pause
-    /// in mid-turn would always skip the kinds of work that come late in a turn.
+    /// Begins a turn: sets the share to `percent`, pauses busy tenants that are ahead of it, and returns how many.
+    /// Pauses begin only here: a pause in mid-turn would always skip the kinds of work that come late in a turn.
     pub(crate) fn on_turn(&mut self, percent: Option<u32>, now: Instant) -> u64 {
         self.percent = percent.filter(|it| (1..100).contains(it));
         self.protected.take_if(|(_, until)| *until <= now);
@@ -84,7 +84,7 @@ impl Pacer {
         }
     }
 
-    /// Counts work towards whether the tenant is busy, without pausing the tenant for it.
+    /// Adds `used` to the tenant's time in this period, which may make it busy. Unlike `charge`, it causes no pause.
     pub(crate) fn observe(&mut self, tenant: Tenant, used: Duration, now: Instant) {
         let Some(percent) = self.percent_of(tenant) else {
             return;

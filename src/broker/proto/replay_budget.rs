@@ -1,7 +1,8 @@
 //! How fast the subscribers of one core may replay old records.
 //!
 //! Replays get the CPU time that requests leave unused. While requests arrive and the core is saturated, the replay
-//! rate is halved in each period, down to a sixteenth of the bytes that arrive; otherwise it grows.
+//! rate is halved every `PERIOD`, down to a sixteenth of the rate at which the core receives bytes from clients and
+//! peers; otherwise it grows.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use super::MonoTime;
 const PERIOD: Duration = Duration::from_millis(10);
 /// A budget for one period that is more than any core can send.
 const UNLIMITED: u64 = 64 << 20;
-/// If fewer bytes arrive in a period, the load is too light to throttle replays for.
+/// Replays are not throttled if the core receives fewer bytes than this from clients and peers in a period.
 const QUIET_BYTES: u64 = 16 << 10;
 const LEAST_SHARE: u64 = 16;
 /// The bytes charged for a record beyond its payload, because reading a small record also reads much of its disk block.

@@ -14,7 +14,8 @@ const HELD_TO_FREE: usize = 3;
 
 /// The time slice that a tenant gets for each [`Activity`] in a turn, while other tenants use the core.
 const CONTENDED_SLICE: Duration = Duration::from_micros(100);
-/// The slice of a tenant that has the core to itself. It is bounded so that heartbeats and leases are still served.
+/// The slice of a tenant that has the core to itself. It is bounded so that the core still handles replication
+/// heartbeats and renews leader leases in time.
 const SOLE_SLICE: Duration = Duration::from_millis(10);
 /// How long after its last work a tenant counts as using the core.
 const ACTIVE_FOR: Duration = Duration::from_secs(1);
@@ -69,7 +70,8 @@ impl Pool {
         self.by_tenant.get(index).copied().unwrap_or(0)
     }
 
-    /// Whether the tenant is below its share. It may then take one item, even if that item exceeds the share.
+    /// Whether the tenant holds less than its share of the resource. It may then make one more allocation, even one
+    /// that takes it past its share.
     pub(crate) fn has_room(&self, tenant: Tenant, cap: Cap) -> bool {
         self.fits(tenant, 1, cap)
     }
@@ -229,8 +231,8 @@ struct Account {
 }
 
 /// Deficit round robin over a core's time. A tenant that overruns its slice skips turns until the excess is paid back.
-/// A turn that all tenants skip takes only microseconds, so the core idles with work waiting only if the [`Pacer`]
-/// (which throttles busy tenants to keep latency low for the rest) pauses a tenant.
+/// This wastes almost no time, because a turn that all tenants skip takes microseconds. Only the [`Pacer`], which
+/// pauses busy tenants to keep latency low for the rest, can leave the core idle while work waits.
 #[derive(Debug, Default)]
 pub(crate) struct Slices {
     accounts: Vec<Account>,

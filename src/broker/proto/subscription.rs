@@ -2,8 +2,9 @@
 //!
 //! `Subscription` is a state machine that holds no records. It is told when records become readable and when the client
 //! can take more, and says what to fetch: records just written are taken from memory while the subscriber keeps up, and
-//! read from the log once it does not. A slow subscriber therefore costs one *cursor* (the next offset to deliver),
-//! never a queue, and never holds up a publisher.
+//! read from the log once it does not. A slow subscriber therefore costs one *cursor* (the next offset to deliver) and
+//! a limited number of *bytes in flight* (queued for the client, waiting for QUIC flow control). It never holds up a
+//! publisher.
 //!
 //! Invariants:
 //! * SUB-1: offsets are delivered in order, each once, without a gap the client is not told of.
@@ -28,7 +29,7 @@ pub enum StartPosition {
     At(Offset),
 }
 
-/// A start position the log does not have.
+/// Why a subscription cannot start at the requested offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum StartRefusal {
     #[error("offset {requested} is gone; the oldest kept is {available}")]
@@ -41,13 +42,13 @@ pub enum StartRefusal {
         requested: Offset,
         available: Offset,
     },
-    /// The offset is stored, but not yet known to be committed under this leader; a retry may
+    /// The offset is stored, but the leader does not know yet that it is committed. Subscribing again later may
     /// succeed.
     #[error("offset {requested} cannot be shown yet")]
     NotShownYet { requested: Offset },
 }
 
-/// The part of a log that readers may see.
+/// A log's offsets. Readers may see the records in `oldest..end`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Readable {
     pub oldest: Offset,
@@ -107,7 +108,7 @@ pub enum SubscriptionStep {
     AwaitRoom,
     /// A fetch is in flight.
     AwaitFetch,
-    /// The subscription has ended; returned once. Send the final frame, if the reason has one, and finish the event
+    /// The subscription has ended; returned once. Tell the client why, if that is still possible, and end the event
     /// stream.
     Ended(Ended),
     /// The subscription has ended, and `Ended` was already returned.
@@ -126,7 +127,7 @@ pub enum Delivery {
 /// Limits on the bytes in flight to one subscriber.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SubscriptionLimits {
-    /// Bytes handed to the transport and not yet taken by the client.
+    /// The most bytes that may be queued on the subscriber's QUIC stream, waiting for flow control.
     pub in_flight_bytes: usize,
     /// The most bytes in one batch of events.
     pub batch_bytes: usize,
@@ -180,8 +181,8 @@ pub struct Subscription {
 }
 
 impl Subscription {
-    /// Opens a subscription at `start`. Register it for [`Self::on_readable`] in the same turn, so that stored records
-    /// and new ones join without a gap.
+    /// Opens a subscription at `start`. From this turn on, the caller must report newly readable records with
+    /// [`Self::on_readable`], so that none is missed.
     pub fn open(
         start: StartPosition,
         log: Readable,
@@ -242,8 +243,7 @@ impl Subscription {
         self.times_fallen_behind
     }
 
-    /// What to do next. Polling is idempotent, except that an end is reported once and a fetch
-    /// counts as started.
+    /// What to do next. `Ended` and each `Fetch` are returned only once; polling again gives `Done` or `AwaitFetch`.
     pub fn poll_step(&mut self) -> SubscriptionStep {
         if let Some(reason) = &self.end {
             if self.end_reported {
@@ -271,7 +271,8 @@ impl Subscription {
             return SubscriptionStep::AwaitRecords;
         }
         self.fetching = true;
-        // Always fetch a full batch, so that subscribers at the same offset can share the read.
+        // The batch size does not depend on the bytes in flight, so that subscribers at the same offset can share the
+        // read.
         SubscriptionStep::Fetch {
             from: self.next,
             before: self.readable_end,
@@ -343,12 +344,12 @@ impl Subscription {
         self.limits
     }
 
-    /// The client's transport has taken `bytes` of the bytes in flight.
+    /// QUIC flow control has let `bytes` through, so they no longer count as in flight.
     pub fn on_taken(&mut self, bytes: usize) {
         self.in_flight_bytes = self.in_flight_bytes.saturating_sub(bytes);
     }
 
-    /// The client's transport has taken all but `bytes` of the bytes in flight.
+    /// Lowers the bytes in flight to `bytes`, the amount still queued on the subscriber's QUIC stream.
     pub fn on_untaken(&mut self, bytes: usize) {
         self.in_flight_bytes = self.in_flight_bytes.min(bytes);
     }

@@ -40,8 +40,8 @@ enum Act {
     HalfWriteRetention,
     /// Replaces the token key and the certificate authority. This is legitimate: no broker may refuse to start.
     RotateKeyAndAuthority,
-    /// Also legitimate: a start from another working directory. The data directory's configured path begins with `~`,
-    /// or is a relative path that the broker warned of.
+    /// Restarts a broker in another working directory, which must lose no data. Its `data-dir` begins with `~`, or was
+    /// relative until the broker's warning led the operator to make it absolute.
     StartElsewhere,
 }
 
@@ -213,7 +213,7 @@ impl History {
             true => home.join(setting),
             false => home.join(expand(setting, &|_| false)),
         };
-        // The operator makes the path absolute if the broker warns of it, and leaves a `~` path alone.
+        // The broker warns of a relative `data-dir`, so the operator makes it absolute. A `~` path is left as it is.
         if !setting.starts_with("~") && relative_data_dir(setting).is_some() {
             setting = &data;
         }

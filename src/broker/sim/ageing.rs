@@ -64,8 +64,8 @@ impl Ageing {
 
 impl Env {
     pub(super) fn draw_ageing(&mut self) {
-        // Draw no wrong clocks or ages without replication, or with brokers of an older release: no peer could correct
-        // them.
+        // Inject no wrong clocks and set no retention ages without replication, or with brokers of an older release: no
+        // peer could correct a wrong one.
         if !self.catalog.is_replicated(0) || self.plan.legacy_nodes.contains(&true) {
             return;
         }
@@ -87,7 +87,8 @@ impl Env {
     }
 
     /// Returns what a broker has agreed with its peers about the time and retention limits (shared by its cores), and
-    /// its time origin. The first core to start sets the broker's wall clock, perhaps wrongly.
+    /// the `Instant` from which its monotonic clock counts. The first core to start sets the broker's wall clock,
+    /// perhaps wrongly.
     pub(super) fn process_of(&mut self, at: CoreAt) -> (Arc<SharedAgreement>, Instant) {
         let ageing = &mut self.ageing;
         let known = ageing.processes.get(&at.node);

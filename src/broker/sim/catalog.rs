@@ -1,7 +1,7 @@
 //! The catalog of a simulated cluster: shards, assignments, and the files brokers read them from.
 //!
-//! Each version is one whole file. The operator writes it to every broker, and each broker reads it
-//! after its own delay, or skips it. A generation of a shard has one leader for all time.
+//! Each version is a complete catalog file. The operator writes it to every broker, and each broker reads it after its
+//! own delay, unless a newer version has replaced it by then. A generation of a shard has one leader for all time.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -116,7 +116,7 @@ impl SimCatalog {
         self.assignment(self.newest(), shard)
     }
 
-    /// Whether the shard has followers; no assignment of a run changes that.
+    /// Whether the shard has followers. This never changes during a simulator run.
     pub fn is_replicated(&self, shard: usize) -> bool {
         self.current(shard).replicas.len() > 1
     }
@@ -184,7 +184,7 @@ impl SimCatalog {
         self.nodes.iter().position(|node| node.as_str() == name)
     }
 
-    /// The shard a message names.
+    /// The index of the shard that a broker-to-broker message names.
     pub fn shard_by_ref(&self, kind: ShardKind, shard: &ShardRef) -> Option<usize> {
         self.shards.iter().position(|s| {
             s.id.kind == kind
@@ -216,7 +216,7 @@ pub(super) fn placed_shard(kind: ShardKind, index: usize, cores: usize) -> Shard
     let mut on_core = (0..)
         .map(named)
         .filter(|id| usize::from(core_of(id, cores as u16).0) == index % cores);
-    // Streams and caches draw from the same names, so that a cache often has the name of a stream.
+    // Streams and caches use the same list of names, to test that a cache and a stream of one name are kept apart.
     let nth = usize::from(kind == ShardKind::Stream) * (index / cores);
     on_core.nth(nth).expect("names without end")
 }

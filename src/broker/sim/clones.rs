@@ -119,8 +119,8 @@ impl Leader {
         Ok(())
     }
 
-    /// Delivers one request or one answer. Checks this leader's committed records against `acked`, the records that
-    /// either leader has committed so far.
+    /// Delivers one of this leader's requests to a follower, or one follower's answer to this leader. Checks this
+    /// leader's committed records against `acked`, the records that either leader has committed so far.
     fn step(
         &mut self,
         followers: &mut [Follower],

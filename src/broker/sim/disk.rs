@@ -19,7 +19,8 @@ use machine::Observed;
 pub use super::log::{Began, Change, LogImage, LogKey, SimLog};
 pub(crate) use machine::SimStorage;
 
-/// Token of the changes that retention makes; the event loop gets no completion for them.
+/// The token (an id that matches a completion to its change) of retention's trims. The event loop gets no completion
+/// for them.
 pub(crate) const TRIM_TOKEN: u64 = u64::MAX;
 
 /// Pending reads: the log, offset, byte limit and id of each.
@@ -30,7 +31,8 @@ struct Operation {
     key: LogKey,
     change: Change,
     token: u64,
-    /// The timestamp, if this is an append by the event loop.
+    /// The records' timestamp, if the broker's event loop submitted this append; `None` if it came through
+    /// `Journal::submit`.
     time_us: Option<u64>,
     /// An append's record labels, by index of the record. The images do not model labels.
     labels: Vec<(usize, Vec<u8>)>,
@@ -114,8 +116,8 @@ impl Journal {
     /// Replaces a log while the broker is stopped, as a restore from a backup does.
     pub(super) fn replace(&mut self, key: LogKey, image: LogImage) {
         self.disk.insert(key, image);
-        // `restore` writes every log anew, which drops the history of generations that end at the log's start offset.
-        // Drop it from the images too.
+        // `restore` writes every log anew, without the history entries of generations that end at the log's base. Drop
+        // those entries from the images too.
         for image in self.disk.values_mut().filter(|image| image.exists) {
             image.apply(&Change::RaiseBase { base: image.base });
         }
@@ -222,7 +224,7 @@ impl Journal {
         self.recover(|| choices.chance(per_mille));
     }
 
-    /// The storage for an event loop that starts now.
+    /// Returns a handle to this disk for a newly started event loop, and records the ids of the simulated `shards`.
     pub(crate) fn storage(&self, shards: Vec<ShardId>) -> SimStorage {
         self.storage.disk().shards = shards;
         self.storage.clone()
@@ -243,7 +245,8 @@ impl Journal {
             .map_or(0, |log| disk.sim.machine.retention_bound(log))
     }
 
-    /// The offset below which records exceed retention's age limit, on the clock that the event loop has set.
+    /// The offset below which records exceed retention's age limit. Age is measured on the clock that the event loop
+    /// last set with `set_retention_time`.
     pub(crate) fn expired_below(&mut self, key: LogKey) -> u64 {
         let mut disk = self.storage.disk();
         let time_us = disk.retention_origin_us + disk.sim.now_us;

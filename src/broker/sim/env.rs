@@ -65,7 +65,7 @@ pub enum Event {
         shard: usize,
     },
     StopLeader(Replacement),
-    /// A leader's report of its in-sync replicas reaches the etcd stand-in of `reports.rs`. No run uses that stand-in.
+    /// Unused. A leader's report of its in-sync replicas reaches the simulated catalog of `reports.rs`.
     Report {
         at: CoreAt,
         shard: usize,
@@ -87,7 +87,8 @@ pub enum Event {
     LastWords,
     /// Fault injection stops.
     Heal,
-    /// The simulated operator repairs halted replicas, and a disk may be lost.
+    /// Periodic: the simulated operator repairs halted replicas. Then a random shard may suffer a new fault, such as a
+    /// lost disk.
     Incident,
     Etcd(super::etcd::EtcdEvent),
 }
@@ -172,7 +173,7 @@ pub struct Plan {
     pub strike_gap_us: u64,
     pub moves: usize,
     pub group_requests: usize,
-    /// Requests and leader changes are directed at the cache more often than in other runs.
+    /// Whether this run directs extra requests and leader changes at the catalog's first cache shard.
     pub prefers_cache: bool,
     pub stall_per_mille: u64,
     pub dial_fails_per_mille: u64,
@@ -185,7 +186,7 @@ pub struct Plan {
     pub sync_us: u64,
 }
 
-/// The world outside a broker's process.
+/// The simulator state that all brokers share, and that survives their crashes.
 #[derive(Debug)]
 pub struct Env {
     pub now_us: u64,
@@ -223,7 +224,7 @@ pub struct Env {
     pub wall_offset_us: Vec<i64>,
     /// False once faults have stopped.
     pub may_inject: bool,
-    /// The broker that crashes after the current input, because its entry in `disk_crash` has come due.
+    /// The broker to crash once its core has handled the current `CoreInput`, as planned in `disk_crash`.
     pub crash_wanted: Option<usize>,
 }
 

@@ -1,4 +1,4 @@
-//! Chooses, injects and ends faults.
+//! Chooses, injects and ends the simulator's network, disk, process and clock faults.
 
 use super::catalog::Acknowledge;
 use super::core::logs_of_shard;
@@ -202,8 +202,8 @@ impl World {
             (Acknowledge::Leader, _) => durable,
             (Acknowledge::Quorum, _) if leads => owner.may_forget_below(key),
             (Acknowledge::Quorum, Some((_, matched))) => matched,
-            // Trim up to the true commit offset, taken from the checker. That is safe, and may trim more than a real
-            // follower, whose knowledge of the commit offset lags.
+            // This follower may trim up to the commit offset as the simulator's checker knows it. That is safe, and may
+            // be further than a real follower would trim, since it learns the commit offset late.
             (Acknowledge::Quorum, None) => self.env.judge.committed_tail(key),
         };
         let base = self
@@ -248,7 +248,8 @@ impl World {
         self.mending.insert(shard, (node, key, counted_for));
     }
 
-    /// Whether every replica of the shard that lost records to a fault or a rebuild has regained its former end offset.
+    /// Whether every replica of the shard that lost records to a fault or a rebuild is back at its end offset from
+    /// before the loss.
     pub fn mended(&mut self, shard: usize) -> bool {
         if (0..self.env.plan.nodes).any(|node| self.is_refilling(shard, node)) {
             return false;
@@ -265,7 +266,8 @@ impl World {
         is_mended
     }
 
-    /// Whether a replica that was emptied for a rebuild is still short of its former end offset in `Judge::refilled`.
+    /// Whether a replica that was emptied for a rebuild has yet to regain its former end offset (capped at the commit
+    /// offset), which the checker noted when it was emptied.
     pub(super) fn is_refilling(&self, shard: usize, node: usize) -> bool {
         let key = logs_of_shard(&self.env, shard)[0];
         let tail = self.nodes[node][shard % self.env.plan.cores]
@@ -283,7 +285,7 @@ impl World {
         self.env.schedule(after_us, Event::Mend { node });
     }
 
-    /// Ends a broker's slow network, slow disk and full disk.
+    /// Clears the faults that make a broker's network slow, or its disk slow or full.
     pub fn mend(&mut self, node: usize) {
         self.env.disk_factor[node] = 1;
         self.env.slow_factor[node] = 1;

@@ -6,7 +6,7 @@
 //! 1. The first leader writes a record that only one follower gets.
 //! 2. The second leader lacks that record, and writes another at its offset.
 //! 3. The third leader has the first record, ships it to a majority, and writes nothing.
-//! 4. To choose a fourth leader, the operator can reach the second leader and, of that majority, only the replica that
+//! 4. The operator picks a fourth leader. It can reach the second leader, but only one replica of that majority, which
 //!    had the record already and so lacks the third generation in its generation history.
 //!
 //! The operator always promotes a replica that has both the newest generation and the highest end offset (see
@@ -93,8 +93,8 @@ impl World {
                     return self.look_again(shard, step, looks);
                 }
                 self.part(shard, &[second]);
-                // Write twice, so that this log is usually longer than the first leader's: a shorter log is not
-                // promoted.
+                // Write twice, so that the second leader's log is usually longer than the first leader's. With a
+                // shorter log it could not be promoted in step 4.
                 self.write_at(shard, second);
                 self.write_at(shard, second);
                 self.go_on(shard, Step::Alone { apart, second }, 150_000);

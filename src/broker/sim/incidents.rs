@@ -1,6 +1,6 @@
-//! Injects *incidents*: lost disks, disks restored from a backup, and leaders that are named without comparing the
-//! replicas. The operator then applies the *remedies* that `/replication/halted` advises: name another leader, or
-//! delete a replica.
+//! Injects *incidents*: lost disks, disks restored from a backup, and promotions of a replica without checking that its
+//! log is the most complete. A simulated operator then applies the *remedies* that `/replication/halted` advises: name
+//! another leader, or delete a replica.
 //!
 //! A shard has one incident at a time, because several could destroy the data of a majority of its replicas.
 
@@ -106,8 +106,9 @@ impl World {
             .collect()
     }
 
-    /// Restarts a broker with a shard's logs replaced by `left`. Does nothing unless every replica now holds more than
-    /// `left`, because brokers can detect the loss only by comparing with a replica that still has the lost records.
+    /// Simulates data loss: restarts a broker with a shard's logs replaced by `left` (empty logs or a backup). Does
+    /// nothing unless every replica has records beyond `left`, because brokers detect a loss only by comparing their
+    /// logs.
     fn lose(&mut self, shard: usize, node: usize, left: Vec<LogImage>, fault: Fault) {
         let current = self.env.catalog.current(shard).clone();
         let is_witness = |other: &usize| {
@@ -192,8 +193,9 @@ impl World {
                 && current.replicas.iter().any(|node| is_whole(self, *node));
             if is_stuck || with(HaltReason::LeaderBehind).is_some() {
                 self.env.judge.count("leaders_refused", 1);
-                // After faults have stopped, count the leaders that cannot open. From the eighth on, the operator may
-                // delete the replica that was damaged, wiped or restored from a backup.
+                // After faults have stopped, count each time that a leader cannot open its shard. Once the count
+                // reaches 8, the operator may also delete the replica that was damaged, wiped or restored from a
+                // backup.
                 self.incidents.refusals += u32::from(!self.env.may_inject);
                 // Delete that replica only while the most complete of the other replicas leads: a lagging leader could
                 // form a majority with the emptied replica and open.

@@ -9,7 +9,7 @@ use std::collections::HashSet;
 use std::hash::Hash;
 use std::ops::Range;
 
-/// The end of an operation that was never answered. It may take effect at any time after its start, or never.
+/// The end time of an unanswered operation. Such an operation may take effect at any time after its start, or never.
 pub const NEVER: u64 = u64::MAX;
 
 /// The operations that are not ordered yet, by their index.

@@ -90,7 +90,8 @@ impl LogImage {
         self.records.get(offset.checked_sub(self.base)? as usize)
     }
 
-    /// The newest generation in the history, and the end offset. An operator compares these to choose a leader.
+    /// The newest generation in the history, and the end offset. To replace a leader, an operator promotes the replica
+    /// with the highest pair.
     pub fn rank(&self) -> (u64, u64) {
         let generation = self.history.last().map_or(0, |entry| entry.generation);
         (generation, self.tail())

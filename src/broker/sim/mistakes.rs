@@ -1,8 +1,8 @@
 //! Invalid catalog files that an operator installs by mistake, and which a running broker must refuse.
 //!
-//! The real code decides: the running catalog and the invalid one are written as TOML, parsed, and compared by
-//! [`check_transition`] and [`check_accepted`]. If a broker accepts the file, its cores get it and the checker reports
-//! a violation.
+//! The broker's real validation code is used: the running catalog and the invalid one are written as TOML, parsed, and
+//! compared by [`check_transition`] and [`check_accepted`]. If a broker accepts the file, its cores get it and the
+//! checker reports a violation.
 
 use super::catalog::Assignment;
 use super::core::{logs_of_shard, CoreInput};

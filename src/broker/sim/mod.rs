@@ -91,8 +91,8 @@ pub struct ReplicationCounts {
     pub conflicts: u64,
     pub bootstraps: u64,
     pub rebuilds: u64,
-    /// Requests with a wrong generation, sender, recipient or checksum that reached an idle follower. The checker
-    /// verified that each left the follower unchanged.
+    /// Replication requests with a wrong generation, sender, recipient or checksum that reached a follower with no work
+    /// pending. The checker verified that each left the follower unchanged.
     pub refused_requests: u64,
 }
 

@@ -8,8 +8,8 @@
 //! 3. Name the new leader.
 //! 4. Widen the set again.
 //!
-//! If a leader is lost after a change of the set, the operator also compares the former replicas' logs to choose the
-//! next leader, until a majority of the new set holds what the leader had at the change.
+//! After a change of the replica set, it takes time until a majority of the new set holds the leader's earlier records.
+//! If the leader is lost meanwhile, the operator also compares the former replicas' logs to choose the next leader.
 
 use super::core::logs_of_shard;
 use super::env::{Event, Fault};
@@ -48,8 +48,8 @@ enum Step {
 }
 
 impl PlannedMove {
-    /// The replica sets from which a failover must compare logs. The compared replicas must overlap every majority of
-    /// each set.
+    /// The replica sets whose logs the operator compares to choose a leader in a failover. The compared replicas must
+    /// overlap every majority of each set.
     pub fn sets(&self, current: &[usize]) -> Vec<Vec<usize>> {
         let mut sets = vec![self.former.clone(), current.to_vec(), self.all.clone()];
         sets.retain(|set| !set.is_empty());
@@ -159,7 +159,8 @@ impl World {
         self.is_up(current.leader) && owner.leads_openly(shard, current.generation)
     }
 
-    /// Whether the commit offset has reached the end offset that the leader had when it was first seen open.
+    /// Whether the commit offset has reached `planned.held`, which the first call in a generation sets to the leader's
+    /// end offset.
     fn is_held_by_a_majority(&mut self, shard: usize, planned: &mut PlannedMove) -> bool {
         let leader = self.env.catalog.current(shard).leader;
         let owner = &self.nodes[leader][shard % self.env.plan.cores];

@@ -126,7 +126,7 @@ pub struct Network {
     cut_since_us: Vec<Vec<u64>>,
     /// One-way latency, by sending and receiving node.
     latency_us: Vec<Vec<u64>>,
-    /// Number of cores of each node, from which the core that accepts a connection is chosen.
+    /// Number of cores of each node. A random one of them accepts each connection.
     cores: usize,
 }
 
@@ -175,7 +175,7 @@ impl Network {
         self.cut_until_us[from][to] > now_us
     }
 
-    /// Whether the listener would acknowledge a ping of the dialler.
+    /// Whether a ping sent by the dialler would get an acknowledgement from the listener.
     pub(super) fn answers_ping(&self, id: ConnId, now_us: u64) -> bool {
         let conn = &self.conns[id.0 as usize];
         let [from, to] = conn.ends.map(|end| end.at.node);
@@ -185,7 +185,7 @@ impl Network {
             && !self.is_cut(to, from, now_us)
     }
 
-    /// The connections with both ends open, from which a fault can pick one.
+    /// The connections with both ends open; fault injection picks one of them to break.
     pub fn open_conns(&self) -> Vec<ConnId> {
         let open = |conn: &Conn| conn.ends.iter().all(|end| end.state == EndState::Open);
         (0..self.conns.len())
@@ -325,8 +325,8 @@ impl Env {
         }
     }
 
-    /// Times out the connections between two nodes. `to` notices first, because it receives
-    /// nothing.
+    /// Times out the connections between two nodes, after a cut from `from` to `to`. `to` usually notices first,
+    /// because it receives nothing.
     pub fn silence(&mut self, from: usize, to: usize) {
         for (id, side) in self.network.ends_at(to) {
             if self.network.nodes(id, side) == (to, from) {
@@ -356,7 +356,7 @@ impl Env {
         }
     }
 
-    /// Breaks a connection inside a frame: part of the bytes in flight arrive, then both ends
+    /// Breaks a connection in the middle of a broker's message: part of the bytes in flight arrive, then both ends
     /// close.
     pub fn reset_inside_frame(&mut self, id: ConnId) {
         self.count_fault(Fault::ResetMidFrame);

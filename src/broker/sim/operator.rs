@@ -167,8 +167,8 @@ impl World {
         self.env.schedule(after_us, Event::Restart { node: old });
     }
 
-    /// The replica set for a new leader. If the promotion interrupts a planned change of leader, it is the set from
-    /// before that change; otherwise it is `narrowed`, the current set.
+    /// The replica set for a new leader: normally `narrowed`, the current set. A planned move shrinks the set to the
+    /// leader and its successor, so a promotion during a move restores the full set.
     pub fn holders_after_replacement(&mut self, shard: usize, narrowed: &[usize]) -> Vec<usize> {
         let Some(planned) = self.moves.get_mut(&shard) else {
             return narrowed.to_vec();

@@ -11,10 +11,10 @@ use super::env::{CoreAt, Env, Event, Fault};
 use super::world::World;
 use crate::proto::replication::leader::{Report, ReportGate, ReportId, Submitted};
 
-/// The share of runs with this model catalog, in thousandths.
+/// The probability, in thousandths, that `plan_reports` enables the simulated catalog for a run.
 const RUNS_PER_MILLE: u64 = 300;
 /// The smallest replica set that keeps a majority without one follower. A follower is rebuilt only after a report has
-/// dropped it from the in-sync replicas, which a smaller set could never do.
+/// dropped it from the in-sync replicas, and a smaller set has no follower to spare.
 const LEAST_MEMBERS: usize = 3;
 
 /// A report as its leader sends it.
@@ -48,7 +48,7 @@ pub enum SimGate {
 }
 
 impl SimGate {
-    /// The gate for a new leader. It starts from any report that an earlier process stored at this generation.
+    /// Creates the gate for a new leader. A report already stored at this generation goes into `perhaps_stored`.
     #[deprecated(since = "0.2.0", note = "simulated leaders send no reports")]
     pub fn new(env: &Env, (shard, generation): (usize, u64), followers: &[usize]) -> Self {
         let reports = &env.reports;
@@ -120,7 +120,7 @@ impl ReportGate for SimGate {
     }
 }
 
-/// The model catalog (*engine*), which stores the newest report of each shard.
+/// The simulated catalog, which stores the newest report of each shard.
 #[derive(Debug, Default)]
 pub struct Reports {
     pub is_on: bool,
@@ -136,7 +136,7 @@ impl Reports {
 }
 
 impl Env {
-    /// Sends a leader's report to the engine, with a random delay.
+    /// Sends a leader's report to the simulated catalog, with a random delay.
     #[deprecated(since = "0.2.0", note = "simulated leaders send no reports")]
     pub fn send_report(&mut self, at: CoreAt, shard: usize, draft: Draft) {
         let chance = &mut self.random.reports;
@@ -148,7 +148,7 @@ impl Env {
         self.schedule(after_us, event);
     }
 
-    /// Handles a report that reaches the engine, and schedules the answer.
+    /// Handles a report that reaches the simulated catalog, and schedules the answer.
     pub fn store_report(&mut self, at: CoreAt, shard: usize, draft: Draft) {
         let (id, generation) = (draft.id, draft.generation);
         let current = self.catalog.current(shard);

@@ -1,4 +1,5 @@
-//! Tests the on-disk format: for each seed, a random history of one core's storage, checked by `storage-uring`.
+//! Tests the on-disk format: for each seed, `storage-uring` runs random operations on one core's logs and checks them
+//! against a reference model.
 //!
 //! This is separate from the seed's cluster simulation, whose disks hold too little for segments to be freed or
 //! rewritten.

@@ -17,7 +17,8 @@ pub enum SubscriberEvent {
     Turn { number: usize },
     /// Unused: the simulator never schedules this event, and ignores it.
     Read { number: usize, life: u64 },
-    /// The subscriber reads `bytes` of the events that were sent on its connection number `life`.
+    /// The subscriber reads `bytes` bytes of the events sent to it. `life` identifies the connection; if that has
+    /// closed, nothing happens.
     Taken {
         number: usize,
         life: u64,
@@ -48,7 +49,7 @@ impl World {
         for number in 0..self.env.random.subscribers.between(2, 5) as usize {
             let choices = &mut self.env.random.subscribers;
             self.subscribers.all.push(Subscriber {
-                // Pick a stream: the last shard, which is left out, is the cache.
+                // Pick any shard but the last, which belongs to the cache.
                 shard: choices.index(self.env.catalog.shards.len() - 1),
                 is_slow: choices.chance(300),
                 ..Subscriber::default()
@@ -124,7 +125,8 @@ impl World {
         }
     }
 
-    /// Allocates a connection number for a scripted scenario. Those runs have no subscribers.
+    /// Allocates a connection number for a scripted scenario, which uses its own connections instead of simulated
+    /// subscribers.
     pub(super) fn new_connection(&mut self) -> u32 {
         self.subscribers.connections += 1;
         self.subscribers.connections

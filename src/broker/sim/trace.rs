@@ -9,7 +9,7 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// With `is_shown` every noted line is printed to standard error.
+    /// If `is_shown`, `note` prints its lines to standard error.
     pub fn new(is_shown: bool) -> Self {
         Self {
             hash: 0xcbf2_9ce4_8422_2325,

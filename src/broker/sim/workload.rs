@@ -1,4 +1,5 @@
-//! The clients' requests. Every record contains the id of its request, so that a checker can identify it in any log.
+//! Generates the simulated clients' publishes and cache operations. Every record contains the id of its request, so
+//! that a checker can identify it in any log.
 
 use std::num::NonZeroU64;
 use std::sync::{Arc, LazyLock};
@@ -148,7 +149,8 @@ impl Env {
             .check_answer(request.id, self.catalog.needs_majority(request.shard));
     }
 
-    /// In runs that favour the cache, usually returns the cache's shard; otherwise returns `drawn`.
+    /// Returns the randomly chosen shard `drawn`, or, 60 % of the time if `plan.prefers_cache` is set, the first cache
+    /// shard.
     pub fn preferred_shard(&mut self, drawn: usize) -> usize {
         let cache = self.catalog.shards.iter().position(Shard::is_cache);
         let preferred = cache.filter(|_| self.plan.prefers_cache && self.random.upkeep.chance(600));

@@ -60,7 +60,7 @@ impl BlockingClient {
         }
     }
 
-    /// All keys at one revision.
+    /// Reads all keys under the cluster's prefix, at one revision, into a view.
     pub(crate) fn load(&self) -> Result<View, StoreError> {
         let (mut view, revision) = self.fold(|view: &mut View, entry| _ = view.apply(entry))?;
         view.revision = revision;

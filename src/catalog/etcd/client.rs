@@ -138,7 +138,8 @@ impl Client {
             }
         };
         match &result {
-            // Stay on this endpoint: the health check may simply need permissions that brokers lack.
+            // Stay on this endpoint: etcd's `Status` call, which `Request::Health` makes, may need permissions that
+            // brokers lack.
             Err(StoreError::Denied(_)) if *request == Request::Health => {}
             Err(error) => self.on_error(&connection, error),
             Ok(_) => {}

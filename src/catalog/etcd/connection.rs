@@ -27,7 +27,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Long, because etcd's password hashing can take seconds with a high bcrypt cost or on a busy server.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The authentication token. A client's connections share it, because every etcd server accepts it.
+/// The etcd authentication token. Every etcd server accepts it, so the connections to all servers share it.
 #[derive(Default)]
 pub(super) struct Login {
     token: Mutex<Option<AsciiMetadataValue>>,
@@ -219,7 +219,7 @@ impl Connection {
     }
 }
 
-/// Passes messages on as bytes, because [`etcd`] encodes and decodes them.
+/// A gRPC codec that passes bytes through unchanged, because the [`etcd`] module encodes and decodes the messages.
 struct Encoded;
 
 impl Codec for Encoded {

@@ -13,7 +13,8 @@ const PROBE_AFTER: Duration = Duration::from_millis(250);
 const MIN_PROBE_TIMEOUT: Duration = Duration::from_millis(400);
 /// The probe timeout in round trips, used if that is longer than `MIN_PROBE_TIMEOUT`.
 const PROBE_ROUND_TRIPS: u32 = 4;
-/// The probe timeout is split into this many sleeps, so that a stall of this thread uses up only one of them.
+/// The probe timeout is split into this many sleeps, so that a stall of this thread uses up only one of them and is not
+/// mistaken for a hung server.
 const TIMEOUT_STEPS: u32 = 4;
 
 /// Tracks when and how fast the etcd server of one connection answers, and whether it has hung.

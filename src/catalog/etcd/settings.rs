@@ -19,7 +19,8 @@ pub(crate) struct Url {
 }
 
 impl Url {
-    /// Returns `None` if `text` has neither scheme. The error names the rule that a malformed URL breaks.
+    /// Returns `None` unless `text` starts with `etcd://` or `etcds://`. The error names the rule that a malformed URL
+    /// breaks.
     pub(crate) fn parse(text: &str) -> Option<Result<Self, String>> {
         match text.trim().split_once("://")? {
             ("etcd", rest) => Some(Self::after_scheme(false, rest)),

@@ -1,4 +1,4 @@
-//! The client against a real etcd.
+//! Tests the etcd client against a real etcd server.
 
 use std::net::TcpListener;
 use std::process::Command;

@@ -14,9 +14,9 @@ use crate::driver::Storage;
 use crate::error::StorageError;
 use crate::machine::{Completion, LogRef};
 
-/// The most entries in `AppendReport::sizes`.
+/// The most commit sizes that are recorded in `AppendReport::sizes`.
 const SIZES_MAX: usize = 1 << 16;
-/// The most bytes that a reader at the tail requests at once.
+/// The byte limit of each read that `read_tails` makes.
 const TAIL_READ_BYTES: usize = 1 << 20;
 
 /// Parameters of `bench_append`.
@@ -34,13 +34,14 @@ pub struct AppendBench {
     pub warm_up: Duration,
     /// How long to measure.
     pub duration: Duration,
-    /// How commits become durable.
+    /// Whether commits are synced with `O_DSYNC` or with `fdatasync`.
     pub sync: SyncMethod,
     /// Most commit groups in flight to the device.
     pub commits_in_flight: usize,
     /// Size in bytes at which a commit group takes no further record.
     pub commit_max_bytes: usize,
-    /// Queued bytes at which a commit starts early, without waiting for the caller to finish appending.
+    /// Queued bytes at which `Storage::append` itself starts a commit, instead of leaving that to the next
+    /// `Storage::kick`.
     pub early_commit_bytes: usize,
     /// Segments zeroed before the load starts; no more are created unless these run out. With 0 the storage zeroes
     /// segments during the load, as it does by default.
@@ -165,7 +166,7 @@ struct AppendLoad<'a> {
     latencies: Vec<(u32, u32)>,
     sizes: Vec<u32>,
     committed: (u64, u64),
-    /// How far each log was read.
+    /// The next offset to read in each log.
     read_to: Vec<u64>,
     tail_records: u64,
     records: u64,

@@ -95,7 +95,8 @@ fn in_scratch_dir<T>(dir: &Path, name: &str, work: impl FnOnce(&Path) -> Result<
     result
 }
 
-/// Recovers and opens a storage with the logs of `shards` shards, runs `work` on its core, and closes it.
+/// On a new core thread, opens a recovered storage with one log for each of `shards` shards, runs `work`, and closes
+/// the storage.
 fn with_storage<T: Send + 'static>(
     config: StorageConfig,
     cpu: Option<usize>,

@@ -46,7 +46,7 @@ impl ProbeDir {
         Ok(Self(dir))
     }
 
-    /// A fully written file, open with O_DIRECT and O_DSYNC.
+    /// Creates a file of `bytes` zeros, syncs it, and opens it with O_DIRECT and O_DSYNC.
     fn written_file(&self, index: usize, bytes: u64) -> Result<File> {
         let path = self.0.join(format!("file-{index}"));
         let write = || -> std::io::Result<File> {
@@ -273,7 +273,8 @@ pub(super) fn raw_read(
     })
 }
 
-/// Keeps `depth` operations in flight. `start` starts the nth one and returns its length, or 0 at the end.
+/// Keeps `depth` operations in flight. `start` starts the nth one and returns its length, or 0 if no operation is left
+/// to start.
 fn run(
     ring: &mut Writer,
     depth: usize,

@@ -39,7 +39,7 @@ pub struct ReadBench {
 pub struct ReadReport {
     /// Records read.
     pub records: u64,
-    /// Payload bytes a second, in units of 10^6.
+    /// Payload read, in 10^6 bytes a second.
     pub payload_mb_per_s: f64,
     /// Bytes from the device a second, in units of 10^6.
     pub device_mb_per_s: f64,
@@ -80,7 +80,8 @@ fn run(dir: &Path, bench: &ReadBench) -> Result<ReadReport> {
     let recovery_s = started.elapsed().as_secs_f64();
     let mut report = ReadReport::default();
     if bench.read_bytes > 0 {
-        // The host of a virtual disk may cache reads. Warm that cache first, so that both measurements see it.
+        // The host of a virtual disk may cache reads. Warm that cache first, so that it helps the storage's reads and
+        // the raw reads alike.
         raw_read(&files, bench.read_bytes, 1, bench.cpu)?;
         report = on_core(dir, bench, read)?;
         report.raw = raw_read(&files, report.device_read_bytes as usize, 1, bench.cpu)?;

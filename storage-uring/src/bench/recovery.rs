@@ -1,4 +1,4 @@
-//! Measures the recovery time of idle logs, and the memory that they take afterwards.
+//! Measures how long recovery takes for a number of logs, and how much memory they use once open and idle.
 
 use std::path::Path;
 use std::time::Instant;
@@ -35,7 +35,7 @@ pub struct RecoveryRun {
     pub recovery_s: f64,
     /// Seconds of the whole start-up: recovering, starting the threads and opening all logs.
     pub start_s: f64,
-    /// Growth of the process's resident memory until all logs were open, in bytes.
+    /// Growth of the process's resident memory from before the start-up until all logs were open, in bytes.
     pub grown_bytes: u64,
 }
 

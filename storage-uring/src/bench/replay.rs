@@ -1,5 +1,5 @@
-//! Measures how many bytes a replay (reading a log from its start) takes from the device when records are small, and
-//! either have a commit group each or alternate with those of other logs.
+//! Measures the bytes read from the device to *replay* a log of small records, that is, to read it from its start. In
+//! one case each record has its own commit group; in the other, each commit group holds one record of every log.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -20,7 +20,7 @@ const REWRITE_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct ReplayReport {
-    /// Bytes of the blocks that hold the records.
+    /// Disk space that the log's records take, in bytes, including headers and padding.
     pub stored: u64,
     /// Bytes read for a subscriber, which consumes every record of each read.
     pub subscriber: u64,
@@ -76,7 +76,7 @@ async fn replay(storage: &Storage, log: LogRef, stored: u64) -> Result<ReplayRep
     })
 }
 
-/// Read amplification: bytes read from the device for each byte of payload.
+/// The read amplification of replays (bytes read from the device per byte of payload), and the cost of regrouping.
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct ShardedReplayReport {

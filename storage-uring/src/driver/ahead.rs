@@ -23,15 +23,15 @@ const READS_AHEAD_MAX: usize = 32;
 const BYTES_AHEAD_MAX: u64 = 8 << 20;
 /// How many end offsets of earlier reads are remembered, to recognise sequential readers.
 const ENDS_MAX: usize = 64;
-/// How many recent read results are cached for readers that consume only a part, and the most record bytes in each
-/// result (about the distance between two entries of a log's offset index).
+/// How many recent read results are cached, for readers that use a result's first records and request the rest again. A
+/// result above `ANSWER_BYTES_MAX` is not cached.
 const ANSWERS_MAX: usize = 4;
 const ANSWER_BYTES_MAX: usize = 64 << 10;
 /// After this long, a stretch that no reader has taken may be evicted.
 const STALE_AFTER_US: u64 = 500_000;
 
-/// Identifies a state of a log, so that stale read-ahead is not used. `changes` counts the log's events, but falls
-/// again when one is undone; `cuts` counts its truncations and never falls.
+/// Identifies a state of a log, so that stale read-ahead is not used. `changes` counts the log's events, but can repeat
+/// a value after an event is undone. So `cuts`, which counts truncations and never falls, is compared too.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Version {
     pub log: LogRef,
@@ -44,7 +44,7 @@ pub(super) struct Version {
 pub(super) struct Ahead {
     pub version: Version,
     pub from: u64,
-    /// One past the stretch's last offset, unless a very long record ends the read early.
+    /// One past the last offset planned for the stretch. A very long record can make the read stop before that.
     pub end: u64,
     /// Estimated memory use.
     pub bytes: u64,
@@ -180,8 +180,8 @@ impl ReadsAhead {
         });
     }
 
-    /// Reserves `more` bytes for a stretch in flight, and returns whether they fit. A stretch that a reader has taken
-    /// is not limited.
+    /// Reserves `more` bytes for a stretch in flight, and returns whether they fit in `BYTES_AHEAD_MAX`. Always true
+    /// once `take` has handed the stretch to its reader.
     pub(super) fn grow(&mut self, slot: &Rc<RefCell<AheadSlot>>, more: u64) -> bool {
         let is_it = |entry: &AheadEntry| Rc::ptr_eq(&entry.slot, slot);
         let Some(at) = self.entries.iter().position(is_it) else {

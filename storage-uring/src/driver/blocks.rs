@@ -44,7 +44,7 @@ impl CachedBlocks {
     }
 }
 
-/// A read in flight whose blocks will be kept.
+/// A disk read in flight whose blocks will be added to the cache.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Claim {
     file: FileId,
@@ -88,7 +88,8 @@ impl SharedBlocks {
         }
     }
 
-    /// Counts a request and its cache misses. Call it once per request, however often the request is looked up.
+    /// Counts the bytes that a reader asked for, and those that were not cached. Call it once per read, even if
+    /// `look_up` is repeated.
     pub(super) fn count(&mut self, asked: &Range<u64>, missing: &Range<u64>) {
         self.asked_bytes += asked.end - asked.start;
         self.read_bytes += missing.end - missing.start;

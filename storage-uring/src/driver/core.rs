@@ -134,8 +134,8 @@ impl Core {
         self.now_us()
     }
 
-    /// Whether a commit should start before the caller has finished appending: enough bytes are queued, and either
-    /// `commits_in_flight` allows another commit or an I/O has just completed.
+    /// Whether to write a commit group now, without waiting for `Storage::kick`: enough bytes are queued, and
+    /// `commits_in_flight` allows another write, or may do so once the waiting I/O results are processed.
     pub(super) fn has_early_commit(&mut self) -> bool {
         self.machine.has_early_commit()
             && (self.machine.has_free_slot() || self.ring.has_completions())
@@ -273,7 +273,8 @@ impl Core {
         self.reads_in_flight.remove(&serial);
     }
 
-    /// The duration of a timer that the caller must now start, if one is needed and none is running.
+    /// The delay after which the caller must run `turn` again, for a held-back I/O result, a delayed commit group or a
+    /// resubmission. `None` if there is no need, or a timer is already running.
     pub(super) fn wanted_timer(&mut self) -> Option<Duration> {
         if self.timer_armed {
             return None;
@@ -387,7 +388,8 @@ impl Core {
         }
     }
 
-    /// Handles `PoolEvent::NoSpace`, which the segment thread keeps sending while it cannot create a requested segment.
+    /// Sweeps to free space, and fails the appends that have waited `SPACE_WAIT_US` for a segment. Called repeatedly
+    /// while the segment thread has no space for a requested segment.
     fn on_no_space(&mut self) {
         self.machine.on_no_space();
         let free_bytes = self.pool.gauges.free_bytes.load(Ordering::Relaxed);

@@ -24,7 +24,7 @@ pub(super) struct ReadDamage {
 #[derive(Default)]
 pub(super) struct FoundDamage {
     pub by_log: HashMap<LogRef, ReadDamage>,
-    /// The damaged segments, by core and sequence.
+    /// The segments in which a read has found damage, as (core directory, sequence number).
     pub segments: HashSet<(u16, u64)>,
 }
 

@@ -98,7 +98,8 @@ pub(super) async fn fetch(
 }
 
 /// Reads `range` through the shared block cache, waiting for overlapping reads in flight. Only blocks below
-/// `written_end` are cached; it must be sampled before the read, so that those blocks were already final.
+/// `written_end`, the end of the segment's durable bytes, are cached. Sample `written_end` before the read, or a block
+/// that was read half-written could be cached.
 async fn read_shared(
     shared: &Rc<Shared>,
     segment: &OpenSegment,

@@ -104,7 +104,7 @@ impl Storage {
         self.shared.core.borrow().recovered.log_names()
     }
 
-    /// Open logs that recovery refused or in which a read found damage, each with a description.
+    /// The name and damage of each open log that recovery refused or in which a read found damage.
     pub fn damaged_logs(&self) -> Vec<(LogName, String)> {
         self.shared.core.borrow().damaged_logs()
     }
@@ -184,7 +184,7 @@ impl Storage {
         self.machine().stored_bytes(log)
     }
 
-    /// [`Self::append_labelled`] for records that may use the reserve of a full disk, if `log.1` is `Some`.
+    /// Like [`Self::append_labelled`]. If `log.1` is `Some`, the records may use the reserve when the disk is full.
     pub fn append_with_reserve<'a, I>(
         &self,
         log: (LogRef, Option<crate::ReserveUse>),
@@ -208,8 +208,8 @@ impl Storage {
         Ok(range)
     }
 
-    /// Queues a control event, in order with the log's appends. Its outcome comes as a completion with `token` and an
-    /// empty range. `now_us` is stored as the event's time.
+    /// Queues an event of the log, such as a truncation, in order with the log's appends. Its outcome comes as a
+    /// completion with `token` and an empty range of offsets. `now_us` is stored as the event's time.
     pub fn control(
         &self,
         log: LogRef,
@@ -233,7 +233,7 @@ impl Storage {
         self.machine().commit_offset(log)
     }
 
-    /// Starts the commits that are due, as far as `commits_in_flight` allows.
+    /// Starts writing the commit groups that are due, as far as `commits_in_flight` allows.
     pub fn kick(&self) {
         turn(&self.shared);
     }
@@ -338,7 +338,7 @@ impl Storage {
         self.machine_mut().hold_retention(log, from);
     }
 
-    /// Sets how many bytes of the log do not count towards its retention limit in bytes.
+    /// Sets how many bytes of the log do not count towards its retention limit in bytes, such as those of copy records.
     pub fn exempt_from_limit(&self, log: LogRef, bytes: u64) {
         self.machine_mut().exempt_from_limit(log, bytes);
     }
@@ -353,8 +353,8 @@ impl Storage {
         self.machine_mut().take_trim(log)
     }
 
-    /// Adds to `out`, once each, the logs whose base has durably risen since the last call, by retention or by an
-    /// event.
+    /// Adds to `out`, once each, the logs whose base has durably risen since the last call, by retention or through
+    /// `control`.
     pub fn poll_raised(&self, out: &mut Vec<LogRef>) {
         let mut core = self.shared.core.borrow_mut();
         out.extend(std::iter::from_fn(|| core.machine.poll_raised()));
@@ -376,8 +376,8 @@ impl Storage {
         read::read(&self.shared, log, from, max_bytes).await
     }
 
-    /// Registers `observer` to be called with the duration of each commit, in microseconds. It must not use the
-    /// storage.
+    /// Registers `observer` to be called with the duration of each commit group's write, in microseconds. `observer`
+    /// must not use the storage.
     pub fn observe_commits(&self, observer: Box<dyn Fn(u64) + Send + Sync>) {
         self.machine_mut().commit_observer = Some(observer);
     }
@@ -467,7 +467,7 @@ impl Storage {
     }
 }
 
-/// Processes I/O results, starts new I/O, arms the timer, and signals waiting completions.
+/// Processes I/O results, starts new I/O, schedules another turn if one is needed, and signals waiting completions.
 fn turn(shared: &Rc<Shared>) {
     let (timer, has_completions) = {
         let mut core = shared.core.borrow_mut();
@@ -491,7 +491,8 @@ fn turn(shared: &Rc<Shared>) {
     }
 }
 
-/// Runs the reclaim sweep and the read caches' housekeeping every tick, for as long as the storage is open.
+/// Every `RECLAIM_TICK` while the storage is open: runs the sweep, drops idle read caches and closes idle segment
+/// files.
 async fn reclaim(shared: Weak<Shared>) {
     while let Some(shared) = shared.upgrade() {
         if shared.core.borrow().stopped {

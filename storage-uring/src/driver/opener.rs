@@ -1,7 +1,8 @@
 //! The thread that opens and closes segment files for a core's readers, and pre-faults the pages of new buffers: all
 //! three can block.
 //!
-//! It reads each file's header to learn whether any core has rewritten the segment since it was last open.
+//! On opening a segment, the thread checks the file's length and header, because any core may have rewritten the
+//! segment meanwhile.
 
 use std::fs::File;
 use std::io;
@@ -24,7 +25,7 @@ const QUEUE: usize = 1024;
 pub(super) type Opened = io::Result<(File, Option<Arc<RewrittenMap>>)>;
 
 pub(super) enum OpenerRequest {
-    /// Opens a segment. For a rewritten segment, carries the last known map from original to new positions.
+    /// Opens a segment. If it was rewritten, the second field is its last known map from original to new positions.
     Open(Key, Option<Arc<RewrittenMap>>),
     Close(File),
     FaultIn(Unfaulted),

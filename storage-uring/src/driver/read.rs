@@ -18,8 +18,8 @@ use crate::machine::logs::LogState;
 use crate::machine::{LogRef, ReadBatch};
 use crate::walk::{ReadWalk, WalkStep, EXTENT_BYTES as LONGEST_EXTENT_BYTES};
 
-/// An allowance for the bytes that a stretch's disk read covers beyond the span from its first extent's start to its
-/// last extent's start: block alignment before the first extent, and the length of the last.
+/// The bytes that a stretch's disk read is assumed to need beyond `span_bytes`: for block alignment before the first
+/// extent, and for the last extent itself.
 const READ_AROUND_BYTES: u64 = 128 * 1024;
 /// Limits of one reader's read-ahead, in bytes and in stretches, including the stretch that the reader waits for.
 const BYTES_OF_A_READER: u64 = 2 << 20;
@@ -27,8 +27,8 @@ const READS_OF_A_READER: usize = 8;
 /// The least size of a read-ahead, however little the reader requests at a time.
 const REACH_MIN_BYTES: u64 = 256 * 1024;
 
-/// Registers a read until the permit is dropped, also if the read's future is cancelled. Meanwhile no segment that the
-/// read's walk may visit is freed, so there must be no await between planning the walk and taking the permit.
+/// Counts a read as in flight until the permit is dropped, which keeps the segments that the read may visit from being
+/// freed. Do not await between planning the walk and taking the permit: a segment could be freed meanwhile.
 struct Permit {
     shared: Rc<Shared>,
     serial: u64,
@@ -119,7 +119,8 @@ async fn from_disk(
             continue;
         }
         if matches!(result, Err(ReadError::Damaged { .. })) {
-            // A cached block may have been corrupted in transfer, so the retry must read the device.
+            // Clear the cache of disk blocks, so that a retry reads the disk: a block may be intact there, and corrupt
+            // only in memory.
             shared.core.borrow_mut().reading.blocks.clear();
         }
         match result {
@@ -196,8 +197,8 @@ fn read_ahead(shared: &Rc<Shared>, log: LogRef, from: u64, max_bytes: usize) {
         return;
     }
     if shared.core.borrow().reading.blocks.saves_most_reads() {
-        // Skip read-ahead while the block cache serves most reads. The read-ahead limits admit only a few readers,
-        // which would run ahead and evict blocks that the other readers still need.
+        // Skip read-ahead while the cache of disk blocks serves most reads. Only a few readers fit in the read-ahead
+        // limits; they would outrun the others and evict cached blocks that those still need.
         return;
     }
     let version = version(shared, log);
@@ -234,7 +235,8 @@ fn begin_ahead(
         core.ahead.end(&slot, result);
     };
     let mut work = Box::pin(work);
-    // Poll once, so that the read reaches the device now. The spawned task polls again with a real waker.
+    // Poll `work` once, so that the disk read is submitted now. If it is pending, it is spawned as a task, which polls
+    // it again with a real waker.
     let mut nobody = Context::from_waker(Waker::noop());
     if work.as_mut().poll(&mut nobody).is_pending() {
         spawn_local(work).detach();
@@ -242,7 +244,8 @@ fn begin_ahead(
     Some(ahead)
 }
 
-/// Plans the read-ahead at `from`. The stretch is read whole, so its end is known in advance.
+/// Plans the read-ahead at `from`. It reads a whole stretch, even beyond `max_bytes`, so the offset at which the next
+/// stretch starts is known in advance.
 fn stretch_ahead(
     shared: &Rc<Shared>,
     version: Version,
@@ -343,8 +346,8 @@ fn start(
     if is_in_memory(state, from, tail) {
         return Ok(None);
     }
-    // Unless `max_bytes` is small, leave room in it for the stretch's last extent, so that all records read are
-    // returned.
+    // `reach` bounds only where the stretch's last extent starts. Unless `max_bytes` is small, subtract one extent's
+    // length from it, so that all records read fit in the result.
     let asked = max_bytes as u64;
     let within = match asked > 2 * LONGEST_EXTENT_BYTES {
         true => asked - LONGEST_EXTENT_BYTES,

@@ -26,8 +26,8 @@ const FILES: usize = 64;
 /// Ticks (calls of `on_tick`) after which an unused file is closed: another core may have deleted the file, and its
 /// disk space is not released while it is open.
 const IDLE_TICKS: u32 = 10;
-/// Only a *shared* segment, from which several logs are read, uses the block cache; for one reader, caching just costs
-/// a copy. A segment stops being shared after this many ticks with reads of one log at most.
+/// A segment is *shared* while several logs are read from it. Only then are its disk blocks cached, since for one log
+/// the cache just costs a copy. It stops being shared after this many ticks with reads of one log at most.
 const SHARED_TICKS: u32 = 2;
 
 pub(super) struct OpenSegment {
@@ -52,7 +52,7 @@ impl OpenSegment {
     }
 }
 
-/// Where the readers of a segment wait while it is opened.
+/// A pending open of a segment file: its result, and the readers that wait for it.
 #[derive(Default)]
 pub(super) struct Opening {
     result: Option<Result<Rc<OpenSegment>, ReadError>>,
@@ -97,14 +97,14 @@ impl Reading {
             opening: HashMap::new(),
             maps: HashMap::new(),
             buffers: SlabPool::new(BUFFER_BYTES, BUFFERS),
-            // Start with an empty buffer, so that a core that never reads allocates none.
+            // Start with a zero-length buffer, so that a core that never reads allocates no memory for reads.
             writer: SlabWriter::new(0),
             blocks: SharedBlocks::default(),
             files_opened: 0,
         }
     }
 
-    /// A segment of any core, if it is open.
+    /// Looks up a segment among this core's open files, and marks it as just used. Any core may have written it.
     pub(super) fn segment(&mut self, key: Key) -> Option<Rc<OpenSegment>> {
         let at = self.files.iter().position(|(held, _)| *held == key)?;
         let (_, open) = self.files.remove(at)?;
@@ -113,7 +113,7 @@ impl Reading {
         Some(open)
     }
 
-    /// Asks the opener thread to open a segment, unless that is pending already.
+    /// Asks the opener, a helper thread for blocking calls, to open a segment file, unless that is pending already.
     pub(super) fn start_opening(&mut self, key: Key) -> Result<Rc<RefCell<Opening>>, ReadError> {
         let map = self.maps.get(&key).cloned();
         if !self.opening.contains_key(&key) && !self.opener.request(OpenerRequest::Open(key, map)) {
@@ -164,7 +164,7 @@ impl Reading {
         }
     }
 
-    /// Ages the block cache and closes the files that have not been read for `IDLE_TICKS`.
+    /// Passes the tick to the cache of disk blocks, and closes the files that have not been read for `IDLE_TICKS`.
     pub(super) fn on_tick(&mut self) {
         self.blocks.on_tick();
         for (_, open) in &self.files {

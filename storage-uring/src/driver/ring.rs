@@ -1,7 +1,7 @@
 //! An io_uring that only the storage of one core uses, separate from the io_uring of the core's executor.
 //!
 //! Submits writes, flushes and reads, and returns their results. Completions signal an eventfd, which the core's
-//! executor watches; a busy core may also poll for them. Knows nothing of groups and logs.
+//! executor watches; a busy core may also poll for them. Knows nothing of commit groups or logs.
 //!
 //! Invariants: this module owns the memory of an operation until the kernel has completed it, even if the requester is
 //! gone; dropping the ring waits for that.
@@ -179,7 +179,7 @@ impl Ring {
         self.unsubmitted = true;
     }
 
-    /// Whether operations are queued that the kernel has not taken.
+    /// Whether the submission queue holds entries that the kernel has not taken. The backlog does not count.
     pub(super) fn has_unsubmitted(&self) -> bool {
         self.unsubmitted
     }

@@ -62,7 +62,8 @@ impl BodyCrc {
         Self { crc: 0, at }
     }
 
-    /// Adds the records of an extent, which fill `group[at..]`. The bytes before them must not change any more.
+    /// Extends the CRC over an extent's records, which fill `group[at..]`; small records are left to a later call or
+    /// `finish`. The bytes before `at` must not change any more.
     #[inline]
     pub(crate) fn on_records(
         &mut self,
@@ -175,8 +176,8 @@ fn append_short(register: u32, bytes: &[u8]) -> u32 {
     }
 }
 
-/// [`more`] on three thirds of `bytes` in parallel: the CRC instruction takes three cycles, but one can start in every
-/// cycle.
+/// Like [`more`], but splits `bytes` into three parts and interleaves their CRCs: the CRC instruction takes three
+/// cycles, but one can start in every cycle.
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "sse4.2,pclmulqdq")]
 fn in_thirds(register: u32, bytes: &[u8]) -> u32 {
@@ -194,7 +195,7 @@ fn in_thirds(register: u32, bytes: &[u8]) -> u32 {
     more(joined, &bytes[3 * third..])
 }
 
-/// The CRC register after `bytes`.
+/// Advances `register`, a CRC without its final inversion, over `bytes`.
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "sse4.2")]
 #[inline]

@@ -60,9 +60,9 @@ pub struct ExtentHeader {
     pub kind: ExtentKind,
     /// What the log holds, such as a stream's records or a cache's values.
     pub log_kind: LogKind,
-    /// The log.
+    /// The id of the log that the extent belongs to.
     pub log: LogId,
-    /// First offset, or the offset a control event is about.
+    /// The offset of the first record. For extents without records, see `ExtentKind`.
     pub first_offset: u64,
     /// Generation the records were appended under.
     pub generation: u64,

@@ -65,7 +65,8 @@ impl FreedRuns {
         self.runs.is_empty()
     }
 
-    /// Adds a segment (as a run of its own), joining it with its neighbours in the chain.
+    /// Adds a freed segment, given as a run of length one, and merges it with the runs directly before and after it in
+    /// the chain.
     pub fn add(&mut self, new: FreedRun) {
         if self.run_of(new.last_seq).is_some() {
             return;

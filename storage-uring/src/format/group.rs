@@ -1,9 +1,9 @@
 //! The header of a commit group: what one aligned synced write stores.
 //!
-//! A group is valid only at the place it names (segment, boot epoch, group sequence), and in the data directory whose
-//! uuid seeds its checksum. `durable_group` is the highest group known durable when this one was built; the group
-//! *vouches* for all groups up to it. `prev_segment`/`prev_end` say where the core log ended before this group, so that
-//! recovery never revives groups that were cut off or undone after that position.
+//! A group is valid only if its header has the expected segment, boot epoch and group number, and only in the data
+//! directory whose uuid seeds its checksum. `durable_group` is the highest group known durable when this one was built;
+//! the group *vouches* for all groups up to it. `prev_segment`/`prev_end` say where the core log ended before this
+//! group, so that recovery ignores any cut-off or undone groups that still lie between that position and this group.
 
 use super::{
     get_u16, get_u32, get_u64, is_known_version, put_u16, put_u32, put_u64, zero_sectors, DataUuid,
@@ -35,13 +35,14 @@ pub struct GroupHeader {
     pub durable_group: u64,
     /// Segment holding the group before this one; 0 for the first group of a core log.
     pub prev_segment: u64,
-    /// Position one past the group before this one, in `prev_segment`.
+    /// The byte position in `prev_segment` at which the previous group ends.
     pub prev_end: u64,
     /// Number of extents.
     pub extents: u32,
     /// Number of records in all extents.
     pub records: u32,
-    /// The latest time of the group's records (of its events, if it has no records), in microseconds since 1970.
+    /// The latest timestamp of the group's records or, if it has none, of its log events (such as truncations), in
+    /// microseconds since 1970.
     pub time_us: u64,
     /// Number of the core whose directory holds the group.
     pub core: u16,

@@ -38,7 +38,7 @@ pub const fn is_known_version(version: u32) -> bool {
     OLDEST_VERSION <= version && version <= FORMAT_VERSION
 }
 
-/// The unique id of a data directory; seeds header checksums so that foreign bytes are never taken for ours.
+/// The unique id of a data directory. It seeds header checksums, so that a header from another directory is rejected.
 pub type DataUuid = [u8; 16];
 
 /// Why a header was not accepted.

@@ -9,7 +9,8 @@ use crate::name::LogId;
 
 /// Version of a rewritten segment whose extents are grouped by log.
 const REGROUPED_VERSION: u32 = 5;
-/// Extents are grouped by log within each window of this many original bytes, which bounds the memory for sorting.
+/// Extents are grouped by log within each window of this many bytes of the original segment. This bounds the memory for
+/// sorting.
 pub(crate) const WINDOW_BYTES: u64 = 16 << 20;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -5,7 +5,8 @@
 //! frame's header repeats the segment's metadata, so that a damaged first block does no harm.
 //!
 //! Invariants: the pieces of a file are in the `PieceOrder` that its format version implies, and their positions lie in
-//! the original segment; every byte is covered by a checksum that is seeded with the directory's uuid, or is padding.
+//! the original segment; every byte is covered by a checksum that is seeded with the data directory's uuid, or is
+//! padding.
 
 use super::crc;
 use super::piece_order::PieceOrder;
@@ -26,7 +27,7 @@ pub const PIECE_HEADER_BYTES: usize = 12;
 /// A frame is full once it has this many bytes. To locate extents, readers keep one position per frame in memory.
 pub const FRAME_BYTES: usize = 64 * 1024;
 const CRC_AT: usize = FRAME_HEADER_BYTES - 4;
-/// Position in a frame's header of the log id of its first extent; used in files that are grouped by log.
+/// Where a frame's header stores the log id of the frame's first extent. Used only in files that are sorted by log.
 const FIRST_LOG_AT: usize = 116;
 /// The frame is the last of its file.
 const FLAG_LAST: u32 = 1;
@@ -34,9 +35,9 @@ const FLAG_LAST: u32 = 1;
 /// Metadata of the original segment, stored in the rewritten file's header and in every frame's header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rewritten {
-    /// First group of the original segment.
+    /// Number of the first commit group in the original segment.
     pub first_group: u64,
-    /// Last group of the original segment.
+    /// Number of the last commit group in the original segment.
     pub last_group: u64,
     /// The segment and position at which the core log ended before the first group.
     pub link: (u64, u64),
@@ -127,7 +128,7 @@ pub struct FrameHeader {
 }
 
 impl FrameHeader {
-    /// Bytes on disk.
+    /// Bytes that the frame takes on disk, including header and padding.
     pub fn total_len(&self) -> u64 {
         align_up(u64::from(self.used_len))
     }
@@ -170,7 +171,8 @@ impl FrameHeader {
         self
     }
 
-    /// Decodes a header. The caller must check that it names the segment and frame number that were read.
+    /// Decodes a frame's header. The caller must check that `seq` and `index` are those of the frame that it meant to
+    /// read.
     pub fn decode(uuid: &DataUuid, bytes: &[u8]) -> Result<Self, HeaderFault> {
         super::check_magic(bytes, FRAME_HEADER_BYTES, FRAME_MAGIC)?;
         if header_crc(uuid, bytes) != get_u32(bytes, CRC_AT) {

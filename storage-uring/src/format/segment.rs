@@ -37,7 +37,7 @@ pub struct SegmentHeader {
     pub uuid: DataUuid,
     /// Number of the core whose directory holds the segment.
     pub core: u16,
-    /// Number of cores in the run that created the segment. Logs keep their core while this number stays the same.
+    /// Number of cores in the run that created the segment. A log moves to another core only if this number changes.
     pub core_count: u16,
     /// Sequence within the core directory, from 1, never reused.
     pub seq: u64,
@@ -55,7 +55,7 @@ impl SegmentHeader {
         self.encode_in_order(PieceOrder::ByPosition)
     }
 
-    /// `order` selects the format version of a rewritten segment, and is ignored otherwise.
+    /// Encodes the header. For a rewritten segment, `order` (how its extents are sorted) selects the format version.
     pub(crate) fn encode_in_order(&self, order: PieceOrder) -> Vec<u8> {
         let mut out = vec![0u8; ALIGN];
         put_u64(&mut out, 0, MAGIC);

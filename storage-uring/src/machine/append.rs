@@ -34,9 +34,9 @@ impl CommitMachine {
         self.append_labelled(log, generation, (time_us, now_us), payloads, &[], token)
     }
 
-    /// [`Self::append`] with labels (record metadata); `times` is `(time_us, now_us)`. Each entry of `labels` is an
-    /// ascending index into `payloads` and the label of the records from that index on. An empty label means none. A
-    /// label longer than [`MAX_LABEL_BYTES`] fails with [`AppendError::TooLarge`].
+    /// [`Self::append`] with labels (record metadata); `times` is `(time_us, now_us)`. `labels` holds `(index, label)`
+    /// pairs, sorted by index; each label applies from that index of `payloads` up to the next pair's. An empty label
+    /// means none. A label longer than [`MAX_LABEL_BYTES`] fails with [`AppendError::TooLarge`].
     pub fn append_labelled<'a, I>(
         &mut self,
         log: LogRef,
@@ -285,7 +285,7 @@ impl CommitMachine {
         self.open_group(now_us, least, end);
     }
 
-    /// Makes sure the open group can take an event of `len` bytes, header and name included.
+    /// Makes sure the open group can take an event of `len` bytes, including the extent header and the log's name.
     pub(super) fn ensure_room_for_event(&mut self, now_us: u64, len: usize) {
         if let Some(open) = &self.open {
             if open.used + len <= open.capacity {
@@ -296,8 +296,8 @@ impl CommitMachine {
         self.open_group(now_us, GROUP_HEADER_BYTES + len, self.config.segment_bytes);
     }
 
-    /// Opens a group with room for `least` bytes after the newest group, or in the next segment if it would extend past
-    /// position `end`.
+    /// Opens a group with room for `least` bytes. It starts where the newest group ends, or in the next segment if
+    /// those bytes would extend past position `end`.
     fn open_group(&mut self, now_us: u64, least: usize, end: u64) {
         let padded = align_up(least as u64);
         let (mut ordinal, mut position) = self.plan;

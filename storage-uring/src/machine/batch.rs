@@ -22,7 +22,8 @@ pub struct ReadBatch {
 pub struct Stamp {
     /// Offset of the run's first record.
     pub first_offset: u64,
-    /// When the records were appended, in microseconds since 1970. A follower may store its leader's time.
+    /// When the records were appended, in microseconds since 1970. On a follower, this may be when the leader appended
+    /// them.
     pub time_us: u64,
     /// The label that the records were appended with; empty if there is none.
     pub label: Bytes,

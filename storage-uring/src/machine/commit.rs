@@ -291,8 +291,8 @@ impl CommitMachine {
         self.durable_end = flight.position + flight.region.len() as u64;
         if self.durable_segment != flight.segment {
             if self.index.groups > 0 {
-                // Queue the finished segment's index for the driver to store. `truncate` bounds the queue if the driver
-                // never takes from it; normally at most one index waits for each group in flight.
+                // Queue the finished segment's index in `sealed`, for the driver to write to a file. `truncate` only
+                // keeps that queue from growing with a driver that never takes indexes.
                 self.sealed.truncate(self.config.commits_in_flight);
                 self.sealed
                     .push_back((self.durable_segment, self.index.take()));
@@ -346,7 +346,7 @@ impl CommitMachine {
         for waiter in lists.waiters.drain(..) {
             self.completions.push_back(waiter.complete(Ok(())));
         }
-        // Recycle the lists at once, so that the next group finds them in the CPU cache.
+        // Keep the emptied `GroupLists` for reuse, so that the next commit group finds their memory in the CPU cache.
         if self.spare_lists.len() < SPARE_LISTS {
             self.spare_lists.push(lists);
         }

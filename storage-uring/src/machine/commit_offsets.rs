@@ -33,7 +33,7 @@ impl CommitMachine {
         }
     }
 
-    /// The commit offset of a log: the highest noted or recovered, and never above the durable tail.
+    /// The commit offset of a log: the highest that `note_commit` or recovery has set, capped at the durable tail.
     pub fn commit_offset(&self, log: LogRef) -> u64 {
         let state = self.logs.get(log);
         state.control.commit.min(state.settled_tail())
@@ -65,7 +65,8 @@ impl CommitMachine {
         }
     }
 
-    /// Queues every unsaved commit offset for which there is space; the core log is closing.
+    /// Adds the unsaved commit offsets to the last commit groups of an orderly stop. Skips any that cannot be written
+    /// now, such as for lack of disk space.
     pub(super) fn save_commit_offsets(&mut self, now_us: u64) {
         while let Some(log) = self.commit_offsets.unsaved.pop_front() {
             self.logs.get_mut(log).commit_is_unsaved = false;

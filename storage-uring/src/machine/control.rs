@@ -16,8 +16,8 @@ use crate::format::{get_u32, get_u64, put_u32, put_u64};
 /// Most entries that a log's generation history keeps.
 pub const HISTORY_MAX: usize = 1024;
 
-/// A log's events are numbered from 1; returns the number after `number`. Never 0, which means "no event yet" and is in
-/// every extent header of format version 1. Overflow wraps to 1, because a stored header may hold any number.
+/// Returns the event number after `number`. A log's events count from 1; 0 means "no event yet", or format version 1,
+/// which did not number events. Wraps to 1, because a number read from disk may be `u32::MAX`.
 pub(crate) const fn number_after(number: u32) -> u32 {
     match number.checked_add(1) {
         Some(next) => next,
@@ -186,7 +186,7 @@ pub struct Control {
 }
 
 impl Control {
-    /// Applies an event that became durable. The caller updates the tail, base and index.
+    /// Applies an event that became durable. The caller updates the log's tail, base and offset index.
     pub(crate) fn apply(&mut self, change: &Change) {
         if let Some(generation) = change.accepts() {
             self.accepted = self.accepted.max(generation);

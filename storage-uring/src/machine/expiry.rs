@@ -17,7 +17,7 @@ const FAR_AHEAD_US: u64 = 60_000_000;
 pub struct Trim {
     /// The offsets of the removed records.
     pub offsets: Range<u64>,
-    /// Whether the age limit removed the last of the records, rather than the byte limit.
+    /// True if the age limit caused the latest removal, false if the byte limit did.
     pub is_by_age: bool,
 }
 
@@ -81,8 +81,8 @@ impl Expiry {
 }
 
 impl CommitMachine {
-    /// The offset below which the sweep has found the log past its retention limits, even where `hold_retention` or
-    /// `Retention::below` prevents the trim.
+    /// The offset below which the sweep has found the log's records expired, by age or size, even if `hold_retention`
+    /// or `Retention::below` prevents trimming them.
     pub fn retention_due(&self, log: LogRef) -> u64 {
         self.logs.get(log).expiry.due
     }
@@ -172,7 +172,8 @@ impl CommitMachine {
     ) -> Option<u64> {
         let base = end.min(self.retention_bound(log));
         let state = self.logs.get_mut(log);
-        // While an event such as a truncation is pending, the offsets that gave `end` may be out of date.
+        // Do not trim while an event such as a truncation is pending: it may change the offsets from which `end` was
+        // computed.
         if state.is_in_flux() {
             return None;
         }
@@ -181,7 +182,7 @@ impl CommitMachine {
         if base <= from || self.is_too_busy_to_reclaim() {
             return None;
         }
-        // If the queue or the disk is full, the next sweep tries again.
+        // If the append queue or the disk is full, the next sweep tries again.
         self.queue_control(log, ControlEvent::Base(base), wall_us, now_us)
             .ok()?;
         self.stats.retention_raises += 1;

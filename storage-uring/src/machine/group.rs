@@ -1,9 +1,9 @@
 //! Building one commit group in memory: extents and records, in the order they were appended.
 //!
-//! A group's segment *ordinal* (a count of the segments used since the broker started) and position are fixed when it
-//! is opened, because an append must know its segment: a log's first extent in each segment carries the log's name.
-//! Headers are filled in when the group is sealed, because only then are the segment's sequence and the highest durable
-//! group known.
+//! A segment's *ordinal* is its number among the segments used since the broker started. Opening a group fixes its
+//! segment, by ordinal, and its position there, because an append must know its segment: a log's first extent in each
+//! segment carries the log's name. Headers are filled in when the group is sealed, because only then are the segment's
+//! sequence and the highest durable group known.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -40,7 +40,7 @@ pub(crate) struct ExtentMeta {
     pub name_len: u16,
     pub generation: u64,
     pub time_us: u64,
-    /// The latest time of its records; 0 without any.
+    /// The latest append time among the extent's records; 0 if it has none.
     pub latest_time_us: u64,
     /// Number of events that the log has had, including this extent if it is one.
     pub changes: u32,
@@ -198,7 +198,7 @@ impl OpenGroup {
         }
     }
 
-    /// The bytes by which the group grows if `log` appends a record of `record_len` bytes, header included.
+    /// The bytes by which the group grows if `log` appends a record. `record_len` includes the record's header.
     pub(crate) fn cost(
         &self,
         logs: &LogTable,

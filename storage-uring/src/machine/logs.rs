@@ -36,7 +36,7 @@ pub struct LogSeed {
     pub tail: u64,
     /// Highest generation seen on an extent.
     pub generation: u64,
-    /// Accepted generation and history.
+    /// The accepted generation and the generation history.
     pub control: Control,
     /// The core directory that the log last wrote to, and the broker's number of cores at that time (0 if unknown).
     pub home: Option<(u16, u16)>,
@@ -100,7 +100,7 @@ pub(crate) struct LogState {
     pub tail: u64,
     pub durable_tail: u64,
     pub generation: u64,
-    /// Durable accepted generation and history.
+    /// The accepted generation and the generation history, as far as they are durable.
     pub control: Control,
     /// The base that the log will have once everything queued is durable.
     pub queued_base: u64,
@@ -115,7 +115,7 @@ pub(crate) struct LogState {
     pub cuts: u32,
     /// Segment of the newest durable state extent; 0 when there is none in this core's directory.
     pub restated_in: u64,
-    /// Caches where this log is in the newest segment's list of the logs that it holds.
+    /// The cached index of this log's entry in the newest segment's list of logs.
     pub use_slot: UseSlot,
     pub open_span: OpenSpan,
     /// A state extent is queued and not durable yet.
@@ -131,9 +131,10 @@ pub(crate) struct LogState {
     /// The number of the last sweep that kept this log's records in some segment. That sweep must not trim the log in
     /// later segments, because a trim removes all earlier records too.
     pub kept_in_sweep: u64,
-    /// Disk location of the newest sealed record extent, durable or not.
+    /// Disk location of the log's newest record extent in a sealed commit group, durable or not.
     pub last_sealed: Place,
-    /// The last segment in which this log's name was stored, counted from 1 since the broker started; 0 if none.
+    /// The last segment to which the log's name was written, as it is once per segment; 0 if none. Segments are counted
+    /// from 1 since the broker started.
     pub named_in: u64,
     pub index: LogIndex,
     pub recent: RecentExtents,
@@ -319,7 +320,8 @@ impl LogTable {
         }
     }
 
-    /// Prefetches the slot for the log's next recent extent. Call `prefetch` for the log some time before.
+    /// Prefetches the slot for the log's next recent extent. Finding the slot reads `recent`, so call `prefetch` for
+    /// the log some time before.
     #[inline]
     pub(crate) fn prefetch_recent(&self, log: LogRef) {
         if let Some(state) = self.logs.get(log.0 as usize) {

@@ -50,7 +50,7 @@ use group::{ClosedGroup, Flight, GroupLists, OpenGroup};
 use logs::LogTable;
 use recent::RecentRing;
 
-/// The parameters of a [`CommitMachine`], and where its core log continues.
+/// The parameters of a [`CommitMachine`], and the end of its core log as recovery found it.
 #[derive(Debug, Clone)]
 pub struct MachineConfig {
     /// The data directory's uuid, which seeds the header checksums.
@@ -75,7 +75,7 @@ pub struct MachineConfig {
     pub max_queued_bytes: usize,
     /// Bytes of the newest durable groups that stay in memory for readers.
     pub recent_bytes: usize,
-    /// Whether a write needs a separate flush.
+    /// Whether writes need an `fdatasync` to be durable, because segments are not opened with `O_DSYNC`.
     pub flush_after_write: bool,
     /// Number of the next commit group.
     pub next_group: u64,
@@ -111,7 +111,7 @@ pub enum Action {
         /// The bytes to write; their length is a multiple of 4096.
         data: Region,
     },
-    /// Flush `segment`.
+    /// Make the completed writes to `segment` durable (`fdatasync`).
     Flush {
         /// Pass this to [`CommitMachine::on_flush_done`].
         id: IoId,
@@ -155,9 +155,9 @@ impl Action {
 /// The outcome of one append.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Completion {
-    /// The token that the caller passed with the append.
+    /// The id that the caller gave the append, to match it with this completion.
     pub token: u64,
-    /// The log that was appended to.
+    /// The log to which the records were appended.
     pub log: LogRef,
     /// Offsets the append was given.
     pub range: Range<u64>,
@@ -176,7 +176,7 @@ pub struct MachineStats {
     pub payload_bytes: u64,
     /// Durable records.
     pub records: u64,
-    /// Sum over groups of microseconds between write and durability.
+    /// Microseconds from the start of a commit group's write until it was durable, summed over all groups.
     pub commit_us_sum: u64,
     /// Longest time from write to durability of any group, in microseconds.
     pub commit_us_max: u64,
@@ -231,7 +231,8 @@ pub struct CommitMachine {
     plan: (u64, u64),
     /// Segment ordinal and position just past the newest sealed group; after an undo, the start of the next segment.
     sealed_plan: (u64, u64),
-    /// Segment and position one past the newest sealed group that is not undone.
+    /// The segment's sequence number (not its ordinal) and the byte position at which the newest sealed group ends.
+    /// Undone groups do not count.
     sealed_end: (u64, u64),
     next_group: u64,
     next_serial: u64,
@@ -261,7 +262,7 @@ pub struct CommitMachine {
     sealed: VecDeque<(u64, SegmentIndex)>,
     reclaim: reclaim::Reclaim,
     moved: moved::MovedLogs,
-    /// The index, among the logs in the newest segment, of the next log to check against its age limit.
+    /// Where `expire_newest_segment` resumes checking age limits: an index into the newest segment's list of logs.
     #[cfg(any(test, feature = "runtime"))]
     newest_entry: usize,
     commit_offsets: commit_offsets::CommitOffsets,
@@ -335,12 +336,13 @@ impl CommitMachine {
         &self.logs.get(log).name
     }
 
-    /// What recovery found wrong with a log; `None` for one that can be used.
+    /// The damage, found by recovery or a read, for which the log is refused; `None` if the log is usable.
     pub fn damage(&self, log: LogRef) -> Option<&str> {
         self.logs.get(log).damage.as_deref()
     }
 
-    /// Marks the log as damaged, so that it is refused, unless it has writes pending. Returns whether it was marked.
+    /// Marks the log as damaged, so that its reads and appends fail. Does nothing and returns false if the log has
+    /// writes pending.
     #[cfg(feature = "runtime")]
     pub(crate) fn refuse(&mut self, log: LogRef, damage: std::sync::Arc<str>) -> bool {
         let is_settled = self.is_settled(log) && !self.logs.get(log).restating;
@@ -542,7 +544,7 @@ impl CommitMachine {
         Some(log)
     }
 
-    /// The next sealed segment, with its index.
+    /// Takes the sequence number and segment index of the oldest sealed segment that this method has not yet returned.
     pub(crate) fn poll_sealed(&mut self) -> Option<(u64, SegmentIndex)> {
         self.sealed.pop_front()
     }
@@ -558,7 +560,8 @@ impl CommitMachine {
         !self.completions.is_empty()
     }
 
-    /// Durable records from memory; `None` when the offset is not there any more (or not durable yet).
+    /// Reads durable records from memory, starting at `from`. `None` if that record is no longer in memory, or not yet
+    /// durable.
     pub fn read_recent(&self, log: LogRef, from: u64, max_bytes: usize) -> Option<ReadBatch> {
         let state = self.logs.get(log);
         if state.damage.is_some() || from < state.base || from >= self.durable_tail(log) {

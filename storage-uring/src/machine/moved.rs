@@ -3,9 +3,9 @@
 //! The core that owns the log decides what has expired there, and publishes a *release*: the offset below which
 //! nothing is needed. The thread that sweeps the other directory then frees or rewrites the segments.
 //!
-//! Invariant: a release is published only once the log has written a state extent in this run, which replaces its
-//! events in those segments. It covers only durably trimmed records. A release never falls, since the log writes
-//! nothing new to those segments.
+//! Invariant: a release is published only once the log has written a state extent in this run, so that recovery no
+//! longer needs the log's events in those segments. A release covers only durably trimmed records. A release never
+//! falls, since the log writes nothing new to those segments.
 #![cfg_attr(not(feature = "runtime"), allow(dead_code))]
 
 use std::collections::{BTreeMap, HashMap};
@@ -136,8 +136,8 @@ impl CommitMachine {
         (is_surplus || is_old).then_some((oldest.end, is_old))
     }
 
-    /// The offset below which the log has expired, counting its remnants. The arguments describe this core's directory:
-    /// records there below `end` have expired, and those in the first unexpired segment end at `next`.
+    /// The offset below which all of the log's records have expired, in any core's directory. In this core's directory,
+    /// the records below `end` have expired, and those in the first unexpired segment end at `next`.
     pub(super) fn expired_elsewhere_below(
         &self,
         log: LogRef,
@@ -150,8 +150,8 @@ impl CommitMachine {
         let mut expired = state.base;
         for remnant in remnants.filter(|it| it.end > state.base && it.end < next) {
             if !state.retention.is_expired(remnant.newest_time_us, wall_us) {
-                // A remnant's start offset is unknown. If this unexpired one ends at or below `end`, it may start right
-                // at `expired`. Otherwise it follows the expired records below `end`.
+                // Stop before this unexpired remnant, whose start offset is unknown. If it ends at or below `end`, it
+                // may start as early as `expired`. Otherwise it starts at or above `end`.
                 return if remnant.end <= end {
                     expired
                 } else {
@@ -177,8 +177,8 @@ impl CommitMachine {
         }
     }
 
-    /// For a directory that no core appends to: seals the newest segment if it holds extents, so that it can be freed.
-    /// An empty commit group does that, because the first group of a run always starts a new segment.
+    /// For the directory of a core that no longer exists: seals the newest segment if it holds extents, so that it can
+    /// be freed. An empty commit group does that, because the first group of a run always starts a new segment.
     pub(crate) fn leave_newest_segment(&mut self) {
         if self.entry(self.durable_segment, 0).is_some() {
             self.force_group();

@@ -20,7 +20,7 @@ pub(super) const PREFETCH_AHEAD: usize = 12;
 #[derive(Debug, Clone, Copy)]
 struct RecentExtent {
     first_offset: u64,
-    /// Number of the group in the ring.
+    /// The number of the commit group that holds the extent, as `RecentRing::first` counts groups.
     group: u32,
     record_count: u32,
     /// The byte position of the extent's first record in the commit group.
@@ -108,7 +108,7 @@ impl RecentRing {
         }
     }
 
-    /// Whether a group of `len` bytes is kept at all.
+    /// Whether a commit group of `len` bytes is small enough to be kept in the ring.
     pub(super) fn keeps(&self, len: usize) -> bool {
         len <= self.limit_bytes
     }

@@ -5,8 +5,8 @@
 //! When no records of a segment are needed, each log with events there and no later state extent gets a state extent at
 //! the end of the core log. Once those extents are durable, the segment is freed.
 //!
-//! A segment of which little is needed is rewritten (`rewriting`), and so is a segment from which reading a single log
-//! is costly (`regrouping`).
+//! A segment that holds mostly obsolete data is rewritten (`rewriting`), and so is a segment from which reading a
+//! single log is costly (`regrouping`).
 //!
 //! Invariants:
 //! - INV-S5: a segment is freed only when every record in it is below its log's durable base, every event in it is
@@ -147,17 +147,17 @@ impl CommitMachine {
         self.logs.get(log).retention
     }
 
-    /// Bytes of untrimmed records, as of the sweep's last pass over each segment.
+    /// Bytes of the untrimmed records of all logs, as of the sweep's last pass over each segment.
     pub fn held_bytes(&self) -> u64 {
         self.segments.held_bytes()
     }
 
-    /// Total file size of the segments that hold groups. Scans the whole segment table.
+    /// Total file size of the segments that hold at least one commit group. Scans the whole segment table.
     pub fn segment_bytes(&self) -> u64 {
         self.segments.iter().map(|(_, it)| it.file_bytes).sum()
     }
 
-    /// Number of segments that hold groups.
+    /// Number of segments that hold at least one commit group.
     pub fn segment_count(&self) -> usize {
         self.segments.len()
     }
@@ -194,7 +194,8 @@ impl CommitMachine {
             return Step::Restarted;
         };
         if self.reclaim.cursor.segment == 0 {
-            // This new sweep covers every `note_change` call so far; only a later call needs another sweep.
+            // A new sweep starts here and will see all changes so far. Only a later `note_change` requires another
+            // sweep.
             self.reclaim.has_changed = false;
         }
         if self.reclaim.cursor.segment != segment {
@@ -263,7 +264,7 @@ impl CommitMachine {
                 Need::Restate(_) if self.reclaim.cursor.is_needed => {}
                 Need::Restate(log) => {
                     self.reclaim.cursor.missing += 1;
-                    // Keep the sweep from counting as fruitless: the next may have to queue this state extent.
+                    // Request another sweep, in case this one cannot queue the log's state extent.
                     self.reclaim.note_change();
                     if restated < STEP_RESTATEMENTS && self.restate(log, wall_us, now_us) {
                         restated += 1;
@@ -433,8 +434,8 @@ impl CommitMachine {
             return;
         }
         let record = freed.encode(&self.config.uuid, self.config.core);
-        // The segment stays in this list even if storing the list fails and its file remains. That is harmless: no log
-        // needs it.
+        // The segment stays in the in-memory `freed` list even if storing the list fails and the segment file remains.
+        // That is harmless: no log needs the segment.
         self.reclaim.freed = freed;
         self.reclaim.leaving = Some(segment);
         self.reclaim.note_change();

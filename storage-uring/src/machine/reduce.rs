@@ -16,8 +16,8 @@ impl CommitMachine {
         self.logs.add_unnamed(id, seed)
     }
 
-    /// Queues, in one group, the event that reduces an idle log to the offsets `kept` and a state extent with the
-    /// result. `kept` must be empty, begin at the base or end at the tail.
+    /// Reduces a log with no pending writes to the offsets `kept`: queues the necessary event, and a state extent with
+    /// the result, in one commit group. Unless it is empty, `kept` must begin at the log's base or end at its tail.
     pub(crate) fn reduce(&mut self, log: LogRef, kept: Range<u64>) {
         let state = self.logs.get_mut(log);
         state.damage = None;
@@ -54,7 +54,7 @@ impl CommitMachine {
         self.count_open();
     }
 
-    /// Queues a commit group even if it has no extents, so that its link records the previous end of the core log.
+    /// Queues a commit group even if it has no extents, so that its header records where the core log ended before it.
     pub(crate) fn force_group(&mut self) {
         self.ensure_room_for_event(0, GROUP_HEADER_BYTES);
     }

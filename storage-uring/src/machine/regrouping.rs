@@ -1,6 +1,7 @@
 //! Which segments are rewritten with their extents grouped by log.
 //!
-//! A disk block holds small extents of many logs, so reading a single log costs a whole block per extent.
+//! A disk block holds small extents of many logs, so a reader of one log must read a whole block for each of that log's
+//! extents.
 //!
 //! Invariants:
 //! - a segment is regrouped at most once;
@@ -24,7 +25,8 @@ pub(super) struct ReadCost {
 }
 
 impl ReadCost {
-    /// Adds a log whose records are needed, in a segment whose groups take `segment_bytes`.
+    /// Adds the cost of reading one log that still has untrimmed records in the segment. `segment_bytes` is the total
+    /// size of the segment's commit groups.
     pub(super) fn add(&mut self, log: LogUse, segment_bytes: u64) {
         let (bytes, extents) = (log.kept_bytes(true, false), u64::from(log.extents));
         let windows = segment_bytes.div_ceil(WINDOW_BYTES).min(extents);

@@ -26,17 +26,18 @@ pub enum ReserveUse {
 
 #[derive(Debug, Default)]
 pub(super) struct Space {
-    /// No ordinary segment can be created now.
+    /// The disk has no room for another ordinary (non-reserve) segment.
     pub is_exhausted: bool,
     /// The newest available segment is a reserve segment.
     is_in_reserve: bool,
     /// The *ordinal* of the newest reserve segment. Ordinals number the segments used since startup, from 1.
     reserve_ordinal: u64,
-    /// A wait for space has timed out. Appends fail without waiting until a segment arrives.
+    /// Appends have timed out waiting for disk space. Later ones fail at once, until the machine is given a new
+    /// segment.
     has_timed_out: bool,
     /// Ordinary records were refused since the last ordinary segment arrived.
     has_refused: bool,
-    /// All appends that wait for the next segment may use the reserve.
+    /// Appends are waiting for the next segment, and all of them have a `ReserveUse`.
     awaits_reserve: bool,
     /// Bytes of [`ReserveUse::Limited`] records since the last ordinary segment arrived.
     limited_bytes: u64,
@@ -150,7 +151,8 @@ impl CommitMachine {
             return false;
         }
         if !self.has_room(total, self.room_kept_for_events()) {
-            // Refuse if no reserve segment can be expected: a waiting append would only block the events behind it.
+            // Refuse the append if the disk seems too full even for a reserve segment: waiting would only block the
+            // events queued behind it.
             if (self.space.free_bytes)
                 .map_or(self.space.has_timed_out, |it| it < RESERVE_FLOOR_BYTES)
             {
@@ -164,7 +166,8 @@ impl CommitMachine {
         true
     }
 
-    /// Fails with `DiskFull`, and counts that, unless the available segments have room for an event of `len` bytes.
+    /// Fails with `DiskFull`, and counts the refusal in `stats`, unless the available segments have room for an event
+    /// of `len` bytes.
     pub(super) fn check_space_for_event(&mut self, len: usize) -> Result<(), AppendError> {
         self.refuse_unless(self.has_room(len, 0))
     }

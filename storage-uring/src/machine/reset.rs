@@ -1,8 +1,8 @@
 //! Resets a damaged log to an empty one, so that its leader can rebuild it.
 //!
 //! None of the old records are kept: the leader will resend them, and names the offset at which the new log starts. The
-//! old bytes stay until their segments are freed. A segment with damaged metadata, which may hide data of any log, is
-//! never freed.
+//! old bytes stay until their segments are freed. A segment with damaged metadata is never freed, because it is unknown
+//! which logs have data in it.
 //!
 //! Invariant INV-S11: the *place* event that empties a damaged log, and the state extent that replaces the events lost
 //! in the damage, are in one commit group. Recovery finds both and the log is healthy, or neither and it is still

@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //! - INV-S8: a rewrite drops only records below their log's durable base, records of a log that a *place* event has
-//!   emptied since, and events that a durable state extent in a later segment covers;
+//!   emptied since, and events that a durable state extent in a later segment makes unnecessary;
 //! - INV-S9: one segment is rewritten at a time, and a segment is never rewritten and freed at once;
 //! - INV-S10: a rewrite that does not regroup frees at least as many bytes as it writes, unless the segment holds data
 //!   of a deleted log.
@@ -21,8 +21,9 @@ use crate::usage::LogUse;
 /// A segment is rewritten when its needed data takes at most this fraction of its file. With a half, disk use stays
 /// below twice the needed data, and each byte copied frees at least one.
 const KEPT_SHARE: (u64, u64) = (1, 2);
-/// Replaces `KEPT_SHARE` for a segment with data of a deleted log, which could otherwise stay for ever beside logs that
-/// never expire. On a nearly full disk `KEPT_SHARE_IN_NEED` applies, so that deleting even a few logs frees space.
+/// Replaces `KEPT_SHARE` for a segment with data of a deleted log. That data could otherwise stay for ever, if the
+/// segment's other logs are never trimmed. On a nearly full disk the higher `KEPT_SHARE_IN_NEED` applies instead, so
+/// that even a small deletion frees space.
 const KEPT_SHARE_AFTER_DELETION: (u64, u64) = (2, 3);
 const KEPT_SHARE_IN_NEED: (u64, u64) = (7, 8);
 /// Most candidates collected in one sweep. Beyond that, an emptier segment replaces the fullest candidate.
@@ -46,14 +47,14 @@ impl Candidate {
         file_bytes_for(self.kept_bytes) <= self.max_bytes
     }
 
-    /// Needed share of the file, in parts of 2^32.
+    /// `kept_bytes / file_bytes`, scaled by 2^32.
     fn share(&self) -> u64 {
         let scaled = u128::from(self.kept_bytes) << 32;
         u64::try_from(scaled / u128::from(self.file_bytes.max(1))).unwrap_or(u64::MAX)
     }
 }
 
-/// The candidate that is being rewritten, and the candidates that wait.
+/// The segment rewrite in progress, and the candidates for the next rewrites.
 #[derive(Debug, Default)]
 pub(super) struct Rewriting {
     in_progress: Option<Candidate>,
@@ -128,7 +129,8 @@ impl CommitMachine {
         self.rewrite_next();
     }
 
-    /// Reports that a rewrite failed and left the segment unchanged. With no `fault`, all rewriting pauses for a while.
+    /// Reports that a rewrite failed and left the segment unchanged. `fault` is `None` for a transient cause, such as
+    /// an I/O error; all rewriting then pauses for `PAUSED_SWEEPS` sweeps.
     pub fn on_rewrite_failed(&mut self, segment: u64, fault: Option<RewriteFault>) {
         let Some(noted) = self.end_rewriting(segment) else {
             return;
@@ -285,7 +287,7 @@ impl CommitMachine {
             file_bytes: found.file_bytes,
             expected_bytes: file_bytes_for(noted.kept_bytes),
             max_bytes: match noted.regroups {
-                // Each extent gains the header of a piece, so the file may grow.
+                // Regrouping may drop nothing, and adds a piece header to each extent, so allow the file to grow.
                 true => file_bytes_for(found.file_bytes + found.file_bytes / 4),
                 false => noted.max_bytes,
             },

@@ -1,7 +1,7 @@
 //! Tracks which segments have writes in flight.
 //!
-//! An undone group may leave slow writes behind. Until the last of them completes, the segment's file may still
-//! change.
+//! A commit group that was dropped because the disk is full may still have writes in flight. Until the last of them
+//! completes, the segment's file may still change.
 
 use super::Action;
 

@@ -61,7 +61,8 @@ fn run(steps: Vec<Step>, options: SimOptions) {
                 }
             }
             Step::Truncate { shard, back } => {
-                // Truncate only an idle log, as a follower does, so that the expected content is exact.
+                // Finish all writes before truncating, as a follower does, so that the test knows exactly which records
+                // remain.
                 sim.settle();
                 let log = sim.log(shard);
                 let to = sim.machine.tail(log).saturating_sub(back);

@@ -232,8 +232,9 @@ fn a_file_that_is_shorter_than_the_log_in_it_is_damage_the_oldest_included() {
     }
 }
 
-/// A commit group is lost in a segment whose end is unknown, because garbage replaces the next segment's first group,
-/// whose link records that end. The groups after the lost one were durable, and must not be cut as a torn tail.
+/// Zeroes a commit group in the middle of a segment, and destroys the next segment's first group, which records where
+/// the earlier segment ends. The groups after the zeroed one were durable, so recovery must not cut them off as a torn
+/// tail.
 #[test]
 fn groups_after_a_lost_one_are_scanned_without_a_link_to_their_end() {
     let mut rng = Rng(16);

@@ -224,8 +224,8 @@ fn judge(original: &Original, copy: &Images, what: &str, outcomes: &mut Outcomes
     for shard in 0..SHARDS {
         let expected = original.after[kept].get(&shard);
         let Some((seed, records)) = recovered.logs.get(&shard) else {
-            // A log may vanish if it lies wholly in reported damage or in missing oldest segments: recovery cannot see
-            // it.
+            // Recovery may miss a log entirely if all its extents were in bytes reported as damaged, or in the oldest
+            // segments and those are missing.
             let oldest = copy.keys().next() > original.images.keys().next();
             let is_excused = expected.is_none() || oldest || recovered.damages > 0;
             assert!(is_excused, "log {shard} has vanished; {}", detail());

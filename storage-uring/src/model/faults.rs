@@ -1,4 +1,4 @@
-//! Tests the commit machine with writes and flushes that fail, store too little, or find no space.
+//! Tests the commit machine with failed writes and flushes, short writes, and a full disk.
 
 use super::{
     blank_segment, payload, recover, scan, settle_step, store_bytes, write_id, Pending, Rng, Sim,
@@ -199,7 +199,8 @@ fn a_write_without_space_is_undone_and_heals() {
     }
 }
 
-/// Tells the commit machine that the disk is full, and sweeps until it knows that no segment can be freed either.
+/// Tells the commit machine that the disk is full, and runs two sweeps, from which it learns that no segment can be
+/// freed.
 fn no_space(sim: &mut Sim) {
     sim.machine.on_no_space();
     for _ in 0..2 {
@@ -390,7 +391,7 @@ fn records_under_a_pending_truncation_do_not_count_as_durable() {
         (machine.durable_tail(log), machine.is_settled(log)),
         (20, true)
     );
-    // `cut` queues the event and then appends `count` records, which reuse the dropped offsets.
+    // `cut` queues a *truncate* or *place* event, then appends `count` records at the offsets of the removed ones.
     let cut = |machine: &mut CommitMachine, event, count| {
         assert_eq!(machine.push_control(log, event, 7, 0, 0), Ok(()));
         assert!(!machine.is_settled(log), "{event:?}");

@@ -376,7 +376,8 @@ fn a_lost_event_refuses_its_log_and_no_other() {
     let at = at.expect("written").next_multiple_of(4096);
     world.control(0, ControlEvent::Accept(9));
     world.sim.settle();
-    // The `Accept` is erased below. It takes no offset, so recovery must notice its loss without a gap in the offsets.
+    // The test zeroes the `Accept` event on disk. Events take no offset, so this leaves no gap in the offsets; recovery
+    // must still notice the loss.
     world.append(0, &[payload(&mut rng, 100)]);
     world.append(1, &[payload(&mut rng, 100)]);
     world.sim.settle();

@@ -36,7 +36,8 @@ fn scan(images: &Images) -> CoreScan {
     scan_since(images, Since::epoch(UNKNOWN_EPOCH))
 }
 
-/// The number in the environment variable `variable`, for longer runs by hand; the second argument if it is unset.
+/// A test's numeric parameter from the environment variable `variable`, which allows longer runs by hand. Defaults to
+/// `of_the_suite`.
 pub(crate) fn count(variable: &str, of_the_suite: u64) -> u64 {
     let set = std::env::var(variable).ok();
     set.map_or(of_the_suite, |text| {

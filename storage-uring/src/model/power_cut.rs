@@ -1,13 +1,15 @@
-//! Power cuts after every step of a *script* (a fixed series of appends and events), with many sets of surviving
-//! sectors. What is recovered must include all that was acknowledged, and nothing that was not submitted.
+//! Power cuts after every step of a *script* (a fixed series of appends and events), varying which sectors of the
+//! writes in flight reach the disk. What is recovered must include all that was acknowledged, and nothing that was not
+//! submitted.
 //!
-//! `FELIX_POWER_CUTS=100000` sets the number of sampled sets.
+//! `FELIX_POWER_CUTS=100000` sets how many random choices of sectors are tried, at least.
 
 use super::{count, payload, Rng, SimOptions};
 use crate::sim::plain::Op;
 use crate::sim::rig::{Rig, LEADERS};
 
-/// Payload lengths that cross the boundaries of sectors, blocks and single writes.
+/// Payload lengths on both sides of a sector (512 bytes), a block (4096) and the largest single write to the simulated
+/// disk (8192).
 const LENGTHS: [usize; 10] = [0, 1, 100, 511, 513, 3000, 4096, 9000, 12_000, 40];
 
 /// Counts of the power cuts that were checked.
@@ -20,8 +22,8 @@ struct Cuts {
     rewritten: u64,
 }
 
-/// Checks a power cut now, for several surviving parts of the writes in flight: none, all, each write alone, all but
-/// each write, and sampled sets of sectors.
+/// Checks recovery from a power cut now, varying which writes in flight reach the disk: none, all, only one, all but
+/// one, and `samples` random sets of their sectors.
 fn cut_everywhere(rig: &Rig, rng: &mut Rng, samples: u64, cuts: &mut Cuts) {
     let mut check =
         |rig: &Rig, rng: &mut Rng, survives: &mut dyn FnMut(usize, usize, &mut Rng) -> bool| {
@@ -70,7 +72,8 @@ fn go_on(rig: &Rig, recovered: super::Recovered, rng: &mut Rng) {
     next.restart(rng);
 }
 
-/// Trims the logs and rewrites segments, then cuts the power while the sweep's writes are in flight.
+/// Trims the logs, runs a sweep and the segment rewrites that it requests, and then checks power cuts without waiting
+/// for writes in flight.
 fn rewrite(rig: &mut Rig, rng: &mut Rng, cuts: &mut Cuts) {
     for shard in 0..3 {
         let log = &rig.logs.entry(shard).or_default().submitted;
@@ -139,7 +142,7 @@ fn run(options: SimOptions, seed: u64, steps: u64, samples: u64) -> Cuts {
     cuts
 }
 
-/// Runs the script with O_DSYNC and with flushes, and with one to four commits in flight.
+/// Runs the script with O_DSYNC and with fdatasync, and with one to four commit groups in flight.
 #[test]
 fn a_power_cut_after_any_step_keeps_acknowledged_records() {
     let wanted = count("FELIX_POWER_CUTS", 200);

@@ -13,7 +13,7 @@ pub(super) const DAY_US: u64 = 86_400_000_000;
 /// Runs one reclaim sweep, and applies each of its trims to the reference model, as a new version of the log.
 pub(super) fn sweep(world: &mut World, wall_us: u64) {
     for _ in 0..200 {
-        // Limit each call to one unit of work, so that each trim is seen separately.
+        // Run only one step of the sweep per `reclaim` call, so that each trim is seen separately.
         let is_done = world.sim.machine.reclaim(wall_us, 0, 1);
         for (shard, versions) in &mut world.logs {
             let Some(log) = world.sim.logs.get(shard) else {
@@ -299,7 +299,8 @@ fn records_appended_after_a_truncation_are_not_trimmed_with_the_truncated_ones()
             below: u64::MAX,
         };
         world.sim.machine.set_retention(log, retention);
-        // Truncate and refill the log, as on a former leader. None of that is durable when the sweep runs.
+        // Truncate and refill the log, as a former leader does to replace its divergent records. Neither change is
+        // durable when the sweep runs.
         world.control(0, ControlEvent::Truncate(15));
         for _ in 0..10 {
             world.append(0, &[payload(&mut rng, 100)]);

@@ -28,7 +28,8 @@ fn interleaved(rng: &mut Rng) -> World {
         }
         match round % 3 {
             2 => world.sim.settle(),
-            // Put another log's record between two rounds in one commit group, so that no two records share an extent.
+            // Leave the commit group open for the next pass over the shards, and add a tiny record of an extra log in
+            // between.
             _ => world.append(SHARDS, &[payload(rng, 1)]),
         }
     }

@@ -1,4 +1,5 @@
-//! Damaged logs that are reset with a *place* event, as for a rebuild.
+//! Tests of resetting a damaged log: a *place* event empties it and restarts it at an offset, as in a replica's
+//! rebuild.
 
 use super::{payload, recover, write_id, Images, Pending, Recovered, Rng, Sim, SimOptions};
 use crate::error::{AppendError, CommitError};
@@ -123,7 +124,7 @@ fn a_refused_log_is_reset_and_stays_intact_whatever_was_lost() {
     }
 }
 
-/// The reset drops the records that carried the highest generation, which must stay accepted.
+/// A reset drops the log's records, but its accepted generation must not fall below the highest that they carried.
 #[test]
 fn a_reset_log_keeps_the_highest_generation_found_in_it() {
     let mut rng = Rng(45);
@@ -234,7 +235,8 @@ fn a_segment_with_damaged_records_is_freed_after_their_log_was_replaced() {
         }
         let after = recover(next.durable.clone());
         assert_eq!(after.logs[&0].1.len(), 20, "{}", after.notes);
-        // Recovery reports the damage until its segment is freed. A segment with a damaged event is never freed.
+        // Recovery reports the damage until its segment is freed. A segment with a damaged `ControlEvent` is never
+        // freed.
         let is_freed = ![1, 2].iter().any(|seq| next.durable.contains_key(seq));
         assert_eq!(after.damages == 0, is_freed, "{}", after.notes);
         freed += usize::from(is_freed);

@@ -1,4 +1,4 @@
-//! When segments are rewritten, and what a power cut before or after a rewrite leaves.
+//! Tests which segments get rewritten, and that logs recover from a power cut before or after a rewrite.
 //!
 //! `FELIX_MODEL_HISTORIES` sets the number of random histories (default 40).
 
@@ -237,7 +237,7 @@ fn one_slow_log_no_longer_keeps_whole_segments() {
     world.check(&recover(world.sim.durable.clone()));
 }
 
-/// A rewritten segment can be read on its own, even if the extent that carried a log's name was dropped.
+/// Only a log's first extent in a segment stores the log's name. A rewrite that drops this extent must keep the name.
 #[test]
 fn a_name_outlives_the_extent_that_carried_it() {
     let mut rng = Rng(80);
@@ -252,7 +252,7 @@ fn a_name_outlives_the_extent_that_carried_it() {
     world.control(1, ControlEvent::Base(3));
     world.sim.settle();
     world.collect();
-    // The second round rewrites the result again, when the name is already in a piece of its own.
+    // Rewrite the segment twice. The second rewrite reads a file that already stores the log's name without its extent.
     for _ in 0..2 {
         sweep(&mut world, 10);
         world.sim.pump();
@@ -437,8 +437,8 @@ fn deleting_a_log_gives_its_space_back_although_half_of_each_segment_stays() {
         world.sim.settle();
         world.collect();
         assert_eq!(rewrite_all(&mut world) >= 3, is_rewritten);
-        // Regrouping is off, so no file may be grouped by log. Skip odd-numbered segments, which the simulated disk
-        // regroups regardless.
+        // Regrouping is off, so no file may be grouped by log. Skip odd-numbered segments, for which the test harness
+        // forces regrouping.
         for (_, file) in world.sim.durable.iter().filter(|(seq, _)| *seq % 2 == 0) {
             assert_ne!(PieceOrder::of_header(file), PieceOrder::ByLog);
         }

@@ -169,7 +169,8 @@ fn a_lost_end_is_damage_once_segments_were_rewritten() {
         world.append(0, &[payload(&mut rng, 50)]);
         world.sim.settle();
     }
-    // The last group is durable when the last segments are rewritten, so they vouch for it.
+    // Make the last commit group durable before the final rewrites, so that the rewritten segments' headers record it
+    // as durable.
     world.control(1, ControlEvent::Base(44));
     world.sim.settle();
     world.append(0, &[payload(&mut rng, 3000)]);
@@ -195,8 +196,8 @@ fn a_lost_end_is_damage_once_segments_were_rewritten() {
         images
     };
     let mut copies = vec![
-        // Lose the segments after the last rewritten one; zero the last commit group or its first sector; cut that
-        // group off.
+        // Four ways to lose the core log's end: remove the segments after the last rewritten one, zero the last commit
+        // group, zero its first sector, or cut it off.
         lose(&|images| drop(images.split_off(&(newest_rewritten + 1)))),
         lose(&|images| images.get_mut(&segment).expect("exists")[at..].fill(0)),
         lose(&|images| images.get_mut(&segment).expect("exists")[at..at + 512].fill(0)),
@@ -235,8 +236,8 @@ fn a_lost_end_is_damage_once_segments_were_rewritten() {
             );
             sim.durable = after.images;
         }
-        // The new log also stays intact after the undamaged rewritten segments, which vouched for the lost end, are
-        // freed.
+        // Free the undamaged rewritten segments, whose headers prove that the lost commit groups were durable. The new
+        // log must stay intact.
         let after = recover(sim.durable.clone());
         let (mut images, mut freed) = (after.images, FreedRuns::default());
         for (seq, segment) in after.segments.iter() {

@@ -1,5 +1,5 @@
-//! A core log cut off at each of its last bytes: the records of every complete commit group are kept, nothing else is
-//! served, and a second recovery changes nothing.
+//! Tests recovery of a core log that is cut short, at every byte position near its end: the records of every complete
+//! commit group are kept, nothing else is served, and a second recovery changes nothing.
 //!
 //! `FELIX_TORN_BYTES=65536` cuts at each byte of the last 64 KiB.
 

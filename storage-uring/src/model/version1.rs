@@ -6,7 +6,8 @@ use crate::format::group::{GroupHeader, GROUP_HEADER_BYTES};
 use crate::format::{put_u32, ALIGN};
 use crate::machine::ControlEvent;
 
-/// Converts a segment to format version 1, which has no event counts in extent headers.
+/// Converts a segment to format version 1, whose extent headers have 0 in `changes`, the number of events that the log
+/// has had.
 fn as_version_1(image: &mut [u8]) {
     put_u32(image, 8, 1);
     let crc = crc32c::crc32c(&image[..ALIGN - 4]);

@@ -54,11 +54,11 @@ impl Editor {
     /// that recovery no longer refuses logs for it.
     pub fn accept_loss(self, keep: Keep) -> Result<(), StorageError> {
         let recovered = self.recover()?;
-        // Reduce intact logs too: they lose nothing, but get a state extent. That extent records a log's tail, so
-        // recovery notices if the accepted damage later spreads to the log's records.
+        // Pass the undamaged logs too: they keep all records, but get a state extent that stores their tail. Recovery
+        // then notices if the accepted damaged area later grows and destroys their records.
         self.reduce(&recovered, recovered.take_all(), keep)?;
-        // Scan again for the damaged positions to store as accepted. The commit groups just written can change where a
-        // scan reports the damage, and later starts must find the same positions.
+        // Recovery recognises accepted damage by its segment and position. The commit groups just written can change
+        // the position that a scan reports, so scan again before storing the positions.
         let DataDir { layout, meta, .. } = &*self.data_dir;
         let options = ScanOptions {
             in_use: false,

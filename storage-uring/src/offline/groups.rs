@@ -9,7 +9,7 @@ use crate::format::segment::SEGMENT_HEADER_BYTES;
 use crate::format::ALIGN;
 use crate::recovery::{live_header, Window};
 
-/// Calls `on_group` for every commit group or frame of the segment that has a readable header.
+/// Calls `on_group` for each commit group or frame in the segment, skipping those with an unreadable header.
 pub(super) fn each(
     meta: &Meta,
     view: &SegmentView,

@@ -90,14 +90,14 @@ pub struct SegmentView {
     pub segment: u64,
     /// Length of the file.
     pub file_bytes: u64,
-    /// Boot epoch of the header; none when the header is not readable.
+    /// The boot epoch stored in the segment's header; `None` if the header is unreadable.
     pub boot_epoch: Option<u64>,
     /// If the segment was rewritten: the first and last commit group that it originally held.
     pub rewritten_groups: Option<(u64, u64)>,
 }
 
-/// One commit group, for `inspect`. In a rewritten segment it describes a frame, and `group` is the number of the
-/// original segment's last group.
+/// One commit group, or one frame of a rewritten segment, for `inspect`. For a frame, the field `group` is the number
+/// of the original segment's last commit group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct GroupView {
     /// Position in the segment.
@@ -106,7 +106,7 @@ pub struct GroupView {
     pub total_len: u64,
     /// Bytes without the padding at the end.
     pub used_len: u64,
-    /// Group number.
+    /// The commit group's number in its core log.
     pub group: u64,
     /// The highest group that was durable when this group was sealed.
     pub durable_group: u64,
@@ -118,7 +118,7 @@ pub struct GroupView {
     pub records: u32,
     /// Whether it is the closing group of an orderly stop.
     pub closing: bool,
-    /// Whether the body matches its checksum.
+    /// Whether the bytes after the group's header match their checksum.
     pub body_matches: bool,
 }
 
@@ -131,7 +131,7 @@ pub struct Reader {
     maps: RewrittenMaps,
     files: HashMap<(u16, u64), SegmentFile>,
     uses_page_cache: bool,
-    /// Segments that existed before the scan.
+    /// The (core, sequence) of each segment that existed just before `open` scanned the directory.
     listed: HashSet<(u16, u64)>,
 }
 
@@ -261,8 +261,8 @@ impl Reader {
         })
     }
 
-    /// The error for a missing segment. `None` if it existed before the scan, since a running broker has then freed
-    /// it.
+    /// The error for a missing segment file. `None` if the file existed before the scan, which means that a running
+    /// broker has freed it.
     fn why_gone(&self, wanted: WantedRead) -> Option<ReadError> {
         let was_there = self.listed.contains(&(wanted.core, wanted.segment));
         (!was_there).then_some(ReadError::Damaged {

@@ -26,7 +26,8 @@ pub(crate) struct SegmentFile {
 
 impl SegmentFile {
     /// Opens the current file at `path`. If the directory scan found the segment rewritten, `scanned` maps its original
-    /// positions to new ones. The map is reused if the file length matches, since every rewrite changes the length.
+    /// positions to new ones. That map is reused if the file's length is unchanged since the scan, since every rewrite
+    /// changes the length.
     pub(crate) fn open(
         path: &Path,
         uuid: &DataUuid,

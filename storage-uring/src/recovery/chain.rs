@@ -34,7 +34,8 @@ pub(crate) struct Segment {
     pub born: Option<(u64, u16)>,
     /// Header of the first group, which holds the link, if it is readable.
     pub first: Option<GroupHeader>,
-    /// The bytes where the header of the first group or frame belongs.
+    /// The raw header of the first group or frame, valid or not. A segment index is used only if it stores the same
+    /// bytes.
     pub first_header: Vec<u8>,
     /// The first group's header is present but damaged in a way that no torn write explains.
     pub has_damaged_link: bool,
@@ -129,7 +130,8 @@ fn rewritten_of(
     None
 }
 
-/// The segments of a core directory, classified.
+/// The segments of a core directory: those that are part of the core log, and the others by the reason why they are
+/// not.
 #[derive(Default)]
 pub(crate) struct Chain {
     /// The segments that hold the log, oldest first.
@@ -185,9 +187,9 @@ pub(crate) fn find_group(
 
 /// Sets `hole_before` on each segment whose predecessors from the same run are lost.
 ///
-/// A run numbers its segments without gaps, and each file name is durable before the next is created. Trailing segments
-/// are removed newest first, with a sync after each. So a gap in the numbers means lost files, unless a later link
-/// skips the missing segments, which the function `link` checks.
+/// A run numbers its segments without gaps, and each file name is durable before the next is created. Recovery removes
+/// the segments after the end of the core log newest first, with a sync after each. So a gap in the numbers means lost
+/// files, unless a later link skips the missing segments, which the function `link` checks.
 fn mark_holes(segments: &mut [Segment], freed: &FreedRuns) {
     // The very first run (epoch 1) begins with segment 1.
     let mut before = Some((0, 1));
@@ -212,13 +214,13 @@ fn is_hole(before: u64, seq: u64, freed: &FreedRuns) -> bool {
     false
 }
 
-/// The segments whose files are shorter than they were created.
+/// The segments whose files have shrunk since they were created.
 pub(crate) fn shortened(segments: &[Segment]) -> Vec<u64> {
     let short = segments.iter().filter(|it| it.fault == Some(SHORTENED));
     short.map(|segment| segment.seq).collect()
 }
 
-/// Follows the links through `inputs`, which ascend by sequence, and classifies the segments.
+/// Finds the live segments by following the links back from the newest one. `inputs` must ascend by sequence.
 pub(crate) fn link(
     uuid: &DataUuid,
     core: u16,
@@ -318,7 +320,8 @@ fn open_segment(
             if (header.seq != seq || header.core != core)
                 && holds_group_of(uuid, &header, &mut window) =>
         {
-            // Data of this directory under another segment's name is damage, not a stray file to set aside.
+            // The file holds data of this data directory under the wrong name. Report it as damage; in `strays` it
+            // would be renamed and ignored.
             fault = Some(MISNAMED);
             Some((header.boot_epoch, header.core_count))
         }
@@ -396,7 +399,7 @@ fn holds_group_of(uuid: &DataUuid, header: &SegmentHeader, window: &mut Window) 
     false
 }
 
-/// Whether a trailing segment holds a group, or bytes that may be the remains of one.
+/// Whether a segment that no live segment follows holds a commit group, or bytes that may be the remains of one.
 fn holds_anything(uuid: &DataUuid, core: u16, segment: &mut Segment) -> Result<bool, StorageError> {
     if segment.first.is_some() || segment.rewritten.is_some() {
         return Ok(true);

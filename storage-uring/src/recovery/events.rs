@@ -78,8 +78,8 @@ impl Chapters {
     fn events(&mut self, log: LogId, epoch: u64) -> &mut Vec<ScanEvent> {
         let chapters = self.logs.entry(log).or_default();
         if chapters.last().is_none_or(|chapter| chapter.epoch != epoch) {
-            // Suspect the log if this epoch already has a loss, which may have held the log's first extents of the
-            // epoch.
+            // Suspect the log if the scan has already found a loss in this epoch: the lost data may include earlier
+            // extents of this log.
             let lost = self.unknown_loss.as_ref().filter(|(at, _)| *at == epoch);
             let events = lost.map(|(_, detail)| ScanEvent::Suspect(Arc::clone(detail)));
             chapters.push(Chapter {
@@ -206,9 +206,9 @@ impl Assembly {
         }
     }
 
-    /// Compares `number`, an extent's count of earlier events, with the events seen so far. A gap is normal when
-    /// segments were freed, since a truncation is freed only with the records that it dropped. But after a loss, a
-    /// missing event may have been a truncation, which puts all earlier records in doubt.
+    /// Compares `number`, an extent's count of earlier events, with the events seen so far. Events that went with freed
+    /// segments are harmless: a truncate event stays on disk as long as the records that it dropped. But after a loss,
+    /// a missing event may have been a truncation, which puts all earlier records in doubt.
     fn check_numbers(&mut self, number: u32) {
         if self.may_lack_events && number != self.seed.control.changes {
             self.doubtful_below = self.doubtful_below.max(self.seed.tail);
@@ -321,7 +321,8 @@ impl Assembly {
         }
     }
 
-    /// The records before the first and after the last range of missing, damaged or doubtful offsets.
+    /// The intact offsets at each end of the log: those below, and those above, all missing, damaged or doubtful
+    /// records.
     fn intact(&self) -> Intact {
         let (base, tail) = (self.seed.base, self.seed.tail.max(self.seed.base));
         let damaged = self

@@ -20,7 +20,7 @@ use crate::walk::{ReadWalk, WantedRead};
 /// Segment files by core directory and sequence number.
 pub type Images = BTreeMap<(u16, u64), Vec<u8>>;
 
-/// A log that was found.
+/// A log that recovery found in the images.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImageLog {
     /// The log's id.
@@ -267,8 +267,9 @@ mod tests {
         }
     }
 
-    /// An unchanged core count would show that another core's damage cannot affect the log. But only a segment that
-    /// recovery removes gives that count, so using it would accept a log that the next recovery refuses.
+    /// Segment headers record the number of cores. If that is the same in both boot epochs, core 0's log cannot have
+    /// moved to core 1, so damage there cannot affect it. Here the only intact header of epoch 1 is in a segment that
+    /// recovery removes. Recovery must ignore that header, or it would accept a log that the next recovery refuses.
     #[test]
     fn a_segment_that_is_removed_tells_nothing_that_the_next_start_would_not_know() {
         let mut images = Images::new();

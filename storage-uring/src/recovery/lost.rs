@@ -1,7 +1,7 @@
 //! Detects lost parts of a core log: before a segment, or at the end, where only the end marker reveals them.
 //!
-//! Invariant: after a lost end, new commit groups skip the numbers of the lost ones. The marker keeps the last skipped
-//! number until such a new group is durable, so every later start finds the loss again.
+//! Invariant: if the newest commit groups were lost, new groups skip their numbers. The end marker names the last
+//! skipped number as reached until such a new group is durable, so every later start finds the loss again.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,8 +14,8 @@ use crate::format::segment::SEGMENT_HEADER_BYTES;
 const EPOCHS_MAX: u64 = 64;
 
 impl CoreScan {
-    /// The end marker to store for the broker run that follows this scan. It leaves out a closing group, which holds no
-    /// data, so that losing only that group is no damage.
+    /// The end marker to store for the broker run that follows this scan. If the log ends in a closing group, the
+    /// marker names the group before it: a closing group holds no data, so losing it is no damage.
     pub(crate) fn next_marker(&self, next_segment: u64) -> EndMarker {
         let closing = u64::from(self.orderly_stop && !self.lost_end);
         EndMarker {
@@ -56,8 +56,8 @@ impl Scanner<'_> {
         self.out.keeps_tail = true;
         self.out.lost_end = true;
         if !self.out.cuts.is_empty() {
-            // A lost end is damage, so the torn tail stays on disk. Skip the torn tail's group numbers too, so that the
-            // next start cannot take its groups for the lost ones.
+            // Recovery cuts nothing off a damaged core log, so the torn tail stays on disk. Skip the torn tail's group
+            // numbers too, so that the next start cannot take its groups for the lost ones.
             self.out.next_group = self.out.next_group.saturating_add(SURVIVORS_MAX as u64 + 1);
         }
         self.out.next_group = self.out.next_group.max(self.vouched).saturating_add(1);

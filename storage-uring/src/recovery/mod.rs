@@ -62,8 +62,8 @@ pub struct RecoveryReport {
     pub boot_epoch: u64,
     /// Segments, commit groups, records and bytes, summed over all core directories.
     pub counts: ScanCounts,
-    /// Where each core log ends, and which of its files must be truncated, removed or set aside. A starting broker does
-    /// that; a read-only scan only reports it.
+    /// Where each core log ends, and which of its files must be truncated, removed, or renamed because they do not
+    /// belong there. A starting broker does that; a read-only scan only reports it.
     pub cores: Vec<CoreVerdict>,
     /// Number of logs found.
     pub logs: u64,
@@ -71,9 +71,9 @@ pub struct RecoveryReport {
     pub cuts: Vec<Cut>,
     /// Damage that was found. The logs that it affects are refused.
     pub damages: Vec<Damage>,
-    /// Logs that are refused, with the reason.
+    /// Logs that cannot be served because of damage, each with the reason.
     pub refused: Vec<(String, String)>,
-    /// Files that are named like segments but do not belong to this data directory.
+    /// Segment files whose header names another data directory, core or sequence, each with the reason.
     pub strays: Vec<String>,
     /// Duration of the recovery, in milliseconds.
     pub elapsed_ms: u64,
@@ -115,7 +115,7 @@ impl RecoveredLog {
     }
 }
 
-/// Lost data of unknown content, which may have held the whole of a log that recovery therefore never saw.
+/// Lost data of unknown content. It may have held an entire log, of which recovery then finds no trace.
 struct BlindSpot {
     core: u16,
     /// Number of cores in the run that wrote the lost data, if known.
@@ -200,7 +200,8 @@ fn read_marker(layout: &Layout, core: u16) -> Result<Option<EndMarker>, StorageE
     EndMarker::read(&dir).map_err(|error| StorageError::io("listing", dir, error))
 }
 
-/// As [`recover_with`], but an emptied core directory counts as damage. Without `indexes`, reads every segment.
+/// As [`recover_with`], but a core directory that has lost all its files is reported as damage, not as an error.
+/// Without `indexes`, reads every segment.
 pub(crate) fn recover_locked(
     data_dir: Arc<DataDir>,
     threads: usize,
@@ -218,8 +219,8 @@ pub(crate) fn recover_locked(
         progress,
     };
     let scans = scan_all(layout, &data_dir.meta, threads, options)?;
-    // Store which segment files are shorter than they were created, which is damage, before raising the boot epoch. A
-    // later start would otherwise assume that this recovery had truncated them.
+    // Before raising the boot epoch, record on disk which segment files were found cut short, which is damage. A later
+    // start would otherwise assume that this recovery had truncated them.
     for scan in &scans {
         layout.forget_restored(scan.core)?;
         for segment in &scan.shortened {
@@ -388,8 +389,8 @@ fn scan_one(
             return Ok(scan);
         }
         if scan.lost_end {
-            // A running broker may have written the missing end after the segments were listed. It counts as lost only
-            // if two scans end at the same place.
+            // The core log's newest groups seem to be missing, but a running broker may have written them after the
+            // segments were listed. They count as lost only if two scans end at the same place.
             let end = (scan.next_group, scan.end);
             if lost_end.replace(end) == Some(end) {
                 return Ok(scan);
@@ -450,7 +451,7 @@ fn inputs(layout: &Layout, core: u16) -> Result<Vec<SegmentInput>, StorageError>
     Ok(inputs)
 }
 
-/// Where the core log continues. Files with no evidence of belonging to this directory do not advance the segment
+/// Where the core log continues. Stray files, and unused ones without a readable header, do not advance the segment
 /// sequence: they are removed or renamed before the next segment is created.
 fn core_end(layout: &Layout, scan: &CoreScan) -> Result<CoreEnd, StorageError> {
     let of_ours = [&scan.live, &scan.dead, &scan.skipped, &scan.unused];

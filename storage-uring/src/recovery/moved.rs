@@ -110,7 +110,8 @@ pub(crate) type Held = HashMap<LogId, HashMap<u16, u64>>;
 #[cfg(feature = "runtime")]
 pub(super) type Remnants = HashMap<LogId, Vec<Remnant>>;
 
-/// What every segment holds of each log. All directories are included, since a log's new core is not known yet.
+/// For each log, its end offset and bytes in each segment. Covers all core directories, since it is not yet known which
+/// core will own the log.
 #[cfg(feature = "runtime")]
 pub(super) fn remnants(cores: &HashMap<u16, super::CoreSegments>) -> Remnants {
     let mut all = Remnants::new();

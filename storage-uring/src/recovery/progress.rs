@@ -14,7 +14,7 @@ pub struct RecoveryProgress {
     done_cores: AtomicU64,
 }
 
-/// A snapshot of the counters. Exact only at the end; a total of 0 means that nothing is known yet.
+/// A snapshot of the counters, which may disagree with each other until the scan ends. A total of 0 is not known yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ProgressView {
     /// Bytes of all segment files.

@@ -55,8 +55,8 @@ impl Scanner<'_> {
         });
     }
 
-    /// Ends the core log before the segment at `at`, which has no valid group. Drops all segments after the last valid
-    /// group, and any torn write after that group in its own segment.
+    /// Ends the core log at its last valid commit group, because `segments[at]` has none. Drops the segments after that
+    /// group, and cuts any torn tail off the segment that holds it.
     pub(super) fn end_before(&mut self, at: usize) {
         let (end_seq, end) = self.out.end;
         let gone = self.segments[..=at].iter().filter(|it| it.seq > end_seq);
@@ -187,7 +187,8 @@ impl Scanner<'_> {
             };
             if !is_taken {
                 match !good && extent.kind == ExtentKind::Records {
-                    // The header says which records are damaged, so the segment can be freed once they are trimmed.
+                    // The extent's header is intact and gives the damaged offsets. Note them, so that the segment can
+                    // be freed once they are trimmed.
                     true => note_use(&mut self.out, &extent, seq),
                     false => hides_unknown = true,
                 }

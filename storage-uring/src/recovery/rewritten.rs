@@ -39,7 +39,8 @@ struct Faults {
 }
 
 impl Scanner<'_> {
-    /// Scans one rewritten segment. Always returns true, "the core log continues", since it cannot have a torn tail.
+    /// Scans one rewritten segment. Always returns true (scan the next segment too), because a rewritten segment cannot
+    /// have a torn tail.
     pub(super) fn scan_rewritten(&mut self, at: usize, whole: &Rewritten) -> bool {
         self.enter(at);
         let segment = &self.segments[at];

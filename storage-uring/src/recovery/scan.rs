@@ -96,14 +96,15 @@ pub(crate) struct CoreScan {
     pub places: Places,
     /// New segments get this sequence number or a higher one, because the end marker records the lower ones as used.
     pub first_unused: u64,
-    /// The segment, if any, that is cut exactly where the link of a later segment's first group points. It must be cut
-    /// before that later segment is removed, since only the link shows that the bytes are not part of the log.
+    /// The segment, if any, that is cut exactly where the link of a later segment's first group points. Recovery also
+    /// removes that later segment, but must cut first: only the link shows that the bytes after the cut are not part of
+    /// the log.
     pub linked_cut: Option<u64>,
     /// A group that is known to have been durable is missing from the end of the core log. If a broker is running, this
     /// may be a false alarm: the group may have been written after the directory was listed.
     pub lost_end: bool,
-    /// Damage was found, so nothing is cut off the core log: the groups after the damage prove that it is no torn
-    /// write.
+    /// Damage was found, so nothing is cut off the core log: later recoveries need the groups after the damage to tell
+    /// it from a torn tail.
     pub keeps_tail: bool,
     pub counts: ScanCounts,
     /// Where the core log ends: segment and position.
@@ -120,8 +121,8 @@ pub(crate) struct CoreScan {
     /// Segments recorded as freed whose files a crash left behind.
     pub given_back: Vec<u64>,
     pub unused: Vec<u64>,
-    /// Those `unused` segments (which never held a group) with no readable header to show that they belong to this
-    /// directory.
+    /// The `unused` segments (those that never held a group) whose header is unreadable, so that they may not belong to
+    /// this directory.
     pub unknown: Vec<u64>,
     pub strays: Vec<(u64, &'static str)>,
     /// The core log's newest segment, and the position after which it holds only zeros.
@@ -163,10 +164,10 @@ pub(crate) struct ScanOptions<'a> {
 /// The metadata that earlier runs of the broker stored outside the segment files.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Since<'a> {
-    /// Boot epoch of the broker's last run. No recovery has truncated that run's segments yet, so they must have their
-    /// full length.
+    /// Boot epoch of the broker's last run. No recovery has yet cut torn tails or trailing zeros off that run's
+    /// segments, so they must have their full length.
     pub epoch: u64,
-    /// Segments that an earlier recovery found shorter than they were created.
+    /// Segments that an earlier recovery found shortened by damage.
     pub shortened: Option<&'a BTreeSet<u64>>,
     /// The end marker: what the last run is known to have written.
     pub marker: Option<EndMarker>,
@@ -305,7 +306,8 @@ impl Scanner<'_> {
             let segment = &mut self.segments[at];
             let lost_end = segment.lost_end(position).filter(|_| !is_end_reported);
             if let Some(reason) = lost_end.filter(|_| position >= segment.len) {
-                // Report the short file here: in the oldest segment, no gap in the group numbers would reveal it.
+                // Report the short file now: if this is the oldest segment, no earlier group may exist to reveal the
+                // loss as a gap in the group numbers.
                 self.out.keeps_tail = true;
                 position = self.damaged(at, position, None, reason)?;
                 is_end_reported = true;
@@ -363,7 +365,8 @@ impl Scanner<'_> {
         }
     }
 
-    /// An upper bound on the number of the group that is missing in the segment at `at`.
+    /// An upper bound on the number of the bad group that the scan has reached in `segments[at]`; `None` if no number
+    /// is expected.
     pub(super) fn missing_group(&self, at: usize) -> Option<u64> {
         Some(
             self.expected?
@@ -371,8 +374,8 @@ impl Scanner<'_> {
         )
     }
 
-    /// Turns `Verdict::End` or `Verdict::Cut` into damage if this or a later segment shows a loss that no torn write
-    /// explains.
+    /// Turns a verdict that ends the core log into damage if this or a later segment's file is damaged, a later link is
+    /// damaged, or later segments are missing. No torn write explains those.
     fn with_what_is_lost(&self, at: usize, verdict: Verdict) -> Verdict {
         let is_end = matches!(verdict, Verdict::End | Verdict::Cut(_));
         match self.segments[at].fault {
@@ -413,8 +416,8 @@ impl Scanner<'_> {
         for segment in &self.segments {
             let is_live = out.live.binary_search(&segment.seq).is_ok();
             if let Some((epoch, cores)) = segment.born.filter(|_| is_live) {
-                // A core count of 0 means that the segment was written by an offline command, or in a directory that no
-                // core served.
+                // A core count of 0 means that the segment was written by an offline command, or in a directory left
+                // over from a run with more cores.
                 out.core_counts
                     .extend((cores > 0).then_some((epoch, cores)));
                 out.epochs.insert(segment.seq, epoch);
@@ -432,7 +435,8 @@ impl Scanner<'_> {
         let lost = self.expected.filter(|it| is_linked || *it <= self.vouched);
         if let Some(first) = first.filter(|first| lost.is_some_and(|lost| *first > lost)) {
             if !self.segments[at].after_gap && self.segments[at].freed_before.is_none() {
-                // An earlier recovery found the core log's last groups lost, and skipped their numbers.
+                // The group numbers jump here because an earlier recovery found groups lost from the core log's end,
+                // and did not reuse their numbers.
                 let reason = "durable groups before this segment are missing";
                 self.report_gap(at, reason, self.epoch);
                 // Keep the previous segment from being freed: a later recovery needs its end to see that only these

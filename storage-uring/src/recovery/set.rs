@@ -15,7 +15,7 @@ impl RecoveredSet {
         &self.report
     }
 
-    /// Where the core log of `core` continues.
+    /// The end of the core log of `core`, and the numbers of its next commit group and segment.
     pub fn core_end(&self, core: u16) -> CoreEnd {
         let fresh = CoreEnd {
             log_end: (0, 0),
@@ -62,7 +62,8 @@ impl RecoveredSet {
         names
     }
 
-    /// Hands a log to `core`. A log of which nothing was found is empty, or damaged if it may have been lost entirely.
+    /// Hands a log's recovered state to `core`. A log that recovery did not find starts empty, and is marked damaged if
+    /// all its records may have been lost.
     pub fn take(&self, name: &LogName, core: u16) -> Result<LogSeed, LogError> {
         self.take_of(name, core, None)
     }
@@ -88,8 +89,8 @@ impl RecoveredSet {
             .collect()
     }
 
-    /// Like [`Self::take`], but a log that was not found is not marked damaged for data that another core lost in a run
-    /// with the same `core_count`: that core cannot have written this log.
+    /// Like [`Self::take`], but in deciding whether a missing log is damaged, ignores other cores' losses from runs
+    /// with the same `core_count`. In those runs, only `core` can have written this log.
     pub(crate) fn take_of(
         &self,
         name: &LogName,
@@ -129,7 +130,8 @@ impl RecoveredSet {
         Ok(seed)
     }
 
-    /// Takes a log's remnants: what directories other than that of `core` hold of it.
+    /// Takes a log's `Remnant`s: one summary for each segment outside the directory of `core` that holds records or
+    /// events of the log.
     #[cfg(feature = "runtime")]
     pub(crate) fn take_elsewhere(
         &self,

@@ -5,8 +5,8 @@
 //! next start finds the same end. If the file with the torn group were shortened first, the later groups would follow
 //! an unexplained gap, and the next start would have to report damage.
 //!
-//! Data that the link of a later segment's first group skips (whole segments, and bytes after the linked position) is
-//! removed before that segment. Such data may be a complete group that was undone on a full disk, which without the
+//! A segment's first group links to the previous end of the core log. Any data between that end and the segment must be
+//! removed before the segment is. Such data may be a complete group that was undone on a full disk, which without the
 //! link would pass as part of the log.
 
 use std::path::Path;
@@ -45,7 +45,7 @@ pub enum SettleStep {
 /// What recovery concludes about a core directory, and how it changes its files.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct CoreVerdict {
-    /// Core directory.
+    /// The number of the core directory.
     pub core: u16,
     /// Number of segments in the core log.
     pub live_segments: u64,
@@ -81,7 +81,7 @@ pub(crate) fn steps(scan: &CoreScan) -> Vec<SettleStep> {
     for (segment, _) in &scan.strays {
         steps.push(SettleStep::SetAside { segment: *segment });
     }
-    // Freed segments were never scanned, so removing them cannot change the verdict.
+    // Remove the files that a crash left of freed segments. Recovery does not scan them, so they can go at any time.
     for segment in &scan.given_back {
         steps.push(SettleStep::Remove { segment: *segment });
     }

@@ -62,8 +62,8 @@ impl FileSource {
         }
     }
 
-    /// A source for `path`. Notes the length; opens for O_DIRECT reading, or buffered where the file system refuses that, at the
-    /// first read.
+    /// A source for `path`. Only its metadata is read now. The first read opens the file, with O_DIRECT if the file
+    /// system supports it.
     pub fn new(path: &Path) -> io::Result<Self> {
         let found = std::fs::metadata(path)?;
         Ok(Self {
@@ -228,8 +228,8 @@ impl Window {
 
     fn fill(&mut self, position: u64, len: usize) {
         let start = position / ALIGN as u64 * ALIGN as u64;
-        // Read only two blocks at the start of a file: if the segment has an index, recovery needs just the headers in
-        // them.
+        // Read ahead only two blocks at the start of a file. If there is a segment index, recovery needs just the
+        // segment's header and that of its first commit group or frame.
         let ahead = if start == 0 {
             2 * ALIGN
         } else {
@@ -264,8 +264,8 @@ impl Window {
         self.buffers.retire(writer);
     }
 
-    /// Reads what is readable. An unreadable block is filled with a group magic and 0xff, so that it counts as a
-    /// damaged group and never as a torn write or as garbage after the end of the log.
+    /// Reads each block separately. An unreadable block is filled with `GROUP_MAGIC` and 0xff, which looks like a
+    /// corrupt commit group header. Recovery then reports damage instead of cutting the block off as a torn tail.
     fn read_block_by_block(&self, start: u64, out: &mut [u8]) -> usize {
         out.fill(0);
         for (i, block) in out.chunks_mut(ALIGN).enumerate() {

@@ -1,5 +1,5 @@
-//! Decides why the expected commit group is *bad* (missing or invalid): the core log ends there, a write was torn, or
-//! there is damage. At most `SURVIVORS_MAX` later groups can have been in flight with a torn group.
+//! Decides why the next commit group in recovery's scan is *bad* (missing or invalid): the core log ends there, a write
+//! was torn, or there is damage. At most `SURVIVORS_MAX` later groups can have been in flight with a torn group.
 
 use super::chain;
 use super::scan::{Scanner, SURVIVORS_MAX};
@@ -28,8 +28,9 @@ pub(super) enum Verdict {
     Damaged(&'static str),
 }
 
-/// The lowest number that a torn group can have if the next valid group is number `found`. This errs towards reporting
-/// damage: the lower the number, the likelier that a later group vouches for it, which rules out a torn write.
+/// The lowest commit group number that a torn group can have, if the next valid group has number `found`. Assuming the
+/// lowest errs towards reporting damage: a later group is then likelier to vouch for the bad one, which rules out a
+/// torn write.
 fn lowest_before(found: u64, next_group: u64) -> u64 {
     let lowest = found.saturating_sub(SURVIVORS_MAX as u64);
     lowest.max(next_group)
@@ -102,8 +103,8 @@ impl Scanner<'_> {
         }
         let by_group = |later: &LaterGroup| later.header.durable_group >= bad_group;
         let vouched = by_rewritten || later.iter().any(by_group);
-        // Could all later groups have been in flight with the bad one? Compare numbers, not the count of groups: undone
-        // groups may remain on disk, and their numbers are reused.
+        // Could all later groups have been in flight with the bad one? Judge by their group numbers, not by
+        // `later.len()`: groups undone after a full disk may remain on disk, and their numbers are reused.
         let last_survivor = bad_group.saturating_add(SURVIVORS_MAX as u64);
         let all_survive = later
             .iter()

@@ -25,8 +25,8 @@ struct Waiting {
     bytes: Range<usize>,
 }
 
-/// Buffers extents and writes them out in the new file's order, one *window* (16 MiB of the original segment) at a
-/// time.
+/// Buffers extents and packs them into frames: in their original order, or sorted by log within each *window* (16 MiB
+/// of the original segment).
 pub(super) struct FrameWriter {
     uuid: DataUuid,
     order: PieceOrder,
@@ -57,7 +57,8 @@ impl FrameWriter {
         }
     }
 
-    /// Buffers an extent, with the log name that must precede it; `name` is empty if the extent needs none.
+    /// Buffers an extent. If it is its log's first in the new file and lacks the log's name, pass that as `name`, to be
+    /// written before it; otherwise `name` is empty.
     pub(super) fn push(&mut self, log: LogId, records: u32, name: &[u8], extent: Piece<'_>) {
         let key = self.order.key(log, extent.position);
         let starts_window = (self.waiting.back()).is_some_and(|it| it.key.window() != key.window());

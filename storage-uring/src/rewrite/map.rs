@@ -15,7 +15,7 @@ use crate::name::LogId;
 /// A frame's first extent, and the block of the file at which the frame begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FrameStart {
-    /// The first extent's log; zero in a file that is ordered by position.
+    /// The first extent's log if the file is regrouped (sorted by log); otherwise zero.
     pub log: LogId,
     pub position: u32,
     pub block: u32,
@@ -25,7 +25,7 @@ pub(crate) struct FrameStart {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct FrameTable {
     pub order: PieceOrder,
-    /// Ascending by the sort key of each frame's first extent.
+    /// In file order, which is ascending by the sort key (`PieceKey`) of each frame's first extent.
     pub frames: Vec<FrameStart>,
 }
 
@@ -95,9 +95,9 @@ impl RewrittenMap {
         self.file_bytes
     }
 
-    /// The 4096-aligned range of the file that holds all logs' extents from the `len` original bytes at `position`. It
-    /// exceeds `len` by at most two frames, plus the headers of frames and pieces; in a regrouped file, by up to 32
-    /// MiB.
+    /// The 4096-aligned range of the rewritten file that holds the extents, of any log, that lay in `position..position
+    /// + len` of the original segment. It exceeds `len` by at most two frames, plus the headers of frames and pieces;
+    /// in a regrouped file, by up to 32 MiB.
     #[deprecated(since = "0.2.0", note = "read records with `offline::Reader`")]
     pub fn file_range(&self, position: u64, len: u64) -> Range<u64> {
         let (order, last) = (self.table.order, self.last_position(position, len));
@@ -107,7 +107,8 @@ impl RewrittenMap {
         )
     }
 
-    /// The ranges of the file that hold one log's extents from the `len` original bytes at `position`, in file order.
+    /// The ranges of the rewritten file, in order, that hold the extents of `log` that lay in `position..position +
+    /// len` of the original segment.
     pub(crate) fn file_ranges(
         &self,
         log: LogId,

@@ -7,7 +7,7 @@ use crate::name::LogId;
 /// What to keep of one log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogNeed {
-    /// The log.
+    /// The id of the log that this entry applies to.
     pub log: LogId,
     /// Record extents that end at or below this offset are dropped. It is the log's durable base, or `u64::MAX` if
     /// none of its records in the segment are needed.
@@ -25,7 +25,8 @@ pub struct LogNeed {
 pub struct RewritePlan {
     /// Sequence of the segment.
     pub segment: u64,
-    /// The segment's group numbers, link and original end, for the new file's headers. The old file must agree.
+    /// The segment's first and last commit group, link and original end position, for the new file's headers. They must
+    /// match the contents of the old file.
     pub whole: Rewritten,
     /// The logs in the segment, ascending by id.
     pub logs: Vec<LogNeed>,

@@ -11,7 +11,7 @@ use crate::format::{DataUuid, ALIGN};
 use crate::recovery::Window;
 
 /// Reads a whole rewritten file and verifies its headers, its checksums and the order of its extents. Returns the map
-/// from original to new positions and the amounts kept of each log, or `None` if the file is invalid.
+/// from original to new positions and each log's count of kept bytes and extents, or `None` if the file is invalid.
 pub(crate) fn read_back(
     uuid: DataUuid,
     plan: &RewritePlan,

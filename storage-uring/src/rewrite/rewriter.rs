@@ -27,7 +27,7 @@ pub enum RewriteFault {
     NoRoom,
 }
 
-/// What was kept of one log.
+/// How much of one log a rewrite copied to the new file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Kept {
     /// Bytes of its records.
@@ -60,15 +60,15 @@ impl RewriteTotals {
     }
 }
 
-/// Rewrites one segment in steps. Holds in memory one commit group, the names of logs whose first extent was dropped
-/// and, when regrouping, the kept extents of up to 16 MiB of the segment.
+/// Rewrites one segment in steps. Holds in memory one commit group, the log names that dropped extents carried and,
+/// when regrouping, the kept extents of up to 16 MiB of the segment.
 pub(crate) struct Rewriter {
     uuid: DataUuid,
     plan: RewritePlan,
     header: SegmentHeader,
     /// Position of the next group or frame in the old file; `None` once all were read.
     position: Option<u64>,
-    /// Number of the next group, or of the next frame.
+    /// The number that the old file's next commit group must have, or its next frame if that file was rewritten before.
     expected: u64,
     names: HashMap<LogId, Box<[u8]>>,
     named: HashSet<LogId>,
@@ -146,8 +146,8 @@ impl Rewriter {
         header.encode_in_order(self.order)
     }
 
-    /// Does a bounded amount of work and returns the next bytes of the new file, whole blocks or none. `None` at the
-    /// end.
+    /// Does a bounded amount of work and returns the next whole blocks of the new file, possibly as an empty vector.
+    /// Returns `None` once the file is complete.
     ///
     /// # Errors
     /// When the old file is damaged, or too much of it is kept.

@@ -190,7 +190,8 @@ pub(crate) fn load(layout: &Layout, core: u16, seq: u64) -> Option<SegmentIndex>
     SegmentIndex::decode(&std::fs::read(path).ok()?, stamp)
 }
 
-/// Writes an index file directly under its final name. A torn file fails its checksum and is ignored.
+/// Writes an index file. It needs no temporary file and rename: a partly written index fails its checksum and is
+/// ignored.
 pub(super) fn store(layout: &Layout, core: u16, seq: u64, bytes: &[u8]) -> io::Result<()> {
     remove(layout, core, seq)?;
     let mut file = File::create_new(path(layout, core, seq))?;

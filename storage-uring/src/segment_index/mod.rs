@@ -56,7 +56,8 @@ impl Span {
     }
 }
 
-/// The span that a log's next records may extend; the caller keeps one for each log, across segments.
+/// The index in `spans` of the span that a log's next extent may extend. The caller keeps one for each log, and need
+/// not reset it for a new segment.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct OpenSpan(Option<u32>);
 
@@ -67,7 +68,7 @@ pub(crate) struct SegmentIndex {
     /// Position one past the segment's last commit group; for a rewritten segment, in the file before any rewrite.
     pub end: u64,
     pub newest_time_us: u64,
-    /// Flags of the last group.
+    /// The `GROUP_FLAG_*` bits of the last commit group, which tell whether it is a closing group.
     pub flags: u16,
     /// Number of groups or frames, and the totals of their records and bytes.
     pub groups: u64,
@@ -110,7 +111,7 @@ impl SegmentIndex {
         self.bytes += bytes;
     }
 
-    /// Adds the extent at the start of `bytes`.
+    /// Adds an extent to the index. `bytes` begins with the encoded extent.
     #[inline(always)] // For every append: the header stays in registers.
     pub(crate) fn add_extent(
         &mut self,

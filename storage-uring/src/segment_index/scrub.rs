@@ -29,13 +29,13 @@ use crate::stats::ScrubStatus;
 /// The scrub's read rate over all cores, and its minimum for one core, in bytes per second.
 const BYTES_PER_S: u64 = 8 << 20;
 const CORE_BYTES_PER_S_MIN: u64 = 1 << 20;
-/// Size of one scrub read. A commit may have to wait for one such read.
+/// Size of one scrub read. A write to the core log may have to wait at the disk behind one such read.
 const READ_BYTES: usize = 256 << 10;
 /// Delay before the scrub reads a segment that was just sealed, or could not be opened.
 const SOON: Duration = Duration::from_secs(60);
 /// Interval between two scrubs of a segment.
 const PERIOD: Duration = Duration::from_secs(24 * 3600);
-/// While segments are urgent (see `ScrubWorker::urgent`), each read is followed by a pause this many times as long.
+/// While any segment is urgent (see `ScrubWorker::urgent`), the pause after a read is that read's duration times this.
 const PAUSES_PER_READ: u32 = 3;
 /// An index is written only if this much disk space stays free, for the writes that reclaim space.
 const FREE_BYTES_LEFT: u64 = 4 << 20;
@@ -125,7 +125,8 @@ impl Scrubber {
         });
     }
 
-    /// Sends a notice to the thread, or drops it if the queue is full; the next start or scrub then reads that segment.
+    /// Sends the scrub thread a notice about a segment, or drops the notice if the queue is full. The next start or
+    /// scrub then reads the segment.
     pub(crate) fn notify(&self, notice: Notice) {
         drop(self.notices.try_send(notice));
     }
@@ -228,8 +229,8 @@ impl ScrubWorker {
                 match self.segments.get(&seq) {
                     _ if core != self.core => {}
                     Some(entry) if entry.is_indexed => self.index_again(seq),
-                    // Keep the `Entry`: changing it aborts a running scrub, so a client that retries its read could
-                    // abort them all.
+                    // Keep the `Entry`: changing it aborts the segment's running scrub. Each failed read sends this
+                    // notice, so a retrying client could keep the scrub from ever finishing.
                     Some(_) => _ = self.urgent.insert(seq),
                     None => self.unsealed_suspect = self.unsealed_suspect.max(Some(seq)),
                 }

@@ -20,7 +20,7 @@ use crate::config::SegmentZeros;
 use crate::faults::FaultOp;
 use crate::slab::{Region, SlabWriter};
 
-/// Bytes of zeros per write while the core is short of segments.
+/// Bytes of zeros per write while the core has too few zeroed segments ready.
 const LONG_STEP_BYTES: usize = 1 << 20;
 /// Bytes of zeros per write while the core has enough segments. A commit may have to wait for one such write.
 const SHORT_STEP_BYTES: usize = 128 << 10;
@@ -42,7 +42,7 @@ const LONGEST_JOURNAL_COMMIT: Duration = Duration::from_millis(1);
 const ZEROS_PER_BYTE: f64 = 1.5;
 /// The time over which the commit rate is measured.
 const WINDOW: Duration = Duration::from_millis(100);
-/// While the core commits nothing, each write of zeros is followed by a pause this many times as long.
+/// While the core commits nothing, the pause after a write of zeros is this multiple of the write's duration.
 const IDLE_PAUSES: u32 = 3;
 /// The number of ready segments that a core keeps beside the one it writes.
 const READY_SEGMENTS: u64 = 2;
@@ -182,7 +182,8 @@ impl Meter {
         }
     }
 
-    /// Takes the current totals, and returns the load of the last complete window.
+    /// Takes the core's running totals of commits and committed bytes, and returns the load of the last complete
+    /// `WINDOW`.
     pub(super) fn look(&mut self, now: Instant, commits: u64, bytes: u64) -> Load {
         let elapsed = now.saturating_duration_since(self.since);
         if elapsed >= WINDOW {
@@ -217,7 +218,8 @@ fn allocate_zeros(file: &File, at: u64, len: u64) -> io::Result<bool> {
 }
 
 impl Worker {
-    /// Zeroes and allocates a whole file, and syncs it. Fails with `Interrupted` if the thread is stopped.
+    /// Zeroes a whole file, by writes or by `fallocate`, and syncs it. Fails with `Interrupted` if the thread is
+    /// stopped.
     pub(super) fn fill(&mut self, file: &File) -> io::Result<()> {
         let mut at = 0;
         while at < self.config.segment_bytes {
@@ -282,7 +284,7 @@ impl Worker {
         }
     }
 
-    /// Sleeps for `pause`, or until a request arrives, which is then served.
+    /// Sleeps for `pause`, or until the core sends the segment thread a request, which is then served.
     pub(super) fn pause(&mut self, pause: Duration) {
         if pause.is_zero() {
             return;

@@ -48,13 +48,14 @@ pub struct SegmentPoolConfig {
 /// An event that the segment thread sends to its core.
 #[derive(Debug)]
 pub enum PoolEvent {
-    /// A segment is ready.
+    /// A new segment is ready for the core to write to.
     Segment {
         /// The segment's sequence.
         seq: u64,
         /// The segment's file, open for writing.
         file: File,
-        /// Whether it is a *reserve segment*: a sparse file, created on a full disk, that grows into the reserve.
+        /// Whether it is a *reserve segment*: a sparse file, created on a full disk, whose writes use the space that
+        /// `reserve_bytes` keeps back.
         from_reserve: bool,
     },
     /// A segment was requested and the disk has no space for it. Repeated periodically until there is space.
@@ -64,7 +65,7 @@ pub enum PoolEvent {
         /// The segment's sequence.
         seq: u64,
     },
-    /// The list of freed segments could not be stored, so the segment was not freed.
+    /// A `request_free` failed: the `freed` file could not be written, so the segment stays.
     NotFreed,
     /// A segment was rewritten, and the new file has durably replaced the old one.
     Rewritten(Box<RewrittenSegment>),
@@ -72,7 +73,8 @@ pub enum PoolEvent {
     NotRewritten {
         /// The segment's sequence.
         seq: u64,
-        /// Why the segment was not rewritten. `None` for a transient cause: an I/O error, or new segments had priority.
+        /// Why the segment was not rewritten. `None` for a transient cause: an I/O error, or an interruption, for
+        /// example to create a new segment.
         fault: Option<RewriteFault>,
     },
     /// The directory could not be synced, or a file with a new segment's name already exists. The thread stops, and the
@@ -108,7 +110,7 @@ pub struct PoolGauges {
     pub sync_failures: AtomicU64,
     /// Segments that the thread has given to the core.
     pub segments_made: AtomicU64,
-    /// Commits so far, set by the core. The thread paces its own writes by their rate.
+    /// Commit groups written so far, set by the core. The thread paces its own writes by how fast this count rises.
     pub commits: AtomicU64,
     /// Bytes committed so far, set by the core.
     pub committed_bytes: AtomicU64,
@@ -116,11 +118,11 @@ pub struct PoolGauges {
     pub durable_group: AtomicU64,
     /// Segment of the newest durable group.
     pub durable_segment: AtomicU64,
-    /// Whether a commit waits for a segment.
+    /// Whether the core cannot write its next commit group until it gets a new segment.
     pub is_waited_for: AtomicBool,
     /// Whether the core needs a reserve segment.
     pub(crate) needs_reserve: AtomicBool,
-    /// Files that were wholly or partly allocated instead of written with zeros.
+    /// Spares that were zeroed wholly or partly with `fallocate` instead of by writing zeros.
     pub segments_allocated: AtomicU64,
     /// Freed segments whose file became a spare again.
     pub segments_recycled: AtomicU64,

@@ -20,7 +20,7 @@ pub(super) fn first_marker(dir: &Path, first_segment: u64) -> io::Result<EndMark
 }
 
 impl PoolGauges {
-    /// Tells the segment thread how far the log is durable.
+    /// Tells the segment thread how far the core log is durable, for the next end marker.
     pub(crate) fn note_durable(&self, machine: &CommitMachine) {
         self.durable_group
             .store(machine.needed_group(), Ordering::Relaxed);

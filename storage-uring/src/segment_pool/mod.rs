@@ -40,7 +40,7 @@ use fill::{Device, Meter};
 pub use handle::{PoolEvent, PoolGauges, RewrittenSegment, SegmentPool, SegmentPoolConfig};
 use spares::Refill;
 
-/// How often free space is checked, and a request that could not be met is retried.
+/// How often the thread checks the free space and, on a full disk, retries creating a segment.
 const TICK: Duration = Duration::from_millis(200);
 /// How long the thread keeps a rewritten segment's old file open, so that reads in flight close it first. The last
 /// close frees the file's blocks, which is too slow to happen on the core.
@@ -182,7 +182,8 @@ impl Worker {
         }
     }
 
-    /// Receives waiting requests, frees segments, and hands over as many requested segments as there are spares.
+    /// Receives the core's requests, frees segments, and gives the core the segments that it has requested, while
+    /// spares last.
     fn serve(&mut self) {
         while let Ok(request) = self.inbox.try_recv() {
             self.take(request);

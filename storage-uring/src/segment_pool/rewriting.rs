@@ -1,8 +1,8 @@
 //! Rewriting a segment: the new file is written beside the old one, synced, read back, and renamed over it.
 //!
-//! The work is done in steps, and the core's other requests are served between them. Commits get at least half of the
-//! device's time, and creating a segment that the core waits for takes priority. The file of a failed attempt is
-//! removed, by the next start at the latest.
+//! The segment thread works in steps, and between them serves the core's requests for new segments and for freeing old
+//! ones. Commits get at least half of the device's time, and creating a segment that the core waits for takes priority.
+//! The file of a failed attempt is removed, by the next start at the latest.
 
 use std::fs::File;
 use std::io;
@@ -23,7 +23,8 @@ use crate::slab::SlabWriter;
 /// fill the file system.
 const FREE_BYTES_LEFT: u64 = 256 << 10;
 
-/// A rewrite that only regroups pauses after each step for this many times the step's duration.
+/// A rewrite that frees no space, and only sorts extents by log, pauses after each step for this many times the step's
+/// duration.
 const REGROUPING_PAUSES: u32 = 7;
 
 /// Why a rewrite failed.
@@ -51,8 +52,8 @@ impl From<io::Error> for Fault {
 }
 
 impl Worker {
-    /// The rewrite to run now, if any. While spares are short and there is space for them, one spare is created before
-    /// each rewrite.
+    /// The rewrite to run now, if any. While there are too few spares and the disk has space for more, one spare is
+    /// created before each rewrite.
     pub(super) fn next_rewrite(&mut self) -> Option<Box<RewritePlan>> {
         let is_short = self.has_to_make_spares() && self.can_make_spares();
         let is_its_turn = self.has_made_spare && self.pending == 0 && !self.spares.is_empty();
@@ -177,7 +178,8 @@ impl Worker {
         let mut rewriter = rewriter?;
         write_aligned(file, 0, &rewriter.first_block())?;
         let mut position = SEGMENT_HEADER_BYTES;
-        // When `notify_no_space` last checked. Starts as `None`, so that a waiting core is told after the first step.
+        // When `notify_no_space` last checked the free space. Starts as `None`, so that a core that waits for a segment
+        // can get `NoSpace` right after the first step.
         let mut told = None;
         loop {
             let started = Instant::now();

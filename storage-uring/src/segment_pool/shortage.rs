@@ -13,7 +13,7 @@ const DEVICE: &str = "a new segment file was thrown away";
 
 #[derive(Debug, Default)]
 pub(super) struct Shortage {
-    /// The cause that was last logged, until the shortage ends.
+    /// The last logged reason why a segment could not be created; cleared once the failures have stopped.
     logged: Option<&'static str>,
     logged_at: Option<Instant>,
     failed_at: Option<Instant>,

@@ -116,8 +116,8 @@ impl Worker {
         match self.name_segment(&spare, seq) {
             Ok(file) => {
                 self.next_seq += 1;
-                // Sync only the first end marker. Each later one becomes durable with the next segment's directory
-                // sync.
+                // Sync the end marker only for this run's first segment. A later marker becomes durable when the
+                // directory is synced for the next segment.
                 self.advance_marker(seq == self.config.first_seq);
                 self.pending -= 1;
                 self.gauges.segments_made.fetch_add(1, Ordering::Relaxed);

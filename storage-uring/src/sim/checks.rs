@@ -19,8 +19,8 @@ use crate::machine::LogRef;
 /// For each shard number, what can be read of its log: the base, and the records from there on.
 pub(super) type Contents = BTreeMap<u32, (u64, Vec<Bytes>)>;
 
-/// The records that a read may return: the acknowledged ones, and pending ones up to the first pending event. Also the
-/// lowest offset that a pending event truncates to.
+/// The records that a read may return: the acknowledged ones, then unacknowledged ones up to the first operation that
+/// is not an append. Also returns the lowest offset to which an unacknowledged operation truncates the log.
 fn readable(tracked: &Tracked, has_failed: bool) -> (PlainLog, Option<u64>) {
     // Include unacknowledged records: part of a batch may be durable while the rest is pending, or has failed.
     let refused = tracked
@@ -249,8 +249,8 @@ impl Rig {
             detail()
         );
         self.check_same_recovery(&first, &after, &detail);
-        // Compare the logs' offset indexes, but not with `first`: it used segment index files, so its entries may
-        // differ.
+        // `second` and `after` must have equal offset indexes. Those of `first` may differ, since it used segment index
+        // files.
         for shard in self.logs.keys() {
             let ((a, _), (b, _)) = (found(&second, *shard), found(&after, *shard));
             holds!(

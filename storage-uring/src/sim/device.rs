@@ -54,7 +54,7 @@ pub struct Sim {
     pub logs: BTreeMap<u32, LogRef>,
     /// Completions that the caller has not taken yet.
     pub completions: Vec<Completion>,
-    /// Whether the machine gets segments when it has too few.
+    /// Whether `pump` gives the commit machine empty segments whenever it has fewer than two ready.
     pub give_segments: bool,
     /// Whether `collect` records acknowledgements in `shadows`.
     pub keeps_shadows: bool,
@@ -66,8 +66,8 @@ pub struct Sim {
     pub rewriting: VecDeque<Box<RewritePlan>>,
     /// The end marker, which advances with each new segment, as in a real broker.
     pub(crate) marker: EndMarker,
-    /// Segment index files, by sequence. None is removed, so those of rewritten segments are stale until the next
-    /// start.
+    /// Segment index files, by segment number. None is removed, so a rewritten segment keeps the index of its old file
+    /// until the next start.
     pub(crate) indexes: Images,
     epoch: u64,
     options: SimOptions,
@@ -211,8 +211,8 @@ impl Sim {
                 Some(Action::SegmentDone { .. }) => {}
                 Some(Action::Free { segment, record }) => self.leaving.push_back((segment, record)),
                 Some(Action::Rewrite { mut plan }) => {
-                    // The machine rarely regroups segments this small, so force it for odd sequences: a `max_bytes`
-                    // above the file size requests a regrouping.
+                    // The machine rarely regroups segments this small, so force regrouping for odd-numbered segments,
+                    // by setting `max_bytes` above the file size.
                     if plan.segment % 2 == 1 {
                         plan.max_bytes = plan.max_bytes.max(plan.file_bytes + 1);
                     }
@@ -300,8 +300,8 @@ impl Sim {
         self.pending.retain(|pending| !is_of(pending));
     }
 
-    /// The images after a power cut while `segment` is freed. With `steps` 0 only the `freed` list is stored; with 1
-    /// the file is also zeroed; with more it is removed.
+    /// The images after a power cut while `segment` is being freed. `steps` says how far freeing got: 0, the `freed`
+    /// list is stored; 1, the segment's file is also zeroed; more, the file is removed.
     pub fn freeing(&self, segment: u64, record: &[u8], steps: u64) -> Images {
         let mut images = self.durable.clone();
         images.insert(FREED, record.to_vec());
@@ -440,7 +440,8 @@ pub(crate) fn blank_segment(seq: u64, epoch: u64) -> Vec<u8> {
     image
 }
 
-/// The id of a write, for a test that passes its result to the commit machine itself.
+/// The id of a write or flush, for tests that report its result to the commit machine directly instead of through
+/// `finish`.
 pub fn write_id(action: &Action) -> IoId {
     match action {
         Action::Write { id, .. } | Action::Flush { id, .. } => *id,

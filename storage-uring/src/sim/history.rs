@@ -141,7 +141,7 @@ fn append(rig: &mut Rig, rng: &mut Rng) {
     rig.append(shard, &batch);
 }
 
-/// Submits a random valid event, even while earlier appends are pending.
+/// Submits a valid event, such as a trim or truncation, to a random log, even while its earlier appends are pending.
 fn control(rig: &mut Rig, rng: &mut Rng) {
     let shard = rng.below(SHARDS) as u32;
     let log = &rig.logs.entry(shard).or_default().submitted;

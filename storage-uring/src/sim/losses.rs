@@ -13,7 +13,7 @@ use crate::format::ALIGN;
 use crate::offline::Keep;
 use crate::recovery::scan::Since;
 
-/// The boot epoch and end marker that the run of `epoch` left.
+/// What recovery is told about the previous run: its boot epoch and its end marker.
 pub(super) fn since<'a>(epoch: u64, marker: EndMarker) -> Since<'a> {
     Since {
         marker: Some(marker),
@@ -37,8 +37,8 @@ impl Rig {
             2 => image.truncate(at),
             _ => {
                 image[at..].fill(0);
-                // Use an orderly stop's end marker. After a crash the marker may lag, and zeros beyond it look like
-                // unused space.
+                // Use the exact end marker that an orderly stop writes. After a crash the marker may lie before the
+                // core log's end, and recovery takes zeroed data beyond it for unused space.
                 marker = self.sim.newest_marker();
             }
         }

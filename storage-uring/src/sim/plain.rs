@@ -16,7 +16,7 @@ pub enum Op {
     Place(u64),
     /// Trims everything below this offset.
     Base(u64),
-    /// A generation is accepted.
+    /// Raises the log's accepted generation to this one, if it is lower.
     Accept(u64),
     /// Records from the tail on are of this generation and leader.
     Begin(u64, &'static str),
@@ -116,10 +116,12 @@ pub struct Tracked {
     pub pending: VecDeque<Op>,
     /// `acked` with all of `pending` applied.
     pub submitted: PlainLog,
-    /// For each injected fault, the operations after `acked` that the fault made fail. They may have reached the disk,
-    /// so until a later group is durable, recovery may find one such list applied.
+    /// For each injected fault, the operations after `acked` that the fault made fail. They may still have reached the
+    /// disk, so until a later commit group is durable, a recovered log may equal `acked` plus a prefix of one of these
+    /// lists.
     pub refused: Vec<Vec<Op>>,
-    /// How many of the oldest pending operations will get no completion: the stored first part of a batch that failed.
+    /// How many of the oldest pending operations belong to a batch that failed after they were written. They stay in
+    /// the log, but get no further completion.
     pub unclaimed: usize,
 }
 
@@ -135,8 +137,9 @@ impl Tracked {
         for _ in 0..ops + std::mem::take(&mut self.unclaimed) {
             let op = self.pending.pop_front().expect("was submitted");
             self.acked.apply(&op);
-            // Keep only the `refused` lists that begin with this operation, since recovery may still find the failed
-            // rest of its batch. Recovery cannot find the other lists' operations, now that a later group is durable.
+            // A later commit group is now durable, so recovery can no longer find the operations in `refused`. The
+            // exception is a list that begins with `op`: `op` is then part of a partly written batch, whose failed
+            // records recovery may still find.
             self.refused.retain_mut(|refused| {
                 let is_next = refused.first().is_some_and(|first| first.is_same(&op));
                 if is_next {

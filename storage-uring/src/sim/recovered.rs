@@ -88,7 +88,8 @@ impl Recovered {
 /// The key in `Images` of the `freed` file, which lists the freed segments. No segment has this sequence.
 pub const FREED: u64 = 0;
 
-/// Stands for an unknown last boot epoch. Recovery then assumes that any short segment was cut by an earlier recovery.
+/// Used as the previous run's boot epoch when that is unknown. Recovery then assumes that any short segment was cut by
+/// an earlier recovery.
 pub const UNKNOWN_EPOCH: u64 = u64::MAX;
 
 /// Runs recovery's scan of the core log over `images`. `since` has the previous run's boot epoch and end marker.
@@ -121,8 +122,8 @@ pub(crate) fn settle_step(images: &mut Images, step: SettleStep) {
     }
 }
 
-/// The images after a power cut at a random step of a recovery. Each removal since the last directory sync survives or
-/// not, independently.
+/// The images after a power cut at a random step of a recovery. Each file that was removed since the last directory
+/// sync may reappear, independently of the others.
 pub(crate) fn interrupted(mut images: Images, steps: &[SettleStep], rng: &mut Rng) -> Images {
     let done = rng.below(steps.len() as u64 + 1) as usize;
     let synced = steps[..done]
@@ -255,7 +256,7 @@ pub fn read_images(
     })
 }
 
-/// Reads a log through its index; stops at damage.
+/// Reads all records of a log through its offset index; stops at damage.
 pub fn read_all(images: &Images, log: &LogName, seed: &LogSeed) -> Vec<Vec<u8>> {
     let mut all = Vec::new();
     let mut from = seed.base;

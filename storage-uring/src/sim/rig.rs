@@ -24,7 +24,8 @@ pub struct Rig {
     pub(super) epoch: u64,
     /// Segments in which groups were undone on a full disk during this run.
     pub(super) undone: BTreeSet<u64>,
-    /// For each submission without a completion yet, by its token: its shard and number of operations.
+    /// The appends and events that await their completion, by token: the shard, and the number of records or events to
+    /// be written.
     waiting: HashMap<u64, (u32, usize)>,
     next_token: u64,
     last_answered: u64,
@@ -135,7 +136,8 @@ impl Rig {
         taken.expect("is taken");
         let tracked = self.logs.entry(shard).or_default();
         if matches!(op, Op::Accept(generation) if generation == tracked.submitted.accepted) {
-            // The generation is already accepted, so nothing is written. The completion only waits for pending groups.
+            // The generation is already accepted, so nothing is written. The event completes after the commit groups
+            // queued before it.
             return self.wait(shard, 0);
         }
         tracked.submit(op);
@@ -148,12 +150,14 @@ impl Rig {
         self.collect();
     }
 
-    /// Prepares the reference model for failed completions. Call it before failing a write or flush with an I/O error.
+    /// Starts a new list in each log's model, for the operations that are about to fail. Call it before failing a write
+    /// or flush with an I/O error.
     pub fn begin_failure(&mut self) {
         self.logs.values_mut().for_each(Tracked::begin_refusal);
     }
 
-    /// Like `begin_failure`, before the write `failing` gets ENOSPC. Also adds the affected segments to `undone`.
+    /// Call this before the write `failing` gets ENOSPC. Runs `begin_failure`, and adds to `undone` that write's
+    /// segment and all later segments with finished or pending writes.
     pub fn begin_refusal(&mut self, failing: &Action) {
         self.begin_failure();
         let is_begun = |image: &Vec<u8>| !is_zero(&image[ALIGN..]);
@@ -209,8 +213,8 @@ impl Rig {
                 }
             }
             if is_durable && ops > 0 {
-                // This group's link makes recovery skip the groups that were undone before it, so their operations
-                // (`refused`) can no longer reappear.
+                // A new commit group is durable. Its link makes recovery skip the groups that were undone before it, so
+                // their operations (`refused`) can no longer reappear.
                 self.logs.values_mut().for_each(|log| log.refused.clear());
             }
         }

@@ -1,8 +1,8 @@
-//! Finds the durable groups on the device, and checks that a recovery removes none of them.
+//! Finds the durable commit groups on the simulated disk, and checks that a recovery removes none of them.
 //!
-//! It reads the group headers from the images, and takes only the highest durable group number from the machine. The
-//! number of a group undone on a full disk is reused later in the log, so of two groups with one number the later one
-//! counts.
+//! It reads the group headers from the images, and takes only the highest durable group number from the commit machine.
+//! The number of a group undone on a full disk is reused later in the log, so of two groups with one number the later
+//! one counts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use crate::format::is_zero;
 use crate::format::segment::{SegmentHeader, SEGMENT_HEADER_BYTES};
 use crate::recovery::SettleStep;
 
-/// A group that is durable.
+/// The place and header of a durable commit group.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct SyncedGroup {
     pub segment: u64,
@@ -35,8 +35,9 @@ impl Synced {
     /// Collects the groups up to `durable_group` from the images.
     pub(super) fn of(images: &Images, durable_group: u64) -> Self {
         let mut synced = Self::default();
-        // The sequence and first group number of each rewritten segment and each range of freed segments. Their group
-        // headers are gone, but a group in an earlier segment with that number or a higher one must have been undone.
+        // The sequence and first group number of each rewritten segment and each range of freed segments, whose group
+        // headers are gone. A group in an earlier segment with that number or a higher one was undone, and is dropped
+        // below.
         let mut begun = Vec::new();
         let freed = freed_of(images);
         for segment in 1..=freed.newest() {
@@ -74,8 +75,8 @@ impl Synced {
         synced
     }
 
-    /// I6: recovery's changes to segment files (`steps`) remove no synced group, and no data that precedes a synced
-    /// group. The exception: data may be cut from the segments in `undone`, which hold undone groups.
+    /// I6: recovery's changes to segment files (`steps`) remove no durable group. Nor do they remove data that precedes
+    /// one, except from the segments in `undone`, which hold groups that were undone on a full disk.
     pub(super) fn check_steps(
         &self,
         images: &Images,

@@ -183,7 +183,7 @@ fn retention_keeps_what_it_was_told_to_over_changes_of_the_number_of_cores() {
                     waiting.fetch_and(!(1 << core), Ordering::Relaxed);
                 }
                 // A segment may hold logs that moved to the other core, and is freed only once that core trims them. So
-                // both cores keep retention on until neither is waiting.
+                // both cores keep retention on until every core that must free a segment has done so.
                 if waiting.load(Ordering::Relaxed) == 0 {
                     break;
                 }

@@ -315,8 +315,9 @@ fn until_failed(settings: StorageConfig, keep_all: bool) -> u64 {
 
 #[test]
 fn a_directory_that_cannot_be_synced_ends_the_log_until_a_restart() {
-    // `nth` is the directory sync that fails. Each new segment needs a sync and two segments are created ahead, so the
-    // fourth sync comes when writing moves to the second segment. The seventh is for a created or freed segment.
+    // `nth` is the directory sync that fails. Each new segment needs one. The first segment and the two that are kept
+    // ready take three, so the fourth comes when writing moves to the second segment. The seventh is for a created or
+    // freed segment.
     for (nth, keep_all) in [(4, true), (7, false)] {
         let dir = disk_dir();
         let mut settings = config(dir.path());

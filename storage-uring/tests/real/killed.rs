@@ -140,8 +140,7 @@ async fn write_until_killed(storage: Storage, seed: u64) {
         let shard = random(u64::from(SHARDS)) as u32;
         let log = logs[shard as usize];
         let (base, tail) = (storage.base(log), storage.tail(log));
-        // Submit events only for a log with nothing pending: their offsets derive from `base`, which omits a pending
-        // trim.
+        // Truncate, trim or place a log only if it has nothing pending: `base` does not yet reflect a pending trim.
         let quiet = waiting.iter().all(|(waiting, _)| *waiting != shard);
         let ops = match random(40) {
             0 if quiet => control(
@@ -326,7 +325,8 @@ fn start_writer(dir: &Path, seed: u64) -> (Child, BufReader<std::process::ChildS
     (child, said)
 }
 
-/// Runs a writer and kills it: every fourth time during its start, otherwise after some of its output.
+/// Runs a writer and kills it: in every fourth round while it starts up, otherwise after a random number of output
+/// lines.
 fn run_and_kill(book: &mut Book, dir: &Path, round: u64) {
     let (mut child, mut said) = start_writer(dir, round);
     let lines = mixed(round) % 3000;

@@ -61,7 +61,8 @@ fn last_group(dir: &Path) -> (std::path::PathBuf, u64, u64) {
     found.expect("a group")
 }
 
-/// Starts the storage twice, appending a record each time. Asserts that `expected` records survived the damage.
+/// Starts the storage twice, appending a record each time. Asserts that recovery kept exactly the first `expected`
+/// records of `written`.
 fn start_twice(dir: &Path, expected: usize) {
     for start in 0..2 {
         let mut settings = config(dir);
@@ -108,8 +109,8 @@ fn damaged_copies_keep_every_whole_record() {
     let damage = |change: &dyn Fn(&Path), expected: usize| {
         let dir = disk_dir();
         copy(original.path(), dir.path());
-        // Raise the boot epoch, like a start that crashed. That start's recovery could have shortened the segment, so
-        // the next recovery accepts the files that this test shortens instead of reporting damage.
+        // Raise the boot epoch, as if a start had crashed. Recovery then assumes that the crashed start shortened the
+        // segment, and does not report the short file as damage.
         drop(DataDir::open(dir.path()).expect("opens"));
         change(&dir.path().join(&relative));
         start_twice(dir.path(), expected);
@@ -178,7 +179,7 @@ fn segments_with_records(dir: &Path) -> Vec<std::path::PathBuf> {
     found
 }
 
-/// Checks that the log is refused at five successive starts, with and without writes in between.
+/// Checks that log 0 is refused as damaged at five successive starts, two of which append to another log.
 fn is_refused_for_good(dir: &Path, what: &str) {
     for writes in [false, false, true, true, false] {
         let mut reader = Reader::open(dir, 1).expect("opens");

@@ -52,7 +52,8 @@ fn old_segments_go_and_what_is_kept_stays() {
     let again = settings.clone();
     let path = dir.path().to_owned();
     on_core(settings, |storage| async move {
-        // This log stores only the start of a generation, which must survive when the segment with that event is freed.
+        // This log has no records, only a `Begin` event. Its generation and leader must survive when the event's
+        // segment is freed.
         let idle = storage.open_log(&name(9)).expect("opens");
         let begin = ControlEvent::Begin {
             generation: 4,
@@ -239,8 +240,8 @@ fn a_lost_record_of_freed_segments_is_reported_and_serves_nothing_wrong() {
         for (offset, record) in records {
             assert_eq!(record[..8], offset.to_le_bytes());
         }
-        // The `freed` file lists the freed segments. Without it they look lost, possibly with this untrimmed log's
-        // records.
+        // Without a valid `freed` file the freed segments look lost. They could have held records of this untrimmed
+        // log, so it counts as damaged.
         assert!(reader.log(&name(1)).expect("is known").damage.is_some());
     }
     std::fs::write(&freed, good).expect("writes");

@@ -134,8 +134,8 @@ fn one_slow_shard_keeps_little_beside_a_busy_one() {
         let slow_bytes: u64 = (0..ROUNDS)
             .map(|it| payload(SLOW, it).len() as u64 + 100)
             .sum();
-        // The limit on disk use: twice `slow_bytes`, two blocks per segment, `BUSY_KEEPS`, and 5 MiB for the newest
-        // segments.
+        // The limit on disk use: twice `slow_bytes`, 8 KiB of overhead per segment, `BUSY_KEEPS`, and 5 MiB for the
+        // newest segments.
         let segments = written / (1 << 20) + 1;
         let bound = 2 * slow_bytes + segments * 8192 + BUSY_KEEPS + 5 * (1 << 20);
         assert!(bound < written / 3, "{bound} of {written}");

@@ -131,7 +131,7 @@ async fn fill(storage: &Storage, log: LogRef) -> u64 {
     stored
 }
 
-/// Trims nearly everything, and waits until appends succeed again.
+/// Trims all but the log's last five records, and waits until appends succeed again.
 async fn drain(storage: &Storage, log: LogRef) {
     let to = storage.tail(log) - 5;
     storage
@@ -174,7 +174,7 @@ fn a_small_disk_is_filled_and_drained_three_times() {
         let filled = on_core(settings.clone(), move |storage| async move {
             let log = storage.open_log(&name(0)).expect("opens");
             let stored = fill(&storage, log).await;
-            // The helper thread that prepares segments sets `low_space`, possibly after the first refusal.
+            // The helper thread that prepares segments sets `low_space`, possibly after the first append was refused.
             let full = Instant::now();
             while !storage.stats().low_space {
                 assert!(full.elapsed() < Duration::from_secs(60), "no warning");
@@ -241,7 +241,8 @@ fn a_full_disk_is_drained_though_every_segment_holds_something() {
         assert!(storage.tail(kept) > 10, "{}", storage.tail(kept));
         let stats = storage.stats();
         assert!(stats.machine.segments_rewritten > 10, "{stats:?}");
-        // `kept` does not pin whole segments, so later rounds still store a quarter as much as the first.
+        // Rewrites free the space around the records of `kept`, so each later fill of the disk stores over a quarter as
+        // much as the first.
         let least = filled[0] / 4;
         assert!(filled[1..].iter().all(|it| *it > least), "{filled:?}");
         storage.close().await.expect("closes");

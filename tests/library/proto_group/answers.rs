@@ -1,4 +1,4 @@
-//! Checks a consumer group's answers and writes against the requests that it got.
+//! Checks a consumer group's answers, and its writes of positions and dead letters, against the requests that it got.
 
 use super::*;
 

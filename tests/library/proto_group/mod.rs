@@ -169,7 +169,7 @@ fn no_history_loses_a_record_or_breaks_a_bound() {
         answers += done.1;
         dead_lettered += done.2;
     }
-    // Check that the random histories really include crashes, answers and dead letters.
+    // Check that the random histories really include crashes, answered requests and dead letters.
     assert!(u64::from(crashes) > histories / 2, "{crashes} crashes");
     assert!(answers > 10 * histories, "{answers} answers");
     assert!(

@@ -72,7 +72,7 @@ fn the_wrong_broker_at_an_address_is_closed_and_reported() {
         pair.reports[..],
         [LinkReport::NeverUp(HandshakeFailure::WrongNode { .. })]
     ));
-    // The wrong broker's address is not redialled soon, but a changed address is dialled at once.
+    // An address at which the wrong broker answered is not redialled soon, but a new address is dialled at once.
     for _ in 0..70 {
         pair.request();
         pair.wait(Duration::from_millis(100));

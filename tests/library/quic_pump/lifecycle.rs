@@ -125,7 +125,8 @@ fn a_silent_peer_is_noticed_within_the_idle_timeout() {
     assert!(noticed < Duration::from_secs(6), "{noticed:?}");
 }
 
-/// Replaces the server's QUIC driver, as a restart of its process would.
+/// Replaces the server's QUIC driver, as a restart of its process would. The new driver uses `keys` for stateless
+/// resets.
 fn restart_server(pair: &mut Pair, keys: SharedKeys) {
     let mut config = pump_config(0, 1);
     config.keys = keys;

@@ -1,4 +1,4 @@
-//! `Pump`, the QUIC driver, on virtual time.
+//! Tests `Pump`, the QUIC driver, with a simulated clock.
 
 mod faults;
 mod handshake;

@@ -1,4 +1,4 @@
-//! Data transfer: order, buffer limits, loss, small MTUs, and ends of streams.
+//! Tests data transfer between two QUIC drivers: order, buffer limits, loss, small MTUs, and ends of streams.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The codec of the broker-to-broker protocol against its golden vectors, its size limits and arbitrary input.
+//! Tests the codec of the broker-to-broker protocol with golden vectors, at its size limits and with arbitrary input.
 
 mod allocation;
 mod bounds;

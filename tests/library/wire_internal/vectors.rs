@@ -70,7 +70,8 @@ fn valid_frames_decode_to_their_message_and_back() {
     });
 }
 
-/// Encodes the message with the specialised encoder of its kind, if there is one.
+/// Encodes the message with the fast-path encoder for its kind, which avoids a copy or an allocation; `None` if the
+/// kind has none.
 fn special_encoding(message: &Message) -> Option<Bytes> {
     match message {
         Message::ForwardPublish(m) => {
@@ -146,7 +147,7 @@ fn payloads_built_from_slices_are_the_section_that_travels() {
     }
 }
 
-/// The error's name in the vector files, where `incomplete` covers all errors without a name of their own.
+/// The `class` that the vector files give this error. `incomplete` covers all errors without a class of their own.
 fn reference_class(error: DecodeError) -> &'static str {
     match error {
         DecodeError::Fatal(FatalReason::WrongMagic { .. }) => "invalid-magic",

@@ -410,7 +410,8 @@ async fn only_gets_and_deletes_are_resent_after_a_lost_answer() {
     assert_eq!(put, Err(unknown()));
     assert_eq!(added, Err(unknown()));
 
-    // An add's answer must be an 8-byte sum. After any other value, the client is told that the outcome is unknown.
+    // The owner must answer a counter add with an 8-byte sum. If it sends any other value, the forwarding broker tells
+    // the client that the outcome is unknown.
     let asked = tokio::spawn(async move { client.try_add("k", 3).await });
     owner.next_cache().await.done(Some(b"short")).await;
     let senseless = refused("internal", RetryClass::OutcomeUnknown);
@@ -418,7 +419,8 @@ async fn only_gets_and_deletes_are_resent_after_a_lost_answer() {
     assert!(owner.try_next_cache().is_none());
 }
 
-/// `Malformed` to an add may be an overflow, so the link stays open. To a get it means a broken peer, so it closes.
+/// If the owner answers a counter add with `Malformed`, the counter may just have overflowed, so the link stays open.
+/// The same answer to a get means a broken peer, so the forwarding broker closes the link.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn malformed_to_a_get_closes_the_link_and_to_an_add_does_not() {
     let mut brokers = Brokers::prepare_with(2, |spec| spec.caches = caches());
@@ -469,8 +471,8 @@ async fn compaction_trims_logs_and_changes_no_value() {
     for turn in 1..=150 {
         assert_eq!(client.add(&hot, 2).await, 2 * turn);
     }
-    // Wait for two compactions and at least two records appended again: `kept` and `cold`, which are never overwritten.
-    // How many more are appended again depends on the concurrent writes.
+    // Wait until two compactions have run and have copied at least two live records to the ends of their logs: `kept`
+    // and `cold`, which are never overwritten. How many more they copy depends on the concurrent writes.
     let counted = |name| brokers.metric(0, name);
     let waited = Instant::now();
     while counted("felix_cache_compactions_total") < 2.0

@@ -53,7 +53,7 @@ async fn producers_state_publishers_and_times_outlive_a_kill() {
         assert_eq!(answer["offset"], sequence + 1);
     }
     // Append 3 MB more, so that a restarted broker needs several reads of the log to restore the producer's sequence
-    // and the committed key.
+    // and the value of key `k`.
     for _ in 0..6 {
         s.must_publish(FIRST, vec![0; 500_000]).await;
     }

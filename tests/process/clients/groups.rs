@@ -176,7 +176,8 @@ async fn only_the_owner_serves_groups_and_only_to_authorised_clients() {
     let publisher = perms(&["stream.publish:*"]);
     let mut publisher = GroupClient::connect_with(&brokers, 1, SECOND, publisher).await;
     assert_eq!(publisher.ack(0).await, forbidden);
-    // A grant for one group limits the token to that group, although the stream's grant alone would allow all.
+    // A permission for one group limits the token to that group, although `stream.subscribe` alone would allow every
+    // group.
     let narrowed = perms(&["stream.subscribe:stream:*", "group.consume:group:*/mine"]);
     let mut narrowed = GroupClient::connect_with(&brokers, 1, SECOND, narrowed).await;
     assert_eq!(narrowed.try_poll(1, 0).await.map(|_| ()), forbidden);

@@ -75,7 +75,7 @@ impl Load {
         self.tasks.spawn(async move {
             loop {
                 let value = cache.get("key").await.expect("the value");
-                // The quota counts bytes on the wire, where the value is in base64.
+                // The `out_bytes_per_s` quota counts bytes on the wire, where the value is in base64.
                 bytes.fetch_add(value.len() as u64 * 4 / 3, Ordering::Relaxed);
             }
         });

@@ -215,7 +215,7 @@ async fn what_is_held_of_unfinished_frames_is_bounded_by_connection_and_by_broke
     let mut fourth = client.stream(&token).await;
     fourth.send(&start).await;
     assert_eq!(overloaded(&mut fourth).await, "overloaded");
-    // Another connection finds the broker's 40 MiB used up.
+    // On another connection, one more incomplete frame fits. The next exceeds the broker's limit of 40 MiB.
     let other = Client::connect(&brokers, 0).await;
     let mut fifth = other.stream(&token).await;
     fifth.send(&start).await;

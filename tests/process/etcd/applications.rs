@@ -1,5 +1,5 @@
-//! Runs the simulator's client programs (producers, lock holders, writers of commits and a cache watcher) against real
-//! brokers that are killed and stopped, and whose shards move. `FELIX_HISTORY_ROUNDS` makes the run longer.
+//! Runs the simulator's client programs (`Applications`) against real brokers and checks the history that they observe.
+//! Each round kills or stops a leader, or moves its shard; `FELIX_HISTORY_ROUNDS` sets the number of rounds.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

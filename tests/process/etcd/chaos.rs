@@ -111,7 +111,8 @@ impl Chaos<'_> {
 
     /// Fills a broker's disk with a file, then publishes until its preallocated segments are full too.
     fn fill_disk(&mut self, node: usize) {
-        // Let the broker's clock return from any earlier `StepClock`, or it could take the client's token for expired.
+        // Undoing an earlier `StepClock` takes up to two seconds to reach the broker. Wait, or the broker could reject
+        // the client's token as expired.
         std::thread::sleep(Duration::from_secs(3));
         self.filler = Some(self.hosts[node].0.fill(1 << 20));
         self.load.runtime.block_on(async {

@@ -211,7 +211,7 @@ async fn a_watch_that_follows_a_move_past_a_compaction_is_told_that_it_lags() {
     };
     within(LATER, "a compaction", compacted).await;
 
-    // The broker takes a client that opens 40 QUIC streams for `felix_client::ClusterClient`, which ignores
+    // The broker assumes that a client that opens 40 QUIC streams is `felix_client::ClusterClient`, which ignores
     // `resnapshot` (discard your state). So its first watch from a compacted offset gets `cache_watch_lagged`.
     let client = Client::connect(&brokers, 1).await;
     for _ in 0..40 {

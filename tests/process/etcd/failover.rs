@@ -10,8 +10,8 @@ use crate::support::faults::WallClock;
 
 #[test]
 fn a_killed_leader_is_replaced_before_its_registration_expires() {
-    // The 60 s etcd lease outlasts the pause allowed below, so the other brokers must notice the leader's death
-    // themselves.
+    // Publishes must resume within 12 s, long before the 60 s etcd lease expires, so the other brokers must notice the
+    // leader's death themselves.
     let Some(mut brokers) = start(3, |spec| {
         spec.extra_args.push("--catalog-lease-s=60".into())
     }) else {

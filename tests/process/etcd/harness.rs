@@ -69,7 +69,7 @@ pub fn sleep_s(seconds: u64) {
     std::thread::sleep(Duration::from_secs(seconds));
 }
 
-/// Runs a broker that must end with status 2; returns its output.
+/// Runs a broker that must refuse to start with a usage or configuration error (exit status 2). Returns its output.
 pub fn refused_start(spec: &ChildSpec) -> String {
     let ran = run(felix(&spec.args).envs(spec.env.clone()), LATER);
     assert_eq!(ran.code(), 2, "{}", ran.text());

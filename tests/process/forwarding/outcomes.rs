@@ -112,7 +112,7 @@ async fn every_code_of_the_owner_reaches_the_client_as_what_it_means() {
         (ErrorCode::Unauthorized, "forbidden", fatal, false),
         (ErrorCode::Malformed, "invalid_request", fatal, false),
         (ErrorCode::StorageFailed, "storage", lost, false),
-        // Codes that make no sense for a publish.
+        // Error codes that an owner should never return for a publish.
         (ErrorCode::ProtocolVersion, "internal", fatal, false),
         (ErrorCode::LogGap, "internal", lost, false),
         (ErrorCode::LogConflict, "internal", lost, false),
@@ -145,7 +145,8 @@ async fn every_code_of_the_owner_reaches_the_client_as_what_it_means() {
         );
     }
 
-    // A peer that does not know the forward with a credential (kind 22) is sent the one without (kind 1), once.
+    // If the owner does not support forwards that carry a token (kind 22), the ingress retries once without the token
+    // (kind 1).
     stream.start_publish(SECOND, &[b"old"]).await;
     owner.next().await.refuse(ErrorCode::UnsupportedKind).await;
     let legacy = owner.next().await;
@@ -165,7 +166,8 @@ async fn redirects_are_followed_but_not_in_circles() {
     let mut stream = client.stream(&token).await;
     let (here, there) = (brokers.cluster.node(0), brokers.cluster.node(1));
 
-    // The ingress does not follow a redirect to the same broker at the same generation, which would loop.
+    // The owner redirects to itself at the forward's own generation. The ingress does not follow, since that would
+    // loop.
     stream.start_publish(SECOND, &[b"loop"]).await;
     owner
         .next()
@@ -179,7 +181,7 @@ async fn redirects_are_followed_but_not_in_circles() {
     );
     assert!(owner.try_next().is_none());
 
-    // A redirect to the same broker at a newer generation is followed once.
+    // The owner redirects to itself at a newer generation, so the ingress resends the forward with that generation.
     stream.start_publish(SECOND, &[b"newer"]).await;
     owner
         .next()
@@ -501,7 +503,8 @@ async fn a_refused_batch_is_never_applied_behind_a_later_one() {
     let client = Client::connect(&brokers, 0).await;
     let mut stream = client.stream(&token).await;
 
-    // The later batch was written, so the refused one is not resent and its client gets the refusal.
+    // The owner refuses the first of two batches and writes the second. Resending the first would reorder them, so the
+    // client gets the refusal.
     let first = stream.start_publish(SECOND, &[b"first"]).await;
     let request = owner.next().await;
     let second = stream.start_publish(SECOND, &[b"second"]).await;

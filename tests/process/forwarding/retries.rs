@@ -135,7 +135,8 @@ impl Row {
     }
 }
 
-/// The requests that owners received, by stream or cache name: the generation, and whether a credential came along.
+/// The forwards that owners received, by stream or cache name: the shard generation that each named, and whether it
+/// carried the client's token.
 type Log = Arc<Mutex<HashMap<String, Vec<(u64, bool)>>>>;
 
 fn note(log: &Log, asked: &Asked) -> usize {
@@ -166,8 +167,8 @@ async fn own(mut owner: ScriptedOwner, row: Row, brokers: Arc<Brokers>, node: us
         let nth = note(&log, &asked);
         match (row, nth) {
             (Row::UnknownKindTwice, 2) => asked.refuse(ErrorCode::UnsupportedKind).await,
-            // The first request is another client's. Hold it, so that the link is at its limit and the next one is
-            // shed.
+            // The first request only fills the link's single in-flight slot. Delay its answer until the request under
+            // test has been shed.
             (Row::Shed, 1) => {
                 until_shed(&brokers).await;
                 asked.done().await;
@@ -258,7 +259,8 @@ async fn run(brokers: Arc<Brokers>, token: Arc<str>, case: Case, log: Log) {
     let asked = log.lock().expect("no panic").get(case.name).cloned();
     let asked = asked.unwrap_or_default();
     assert_eq!(asked.len(), sends + sends_besides, "{what}: {asked:?}");
-    // Every request carries the credential, except the retry after `UnsupportedKind`, which uses an older format.
+    // Every forward carries the client's token, except the retry after `UnsupportedKind`, which uses an older message
+    // type without one.
     for (nth, (generation, has_credential)) in asked.iter().enumerate() {
         let is_legacy = nth == 1
             && matches!(
@@ -346,7 +348,7 @@ async fn every_operation_meets_every_row_of_the_table() {
     let another = ScriptedOwner::start(&brokers, 1);
     tokio::spawn(own_all(another, log.clone()));
     let mut running = tokio::task::JoinSet::new();
-    // The metric of shed requests covers the whole broker, so run those cases one by one, after all others.
+    // The metric of shed requests covers the whole broker, so run the `Row::Shed` cases one by one, after all others.
     let (shed, cases): (Vec<_>, Vec<_>) = cases.into_iter().partition(|c| c.row == Row::Shed);
     for case in cases {
         if running.len() >= 12 {

@@ -89,7 +89,8 @@ async fn publishes_keep_their_order() {
         streams.push(client.stream(&token).await);
     }
     for round in 0..EACH {
-        // Pace the rounds, so that the ingress learns early in the run that its peer supports shared frames.
+        // The ingress sends shared frames only after the owner has confirmed that it supports them. Pause, so that this
+        // confirmation arrives while most publishes are still to be sent.
         tokio::time::sleep(Duration::from_millis(10)).await;
         for (nth, stream) in streams.iter_mut().enumerate() {
             let width = if round % 5 == 4 { 40_000 } else { 1 };
@@ -129,7 +130,8 @@ async fn an_owner_that_refuses_the_kind_gets_each_publish_with_its_credential() 
     let mut owner = ScriptedOwner::start(&brokers, 1);
     let client = Client::connect(&brokers, 0).await;
     let mut stream = client.stream(&brokers.token()).await;
-    // With this many forwards in flight, the link asks whether its peer supports shared frames.
+    // Leave the forwards unanswered: once eight are in flight, the ingress asks whether the owner supports shared
+    // frames.
     let mut requests = Vec::new();
     for nth in 0..30 {
         stream.start_publish(SECOND, &[format!("{nth}")]).await;

@@ -28,8 +28,8 @@ const VALUE: &str = "value-";
 const SUM: &str = "sum-";
 /// How long a client waits for an answer: the request timeout of a forward, plus a margin.
 const ANSWER_LIMIT: Duration = Duration::from_secs(9);
-/// The least time that a broker takes to restart. If an operation was answered sooner, the ingress cannot have resent
-/// it to a restarted leader.
+/// The least time that a broker takes to restart. If an operation took less time than this, the ingress cannot have
+/// resent it to a restarted leader.
 const RESTART_NS: u64 = 50_000_000;
 /// The most steps that the linearizability search may take for one key.
 const MOST_STEPS: usize = 3_000_000;
@@ -85,7 +85,8 @@ impl Run {
         self.is_paused.store(false, Ordering::SeqCst);
     }
 
-    /// Records that all replicas were caught up at some moment since `since_ns`, so no earlier write may be lost.
+    /// Records that all replicas were caught up at some moment since `since_ns`, so no write before that moment may be
+    /// lost.
     pub fn kept(&self, since_ns: u64) {
         for key in keys() {
             self.mark(&key, Call::Keep, since_ns);

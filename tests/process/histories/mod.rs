@@ -1,6 +1,5 @@
-//! Histories of caches and counters recorded from clients of every broker, while the owner is killed
-//! and started again, and while the shard moves from broker to broker: every key's history must be
-//! linearizable.
+//! Histories of caches and counters recorded from clients of every broker, while the owner is killed and started again,
+//! and while the shard's leader changes (a *move*): every key's history must be linearizable.
 //!
 //! A change of leader may lose writes that the old leader acknowledged before replicating them: counter adds always,
 //! and values at `leader` consistency. The histories record when that may have happened ([`Run::may_have_lost`]) and
@@ -22,9 +21,9 @@ use crate::support::failover::{CopiedShard, LATER};
 use crate::support::replica_set::{assign, wait_level, wait_mark_past_all, wait_open_at, Log};
 use clients::Run;
 
-/// How long clients run between two moves; short, so that the linearizability search stays small.
+/// How long clients run between two changes of leader; short, so that the linearizability search stays small.
 const BETWEEN: Duration = Duration::from_millis(400);
-/// How long clients write between the last moment at which all replicas were caught up and a move.
+/// How long clients write after all replicas have caught up and before the leader changes, which may lose those writes.
 const AT_RISK: Duration = Duration::from_millis(150);
 
 const SHARD: CopiedShard = CopiedShard {

@@ -198,7 +198,8 @@ async fn a_new_directory_waits_for_its_peers_or_for_the_operator() {
     let mut brokers = unprepared(2, 1);
     let (first, second) = (data_dir(&brokers, 0), "node-2 has not answered");
     brokers.start_node(0);
-    // A restart changes nothing: a broker with a new directory withholds its shards until its peer has answered.
+    // Even after a restart, a broker with a new directory withholds its shards until its peer has confirmed their
+    // placement.
     brokers.cluster.node_mut(0).restart().expect("restarted");
     wait_log(&brokers, 0, second);
     let dry = catalog_command(

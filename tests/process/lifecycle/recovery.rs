@@ -33,7 +33,7 @@ async fn readiness_says_how_far_a_recovery_is() {
     let answer = loop {
         let ready = felix_uring::admin::get(admin, "/ready", Duration::from_secs(2));
         match ready {
-            // Poll for this text: `/ready` counts the core log only after recovery has listed the data directory.
+            // Keep polling: `/ready` shows the number of core logs only after recovery has listed the data directory.
             Ok(answer) if answer.body.contains("0 of 1 core logs") => break answer,
             Ok(answer) => assert_ne!(answer.status, 200, "ready before it can be"),
             Err(_) => {}

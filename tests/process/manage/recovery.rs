@@ -163,7 +163,8 @@ fn a_cluster_recovers_from_a_restored_or_emptied_etcd() {
         load.wait_progress();
         if restore.is_some() {
             operator.is_refused("status --check", 1, "went back");
-            // Delete the key that names the planner, as the expiry of the restored etcd leases would.
+            // In one round, also test without a planner: delete its key, as etcd would once the lease restored from the
+            // snapshot expires.
             if leader == 2 {
                 brokers.etcdctl("del /felix-uring/planner");
             }

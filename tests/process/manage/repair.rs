@@ -143,7 +143,8 @@ fn a_full_cluster_refuses_only_publishes_and_puts_and_can_be_emptied() {
                 .await
         })
     };
-    // So many records that a consumer group's acks of them overflow the last segment once the disk is full.
+    // Enough records that, once the disk is full, storing a consumer group's acks for them takes more space than is
+    // left in the last segment.
     const JOBS: u64 = 700;
     runtime.block_on(async {
         publish_all(&brokers, 0, (0..JOBS).map(|it| format!("r{it}").into())).await;
@@ -246,7 +247,8 @@ fn a_broker_that_joins_under_a_forgotten_name_is_not_suspected() {
     eventually("three brokers", || operator.column("holds").len() == 3);
     std::fs::remove_dir_all(brokers.cluster.node(3).data_dir()).unwrap();
     brokers.start_all();
-    // Give the peers time to report the new broker as unreachable, should they mistake it for its dead namesake.
+    // Give the peers time to report the new broker as unreachable, should they mistake it for the dead broker that had
+    // the same node id.
     crate::etcd::harness::sleep_s(3);
     operator.wait_healthy();
 }

@@ -119,7 +119,8 @@ fn a_removal_is_done_only_when_no_broker_can_acknowledge_writes() {
     relay.heal();
     eventually("the new stream", || publish(&brokers, "alone").is_some());
 
-    // Removing a stream waits even for its dead leader, which might only be partitioned and still take writes.
+    // A stream's removal stays pending while its leader is down: that broker might only be partitioned and still take
+    // writes.
     brokers.kill(1);
     let waits = |line: &str| {
         let line = format!("{line} --yes --wait --timeout 1s");

@@ -129,12 +129,13 @@ async fn an_owner_that_greets_as_another_node_is_refused() {
     assert!(taken.0 < SOON);
 }
 
-/// Node 1 refuses node 0's peer certificate. Node 0 still starts, because its own CA file trusts that certificate.
+/// Node 1 refuses node 0's peer certificate. Node 0's own startup check accepts it, because node 0 trusts the issuing
+/// CA.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_broker_whose_own_certificate_is_refused_says_so() {
     let foreign = DevCa::generate("another authority").expect("an authority");
     let mut brokers = Brokers::prepare_with(3, |_| {});
-    // Node 0 has a certificate from another CA. It trusts both CAs, but no other node trusts it.
+    // Give node 0 a certificate from a second CA. Node 0 trusts both CAs; the other nodes trust only the cluster's.
     let both = brokers.cluster.dir().join("both.pem");
     let ours = std::fs::read_to_string(brokers.cluster.ca()).expect("the CA");
     std::fs::write(&both, format!("{}{ours}", foreign.cert_pem())).expect("a file");
@@ -306,8 +307,8 @@ impl Bundle {
         run(&mut felix(&args), Duration::from_secs(10))
     }
 
-    /// Asserts that `--check-config` and a start both fail, print `file` and `words` but not the key, and write no
-    /// data.
+    /// Asserts that `serve` fails with and without `--check-config`, prints the name `file` and all `words` but not the
+    /// private key, and creates no data directory.
     fn assert_named(&self, what: &str, file: &str, words: &[&str]) {
         for more in [&["--check-config"][..], &[]] {
             let ran = self.serve(more);

@@ -187,7 +187,7 @@ async fn connections_this_broker_dialled_are_counted_once_by_the_reason_they_end
     stream.answers.ack().await;
     ends.one_more("peer_protocol_fault").await;
 
-    // The other end falls silent.
+    // The relay starts dropping all packets, so the link to the scripted owner hits the idle timeout.
     use_link(&mut owner, &mut stream).await;
     relay.set(Path {
         cut_forth: true,

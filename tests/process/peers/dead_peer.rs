@@ -229,7 +229,7 @@ async fn a_peer_that_is_removed_from_the_catalog_is_disconnected() {
         assert!(Instant::now() < deadline, "{:?}", peers());
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    // The remaining broker now leads the removed node's stream.
+    // The remaining broker now leads the stream `SECOND`, which the removed broker led.
     stream
         .publish_until_taken(SECOND, Duration::from_secs(10))
         .await;

@@ -1,4 +1,5 @@
-//! Greedy peers and large requests slow down only themselves, and leak nothing.
+//! Tests that slow or flooding peers and large requests do not delay other requests, and that closed connections leak
+//! no resources.
 //!
 //! `FELIX_RECONNECTS` (120) sets how many connections the leak test makes.
 
@@ -24,7 +25,7 @@ fn one_of_two() -> Brokers {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn small_forwards_pass_large_ones_on_the_same_link() {
-    // More publishes than the link has streams, so that the link cannot simply choose an idle stream.
+    // More large publishes than the link has QUIC streams, so that the small one cannot get an idle stream by chance.
     const LARGE: usize = 8;
     let brokers = one_of_two();
     let mut owner = ScriptedOwner::start(&brokers, 1);
@@ -69,8 +70,8 @@ async fn large_and_small_forwards_that_are_retried_share_no_stream() {
                 owner.next().await.refuse(ErrorCode::Overload).await;
                 tokio::select! {
                     retry = owner.next() => break retry,
-                    // On a busy host the time for retries can run out, and the client is answered instead. Publish
-                    // again.
+                    // On a busy host the broker can run out of time to retry the forward, and then refuses the publish.
+                    // Publish again.
                     _ = stream.answers.ack() => {}
                 }
             };
@@ -351,7 +352,8 @@ fn large_record(name: &str, nth: usize) -> Vec<u8> {
     record
 }
 
-/// The offsets of batches that must all be acknowledged, in the order they were sent.
+/// Waits until every batch in `sent` is acknowledged, and returns `sent` with each request id replaced by the batch's
+/// first offset.
 async fn offsets_of(
     stream: &mut crate::support::client::Stream,
     sent: Vec<(u64, String, usize)>,

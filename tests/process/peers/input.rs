@@ -104,7 +104,8 @@ async fn bodies_that_cannot_be_read_are_answered_and_the_stream_goes_on() {
         bytes[6..8].copy_from_slice(&kind.to_be_bytes());
         bytes
     };
-    // The frame's declared length is right, but the fields of its body do not fit that length.
+    // Drops the body's last byte and corrects the header's length, so that the frame is complete but its last field is
+    // not.
     let cut = |bytes: &[u8]| {
         let mut bytes = bytes[..bytes.len() - 1].to_vec();
         let length = (bytes.len() - 12) as u32;

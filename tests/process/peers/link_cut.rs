@@ -192,7 +192,8 @@ async fn in_flight_at(
     let is_cut_first = !matches!(fault, Fault::IngressUnplugged);
     match is_cut_first {
         true => fault.begin(net),
-        // An unplugged ingress cannot receive requests, so send them first, with the owner suspended until the cut.
+        // An unplugged ingress cannot receive publishes, so send them first. Suspend the owner, so that it answers none
+        // before the fault begins.
         false => done(brokers.cluster.node_mut(OWNER).sigstop()),
     }
     let before = brokers.metric(INGRESS, SENT);

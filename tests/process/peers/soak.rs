@@ -114,8 +114,8 @@ fn renew(brokers: &Brokers, ca: &DevCa) {
         let issued = ca
             .issue(&IssueRequest::for_broker(&[name], 30))
             .expect("a certificate");
-        // Write certificate and key one after the other, as a renewal does. The broker must not load the mismatched
-        // pair.
+        // Write certificate and key one after the other, as a renewal does. The broker must not load the new
+        // certificate with the old key.
         std::fs::write(brokers.file(index, "peer-cert.pem"), issued.cert_pem).expect("a file");
         std::fs::write(brokers.file(index, "peer-key.pem"), issued.key_pem).expect("a file");
     }

@@ -233,7 +233,7 @@ async fn a_stream_that_is_aborted_before_hello_is_released_after_it() {
     brokers.assert_alive(0);
 }
 
-/// What the owner does to the stream a forward came on.
+/// How the scripted shard owner ends the QUIC stream on which the broker forwards publishes to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Breaks {
     /// Sends FIN after its answers.
@@ -248,7 +248,7 @@ impl Breaks {
     const ALL: [Self; 3] = [Self::Finish, Self::Reset, Self::Stop];
 }
 
-/// The moment at which the owner ends the stream.
+/// The moment at which the scripted shard owner ends the QUIC stream that carries the forwards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum When {
     /// With three publishes read and none answered.
@@ -367,8 +367,8 @@ async fn an_owner_breaks_a_stream_off_at_every_stage() {
             }
             let incoming = within(SOON, "a link", endpoint.accept()).await;
             let conn = incoming.expect("an attempt").await.expect("a link");
-            // The forwards of one client stream share one peer stream. Here that is the first, which also carries
-            // `Hello`.
+            // Publishes from one QUIC stream of a client are all forwarded on one QUIC stream of the link. Here that is
+            // the link's first stream, which also carries `Hello`.
             let mut owner = Owner::accept(&conn).await;
             let mut asked = Vec::new();
             for _ in 0..BATCHES {

@@ -28,7 +28,7 @@ fn start(cores: usize) -> Brokers {
     })
 }
 
-/// Waits until both followers have caught up with the leader's log.
+/// Waits until the tail of `log` is at least `records` on both followers.
 async fn shipped(brokers: &Brokers, log: Log, records: u64) {
     for follower in [1, 2] {
         wait_tail(brokers, follower, log, records).await;
@@ -62,7 +62,8 @@ async fn values_and_counters_outlive_their_leader(cores: usize) {
     shipped(&brokers, COUNTERS, 2).await;
 
     fail_over(&mut brokers, "cache", CACHE, VALUES).await;
-    // A new leader serves inherited records only once it knows that they are committed, as it does after `put("own")`.
+    // A new leader serves inherited records only once it knows that they are committed. `put("own")` below ensures
+    // that.
     let mut cache = CacheClient::connect(&brokers, 1).await;
     // Before the new leader's first put, a get is either refused or returns the committed value.
     let early = cache.try_get("k7").await;

@@ -76,7 +76,7 @@ async fn a_promoted_leader_has_every_value_and_every_sum() {
     assert_eq!(client.sum("sum").await, Some(55));
     assert_eq!(client.sum("other").await, Some(-55));
     assert_eq!(client.sum("never").await, None);
-    // The counter continues on the new leader, and the old leader catches up with it.
+    // The new leader adds to the replicated sum, and the restarted old leader catches up as a follower.
     assert_eq!(client.add("sum", 5).await, 60);
     client.put("k4", b"again").await;
     tokio::task::block_in_place(|| brokers.start_node(0));

@@ -206,9 +206,9 @@ impl Run<'_> {
                 self.brokers.start_node(leader);
             }
             Fault::ReplaceStoppedLeader => {
-                // The leader is suspended while it is replaced, and must acknowledge nothing when it resumes. It is
-                // also cut off, or its batches in flight could change a follower's log after `replace` has compared the
-                // logs.
+                // The leader is suspended while it is replaced, and must acknowledge nothing when it resumes. Its
+                // packets are dropped too; otherwise its batches in flight could change a follower's log after
+                // `replace` has compared the logs.
                 self.signal(leader, libc::SIGSTOP);
                 self.cut_off(leader);
                 self.sleep(100, 1_000).await;

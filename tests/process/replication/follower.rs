@@ -179,7 +179,8 @@ async fn a_conflict_below_the_last_generation_is_kept_until_a_rebuild() {
     assert_eq!(ask(&mut next, &records(log, 8, 0, &own)).await, Ok(3));
     site.assign(9, "node-2");
     let (_third, mut third) = site.leader(1).await;
-    // A follower truncates only its last generation (8, from offset 2), so it refuses a batch that conflicts at 1.
+    // A follower truncates only records of its last generation (8, from offset 2), so it refuses a conflict at offset
+    // 1.
     let conflict = ask(&mut third, &records(log, 9, 0, &["a", "q"])).await;
     assert_eq!(conflict, Err((ErrorCode::LogConflict, 1)));
     let again = ask(&mut third, &records(log, 9, 0, &["a"])).await;
@@ -196,7 +197,8 @@ async fn a_catalog_older_than_an_accepted_generation_is_refused() {
     let (_peer, mut stream) = site.leader(1).await;
     let log = ReplicaLog::Stream;
     assert_eq!(ask(&mut stream, &records(log, 7, 0, &["a"])).await, Ok(1));
-    // A catalog without the shard is accepted; one with the shard at an older generation is refused.
+    // The broker loads a catalog without the shard, but refuses one that has the shard below its accepted generation,
+    // 7.
     site.raise_file_generation();
     let path = site.brokers.cluster.catalog().to_path_buf();
     std::fs::write(path.with_extension("new"), &site.plain_catalog).expect("a file");

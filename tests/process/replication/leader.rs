@@ -105,8 +105,8 @@ async fn a_quorum_publish_is_answered_and_shown_once_a_follower_holds_it() {
     next.ok(3).await;
 }
 
-/// A subscription that starts past the commit offset but not past the tail gets a retryable error. After a failover, a
-/// subscriber can resume there, because the previous leader had committed and delivered those records.
+/// A subscription that starts past the commit offset but not past the tail gets a retryable error. Such an offset can
+/// be valid after a failover: the previous leader may have committed and delivered the records before it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_subscriber_past_the_commit_offset_must_wait_and_one_past_the_tail_is_refused() {
     let mut s = Scripted::opened("quorum", 5000).await;
@@ -220,7 +220,7 @@ async fn each_answer_does_what_the_table_says() {
         stream.answers.ack().await.outcome,
         PublishOutcome::Accepted { offset: Some(0) }
     ));
-    // After a gap, the leader resends from the offset that the follower names.
+    // After a `LogGap` answer, the leader resends from the offset that the follower names.
     stream.start_publish(COPIED, &["r1", "r2"]).await;
     let shipped = s.b.next_of(RECORDS).await;
     assert_eq!(shipped.offset, 1);
@@ -229,7 +229,7 @@ async fn each_answer_does_what_the_table_says() {
     assert_eq!(shipped.offset, 0);
     shipped.ok(3).await;
     stream.answers.ack().await;
-    // After a conflict, the follower is listed as halted and then rebuilt.
+    // After a `LogConflict` answer, the leader lists the follower in `/replication/halted` and then rebuilds it.
     let late = s.c.next_of(RECORDS).await;
     assert_eq!(late.offset, 0);
     late.refuse(LOG_CONFLICT, 0).await;

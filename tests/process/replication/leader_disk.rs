@@ -77,7 +77,8 @@ async fn a_full_disk_of_a_leader_ships_and_shows_nothing() {
     assert_eq!(seen[1], (1, "next".into()));
 }
 
-/// The leader is restarted so that it must read the records to ship from disk. Each record fills a whole batch.
+/// The leader is restarted so that it must read the records to ship from disk. The records are so large that each is
+/// shipped in its own batch.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn batches_from_the_disk_do_not_wait_for_the_answers_to_earlier_ones() {
     let (mut brokers, mut b, mut c) = opened("").await;
@@ -97,8 +98,8 @@ async fn batches_from_the_disk_do_not_wait_for_the_answers_to_earlier_ones() {
     let first = c.next_of(RECORDS).await;
     assert_eq!((first.offset, first.payloads.len()), (0, 1));
     first.ok(1).await;
-    // The remaining batches must arrive without further answers. The time limit is short because the leader's
-    // once-a-second timer also starts a disk read, and would eventually ship them anyway.
+    // The remaining batches must arrive although follower `c` answers none of them. The time limit is short because the
+    // leader's once-a-second timer also starts a disk read, and would eventually ship them anyway.
     let window = async {
         for at in 1..9 {
             let mut shipped = c.next().await;

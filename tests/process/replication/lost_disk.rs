@@ -21,7 +21,8 @@ use crate::support::replica_set::{
 const NAME: &str = "kept";
 const LOG: Log = Log::of(LogKind::Stream, NAME);
 
-/// Node 0 leads, and all three replicas hold `records`.
+/// Starts `nodes` brokers with node 0 as the leader, publishes `records` records, and waits until all three replicas
+/// hold them.
 async fn start(nodes: usize, records: u64) -> Brokers {
     let brokers = Brokers::start_with(nodes, |spec| {
         spec.streams = vec![replicated(NAME, 3, "quorum")]
@@ -83,8 +84,8 @@ async fn wait_closed(brokers: &Brokers, leader: usize, reason: &str) -> Value {
     }
 }
 
-/// Checks that the lagging leader `nodes[0]` refuses writes. Then promotes the follower that its status reports as
-/// ahead, and checks that all `records` survive.
+/// Checks that the lagging leader `nodes[0]` refuses writes. Then promotes the follower that the leader's `/status`
+/// reports as ahead, and checks that no record is lost.
 async fn follow_the_remedy(
     mut brokers: Brokers,
     mut nodes: [usize; 3],
@@ -191,7 +192,8 @@ async fn a_follower_of_an_idle_shard_is_refilled_on_an_empty_disk() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_empty_broker_named_leader_at_a_newer_generation_stays_closed() {
-    // Node 1 gets none of the three replicas, so its log is empty when it is named leader.
+    // With four brokers, the three replicas are placed on nodes 0, 2 and 3. So node 1 has no records when it is named
+    // leader.
     let brokers = start(4, 20).await;
     assign(&brokers, "stream", NAME, 2, &[1, 2, 3]);
     follow_the_remedy(brokers, [1, 2, 3], 3, 20).await;

@@ -1,4 +1,4 @@
-//! Leaders and followers, with the catalog in a file.
+//! Tests of replication between broker processes, with the catalog in a file.
 
 mod companions;
 pub mod damaged_replica;

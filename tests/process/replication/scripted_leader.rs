@@ -63,8 +63,8 @@ impl Site {
         site
     }
 
-    /// Raises the top-level `generation` for later writes of the catalog file. Without that, a broker refuses a file
-    /// that removes a stream or cache.
+    /// Raises the catalog file's own version number (its top-level `generation`) for later calls of `write_catalog`.
+    /// Without that, a broker refuses a file that removes a stream or cache.
     pub fn raise_file_generation(&mut self) {
         let line = |line: &&str| line.starts_with("generation = ");
         let old = self.plain_catalog.lines().find(line);
@@ -85,7 +85,8 @@ impl Site {
         std::fs::rename(&fresh, path).expect("a rename");
     }
 
-    /// Assigns both shards to `leader` at `generation`, and waits until the broker has reloaded the catalog file.
+    /// Assigns shard 3 of the stream and of the cache to `leader` at `generation`, and waits until the broker has
+    /// reloaded the catalog file.
     pub fn assign(&self, generation: u64, leader: &str) {
         let reloads = "felix_catalog_reloads_total";
         let before = self.brokers.metric(0, reloads);

@@ -90,7 +90,8 @@ async fn a_killed_leader_is_replaced_and_no_acknowledged_record_is_missing() {
     let mut before = None;
     let furthest = loop {
         let (b, c) = (tail_of(&brokers, 1, LOG), tail_of(&brokers, 2, LOG));
-        // Wait for two equal readings: a stale `/status` could select the shorter replica, which would not open.
+        // Wait until both tails read the same twice. A stale `/status` could make the test promote the shorter replica,
+        // which would refuse to open the shard.
         let is_final = before.replace((b, c)) == Some((b, c));
         if is_final && Some(b.max(c)) > acked.keys().next_back().copied() {
             break if c > b { 2 } else { 1 };

@@ -1,4 +1,5 @@
-//! Tests log settings from a file, a token that ends in a newline, group settings, and huge invalid catalog files.
+//! Tests logging settings from a configuration file, a token that ends in a newline, consumer group settings, and huge
+//! invalid catalog files.
 
 use std::process::Command;
 

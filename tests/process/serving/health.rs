@@ -152,7 +152,8 @@ fn a_stuck_core_is_the_reason_for_not_being_ready() {
     std::thread::scope(|scope| {
         scope.spawn(|| {
             for request in [libc::PTRACE_SEIZE, libc::PTRACE_INTERRUPT] {
-                // SAFETY: a thread of our own child; neither request takes a pointer.
+                // SAFETY: the target is a thread of this test's child process, and neither ptrace request takes a
+                // pointer.
                 assert_eq!(unsafe { libc::ptrace(request, core.id, 0usize, 0usize) }, 0);
             }
             eventually("not ready", || {

@@ -51,8 +51,8 @@ fn isolated_cpus_take_the_data_cores_and_no_control_thread() {
         let chosen = format!("data cores on CPU {cpu},");
         assert!(ran.code() == 0 && ran.stdout.contains(&chosen), "{ran:?}");
     }
-    // An affinity mask other than the default (all non-isolated CPUs) is deliberate, so `check` refuses CPUs outside
-    // it.
+    // If the affinity mask is not the default (all non-isolated CPUs), the operator set it, so `check` refuses CPUs
+    // outside it.
     let check = felix(&["check", "--cores", &format!("{0}-{0}", others[0])]);
     let ran = run(&mut on_host(&brokers, &cpus, isolated, &check), SOON);
     assert!(

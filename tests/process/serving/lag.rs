@@ -29,7 +29,8 @@ fn lag(brokers: &Brokers) -> Value {
     serde_json::from_str(&status(brokers, 0, "--lag --json --timeout-ms 30s", 0)).unwrap()
 }
 
-/// Stops both followers in turn and checks the reported health. Node 0 must lead `shards` shards, including `stream`.
+/// Stops one follower, then the other too, and checks the health that the leader reports. Node 0 must lead `shards`
+/// shards, including `stream`.
 async fn lose_both_followers(mut brokers: Brokers, stream: &str, shards: f64) {
     status(&brokers, 0, HEALTHY, 0);
     let (_client, mut publisher) = client(&brokers, 0).await;
@@ -84,7 +85,7 @@ async fn lost_followers_of_more_idle_shards_than_the_status_lists_are_seen() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lost_followers_are_seen_on_etcd() {
-    // A long failure timeout keeps a busy test machine from causing a failover.
+    // Let brokers wait longer before they suspect a silent peer, so that a busy test machine causes no failover.
     if let Some(brokers) = harness::start(3, |spec| {
         spec.extra_args.push("--suspect-after-ms=10s".into())
     }) {

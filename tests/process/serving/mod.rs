@@ -1,4 +1,5 @@
-//! A broker stays up and reachable, and reports problems, on the hosts and with the settings that operators use.
+//! Tests that a broker stays up and reachable, and reports problems, under various settings and host conditions, such
+//! as disks, clocks, CPUs and networks.
 
 mod access;
 mod admin_access;

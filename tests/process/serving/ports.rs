@@ -1,4 +1,4 @@
-//! The QUIC ports: handshakes that are never finished, and stateless resets.
+//! Tests a broker's client and internal ports with abandoned QUIC handshakes, and checks their stateless resets.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -74,7 +74,7 @@ async fn abandoned_handshakes_keep_neither_clients_nor_peers_out() {
         spec.extra_args.extend(few.map(String::from));
     });
     let started = Instant::now();
-    // A few more handshakes than each port admits at once.
+    // Abandon 80 handshakes on each port, a few more than its limit of 64 connections.
     abandon_handshakes(
         brokers.cluster.node(0).client_addr(),
         CLIENT_ALPN,

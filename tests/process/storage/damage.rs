@@ -1,4 +1,5 @@
-//! A broker refuses the logs in a lost or damaged segment until `log accept-loss` is run or a leader rebuilds them.
+//! A broker refuses to serve logs with data in a lost or damaged segment until `log accept-loss` is run or a leader
+//! rebuilds them.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -114,7 +115,7 @@ async fn the_segments_of_the_last_start_are_known_to_be_missing() {
         } else {
             stop(&mut brokers);
         }
-        // After a clean stop, remove only the last written segment. After a crash, also the preallocated ones after it.
+        // Remove the last written segment. If the broker crashed, also remove the preallocated segments that follow it.
         for file in segments(&brokers, 0, 0)[1..]
             .iter()
             .take(if crashes { 9 } else { 1 })
@@ -165,7 +166,8 @@ async fn a_follower_that_lost_all_its_segments_is_rebuilt() {
 async fn a_flipped_bit_does_not_erase_the_accepted_generation() {
     let brokers = written().await;
     let file = &segments(&brokers, 0, 0)[0];
-    // Flip a bit in turn in the commit group header, extent header and body of the event that stores the generation.
+    // Corrupt the event that stores the generation in three places, one at a time: commit group header, extent header
+    // and body.
     for at in [
         4096 + 50,
         position_of(file, b"FXEX\x06") + 24,
@@ -281,7 +283,8 @@ async fn the_scrub_lists_what_a_start_did_not_read_and_a_restart_rebuilds_the_fo
     });
     let kill = |brokers: &mut Brokers| brokers.cluster.node_mut(1).kill().expect("killed");
     wait_open(&brokers, 0, RECORDS).await;
-    // A large record keeps the sweep from rewriting the first segment as mostly padding before the test corrupts it.
+    // Without a large record, the first segment would be mostly padding, and the sweep could rewrite it before the test
+    // corrupts it.
     client(&brokers, 0)
         .await
         .1

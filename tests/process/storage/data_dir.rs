@@ -22,7 +22,8 @@ async fn a_directory_that_is_renamed_away_ends_writes_and_readiness() {
     std::fs::rename(&dir, &away).expect("renamed");
     brokers.wait_metric(0, "felix_data_dir_lost", 1.0);
 
-    // Wait until the broker has marked its logs as failed. It must refuse writes, which a restart would not find.
+    // Wait until the broker has marked its logs as failed. It must refuse writes, because after a restart it would not
+    // find records in the renamed directory.
     let asked = Instant::now();
     while brokers.metric(0, "felix_storage_failed_logs") == 0.0 {
         assert!(asked.elapsed() < SOON, "the logs go on");

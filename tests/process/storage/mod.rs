@@ -32,7 +32,7 @@ fn restart_with(brokers: &mut Brokers, adapt: impl FnOnce(&mut ClusterSpec)) {
     brokers.cluster = Cluster::start(&spec).unwrap_or_else(|e| panic!("{e}"));
 }
 
-/// For each offset, publishes a record that names it, and checks that the record is stored there.
+/// Publishes `record-N.` for each N in `offsets`, and checks that it is stored at offset N.
 async fn publish(brokers: &Brokers, offsets: std::ops::Range<u64>) {
     let (_client, mut stream) = client(brokers, 0).await;
     for offset in offsets {

@@ -5,7 +5,8 @@ use felix_uring::wire::client::messages::StartAt;
 use crate::support::brokers::{Brokers, FIRST, SECOND};
 use crate::support::client::Client;
 
-/// The format version of a segment of two streams once a broker with this flag has rewritten it.
+/// Starts a broker with `flag`, writes two streams into one segment, and returns that segment's format version after
+/// its rewrite.
 async fn version_after_rewriting(flag: &str) -> u8 {
     const RECORDS: usize = 60;
     let mut brokers = Brokers::start_with(1, |spec| spec.extra_args.push(flag.into()));

@@ -141,7 +141,8 @@ async fn a_producer_outlives_its_batches_and_their_leader() {
     wait_trimmed(&brokers, 0, 1).await;
     fail_over(&mut brokers).await;
     let (_client, mut s) = client(&brokers, 1).await;
-    // Send a new batch first: acknowledging the resent batch 0 needs a commit offset, which a new leader may lack.
+    // A new leader may have no commit offset yet, and needs one to acknowledge the resent batch 0. Committing a new
+    // batch first gives it one.
     assert_eq!(ask(&mut s, batch(2)).await["type"], "publish_ok");
     assert_eq!(ask(&mut s, batch(0)).await["offset"], 0);
 }

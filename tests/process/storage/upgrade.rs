@@ -94,7 +94,7 @@ impl Clients {
         }
     }
 
-    /// All records of a shard, whose offsets must be dense from 0.
+    /// All records of a shard. Asserts that their offsets start at 0 and have no gaps.
     async fn records(&mut self, name: &str, shard: u32) -> Vec<Bytes> {
         let mut records = Vec::new();
         loop {
@@ -112,8 +112,8 @@ impl Clients {
         }
     }
 
-    /// Checks the data common to both archives, with `events` records in `STREAM`, and appends one more there. Returns
-    /// the records of `SHARDED`.
+    /// Checks the data that every archive holds, expecting `events` records in `STREAM`, and appends one record to
+    /// `STREAM`. Returns the records of `SHARDED`.
     async fn check_and_append(&mut self, events: u64) -> BTreeMap<u32, Vec<Bytes>> {
         let records = self.records(STREAM, 0).await;
         assert!(records.iter().map(|it| number_of(it)).eq(0..events));

@@ -19,7 +19,8 @@ use super::values::{Cluster, Gone, Id, PlannerLimits, Spec, TenantKeys, Unknown}
 use super::view::{Versioned, View};
 use crate::ids::{Generation, NodeId, ShardId};
 
-/// Feature flag: the broker accepts the logs of a name being restored and, as planner, does not create its shards.
+/// Feature flag: the broker stores the logs that a restore sends it and, as planner, does not create the shards of a
+/// name being restored.
 pub const RESTORES: &str = "restores";
 /// Feature flag: the broker keeps the logs of a removed name during its grace period.
 pub const REMOVAL_GRACE: &str = "removal-grace";
@@ -56,11 +57,12 @@ pub struct RestoreTarget {
 pub struct Kept {
     pub spec: Spec,
     pub grace_s: u64,
-    /// Seconds since the Unix epoch, for display only.
+    /// When the name was removed, in seconds since the Unix epoch. For display only.
     pub removed_s: u64,
     /// The cluster's epoch at the removal.
     pub epoch: u64,
-    /// The shards whose leaders had records at the removal. An undo takes an empty log of such a shard as deleted.
+    /// The shards whose leaders had records at the removal. If an undo finds a replica of such a shard empty, it
+    /// concludes that the broker has deleted the log.
     pub written: BTreeSet<u32>,
     /// The name's tenant, if that has been removed too.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -167,7 +169,7 @@ impl View {
         shards.filter(move |(id, _)| dormant.is_empty() || !dormant.contains(&Name::of(id)))
     }
 
-    /// A broker with a full disk that holds a replica of the name.
+    /// A registered broker that holds a replica of this stream or cache and has a full disk.
     pub fn full_holder(&self, name: &Name) -> Option<&NodeId> {
         let holds = |node| (self.shards_of(name)).any(|(_, it)| it.holders().any(|it| it == node));
         let live = self.live.iter();
@@ -192,8 +194,9 @@ impl View {
             .map(|(id, _)| id)
     }
 
-    /// Adds the feature to those that a broker needs in order to join. The key `cluster` is written even if unchanged,
-    /// so that a concurrent [`Self::release_features`] finds a new revision and cannot remove the feature.
+    /// The etcd change that makes the feature a requirement for joining the cluster. The key `cluster` is written even
+    /// if unchanged, so that a concurrent [`Self::release_features`] finds a new revision and cannot remove the
+    /// feature.
     pub fn require(&self, feature: &str) -> Option<Change> {
         let mut cluster = Cluster::clone(self.cluster.as_ref()?);
         if cluster.needs.iter().all(|it| it != feature) {

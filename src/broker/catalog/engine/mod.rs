@@ -1,8 +1,8 @@
 //! The catalog in a replicated key-value store, without I/O.
 //!
 //! A [`view::View`] is the store's content at one revision. Each broker runs a [`member::Member`], which watches the
-//! store, registers the broker, writes its leaders' changes of shard state and, if elected, runs the planner. Every
-//! write is a compare-and-swap on revisions, so a stale or repeated write does nothing.
+//! store, registers the broker, stores changes to the state of the shards that the broker leads and, if elected, runs
+//! the planner. Every write is a compare-and-swap on revisions, so a stale or repeated write does nothing.
 
 #[doc(hidden)]
 pub mod disks;

@@ -62,6 +62,7 @@ pub enum Proposed {
     HandOver(NodeId),
     /// This broker cannot lead the shard. The reason is shown to operators.
     Refusal(String),
-    /// Like `Refusal`, but for a failed or full disk with no known loss of committed records: the broker stays in sync.
+    /// Like `Refusal`, but for a failed or full disk with no known loss of committed records: the broker still counts
+    /// as an in-sync replica.
     StepDown(String),
 }

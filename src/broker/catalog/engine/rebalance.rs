@@ -76,7 +76,8 @@ impl View {
     }
 
     /// Balances how often each broker is among a shard's first `places` replicas; with 1, that balances leaders. An
-    /// overloaded broker loses the shards for which its hash score is lowest; `give` tries one such transfer.
+    /// overloaded broker first loses the shards for which its rendezvous hash score is lowest. `give(replicas, at, to)`
+    /// tries to put broker `to` at index `at`.
     fn even_out(
         &self,
         placed: &mut [Placed],
@@ -140,14 +141,16 @@ impl View {
         }
         let weights: u64 = load.keys().map(|node| u64::from(self.weight(node))).sum();
         let share = load.values().sum::<u64>() / weights.max(1);
-        // `bytes` in thousandths of a broker's two limits: 90 % of its capacity, and 110 % of its share plus slack.
+        // A broker's load if it held `bytes`, as a pair: in thousandths of its space limit (90 % of its capacity), and
+        // in thousandths of its balance limit (110 % of its share, plus `SLACK_BYTES`).
         let pressure = |node: &NodeId, bytes: u64| {
             let fair = share * u64::from(self.weight(node)) / 10 * 11 + SLACK_BYTES;
             let room = sizes
                 .capacities
                 .get(node)
                 .map_or(u64::MAX, |it| it / 10 * 9);
-            // Capacity is compared first, but only once exceeded: running out of space is worse than any imbalance.
+            // The space limit comes first in the pair, since running out of space is worse than any imbalance.
+            // `max(1000)` makes all brokers within that limit tie on it.
             let of = |limit: u64| u128::from(bytes) * 1000 / u128::from(limit.max(1));
             (of(room).max(1000), of(fair))
         };

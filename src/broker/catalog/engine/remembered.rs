@@ -19,7 +19,7 @@ pub struct Remembered {
 }
 
 // These methods handle megabytes of JSON. `inline(never)` keeps their code in this optimised crate, and out of the
-// calling `felix-uring` crate, which is compiled without optimisation.
+// calling `felix-uring` crate, which is compiled without optimisation to save build time.
 impl Remembered {
     #[inline(never)]
     pub fn encode(&self) -> Arc<str> {

@@ -22,14 +22,16 @@ use crate::catalog::declared::MAX_SHARDS;
 use crate::catalog::{Catalog, Consistency};
 use crate::ids::{Generation, NodeId, ShardId};
 
-/// The generations skipped between two uses of a name, to allow for promotions that race with the removal.
+/// The generations skipped between two uses of a name. A promotion may raise a shard's generation after the removal has
+/// read it, and the next use must still start higher.
 const REMOVAL_MARGIN: u64 = 1000;
 /// The size of the offset range for each use of a name. A new use cannot simply start where the old logs ended: their
 /// end offsets are not in the catalog, and their brokers may be dead.
 pub(crate) const OFFSETS_PER_USE: u64 = 100_000_000_000_000;
 /// Keeps all offsets within `i64`, because some clients store them in signed integers.
 const MAX_FIRST_OFFSET: u64 = i64::MAX as u64 - OFFSETS_PER_USE;
-/// An upper bound on how long a leader's lease can last after its followers have confirmed a removal.
+/// The longest that a leader which has missed a removal can keep serving on its lease, after its followers have
+/// confirmed the removal.
 pub(crate) const LEASES_END_AFTER: Duration = Duration::from_secs(8);
 
 /// The brokers that may still be serving a removed stream or cache.
@@ -58,7 +60,8 @@ impl Fence {
 }
 
 impl View {
-    /// If the removal of `name` still awaits confirmations: a bound on the removed shards' generations, and the fence.
+    /// If the removal of `name` still awaits confirmations: an upper bound on the removed shards' generations, and the
+    /// fence.
     pub fn fence(&self, name: &Name) -> Option<(Generation, &Fence)> {
         let gone = self.gone.get(name)?;
         // A name that was declared again by importing a catalog file resumes its old logs, so the fence does not apply.
@@ -172,8 +175,8 @@ impl View {
     }
 }
 
-/// Deletes the name's shard states. Each key prefix includes the first digit of the shard number, to spare the keys of
-/// another cluster whose etcd prefix starts with `shard/{name}/`.
+/// Deletes the name's shard states, with one prefix delete for each possible first digit of a shard number. Deleting
+/// all of `shard/{name}/` would also delete another cluster whose etcd prefix lies below it.
 pub(super) fn delete_shards(name: &Name) -> impl Iterator<Item = Change> + '_ {
     (0..=MAX_SHARDS / 10_000)
         .map(move |digit| Change::DeletePrefix(format!("shard/{name}/{digit}")))

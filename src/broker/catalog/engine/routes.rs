@@ -15,8 +15,8 @@ use crate::catalog::{
 use crate::ids::{Generation, NodeId, ShardId};
 
 impl View {
-    /// Builds the catalog, without streams and caches that still lack a shard. Each assignment lists the leader, the
-    /// other replicas by name, and then the joining ones.
+    /// Builds the catalog, leaving out each stream or cache for which the view lacks some shard's assignment. Each
+    /// assignment lists the leader, the other replicas by node id, and then the joining ones.
     pub fn catalog(&self, source: PathBuf) -> Catalog {
         let nodes: Vec<_> = (self.nodes.iter())
             .filter_map(|(id, node)| {

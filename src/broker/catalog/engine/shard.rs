@@ -1,4 +1,4 @@
-//! The shard state: one key with a shard's assignment and its in-sync replicas.
+//! The shard state: a shard's assignment and in-sync replicas, stored under one etcd key.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,8 @@ use crate::ids::{Generation, NodeId};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replica {
     pub node: NodeId,
-    /// The id of the data directory. `None` if the broker had never registered; such a follower cannot be promoted.
+    /// The id of the data directory. `None` if this entry was made before the broker first registered; such a follower
+    /// cannot be promoted.
     pub storage: Option<Id>,
 }
 
@@ -68,7 +69,8 @@ pub struct ShardState {
     /// Set by the assigned leader if it refuses to lead the shard: its reason.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub refused: Option<String>,
-    /// Brokers that gave up leading, since the last report, because their disks failed or filled. They stay in sync.
+    /// Brokers that gave up leading because their disks failed or filled. They still count as in sync, but are the last
+    /// choice for promotion. Cleared when a leader next reports its in-sync replicas.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub stepped_down: BTreeSet<NodeId>,
     /// The last generation whose leader an operator chose although it may lack committed records.
@@ -139,7 +141,8 @@ impl ShardState {
     }
 
     /// The state after promoting the in-sync replica `leader`. The old leader holds every record it acknowledged, so it
-    /// stays in sync until the new one opens, unless it refused to lead for a reason other than its disk.
+    /// is listed in `in_sync` until the new leader opens the shard. An old leader that refused to lead for a reason
+    /// other than its disk is not listed.
     pub fn led_by(&self, leader: Replica, clean_start: bool) -> Self {
         let mut next = self.next_generation();
         next.in_sync.retain(|replica| replica.node != leader.node);

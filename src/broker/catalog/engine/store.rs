@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use super::key::Key;
 use super::values::encode;
 
-/// The most `Step`s in one transaction. In etcd, their number plus the longest step's operations must not exceed 128.
+/// The most `Step`s in one transaction. etcd allows 128 for the number of steps plus the number of operations in the
+/// largest step.
 pub const MAX_STEPS: usize = 100;
 /// The most bytes of `Step`s in one transaction, well below the 1.5 MiB that etcd allows.
 const MAX_BYTES: usize = 1 << 20;
@@ -17,7 +18,7 @@ const KEY_OVERHEAD_BYTES: usize = 512;
 /// The most keys that one `Request::Page` reads.
 pub const PAGE_KEYS: usize = 1000;
 
-/// The store's write counter. A key that does not exist is at 0.
+/// etcd's write counter. A key that does not exist has revision 0.
 pub type Revision = u64;
 pub(crate) type LeaseId = i64;
 
@@ -137,8 +138,8 @@ pub enum Request {
         from: String,
         revision: Revision,
     },
-    /// Applies up to [`MAX_STEPS`] independent steps, provided that the etcd key `cluster` has the value in the field
-    /// `cluster` (`None`: the key must be absent).
+    /// Applies up to [`MAX_STEPS`] independent steps, if the etcd key `cluster` has the expected value. The field
+    /// `cluster` holds that value, or `None` if the key must be absent.
     Write {
         cluster: Option<Arc<str>>,
         steps: Vec<Step>,

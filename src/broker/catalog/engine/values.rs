@@ -156,8 +156,8 @@ pub struct PlannerLimits {
     pub move_bytes_per_second: u64,
     /// The most joining replicas on one broker at a time.
     pub copies_at_once: usize,
-    /// The most concurrent hand-overs from one broker. The limit grows by this number for each 1000 shards of the
-    /// cluster.
+    /// The most concurrent hand-overs from one broker. The planner multiplies it by 1 + the cluster's shards / 1000, at
+    /// most by 40.
     pub handovers_at_once: usize,
     #[serde(flatten)]
     pub unknown: Unknown,
@@ -225,7 +225,8 @@ pub struct Live {
     pub disks: Disks,
 }
 
-/// The process that holds the key `planner`, or a `claim` key (a request to take over a registered node id).
+/// The broker process named in the etcd key `planner`, or in a `claim` key, by which a process asks to take over a node
+/// id that is still registered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Holder {
     pub node: NodeId,
@@ -243,7 +244,8 @@ pub struct Spec {
     pub retention_age_s: Option<u64>,
     /// Keep every follower in sync, not only as many as a majority needs.
     pub all_in_sync: bool,
-    /// Logs below this generation belong to a removed stream or cache of the same name; 0 if there was none.
+    /// Stored logs whose generation is lower than this belong to a removed stream or cache of the same name; 0 if there
+    /// was none.
     pub first_generation: Generation,
     /// The offset at which the shards' logs start, above every offset of a removed stream or cache of the same name.
     #[serde(default)]
@@ -255,7 +257,7 @@ pub struct Spec {
 /// A removed stream or cache.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gone {
-    /// An upper bound on the generations of the removed shards.
+    /// An upper bound on the generations of the removed shards. A new stream or cache of this name starts above it.
     pub generation: Generation,
     /// The highest shard count that any stream or cache of this name has had.
     pub shards: u32,

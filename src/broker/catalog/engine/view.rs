@@ -108,7 +108,7 @@ impl View {
     }
 
     /// Clones the view into an `Arc`. `inline(never)` keeps this costly clone in this optimised crate, and out of the
-    /// calling `felix-uring` crate, which is compiled without optimisation.
+    /// calling `felix-uring` crate, which is compiled without optimisation to save build time.
     #[inline(never)]
     pub fn shared(&self) -> Arc<Self> {
         Arc::new(self.clone())
@@ -128,7 +128,8 @@ impl View {
         }
     }
 
-    /// Applies a change unless a newer one of that key is known. Returns whether the cores need a new catalog.
+    /// Applies a change unless a newer one of that key is known. Returns whether the change affects the broker's cores,
+    /// which must then be sent an updated catalog.
     pub fn apply(&mut self, entry: &Entry) -> bool {
         let Some(key) = Key::parse(&entry.key) else {
             return false;
@@ -215,8 +216,8 @@ impl View {
         }
     }
 
-    /// The revision of the latest write to an existing key without a lease. Unlike [`Self::revision`], it does not
-    /// rise when other users of the same etcd write their keys.
+    /// The highest revision among the view's keys, leaving out those that expire with an etcd lease. Unlike
+    /// [`Self::revision`], it does not rise when other users of the same etcd write their keys.
     #[doc(hidden)]
     pub fn last_change(&self) -> Revision {
         fn newest<K, T>(map: &BTreeMap<K, Versioned<T>>) -> Revision {

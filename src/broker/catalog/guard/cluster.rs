@@ -1,7 +1,8 @@
 //! Decides whether two catalogs belong to different clusters.
 //!
 //! If both catalogs name their cluster, the names decide. Otherwise peer CAs, token keys and addresses are compared.
-//! Each of those may be replaced over time, so two clusters differ only if they share none.
+//! Each of those may be replaced over time, so the catalogs belong to different clusters only if they have no CA, key
+//! or address in common.
 
 use std::collections::BTreeSet;
 use std::fmt;

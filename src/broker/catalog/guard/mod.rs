@@ -6,8 +6,8 @@
 //! * CAT-1: a directory serves only the node and the cluster it was first used for.
 //! * CAT-2: an accepted catalog maps no record key to a different shard, and no shard away from the nodes with its
 //!   data.
-//! * CAT-3: a new directory leads a shard placed by hashing only after every other node has named it as the leader.
-//!   Until then the shard is *withheld*, because any of those nodes may have its data.
+//! * CAT-3: a broker with a new directory leads a shard that has no explicit assignment only after every other node has
+//!   named it as the leader. Until then the shard is *withheld*, because any of those nodes may have its data.
 //! * CAT-4: a lower retention limit applies only after it has been in the catalog for a whole grace period.
 
 mod cluster;
@@ -39,7 +39,7 @@ pub type Stored = BTreeMap<ShardId, Generation>;
 pub struct Identity {
     pub node: String,
     cluster: ClusterIdentity,
-    /// The directory no longer waits for peers to confirm its placement (CAT-3).
+    /// The broker no longer waits for its peers to confirm which shards it leads (CAT-3).
     pub joined: bool,
     /// `layout` comes from the catalog file with which the directory first started, and peers have not confirmed it.
     unconfirmed: bool,
@@ -188,7 +188,7 @@ impl Guard {
     }
 
     /// For a directory without an `Identity`: an error for each stored shard that is beyond the shard count in `next`,
-    /// or that `next` gives to other nodes at the same generation.
+    /// or that `next` gives to other nodes without changing the generation stored for that shard.
     fn adoption_faults(&self, next: &Catalog) -> Vec<CatalogError> {
         let layout = Layout::of(next);
         let fault = |(id, generation): (&ShardId, &Generation)| {
@@ -315,7 +315,8 @@ impl Guard {
         }
     }
 
-    /// The accepted catalog for the cores, with the withheld shards and the retention limits now in force.
+    /// The catalog that the cores use: `accepted`, with the withheld shards marked and the retention limits that apply
+    /// now.
     pub fn in_force(&self, accepted: &Catalog) -> Catalog {
         let mut catalog = accepted.clone();
         catalog.withheld.extend(self.withheld(accepted));

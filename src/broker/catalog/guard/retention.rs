@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::catalog::Catalog;
 use crate::time::MonoTime;
 
-/// Retention of a stream. `None` is the broker's setting; 0 is no limit.
+/// A stream's retention limits. In each field, `None` means the broker's default and 0 means no limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits {
     pub bytes: Option<u64>,

@@ -1,7 +1,8 @@
 //! Receive buffers that are passed on instead of copied.
 //!
-//! A large batch of datagrams is lent to its reader together with its buffer, which is reused once every
-//! slice of it is dropped. A small batch is copied, so that a lone acknowledgement does not pin 64 KiB.
+//! A large batch of datagrams is lent to its *readers* (the QUIC stack and the code that consumes its data) together
+//! with its buffer, which is reused once every slice of it is dropped. A small batch is copied, so that a lone
+//! acknowledgement does not pin 64 KiB.
 //!
 //! A `Pump` (a core's QUIC driver) starts with two buffers and gets more when a receive call fills all of them.
 //!
@@ -27,7 +28,7 @@ const LENT_AT_MOST: usize = 64;
 pub(super) struct ReceiveBuffers {
     /// Every slot has exactly `BATCH_BYTES` initialised bytes.
     slots: Vec<BytesMut>,
-    /// The empty remainder of each lent buffer, through which it is reclaimed; oldest first.
+    /// A zero-length handle to each lent buffer, oldest first, with which `try_reclaim` gets the buffer back.
     lent: VecDeque<BytesMut>,
 }
 
@@ -58,7 +59,8 @@ impl ReceiveBuffers {
         std::array::from_fn(|_| IoSliceMut::new(slots.next().map_or(&mut [], |s| &mut s[..])))
     }
 
-    /// Takes a slot's first `length` bytes. They are copied only if they are few, or too many buffers are lent.
+    /// Takes a slot's first `length` bytes by lending its buffer. Copies instead if the batch is small or too many
+    /// buffers are lent.
     pub(super) fn take(&mut self, slot: usize, length: usize) -> BytesMut {
         let length = length.min(BATCH_BYTES);
         if length >= COPY_BELOW_BYTES {

@@ -43,8 +43,8 @@ pub(super) struct Conn {
     /// Streams whose send queue may be able to make progress.
     to_push: Vec<StreamId>,
     queued_bytes: usize,
-    /// The configured send window; `None` unless the connection uses `close_gate`'s controller, which stores that
-    /// value.
+    /// The configured send window. quinn-proto has no getter for it, so it is read from our congestion controller
+    /// (module `close_gate`); `None` if the connection uses another controller.
     send_window_bytes: Option<u64>,
     /// Whether opening a stream has failed at the peer's stream limit, for each kind of stream (bidirectional,
     /// unidirectional).
@@ -162,8 +162,8 @@ impl Conn {
         dropped
     }
 
-    /// Moves about `max_bytes` of one queue into quinn-proto. Returns the progress, and the bytes dropped if
-    /// the stream is closed.
+    /// Moves about `max_bytes` of one queue into quinn-proto. Returns the queue's resulting state, and the bytes
+    /// dropped if the stream is closed.
     fn push_queue(
         &mut self,
         stream: StreamId,

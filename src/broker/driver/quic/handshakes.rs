@@ -9,8 +9,8 @@
 use std::collections::hash_map::{Entry, HashMap};
 use std::net::{IpAddr, Ipv6Addr};
 
-/// The floor for both shares of the slots: that of all unvalidated senders, and that of each validated address. Bursts
-/// of this size pass undelayed if the connection limit allows.
+/// The minimum number of slots for all unvalidated senders together, and also for each validated address. This many
+/// simultaneous handshakes are not delayed, unless `max_connections` is low.
 const SMALLEST_SHARE: usize = 32;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,7 +37,7 @@ impl Handshakes {
     pub(super) fn new(limit: usize, max_connections: usize) -> Self {
         Self {
             limit,
-            // A handshake also occupies a connection slot, so both shares are capped at a part of `max_connections`.
+            // An unfinished handshake also counts towards `max_connections`, so cap both limits at a fraction of that.
             retry_from: (limit / 8)
                 .max(SMALLEST_SHARE)
                 .min(max_connections.div_ceil(4)),

@@ -22,7 +22,7 @@ use quinn_proto::{ConnectionId, Side, TransportError, TransportErrorCode};
 /// Longest ClientHello we wait for; a post-quantum key share makes about 1.7 kB.
 pub const MAX_HELLO_BYTES: usize = 16 * 1024;
 
-/// Two TLS configurations, one for each kind of client.
+/// Two TLS configurations: one for clients that offer ALPN, and one for clients that do not.
 pub(super) struct AlpnChoice {
     pub(super) with_alpn: Arc<QuicServerConfig>,
     pub(super) without_alpn: Arc<QuicServerConfig>,

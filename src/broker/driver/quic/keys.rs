@@ -19,7 +19,7 @@ pub struct SharedKeys {
 }
 
 impl SharedKeys {
-    /// Length of the persisted form.
+    /// Length of the secret, in bytes.
     pub const BYTES: usize = 64;
 
     /// Generates random keys. Persist [`to_bytes`](Self::to_bytes), or peers will not recognise stateless resets after

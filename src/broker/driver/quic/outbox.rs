@@ -16,7 +16,7 @@ use super::socket::DatagramIo;
 /// A batch is at most the congestion window divided by this. A receiver with a full buffer drops a whole batch, and
 /// without later batches in flight only a timeout would reveal the loss.
 const BATCHES_PER_WINDOW: u64 = 4;
-/// A batch may always be as large as QUIC's initial window.
+/// Even a small congestion window allows batches of this many packets, which is QUIC's initial congestion window.
 const MIN_BATCH_PACKETS: usize = 10;
 /// The largest UDP payload over IPv4. The kernel applies this limit to a whole batch as well.
 const MAX_BATCH_BYTES: usize = 65_507;

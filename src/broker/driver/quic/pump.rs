@@ -55,7 +55,7 @@ pub struct PumpCounters {
     pub closes_unsent: u64,
     /// Times [`Pump::spin`] found a datagram or other work by polling.
     pub spin_hits: u64,
-    /// Times [`Pump::spin`] found no datagram.
+    /// Times [`Pump::spin`] used up its polling time without finding work.
     pub spin_misses: u64,
     /// Bytes that were dropped because they were queued on a stream after this side had reset it.
     pub dropped_after_reset_bytes: u64,
@@ -88,7 +88,7 @@ pub(super) struct Endpoint {
     /// Maps quinn-proto's connection handle to the connection's index in `Pump::conns`.
     pub(super) by_handle: Vec<u32>,
     pub(super) retry_at: Option<Instant>,
-    /// Connections with packets to send once the socket takes them.
+    /// Connections that wait for room in the socket's send buffer.
     waiting: Vec<u32>,
     /// The last receive call filled every buffer, so the socket may hold more datagrams.
     pub(super) more_to_receive: bool,
@@ -126,7 +126,7 @@ pub struct Pump {
     /// Limits each connection to one send call a turn. Set while several tenants are using the core.
     pub(crate) has_short_turns: bool,
     /// Set while the core throttles a busy tenant to cut the other tenants' latency. The pump then receives less per
-    /// turn, and slows clients with ECN marks at a shorter socket backlog.
+    /// turn, and lowers the `backlog_bytes` at which it marks clients' packets as congested (ECN) to slow them down.
     pub(crate) is_pacing: bool,
     /// The endpoint that clients connect to. The others carry links between brokers, which tenants share.
     pub(crate) client_endpoint: Option<EndpointId>,
@@ -214,7 +214,7 @@ impl Pump {
         Ok(())
     }
 
-    /// The role given in the endpoint's spec.
+    /// The tag that the caller gave the endpoint in `EndpointSpec::role`.
     pub fn role(&self, endpoint: EndpointId) -> Option<u8> {
         self.endpoints.get(endpoint.index()).map(|e| e.role)
     }
@@ -347,8 +347,8 @@ impl Pump {
                     // If the connection is closed, this transmit can only be its CONNECTION_CLOSE frame.
                     conn.close_unsent = false;
                     endpoint.outbox.send(&transmit, &self.send_buffer);
-                    // A transmit smaller than the MTU usually means that the connection has no more to send. One extra
-                    // poll confirms that, and saves a turn.
+                    // A transmit smaller than the MTU usually means that the connection has no more to send. Allow one
+                    // extra `poll_transmit` to confirm that, or the connection would be queued for another turn.
                     calls_left += usize::from(
                         self.has_short_turns && transmit.size < usize::from(mtu) && is_first,
                     );

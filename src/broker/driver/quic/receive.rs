@@ -24,8 +24,8 @@ const BULK_BATCHES_PER_TURN: usize = 4;
 const BULK_BYTES: usize = 32 << 10;
 /// A socket that yields this much without becoming empty has a standing queue.
 const STANDING_QUEUE_BYTES: usize = 128 << 10;
-/// Replaces `STANDING_QUEUE_BYTES` while a busy tenant is throttled. A turn then also stops reading a socket once one
-/// receive call has returned this many bytes.
+/// Replaces `STANDING_QUEUE_BYTES` while the core throttles a busy tenant to cut the other tenants' latency
+/// (`is_pacing`). A turn then also stops reading a socket once one receive call has returned this many bytes.
 const PACED_QUEUE_BYTES: usize = 16_000;
 /// A packet of this size, QUIC's minimum MTU, suggests a bulk sender. Smaller packets get no ECN marks.
 const FULL_PACKET_BYTES: usize = 1200;

@@ -29,7 +29,8 @@ impl Pump {
         self.touched = touched;
     }
 
-    /// Passes events between a connection and its endpoint. Returns true if it is *drained*: closed and safe to drop.
+    /// Passes events between a connection and its endpoint. Returns true if the connection is *drained*: closed and
+    /// safe to drop.
     fn exchange_endpoint_events(&mut self, index: u32) -> bool {
         let Some(conn) = self.conns.at(index) else {
             return false;
@@ -92,8 +93,8 @@ impl Pump {
                     error_code,
                 }) => {
                     self.queued_bytes -= conn.drop_queue(stream);
-                    // Answer STOP_SENDING with RESET_STREAM: the peer waits for it before it returns the
-                    // stream's credit.
+                    // Answer STOP_SENDING with RESET_STREAM: until then, the peer counts the stream against its limit
+                    // of open streams.
                     let _ = conn.proto.send_stream(stream).reset(error_code);
                     self.events.push_back(PumpEvent::StreamStopped {
                         conn: id,
@@ -159,7 +160,8 @@ impl Pump {
     }
 
     fn release(&mut self, index: u32) {
-        // Does nothing if the end was already reported. Only a local close drains without a `ConnectionLost` event.
+        // Does nothing if the end was already reported. If it was not, the connection was closed locally: every other
+        // close raises `ConnectionLost`.
         self.report_end(index, CloseReason::LocallyClosed);
         if let Some(conn) = self.conns.remove(index) {
             self.endpoints[conn.endpoint.index()].open -= 1;

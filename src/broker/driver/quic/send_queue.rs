@@ -29,7 +29,8 @@ pub(super) const QUANTUM_BYTES: usize = 256 * 1024;
 
 /// Replaces `QUANTUM_BYTES` on a link that several tenants are using.
 pub(super) const CONTENDED_QUANTUM_BYTES: usize = 16 * 1024;
-/// The bytes per turn that each stream may send beyond [`contended_window`], so that small requests need not wait.
+/// The bytes that each stream may pass to quinn-proto before the round-robin starts, regardless of
+/// [`contended_window`], so that small requests need not wait.
 pub(super) const EXPEDITED_BYTES: usize = 4 * 1024;
 
 /// The send window of a link that several tenants are using: the bandwidth-delay product at 10 Gbit/s, and at least 64
@@ -187,7 +188,7 @@ mod tests {
     /// A send window that all streams share, like quinn-proto's.
     struct Window {
         room_bytes: usize,
-        /// The stream and the size of each piece that went in.
+        /// The stream id and the bytes accepted, for each successful write.
         taken: Vec<(u64, usize)>,
     }
 

@@ -57,7 +57,8 @@ impl TransportSettings {
             keep_alive: None,
             stream_receive_window_bytes: 16 << 20,
             connection_receive_window_bytes: 32 << 20,
-            // Matches the 4 MiB UDP receive buffer that brokers request, which more data in flight could overflow.
+            // More data in flight could overflow the receiver's UDP socket buffer, for which brokers ask the kernel for
+            // 4 MiB.
             send_window_bytes: 4 << 20,
             max_bidi_streams: 1024,
             max_uni_streams: 1024,
@@ -122,7 +123,7 @@ impl TransportSettings {
 pub enum ServerTls {
     /// A single configuration. If it lists ALPN protocols, a client that offers none of them is refused.
     Strict(Arc<rustls::ServerConfig>),
-    /// Clients that offer protocols get the first configuration, clients that offer none the second.
+    /// Clients that offer ALPN protocols get `with_alpn`; clients that offer none get `without_alpn`.
     AlpnOptional {
         with_alpn: Arc<rustls::ServerConfig>,
         without_alpn: Arc<rustls::ServerConfig>,

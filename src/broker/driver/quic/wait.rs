@@ -14,10 +14,10 @@ pub const SPIN_BUDGET: Duration = Duration::from_micros(50);
 
 /// Tracks whether busy-polling has paid lately, and decides how long to poll before the next wait.
 ///
-/// The *budget* is the normal polling time. If both ends of a connection sleep, each answers later than the other's
-/// budget, so both would conclude that polling is useless. Therefore a *trial* of longer polls runs now and then.
-/// During a trial this end answers at once, so the other end's occasional polls succeed and it starts polling too.
-/// After a failed trial, the next one comes later.
+/// The *budget* is the normal polling time. If both ends of a connection sleep, each one's answer arrives after the
+/// other has stopped polling, so both would conclude that polling is useless. Therefore a *trial* of longer polls runs
+/// now and then. During a trial this end answers at once, so the other end's occasional polls succeed and it starts
+/// polling too. After a failed trial, the next one comes later.
 pub(super) struct SpinHistory {
     /// Rises by 2 when a poll finds input within the budget, and otherwise falls by 1. Stays in `0..=MOST`.
     score: u8,
@@ -52,7 +52,8 @@ impl SpinHistory {
     const LONG_EVERY: u32 = 64;
     const LONG_EVERY_MOST: u32 = 4096;
     const LONG_FACTOR: u32 = 4;
-    /// Long polls in one trial; enough that some of the other end's short polls fall among them.
+    /// Long polls in one trial; enough that the other end, which may poll in only one of `SHORT_EVERY` waits, polls
+    /// during the trial.
     const TRIAL: u8 = 2 * Self::SHORT_EVERY as u8;
 
     /// How long to poll before this wait.
@@ -92,7 +93,7 @@ impl SpinHistory {
             }
             late if self.score > 0 => {
                 self.score -= 1;
-                // A longer poll that also found nothing is not repeated.
+                // Make the next poll a long one, unless this one was already long and found nothing.
                 self.is_recovering = self.score > 0 && (late.is_some() || !self.is_recovering);
             }
             Some(_) => {
@@ -138,8 +139,9 @@ impl Pump {
     ///
     /// Sleeping in io_uring and being woken costs 30 to 40 us of CPU on both sides of a round trip, so polling for
     /// about as long ([`SPIN_BUDGET`]) is never much worse and often much better: a ping-pong of small messages took a
-    /// quarter of the CPU and a sixth of the time. It polls only if recent polls found input, and never without a
-    /// connection, so an idle broker sleeps. An occasional trial polls for four times the budget.
+    /// quarter of the CPU and a sixth of the time that it took without polling. The pump polls only if recent polls
+    /// found input, and never without a connection, so an idle broker sleeps. An occasional trial polls for four times
+    /// the budget.
     pub fn spin(&mut self, budget: Duration, mut other_work: impl FnMut() -> bool) -> bool {
         if self.has_work() || other_work() {
             return true;
@@ -241,8 +243,8 @@ mod tests {
         }
     }
 
-    /// Two ends exchange `turns` messages, the second taking `think` before each answer. Returns the total
-    /// time, and the time that the first spent on polls that found nothing.
+    /// Two ends exchange `turns` messages, and `ends[1]` waits for `think` before each answer. Returns the total time,
+    /// and the time that `ends[0]` spent on polls that found nothing.
     fn ping_pong(ends: &mut [End; 2], turns: usize, think: Duration) -> (Duration, Duration) {
         let (mut now, mut wasted) = (Duration::ZERO, Duration::ZERO);
         let mut waits_since = [Duration::ZERO; 2];

@@ -1,8 +1,9 @@
 //! A broker's steady clock: the wall clock at its start, advanced by the monotonic clock.
 //!
 //! A step of the wall clock does not move it. It is stepped only to match a majority of the brokers' steady clocks, or
-//! a majority of wall clocks that has disagreed with it for [`SETTLE`]. A record's age is measured by the earliest
-//! clock that may have stamped it, so setting a clock never makes records look older than they are.
+//! a majority of wall clocks that has disagreed with it for [`SETTLE`]. Of the clocks that may have set a record's
+//! timestamp, the one furthest behind measures the record's age, so setting a clock never makes records look older than
+//! they are.
 //!
 //! Each clock is kept as its *origin*: the microseconds since 1970 that it implies for monotonic time zero.
 
@@ -41,7 +42,8 @@ pub(crate) struct Time {
     /// The lowest origin among the brokers' steady clocks and wall clocks. Wall clocks that a majority has outvoted are
     /// left out.
     earliest: i64,
-    /// Steady clocks that lagged this one, as (time last seen, origin), ascending in both fields.
+    /// Steady clocks that lagged this one and may have stamped records: a peer's, or this one before a forward step.
+    /// Entries are (time last seen, origin), ascending in both fields.
     behind: Vec<(MonoTime, i64)>,
 }
 
@@ -68,8 +70,9 @@ impl Time {
         }
     }
 
-    /// How far the earliest clock of the last `window_us` lags the steady one, in microseconds rounded up to whole
-    /// seconds. A lag below one second is measurement error and counts as 0.
+    /// The largest lag behind the steady clock, among `earliest` and the clocks in `behind` that were seen in the last
+    /// `window_us`. In microseconds, rounded up to whole seconds; a lag below one second is measurement error and
+    /// counts as 0.
     pub(crate) fn lag_us(&self, window_us: u64, now: MonoTime) -> u64 {
         let is_recent = |at: MonoTime| at.as_micros().saturating_add(window_us) > now.as_micros();
         let recent = self.behind.iter().filter(|(at, _)| is_recent(*at));
@@ -140,8 +143,8 @@ impl Clock {
             at,
         };
         let before = self.witnesses.insert(peer.clone(), witness);
-        // A peer's steady clock counts as lagging only if two successive answers show it: a peer that starts with a
-        // wrong clock corrects it before its second answer.
+        // A peer's steady clock counts as lagging only if two successive surveys show it: a peer that starts with a
+        // wrong clock corrects it before it answers the second.
         let is_lasting = before.is_some_and(|it| agree(it.steady, witness.steady));
         if is_lasting && witness.steady < self.time.origin - SECOND_US {
             self.time.remember(witness.steady, now);
@@ -181,8 +184,8 @@ impl Clock {
         let Some(origin) = by_seniority.or(by_number.filter(|_| !self.witnesses.is_empty())) else {
             return;
         };
-        // This broker may be the first to have followed a step of most wall clocks. If so, it must not go back to the
-        // time of the peers that have yet to follow.
+        // After a majority of the wall clocks was changed, this broker may be the first to have set its steady clock to
+        // their new time. It must not then go back to the old time of its peers' steady clocks.
         let is_first = self.time.is_confirmed && by_walls.is_some_and(|it| agree(it, own));
         if !agree(origin, own) && !is_first {
             let is_settling = |(since, it)| now.since(since) >= SETTLE / 2 && agree(it, origin);

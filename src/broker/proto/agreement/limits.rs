@@ -21,7 +21,7 @@ impl Limits {
         self.bytes.max(self.age_us) > Some(0)
     }
 
-    /// For each limit that `other` sets, the value that retains more.
+    /// For each limit, the value of `self` or `other` that retains more. An unset limit yields to a set one.
     pub(super) fn most_generous(self, other: Self) -> Self {
         let longer = |own: Option<u64>, other: Option<u64>| match (own, other) {
             (Some(0), _) | (_, Some(0)) => Some(0),
@@ -38,7 +38,7 @@ impl Limits {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct LimitTable {
     pub defaults: Limits,
-    /// Ascending by [`stream_key`].
+    /// Each stream's key and limits, in ascending order of [`stream_key`].
     pub(super) streams: Vec<(u64, Limits)>,
     /// A hash of the table, by which brokers detect that it has changed.
     pub digest: u64,
@@ -67,8 +67,8 @@ impl LimitTable {
         ages.fold(self.defaults.age_us, Option::max).unwrap_or(0)
     }
 
-    /// The table's limits for a stream, or the caller's fallback `declared` if the stream is not in the table. The
-    /// defaults fill in limits that are unset.
+    /// The table's limits for a stream. If the table lacks the stream, uses `declared`, the limits in this broker's own
+    /// catalog. The table's defaults fill in unset limits.
     pub(super) fn limits(&self, stream: u64, declared: Limits) -> Limits {
         let at = self.streams.binary_search_by_key(&stream, |(key, _)| *key);
         at.map_or(declared, |at| self.streams[at].1)
@@ -76,8 +76,8 @@ impl LimitTable {
     }
 }
 
-/// Identifies a stream between brokers, by a hash of its name. Brokers apply the most generous of each other's limits,
-/// so a collision only delays deletion.
+/// The hash of a stream's name, which identifies it between brokers. Of all brokers' limits for a key, those that
+/// retain the most apply, so a collision only keeps records longer.
 pub(crate) fn stream_key(names: [&str; 3]) -> u64 {
     let parts = names.iter().flat_map(|name| [name.as_bytes(), &[0]]);
     parts.fold(FNV_OFFSET, fnv1a)

@@ -97,7 +97,8 @@ impl Policy {
         }
     }
 
-    /// Whether no follower is in `older_peers`, and those in `current_peers` form a majority with this broker.
+    /// Whether none of a shard's `followers` runs an older release, and those that have answered the survey form, with
+    /// this broker, a majority of its replicas.
     pub(crate) fn are_current<'a>(&self, followers: impl Iterator<Item = &'a NodeId>) -> bool {
         let (mut replicas, mut current) = (1, 1);
         for node in followers {

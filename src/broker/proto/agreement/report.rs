@@ -10,7 +10,7 @@ use super::limits::{word_of, LimitTable, Limits};
 const CLOCK_BYTES: usize = 17;
 const ROW_BYTES: usize = 24;
 
-/// A broker's clocks in microseconds since 1970, and its limits.
+/// A broker's wall clock and steady clock, in microseconds since 1970, and its retention limits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Report {
     pub wall_us: u64,
@@ -21,8 +21,8 @@ pub(crate) struct Report {
 }
 
 impl Report {
-    /// Encodes the report. The limits are left out if their digest is `known`, that of the
-    /// requester's cached table.
+    /// Encodes the report. `known` is the digest of the limits that the requester has cached; if it matches, the limits
+    /// are left out.
     pub(crate) fn encode(&self, known: u64) -> Bytes {
         let mut out = Vec::new();
         out.put_u64(self.wall_us);
@@ -40,7 +40,7 @@ impl Report {
         out.into()
     }
 
-    /// The bytes after the report in a survey answer; `None` if the report is truncated.
+    /// The bytes after the report in a survey answer, which hold tenant usage; `None` if the report is truncated.
     pub(crate) fn rest(bytes: &[u8]) -> Option<&[u8]> {
         let mut limits = bytes.get(CLOCK_BYTES..)?;
         let count = limits.try_get_u32().ok()? as usize;

@@ -13,8 +13,8 @@ use crate::proto::MonoTime;
 /// The least time between requests to a peer. It is just under the one-second housekeeping interval, so that every tick
 /// sends one.
 const PERIOD: Duration = Duration::from_millis(900);
-/// A lagging clock makes the records that it stamps look too old, so its lag is added to age limits. The lag is
-/// remembered at least this long, in case an age limit is configured later.
+/// If a broker's wall clock is behind the steady clock, the records that it stamps look too old, so the lag is added to
+/// retention's age limits. The lag is remembered at least this long, in case an age limit is configured later.
 const LEAST_MEMORY_US: u64 = 3_600_000_000;
 
 /// A mismatch of clocks or default retention limits, which an operator should correct.
@@ -47,7 +47,7 @@ pub(crate) struct Survey {
 }
 
 impl Survey {
-    /// `grace` is how long retention waits for peers that are silent.
+    /// `grace` is how long retention waits for a silent peer to report its limits, before going on without an answer.
     pub(crate) fn new(time: Time, grace: Duration) -> Self {
         Self {
             clock: Clock::new(time),
@@ -130,7 +130,8 @@ impl Survey {
         }
     }
 
-    /// The current agreement. An unchanged policy keeps its `Arc`, so callers can compare pointers.
+    /// The current agreement. Its `policy`, which holds all brokers' retention limits, keeps its `Arc` if unchanged, so
+    /// callers can compare pointers.
     pub(crate) fn conclude(&mut self, now: MonoTime, wall_us: u64) -> Agreement {
         self.clock.update(now, wall_us, self.memory_us);
         let mut policy = Policy {

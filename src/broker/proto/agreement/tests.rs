@@ -131,7 +131,7 @@ fn no_step_of_any_number_of_wall_clocks_makes_records_older() {
             let mut cluster = Cluster::new(size);
             cluster.run(300);
             (0..wrong).for_each(|at| cluster.at(at).wall_offset_s = step_s);
-            // Run for one age limit, during which the records written just before the jump must be kept.
+            // For the whole retention age, no broker may delete the records written just before the wall clocks jumped.
             for _ in 0..AGE_S / 10 {
                 cluster.run(10);
                 for at in 0..size {

@@ -13,8 +13,8 @@
 //! record is left below the cut, the base is raised to it in one durable step. A crash before that
 //! step leaves redundant copies; after it, a log that starts at the cut.
 //!
-//! The base is raised only once every possible next leader holds the copies and writes that replace the trimmed
-//! records; holding the log up to the cut is not enough. A follower may be rebuilt from the cut, and if it were
+//! The base is raised only once every replica that could be promoted holds the copies and writes that replace the
+//! trimmed records; holding the log up to the cut is not enough. A follower may be rebuilt from the cut, and if it were
 //! promoted without the copies it would have lost every key.
 //!
 //! Cost: a pass begins when the log exceeds both a minimum size and [`CompactionLimits::ratio`]
@@ -129,13 +129,14 @@ impl LogUse {
         self.live_bytes += bytes as u64 + STORED_OVERHEAD_BYTES;
     }
 
-    /// The record at `offset` is no longer live.
+    /// Stops counting the record at `offset` as live.
     pub(super) fn removed(&mut self, offset: u64, bytes: usize) {
         self.live_bytes -= bytes as u64 + STORED_OVERHEAD_BYTES;
         self.moved(offset);
     }
 
-    /// The live record at `offset` has been replaced by a later one.
+    /// Updates the count of live records below the cut when the record at `offset` is replaced. `live_bytes` is
+    /// unchanged.
     pub(super) fn moved(&mut self, offset: u64) {
         if let Some(cut) = self.cut.as_mut().filter(|cut| offset < cut.at) {
             cut.below -= 1;
@@ -156,14 +157,14 @@ pub struct CompactionLimits {
     pub read_bytes: usize,
     /// The read rate limit, in bytes per second.
     pub bytes_per_s: u64,
-    /// How many times a pass returns to records that it skipped because their keys had writes in flight.
+    /// The most times that a pass returns to records that it skipped because their keys had writes in flight.
     pub rounds: u32,
     /// How many appends and trims may fail before the pass is abandoned.
     pub failures: u32,
 }
 
 impl CompactionLimits {
-    /// For the values of a cache.
+    /// The limits for a cache's log of puts and deletes.
     pub const VALUES: Self = Self {
         ratio: 4,
         floor_bytes: 1 << 20,
@@ -192,7 +193,7 @@ pub enum CompactionStep<S> {
     Wait { until: MonoTime },
     /// A read, append or trim is in flight.
     Busy,
-    /// Trim the log to `base`, once every possible next leader holds it up to `held`.
+    /// Trim the log to `base`, once every replica that could be promoted holds the records below `held`.
     Raise { base: u64, held: u64 },
     /// The pass is over; with `raised` the log starts at the cut.
     Done { raised: bool },
@@ -223,7 +224,8 @@ pub struct Compaction {
     failures: u32,
     rounds: u32,
     lowest_busy: Option<u64>,
-    /// The tail when no live record was left below the cut. Every possible next leader must reach it before the trim.
+    /// The log's tail at the moment that no live record was left below the cut. The trim waits until every replica that
+    /// could be promoted has reached this offset.
     held: Option<u64>,
     resume_at: MonoTime,
 }

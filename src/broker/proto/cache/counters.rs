@@ -140,7 +140,7 @@ impl CounterIndex {
         }
     }
 
-    /// The log's size and live bytes, counting one checkpoint for each counter as live.
+    /// The log's size, and the bytes that compaction would keep: one checkpoint for each counter.
     pub fn log_use(&self) -> &LogUse {
         &self.log_use
     }

@@ -1,7 +1,7 @@
-//! One interface to the in-memory state of any [`CacheLog`].
+//! One interface to the in-memory state of any [`CacheLog`]: cache values, counters, group positions or dead letters.
 //!
-//! The driver asks that state, the *index*, to serve a request, which for a write *stages* (encodes) a record. The
-//! driver appends the record, and then reports it as applied (durable) or abandoned.
+//! The driver asks that state, the *index*, to serve a request such as a get or a put. For a write, the index *stages*
+//! (encodes) a record. The driver appends the record, and then reports it as applied (durable) or abandoned.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use super::{
 use crate::limits::MAX_SNAPSHOT_KEYS;
 use crate::wire::client::messages::CacheCondition;
 
-/// The state of one log.
+/// The in-memory index of one log: its keys, with their values or counter sums.
 #[derive(Debug)]
 // There is only one `LogIndex` per log, so the enum's size hardly matters; boxing would change the public API.
 #[allow(clippy::large_enum_variant)]
@@ -32,7 +32,7 @@ pub enum Staged {
     Add(StagedAdd),
 }
 
-/// The result of serving a request.
+/// The result of `LogIndex::serve`: the answer to a cache request, or a record to append first.
 #[derive(Debug)]
 pub enum Served {
     /// What a get found.
@@ -132,7 +132,7 @@ impl LogIndex {
         }
     }
 
-    /// Applies a record of the log.
+    /// Applies a stored record while the index is loaded from the log.
     pub fn replay(&mut self, offset: u64, record: &[u8]) -> Result<(), RecordFault> {
         either!(self, index => index.replay(offset, record))
     }

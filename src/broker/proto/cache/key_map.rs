@@ -8,7 +8,8 @@
 //! longer key is on the heap. With ten million keys, a growing part moves 40,000, which takes a few
 //! milliseconds.
 //!
-//! The part of a key depends on a secret of the map, so that no client can crowd one part.
+//! The hash that selects a key's part has a random seed (`secret`), so that a client cannot choose keys that all land
+//! in one part.
 
 use std::borrow::Borrow;
 use std::collections::hash_map::Entry;
@@ -86,7 +87,7 @@ pub(crate) struct KeyMap<V> {
     /// Empty before the first key, then one part, and [`PARTS`] parts once the map is divided.
     parts: Vec<HashMap<Key, V>>,
     len: usize,
-    /// The total capacity of the parts.
+    /// The sum of the parts' `HashMap::capacity`, in entries.
     room: usize,
     heap_bytes: usize,
     secret: u64,

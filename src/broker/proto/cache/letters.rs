@@ -9,7 +9,7 @@ use crate::proto::group::entry::{dead_key, of_dead_key};
 #[derive(Debug, Default)]
 pub(super) struct Letters {
     by_group: HashMap<Box<str>, BTreeSet<u64>>,
-    /// Keys that cannot be parsed. They are returned with every group's keys, so that loading any group detects the
+    /// Keys that cannot be parsed. `keys_of` returns them for every group, so that loading any group detects the
     /// damage.
     unreadable: BTreeSet<Arc<str>>,
 }

@@ -99,8 +99,8 @@ pub enum Operation {
     DeleteIf {
         version: u64,
     },
-    /// Opens a watch: a subscription to changes of the key or, with `is_prefix`, of all keys that start with it. Never
-    /// forwarded.
+    /// Opens a watch: a subscription to changes of the key or, with `is_prefix`, of all keys that start with it. A
+    /// watch request is never forwarded to another broker.
     Watch {
         is_prefix: bool,
         start: WatchStart,
@@ -123,7 +123,7 @@ pub struct Versioned {
 pub enum CacheReply {
     /// The put is durable.
     Stored,
-    /// What a get found or a delete removed; an empty value is not a miss.
+    /// The value that a get found or a delete removed, which may be empty; `None` if the key had no value.
     Value(Option<Bytes>),
     /// A counter's sum; `None` if it was never written.
     Sum(Option<i64>),
@@ -195,7 +195,7 @@ impl CacheRequest {
         }
     }
 
-    /// Whether its reply may carry a stored value.
+    /// Whether the reply to this request may carry a stored value.
     pub(crate) fn returns_value(&self) -> bool {
         matches!(
             self.operation,
@@ -203,7 +203,7 @@ impl CacheRequest {
         )
     }
 
-    /// Whether its reply is [`CacheReply::Versioned`].
+    /// Whether the reply to this request is [`CacheReply::Versioned`].
     pub(crate) fn is_versioned(&self) -> bool {
         self.operation == Operation::GetVersioned || self.condition().is_some()
     }
@@ -254,7 +254,7 @@ impl CacheRequest {
         }
     }
 
-    /// The bytes of memory that the request holds while it waits.
+    /// The bytes of memory that the request's key and value take.
     pub fn held_bytes(&self) -> usize {
         let value = match &self.operation {
             Operation::Put { value, .. } | Operation::PutIf { value, .. } => value.len(),

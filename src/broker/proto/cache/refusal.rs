@@ -35,7 +35,8 @@ pub enum CacheFailure {
     LeadershipLost,
     /// The stored value, which a get or delete returns, cannot be read from the log. A delete may have taken effect.
     ReadFailed,
-    /// A forwarded request is conditional, but is neither a put nor a delete conditional on the key's version.
+    /// A forwarded request has a condition that its operation does not support. A put may have any condition, a delete
+    /// only one on the key's version.
     BadCondition,
     /// A watch's initial snapshot would have too many keys.
     SnapshotTooLarge,
@@ -136,8 +137,9 @@ impl CacheFailure {
             Self::BadDelta => (PeerCode::Malformed, "the delta is not eight bytes"),
             Self::LogFailed => (PeerCode::StorageFailed, "the log is closed after a failure"),
             Self::StorageFailed => (PeerCode::StorageFailed, "the write or its flush failed"),
-            // These two writes may still take effect, so they use `StorageFailed`: the only code that the forwarding
-            // broker neither retries nor reads as "nothing was written".
+            // After `QuorumTimeout` or `LeadershipLost` the write may still take effect, so both map to
+            // `StorageFailed`: the only code that the forwarding broker neither retries nor reads as "nothing was
+            // written".
             Self::QuorumTimeout => (PeerCode::StorageFailed, QUORUM_TIMEOUT),
             Self::LeadershipLost => (PeerCode::StorageFailed, LEADERSHIP_LOST),
             Self::BadCondition => (PeerCode::Malformed, BAD_CONDITION),

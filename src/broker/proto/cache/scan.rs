@@ -1,9 +1,9 @@
 //! Collects the snapshots that *prefix watches* (subscriptions to all keys with a prefix) start with. A large cache is
 //! scanned a slice at a time, so that the core is not stalled.
 //!
-//! One pass over the keys serves many prefixes, none of which begins with another. Writes go on meanwhile: an entry
-//! that is replaced before the pass has reached it is collected at that moment. So each snapshot is the state at the
-//! offset where the pass began.
+//! One pass over the keys serves many prefixes, none of which begins with another. Writes go on meanwhile: a write to a
+//! key that the pass has not reached yet first adds the key's old entry to the snapshot. So each snapshot shows the
+//! cache as it was when the pass began.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -32,7 +32,8 @@ struct Prefix {
 pub(crate) struct Prefixes(Vec<Prefix>);
 
 impl Prefixes {
-    /// Adds a prefix. Returns false if it overlaps another, and so has to wait for the next pass.
+    /// Adds a prefix, unless it is already present. Returns false if it extends, or is extended by, a different prefix
+    /// of the set, and so must wait for the next pass.
     pub(crate) fn insert(&mut self, text: &Arc<str>) -> bool {
         let Err(at) = self.0.binary_search_by(|it| it.text.cmp(text)) else {
             return true;
@@ -81,7 +82,8 @@ impl Scan {
         }
     }
 
-    /// Collects an unexpired entry, unless it was written after the pass began.
+    /// Adds a cache entry to the snapshot of the prefix that `key` matches, unless it was written after the pass began.
+    /// The caller skips expired entries.
     pub(super) fn offer(&mut self, key: &[u8], held @ (_, offset): Held) {
         if let Some(prefix) = self.prefixes.find(key).filter(|_| offset < self.end) {
             if prefix.found.len() <= MAX_SNAPSHOT_KEYS {

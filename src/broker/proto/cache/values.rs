@@ -22,7 +22,8 @@ use super::write::{Applied, Change, Lookup, StagedWrite};
 /// The prefix of the keys that [`CacheIndex::stage_nothing`] deletes.
 pub(crate) const NO_OP_KEY: &str = "\0no-op\0";
 
-/// Extra entries allowed before `sweep_resident` purges the eviction queue, so that a short queue is rarely purged.
+/// Added to the eviction queue length at which `sweep_resident` drops stale offsets, so that short queues are rarely
+/// swept.
 const SWEEP_SLACK: usize = 64;
 /// The overhead of a value held in memory: its map slot, its eviction queue entry and the rest of its record.
 const RESIDENT_OVERHEAD_BYTES: usize = 160;
@@ -32,7 +33,7 @@ const EXPIRY_BYTES: usize = 64;
 #[derive(Debug, Clone)]
 struct Entry {
     offset: u64,
-    /// The key's version: the offset of its put before compaction copied it.
+    /// The key's version. It equals `offset`, unless compaction has copied the put and kept its version.
     version: u64,
     /// The expiry time; 0 if the entry never expires.
     expires_at_ms: u64,
@@ -164,7 +165,7 @@ impl CacheIndex {
         self.log_use.end(raised);
     }
 
-    /// Stages a copy of a record below the cut, if it holds its key's value and no write to the key is in
+    /// Stages compaction's copy of the record at `offset`, if it is its key's current put and the key has no write in
     /// flight.
     pub fn stage_copy(
         &mut self,
@@ -192,7 +193,8 @@ impl CacheIndex {
         self.copies_keep_versions = keep;
     }
 
-    /// The clock was stepped forward by `by_ms`. Entries keep their remaining time to live.
+    /// Records a jump of `by_ms` (positive is forward) in the clock that gives `now_ms`. Entries keep their remaining
+    /// TTL.
     pub(crate) fn on_clock_set(&mut self, by_ms: i64) {
         self.clock_set_ms += by_ms;
     }
@@ -249,7 +251,8 @@ impl CacheIndex {
         self.scan.is_some()
     }
 
-    /// Runs one step of the key scan for prefix watches. Returns a prefix's snapshot if the step completed it.
+    /// Does one step of collecting and sorting the entries that new prefix watches start with. Returns a prefix's
+    /// entries once they are complete.
     pub(crate) fn scan(&mut self) -> Option<Scanned> {
         let scan = self.scan.as_mut()?;
         if let Some(part) = self.entries.part(scan.next_part) {
@@ -279,7 +282,7 @@ impl CacheIndex {
         self.resident_bytes
     }
 
-    /// The entries in the eviction and expiry queues, stale ones included: at most about three for each key.
+    /// The combined length of the eviction and expiry queues, stale entries included.
     pub fn queue_places(&self) -> usize {
         self.resident.len() + self.expiries.len()
     }

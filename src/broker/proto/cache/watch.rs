@@ -51,7 +51,8 @@ impl WatchFilter {
     }
 }
 
-/// The key that a record changes; `None` for compaction's copies, no-op deletes and undecodable records.
+/// The key that a record changes. `None` for compaction's copies, undecodable records, and the deletes of `NO_OP_KEY`
+/// that a leader writes only to get a record of its generation into the log.
 pub(crate) fn changed_key(record: &[u8]) -> Option<&str> {
     match ValueRecord::decode(record).ok()? {
         ValueRecord::Put { key, .. } => copied_version(record).is_none().then_some(key),

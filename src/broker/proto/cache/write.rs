@@ -9,7 +9,7 @@ use bytes::Bytes;
 pub enum Lookup {
     Miss,
     Value(Bytes),
-    /// An unexpired value that is not in memory: it is in the put at this offset.
+    /// An unexpired value that is not in memory. Read it from the put record at this offset of the cache's log.
     InLog {
         offset: u64,
     },

@@ -40,8 +40,8 @@ impl CacheRoutes {
         if !self.is_entry {
             return Err(client_code::draining());
         }
-        // Refuse only once, and not with `draining`: the client retries at this broker, and would pass a second refusal
-        // or a `draining` error on to its application.
+        // Refuse only once per cache, and not with `draining`: the client retries here, at its entry broker, and would
+        // pass a second refusal or a `draining` error on to its application.
         match self.corrected.insert(cache.clone()) {
             true => Err(client_code::of_route_refusal(RouteRefusal::NotServing(
                 Serving::Fenced,

@@ -36,7 +36,7 @@ pub enum Incoming {
     Auth(ClientOffer),
     Publish(PublishReply),
     Request(Requested),
-    /// Declares the shard count by which the client routes its keyed publishes. It gets no answer.
+    /// Declares how many shards the client assumes a stream has when it routes publishes by key. It gets no answer.
     Width,
     /// A well-formed request of a type that this broker does not serve.
     Unserved {

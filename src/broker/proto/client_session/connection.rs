@@ -72,8 +72,8 @@ impl ConnectionSession {
         }
     }
 
-    /// The broker is stopping: the connection closes within `patience`. The caller must also tell the state machine
-    /// of each of its QUIC streams.
+    /// The broker is stopping: the connection closes within `patience`. The caller must also call `begin_drain` on the
+    /// state machine of each of the connection's QUIC streams.
     pub fn begin_drain(&mut self, now: MonoTime, patience: Duration) {
         if self.is_stranger() || self.is_authenticated() {
             let deadline = now + patience;
@@ -81,7 +81,7 @@ impl ConnectionSession {
         }
     }
 
-    /// When [`Self::poll_close`] must be asked again.
+    /// The time by which [`Self::poll_close`] must be called again.
     pub fn deadline(&self) -> Option<MonoTime> {
         match self.state {
             State::Anonymous { deadline } | State::Draining { deadline } => Some(deadline),

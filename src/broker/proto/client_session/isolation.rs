@@ -47,8 +47,8 @@ pub(crate) struct IsolationDetector {
 }
 
 impl IsolationDetector {
-    /// Reports isolation once etcd and more than half of `brokers`, which includes this one, have been unreachable for
-    /// `PATIENCE`. In an even split neither side is isolated, since neither has a majority.
+    /// Reports isolation once etcd and more than half of all brokers have been unreachable for `PATIENCE`. The count
+    /// `brokers` includes this broker. In an even split neither side is isolated, since neither has a majority.
     pub(crate) fn observe(
         &mut self,
         now: MonoTime,

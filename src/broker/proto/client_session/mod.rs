@@ -1,9 +1,9 @@
 //! The state machines of a client connection and its streams.
 //!
-//! [`ConnectionSession`] knows when a connection must close: nothing authenticated in time, or the broker is stopping
-//! and all answers are out. [`StreamSession`] tracks one QUIC stream: who the client is, which answers are outstanding,
-//! how a refusal is sent, when to finish the stream. [`classify()`] reduces a decoded frame to an `Incoming`, the input
-//! of `StreamSession`. Tokens are verified, shards looked up and bytes written elsewhere.
+//! [`ConnectionSession`] knows when a connection must close: no stream has authenticated in time, or the broker is
+//! stopping and has sent all answers. [`StreamSession`] tracks one QUIC stream: who the client is, which answers are
+//! outstanding, how a refusal is sent, when to finish the stream. [`classify()`] reduces a decoded frame to an
+//! `Incoming`, the input of `StreamSession`. Tokens are verified, shards looked up and bytes written elsewhere.
 
 mod cache_routes;
 mod classify;

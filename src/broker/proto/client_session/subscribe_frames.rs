@@ -57,8 +57,8 @@ pub fn cursor_error(refusal: StartRefusal) -> Option<Answer> {
     }))
 }
 
-/// How a subscription's event stream ends. `owner` is the broker that leads the shard now, with
-/// its client address, if the catalog knows; `generation` is the newest known.
+/// How a subscription's event stream ends. `owner` is the broker that leads the shard now, with its client address, if
+/// the catalog knows; `generation` is the shard's newest known generation.
 pub fn event_stream_end(
     subscription_id: u64,
     ended: &Ended,

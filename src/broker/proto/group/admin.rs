@@ -9,7 +9,7 @@ use crate::proto::cache::CacheFailure;
 /// The most dead-letter deletes in flight while a group is being deleted.
 const DELETE_QUANTUM: usize = 64;
 
-/// The answer to send once the position has been written durably.
+/// The answer that a waiting client gets once the write of the group's position is durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AfterWrite {
     Settled,
@@ -36,7 +36,7 @@ pub(super) struct Deleting {
     pub ticket: u64,
     existed: bool,
     failure: Option<CacheFailure>,
-    /// All entries are deleted, and the position is being deleted.
+    /// All of the group's dead-letter entries are deleted, and its position is being deleted.
     pub is_last: bool,
 }
 
@@ -186,7 +186,8 @@ impl Group {
         }
     }
 
-    /// Ends a group deletion. If deleting the position failed, only the position remains.
+    /// Ends a group deletion. If deleting the position failed, the group keeps its position, but its dead letters are
+    /// already gone.
     pub(super) fn on_deleted_cursor(&mut self, result: Result<(), CacheFailure>) {
         self.deleting = None;
         self.ahead = Ranges::default();

@@ -9,14 +9,14 @@
 //!   discarded, or finished after a redrive.
 //!
 //! No entry expires. Any other content is a fault of the log, and requests to the shard's groups are then refused. A
-//! value without a generation is read as belonging to the newest generation.
+//! value without a generation is read as generation `u64::MAX`, so no failover invalidates it.
 //!
 //! The generation matters after a failover of a stream with `leader` consistency. The new leader's log may end before
 //! records that the old one delivered, and other records then take those offsets. Positions and entries from the older
 //! generation do not apply to them; see [`KnownEnds`]. Entries below the position or in a finished range are always
 //! kept: those records are never delivered again, so dropping an entry would lose a dead letter. Such an entry can
 //! wrongly seem *stale* (meant for a lost record), since a follower that catches up stores old records under its
-//! leader's newer generation.
+//! leader's newer generation, so the entry's generation appears to end too early.
 
 use std::sync::Arc;
 
@@ -250,9 +250,8 @@ mod tests {
         assert_eq!(restored(90, 5).0, 90);
     }
 
-    /// A follower that caught up at generation 1 stores all records under that generation. The
-    /// position from generation 1 has passed dead letters of generation 0, which must therefore be
-    /// kept.
+    /// A follower that caught up at generation 1 stores generation 0's stream records as generation 1, so their dead
+    /// letters look stale. Those below the group's position must be kept, as their records are never delivered again.
     #[test]
     fn a_dead_letter_below_the_position_is_kept_whatever_its_generation() {
         let ends = KnownEnds::of([(Generation(1), 0), (Generation(2), 9)]);
@@ -274,8 +273,8 @@ mod tests {
         assert_eq!(restored.entries, kept);
         assert_eq!(restored.stale, [4, 6]);
 
-        // Stale entries are not listed, and are deleted at once: after the position passed them, `restore` would keep
-        // them.
+        // `ListDead` omits stale entries. The group deletes them at once: if the position passed them first, a later
+        // `restore` would take them for valid.
         let mut group = Group::new(GroupLimits::default(), MonoTime::ZERO, restored, 0, 9);
         for offset in [4, 6] {
             let entry = None;

@@ -15,7 +15,8 @@ use crate::proto::MonoTime;
 /// An unsettled record: delivered or due for redelivery, and not finished.
 #[derive(Debug, Clone)]
 pub(super) struct Delivery {
-    /// How often the record was delivered; 0 after a redrive or a restore.
+    /// How often the record was delivered. Restarts at 0 when the record is redriven or the group is restored from its
+    /// logs.
     pub attempts: u32,
     pub state: DeliveryState,
 }
@@ -45,8 +46,8 @@ impl Delivery {
     }
 }
 
-/// The first record after a run of offsets that the group skipped (trimmed or copy records). Members are told the run's
-/// length, which is stored until this record is finished.
+/// The first record after a gap of offsets that the group skipped (trimmed or copy records). Its delivery tells the
+/// member the gap's length, which is kept until the record is finished.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct AfterGap {
     pub offset: u64,
@@ -65,7 +66,7 @@ pub struct Group {
     /// The bounds of the shard's log as last passed to `on_bounds`; `tail` is the end of the readable records.
     pub(super) base: u64,
     pub(super) tail: u64,
-    /// The position as last written or about to be written.
+    /// The group's position, as last written to the `cursors` log or about to be written.
     pub(super) position: u64,
     /// The next offset that was never handed out.
     pub(super) next: u64,
@@ -81,7 +82,7 @@ pub struct Group {
     pub(super) dead: BTreeSet<u64>,
     /// Records at or past `next` that are already finished, such as out-of-order acks restored from the log.
     pub(super) ahead: Ranges,
-    /// Failed deliveries of unfinished records, including counts restored from the log.
+    /// The number of failed deliveries of each unfinished record, including counts restored from the `cursors` log.
     pub(super) failures: Failures,
     pub(super) entry_writes: BTreeMap<u64, EntryWrite>,
     pub(super) cursor: CursorWriter,
@@ -89,7 +90,7 @@ pub struct Group {
     pub(super) active: Option<ActivePoll>,
     pub(super) deleting: Option<Deleting>,
     pub(super) actions: VecDeque<GroupAction>,
-    /// A member has polled the group since it was restored or deleted.
+    /// A member has polled the group since the group was restored. Deleting the group clears this.
     pub(super) has_members: bool,
     last_asked: MonoTime,
 }
@@ -253,8 +254,9 @@ impl Group {
         !self.polls.is_empty()
     }
 
-    /// Whether a trim to `base` must be passed to `on_bounds` at once: it skips records of a group that has no stored
-    /// position. `on_bounds` then stores the position and the number of skipped records for the next leader.
+    /// Whether a trim to `base` skips records of a group that has members but no stored position. If so, call
+    /// `on_bounds` at once: it stores the position and the number of skipped records, which the next leader could not
+    /// work out.
     pub(crate) fn awaits_trim(&self, base: u64) -> bool {
         self.has_members && self.cursor.committed.is_none() && base > self.position
     }
@@ -408,8 +410,9 @@ impl Group {
         self.advance();
     }
 
-    /// Moves the part of `self.skipped` that exceeds `before` to `after_gap`, so that members learn of those skipped
-    /// offsets with the lowest unsettled record. That record follows the gap, and is delivered before any new record.
+    /// Moves the newly skipped offsets (`self.skipped` less its earlier value, `before`) to `after_gap`, so that the
+    /// next delivery of the lowest unsettled record reports them. That record follows the gap, and is delivered before
+    /// any new record.
     fn tell_first_open_of_skips(&mut self, before: u64) {
         let first = self.open.keys().next().filter(|_| self.skipped > before);
         let Some(&offset) = first else {

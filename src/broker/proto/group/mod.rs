@@ -65,8 +65,8 @@ pub struct GroupLimits {
     pub waiting_polls: usize,
     /// How long a group without requests stays in memory.
     pub idle: Duration,
-    /// The delay before a failed write of the position or of a dead letter is retried. Out-of-order acks are stored
-    /// after a quarter of this time.
+    /// The delay before a failed write of the position or of a dead letter is retried. An out-of-order ack waits a
+    /// quarter of this delay to be stored, so that several share one write.
     pub write_retry: Duration,
 }
 
@@ -92,7 +92,7 @@ impl Default for GroupLimits {
 /// A member of a group, and its connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// Principal and consumer name.
+    /// The client's authenticated identity, joined with the consumer name that it chose.
     pub name: Arc<str>,
     /// Identifies the member's connection. Claims with this `name` but another `session` are from an older connection.
     pub session: u64,
@@ -127,7 +127,8 @@ pub enum GroupOp {
     Nack {
         offset: u64,
         delay: Duration,
-        /// The delivery count of the claim to release; 0 matches the current claim.
+        /// The `Delivered::attempts` of the delivery to nack, so that a late nack cannot release a newer claim. 0
+        /// matches any delivery.
         attempts: u32,
     },
     Extend {
@@ -154,7 +155,7 @@ pub enum GroupOp {
     Delete,
 }
 
-/// A record handed out.
+/// A record that a poll delivers to a member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Delivered {
     pub offset: u64,
@@ -246,7 +247,8 @@ pub enum GroupAction {
 pub struct Restored {
     pub position: Option<u64>,
     pub entries: Vec<(u64, DeadEntry)>,
-    /// Offsets past the position that have a dead-letter entry, but may hold a different record since a failover. The
-    /// entries are ignored, and deleted before the position passes them: below it, a reload would take them as valid.
+    /// Offsets past the position whose dead-letter entry may refer to a record that a failover has replaced. These
+    /// entries are ignored. They are deleted before the position passes them, because a reload trusts every entry below
+    /// the position.
     pub stale: Vec<u64>,
 }

@@ -65,8 +65,9 @@ impl Group {
             .for_each(|it| it.room = room);
     }
 
-    /// Returns `NeedsRoom`, with an estimate of the full answer's size, if the poll's first read exceeds its `room`. If
-    /// `room` was raised above the default (`USUAL_ANSWER_BYTES`), it is enough that the first record fits.
+    /// Returns `NeedsRoom`, with an estimate of the full answer's size, if the poll's first read exceeds its `room`. A
+    /// poll that is retried with more than the default room (`USUAL_ANSWER_BYTES`) is refused only if its first record
+    /// does not fit.
     fn room_needed(&self, active: &ActivePoll, records: &[Bytes]) -> Option<CacheFailure> {
         let (most, room) = (active.poll.max_records, active.poll.room);
         let bytes = |it: &Bytes| it.len() + RECORD_ROOM_BYTES;
@@ -131,7 +132,7 @@ impl Group {
         waiting.chain(active).collect()
     }
 
-    /// Releases the member's claims from other connections for redelivery.
+    /// Releases for redelivery the records that this member claimed on its other connections.
     fn reclaim(&mut self, now: MonoTime, by: &Member) {
         let claims = self.open.iter().chain(&self.redriven);
         let theirs: Vec<u64> = claims
@@ -195,7 +196,8 @@ impl Group {
         (self.next < self.tail && self.unsettled() < self.limits.unsettled).then_some(self.next)
     }
 
-    /// Advances `next` past the records that were already finished when the group was loaded from its logs.
+    /// Advances `next`, the first offset not yet delivered, past records that were already finished when the group was
+    /// loaded from its logs.
     fn pass_finished(&mut self) {
         let before = self.next;
         while self.next < self.tail {
@@ -308,7 +310,7 @@ impl Group {
         if self.active.is_none() {
             return self.on_bounds(now, base, self.tail);
         }
-        // The poll stays active during this call, so that the trim does not start another poll.
+        // Call `on_bounds` while `self.active` is still set; otherwise it could start another poll.
         self.on_bounds(now, base, self.tail.max(base));
         let Some(active) = self.active.take() else {
             return;
@@ -353,7 +355,7 @@ impl Group {
             if self.next_work().is_none() {
                 return self.polls.push_front(poll);
             }
-            // `tail` says that a record is available, but the read did not return it.
+            // The log should hold a record to deliver, but the read did not return it, so fail the poll.
             self.answer(poll.ticket, Err(GroupRefusal::ReadFailed));
         } else {
             for record in &mut records {

@@ -1,13 +1,14 @@
-//! The progress that a group stores with its position: counts of failed deliveries, the records finished out of order,
-//! and the number of trimmed records that it skipped, which members are told.
+//! The progress that a consumer group stores with its position: counts of failed deliveries, the records finished out
+//! of order, and the number of trimmed records that it skipped, which members are told.
 //!
-//! Progress is part of every write of the position, so a seek replaces it atomically. It is also written
-//! shortly after it changes. No request waits for it: losing it in a crash only causes redeliveries.
+//! Progress is part of every write of the position, so a seek (a client's request to move the position) replaces both
+//! atomically. It is also written shortly after it changes. No request waits for it: losing it in a crash only causes
+//! redeliveries.
 //!
-//! Progress is encoded as 12-byte cells. A failure count takes one cell: an offset and a number. All other progress is
-//! one byte string, split into four-byte pieces that go in cells with the offset [`NO_OFFSET`]. Older releases, which
-//! know only failure counts, drop such cells when they read a group, so they neither act on them nor write outdated
-//! ones back.
+//! Progress is encoded as 12-byte cells. A failure count takes one cell: the record's offset and the count. All other
+//! progress is one byte string, split into four-byte pieces that go in cells with the offset [`NO_OFFSET`]. Older
+//! releases, which know only failure counts, drop such cells when they read a group, so they neither act on them nor
+//! write outdated ones back.
 
 #[cfg(test)]
 mod tests;
@@ -29,7 +30,8 @@ const NO_OFFSET: u64 = u64::MAX;
 const LAYOUT: u64 = 1;
 /// The most failure counts stored. Those of the lowest offsets are kept, since they hold the position back.
 const MAX_COUNTS: usize = 256;
-/// Changed progress is written after `write_retry` divided by this, so that several changes share one write.
+/// Changed progress is written after a delay, so that several changes share one write. The delay is that for retrying a
+/// failed write (`GroupLimits::write_retry`), divided by this.
 const SAVES_PER_RETRY: u32 = 4;
 
 /// Failed deliveries by offset.
@@ -46,7 +48,8 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// Decodes the progress in a cursor-log value, without the offsets that a later leader reused for other records.
+    /// Decodes the progress that is stored with a group's position. Drops offsets at or past the start of a later
+    /// generation (given by `ends`), since a failover may have replaced those records.
     pub(crate) fn decode(value: Option<&[u8]>, ends: &KnownEnds) -> Self {
         let (value, mut progress) = (value.unwrap_or_default(), Self::default());
         let Ok((position, generation)) = of_position_value(value) else {
@@ -156,8 +159,9 @@ impl Group {
 
     pub(super) fn progress(&self) -> Progress {
         let mut finished = self.ahead.clone();
-        // The finished ranges are the gaps between the unsettled offsets (`open`). The loop stops once the remaining
-        // offsets are contiguous up to `next`, so with in-order acks it ends at once, however many records are claimed.
+        // The finished ranges are the gaps between the unsettled offsets (`open`). The loop stops once no gap remains
+        // below `next`, the first offset never delivered. So with in-order acks it ends at once, however many records
+        // are claimed.
         let (mut from, mut left) = (self.position, self.open.len() as u64);
         for &open in self.open.keys() {
             if from + left == self.next {

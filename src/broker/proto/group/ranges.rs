@@ -32,7 +32,7 @@ impl Ranges {
         self.end_of(offset).is_some()
     }
 
-    /// Returns how many offsets were removed.
+    /// Removes the offsets below `bound`, and returns how many there were.
     pub(crate) fn remove_below(&mut self, bound: u64) -> u64 {
         let mut removed = 0;
         while let Some(first) = self.0.first_entry().filter(|it| *it.key() < bound) {
@@ -43,7 +43,7 @@ impl Ranges {
         removed
     }
 
-    /// In ascending order.
+    /// The ranges, in ascending order.
     pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = Range<u64>> + '_ {
         self.0.iter().map(|(start, end)| *start..*end)
     }

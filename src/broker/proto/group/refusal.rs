@@ -6,7 +6,7 @@ use crate::wire::client::{ErrorCode, Refusal, RetryClass};
 
 /// How long a client is asked to wait when its group has too many unsettled records, dead letters or polls.
 const ROOM_WAIT_MS: u64 = 500;
-/// How long a client is asked to wait for a write in flight.
+/// How long a client is asked to wait while an earlier change to its group is still being written.
 const BUSY_WAIT_MS: u64 = 50;
 
 impl GroupRefusal {

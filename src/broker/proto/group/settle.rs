@@ -12,11 +12,12 @@ use crate::proto::MonoTime;
 /// A write to the dead-letter log that is in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum EntryWrite {
-    /// Makes the record a dead letter. `waiter` is the ticket of the request, if a member asked for that.
+    /// Makes the record a dead letter. `waiter` is the ticket of a member's dead-letter request; `None` if the record
+    /// ran out of delivery attempts.
     Bury {
         waiter: Option<u64>,
     },
-    /// Deletes the entry of a redriven record that was acked.
+    /// Deletes the dead-letter entry of a redriven record that was acked.
     Finish {
         waiter: u64,
     },
@@ -26,9 +27,9 @@ pub(super) enum EntryWrite {
     Discard {
         waiter: u64,
     },
-    /// Deletes the entry of a record that was trimmed, or lost in a failover.
+    /// Deletes the dead-letter entry of a record that was trimmed, or lost in a failover.
     Tidy,
-    /// Deletes an entry of a group that is being deleted.
+    /// Deletes a dead-letter entry of a group that is being deleted.
     Delete,
 }
 
@@ -129,7 +130,8 @@ impl Group {
         }
         let is_durable = self.cursor.committed.is_some_and(|at| offset < at);
         if is_durable || offset >= self.position || offset < self.base {
-            // The ack is already durable, or was out of order and is stored with the next write.
+            // Answer at once: the earlier ack is durable, or was out of order and is stored with the next write of the
+            // position, or the record is trimmed.
             return self.answer(ticket, Ok(GroupReply::Settled));
         }
         // The position has passed the record but is not durable yet, so answer after the next write of the position.
@@ -166,7 +168,8 @@ impl Group {
         attempts: u32,
         by: Duration,
     ) {
-        // Extending a claim requires its exact delivery count, so 0 is not a wildcard here.
+        // `check_claim` takes an `attempts` of 0 to match any delivery count, but extending a claim requires the exact
+        // count.
         if let Err(refusal) = self.check_claim(offset, attempts.max(1)) {
             return self.answer(ticket, Err(refusal));
         }
@@ -187,8 +190,8 @@ impl Group {
         self.bury(now, offset, Some(ticket));
     }
 
-    /// Checks that the record was delivered and is not finished. A nonzero `attempts` must match the
-    /// current claim.
+    /// Checks that the record was delivered and is not finished. If `attempts` is nonzero, the record must also be
+    /// claimed, with that delivery count.
     fn check_claim(&self, offset: u64, attempts: u32) -> Result<(), GroupRefusal> {
         if self.is_past_tail(offset) {
             return Err(GroupRefusal::PastTail);

@@ -1,8 +1,8 @@
 //! The accepting side of the Hello handshake (*greeting*) between brokers, and the rules for frames before and after
 //! it.
 //!
-//! One machine per connection; it is asked about every frame of every stream. It does not decode
-//! and does not answer requests.
+//! Each connection has one machine, which tells the driver what to do with each frame received on any QUIC stream. It
+//! does not decode and does not answer requests.
 //!
 //! Invariants:
 //! * No request reaches its handler before the greeting or after a close.
@@ -16,10 +16,10 @@ use crate::ids::{CorrelationId, NodeId};
 use crate::proto::outcome::PeerCode;
 use crate::proto::MonoTime;
 
-/// What is known of the peer from the transport.
+/// The peer's identity, as established by the TLS handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PeerIdentity {
-    /// No peer certificates are checked: anything that reaches the port is a peer.
+    /// Peer certificates are not checked: anyone who can reach the port may claim any node id.
     Unauthenticated,
     /// The DNS names of the certificate the peer presented.
     Certified(Vec<String>),
@@ -65,7 +65,7 @@ named_enum! {
     pub enum CloseReason {
         RequestBeforeHello = "request before hello",
         NameNotInCertificate = "node id not in certificate",
-        /// A second Hello with another name than the first.
+        /// A second Hello gave a different node id than the first.
         NameChanged = "node id changed",
         GreetingTimeout = "greeting timeout",
     }
@@ -113,7 +113,7 @@ enum State {
     Closed,
 }
 
-/// The greeting of one accepted connection.
+/// The state machine for the Hello handshake of one accepted connection.
 #[derive(Debug)]
 pub struct ListenerHandshake {
     local: NodeId,

@@ -49,7 +49,7 @@ pub enum Serving {
 pub struct ShardView<'a> {
     pub owner: Owner<'a>,
     pub generation: Generation,
-    /// Meaningful only when the owner is this broker.
+    /// Whether the shard can be served. Meaningful only if this broker is the owner.
     pub serving: Serving,
 }
 
@@ -80,14 +80,14 @@ pub enum ForwardAdmission {
     Serve,
     /// Answer with the shard's leader. The forwarding broker decides whether to retry there.
     NotLeader(Target),
-    /// Refuse with a typed error.
+    /// Refuse the request with this error code and message.
     Refuse {
         code: PeerCode,
         detail: &'static str,
     },
 }
 
-/// Decides about a forwarded publish or cache operation.
+/// Decides whether to apply, redirect or refuse a forwarded publish or cache operation.
 ///
 /// `view` is `None` for a shard this broker has never heard of. `me` is this broker.
 /// `check_credential` runs only when the answer depends on it.
@@ -150,7 +150,8 @@ fn serving_refusal(serving: Serving) -> Option<(PeerCode, &'static str)> {
     }
 }
 
-/// Checks that a forwarded request has no empty name, which the decoder does not check.
+/// Checks that a forwarded request's tenant, namespace and stream or cache name are not empty, which the decoder
+/// allows.
 pub fn names_are_complete(tenant: &str, namespace: &str, name: &str) -> Result<(), &'static str> {
     match (tenant.is_empty(), namespace.is_empty(), name.is_empty()) {
         (true, _, _) => Err("tenant is empty"),

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! Invariants:
-//! * LINK-1: every request handed in comes out as exactly one `Done`.
+//! * LINK-1: every call of `request` leads to exactly one `Done`.
 //! * LINK-2: a request ends as `NotSent` only if it got no `Transmit`, or the driver called `on_unwritten` for it.
 //! * LINK-3: nothing is transmitted unless the link is up.
 //! * LINK-4: when a connection ends, every request in flight on it gets its `Done` at once.
@@ -145,7 +145,7 @@ impl<T: Copy, R> PeerLink<T, R> {
         self.waiting_bytes + self.streams.total_bytes()
     }
 
-    /// Answers that came after their request was done.
+    /// The number of answers that arrived after their request had ended, for example by a timeout.
     pub fn late_answers(&self) -> u64 {
         self.in_flight.late_answers()
     }
@@ -154,7 +154,7 @@ impl<T: Copy, R> PeerLink<T, R> {
         self.counters
     }
 
-    /// The QUIC stream of a request in flight. A later request keeps its order by using the same stream.
+    /// The QUIC stream of a request in flight. A later request that must not overtake it is sent on the same stream.
     pub fn stream_of(&self, correlation: CorrelationId) -> Option<StreamSlot> {
         self.in_flight.get(correlation).map(|sent| sent.stream)
     }

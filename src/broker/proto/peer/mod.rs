@@ -30,7 +30,7 @@ pub struct LinkLimits {
     pub in_flight: usize,
     /// The most bytes of unanswered requests. A single request may exceed it if there is no other.
     pub in_flight_bytes: u64,
-    /// How long an answer may take.
+    /// How long to wait for the peer's answer after sending a request.
     pub request_timeout: Duration,
     /// How long connecting and the Hello handshake may take together.
     pub connect_timeout: Duration,
@@ -70,7 +70,8 @@ pub struct ConnectionEpoch(pub u32);
 pub struct Request<T> {
     pub token: T,
     pub family: Family,
-    /// Whether a forward is to carry the client's credential. The link omits it for a peer that cannot decode it.
+    /// Whether a forwarded request is to carry the client's credential. The link omits the credential for a peer that
+    /// knows only the older message without one.
     pub kind: ForwardKind,
     /// Size of the encoded frame.
     pub bytes: u32,
@@ -96,7 +97,8 @@ pub enum Answer<R> {
 }
 
 impl<R> Answer<R> {
-    /// The answer's message type and error code, to check that its request allows such an answer.
+    /// The answer's message type and error code, for checking that they are valid for the type of request that was
+    /// sent.
     pub fn shape(&self) -> AnswerShape {
         match self {
             Self::HelloOk { .. } => AnswerShape::HelloOk,
@@ -118,14 +120,14 @@ pub enum LinkAction<T, R> {
     Dial { epoch: ConnectionEpoch },
     /// Send Hello on stream 0.
     SendHello { correlation: CorrelationId },
-    /// Write the request `token` to `stream`, with the id `correlation`.
+    /// Write a request to `stream`. `token` is the caller's id for the request, and `correlation` its id on the wire.
     Transmit {
         token: T,
         stream: StreamSlot,
         correlation: CorrelationId,
         kind: ForwardKind,
     },
-    /// The result of the request `token`. Each request gets exactly one.
+    /// The result of the request that the caller identified by `token`. Each request gets exactly one.
     Done {
         token: T,
         sent_as: ForwardKind,
@@ -186,7 +188,7 @@ named_enum! {
     pub const fn name;
 }
 
-/// What a link has seen, for metrics.
+/// Counts of a link's connections and failed requests, for metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LinkCounters {
     pub dials: u64,

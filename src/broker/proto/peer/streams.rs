@@ -53,7 +53,7 @@ impl Streams {
         }
     }
 
-    /// Chooses a stream and adds the request to it.
+    /// Chooses a stream for a request, and adds the request's size to that stream's unanswered bytes.
     pub fn place(&mut self, bytes: u32, pin: Option<StreamSlot>) -> StreamSlot {
         let slot = match pin {
             Some(pin) if usize::from(pin.0) < self.count || pin.is_for_replication() => pin,
@@ -63,7 +63,7 @@ impl Streams {
         slot
     }
 
-    /// Takes an answered or failed request off its stream.
+    /// Subtracts the size of an answered or failed request from its stream's unanswered bytes.
     pub fn remove(&mut self, slot: StreamSlot, bytes: u32) {
         let unanswered = &mut self.unanswered_bytes[usize::from(slot.0)];
         *unanswered = unanswered.saturating_sub(u64::from(bytes));
@@ -74,8 +74,8 @@ impl Streams {
         self.unanswered_bytes.iter().sum()
     }
 
-    /// Chooses a stream by `key`, for a request that needs a fixed stream before a connection exists. Keys spread over
-    /// the streams for requests of this size.
+    /// Chooses among the streams for requests of this size by the hash `key`, not by load. A caller can thus pin a
+    /// request to a stream before a connection exists.
     pub(crate) fn by_key(&self, bytes: u32, key: u64) -> StreamSlot {
         let class = self.size_class(bytes);
         StreamSlot((class.start + key as usize % class.len()) as u8)

@@ -1,4 +1,4 @@
-//! The state transitions of a [`PeerLink`], which its inputs in `link.rs` trigger.
+//! The state transitions of a [`PeerLink`]. The methods in `link.rs` call them.
 //!
 //! Every request gets exactly one result, and none is sent unless the link is up.
 
@@ -226,7 +226,7 @@ impl<T: Copy, R> PeerLink<T, R> {
                 self.backoff.on_link_closed(now, up_since);
                 State::Idle
             }
-            // Back off, because a new connection would fail in the same way.
+            // Back off, because a new connection would run into the same handshake or protocol error.
             LinkClose::GreetingFailed | LinkClose::LayoutDispute | LinkClose::ProtocolViolation => {
                 State::Backoff {
                     until: self.backoff.on_link_lost(now, up_since),

@@ -1,5 +1,5 @@
-//! A broker's record of each tenant's usage on its own cores and on its peers. Every core and peer sends a usage
-//! *report* once per *round*, which lasts a second.
+//! A broker's record of each tenant's usage on its own cores and on its peers. Every core and peer sends this ledger a
+//! usage *report* once per *round*, which lasts a second.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
@@ -135,7 +135,7 @@ impl Ledger {
         }
     }
 
-    /// The usage on this broker of each active tenant that has quotas, to send to a peer.
+    /// The usage report for a peer: this broker's usage for each tenant that has quotas, unless that usage is zero.
     pub(crate) fn report(&self) -> Vec<(TenantId, Use)> {
         let accounts = self.accounts.iter();
         let limited = accounts.filter(|(_, it)| !it.quotas.is_unlimited());
@@ -143,7 +143,8 @@ impl Ledger {
         rows.filter(|(_, used)| *used != Use::default()).collect()
     }
 
-    /// Takes the report of a peer. The caller leaves out the tenants that it does not know.
+    /// Replaces a peer's previous usage report with `rows`. The caller must leave out tenants that this broker does not
+    /// know.
     pub(crate) fn on_report(&mut self, node: &NodeId, rows: Vec<(TenantId, Use)>, now: MonoTime) {
         for account in self.accounts.values_mut() {
             account.peers.remove(node);
@@ -221,8 +222,8 @@ impl Account {
         Some(quota.saturating_sub(owed / REPAYMENT_S))
     }
 
-    /// The part of the cluster-wide rate `total` for the core with usage `own`. Remove that core from `self.cores`
-    /// first.
+    /// The part of the cluster-wide rate `total` for the core with usage `own`. The caller must have removed that core
+    /// from `self.cores`, or it counts twice.
     fn share_of_core(&self, total: u64, direction: Direction, own: Use) -> u64 {
         let at = direction as usize;
         let claim = |used: &Use| (used.connections > 0).then_some(used.demand[at]);

@@ -8,13 +8,14 @@ use crate::proto::MonoTime;
 
 /// The bucket's capacity is the rate times this duration.
 const BURST: Duration = Duration::from_millis(250);
-/// One waiter is released per this many bytes of credit. It is an estimate: a waiter's real size is not known yet.
+/// One waiter is released per this many bytes of credit. It is an estimate, since the bytes that a waiter will transfer
+/// are not known yet.
 const RELEASE_BYTES: f64 = 65_536.0;
 const SHORTEST_WAIT: Duration = Duration::from_millis(1);
 /// Waiters are checked at least this often, because the rate may have been raised.
 const LONGEST_WAIT: Duration = Duration::from_millis(100);
 
-/// Holds one tenant's traffic on one core to a rate. A frame of any size passes while there is credit.
+/// Limits the byte rate of one tenant's traffic on one core. While credit is positive, a message of any size may pass.
 #[derive(Debug)]
 pub(crate) struct Limiter<W> {
     bytes_per_s: f64,
@@ -96,8 +97,8 @@ impl<W> Limiter<W> {
         self.waiting
     }
 
-    /// The traffic rate since the last call. Overdrawn bytes count only as the bucket refills: the quota is divided
-    /// among the cores by these rates, and one large frame would skew that division.
+    /// The traffic rate since the last call. Bytes charged beyond the credit are reported later, as refills pay them
+    /// off: the quota is divided among the cores by these rates, and one large frame would skew that division.
     pub(crate) fn take_demand(&mut self, now: MonoTime) -> Demand {
         self.refill(now);
         let overdraft = (-self.credit).max(0.0);

@@ -1,4 +1,5 @@
-//! Tests quotas on three simulated brokers of two cores. Each core renews its rate limit once a virtual second.
+//! Tests quotas on three simulated brokers of two cores. Once a simulated second, each core recomputes its share of the
+//! tenant's rate limit.
 
 use std::time::Duration;
 

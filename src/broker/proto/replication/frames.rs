@@ -163,8 +163,8 @@ impl RequestFrame {
 }
 
 impl ReplicateBody {
-    /// The request's class, which decides how the link treats its answer. A `Malformed` answer closes the link except
-    /// for `ReplicateRecords`, so `Committed`, `Status` and `Trim`, which older peers answer that way, use that class.
+    /// The request's class, which decides how the link treats its answer. Older peers answer `Committed`, `Status` and
+    /// `Trim` with `Malformed`, so these are classed as `ReplicateRecords`, where that answer does not close the link.
     pub(crate) fn family(&self) -> Family {
         match self {
             Self::Bootstrap { .. } | Self::Rebuild { .. } => Family::ReplicateControl,
@@ -213,7 +213,7 @@ impl Answered {
                 expected: error.expected_offset.0,
             },
             SendResult::NotSent(_) => Self::NotSent,
-            // Only `Unknown` can occur here: the link passes on only answers that fit a replication request.
+            // Only `Unknown` can occur here: the link never passes on the other replies for a replication request.
             SendResult::Ok(
                 PeerReply::Appended(_) | PeerReply::Cached(_) | PeerReply::Versioned(_),
             )

@@ -1,10 +1,10 @@
 //! The generation history of a log: which leader's generation its records were appended under.
 //!
-//! Storage keeps the same list on disk and updates it by the same rules. If a history is lost or
-//! shortened, a divergence may not be repaired automatically, but correctness is unaffected.
+//! Storage keeps the same list on disk and updates it by the same rules. If a history is lost or shortened, a
+//! follower's log that differs from the leader's might not be repaired automatically, but correctness is unaffected.
 //!
-//! Invariant HIST-1: entries ascend strictly in generation and weakly in start; no start exceeds the tail
-//! of the log they belong to.
+//! Invariant HIST-1: from one entry to the next, `generation` rises and `start` does not fall; no `start` exceeds the
+//! log's tail.
 
 use crate::ids::{Generation, NodeId};
 
@@ -22,16 +22,17 @@ pub struct HistoryEntry {
     pub leader: NodeId,
 }
 
-/// The newest generation with records in a log, which tells a follower where to start comparing with a new leader.
+/// The newest generation with records in a log. It tells a follower from which offset to compare its records with a new
+/// leader's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Newest {
     /// The newest generation with records.
     pub generation: Generation,
     /// Where its records start.
     pub start: u64,
-    /// The first offset of the newest run of consecutive entries with the same leader; never above `start`. A
-    /// comparison with a new leader must go back to here, because logs are not compared between the generations of a
-    /// run.
+    /// The first offset of the newest run of consecutive entries with the same leader; never above `start`. A follower
+    /// must compare its uncommitted records from here on with a new leader's, because logs are not compared again when
+    /// the generation rises under the same leader.
     pub run_start: u64,
 }
 
@@ -130,7 +131,7 @@ impl History {
         })
     }
 
-    /// The generation the record at `offset` was appended under, as far as is known.
+    /// The generation under which the record at `offset` was appended; `None` if no entry starts at or before `offset`.
     pub fn generation_of(&self, offset: u64) -> Option<Generation> {
         let covered = self.entries.partition_point(|entry| entry.start <= offset);
         self.entries[..covered].last().map(|entry| entry.generation)

@@ -16,8 +16,8 @@ pub use crate::wire::internal::{ReplicaLog, ReplicaStatus};
 /// process with its node id, rather than by a newer generation.
 pub(crate) const DUPLICATE_LEADER: u64 = u64::MAX;
 
-/// One log of one shard: the key of every map of replicated logs. The shard carries its kind, because a
-/// stream and a cache may share all their names.
+/// One log of one shard: the key of every map of replicated logs. `ShardId` includes the shard's kind, because a stream
+/// and a cache may have the same tenant, namespace and name.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ReplicaLogKey {
     pub shard: Arc<ShardId>,
@@ -134,7 +134,7 @@ pub struct LogState {
 }
 
 impl LogState {
-    /// The status to send to a leader once the whole log is synced.
+    /// A follower's answer to a status request. Send it only once the whole log is synced.
     pub(crate) fn status(&self) -> ReplicaStatus {
         let newest = self.history.last();
         ReplicaStatus {
@@ -167,7 +167,7 @@ pub enum ReplicateBody {
         /// The records in order.
         payloads: Payloads,
     },
-    /// Start an empty log at the leader's base. Never removes a record.
+    /// Make an empty log start at the leader's base. A log that holds records is left unchanged.
     Bootstrap {
         /// First offset the leader holds.
         base_offset: u64,
@@ -181,7 +181,7 @@ pub enum ReplicateBody {
     Committed {
         /// Where the batch starts in the leader's log.
         first_offset: u64,
-        /// The batch checksum as sent; not verified yet.
+        /// The leader's checksum of `payloads`, which the follower must verify.
         checksum: u64,
         /// The records in order.
         payloads: Payloads,
@@ -190,8 +190,9 @@ pub enum ReplicateBody {
     },
     /// Report the log's offsets and newest generation.
     Status {
-        /// Tells the follower to refuse the sender's older connections, and to add the sender's generation to its
-        /// generation history if its whole log is known to equal the sender's.
+        /// Tells the follower to refuse this generation's requests on connections older than this one. If the
+        /// follower's whole log is known to equal the leader's, it also adds this generation to the log's generation
+        /// history.
         confirm: bool,
     },
     /// Trim the log to where the leader's starts.
@@ -293,7 +294,7 @@ pub enum ReplicateAnswer {
 }
 
 impl ReplicateAnswer {
-    /// A refusal that names no offset.
+    /// A refusal for a code that needs no `expected_offset`.
     pub const fn refused(code: PeerCode, detail: &'static str) -> Self {
         Self::Refused {
             code,

@@ -1,5 +1,5 @@
-//! Carries a stream's state past retention: decides how far a shard may be trimmed, and what must first
-//! be copied to the tail of its log.
+//! Keeps retention from deleting a stream's key-value state and the state of its idempotent producers: decides how far
+//! a shard may be trimmed, and what must first be copied to the tail of its log.
 //!
 //! The *hold* is the offset at which retention must stop: the first record with a key's current value or an idempotent
 //! producer's state. When records beyond the hold are *due* for trimming, a *round* appends *copy records*, which
@@ -46,7 +46,8 @@ pub(crate) struct CarryView {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum CarryStep {
     Wait,
-    /// The `StreamIndex` must first read the log back to its base, to learn all keys and producers.
+    /// First read the log back to its base, to complete the `StreamIndex`, the leader's in-memory index of keys and
+    /// producers.
     Scan,
     /// Read the log at this offset and pass the records to [`Carry::on_records`].
     Read(u64),
@@ -86,7 +87,7 @@ enum Phase {
 #[derive(Debug, Default)]
 pub(crate) struct Carry {
     hold: u64,
-    /// The record at the hold is a commit or an idempotent producer's, and the `StreamIndex` has not read it yet.
+    /// The record at the hold carries key-value or producer state, and the `StreamIndex` has not read it yet.
     must_scan: bool,
     phase: Phase,
     /// Records read for copying, kept until appending is allowed.
@@ -98,7 +99,8 @@ pub(crate) struct Carry {
     debt: u64,
     ticked_at: MonoTime,
     may_begin: bool,
-    /// `(due, tail)` and the time of the last round that began without debt, for skipping rounds on an idle log.
+    /// The log's `(due, tail)` and the time when the last round began, if it began without debt. While both offsets are
+    /// unchanged and there is no obstacle, the next round waits for `IDLE_PERIOD`.
     rested: Option<((u64, u64), MonoTime)>,
     obstacle: Option<Obstacle>,
 }

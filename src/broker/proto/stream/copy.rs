@@ -1,13 +1,13 @@
-//! Copy records, which repeat current values and producer states so that retention may trim the originals.
-//! A copy record takes an offset but is not delivered as an event.
+//! Copy records, which repeat a stream shard's key-value state and the states of its idempotent producers, so that
+//! retention may trim the originals. A copy record takes an offset but is not delivered as an event.
 //!
 //! ```text
 //! a commit with an empty event and a put for each key | 2 | events end u64 | last commit + 1, or 0: u64 |
 //! the version of each key: u64 | producers
 //! ```
 //!
-//! Numbers are little-endian. The record is labelled as a commit, with a publisher name that no client can have. A
-//! follower that runs an older release refuses it because of the bytes after the puts.
+//! Numbers are little-endian. The record is labelled as a commit, and the label names a publisher that no client can
+//! be. A follower that runs an older release refuses it because of the bytes after the puts.
 
 use bytes::{Buf, BufMut};
 
@@ -15,7 +15,8 @@ use super::commit::CommitRecord;
 use super::producers::Snapshot;
 use crate::wire::internal::{Mark, RecordRole};
 
-/// The byte that marks the end of the puts. It stands where a further change would begin with 0 (put) or 1 (delete).
+/// The byte that follows the last put. It cannot be mistaken for a change of a key, which begins with 0 (put) or 1
+/// (delete).
 const TRAILER: u8 = 2;
 
 pub(crate) const COPY_MARK: Mark<'static> = Mark {
@@ -26,7 +27,7 @@ pub(crate) const COPY_MARK: Mark<'static> = Mark {
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct CopyRecord<K> {
-    /// Every record from this offset up to this record is a copy record.
+    /// The offset after the last event before this record. Only copy records lie between that offset and this record.
     pub events_end: u64,
     pub last_commit: Option<u64>,
     /// Each key with its version: the offset of the commit that wrote its value.
@@ -82,8 +83,8 @@ pub(crate) fn is_valid_commit(mark: Mark<'_>, record: &[u8]) -> bool {
     }
 }
 
-/// Re-encodes the copy record `record` with only the values whose commits lie below `kept.start`, which a log
-/// restricted to the offsets `kept` would otherwise lose. `None` if there are no such values.
+/// For a restore that keeps only the offsets `kept`: re-encodes the copy record `record` with only the values that were
+/// written below `kept.start`, since their commits are not restored. `None` if there are no such values.
 pub(crate) fn copy_of_trimmed_state(record: &[u8], kept: std::ops::Range<u64>) -> Option<Vec<u8>> {
     let copy = CopyRecord::<&str>::decode(record)?;
     let values = CommitRecord::read(record).filter_map(|(_, value)| value);

@@ -68,8 +68,8 @@ pub struct Sequenced {
     pub batches: Vec<Payloads>,
 }
 
-/// The outcome of a producer's batch: its first offset (`None` if its records are not consecutive), or why
-/// it was refused.
+/// The first offset of a producer's batch, or why it was refused. The offset is `None` if a resend completed a partly
+/// stored batch and other records lie between the parts.
 pub(crate) type Produced = Result<Option<u64>, RefusedReason>;
 
 /// For each of the [`Sequenced`] batches, whether to append it; and the labels of the records to append.
@@ -93,7 +93,7 @@ pub struct StateAt {
     pub as_of: Option<u64>,
 }
 
-/// A run of consecutive copy records, as far as they have been read or appended.
+/// A run of consecutive copy records. It counts only those that the index has seen so far.
 #[derive(Debug, Default)]
 struct CopyRun {
     end: u64,
@@ -213,8 +213,8 @@ impl StreamIndex {
         self.is_plain
     }
 
-    /// Whether a conditional write that expects offset `expected` may proceed: only copy records, if any, lie between
-    /// it and `tail`. `None` until more of the log has been read.
+    /// Whether a write that is conditional on being appended at offset `expected` may proceed: `expected` is `tail`, or
+    /// only copy records lie between the two. `None` until more of the log has been read.
     pub(crate) fn is_next(&self, expected: u64, base: u64, tail: u64) -> Option<bool> {
         let is_last_unread = self.scan.below >= tail && !self.knows_all(base);
         (expected >= tail || !is_last_unread)
@@ -309,7 +309,8 @@ impl StreamIndex {
     /// Looks up `key`; `Ok(None)` until more of the log has been read. Fails if the key may have been left
     /// out for lack of memory.
     pub(crate) fn state(&self, key: &str, base: u64) -> Result<Option<StateAt>, CacheFailure> {
-        // During a replay, trust only values appended since it began: an unread record may replace any other value.
+        // During a replay, trust only values appended after its start: a record not yet replayed may overwrite an older
+        // value.
         let unsure = self.replay.as_ref().filter(|it| !it.is_empty());
         let is_sure =
             |it: &Option<Place>| it.zip(unsure).is_none_or(|(it, left)| it.at >= left.end);
@@ -429,7 +430,7 @@ impl StreamIndex {
         self.last_commit.is_some()
     }
 
-    /// The first record at or above `from` that holds a current value.
+    /// The offset of the first record at or above `from` that holds some key's current value.
     pub(super) fn first_value(&self, from: u64) -> Option<u64> {
         self.keys.first_record(from)
     }
@@ -465,7 +466,7 @@ impl StreamIndex {
     }
 
     pub(super) fn on_trimmed(&mut self, base: u64) {
-        // Keep the last run of copy records, which `events_end` may still need.
+        // Keep the last run of copy records even if it was trimmed: `events_end` may still need its first offset.
         while self.copies.len() > 1 {
             match self.copies.first_entry().filter(|it| it.get().end <= base) {
                 Some(run) => run.remove(),

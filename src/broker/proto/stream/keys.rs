@@ -16,7 +16,8 @@ pub(super) struct Place {
     pub at: u64,
 }
 
-/// A tombstone, which hides older values of a key while the log is read backwards.
+/// A tombstone. Keys are loaded by reading the log from newest to oldest, so a delete must hide the older values that
+/// are read after it.
 const DELETED: Place = Place {
     version: u64::MAX,
     at: u64::MAX,
@@ -36,7 +37,8 @@ impl Keys {
         self.places.bytes() + self.records.len() * RECORD_BYTES
     }
 
-    /// Whether most of the memory was taken for keys that have been deleted.
+    /// Whether the live keys are fewer than half of the map's peak size, so that rebuilding the map may save much
+    /// memory.
     pub(super) fn is_sparse(&self) -> bool {
         2 * self.live < self.most
     }

@@ -12,7 +12,7 @@ use super::commit::CommitRecord;
 use super::copy::COPY_MARK;
 use crate::wire::internal::{Mark, Marks, RecordRole};
 
-/// The largest label, in bytes, of a record that belongs to neither a commit nor an idempotent producer.
+/// The largest label, in bytes, of a record from an ordinary publish (not a client's commit or an idempotent publish).
 pub(crate) const PLAIN_LABEL_BYTES: usize = 2 + u8::MAX as usize;
 
 /// The decoded metadata and timestamp of stored records.
@@ -66,7 +66,7 @@ pub(crate) struct Labels {
 }
 
 impl Labels {
-    /// Empty labels, with capacity for the first label of each of `batches` producer batches.
+    /// Empty labels, with room for one label for each of `batches` batches from an idempotent producer.
     pub(super) fn with_capacity(batches: usize, publisher_bytes: usize) -> Self {
         const OPENS_BYTES: usize = 22;
         Self {
@@ -114,7 +114,7 @@ impl Labels {
 
 /// Encodes the metadata and timestamps of stored records for replication.
 pub(crate) fn marks_of(batch: &ReadBatch) -> Marks {
-    // One buffer holds the timestamps and then the metadata, for which it reserves 32 bytes per record.
+    // One buffer holds all timestamps (8 bytes per record), then all metadata (estimated at 32 bytes per record).
     let times_bytes = 8 * batch.records.len();
     let mut bytes = Vec::with_capacity(5 * times_bytes);
     bytes.resize(times_bytes, 0);

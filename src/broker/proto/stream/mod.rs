@@ -5,8 +5,8 @@
 //! * STREAM-1: the log is the only source of truth. A new leader detects duplicate batches and looks up keys just as
 //!   the leader that wrote the log would, within the bounds of [`IndexLimits`].
 //! * STREAM-2: each record of a producer's batch is appended once.
-//! * STREAM-3: retention trims no current value and no remembered producer before the copy record that
-//!   preserves it is replicated.
+//! * STREAM-3: retention trims a key's current value, or the state of a producer that the leader still tracks, only
+//!   after the copy record that preserves it is replicated.
 
 mod carry;
 mod commit;

@@ -45,8 +45,8 @@ impl Verdict {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Unread {
     Nothing,
-    /// Only records further back than `IndexLimits::recent` and `recent_bytes`. These are not searched for a duplicate
-    /// of a batch with sequence 0, or every new producer would wait for the whole scan.
+    /// Only records outside the window (an age and a number of bytes, set in `IndexLimits`) that is searched for a
+    /// duplicate of a producer's first batch. Without that limit, every new producer would wait for the whole scan.
     Old,
     Recent,
 }
@@ -56,7 +56,7 @@ struct Batch {
     first: u64,
     len: u32,
     stored: u32,
-    /// The batch checksum of the stored records.
+    /// The CRC-32 of the stored records, each prefixed with its length.
     crc: u32,
     is_split: bool,
 }
@@ -65,7 +65,7 @@ struct Batch {
 pub(super) struct Producer {
     /// The sequence number expected for the producer's next batch.
     next: u64,
-    /// Oldest first.
+    /// The producer's latest batches, at most `REMEMBERED`, oldest first.
     batches: VecDeque<Batch>,
     /// One past the offset of the producer's last record.
     end: u64,
@@ -132,8 +132,8 @@ impl Snapshot {
 #[derive(Debug, Default)]
 pub(super) struct Producers {
     by_id: HashMap<u64, Producer>,
-    /// Some producers were evicted. The scan then adds no producers, or it could restore an evicted one from its older
-    /// batches alone.
+    /// Whether any producer was evicted. The backward scan then adds no producers: it could restore an evicted one
+    /// without its newest batches, and so with a stale sequence number.
     has_forgotten: bool,
 }
 

@@ -17,12 +17,12 @@ const RANGE_BYTES: u64 = 4 << 20;
 /// The storage overhead of a record, beyond its payload.
 const RECORD_OVERHEAD_BYTES: u64 = 16;
 
-/// Consecutive records of one batch.
+/// Consecutive records of one batch of an idempotent producer.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Run {
     pub first: u64,
     pub count: u32,
-    /// The batch checksum of these records, and how many bytes it covers.
+    /// The CRC-32 of these records, each prefixed with its length, and how many bytes it covers.
     pub crc: Hasher,
     pub bytes: u64,
     /// When the first record was appended.
@@ -44,7 +44,8 @@ impl Run {
 
 #[derive(Debug)]
 pub(super) enum Found {
-    /// Records of one batch, with its (producer id, sequence, length), or `None` if the batch began below the range.
+    /// Records of one producer batch. The first field is its (producer id, sequence, record count), or `None` if the
+    /// batch began below the range being scanned.
     Batch(Option<(u64, u64, u32)>, Run),
     /// A commit's offset and the keys that it changes, each with whether it is deleted.
     Commit(u64, Vec<(Box<str>, bool)>),
@@ -85,7 +86,7 @@ impl Scan {
         }
     }
 
-    /// Where to read next in a log that starts at `base`, which is less than `below`.
+    /// The offset to read next. `base` is the log's start offset, and must be less than `self.below`.
     pub(super) fn next_read(&mut self, base: u64) -> u64 {
         self.range.take_if(|range| range.next < base);
         let from = self.below.saturating_sub(self.range_records).max(base);

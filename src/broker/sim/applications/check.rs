@@ -7,8 +7,8 @@ use super::register::versions;
 use super::{operation_of, Ask, Operation, Outcome, Watched};
 use crate::wire::client::messages::{CacheCondition, StreamRecord};
 
-/// Checks that writes are stored exactly once and that the history is linearizable. Returns the number of batches
-/// whose records are not contiguous.
+/// Checks that writes are stored exactly once and that the history is linearizable. Returns the number of producer
+/// batches whose records are not at consecutive offsets.
 pub(super) fn stream(
     history: &[Operation],
     log: &[StreamRecord],
@@ -114,8 +114,9 @@ pub(super) fn stream(
                     && tail >= known_end(operation)
                     && is_sent(tail, operation)
             }
-            // Once all commits and copy records are trimmed, a read has no `as_of` (the last commit's offset). It is
-            // then valid if the key was absent at any offset at which the read may have happened.
+            // Once all commits and copy records are trimmed, a read of the key-value state returns no `as_of` (the last
+            // commit's offset). It is then valid if the key was absent at some offset at which the read may have
+            // happened.
             (Ask::State { key }, Outcome::Read(None, None)) if has_copies => (known_end(operation)
                 ..=ids.len() as u64)
                 .any(|end| value_at(*key, end).is_none() && is_sent(end, operation)),

@@ -38,7 +38,8 @@ enum Ask {
         sequence: u64,
         records: u64,
     },
-    /// A commit, whose `change` is a key and whether to delete it. Without a change it is a `publish_if`.
+    /// A commit, whose `change` is a key of the stream's state and whether to delete it. Without a change it is a
+    /// `publish_if`, which appends only if the log ends at `expected`.
     Append {
         change: Option<(u64, bool)>,
         expected: Option<u64>,
@@ -57,10 +58,11 @@ enum Outcome {
     Unknown,
     Refused,
     Stored(Option<u64>),
-    /// The condition of a conditional write failed. Holds the shard's log end offset, or the key's version.
+    /// The condition of a conditional write failed. Holds the log end offset for a stream, or the key's version for a
+    /// cache.
     Unmet(Option<u64>),
-    /// The number of the operation that wrote the value and the value's version, if the key was found; then, for a read
-    /// of a stream's state, the offset of the last commit.
+    /// The first field is `(number of the writing operation, version)` of the value, if the key was found. The second,
+    /// only for `Ask::State`, is the offset of the stream's last commit.
     Read(Option<(usize, u64)>, Option<u64>),
 }
 

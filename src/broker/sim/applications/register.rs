@@ -35,7 +35,8 @@ fn after(
     versions: &BTreeMap<u64, usize>,
 ) -> Option<Option<usize>> {
     let is = |version: Option<u64>| match version.map(|it| versions.get(&it)) {
-        // If no acknowledgement or read has tied the version to a put, its put must have an unknown outcome.
+        // No acknowledgement or read shows which put wrote this version. So it can be the current version only if the
+        // lock is held by a put whose outcome is unknown.
         Some(None) => held.is_some_and(|put| history[put].outcome == Outcome::Unknown),
         put => held == put.flatten().copied(),
     };

@@ -51,14 +51,16 @@ impl Judge {
                     );
                 }
                 if (image.base(), image.tail()) != (*base, *base) {
-                    // If an empty log restarts higher, the offsets that it acknowledged up to its old tail stay valid.
+                    // If an empty log restarts at a higher offset, the follower's acknowledgements up to the old tail
+                    // stay valid.
                     let moves_ahead = image.base() == image.tail() && image.tail() < *base;
                     let kept = moves_ahead.then_some(image.tail());
-                    // Keep the follower's answers to earlier leaders: they were true when sent, and may still arrive.
+                    // Forget acknowledgements only from this generation on. Those to earlier leaders were true when
+                    // sent, and may still arrive.
                     self.forget_answers_from(node, key, generation, kept);
                 }
-                // Note in `refilled` the end offset that the emptied replica must reach to count as complete again.
-                // Count only committed records: a former leader's uncommitted ones will never be sent back to it.
+                // Note in `refilled` the end offset at which the emptied replica has its records back. Count only
+                // committed records: uncommitted ones that it wrote as a leader will never be sent back to it.
                 let end = image.tail().min(self.committed_tail(key));
                 if self.legacy_nodes[node] || image.base() >= end {
                     let known = self.refilled.entry((node, key)).or_default();
@@ -125,8 +127,8 @@ impl Judge {
             }
         }
         let image = journal.seen(key);
-        // I3: no committed record may be dropped. Compare only the first dropped record: after the logs diverge, an
-        // uncommitted record can equal a committed one by chance, such as a delete of the same key.
+        // I3: no committed record may be dropped. Compare only the first dropped record with the committed log: after
+        // the two diverge, a later record can match by chance, such as a delete of the same key.
         let dropped = self.replication.committed.get(&key).and_then(|committed| {
             let first = to.max(image.base()).max(committed.base);
             let record = image.record(first);

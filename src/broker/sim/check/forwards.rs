@@ -8,12 +8,12 @@ use crate::sim::core::Work;
 use crate::sim::env::CoreAt;
 use crate::sim::workload::Request;
 
-/// The most attempts of one request.
+/// The most attempts to forward one request.
 const SEND_BUDGET: u32 = 5;
-/// Extra attempts allowed with etcd, where a request looks for a new leader every 25 ms for 3 s.
+/// Extra attempts allowed with etcd, where the ingress looks for a new leader every 25 ms for 3 s.
 const FAILOVER_SENDS: u32 = 120;
-/// The longest life of a request: its last attempt begins within 2.25 s, and waits 2 s for a
-/// connection and 5 s for the answer.
+/// The longest time from a request's start to its end. Its last attempt begins within 2.25 s of the start, and waits up
+/// to 2 s for a connection and 5 s for the answer.
 const LIFE_BOUND_US: u64 = 10_000_000;
 
 impl Judge {

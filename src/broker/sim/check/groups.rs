@@ -1,6 +1,7 @@
 //! Checks of consumer groups. No record is lost: a group's position passes only *finished* records (acked, or dead
-//! letters that a client discarded), durable dead letters, and trimmed records that it counts as skipped. A record
-//! stored as finished is not delivered again, deliveries are bounded, and each request gets one answer.
+//! letters that a client discarded), durable dead letters, and trimmed records that the group counts as skipped. A
+//! record stored as finished is not delivered again, no record exceeds its limit of delivery attempts, and each request
+//! gets one answer.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,9 +26,9 @@ struct GroupWatch {
     /// Records that a consumer has acked or discarded. The key includes the bytes, because a failover may put another
     /// record at an offset.
     finished: BTreeSet<(u64, Bytes)>,
-    /// The offset and generation in each dead letter, and the bytes of the record that it was written for. The
-    /// generation alone does not identify that record, because a replica that catches up stores even old records under
-    /// the generation of the leader that sends them.
+    /// Each dead letter's offset and generation, and the bytes of the stream record that it refers to. The bytes
+    /// identify the record, because a record's generation can differ between replicas: a follower that catches up
+    /// stores old records under its current leader's generation.
     buried: BTreeSet<(u64, Generation, Bytes)>,
     redriven: BTreeMap<u64, u32>,
     /// The number of deliveries, keyed by (core, how many times that core had loaded the group, offset).
@@ -47,8 +48,8 @@ pub struct GroupsWatch {
     asked: BTreeMap<u64, CoreAt>,
     /// Acks and discards in flight, by request. A record delivered at their offset meanwhile also counts as finished.
     finishing: BTreeMap<u64, (GroupAt, u64)>,
-    /// Shards whose leader opened while its dead-letter log was being rebuilt. Their groups may have passed records
-    /// whose dead letters are missing, so I46 is not checked when they are loaded.
+    /// Shards whose leader opened while its dead-letter log was being rebuilt. Dead letters below a group's position
+    /// may be missing there, so `on_group_made` does not check I46 for these shards.
     partial: BTreeSet<usize>,
 }
 
@@ -212,7 +213,8 @@ impl Judge {
         }
     }
 
-    /// Checks a newly durable group position: it passes no record that is still due, and falls only after a failover.
+    /// Checks a newly durable group position: it passes only finished, dead-lettered or trimmed records, and falls only
+    /// after a failover.
     pub(super) fn on_cursor_durable(
         &mut self,
         node: usize,
@@ -283,8 +285,8 @@ impl Judge {
         }
         self.count("group_ranges", progress.finished.iter().len() as u64);
         self.count("group_skips", has_skipped.into());
-        // Use the capped position (`about`): compaction may append an old position again after a failover replaced its
-        // records.
+        // Cap the position at the end of its generation (`about`): compaction may append an old position again after a
+        // failover has replaced stream records below it.
         for passed in progress
             .finished
             .iter()

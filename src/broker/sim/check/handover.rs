@@ -9,7 +9,7 @@ use crate::sim::disk::{Journal, LogImage, LogKey};
 /// The checker's state for one planned move.
 #[derive(Debug)]
 pub(super) struct Handover {
-    /// What the leader held durably when it was first seen open with the successor as its one follower.
+    /// The leader's durable logs when the operator first saw the shard open with the successor as its only follower.
     noted: Vec<(LogKey, LogImage)>,
     /// The successor's generation and node, once the operator has named it.
     switched: Option<(u64, usize)>,

@@ -28,7 +28,8 @@ impl Judge {
         self.check_requests(nodes, catalog);
     }
 
-    /// Checks that a log holds no request twice and no refused request, and that each batch is contiguous.
+    /// Checks that each client write appears in the log at most once, at consecutive offsets, and not at all if it was
+    /// refused.
     fn check_log(&mut self, node: usize, key: LogKey, image: &LogImage) {
         let mut places: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
         for (index, record) in image.records.iter().enumerate() {

@@ -67,7 +67,7 @@ pub enum CacheEffect {
     Sum { sum: Option<i64> },
 }
 
-/// Why a leader appends.
+/// Why a leader appends records to a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
     /// For a client's request.
@@ -88,7 +88,8 @@ struct Watched {
     /// Each leader whose storage has reported this request's records durable, with their offsets.
     durable: Vec<(usize, Appended)>,
     ended: Option<Ended>,
-    /// The number of requests before this one. `first_lookup` is the number of cache reads before it.
+    /// How many client requests had started before this one. `first_lookup` is the length of `Judge::lookups` at that
+    /// time.
     sequence: usize,
     first_lookup: usize,
     /// The generation at which the request was appended.
@@ -110,8 +111,8 @@ pub struct Judge {
     pub acked_quorum: u64,
     /// Which brokers model an old release that does not check credentials.
     pub legacy_nodes: Vec<bool>,
-    /// Whether the run has idempotent producers. A committed resend has the same bytes as the uncommitted records that
-    /// it replaces, so the check that no committed record is truncated, which compares bytes, is then skipped.
+    /// Whether the run has idempotent producers, which disables the check that no committed record is truncated (I3).
+    /// That check compares bytes, so it would mistake a truncated, uncommitted record for its committed resend.
     pub has_resends: bool,
     pub refused: u64,
     pub indeterminate: u64,
@@ -123,8 +124,8 @@ pub struct Judge {
     pub subscribers: SubscribersWatch,
     handovers: Handovers,
     pub(super) promises: promises::Promises,
-    /// For a replica that a bootstrap or rebuild emptied: its former end offset, capped at the commit offset. Until it
-    /// gets there again it counts as refilling. Set only if it held no committed record, or simulates an old release.
+    /// The end offset that a replica must reach to count as complete again after a bootstrap or rebuild emptied it: its
+    /// former one, capped at the commit offset. Set only if it held no committed record, or simulates an old release.
     pub(super) refilled: BTreeMap<(usize, LogKey), u64>,
     lookups: Vec<answers::Lookup>,
 }

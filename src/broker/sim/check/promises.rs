@@ -13,14 +13,15 @@ use crate::sim::disk::{Journal, LogKey, SimLog};
 #[derive(Debug, Default)]
 pub(crate) struct Promises {
     pub is_on: bool,
-    /// Counts acknowledged adds and positions, and disk changes other than appends. A rise triggers a check of I49.
+    /// Rises with each acknowledged counter add or group position, and each change of a stored log other than an
+    /// append. A rise triggers a check of I49.
     pub changes: u64,
     /// Shard, offset and request id of each acknowledged counter add.
     additions: Vec<(usize, u64, u64)>,
-    /// The offsets from which each broker has advanced a group's position since it loaded the group.
+    /// By broker and group: the old value of the group's position at each advance, since that broker loaded the group.
     pub(super) moved_from: BTreeMap<(usize, GroupAt), BTreeSet<u64>>,
     positions: BTreeMap<GroupAt, u64>,
-    /// When each generation of a shard first answered an operation that needs the leader's lease.
+    /// By shard and generation: when its leader first answered a request that needs its lease, such as a cache read.
     first_served_us: BTreeMap<(usize, u64), u64>,
 }
 
@@ -74,7 +75,7 @@ impl Judge {
     /// The broker has answered a group member's ack with success. If the ack advanced the group's position, that
     /// position must now survive a failover.
     pub(crate) fn on_ack_confirmed(&mut self, node: usize, at: GroupAt, offset: u64) {
-        // If the record was trimmed, the position may have passed it without this ack, which then guarantees nothing.
+        // An ack of a trimmed record guarantees nothing: the trim, not the ack, may have advanced the group's position.
         if self
             .trimmed
             .bases

@@ -12,7 +12,8 @@ use super::Judge;
 use crate::proto::cache::record::{CounterRecord, ValueRecord};
 use crate::sim::disk::{Journal, LogImage, LogKey, SimLog};
 
-/// A log with its trimmed records. `base` is 0 unless the leader opened with a log that was still being rebuilt.
+/// A leader's full log, including the records that compaction has trimmed. `base` is 0 unless the leader opened with a
+/// log that was still being rebuilt.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Whole {
     base: u64,
@@ -22,13 +23,14 @@ pub(super) struct Whole {
 /// How often each named situation, such as a compaction, occurred in a run. Shows what the run has tested.
 pub type ReadingCounts = BTreeMap<&'static str, u64>;
 
-/// The checker's state for compacted logs.
+/// What the checker remembers about compacted logs: their full contents, compactions and rebuilds.
 #[derive(Debug, Default)]
 pub struct ReadingWatch {
     pub(super) whole: BTreeMap<(LogKey, u64), Whole>,
     /// For each compaction, by log and new start offset: the end offset of the live values that it appended again.
     trimmed: BTreeMap<(LogKey, u64), u64>,
-    /// For each rebuilt replica, its leader's end offset when the rebuild began. The rebuild is complete there.
+    /// For each rebuilt replica, the offset that it must reach to finish: its leader's end offset when the rebuild
+    /// began.
     rebuilt: BTreeMap<(usize, LogKey), u64>,
     /// The live values that compactions appended again, each with its log and offset.
     pub(super) own: BTreeSet<(LogKey, u64, Bytes)>,

@@ -1,4 +1,5 @@
-//! I15, I22: a request that is refused for its generation, sender, recipient or checksum changes nothing.
+//! I15, I22: a replication request that a follower refuses for its generation, sender, recipient or checksum changes
+//! nothing.
 //!
 //! The checker decides by itself which requests must be refused, and compares the follower's state machine with a clone
 //! from before the request. So it notices a machine that changes its state before it refuses.
@@ -43,8 +44,8 @@ pub fn refused_for(
 }
 
 impl Judge {
-    /// Checks that an idle follower did nothing but answer a request that it must refuse, and that its state is
-    /// unchanged.
+    /// Checks that a follower with no other work pending only answered a request that it must refuse, and kept its
+    /// state.
     pub fn on_refused_request(
         &mut self,
         (node, key): (usize, LogKey),

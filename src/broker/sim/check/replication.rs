@@ -125,8 +125,8 @@ impl Judge {
         }
     }
 
-    /// The record lists that an append at this log and generation extends: the `LeaderLog` and, for a compacted log,
-    /// the model that keeps its trimmed records.
+    /// The checker's record lists that a leader's append must extend: that of its `LeaderLog` and, for a compacted log,
+    /// the untrimmed copy in `readings.whole`.
     pub(super) fn leader_records(
         &mut self,
         key: LogKey,
@@ -138,8 +138,8 @@ impl Judge {
         whole.into_iter().chain(log.map(|it| &mut it.records))
     }
 
-    /// Checks a broker that opens a shard: it is the generation's only leader, has synced the generation, and holds
-    /// every committed record.
+    /// Checks a broker that opens a shard: it is the generation's only leader, has recorded that generation on disk,
+    /// and holds every committed record.
     pub fn on_opened(&mut self, node: usize, keys: &[LogKey], generation: u64, journal: &Journal) {
         self.replication.counts.openings += 1;
         let shard = keys[0].shard;
@@ -401,8 +401,8 @@ impl Judge {
         committed.map_or(0, Committed::tail)
     }
 
-    /// I26: an answer must not be sent before the commit offset reaches `end`, which is the end of the write, or the
-    /// end of the log that a read saw.
+    /// I26: a client's write must not be acknowledged before the commit offset reaches `end`, the offset after its last
+    /// record.
     pub fn on_quorum_release(&mut self, key: LogKey, end: u64, reply: &PeerReply) {
         if let PeerReply::Appended(at) = reply {
             self.acked_quorum += at.last.0 - at.first.0 + 1;

@@ -81,7 +81,7 @@ impl Judge {
         self.count("subscriber_deliveries", handed.records.len() as u64);
         self.subscribers.mix(who, handed);
         let next = self.subscribers.next.get(&who.number).copied();
-        // Streams in runs with subscribers have no gaps in their offsets, so nothing may be skipped.
+        // In simulations with subscribers, every record of a stream is visible to readers, so no offset may be skipped.
         if next != Some(handed.first) || handed.skipped != 0 {
             let (first, skipped) = (handed.first, handed.skipped);
             let seen = format!("{who:?} gets {first} after {skipped} skipped, not {next:?}");
@@ -122,7 +122,8 @@ impl Judge {
         }
     }
 
-    /// Checks that a subscription ends with its next offset as the resume offset, or with a later one if it lagged.
+    /// Checks an ended subscription's resume offset: it must be the first undelivered offset, or a later one if unread
+    /// records were trimmed.
     pub fn on_subscription_ended(&mut self, who: Subscribed, ended: &Ended) {
         let next = self.subscribers.next.remove(&who.number);
         let resume = ended.resume_from.0;

@@ -47,9 +47,9 @@ impl Judge {
         self.trimmed.bases.remove(&(node, key));
     }
 
-    /// I44: checks a leader's truncation or append at offset `at` of a follower's companion log. A compacted log is
-    /// complete only with the live values that compaction appended again. A leader whose log starts below the
-    /// follower's may never have had those values, so it must not overwrite them.
+    /// I44: checks a leader's truncation or append at offset `at` of a follower's companion log. Once the follower has
+    /// trimmed that log, the live values that compaction appended again are its only copy of the trimmed state. A
+    /// leader whose log starts below the follower's may never have had those values, so it must not overwrite them.
     pub(super) fn check_compacted_values_stay(
         &mut self,
         node: usize,
@@ -95,9 +95,9 @@ impl Judge {
         committed.extend(records);
     }
 
-    /// I16: a follower that confirms `upto` also confirms the records between its leader's base and its own higher
-    /// base, so it must once have held them. Records that the leader inherited are exempt: the follower may never have
-    /// got those.
+    /// I16: a follower that reports the matched offset `upto` thereby also confirms the records between its leader's
+    /// base and its own higher base, so it must once have held them. Records that the leader inherited are exempt: the
+    /// follower may never have got those.
     pub(super) fn check_trimmed_were_held(
         &mut self,
         node: usize,

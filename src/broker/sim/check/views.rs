@@ -58,7 +58,7 @@ impl Judge {
         }
     }
 
-    /// I29: a leader must not rebuild a follower that the stored report of its generation names.
+    /// I29: a leader must not rebuild a follower that the stored report of the leader's generation lists as in sync.
     #[deprecated(since = "0.2.0", note = "simulated leaders send no reports")]
     pub fn check_unnamed(
         &mut self,
@@ -73,7 +73,8 @@ impl Judge {
         }
     }
 
-    /// I25: a commit offset must not pass `stored`, the offset in the stored report of its generation.
+    /// I25: a leader's commit offset must not exceed `stored`, the commit offset in its stored report of this
+    /// generation.
     #[deprecated(since = "0.2.0", note = "simulated leaders send no reports")]
     pub fn check_reported(
         &mut self,

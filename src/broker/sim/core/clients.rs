@@ -38,7 +38,8 @@ pub(super) struct Clients {
     idle: Vec<usize>,
     publishes: BTreeMap<u64, Arc<Request>>,
     pending: BTreeMap<usize, Pending>,
-    /// Frames for subscribers, as (connection, size, frame). The size is 0 unless the frame came on `event_stream()`.
+    /// Frames for subscribers, as (connection, size, frame). The size counts against flow control until the subscriber
+    /// reads the frame; it is 0 unless the frame came on the QUIC stream that carries the subscription's events.
     pub for_subscribers: Vec<(u32, usize, ToClient)>,
 }
 
@@ -204,7 +205,8 @@ impl Core {
             .insert(stream, Pending::Group(at, ticket, now_us));
     }
 
-    /// Sends a request about a shard on a connection's first stream.
+    /// Adds the shard's tenant, namespace and name to the JSON `request`, and sends it on the first QUIC stream of
+    /// `conn`.
     pub(in crate::sim) fn send_json(
         &mut self,
         env: &mut Env,
@@ -354,7 +356,8 @@ fn cache_outcome(answer: Answer) -> Ended {
     })
 }
 
-/// Decodes only the answers that affect a consumer's next request; any other success counts as `Settled`.
+/// Converts the answer to a consumer group request. Records, dead-letter lists and group descriptions keep their
+/// content; any other success becomes `GroupReply::Settled`, which has none.
 fn group_outcome(answer: Answer) -> Result<GroupReply, GroupRefusal> {
     Ok(match answer {
         Answer::GroupRecords(it) => {

@@ -46,7 +46,8 @@ pub(super) struct Io {
     pub events: VecDeque<PumpEvent>,
     /// The number that the network gives to its next connection.
     pub next_conn: u32,
-    /// The turn's outputs, each with the number of log writes queued before it, so that both can be checked in order.
+    /// The turn's outputs, each with the number of log writes queued before it, so that the checkers see outputs and
+    /// writes in their original order.
     pub outputs: Vec<(usize, Output)>,
     conns: BTreeMap<(u32, u32), Conn>,
     serial: u64,
@@ -172,7 +173,7 @@ impl Host for SimHost {
         self.choices.number()
     }
 
-    /// Derived from the time, so that connections' serial numbers rise across all cores.
+    /// Derived from the virtual time, so that a later connection gets a higher number even on another core.
     fn next_connection_serial(&mut self) -> u64 {
         let mut io = self.io.borrow_mut();
         io.serial = io.serial.max(io.now_us << 8) + 1;

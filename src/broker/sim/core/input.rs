@@ -43,7 +43,7 @@ pub enum CoreInput {
         from: u64,
         to: u64,
     },
-    /// The same as [`Self::DiskRead`].
+    /// Handled like [`Self::DiskRead`]; the fields are ignored.
     ShipRead {
         shard: usize,
         generation: u64,
@@ -89,7 +89,8 @@ pub enum CoreInput {
     Member(MemberMsg),
 }
 
-/// A message from the broker's member to a core. The first field is the version of the catalog in it, if any.
+/// A message to a core from the part of the broker that watches etcd. If it carries a catalog, the first field is that
+/// catalog's version.
 pub struct MemberMsg(
     pub(crate) Option<usize>,
     pub(crate) crate::driver::core::Control,
@@ -164,7 +165,7 @@ pub enum ServeRefusal {
     Moved,
     /// A cache's index is being loaded, or the shard is not open for writes.
     Opening,
-    /// The records were written, but may not survive a failover.
+    /// The records were written but are not known to be committed, so a failover may lose them.
     Unknown,
     Overloaded,
     DiskFull,

@@ -50,7 +50,7 @@ pub struct Core {
     next_view: Option<usize>,
     clients: clients::Clients,
     seen: observe::Seen,
-    /// Where each request was last forwarded to.
+    /// By id of a client request: the leader and generation to which it was last forwarded.
     targets: BTreeMap<u64, Target>,
     busy_until_us: u64,
     wake_at_us: u64,
@@ -282,8 +282,8 @@ impl Core {
         let mut outputs = outputs.into_iter().peekable();
         for step in 0.. {
             while let Some((_, output)) = outputs.next_if(|(after, _)| *after <= step) {
-                // `follower_work` tells the checkers that the next log write is a follower's, made at its leader's
-                // request. Clear it, in case storage refused the follower's write and the next write is unrelated.
+                // `follower_work` marks the next log write as one that a follower makes for its leader. Clear it: if
+                // storage refused that write, the checkers would apply the mark to an unrelated one.
                 self.seen.follower_work = None;
                 output(self, env);
             }

@@ -78,7 +78,8 @@ pub(super) fn record(host: &SimHost, decision: Decision<'_>) {
                 followers: spec.followers.iter().map(node_index).collect(),
                 ..Led::default()
             };
-            // Not `check`, which does nothing in runs that recreate streams or caches: those need this bookkeeping too.
+            // Use `after_turn` directly: `check` is skipped in runs that recreate streams or caches, but every run must
+            // record its leaders.
             host.after_turn(move |core, env| {
                 core.seen.led.insert(shard, led);
                 let tail = core.journal.durable_tail(logs_of_shard(env, shard)[0]);

@@ -44,7 +44,7 @@ const COMPACTION: CompactionLimits = CompactionLimits {
 
 pub(super) fn limits(choices: &mut Choices, is_hurried: bool, has_old_nodes: bool) -> Limits {
     Limits {
-        // Compaction preserves a cache key's version only if no broker is of an old release, which cannot store it.
+        // Brokers of an old release cannot read a compaction copy that carries the cache key's original version.
         copies_keep_versions: !has_old_nodes,
         stream_index: IndexLimits {
             first_range: 2,

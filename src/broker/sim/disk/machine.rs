@@ -20,7 +20,7 @@ use crate::sim::catalog::node_index;
 /// Payload of the record that `Disk::corrupt` appends and then damages.
 const ROTTING: &[u8] = b"this record rots";
 
-/// A queued write, a completed write or a read that the `Journal` has yet to apply to or compare with its models.
+/// Disk activity that the `Journal` has yet to process. It applies writes to its models, and checks reads against them.
 pub(super) enum Observed {
     Queued(Operation),
     /// The oldest queued operation has ended.
@@ -70,7 +70,7 @@ pub(super) struct Disk {
     /// Reads in flight: log, offset, byte limit, and the id of the read.
     pub reads: Vec<(LogRef, u64, usize, u64)>,
     pub finished_reads: VecDeque<(u64, Result<ReadBatch, ReadError>)>,
-    /// The clock reading that the event loop last set for retention, minus the virtual time at that moment.
+    /// The difference between retention's clock, as the event loop last set it, and the simulator's virtual time.
     pub retention_origin_us: u64,
     /// For each log, the highest offset to which the retention limits have allowed a trim since the last restart.
     pub due: BTreeMap<LogRef, u64>,
@@ -142,7 +142,8 @@ impl Disk {
         }
     }
 
-    /// Takes the image of a log as the last recovery read it. Also returns whether recovery refused the log as damaged.
+    /// Returns a log's content as the last recovery read it, and whether recovery refused the log as damaged. Only the
+    /// first call gets the records.
     pub(super) fn recovered(&mut self, key: LogKey) -> (LogImage, bool) {
         let read = self.sim.shadows.remove(&number(key)).unwrap_or_default();
         let mut image = self.state(key);
@@ -174,8 +175,8 @@ impl Disk {
                 ..
             } => {
                 let payloads = records.iter().map(Bytes::as_ref);
-                // Appends without a timestamp get one far in the future. Retention counts the age of such records from
-                // when it first sees them.
+                // Default to a timestamp far in the future. Retention then measures the records' age from the first
+                // sweep that examines them.
                 let time_us = operation.time_us.unwrap_or(1 << 60);
                 let labels =
                     &Vec::from_iter(operation.labels.iter().map(|(at, it)| (*at, &it[..])));
@@ -317,8 +318,8 @@ impl Disk {
         stamps.map(|it| it.label.to_vec()).enumerate().collect()
     }
 
-    /// Replaces the device with a new one that holds `logs`. Logs other than `replaced` keep their commit offsets
-    /// and, unless they are damaged, their labels.
+    /// Simulates restoring the log `replaced` from a backup, by writing all of `logs` to a new device. The other logs
+    /// keep their commit offsets and, unless they are damaged, their labels.
     pub(super) fn restore(
         &mut self,
         logs: &BTreeMap<LogKey, LogImage>,

@@ -1,5 +1,5 @@
-//! A broker process in a run with etcd. Its catalog member starts first, and its cores once there
-//! is a catalog.
+//! A simulated broker process in a run with etcd. Its catalog member starts first. Its cores start once the member has
+//! registered in etcd, or after a timeout with the catalog saved on disk.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -22,9 +22,10 @@ const REST_US: u64 = 3_000_000;
 pub(super) struct Watch {
     /// The last state of each shard at each generation.
     states: BTreeMap<(usize, u64), ShardState>,
-    /// Shard, generation and process of each leader's write that etcd has applied.
+    /// The shard, generation and writing process of each shard state update by a leader that etcd has applied.
     landed: BTreeSet<(usize, u64, Id)>,
-    /// The synced tail with which the latest process began to lead a shard at a generation.
+    /// By (shard, generation): the durable tail of the leader's main log when it last began to lead, as it does again
+    /// after a restart.
     began: BTreeMap<(usize, u64), u64>,
     opened_since_healing: BTreeSet<usize>,
     /// A running count of etcd writes, commits and acknowledgements. `check_in_sync` is skipped while it is unchanged.
@@ -48,8 +49,8 @@ impl Env {
         replica.storage == Some(self.etcd.brokers[node_index(&replica.node)].storage)
     }
 
-    /// The shard states that etcd would store if it now applied the in-flight writes of the kind `task`.
-    /// `Task::Propose` selects the writes of leaders.
+    /// The states that `shard` would get if etcd now applied each in-flight write sent by `task`. Leaders update their
+    /// shard states with `Task::Propose`.
     fn pending_states(&self, shard: usize, task: Task) -> Vec<ShardState> {
         let of_task = self
             .etcd
@@ -103,7 +104,7 @@ impl Env {
             && self.pending_states(shard, Task::Propose).is_empty()
     }
 
-    /// I51, I58: a writer must have read the shard state that it overwrites. Called after etcd has
+    /// I51, I58: a leader or the planner must have read the shard state that it overwrites. Called after etcd has
     /// applied a write and before `Etcd::view` shows it.
     pub(super) fn check_write(&mut self, sent: &Sent) {
         for (shard, read_at) in sent.read_at.iter().enumerate() {

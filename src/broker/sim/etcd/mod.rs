@@ -39,7 +39,7 @@ pub struct EtcdEvent(Due);
 #[derive(Debug)]
 enum Due {
     Tick,
-    /// The request with this number reaches etcd.
+    /// A broker's request reaches etcd. The number identifies it in `Transport`.
     Request(u64),
     Member(usize, Id, Input),
     /// The writes of a second planner, which fault injection runs beside the elected one, reach etcd.
@@ -93,7 +93,7 @@ impl Etcd {
 }
 
 impl Env {
-    /// Imports the first catalog, before any broker runs.
+    /// Imports the run's initial catalog into the simulated etcd, before any broker runs.
     pub(super) fn start_etcd(&mut self) {
         (self.etcd.is_on, self.judge.promises.is_on) = (true, true);
         let mut cluster = Cluster::new(Id(1), None, ClusterState::Running);

@@ -51,7 +51,7 @@ scenarios! {
 }
 
 impl World {
-    /// Starts the cluster and has three records acknowledged. Returns `b` and `c`.
+    /// Starts the cluster and publishes three records, which must be acknowledged. Returns `b` and `c`.
     fn begin(&mut self) -> (usize, usize) {
         self.boot(PLANNER);
         self.until(|it| it.member(PLANNER).is_planner());
@@ -109,8 +109,8 @@ impl World {
         self.env.etcd.transport.fates.clear();
     }
 
-    /// Holds back the etcd writes of a broker's `task` until `transport.fates` is cleared. Returns the first write that
-    /// `cause` triggers.
+    /// Holds back the etcd writes that `node` makes for `task`, such as planning, until `transport.fates` is cleared.
+    /// Then calls `cause`, and returns the id of the first held write.
     #[track_caller]
     fn hold(&mut self, node: usize, task: Task, cause: impl FnOnce(&mut Self)) -> u64 {
         let held = |it: &Self| {
@@ -492,7 +492,8 @@ fn a_deposed_leader_serves_no_stale_value(w: &mut World) {
     w.update(0, "k");
     w.env.cut_off(0, FOR_EVER_US);
     w.env.etcd.brokers[0].cut_until_us = FOR_EVER_US;
-    // Promote by hand, while the old leader's lease is still valid. The planner would act only at about its expiry.
+    // Promote the in-sync replica by hand, while the old leader's lease is still valid. The planner would not act until
+    // about when that lease expires.
     w.env
         .edit_state(CACHE, |it| *it = it.led_by(it.in_sync[0].clone(), false));
     for _ in 0..40 {

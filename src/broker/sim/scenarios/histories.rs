@@ -156,8 +156,8 @@ impl Run<'_> {
         }
     }
 
-    /// Marks everything that the reader has seen as due for retention. Each replica trims as far as its broker
-    /// allows.
+    /// Marks the records that the reader has seen as expired. Each running replica trims them, up to the offset below
+    /// which its event loop permits trimming.
     fn trim(&mut self) {
         let (w, key, due) = (&mut *self.w, key(SimLog::Stream), self.reader.next);
         for node in 0..w.nodes.len() {
@@ -235,8 +235,8 @@ fn histories(w: &mut World, has_retention: bool) {
     };
     run.programs.has_copies = has_retention;
     for _ in 0..ROUNDS {
-        // Enable random faults only in some rounds. They include refusals of valid batches, which soon make the leader
-        // halt its followers, so that nothing more is committed.
+        // Enable random faults only in some rounds. Some make followers refuse valid batches, which soon makes the
+        // leader halt its followers, so that nothing more is committed.
         run.w.env.may_inject = run.choices.chance(400);
         run.remedy();
         (0..run.choices.between(10, 20)).for_each(|_| run.step(3));
@@ -248,7 +248,8 @@ fn histories(w: &mut World, has_retention: bool) {
             run.is_quiet = false;
         }
         run.strike();
-        // Steps grow from milliseconds, the scale of a request, to a second, the scale of a lease.
+        // Advance time in growing steps: from milliseconds, as long as a request takes, to a second, so that leases
+        // expire.
         (0..28).for_each(|step| run.step(2 + step * step * 3 / 2));
     }
     run.w.stop_faults();

@@ -11,8 +11,8 @@ pub(super) struct Scenario {
     pub script: fn(&mut World),
 }
 
-/// Declares scenarios as `name: setup`, with a unit test for each. An optional second name is an alias. The script is
-/// the function `name`, unless a closure follows `=>`.
+/// Declares scenarios as `name: setup`, where `setup` describes the simulated cluster, and adds a unit test for each.
+/// An optional second name is an alias. The script is the function `name`, unless a closure follows `=>`.
 macro_rules! scenarios {
     (@script $name:ident) => { $name };
     (@script $name:ident $script:expr) => { $script };

@@ -76,7 +76,8 @@ fn acks_are_stored_before_a_hand_over(w: &mut World) {
     let next = crate::sim::catalog::node_index(&w.env.state(STREAM).in_sync[0].node);
     w.env.set_goal(STREAM, &[next, 0, 3 - next], true);
     w.until(|w| w.env.state(STREAM).successor.is_some());
-    // A core gets a new catalog at most every 50 ms. Wait less, so that the ack arrives just before the hand-over.
+    // The leader's core learns of the hand-over from a catalog update, which it gets at most every 50 ms. Wait less, so
+    // that the ack arrives just before that update.
     w.pass(35);
     // Send the ack without advancing time, so that the timer that stores the group's acks has not yet run.
     w.send_to_group(0, 1, GroupOp::Ack { offset: 1 });
@@ -93,7 +94,8 @@ fn a_group_goes_on_while_replicas_change(w: &mut World) {
     let generation = w.env.state(STREAM).generation;
     w.env.set_replicas(STREAM, 4);
     w.until(|w| w.env.state(STREAM).generation > generation);
-    // Each ack causes a write of the group's position. Some of those writes are still pending when the shard reopens.
+    // Each ack causes a write of the group's position. Some of those writes are still pending when the leader reopens
+    // the shard at the new generation.
     for offset in 0..5 {
         w.send_to_group(0, offset, GroupOp::Ack { offset });
         w.pass(1);

@@ -133,7 +133,8 @@ fn a_dead_letter_of_a_lost_record(w: &mut World) {
     );
 }
 
-/// A follower that is removed and added again must answer its pending batches before it accepts the newer generation.
+/// A follower that leaves the replica set and rejoins it must answer the batches that it is still writing before it
+/// accepts the newer generation.
 fn a_follower_is_removed_and_added_during_a_write(w: &mut World) {
     w.until_open();
     w.env.disk_factor[2] = 2_000;
@@ -150,9 +151,9 @@ fn a_follower_is_removed_and_added_during_a_write(w: &mut World) {
     w.until_caught_up(2, Stream);
 }
 
-/// Broker 4 trims all its records and goes down, and a failover loses the last of those records. It returns after
-/// `generations` generations that wrote one record each. With 2, the leader starts comparing logs below broker 4's
-/// base; with 3, at that base.
+/// Broker 4 trims all its records and goes down, and a failover loses the last of those records. Broker 4 restarts
+/// after `generations` generations that wrote one record each. The leader starts comparing logs below broker 4's base
+/// if `generations` is 2, and at that base if it is 3.
 fn trim_a_lost_record(w: &mut World, generations: usize) {
     w.until_open();
     w.publish(0, 1);
@@ -211,7 +212,8 @@ fn a_leader_that_trimmed_alone(w: &mut World) {
     w.until(|w| w.log(1, Stream).records.len() == 4);
 }
 
-/// The leaders run an old release, which does not send its log start offset to followers.
+/// Follower 2 must not trim records that its new leader has not yet compared. Brokers 0 and 1, which lead in turn, run
+/// an old release that does not send its log start offset to followers.
 fn retention_under_a_new_leader(w: &mut World) {
     let bound = |w: &World| w.nodes[2][0].may_forget_below(key(Stream));
     w.env.plan.legacy_nodes[..2].fill(true);
@@ -358,7 +360,7 @@ fn a_leader_trimmed_above_its_commit_offset(w: &mut World) {
 }
 
 /// Damage destroys the event that stored the accepted generation, so only a record still carries that generation. The
-/// power is then cut right after the rebuild has emptied the log.
+/// log is then emptied, as for a rebuild, and the power is cut. The simulated disk checks the recovered state.
 fn a_rebuild_after_the_loss_of_an_accepted_generation(w: &mut World) {
     w.kill(2);
     let (journal, choices) = (&mut w.nodes[2][0].journal, &mut w.env.random.disk);

@@ -40,8 +40,8 @@ impl World {
         }
     }
 
-    /// Makes every broker reload its catalog file, which resumes followers that an injected refusal
-    /// had halted.
+    /// Makes every broker reload its catalog file, so that leaders retry followers halted by an injected `Unauthorized`
+    /// answer.
     pub(in crate::sim) fn read_files_again(&mut self) {
         for node in 0..self.env.plan.nodes {
             if let Some(incarnation) = self.env.incarnation[node].filter(|_| !self.env.etcd.is_on) {
@@ -63,7 +63,7 @@ impl World {
         self.last_words > 0
     }
 
-    /// Whether the last writes are made and have reached every replica, or have had time to.
+    /// Whether the run can end: the final writes have reached every replica, or `10 * LAST_WORDS` rounds have passed.
     pub(super) fn is_over(&mut self) -> bool {
         if self.follow_remedies() {
             self.last_words = 0;

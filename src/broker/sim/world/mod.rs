@@ -23,9 +23,9 @@ use super::subscribers::Subscribers;
 use super::trace::Trace;
 use crate::ids::ShardKind;
 
-/// The most events of one run. A run that needs more fails as one that never settles.
+/// The most events of one run. A run that needs more is taken to be stuck, and fails.
 const EVENT_BOUND: u64 = 400_000;
-/// Virtual time after faults have stopped within which the cluster must settle, so that the run can end.
+/// The most virtual time that the cluster may take to recover after faults have stopped. A slower run fails.
 const SETTLE_BOUND_US: u64 = 900_000_000;
 
 /// The state of one simulator run: the brokers, their environment, the clients and the operator.
@@ -50,8 +50,8 @@ pub struct World {
     pub figure_eight: Option<FigureEight>,
     pub(super) subscribers: Subscribers,
     pub(super) incidents: Incidents,
-    /// The damaged or restored replica of each shard: its broker, its log, and the end offset that it must reach to
-    /// regain all the records that it had acknowledged.
+    /// Each shard's replica that was damaged, wiped or restored from a backup: its broker, its log, and the end offset
+    /// that it must reach to regain all the records that it had acknowledged.
     pub mending: BTreeMap<usize, (usize, LogKey, u64)>,
     /// The operator promotes the replica with the newest generation and ignores log lengths, a mistake that the
     /// checkers must notice.
@@ -209,7 +209,7 @@ impl World {
         self.env.incarnation[node].is_some()
     }
 
-    /// The address of a core in the broker's current process; `None` if the broker is down.
+    /// Identifies a core of the broker's current process, as a target for events; `None` if the broker is down.
     pub fn core_at(&self, node: usize, core: usize) -> Option<CoreAt> {
         let incarnation = self.env.incarnation[node]?;
         Some(CoreAt {

@@ -1,4 +1,4 @@
-//! Starts, crashes and pauses simulated brokers, and delivers each version of the catalog file to them.
+//! Starts, crashes and pauses simulated brokers, and gives them the new catalog file after each edit.
 
 use std::collections::VecDeque;
 

@@ -70,7 +70,8 @@ impl World {
         self.env.schedule(gap_us, Event::Strike);
     }
 
-    /// With a chance of one half, sends writes to a shard just as a catalog version reassigns it, to provoke races.
+    /// Called just before a core gets catalog `version`. To provoke races, half the time sends extra requests to each
+    /// of its shards whose assignment changes, if `node` is the old or new leader.
     pub(in crate::sim) fn write_during_change(&mut self, node: usize, core: usize, version: usize) {
         let Core { at, view, .. } = self.nodes[node][core];
         for shard in (core..self.env.catalog.shards.len()).step_by(self.env.plan.cores) {
@@ -106,7 +107,8 @@ impl World {
         self.env.to_core(after_us, at, CoreInput::Request(request));
     }
 
-    /// Creates writes to the logs of a shard, in addition to the requests of the plan.
+    /// Builds, without sending them, extra writes to a shard: a publish for a stream, or a put and a counter add for a
+    /// cache.
     pub fn extra_requests(&mut self, shard: usize) -> Vec<Arc<Request>> {
         let id = EXTRA_REQUESTS + self.extra_requests_made;
         let requests = self.env.last_requests(id, shard);

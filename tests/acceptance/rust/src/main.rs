@@ -2,8 +2,9 @@
 //!
 //!     every-method CLUSTER.json
 //!
-//! CLUSTER.json is the first line of `cluster up --shards N --json`. Each broker in turn is the only bootstrap address.
-//! Requests that brokers forward are sent to that broker; requests that only a leader serves are sent to the leader.
+//! CLUSTER.json holds the first line of output of `cluster up --shards N --json`. Each broker in turn is the only
+//! bootstrap address. Requests that any broker can forward to the leader are sent to that address; requests that only a
+//! leader serves are sent to the leader.
 
 /// `call!(client.method(a, b))` adds tenant and namespace, and awaits.
 macro_rules! call {

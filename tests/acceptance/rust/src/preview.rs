@@ -13,7 +13,8 @@ pub async fn run(site: &Site) -> Result<()> {
     watch_status(site).await
 }
 
-/// Checks that `trim_before` fails with `TrimError::Unsupported`, removes no record, and leaves both clients usable.
+/// Checks, on a direct connection and on a cluster client, that `trim_before` fails with `TrimError::Unsupported`,
+/// removes no record, and leaves the client usable.
 async fn trim_is_refused(site: &Site) -> Result<()> {
     let (s, cluster) = (&site.stream[..], site.cluster().await?);
     let seed = cluster.client().await;

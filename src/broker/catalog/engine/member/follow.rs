@@ -12,7 +12,8 @@ use crate::catalog::engine::view::View;
 use crate::time::MonoTime;
 
 const CHECK_PERIOD: Duration = Duration::from_secs(60);
-/// How often the key `cluster` is read again after etcd has lost writes, or while a recovery rewrites the catalog.
+/// How often the etcd key `cluster` (the cluster's id, epoch and state) is polled after etcd has lost writes, or while
+/// `cluster recover` rewrites the catalog.
 const SUSPENDED_PERIOD: Duration = Duration::from_secs(1);
 /// A watch that lags etcd's revision this long is asked for its progress; after twice as long, it is reopened.
 const LAG_LIMIT: Duration = Duration::from_secs(1);
@@ -55,8 +56,8 @@ pub(super) struct Following {
     behind_since: Option<MonoTime>,
     must_load: bool,
     watch: u64,
-    /// The revision of the last progress event. A watch never resumes from it, because old etcd servers may send it
-    /// ahead of earlier changes.
+    /// The revision in the watch's last progress notification. A watch never resumes from this revision, because old
+    /// etcd servers may send the notification ahead of earlier changes.
     progress: Revision,
     lag: Option<Lag>,
 }
@@ -137,8 +138,8 @@ impl Member {
             .calls
             .get(&Task::Read)
             .is_some_and(|call| call.in_flight.is_some());
-        // Do not interrupt `Stage::Loading`: it ends with the same check (`may_follow`), and the answer to its pending
-        // read would be mistaken for the answer to a read of the key `cluster`.
+        // Do not leave `Stage::Loading` with a read in flight: its answer would be mistaken for that of
+        // `Stage::Checking`. Loading ends with `may_follow`, so the check is still made.
         if self.is_current() || !is_reading {
             self.following.stage = Stage::Checking;
         }
@@ -171,7 +172,8 @@ impl Member {
         self.pause(Task::Read, SUSPENDED_PERIOD);
     }
 
-    /// Whether the view may be updated from etcd, judged by the cluster id, epoch, features and state in `found`.
+    /// Whether the view may be updated, judged by the cluster's id, epoch, required features and recovery state in
+    /// `found`, the keys just read from etcd.
     fn may_follow(&mut self, found: &View, is_behind: bool) -> bool {
         let source = self.config.source.display();
         if let Some(why) = found.unreadable.get(&Key::Cluster) {
@@ -313,8 +315,8 @@ impl Member {
     fn on_changed(&mut self, entries: &[Entry]) {
         let cluster = Key::Cluster.to_string();
         if entries.iter().any(|entry| entry.key == cluster) {
-            // The key `cluster` changed, so reload all keys: they may have been deleted, or a recovery may be rewriting
-            // them.
+            // A change of the key `cluster` may mean that the catalog was deleted or is being recovered, so reload all
+            // keys.
             self.following.must_load = true;
             return self.check_again();
         }

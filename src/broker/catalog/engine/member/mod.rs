@@ -1,7 +1,7 @@
 //! The state machine that registers a broker in the store (etcd) and watches the catalog.
 //!
 //! The driver, which does the I/O, calls [`Member::poll`] until it returns nothing, after every input and at
-//! [`Member::wake_at`]. It answers each request exactly once and never repeats a write.
+//! [`Member::wake_at`]. The driver reports exactly one result for each request to etcd, and never resends a write.
 
 mod disown;
 mod fences;
@@ -82,8 +82,8 @@ pub enum Output {
     Progress,
     /// A catalog to send to every core. It supersedes all earlier catalogs.
     Catalog(Arc<Catalog>),
-    /// Tells the shard's core that the change it proposed to the shard state is stored. No earlier proposal of the
-    /// shard can be applied any more.
+    /// Tells the core that proposed a change to a shard's state, such as new in-sync replicas, that etcd has stored it.
+    /// No earlier proposal for that shard can be applied any more.
     Stored(ProposalId),
     /// The broker must stop. The text gives cause and remedy.
     Fatal(String),
@@ -102,7 +102,7 @@ pub enum Trouble {
 
 #[derive(Debug, Default)]
 struct Call {
-    /// The highest revision seen when the request in flight was sent.
+    /// While a request is in flight: the highest etcd revision that the member had seen when it sent the request.
     in_flight: Option<Revision>,
     failures: u32,
     not_before: MonoTime,
@@ -128,8 +128,8 @@ pub struct Member {
     health: Option<Health>,
     core_disks: BTreeMap<u16, CoreDisk>,
     disks: Disks,
-    /// Shards whose logs an operator deleted here. Before it registers, the broker withdraws as leader or in-sync
-    /// replica.
+    /// Shards whose logs an operator deleted on this broker. Before it registers, the broker records in etcd that it
+    /// can no longer be their leader or in-sync replica.
     disowned: BTreeSet<ShardId>,
     routes_changed: bool,
     /// When to send the cores a new catalog even if only the in-sync replicas have changed.
@@ -210,7 +210,8 @@ impl Member {
         Arc::new(catalog)
     }
 
-    /// After [`stop`](Self::stop): whether other brokers have taken over every shard that they can.
+    /// After [`stop`](Self::stop): whether this broker is no longer leader or in-sync replica of any shard in which
+    /// another broker could replace it.
     pub fn is_drained(&self) -> bool {
         let (view, me) = (&self.view, &self.config.me);
         let is_needed = view.served_shards().any(|(_, state)| {

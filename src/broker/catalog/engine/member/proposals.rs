@@ -1,7 +1,8 @@
 //! Writes to etcd the changes of shard state that this broker's leaders propose.
 //!
-//! An unanswered write is resent with the same expected revision, so at most one of the two is applied. If the revision
-//! no longer matches, etcd returns the shard state, whose `writer` shows whether the first write was applied.
+//! An unanswered write is resent with the same expected revision, so it is applied at most once. If the revision no
+//! longer matches, etcd returns the shard state. Its `writer` field names the last proposal stored, which shows whether
+//! the unanswered write was applied.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

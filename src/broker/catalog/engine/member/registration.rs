@@ -35,7 +35,8 @@ pub(super) struct Registration {
     /// Whether the broker's `node` key in etcd has held this process's id at any time in the catalog's current epoch.
     owns_node: bool,
     claimed_at: Option<MonoTime>,
-    /// For each suspect that has not rewritten its registration, when this broker first saw it listed in the store.
+    /// For each suspect that has not rewritten its registration, when this broker first saw it listed as a suspect in
+    /// etcd.
     unanswered: BTreeMap<(NodeId, Revision), MonoTime>,
 }
 

@@ -201,8 +201,8 @@ impl Facts<'_> {
         let missing = ids.filter(|id| !view.shards.contains_key(id) && view.is_writable(id));
         let create = |id: ShardId| {
             let replicas = view.place(&id, Vec::new(), wanted);
-            // A `quorum` shard needs a majority of its declared replicas, or acknowledged writes would be on too few
-            // disks.
+            // Create a `quorum` shard only if a majority of its declared replicas can be placed, or acknowledged writes
+            // would be on too few disks.
             let needed = match spec.consistency {
                 Consistency::Quorum => min_in_sync(wanted) + 1,
                 Consistency::Leader => 1,

@@ -1,5 +1,5 @@
-//! Plans a shard's move, one write at a time: store the target replica set (the goal), let the new replicas catch up,
-//! add them to the replica set, hand over the leadership, and drop the old replicas.
+//! Plans a shard's move, one etcd write at a time: store the target replica set (the goal), let the new replicas catch
+//! up, add them to the replica set, hand over the leadership, and drop the old replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,7 +10,8 @@ use crate::catalog::engine::values::{Intent, PlannerLimits, Spec};
 use crate::ids::{Generation, NodeId, ShardId};
 use crate::time::MonoTime;
 
-/// No replicas are replaced for this long when more than a third of the brokers are lost.
+/// While more than a third of the brokers are absent, each for less than this time, the planner does not replace the
+/// replicas of absent brokers.
 const MASS_LOSS_PAUSE: Duration = Duration::from_secs(600);
 /// A hand-over that takes longer is cancelled so that others can run. Its retry waits this long too.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -285,7 +286,8 @@ impl<'a> Moves<'a> {
         };
         let is_unwanted =
             |node: &NodeId| self.unwanted.contains(node) || !view.nodes.contains_key(node);
-        // Keep the size of an existing goal: an operator's goal may lower the replica count before `spec` is changed.
+        // If there is a goal, use its replica count instead of `spec`'s: when an operator lowers the count, the smaller
+        // goal may be stored before `spec` is updated.
         let count = if state.goal.is_some() {
             target.len()
         } else {
@@ -384,8 +386,8 @@ impl<'a> Moves<'a> {
                 Vec::new(),
             )
         };
-        // Swap the new replica for one that is not in the goal. If each of those is the leader or an in-sync replica
-        // that a majority needs, add the new replica without removing any.
+        // Let the new replica replace an old replica that is not in the goal. The leader cannot be removed, nor can an
+        // in-sync replica that a majority needs; if that leaves none to replace, only add the new replica.
         leaving
             .into_iter()
             .find_map(exchange)

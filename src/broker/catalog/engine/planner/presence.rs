@@ -77,8 +77,8 @@ impl Presence {
             .map(|seen| now.since(seen.since))
     }
 
-    /// Whether the broker is unregistered, and not merely because the store or the whole cluster has just
-    /// restarted.
+    /// Whether the broker is unregistered and counts as failed. Before `trusted_from`, it counts only if it was seen
+    /// registered and now does not answer.
     pub(super) fn is_gone(&self, node: &NodeId, now: MonoTime) -> bool {
         self.seen.get(node).is_some_and(|seen| {
             let has_died = seen.was_registered && self.silent.contains(node);

@@ -1,8 +1,8 @@
-//! *Probes*, benchmarks of the bare transport: bulk, echo and handshakes over one `Pump` (the broker's QUIC driver),
-//! without a broker.
+//! *Probes*, benchmarks of the bare transport: one-way throughput, echo round trips and handshakes over one `Pump` (the
+//! broker's QUIC driver), without a broker.
 //!
 //! The load tool runs a server and a client of this module in two processes, and compares the results with those of the
-//! same benchmarks over another QUIC driver. The broker uses nothing here.
+//! same benchmarks over `quinn` on `tokio`. The broker uses nothing here.
 
 mod report;
 mod tls;
@@ -42,7 +42,7 @@ pub enum ProbeError {
     Connect(#[from] quinn_proto::ConnectError),
     #[error("the connection ended: {0}")]
     Closed(CloseReason),
-    /// No answer in time.
+    /// The server did not complete the handshake, or echo a message, in time.
     #[error("no answer within {PATIENCE:?}")]
     Silent,
     #[error(transparent)]
@@ -52,7 +52,7 @@ pub enum ProbeError {
     Tls(String),
 }
 
-/// A pump with one endpoint.
+/// The client or server side of a benchmark: a pump with one QUIC endpoint.
 struct End {
     spin: Duration,
     pump: Pump,
@@ -77,7 +77,8 @@ impl End {
         })
     }
 
-    /// Waits for input or `until`, then gives every event to `on_event`, then sends.
+    /// Waits until the pump has work or `until` is reached, passes each event to `on_event`, and sends the pending
+    /// packets.
     async fn turn(
         &mut self,
         alarm: &mut rt::Alarm,

@@ -19,7 +19,7 @@ pub fn process_cpu_seconds() -> f64 {
     seconds(usage.ru_utime) + seconds(usage.ru_stime)
 }
 
-/// Time and CPU of a measured span in this process.
+/// Measures the elapsed time and this process's CPU time, from `start` to `stop`.
 #[derive(Debug, Clone, Copy)]
 pub struct Span {
     started: Instant,
@@ -43,14 +43,14 @@ impl Span {
     }
 }
 
-/// The measurements of one end of a probe.
+/// What a probe's client or server has measured.
 #[derive(Debug, Clone, Default)]
 pub struct ProbeReport {
     /// Payload bytes moved.
     pub bytes: u64,
     /// Round trips or handshakes completed.
     pub operations: u64,
-    /// Length of the measured span.
+    /// The duration of the measurement, in seconds.
     pub seconds: f64,
     /// CPU seconds that this process used during the span.
     pub cpu_s: f64,

@@ -30,7 +30,7 @@ impl ProbeIdentity {
         &self.certificate
     }
 
-    /// TLS of the server.
+    /// The server's TLS configuration.
     pub fn server_tls(&self) -> Result<Arc<rustls::ServerConfig>, ProbeError> {
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(self.key.clone()));
         let config = rustls::ServerConfig::builder_with_provider(crypto_provider())
@@ -44,7 +44,7 @@ impl ProbeIdentity {
     }
 }
 
-/// TLS of a client that trusts `certificate`.
+/// The TLS configuration of a client that trusts `certificate`.
 pub fn client_tls(certificate: &[u8]) -> Result<Arc<rustls::ClientConfig>, ProbeError> {
     let mut roots = rustls::RootCertStore::empty();
     roots

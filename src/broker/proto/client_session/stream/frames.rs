@@ -24,7 +24,8 @@ impl StreamSession {
     fn on_first_frame(&mut self, frame: Incoming) -> Verdict {
         let (what, refusal) = match frame {
             Incoming::Auth(offer) => {
-                // Store the client's features first: they decide whether a refusal may carry an error code.
+                // Store the protocol features that the client's `auth` offers first: they decide whether a refusal may
+                // carry an error code.
                 self.offer = offer;
                 if !self.draining {
                     self.state = State::Verifying;

@@ -9,8 +9,8 @@
 //!
 //! Invariants:
 //! * SES-1: every publish that requests an ack gets exactly one answer, or the stream ends.
-//! * SES-2: any other publish gets none, and after `auth`, a frame that is recognisable as a publish never causes a
-//!   generic `error` message.
+//! * SES-2: a publish that requests no ack gets no answer, and after `auth`, a frame that is recognisable as a publish
+//!   never causes a generic `error` message.
 //! * SES-3: the client is sent only messages that it announced support for in `auth`.
 //! * SES-4: the broker finishes its side only after all answers are written, and always does so then if the client has
 //!   finished.
@@ -45,7 +45,7 @@ use window::Window;
 pub struct StreamLimits {
     /// The most publishes in flight.
     pub publishes: usize,
-    /// The most other requests in flight.
+    /// The most requests in flight, not counting publishes.
     pub requests: usize,
     /// A publish without an outcome is answered `unacknowledged` after this long. This is shorter than the client's own
     /// timeout of 30 s, and longer than the timeout of a forwarded request.
@@ -86,7 +86,8 @@ pub enum Verdict {
     Publish(OwedId),
     /// Serve the request, then call [`StreamSession::answer`], `refuse` or `redirect`.
     Serve,
-    /// Record the shard count by which the client says it routes keyed publishes. The frame gets no answer.
+    /// Record the shard count that the client assumes for a stream; if it is wrong, the client's keyed publishes fail.
+    /// The frame gets no answer.
     Declare,
     /// The session refused the frame and has queued any reply; the driver only counts the refusal.
     Refused(RefusedFrame, ErrorCode),
@@ -97,7 +98,7 @@ pub enum Verdict {
 /// The kind of frame that the session itself refused, for metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum RefusedFrame {
-    /// A publish that is answered.
+    /// A publish whose client is told of the refusal.
     Publish,
     /// A publish whose client asked for no answer, or cannot be given one.
     SilentPublish,
@@ -135,7 +136,7 @@ pub enum StreamAction {
 /// A publish that is durable.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Written {
-    /// The offset of the batch's first record; `None` when nothing was written.
+    /// The offset of the batch's first record; `None` if the publish stored no record, as for an empty batch.
     pub first_offset: Option<Offset>,
     /// The shard's owner, if that is another broker.
     pub owner: Option<ShardOwner>,
@@ -220,7 +221,7 @@ impl StreamSession {
         }
     }
 
-    /// Answers outstanding: publishes to settle and requests being served.
+    /// The number of publishes that await their outcome, plus other requests that await their answer.
     pub fn owed(&self) -> usize {
         self.owed.len() + self.serving
     }
@@ -316,7 +317,7 @@ impl StreamSession {
         is_due
     }
 
-    /// Settles an idempotent producer's batch that was refused for `reason`.
+    /// Queues the answer to an idempotent producer's publish that was refused for `reason`.
     pub(crate) fn settle_refused(&mut self, id: OwedId, reason: RefusedReason) {
         let refusal = client_code::of_refused_batch(&reason);
         let needs = match reason {
@@ -351,7 +352,8 @@ impl StreamSession {
         }
     }
 
-    /// Ends a request whose answer the driver writes itself, which it may do only if [`Self::can_answer`].
+    /// Counts a request as answered without queuing anything. The driver writes the answer itself, but only if
+    /// [`Self::can_answer`].
     pub(crate) fn on_answered(&mut self) {
         if self.end_serving() {
             self.finish_if_done();

@@ -1,4 +1,5 @@
-//! Keeps a stream's publish answers in request order, for a client whose `auth` was answered with a `publish_window`.
+//! Keeps the answers to one QUIC stream's publishes in request order, for a client that negotiated pipelined publishing
+//! (`publish_window`) when it authenticated.
 
 use std::collections::VecDeque;
 

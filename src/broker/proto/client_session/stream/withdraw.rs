@@ -17,13 +17,15 @@ impl StreamSession {
         self.withdrawn.is_some()
     }
 
-    /// Drops a request that has had no effect. The error that ends the stream serves as its answer.
+    /// Drops a request that has had no effect, such as a waiting group poll. The token error that ends the stream
+    /// serves as its answer.
     pub(crate) fn abandon_request(&mut self) {
         self.end_serving();
         self.finish_if_done();
     }
 
-    /// Ends the stream now, answering each pending publish with an unknown outcome.
+    /// After `withdraw`, ends the stream with the token error without waiting any longer. Publishes that are still
+    /// pending are first answered with an unknown outcome.
     pub(crate) fn end_withdrawn(&mut self) {
         let Some(why) = self.withdrawn.clone().filter(|_| self.state == State::Open) else {
             return;

@@ -4,7 +4,7 @@ use super::super::entry::{dead_key, restore};
 use super::super::{DeadEntry, GroupAction, GroupLimits, GroupOp, GroupReply, Poll, SeekTo};
 use super::*;
 
-/// A group whose reads and writes end at once.
+/// A consumer group's machine, with a fake storage that completes every read and write immediately.
 struct Rig {
     group: Group,
     cursor: Option<Bytes>,
@@ -60,7 +60,7 @@ impl Rig {
         self.run().expect("an answer")
     }
 
-    /// Offset, attempts and `skipped_before` of each record.
+    /// Polls, and returns each record's offset, delivery attempts, and the number of offsets skipped just before it.
     fn poll(&mut self, max_records: usize) -> Vec<(u64, u32, u64)> {
         let poll = Poll {
             max_records,

@@ -7,7 +7,7 @@ use crate::ids::{Generation, NodeId};
 use crate::proto::replication::types::{ReplicateAnswer, ReplicateBody};
 use crate::wire::internal::Payloads;
 
-/// A request as it arrived, with who sent it.
+/// A leader's replication request, with its sender and connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FollowerRequest {
     /// An id that the answer repeats.
@@ -25,7 +25,7 @@ pub struct FollowerRequest {
 /// What the driver does for a follower's log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FollowerAction {
-    /// Send the one answer to a request.
+    /// Send the leader the answer to its request. Each request gets exactly one.
     Answer {
         request: u64,
         answer: ReplicateAnswer,
@@ -111,7 +111,8 @@ pub enum DiskError {
     Full,
     /// A record is larger than this broker's storage can hold.
     TooLarge,
-    /// The log's offsets are not what the work expected; nothing was written.
+    /// The write's offset or generation no longer fits the log, as with an append that is not at the tail; nothing was
+    /// written.
     Moved,
     /// Recovery found the log damaged.
     Damaged,
@@ -124,16 +125,16 @@ pub enum DiskError {
 pub enum StoredReadError {
     /// The records have been trimmed meanwhile.
     Trimmed,
-    /// Too many reads wait.
+    /// The storage has too many disk reads in flight.
     Overloaded,
     /// The disk read failed, or the stored data is damaged.
     Failed,
 }
 
-/// What a follower did, for operators and traces.
+/// An event in a follower's replication, to be logged for the operator or traced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FollowerNote {
-    /// A generation was accepted.
+    /// The follower accepted this generation, and now refuses leaders of lower ones.
     Accepted { generation: Generation },
     /// Records from a former leader were truncated, because they differ from the current leader's.
     Truncated {
@@ -150,7 +151,7 @@ pub enum FollowerNote {
         generation: Generation,
         /// The first offset that differs.
         at: u64,
-        /// Why the follower must keep its own record.
+        /// Why the follower may not truncate the stored record.
         why: Undroppable,
     },
     /// An empty log was started at the leader's base.

@@ -94,8 +94,8 @@ impl FollowerLog {
         }
     }
 
-    /// Sets the matched offset at a generation's first request: from the log's generation history, or else by
-    /// `carried_mark`.
+    /// Initialises the matched offset at a generation's first request: to the tail if that is 0 or the newest records
+    /// arrived under this generation, and otherwise to the result of `carried_mark`.
     fn make_contact(&mut self, request: &FollowerRequest) {
         let connection = request.connection;
         if let Some(matched) = &mut self.matched {
@@ -118,7 +118,8 @@ impl FollowerLog {
     }
 
     /// The previous generation's matched offset, provided that one leader process has led since the log's newest
-    /// records arrived: the catalog has named no other leader, and the connection is the same.
+    /// records arrived: the catalog has named no other leader, and `request` came on the connection that the previous
+    /// generation used.
     fn carried_mark(&self, request: &FollowerRequest, newest: Newest) -> Option<u64> {
         let was = self.matched.as_ref()?;
         let same_leader = self.leader_since <= newest.generation;
@@ -129,8 +130,8 @@ impl FollowerLog {
     }
 }
 
-/// The answer of a broker that is not a follower of the shard, and so has no replica. `accepted` is the
-/// highest generation that it has ever accepted for the shard.
+/// The refusal of a replication request by a broker that is not a follower of the shard. `accepted` is the highest
+/// generation that this broker has ever accepted for the shard.
 pub fn answer_of_outsider(
     me: &NodeId,
     view: Option<&ReplicaView>,

@@ -1,4 +1,5 @@
-//! Tracks a follower's pending disk work in start order, and sends the answers that wait for it.
+//! Tracks a follower's pending disk writes, oldest first, and answers each of the leader's requests once the writes
+//! that it depends on are durable.
 
 use super::{
     DiskError, DiskWork, FollowerAction, FollowerLog, FollowerNote, LogHealth, Owed, OwedAnswer,
@@ -76,7 +77,8 @@ impl FollowerLog {
         self.pending.retain(|p| p.ticket != ticket);
         let answer = failure_answer(error);
         for owed in &mut self.owed {
-            // After a failed sync the log acknowledges nothing more, not even work that was started before that sync.
+            // After a failed sync, refuse all of the leader's unanswered requests for this log, even those whose writes
+            // began earlier.
             if is_poisoned || owed.after >= ticket {
                 owed.answer = OwedAnswer::Fixed(answer);
                 owed.after = 0;

@@ -1,10 +1,10 @@
 //! One follower's replica of one log.
 //!
-//! Every request passes these checks in order: offset overflow, generation, membership (the sender leads the shard and
-//! this broker follows it), checksum and the log's health. Then its generation is persisted, and it is handled
-//! according to its kind. The requests of a log are *decided* (checked, compared with the log, and their writes
-//! started) one at a time, in arrival order. Their disk work is pipelined, and each is answered, in order, once all the
-//! work that it depends on is durable.
+//! Every request from a leader passes these checks in order: offset overflow, generation, membership (the sender leads
+//! the shard and this broker follows it), checksum and the log's health. Then the request's generation is persisted,
+//! and the request is handled according to its kind. The requests of a log are *decided* (checked, compared with the
+//! log, and their writes started) one at a time, in arrival order. Their disk work is pipelined, and each is answered,
+//! in order, once all the work that it depends on is durable.
 //!
 //! This module does no I/O. Stored records that a batch overlaps are read for comparison ([`FollowerAction::Read`]).
 //!
@@ -56,7 +56,7 @@ pub enum LogHealth {
     Poisoned,
     /// Recovery found damage in the log. Only a rebuild makes it usable again.
     Broken,
-    /// The log cannot be opened at all on this broker.
+    /// This broker's storage cannot open the log, not even for a rebuild.
     Unusable,
 }
 
@@ -112,7 +112,7 @@ enum Stage {
 enum Change {
     /// Truncate the log to `at` and store the rest of the batch.
     Truncate { at: u64 },
-    /// Move the empty log to `base`.
+    /// Make the empty log start at offset `base`.
     Bootstrap { base: u64 },
     /// Discard the log and start an empty one at `base`.
     Rebuild { base: u64 },
@@ -168,12 +168,12 @@ pub struct FollowerLog {
     /// The log's state with all pending disk work applied; only `durable_tail` waits for completions.
     at: LogState,
     matched: Option<Matched>,
-    /// The generation and connection of the latest status request with `confirm` set, by which a leader process asserts
-    /// its leadership. Requests of that generation on earlier connections are refused.
+    /// The generation and connection of the leader's latest status request with `confirm` set. Requests of that
+    /// generation on earlier connections are refused, which shuts out a second process with the leader's node id.
     confirmed: Option<(Generation, u64)>,
     /// The generation whose leader sent a record that conflicts with a committed one.
     below_commit: Option<Generation>,
-    /// The generation at which an operator accepted the loss of committed records that its leader lacked.
+    /// The generation whose leader lacked committed records, if an operator has accepted their loss.
     accepted_loss: Option<Generation>,
     /// A generation, and the base to which its leader has allowed retention to trim.
     released: Option<(Generation, u64)>,
@@ -240,8 +240,8 @@ impl FollowerLog {
         }
     }
 
-    /// The matched offset with the leader that the catalog names now. `None` if the log was compared only with a former
-    /// leader's, or holds no record of generation `leader_since` or later.
+    /// The offset below which this log is known to equal that of the catalog's current leader. `None` if the log was
+    /// compared only with a former leader's, or holds no record of generation `leader_since` or later.
     ///
     /// Without such a record, all matched records are inherited, and a failover can still replace them with a former
     /// leader's uncommitted records of a higher generation (figure 8 of the Raft paper).
@@ -263,7 +263,8 @@ impl FollowerLog {
         self.at.commit.min(self.at.durable_tail)
     }
 
-    /// The offset below which the present leader has let retention trim this stream.
+    /// The offset below which retention may trim this replica: what the current leader allows, capped at the matched
+    /// offset.
     pub(crate) fn released_below(&self) -> u64 {
         let released = self.released.filter(|it| it.0 == self.at.accepted);
         let base = released.map(|(_, base)| base);
@@ -309,8 +310,8 @@ impl FollowerLog {
             self.health = LogHealth::Open;
         }
         if self.at.durable_tail < self.at.tail {
-            // Appends that this machine did not start are in flight, and it will not see them complete. A no-op
-            // `Accept` completes after them, and so advances `durable_tail`.
+            // Storage has appends in flight whose completions this machine will not get, as it did not start them.
+            // Accept the same generation again: that no-op completes after them, and so advances `durable_tail`.
             let generation = self.at.accepted;
             self.start(DiskWork::Accept { generation });
         }
@@ -422,7 +423,8 @@ impl FollowerLog {
         }
     }
 
-    /// Continues a `Resync` or the current request, or else starts the next request. Returns false if all must wait.
+    /// Continues a `Resync` or the current request, or else starts the next request. Returns false if it made no
+    /// progress.
     fn advance(&mut self) -> bool {
         if let Some(resync) = self.resync {
             let is_drained = self.pending.is_empty();

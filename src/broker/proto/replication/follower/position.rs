@@ -25,8 +25,8 @@ pub struct Positions {
 
 /// The matched offset at the first request from the leader of `generation`, derived from the log alone.
 ///
-/// If the newest records arrived under that generation, the log was compared before they were written, so all
-/// of it matches. An empty log at offset 0 matches trivially. An empty log with a higher base does not: it may
+/// If the newest records arrived under that generation, the older records were checked against this leader's first, so
+/// the whole log matches. An empty log at offset 0 matches trivially. An empty log with a higher base does not: it may
 /// never have held the leader's records below that base.
 pub fn mark_at_first_contact(
     base: u64,
@@ -59,8 +59,8 @@ pub fn overlap(at: &Positions, first: u64, end: u64) -> Range<u64> {
 }
 
 /// Whether the batch `[first, end)` starts below the log's base and overlaps no stored record, while the log is not
-/// matched up to its base. Such a batch must not be acknowledged: the leader may have written those offsets after this
-/// replica trimmed them, so that the replica never held the batch's records.
+/// matched up to its base. Such a batch must not be acknowledged: the records that this replica trimmed at those
+/// offsets may have differed from the batch's.
 pub fn is_below_the_unknown(at: &Positions, first: u64, end: u64) -> bool {
     first < at.base && at.match_mark < Some(at.base) && overlap(at, first, end).is_empty()
 }
@@ -76,7 +76,7 @@ pub enum Undroppable {
     Agreed,
     /// The differing record is below the commit offset, so a majority holds it.
     BelowCommit,
-    /// The first record of a trimmed log differs, so nothing shows that the leader had the trimmed records.
+    /// The record at the log's base differs, so the records that this follower trimmed below it may have differed too.
     NothingAgreed,
 }
 

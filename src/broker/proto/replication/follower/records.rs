@@ -30,8 +30,8 @@ impl FollowerLog {
         }
         if has_nothing_to_show(&at) {
             if payloads.is_empty() {
-                // Refuse a probe with `LogGap`, not `LogConflict`: the leader then counts this follower as fenced, and
-                // can open the shard.
+                // All records were trimmed, so none can be compared with the leader's. Refuse a probe with `LogGap`,
+                // not `LogConflict`: the leader then counts this follower as fenced, and can open the shard.
                 return self.owe_gap(&request, at.base);
             }
             let detail = "all records of this replica were trimmed under an older leader";
@@ -49,7 +49,7 @@ impl FollowerLog {
     }
 
     /// Answers an empty batch. If the follower has no matched offset yet, it needs a record to compare, and answers
-    /// `LogGap` to make the leader send the preceding one.
+    /// `LogGap` to make the leader send the record before offset `first`.
     fn decide_probe(&mut self, request: &FollowerRequest, first: u64) {
         let is_matched = self.matched.as_ref().is_some_and(|m| m.mark.is_some());
         if is_matched {
@@ -61,7 +61,7 @@ impl FollowerLog {
         }
         if at.base > 0 && at.base < at.tail {
             // The trimmed records may have differed from this leader's. Request the leader's record at the base: if it
-            // equals the stored one, the two logs also agreed on all earlier records.
+            // equals the stored one, the logs are taken to have agreed before it too.
             return self.owe_gap(request, at.base);
         }
         self.owe_ok(request, first);
@@ -200,7 +200,7 @@ impl FollowerLog {
         self.owe_matched(request);
     }
 
-    /// Enters the generation into the history before its first record.
+    /// Adds the request's generation to the log's generation history, unless it is already the last entry.
     pub(super) fn begin_if_first(&mut self, request: &FollowerRequest) {
         let generation = request.generation;
         let has_begun = self

@@ -8,9 +8,9 @@ impl FollowerLog {
         if confirm {
             self.confirmed = Some((request.generation, request.connection));
             if self.match_mark() == Some(self.at.tail) {
-                // The log matches the leader's, so add the leader's generation to its history. When a later leader
-                // compares logs, this one then counts as newer than any that ends in an older generation, as with
-                // Raft's no-op entry.
+                // The follower's whole log equals the leader's, so add the leader's generation to the follower's
+                // generation history. As with Raft's no-op entry, a later leader then ranks this log above any that
+                // ends in an older generation.
                 self.begin_if_first(request);
             }
         }
@@ -18,8 +18,9 @@ impl FollowerLog {
         self.owe(request, OwedAnswer::Fixed(answer));
     }
 
-    /// Whether a status request with `confirm` has asserted leadership of `request`'s generation on a newer connection.
-    /// A leader abandons its connection before it redials, so refusing `request` affects only a duplicate process.
+    /// Whether `request` came on an older connection than the one on which its generation's leader last sent a status
+    /// request with `confirm` set. A leader abandons a connection before it redials, so refusing such requests affects
+    /// only a second process with the leader's node id.
     pub(super) fn is_displaced(&self, request: &FollowerRequest) -> bool {
         self.confirmed.is_some_and(|(generation, connection)| {
             generation == request.generation && request.connection < connection

@@ -30,10 +30,10 @@ impl FollowerLog {
 
     /// Handles the notice that the leader has trimmed its log to `base`.
     ///
-    /// A compacted log that matches up to `base` is trimmed too; the leader sends the notice only once this follower
-    /// holds the live values that compaction appended again. A main log that does not match that far drops its records
-    /// below `base`, which can no longer be compared, and keeps the rest; refusing would lead to a rebuild, which
-    /// discards committed records.
+    /// A compacted log that matches the leader's up to `base` is trimmed too; the leader sends the notice only once
+    /// this follower holds the live values that compaction appended again. A main log that does not match that far
+    /// drops its records below `base`, which can no longer be compared, and keeps the rest; refusing the notice would
+    /// lead to a rebuild, which discards committed records.
     ///
     /// A stream keeps matched or committed records until this broker's own retention would trim them too, so a leader
     /// that trims too much cannot make this follower lose records.
@@ -64,7 +64,8 @@ impl FollowerLog {
         self.owe(request, OwedAnswer::Matched);
     }
 
-    /// Discards the log, unless this leader has sent a record that differs from one that the log holds as committed.
+    /// Handles a rebuild request by discarding the log. Refuses if `base` is below the commit offset and this leader
+    /// has sent a record that conflicts with a committed one.
     pub(super) fn decide_rebuild(&mut self, request: FollowerRequest, base: u64) {
         if base < self.at.commit && self.below_commit == Some(request.generation) {
             let detail = "a record that a majority holds disagrees with this leader";
@@ -101,8 +102,8 @@ impl FollowerLog {
             // persisted only now.
             self.health = LogHealth::Open;
             if generation == self.at.accepted {
-                // `accept` skips a generation that is already accepted, but a damaged log may have taken that value
-                // from the shard's other logs, without having it on disk.
+                // `accept` would not write this generation, because it equals `at.accepted`. But for a damaged log,
+                // `at.accepted` may come from the shard's other logs and not be stored in this one.
                 self.start(DiskWork::Accept { generation });
             }
             self.accept(request);

@@ -114,7 +114,8 @@ impl Cursor {
             Answered::Ok { durable } if durable > self.shipped => at.effects.ahead = Some(durable),
             Answered::Ok { durable } => self.on_ok(sent, durable, at),
             Answered::Refused { code, expected } => {
-                // Put the request back, so that `discard` rewinds `next` far enough to resend it too.
+                // Put the request back in `window`, so that it is resent too: `discard` abandons all requests in flight
+                // and rewinds to the lowest offset among them.
                 self.window.push_front((id, sent));
                 self.discard();
                 self.on_refused(sent, code, expected, at);
@@ -252,18 +253,18 @@ impl Cursor {
             self.position = Some(expected);
             at.effects.moved = true;
         }
-        // `heads_end` is the highest base accepted from a follower that has acknowledged nothing. Above it, the
-        // follower may have trimmed records that differ from this leader's, and shipping from `expected` would hide
-        // that.
+        // A follower that has acknowledged nothing may ask to start at `heads_end` at most. If its log starts higher,
+        // it may have trimmed records that this leader never had, and shipping from `expected` would hide that.
         let is_anothers = self.position.is_none() && expected > at.log.heads_end;
-        // An empty stream replica that starts above the leader's base has no record to compare, so it too gets a
-        // bootstrap at the leader's base, which loses nothing.
+        // An empty stream replica that starts above the leader's base has no record by which to check that the two logs
+        // agree. Bootstrap it at the leader's base, which loses nothing.
         let is_empty_ahead = (self.exchange.status()).is_some_and(|it| {
             (it.base, it.tail) == (expected, expected) && it.generation != Some(at.generation)
         }) && expected > at.log.base;
         let is_anothers =
             is_anothers || (is_empty_ahead && self.position.is_none() && at.log.restated.is_none());
-        // The follower wants the record at `expected` to compare, but the leader has none, so it sends a bootstrap.
+        // The follower asks for the record at `expected`, to check that the two logs agree. If the leader's synced log
+        // ends before that record, it sends a bootstrap instead.
         let has_nothing = sent == Sent::Probe { at: expected } && expected >= at.log.synced;
         let is_progress = self.gaps == 0 || expected < self.last_gap;
         self.gaps = if is_progress { 1 } else { self.gaps + 1 };
@@ -282,7 +283,7 @@ impl Cursor {
 
     fn on_damaged(&mut self, sent: Sent, at: &mut Context<'_>) {
         if matches!(sent, Sent::Probe { .. }) && !self.probe_refused {
-            // Some followers reject an empty batch. A batch with records serves as the probe instead.
+            // This follower rejects an empty batch as malformed, so probe it with a batch of records instead.
             self.probe_refused = true;
             return;
         }

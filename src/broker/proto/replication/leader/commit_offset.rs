@@ -2,8 +2,8 @@
 
 /// The commit offset of one shard at one generation.
 ///
-/// Invariants: never above the leader's synced tail (I23), never falls, and counts only answers of
-/// this generation (I24, I31).
+/// Invariants: never above the leader's synced tail (I23), never falls, and counts only what followers have
+/// acknowledged in this generation (I24, I31).
 #[derive(Debug, Clone)]
 pub struct QuorumMark {
     /// How many replicas must hold a record, including the leader.
@@ -18,11 +18,11 @@ pub struct QuorumMark {
 impl QuorumMark {
     /// The commit offset of `members` replicas, including the leader.
     ///
-    /// `own_run_start` is the first offset of this leader's unbroken run of generations. With `Some`, nothing is
-    /// committed until a majority holds a record of that run, as in Raft: an inherited record may be on a majority and
-    /// still be overwritten by a former leader's uncommitted records of a higher generation. `Some(0)` means that
-    /// nothing is inherited. Pass `None` if only in-sync replicas recorded in the catalog can be promoted, which rules
-    /// out such an overwrite.
+    /// `own_run_start` is the first offset of this leader's *run*: the log's newest generations, which this broker has
+    /// led with no other leader in between. With `Some`, nothing is committed until a majority holds a record of that
+    /// run, as in Raft: an inherited record may be on a majority and still be overwritten by a former leader's
+    /// uncommitted records of a higher generation. `Some(0)` means that nothing is inherited. Pass `None` if only
+    /// in-sync replicas recorded in the catalog can be promoted, which rules out such an overwrite.
     pub fn new(members: usize, own_run_start: Option<u64>) -> Self {
         Self {
             majority: members / 2 + 1,
@@ -64,7 +64,8 @@ impl QuorumMark {
         (self.released.is_none_or(|released| candidate > released)).then_some(candidate)
     }
 
-    /// Allows inherited records to be committed, once every later leader is sure to hold them.
+    /// Allows inherited records to be committed without waiting for a record of this leader. The caller must have
+    /// checked that every later leader will hold them.
     pub(super) fn admit_inherited(&mut self) {
         self.floor = None;
     }

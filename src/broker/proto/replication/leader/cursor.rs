@@ -26,7 +26,7 @@ pub struct AskId(pub u64);
 pub enum Ask {
     /// An empty batch at this offset, which finds out how far the follower's log matches.
     Probe { at: Offset },
-    /// Read records starting at `from`, report them with `on_fetched`, and send them.
+    /// The driver reads the leader's records from `from` on, calls `on_fetched`, and sends them to the follower.
     Fetch {
         from: Offset,
         max_bytes: u32,
@@ -70,10 +70,11 @@ pub struct LogView {
     /// The known commit offset, on the main log of a `Quorum` shard only. No bootstrap or rebuild may use a higher
     /// base: the follower's answer would advance the commit offset over records that the follower does not hold.
     pub committed: Option<u64>,
-    /// The highest base that is accepted from a follower whose records have not been compared with this log. A follower
-    /// with a higher base may have trimmed records that this log never had.
+    /// The highest offset from which a follower that has acknowledged nothing may ask for records. A follower that asks
+    /// for a higher one may have trimmed records that this log never had, and is sent the leader's base instead.
     pub heads_end: u64,
-    /// The shard is not open yet, so retries wait between `ShipLimits::probe_base` and `probe_max`.
+    /// The shard is not open yet, so a failed request to the follower is retried after a delay between
+    /// `ShipLimits::probe_base` and `probe_max`.
     pub is_probing: bool,
     /// For a compacted log, the offset after the live values that compaction appended again. A follower is told to trim
     /// to the base only once it has reached this offset.
@@ -137,8 +138,8 @@ pub(super) enum Sent {
         bytes: u64,
     },
     Bootstrap,
-    /// A notice of the leader's new base, to a follower that has the records from there on. Shipping does not
-    /// depend on its answer.
+    /// A trim or bootstrap request that only lets the follower trim to `base`; it already has the records from there
+    /// on. Shipping does not wait for the answer.
     Base {
         base: u64,
     },
@@ -146,7 +147,8 @@ pub(super) enum Sent {
     Status {
         confirm: bool,
     },
-    /// A trim request, sent instead of a bootstrap to a follower that may hold the record at the leader's base.
+    /// A trim request in place of a bootstrap, so that the follower keeps any records from the leader's base on. Unlike
+    /// with `Base`, shipping waits for the answer.
     Trim,
 }
 
@@ -296,7 +298,7 @@ impl Cursor {
         self.window.len() + usize::from(self.fetching.is_some())
     }
 
-    /// When a pause ends, a rebuild may be retried or the commit offset must be sent.
+    /// The time of the cursor's next timer: for ending a pause, retrying a rebuild or sending the commit offset.
     pub fn next_deadline(&self) -> Option<MonoTime> {
         if let Some(halt) = self.halt {
             return (halt.reason.is_rebuildable() && !halt.is_asked).then_some(halt.rebuild_at);
@@ -372,8 +374,8 @@ impl Cursor {
             return Want::Fetch { from: self.next };
         }
         match self.position {
-            // The follower is at the tail but has acknowledged nothing. Send the last record, or a probe, to get an
-            // ack.
+            // Nothing is left to ship, but the follower has acknowledged nothing. Send the last record, or a probe, to
+            // get an ack.
             None if is_alone && self.probe_refused && log.synced > log.base => Want::Fetch {
                 from: log.synced - 1,
             },
@@ -439,8 +441,8 @@ impl Cursor {
                 // Send each base once. `told_base` is reset if the request may have been lost.
                 self.told_base = log.base;
                 let base = Offset(log.base);
-                // A follower that does not support `Trim` gets a bootstrap instead. Version 0.1.0 trims on it; other
-                // such followers refuse it harmlessly.
+                // A follower that does not support `Trim` gets a bootstrap instead. If it runs version 0.1.0, that
+                // makes it trim; otherwise it refuses the bootstrap, which is harmless.
                 let ask = match trims {
                     true => Ask::Trim { base },
                     false => Ask::Bootstrap { base },
@@ -521,7 +523,7 @@ impl Cursor {
     }
 
     /// Replaces a due bootstrap with a probe, since the follower may hold more than it has acknowledged. Does nothing
-    /// if the follower rejects empty batches: the records that could stand in for the probe are trimmed.
+    /// if the follower rejects empty batches: it would have to be probed with records that the leader has trimmed.
     pub(super) fn ask_before_offer(&mut self) {
         if !self.probe_refused {
             (self.must_offer, self.is_started) = (false, false);

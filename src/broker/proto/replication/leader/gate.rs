@@ -26,7 +26,7 @@ pub struct Report<'a> {
     pub generation: Generation,
     /// The leader's synced tail, read after the followers' offsets.
     pub leader_tail: u64,
-    /// The commit offset to publish once this report is stored.
+    /// The commit offset that takes effect once this report is stored.
     pub mark: Option<u64>,
     /// The end of the leader's log when it began, or resumed, to lead.
     pub floor: u64,
@@ -50,13 +50,13 @@ impl Report<'_> {
 /// The immediate result of submitting a report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Submitted {
-    /// The report is in effect, so its commit offset may be published.
+    /// The report counts as stored, so the commit offset may advance to the report's `mark`.
     Stored,
     /// The report is being stored; the result is passed to [`ShardLeader::on_report`](super::ShardLeader::on_report).
     Pending(ReportId),
 }
 
-/// Stores a leader's reports in the catalog. For a catalog without reports, it accepts each one at once.
+/// Stores a leader's reports in the catalog. An implementation that stores nothing returns `Submitted::Stored` at once.
 pub trait ReportGate {
     /// Whether a new leader is chosen by comparing logs, not from stored reports. If so, inherited records are
     /// committed only together with a record that this leader wrote (see [`super::QuorumMark::new`]).

@@ -10,7 +10,7 @@ named_enum! {
         NeedsBootstrap = "needs_bootstrap",
         /// The follower knows a newer generation.
         Fenced = "fenced",
-        /// The follower does not know the message kind.
+        /// The follower does not support the message kind or protocol version of the leader's request.
         Unsupported = "unsupported",
         /// The follower's catalog names another leader or replica set at the same generation.
         Unauthorized = "unauthorized",

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::limits;
 
-/// The bounds of one shard's shipping; the same for every shard of a broker.
+/// The limits and retry delays for sending a shard's records to its followers; the same for every shard of a broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShipLimits {
     /// The most payload bytes in one batch, give or take one record.
@@ -21,7 +21,7 @@ pub struct ShipLimits {
     /// Upper bound of the first, jittered wait after a transient fault, such as an unreachable follower; doubles.
     pub passing_base: Duration,
     pub passing_max: Duration,
-    /// First wait after a refused rebuild; doubles.
+    /// The first wait before retrying a rebuild that the follower refused or that failed; doubles with each repeat.
     pub failed_base: Duration,
     pub failed_max: Duration,
     /// The first wait before an empty batch (a *probe*) is resent to a follower while the shard is not open yet;

@@ -13,10 +13,11 @@
 //! * I23, I24: the commit offset never exceeds the leader's synced tail and never falls, and a
 //!   majority has acknowledged it at this generation.
 //! * I25: on etcd, only the in-sync replicas' acknowledgements advance the commit offset.
-//! * I27, I31: neither a halted follower nor a cursor's initial offset counts towards the commit offset.
+//! * I27, I31: neither a halted follower nor an offset that its follower has not confirmed counts towards the commit
+//!   offset.
 //! * I28: after a `FencedEpoch` answer (a newer generation exists), no request is sent and the commit offset is frozen.
-//! * I29: a follower is rebuilt only once the catalog no longer lists it as in sync, and never for the halt reasons
-//!   `fenced` or `unsupported`.
+//! * I29: a follower is rebuilt only once the catalog no longer lists it as in sync, and never because it knows a newer
+//!   generation (`fenced`) or lacks a message kind (`unsupported`).
 //! * I30: no bootstrap or rebuild of a `Quorum` shard has a base above what is known to be
 //!   committed.
 

@@ -32,7 +32,7 @@ pub enum LeadRefusal {
     LedByAnother { asked: Generation, leader: NodeId },
 }
 
-/// Where a leader's own records begin in a log.
+/// Where the records that this broker wrote as leader begin in a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OwnRun {
     /// Whether this generation is in the history already: the leader restarted.
@@ -159,7 +159,7 @@ impl Opening {
         self.step();
     }
 
-    /// A follower refuses older leaders from now on.
+    /// Records that `follower` has accepted the generation, and so refuses older leaders.
     pub fn on_fenced_follower(&mut self, follower: usize) {
         if let Some(fenced) = self.fenced.get_mut(follower) {
             *fenced = true;

@@ -11,7 +11,7 @@ pub(super) struct Doubling {
 }
 
 impl Doubling {
-    /// The next wait of a schedule without jitter.
+    /// The next wait, without jitter: first `base`, then doubled with each call, up to `max`.
     pub(super) fn next(&mut self, base: Duration, max: Duration) -> Duration {
         let wait = doubled(base, max, self.times);
         self.times = self.times.saturating_add(1);

@@ -8,15 +8,15 @@
 pub struct ShownMark(Option<u64>);
 
 impl ShownMark {
-    /// Takes a newly published commit offset and returns the highest so far, which readers see. A new generation's
-    /// first commit offsets may be lower than the previous generation's.
+    /// Takes the leader's new commit offset and returns the highest so far, which readers see. A new generation's first
+    /// commit offsets may be lower than the previous generation's.
     pub fn raise(&mut self, mark: u64) -> u64 {
         let shown = self.0.map_or(mark, |shown| shown.max(mark));
         self.0 = Some(shown);
         shown
     }
 
-    /// `None` until a commit offset has been published.
+    /// The highest commit offset passed to `raise`, if any.
     pub fn get(self) -> Option<u64> {
         self.0
     }

@@ -21,7 +21,7 @@ pub(super) enum Heard {
     Unsupported,
 }
 
-/// The state of the protocol extensions on the current connection. The default uses none of them.
+/// The state of the protocol extensions on the current connection to one follower. The default uses none of them.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Exchange {
     pub heard: Option<Heard>,
@@ -35,7 +35,8 @@ pub(super) struct Exchange {
     has_asked_again: bool,
     /// The follower's last offset of this generation. That record is resent first, for the follower to compare.
     pub compare_at: Option<u64>,
-    /// Send a bootstrap in place of the next trim: the follower refused a trim, or a trim could leave stale values.
+    /// Send a bootstrap in place of the next trim request: the follower refused one, or could keep deleted values after
+    /// trimming.
     pub trim_refused: bool,
     takes_commit: bool,
     commit_sent: bool,
@@ -189,8 +190,9 @@ impl Cursor {
                 (exchange.heard, exchange.must_ask) = (Some(Heard::Damaged), false);
                 return false;
             }
-            // The follower's last status shows no overlap with this batch, so request a new status. If retention has
-            // emptied its log since, it can be rebuilt before a majority has confirmed the leader's records.
+            // By its last status, the follower's log ends before this batch, so that status may be stale: request a new
+            // one. If retention has emptied that log, it can be rebuilt at once. A conflicting log with records may
+            // have to wait until a majority holds the leader's version.
             (Sent::Records { first, .. }, _, Some(LogConflict))
                 if self.position.is_none()
                     && !exchange.has_asked_again

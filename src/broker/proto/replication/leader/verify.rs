@@ -1,9 +1,9 @@
 //! Checks, from the followers' statuses, that a new leader's logs hold every committed record.
 //!
 //! This is Raft's election restriction, for a leader that a catalog names. A follower stores replicated records under
-//! its current leader's generation, even if they are older. So, unlike in Raft, ending in a newer generation makes this
-//! broker's log more up to date than a longer log only if this broker led that generation. Reasons:
-//! `docs/decisions/0006-trust-nothing-at-start.md`.
+//! its current leader's generation, even if they are older. So, unlike in Raft, a newer last generation does not by
+//! itself make this broker's log more up to date than a longer log. This broker must also have led that generation.
+//! Reasons: `docs/decisions/0006-trust-nothing-at-start.md`.
 
 use std::fmt;
 
@@ -34,7 +34,8 @@ pub(super) enum Standing {
     Longer,
     /// The follower may hold committed records that the leader lacks.
     Ahead,
-    /// The follower proves that the leader lacks acknowledged records.
+    /// The leader certainly lacks records: the follower's commit offset is past the leader's tail, or the follower
+    /// holds records past that tail that this broker wrote as leader.
     Proof,
 }
 
@@ -110,8 +111,8 @@ pub(super) fn is_elected(members: usize, heard: &[Standing]) -> bool {
         votes += count(Standing::Blank);
     }
     if members.is_multiple_of(2) {
-        // With an even number of replicas, half of them overlap every majority, so half the votes are safe. One
-        // `Longer` follower may therefore supply the last vote for a majority.
+        // `votes` counts the replicas that are not ahead of the leader. Half of an even number of replicas already
+        // overlap every majority, so one `Longer` follower may count as the last vote.
         votes += count(Standing::Longer).min(1);
     }
     count(Standing::Proof) == 0 && votes > members / 2

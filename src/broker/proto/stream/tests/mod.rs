@@ -22,7 +22,7 @@ struct Shard {
     is_full: bool,
     records_read: usize,
     carry: Carry,
-    /// The wall clock. Records were appended shortly after 0.
+    /// The current wall time. All records have timestamps close to 0, so this is also about their age.
     now_us: u64,
     ticks: u64,
 }

@@ -18,7 +18,8 @@ impl Shard {
         }
     }
 
-    /// Advances time by 1 ms, appends copy records (or refuses them with `refusal`), and trims towards offset `due`.
+    /// Advances time by 1 ms, appends the needed copy records, and trims as far as is safe, at most to offset `due`.
+    /// With `refusal`, the appends fail for that reason.
     fn tick(&mut self, due: u64, replicated: u64, refusal: Option<Obstacle>) {
         self.ticks += 1;
         self.carry.on_tick(self.view(due, replicated).now, 0);
@@ -88,8 +89,8 @@ fn keys_and_producers_outlive_any_mix_of_trims_and_failovers() {
                     let id = choices.index(2);
                     let of = batch(id as u64, sent[id].len() as u64, choices.between(1, 4));
                     let mut answer = shard.produce(&of);
-                    // A failover cuts the batch short. Before it is resent, the producer's state goes into a copy
-                    // record.
+                    // A failover loses the batch's last record. Retention writes the producer's state to a copy record,
+                    // and then the batch is resent.
                     if choices.chance(300) {
                         shard.fail_over(1);
                         shard.expire();

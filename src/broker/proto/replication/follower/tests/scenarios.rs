@@ -152,7 +152,8 @@ fn a_replica_trims_no_records_that_it_has_not_matched() {
     assert_eq!(f.applied.base, 20);
 }
 
-/// The unsynced records may be compaction's copies of the old ones, so a trim followed by a crash could lose both.
+/// The unsynced records may be compaction's copies of the records to be trimmed. A trim followed by a crash could lose
+/// both originals and copies.
 #[test]
 fn a_replica_does_not_trim_while_later_records_are_unsynced() {
     let mut f = holding_a_state();
@@ -197,7 +198,7 @@ fn a_main_log_is_trimmed_to_where_a_new_leader_can_compare_it() {
     assert_eq!(f.records(2, 30, &["a30"]), ok(31));
 }
 
-/// Until the rebuilt log is durable, storage reports the old log's base.
+/// Until the rebuilt log is durable, storage reports the discarded log's base, which the follower must not adopt.
 #[test]
 fn the_old_base_is_ignored_during_a_rebuild() {
     let mut f = trimmed_to(20, 25);
@@ -294,7 +295,8 @@ fn trimmed_to(base: u64, tail: u64) -> Replica {
 
 #[test]
 fn a_replica_trimmed_past_its_leaders_tail_acknowledges_no_record_it_lacks() {
-    // The leader of generation 2 inherited 40 records, and writes offsets 40 to 60 itself.
+    // The leader of generation 2 inherited 40 records and writes offsets 40 to 60 itself, so its log diverges below the
+    // follower's base, 50.
     for tail in [50, 55] {
         for (first, until) in [(39, 39), (39, 40), (40, 45), (40, 50), (45, 50)] {
             let mut f = trimmed_to(50, tail);
@@ -318,7 +320,7 @@ fn a_replica_trimmed_past_its_leaders_tail_acknowledges_no_record_it_lacks() {
         );
         assert_eq!(f.synced.tail(), 55, "and nothing of it goes");
     }
-    // If the record at the base equals the leader's, the logs also agreed below it, so the batch is accepted.
+    // If both logs have the same record at the follower's base, they also agreed below it, so the batch is accepted.
     let mut f = trimmed_to(50, 55);
     let mut sent = names("a", 50..53);
     sent.extend(names("b", 53..56));
@@ -439,7 +441,7 @@ fn a_failed_sync_is_final() {
 
 #[test]
 fn a_lost_answer_at_a_new_generation_is_repeated() {
-    // The follower persists the new leader's generation, and then crashes before the leader has its answer.
+    // The follower persists the new leader's generation, and then crashes before its answer reaches the leader.
     let mut f = holding(5);
     f.set_view(view(2, "b"));
     f.reconnect();
@@ -531,7 +533,7 @@ fn a_view_that_moves_on_while_a_batch_is_compared_stops_it() {
     f.syncs_at_once = false;
     let body = |n: u64| ReplicateBody::records(n, payloads(&["x"]));
     f.send_from("a", 1, body(5));
-    // The batch waits until the earlier record is durable and can be compared.
+    // This batch repeats offset 5, so it waits until the follower's record at 5 is durable and can be compared with it.
     let waits = f.send_from("a", 1, ReplicateBody::records(5, payloads(&["x", "y"])));
     f.set_view(view(2, "b"));
     f.sync_all();

@@ -83,7 +83,7 @@ fn alphabet() -> Vec<Event> {
 #[derive(Clone)]
 struct Run {
     follower: Replica,
-    /// The generation at which each request was sent.
+    /// The (request id, generation) of each request sent to the follower.
     sent: Vec<(u64, u64)>,
     checked: usize,
 }

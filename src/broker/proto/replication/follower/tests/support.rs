@@ -1,8 +1,8 @@
 //! A follower for tests, whose log is kept in memory twice: with all writes (`applied`), and as a crash would leave it
 //! (`synced`).
 //!
-//! Every action is checked where it is carried out: nothing is read that is not durable, nothing is stored anywhere but
-//! at the tail, and no answer is sent before the writes that it depends on are synced.
+//! Every action of the follower's state machine is checked as it is carried out: nothing is read that is not durable,
+//! nothing is stored anywhere but at the tail, and no answer is sent before the writes that it depends on are synced.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -174,7 +174,8 @@ pub(super) struct Replica {
     pub syncs_at_once: bool,
     view: Option<ReplicaView>,
     connection: u64,
-    /// The highest generation that the follower has answered with success or `LogGap`. No older one may write after it.
+    /// The highest generation of any request answered with success or `LogGap`. The follower must start no further disk
+    /// work for a lower generation.
     answered_at: u64,
 }
 
@@ -407,7 +408,7 @@ impl Replica {
     }
 }
 
-/// A positive answer.
+/// The follower's answer that its log is durable up to `durable_offset`.
 pub(super) fn ok(durable_offset: u64) -> ReplicateAnswer {
     ReplicateAnswer::Ok { durable_offset }
 }

@@ -59,12 +59,14 @@ fn records_into_no_log_and_an_empty_one() {
     assert_eq!(f.bootstrap(2, 7), ok(7));
     assert_eq!(f.records(2, 5, &["x", "y", "z"]), ok(8));
     assert_eq!(f.synced.bytes(), ["z"]);
-    // Trimmed records of the leader's own generation are known to have matched.
+    // The follower acknowledges resent records that it has trimmed, because it got them from this leader in this
+    // generation.
     let mut trimmed = Stored::of(7, &[], &[(2, 3, "lead")]);
     trimmed.accepted = 2;
     let mut f = Replica::new(trimmed.clone(), view(2, "lead"));
     assert_eq!(f.records(2, 5, &["x", "y"]), ok(7));
-    // Trimmed records of an older generation can no longer be compared.
+    // The follower cannot compare its trimmed records with those of a new leader, so it refuses batches until a
+    // bootstrap or rebuild.
     let bootstrapped = |f: &mut Replica| {
         assert_eq!(f.synced.accepted, 3);
         assert_eq!((f.synced.base, f.synced.tail()), (2, 2));
@@ -256,7 +258,7 @@ fn bootstrap_by_state() {
 fn rebuild_by_state() {
     for mut f in [matched(), behind(), without_history(), empty(0), empty(7)] {
         f.set_view(view(3, "lead"));
-        // A rebuild beyond the tail discards all records, since keeping any would leave a gap.
+        // A rebuild with a base beyond the follower's tail discards all records, since keeping any would leave a gap.
         assert_eq!(f.rebuild(3, 40), ok(40));
         let placed = Stored {
             base: 40,
@@ -392,7 +394,8 @@ fn a_probe_acknowledges_no_uncompared_record() {
         "what was held below is asked about by what comes first"
     );
     assert_eq!(refusal(behind().records(3, 9, &[])), gap(10));
-    // No record has been compared yet, so the follower answers an empty batch at 12 by requesting record 11.
+    // The follower has compared no record with the new leader's yet, so it answers an empty batch at offset 12 by
+    // requesting the preceding record.
     let mut f = behind();
     assert_eq!(refusal(f.records(3, 12, &[])), gap(11));
     assert_eq!(f.synced.accepted, 3, "a probe persists the generation");

@@ -3,7 +3,7 @@
 use super::support::*;
 use crate::proto::outcome::PeerCode;
 
-/// Offsets 0 to 9 came under generation 1, 10 to 12 under 2 from a leader that died.
+/// A follower's log with offsets 0 to 9 from generation 1, and 10 to 12 from generation 2, whose leader has died.
 fn with_dead_suffix() -> Stored {
     let mut records: Vec<(String, u64)> = (0..10).map(|n| (format!("a{n}"), 1)).collect();
     records.extend((10..13).map(|n| (format!("b{n}"), 2)));

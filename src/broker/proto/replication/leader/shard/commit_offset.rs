@@ -8,7 +8,7 @@ use crate::proto::replication::leader::gate::{FollowerPosition, Report, ReportId
 use crate::proto::replication::leader::opening::OpeningPhase;
 
 impl<G: ReportGate> ShardLeader<G> {
-    /// Completes a pending report: the catalog stored it, or refused it.
+    /// Handles the gate's result for the pending report `id`. Only a stored report can advance the commit offset.
     pub fn on_report(&mut self, id: ReportId, is_stored: bool) {
         let Some((_, mark)) = self.pending_report.take_if(|(pending, _)| *pending == id) else {
             return;
@@ -49,8 +49,8 @@ impl<G: ReportGate> ShardLeader<G> {
         }
     }
 
-    /// Submits a report that lists the followers that need a rebuild as halted, and so not promotable. No follower is
-    /// rebuilt while a stored report allows its promotion. The commit offset does not change.
+    /// Submits a report that lists the followers that need a rebuild as halted, and so not promotable. A rebuild
+    /// discards the follower's log, so it must wait until such a report is stored. The commit offset does not change.
     pub(super) fn unname_the_halted(&mut self) {
         if self.pending_report.is_none() {
             if let Submitted::Pending(id) = self.submit(self.mark.get()) {
@@ -76,7 +76,8 @@ impl<G: ReportGate> ShardLeader<G> {
             generation: self.spec.generation,
             leader_tail: self.logs.first().map_or(0, |main| main.synced),
             mark,
-            // To be promoted, a follower needs every record that the leader started with: any of them may be committed.
+            // To be promoted, a follower needs every record that this broker held when it began to lead: any of them
+            // may be committed.
             floor: self.logs.first().map_or(0, |main| main.own.tail),
             followers: &self.positions,
         };

@@ -56,9 +56,10 @@ pub struct ShardLeader<G = MajorityAlone> {
     gate: G,
     /// With etcd: the in-sync replicas, which decide the commit offset. `None` with a catalog file.
     in_sync: Option<Box<in_sync::InSync>>,
-    /// The report of followers' offsets that the hook `gate` must store before the commit offset rises; the new offset.
+    /// The report of followers' offsets that `gate` is still storing in the catalog, and the commit offset, if any,
+    /// that may take effect once it is stored.
     pending_report: Option<(ReportId, Option<u64>)>,
-    /// Reused buffer for the followers' offsets that are reported to `gate`.
+    /// Reused buffer for the followers' offsets in a report to the catalog.
     positions: Vec<FollowerPosition>,
     random: u64,
     events: VecDeque<ShardEvent>,
@@ -205,11 +206,12 @@ impl<G: ReportGate> ShardLeader<G> {
             cursor.holds_slot = true;
         }
         if want == Want::Bootstrap && self.in_sync.is_some() {
-            // Forget the acknowledged offset: a replica that retention has emptied may be bootstrapped below it.
+            // Forget the offset that the follower acknowledged: if retention has emptied its log, the bootstrap may
+            // restart that log at a lower offset.
             cursor.position = None;
-            // If compaction emptied the leader's log, no record can be compared, so a follower that is merely told to
-            // trim could count as in sync while holding deleted values. Send a bootstrap instead: a follower that
-            // refuses it is rebuilt.
+            // If compaction emptied the leader's log, no record is left to compare with the follower's, so a follower
+            // that is merely told to trim could count as in sync while holding deleted values. Send a bootstrap
+            // instead: a follower that refuses it is rebuilt.
             cursor.exchange.trim_refused |= view.restated == Some(view.base);
         }
         let asked = cursor.ask(want, &view, &limits)?;

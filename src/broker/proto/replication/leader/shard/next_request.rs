@@ -19,16 +19,16 @@ impl<G: ReportGate> ShardLeader<G> {
             base: shipped.base,
             synced: shipped.synced,
             committed: is_bounded.then(|| self.committed.max(self.mark.get().unwrap_or(0))),
-            // The highest base accepted from a follower whose records have not been compared with this log. A leader is
-            // chosen by its main log, so that log had every record that a follower trimmed before this generation. The
-            // leader's companion logs have no such guarantee.
+            // A follower whose base is above this offset may have trimmed records that this leader never had. A leader
+            // is chosen for having the most complete main log, so there the bound is this generation's first offset.
+            // Its companion logs may lag, so there the bound is its own base.
             heads_end: if at == 0 { shipped.began } else { shipped.base },
             is_probing: !self.opening.is_open(),
             restated: is_a_state(shipped.log).then_some(shipped.restated),
         }
     }
 
-    /// The index of the first log that has a request for the follower, and that request.
+    /// The next request to send to the follower, and the index of the log that it concerns. Earlier logs take priority.
     pub(super) fn find_want(&self, follower: FollowerIdx, now: MonoTime) -> Option<(usize, Want)> {
         if !self.may_ship() {
             return None;
@@ -83,9 +83,9 @@ impl<G: ReportGate> ShardLeader<G> {
             .map_or(synced == 0, |held| held >= synced)
     }
 
-    /// Whether log `at` could be refilled right after being discarded. Group positions are shipped only after dead
-    /// letters, so their log must not take a rebuild slot that a lagging or halted dead-letter log may need. Even if a
-    /// halted dead-letter log is caught up, it must be rebuilt before it can take another record.
+    /// Whether the follower's replica of log `at` could be refilled at once if a rebuild discarded it. Group positions
+    /// are shipped only after dead letters, so their log must not take a rebuild slot that a lagging or halted
+    /// dead-letter log may need. A halted one needs a rebuild before its next append, even if it lacks no record now.
     pub(super) fn may_be_filled(&self, at: usize, follower: FollowerIdx) -> bool {
         if self.logs[at].log != ReplicaLog::GroupCursors {
             return true;

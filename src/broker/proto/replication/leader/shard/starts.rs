@@ -24,7 +24,8 @@ impl ShippedLog {
         (is_owed && is_free && !cursor.must_offer).then_some(Want::Release { base })
     }
 
-    /// The follower's base, if it is above the leader's and `on_start_judged` has not yet allowed it.
+    /// The follower's base, if it is above the leader's and `on_start_judged` has not yet confirmed that retention
+    /// permits trimming that far.
     fn late_start(&self, cursor: &Cursor) -> Option<u64> {
         let exchange = &cursor.exchange;
         let start = exchange.status().filter(|_| !exchange.must_ask)?.base;
@@ -34,8 +35,8 @@ impl ShippedLog {
 }
 
 impl<G: ReportGate> ShardLeader<G> {
-    /// The lowest follower base above the leader's that is not yet allowed. The driver must decide whether the
-    /// retention limits permit trimming that far, and pass its answer to [`Self::on_start_judged`].
+    /// The lowest follower base above the leader's that has yet to be checked against retention. The driver must decide
+    /// whether the retention limits permit trimming that far, and pass its answer to [`Self::on_start_judged`].
     pub(crate) fn start_to_judge(&self) -> Option<u64> {
         let main = self.logs.first().filter(|_| self.is_open())?;
         let places = (0..main.cursors.len()).filter(|place| self.can_spare(*place));
@@ -44,8 +45,8 @@ impl<G: ReportGate> ShardLeader<G> {
             .min()
     }
 
-    /// Reports whether the retention limits allow a replica to lack the records below `start`. If not, followers
-    /// that start there are rebuilt.
+    /// Takes the driver's decision on whether the retention limits allow a replica to lack the records below `start`.
+    /// If not, followers that start there are rebuilt.
     pub(crate) fn on_start_judged(&mut self, start: u64, is_allowed: bool, now: MonoTime) {
         for place in 0..self.spec.followers.len() {
             let main = &self.logs[0];
@@ -61,8 +62,9 @@ impl<G: ReportGate> ShardLeader<G> {
     }
 
     /// Rebuilds a follower's group-position log if it holds an earlier leader's positions that this leader lacks, and
-    /// the follower may lose the dead letters below those positions. Each log is truncated only when this leader writes
-    /// to it, so the positions could outlive the dead letters, and a group would skip those records for good.
+    /// the follower's dead-letter log may be truncated to match this leader's. Each log is truncated only when this
+    /// leader writes to it, so the positions could outlive the dead letters, and a group would skip those records for
+    /// good.
     pub(super) fn on_follower_status(&mut self, place: usize) {
         let reported = |log| {
             let shipped = self.logs.iter().find(|it| it.log == log)?;
@@ -77,7 +79,8 @@ impl<G: ReportGate> ShardLeader<G> {
         };
         let has_own_positions = positions.generation < Some(self.spec.generation)
             && positions.tail > own_positions.began;
-        // A dead-letter log of a newer generation than the follower's position log may have been truncated already.
+        // If the follower's dead-letter log reports a newer generation than its position log, that generation's leader
+        // may already have truncated the dead letters.
         let keeps_letters =
             own_letters.own.contains(&letters) && letters.generation <= positions.generation;
         if has_own_positions && !keeps_letters {

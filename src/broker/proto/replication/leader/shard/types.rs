@@ -34,7 +34,8 @@ pub struct ShardSpec {
 /// What a shard's leader asks of its driver, or reports to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ShardEvent {
-    /// Persist the generation and its start offset in this log, then call `on_recorded`.
+    /// Durably add the leader's generation and its start offset to the generation history of `log`, then call
+    /// `on_recorded`.
     Record { log: ReplicaLog },
     /// The shard accepts writes from now on.
     Opened,

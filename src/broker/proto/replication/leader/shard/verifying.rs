@@ -41,7 +41,8 @@ impl ShardLeader {
         let followers = leader.spec.followers.len();
         if followers > 0 {
             let records: Vec<ShardEvent> = leader.events.drain(..).collect();
-            // The `+ 1` keeps `Opening` from advancing until `verify` passes and makes the extra call of `on_recorded`.
+            // `Opening` waits for one `on_recorded` call per `Record` event. The `+ 1` makes it wait for another, which
+            // `verify` makes once the check passes.
             leader.opening = Opening::new(followers, records.len() + 1);
             leader.verifying = Some(Verifying {
                 must_claim: records.is_empty(),
@@ -94,8 +95,9 @@ impl<G: ReportGate> ShardLeader<G> {
             if standing == Standing::Proof {
                 return Some((standing, at));
             }
-            // Only the main log decides whether a follower counts towards the majority that the leader needs to open,
-            // because each companion log may be longest on a different replica.
+            // Only the main log decides whether a follower counts towards the majority that the leader needs to open.
+            // Each companion log may be longest on a different replica, so comparing those too could leave no replica
+            // able to lead.
             of_main = of_main.or((at == 0).then_some((standing, 0)));
         }
         // With etcd the leader was in sync and has all committed records, so it may open even if a follower's log is
@@ -148,8 +150,8 @@ impl<G: ReportGate> ShardLeader<G> {
         }
         if std::mem::take(&mut verifying.must_claim) {
             // The logs passed the check, so ask followers to refuse other processes with this node id. Asking earlier
-            // would let an outdated clone stop the original. The statuses that they answer with reveal any writes since
-            // the check.
+            // would let a process on an outdated copy of the data directory lock out the real leader. The followers
+            // answer with new statuses, which reveal whether another process has written since the check.
             (verifying.expected, self.dispute) = (standings.len(), None);
             for Cursor { exchange, .. } in &mut self.logs[0].cursors {
                 if exchange.status().is_some() {

@@ -40,9 +40,9 @@ impl<G: ReportGate> ShardLeader<G> {
     /// The offset below which every possible next leader holds `log`. Compaction may trim old records
     /// once their rewritten copies lie below it.
     ///
-    /// For the main log, which decides who leads next, this is the commit offset. For a companion log it is the lowest
-    /// offset acknowledged by the followers that are not halted. That includes a follower with a temporary disk
-    /// failure, which may resume and be promoted.
+    /// For the main log this is the commit offset, because a new leader must hold that log's committed records. For a
+    /// companion log it is the lowest offset acknowledged by the followers that are not halted. A follower with a
+    /// temporary disk failure counts too, because it may resume and be promoted.
     pub fn replicated_offset(&self, log: ReplicaLog) -> u64 {
         let Some(at) = self.logs.iter().position(|shipped| shipped.log == log) else {
             return 0;
@@ -79,7 +79,7 @@ impl<G: ReportGate> ShardLeader<G> {
         self.floor
     }
 
-    /// That follower's progress in `log`, for `/status` and tests.
+    /// The progress of `follower` in `log`, for `/status` and tests.
     pub fn cursor(&self, follower: FollowerIdx, log: ReplicaLog) -> Option<&Cursor> {
         let shipped = self.logs.iter().find(|shipped| shipped.log == log)?;
         shipped.cursors.get(usize::from(follower.0))

@@ -293,8 +293,8 @@ fn unsupported_stops_one_log_and_clears_on_the_next_handshake() {
     assert_eq!(halted.len(), 1);
     assert_eq!(halted[0].reason, HaltReason::Unsupported);
     assert_eq!((halted[0].follower.as_str(), halted[0].log), ("b", log));
-    // The main log is still shipped. The group-position log gets only a probe, because a follower must not receive a
-    // position before the dead letters below that position.
+    // The dead-letter log is halted, but the main log is still shipped. The group-position log gets only a probe: a
+    // follower must not receive a group's position before the dead letters below that position.
     let (next, asked) = lead.ask(B).unwrap();
     assert_eq!(next, ReplicaLog::GroupCursors);
     assert!(matches!(asked.ask, Ask::Probe { .. }));

@@ -28,7 +28,7 @@ fn caught_up_cache(tail: u64) -> Lead {
     lead
 }
 
-/// Ships a log's records up to `end`, and acknowledges them.
+/// Has the leader ship records up to `end` to `follower`, and feeds it the follower's acknowledgement.
 fn ship(lead: &mut Lead, follower: FollowerIdx, end: u64) {
     let (log, asked) = lead.ask(follower).expect("records to ship");
     assert!(matches!(asked.ask, Ask::Fetch { .. }), "{asked:?}");
@@ -159,7 +159,8 @@ fn the_slowest_replica_of_any_log_is_the_lag() {
     assert_eq!(lead.leader.lag(), 0);
 }
 
-/// A follower is probed before it is told to trim: with only some of compaction's copies, it would lose values.
+/// The leader probes how far a follower's log reaches before telling it to trim. A follower that trimmed with only some
+/// of compaction's copies of the live records would lose values.
 #[test]
 fn what_a_follower_holds_is_asked_before_it_is_offered_the_base() {
     let asked_after = |answer: Answered| {
@@ -194,8 +195,8 @@ fn a_replica_that_asks_for_a_record_to_compare_is_told_where_the_log_begins_if_t
     assert_eq!(fetch_from(lead.ask_main(B)), 0);
 }
 
-/// A new leader is chosen by its main log, so a companion log may lack a compaction's copies. A follower that has
-/// trimmed the originals must be rebuilt: truncating it to the leader's tail would lose those values.
+/// Only main logs are compared to choose a leader, so its companion log may lack records that a compaction copied. A
+/// follower that has trimmed the originals must be rebuilt: truncating it to the leader's tail would lose those values.
 #[test]
 fn a_replica_of_a_companion_that_begins_higher_than_its_leaders_is_rebuilt() {
     // The other two replicas hold offsets 20..25 after a compaction. The leader missed the trim, and ends at 22.
@@ -249,7 +250,7 @@ fn the_replicated_offset_covers_every_follower_that_may_lead() {
     );
     ship(&mut lead, C, 22);
     assert_eq!(lead.leader.replicated_offset(SUMS), 22);
-    // C's disk is briefly full. C may yet be promoted, so it still limits the offset that all possible leaders hold.
+    // C's disk is briefly full. C may yet recover and be promoted, so it still holds back `replicated_offset`.
     let (_, asked) = lead.ask(C).expect("the rest");
     let fetched = Fetched::Records {
         end: Offset(25),
@@ -268,7 +269,8 @@ fn the_replicated_offset_covers_every_follower_that_may_lead() {
     lead.answer_log(C, SUMS, asked.id, refused(PeerCode::LogConflict));
     assert_eq!(lead.leader.replicated_offset(SUMS), 25);
 
-    // For the main log, `replicated_offset` needs only a majority, because the next leader's majority overlaps it.
+    // For the main log, `replicated_offset` is the commit offset, because any future leader holds all committed
+    // records.
     lead.leader.on_log(VALUES, 0, 30);
     ship(&mut lead, B, 30);
     lead.collect();

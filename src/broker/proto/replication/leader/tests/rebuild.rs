@@ -233,7 +233,7 @@ fn a_replica_that_starts_past_the_inherited_records_is_bootstrapped() {
     lead.answer(B, asked.id, ok(0));
     assert_eq!(fetch_from(lead.ask_main(B)), 0);
 
-    // No bootstrap is needed if the follower has answered at this generation, or starts within the inherited records.
+    // B asks for offset 40, which is not past the end of the inherited records, so it needs no bootstrap.
     let mut lead = Lead::with(spec(2, true), &[main_log(0, 40, 60)]);
     lead.answer_probe(C, ok(39));
     lead.answer_probe(B, gap(40));
@@ -260,7 +260,8 @@ fn a_new_replica_of_cursors_lets_its_dead_letters_have_the_slot() {
     let rebuild = Ask::Rebuild { base: Offset(0) };
     assert_eq!(answer_next(&mut lead, cursors, ok(0)), rebuild);
     assert_eq!(lead.slots.free.get(), 0, "held until it is caught up");
-    // b's dead-letter log conflicts and must be rebuilt first, so the group-position log frees the rebuild slot.
+    // B's dead-letter log conflicts. It must be rebuilt before group positions can be shipped, so the leader frees the
+    // slot held by the rebuild of the group-position log.
     lead.leader.on_log(letters, 0, 4);
     let (log, asked) = lead.ask(B).expect("the new letter");
     assert_eq!((log, asked.ask), (letters, fetch(3)));
@@ -324,7 +325,8 @@ fn fetch(from: u64) -> Ask {
     }
 }
 
-/// Group positions appended after an `Ask::Fetch` stay out of its batch: their dead letters may be unshipped.
+/// A batch leaves out group positions that are appended after the leader requests its read (`Ask::Fetch`): they may lie
+/// past dead letters that the follower does not have yet.
 #[test]
 fn cursors_are_read_only_as_far_as_they_reached_when_the_dead_letters_were_caught_up() {
     let [letters, cursors] = [ReplicaLog::GroupDeadLetters, ReplicaLog::GroupCursors];

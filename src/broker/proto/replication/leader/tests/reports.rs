@@ -16,7 +16,7 @@ struct Told {
 struct Gate(Rc<RefCell<Told>>);
 
 impl Gate {
-    /// Stores the newest submitted report, and returns its id.
+    /// Treats the newest submitted report as stored in the catalog, and returns its id.
     fn store(&self) -> ReportId {
         let mut told = self.0.borrow_mut();
         told.stored = told.named.last().cloned().unwrap_or_default();

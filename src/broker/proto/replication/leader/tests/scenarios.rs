@@ -218,16 +218,16 @@ fn what_the_leaders_disk_undid_is_shipped_to_nobody_and_its_offsets_are_used_aga
     assert_eq!(lead.leader.mark(), Some(12));
 }
 
-/// A model of the catalog, which refuses a promotion if the report has changed since the planner read it.
+/// A model of the catalog, which holds the leader's latest report of its in-sync replicas. It refuses a promotion if
+/// that report has changed since the planner read it.
 #[derive(Default)]
 struct StoredReports {
     revision: u64,
-    /// Followers the stored report names.
+    /// The followers that the stored report lists as in sync.
     named: Vec<usize>,
 }
 
-/// The `ReportGate` that submits the leader's reports to `StoredReports`. The test decides when a pending report is
-/// stored.
+/// Passes the leader's reports to `StoredReports`. A report stays pending until the test calls `store`.
 #[derive(Default)]
 struct ToCatalog {
     catalog: std::rc::Rc<std::cell::RefCell<StoredReports>>,
@@ -294,7 +294,7 @@ fn a_promotion_on_a_replaced_report_is_refused_and_planned_again() {
     let r1 = handle.catalog.borrow().revision;
     assert_eq!(handle.catalog.borrow().named, [0]);
     assert_eq!(leader.mark(), Some(10));
-    // Follower c overtakes b. The second report lists only c and is stored, so offset 19 is acknowledged.
+    // Follower c overtakes b. Once the second report, which lists only c, is stored, the commit offset advances to 20.
     leader.on_log(MAIN, 0, 20);
     answer(&mut leader, C, 10);
     answer(&mut leader, C, 20);

@@ -169,7 +169,8 @@ fn group_cursors_wait_until_the_dead_letters_are_caught_up() {
         bytes: 4,
     };
     assert!(lead.leader.on_fetched(B, log, asked.id, fetched, lead.now));
-    // An empty batch carries no group position, so it may be sent. Batches with positions wait for the dead letters.
+    // A probe carries no group position, so it may be sent. Group positions wait until the follower has acknowledged
+    // the dead letters.
     let (log, cursors) = lead.ask(B).unwrap();
     assert_eq!((log, cursors.ask), (ReplicaLog::GroupCursors, probe(0)));
     lead.answer_log(B, log, cursors.id, ok(0));
@@ -197,7 +198,8 @@ fn a_slow_follower_delays_neither_the_commit_offset_nor_the_other() {
     assert_eq!(lead.leader.lag(), 189);
 }
 
-/// Stands in for the catalog, which stores a leader's reports: each stays pending until the test calls `on_report`.
+/// Stands in for a slow catalog. The leader raises its commit offset only once its report is stored, and each report
+/// stays pending until the test calls `on_report`.
 #[derive(Default)]
 struct SlowGate {
     submitted: Vec<Option<u64>>,
@@ -272,7 +274,7 @@ fn a_follower_that_a_report_names_is_not_rebuilt() {
     assert!(matches!(asked.ask, Ask::Rebuild { .. }));
 }
 
-/// The leader of three replicas with a `SlowGate`, after both followers have acknowledged offset `held`.
+/// A leader whose two followers have acknowledged all its `held` records, and whose first report is still pending.
 fn reported(held: u64) -> ShardLeader<SlowGate> {
     let logs = [main_log(0, 0, held)];
     let mut leader = ShardLeader::begin(spec(2, true), SlowGate::default(), &logs).unwrap();
@@ -309,7 +311,8 @@ fn without_a_catalog_records_ship_and_commit_offsets_stay() {
         assert_eq!(leader.mark(), Some(10), "no report is stored");
     }
     assert_eq!(leader.cursor(B, MAIN).unwrap().position(), Some(39));
-    // The pending report is stored at last, and one further report covers all batches acknowledged meanwhile.
+    // Report 2, pending since before the loop, is stored at last. Report 3 then covers all batches that B acknowledged
+    // meanwhile.
     leader.on_report(ReportId(2), true);
     leader.on_report(ReportId(3), true);
     assert_eq!(leader.mark(), Some(39));

@@ -93,8 +93,8 @@ fn a_longer_log_with_other_bytes_does_not_open_at_its_own_generation() {
     );
 }
 
-/// Retention may have emptied the follower's log since its last status. The leader must find out, because in a shard of
-/// two replicas it may rebuild only an empty log.
+/// Retention may have emptied the follower's log, so the leader requests its status again. Rebuilding a non-empty log
+/// needs a majority that agrees with the leader, which a shard of two replicas cannot form without that follower.
 #[test]
 fn a_follower_is_asked_again_before_a_conflict_past_its_records_halts_it() {
     let mut lead = unverified(20, 20);
@@ -113,8 +113,8 @@ fn a_follower_is_asked_again_before_a_conflict_past_its_records_halts_it() {
     }
 }
 
-/// A follower's newer group positions may have moved past records whose dead letters only that follower holds. If the
-/// leader overwrites those dead letters, the positions must be discarded too.
+/// A follower's newer group positions may have moved past records whose dead letters only that follower holds. If
+/// replication replaces those dead letters with the leader's, the follower's positions must be discarded too.
 #[test]
 fn positions_that_only_a_follower_holds_are_rebuilt_unless_its_dead_letters_stay() {
     let companions = [ReplicaLog::GroupDeadLetters, ReplicaLog::GroupCursors];

@@ -5,11 +5,11 @@ use std::time::Duration;
 use super::{Follower, InSync};
 use crate::proto::MonoTime;
 
-/// For this long, a follower that was slow does not return to the in-sync set merely because that would spread the set
-/// over more zones.
+/// How long a follower that was slow stays on probation. Meanwhile, being in another zone or rack than the leader is
+/// not enough to bring it back into the in-sync set.
 const PROBATION: Duration = Duration::from_secs(60);
-/// The longest pause of commits for a follower to catch up, and the least time between the starts
-/// of two pauses.
+/// Commits pause for at most `HOLD` to let a follower reach the commit offset. Pauses start at least `HOLD_PERIOD`
+/// apart.
 const HOLD: Duration = Duration::from_millis(500);
 const HOLD_PERIOD: Duration = Duration::from_secs(3);
 
@@ -51,7 +51,8 @@ impl Follower {
         let is_new = self.listed.is_none();
         let is_down = facts.is_unreachable || progress.is_failing;
         // With `leader` consistency, writes go on without followers, so the commit offset may lag far behind the tail.
-        // To join the set, a follower must then be near the tail, not just at the commit offset (`is_complete`).
+        // Reaching the commit offset (`is_complete`) is then not enough to join the set: a follower must also keep up
+        // with the tail (`is_near`).
         let is_dropped = !is_quorum && (facts.is_absent || progress.is_failing);
         let is_candidate = !is_down && (progress.is_near || (is_quorum && progress.is_complete));
         let is_barred = facts.is_joining || self.is_lost || is_dropped;

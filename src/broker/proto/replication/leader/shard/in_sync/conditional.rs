@@ -57,7 +57,8 @@ impl<G: ReportGate> ShardLeader<G> {
         full > 0 && able < set.minimum
     }
 
-    /// Whether so many followers are absent or failing that a conditional write could never reach a majority.
+    /// Whether so many followers are unregistered, halted or out of disk space that a conditional write could never
+    /// reach a majority.
     pub(crate) fn lacks_majority(&self) -> bool {
         let is_able = |it: &&Follower| !it.facts.is_absent && !it.progress.is_failing;
         let is_lacking =

@@ -17,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 enum Step {
     #[default]
     Idle,
-    /// New requests wait while those in progress finish.
+    /// New client requests for the shard wait while those in progress finish.
     Draining,
     Proposed,
     Withdrawing,

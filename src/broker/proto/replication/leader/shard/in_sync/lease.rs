@@ -1,8 +1,8 @@
 //! The leader's lease, during which it may answer clients without contacting the in-sync replicas.
 //!
-//! Invariant I56: a follower's answer grants a lease that runs from when the request was sent. A promoted follower
-//! serves nothing for 4/3 of the lease time from when that request arrived. So two leases never overlap while clock
-//! rates differ by less than 25 %.
+//! Invariant I56: by accepting a replication request, a follower grants the leader a lease that runs from when the
+//! leader sent the request. A promoted follower serves nothing for 4/3 of the lease time from when that request
+//! arrived. So two leases never overlap while clock rates differ by less than 25 %.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ pub(crate) fn takeover_wait(lease: Duration, may_be_older: bool) -> Duration {
 }
 
 impl<G: ReportGate> ShardLeader<G> {
-    /// A follower has accepted a main-log request that was sent at `sent_at`, which extends its lease grant.
+    /// Extends the lease that `follower` grants this leader: it has accepted a main-log request sent at `sent_at`.
     pub(crate) fn on_granted(&mut self, follower: FollowerIdx, sent_at: MonoTime) {
         if let Some(set) = &mut self.in_sync {
             let until = &mut set.followers[usize::from(follower.0)].lease_until;
@@ -30,20 +30,21 @@ impl<G: ReportGate> ShardLeader<G> {
     /// Whether the follower at index `place` could be promoted and its lease grant has expired by `at`.
     fn lacks_grant(&self, place: usize, at: MonoTime) -> bool {
         let follower = self.in_sync.as_ref().map(|set| &set.followers[place]);
-        // A follower whose release lacks status requests cannot read etcd either. It is never promoted, so its grant is
-        // not needed.
+        // A follower that is too old to support status requests also predates etcd support. It is never promoted, so
+        // its grant is not needed.
         follower.is_some_and(|it| it.is_named && it.lease_until <= at)
             && self.logs[0].cursors[place].exchange.heard != Some(Heard::Unsupported)
     }
 
-    /// Whether no later leader can be serving at `now`, read from the same clock as `sent_at` in [`Self::on_granted`].
+    /// Whether no later leader can be serving at `now`. `now` must come from the same clock as `sent_at` in
+    /// [`Self::on_granted`].
     pub(crate) fn has_lease(&self, now: MonoTime) -> bool {
         self.takes_writes()
             && !(0..self.spec.followers.len()).any(|place| self.lacks_grant(place, now))
     }
 
-    /// Called when the lease is used: requests a status from each follower whose grant is half over. Returns
-    /// true if there is a new request to send.
+    /// Called when a client's request needs the lease: requests a status from each follower whose grant is half over.
+    /// Returns true if there is a new status request to send.
     pub(crate) fn renew_lease(&mut self, now: MonoTime) -> bool {
         let soon = self
             .in_sync

@@ -79,7 +79,7 @@ struct Follower {
     is_named: bool,
     /// The follower is in sync, but may have lost records that it acknowledged, as when its disk was replaced.
     is_lost: bool,
-    /// The follower is joining, and has been reported as caught up.
+    /// The follower is joining, and the leader has listed it as caught up in a report to etcd.
     is_caught_up: bool,
     lease_until: MonoTime,
 }
@@ -90,9 +90,9 @@ pub(super) struct InSync {
     followers: Vec<Follower>,
     /// How many in-sync followers make a majority with the leader.
     minimum: usize,
-    /// The number of the latest report, until it is stored.
+    /// The proposal number of the latest report; `None` once etcd has stored it.
     pending: Option<u64>,
-    /// A report that is or may be stored lists fewer than `minimum` followers.
+    /// The shard state in etcd lists fewer than `minimum` followers, or may do so because of a pending report.
     is_short: bool,
     /// A report is due, even if the in-sync set is unchanged.
     must_report: bool,
@@ -102,7 +102,7 @@ pub(super) struct InSync {
     promised: u64,
     /// Commits are paused so that a follower can catch up and join the in-sync set.
     is_held: bool,
-    /// When the first report stops waiting for the followers to answer their probes.
+    /// Until when the leader delays its first report while followers have yet to answer its probes and status requests.
     open_by: Option<MonoTime>,
     /// When commits were last paused for a follower to catch up.
     held_at: Option<MonoTime>,

@@ -30,8 +30,8 @@ fn reaches(held: Option<Offsets>, target: Offsets) -> bool {
 
 #[derive(Debug, Default)]
 pub(super) struct Progress {
-    /// The follower's acknowledged offsets; `None` unless it has answered for every log and none is halted or needs a
-    /// bootstrap or rebuild.
+    /// The follower's acknowledged offset in each log. `None` if, for any log, it has not answered, is halted, or needs
+    /// a bootstrap or rebuild.
     pub held: Option<Offsets>,
     /// The follower holds all committed and inherited records and all acknowledged conditional writes, so it may join
     /// the in-sync set.
@@ -42,7 +42,8 @@ pub(super) struct Progress {
     /// Another follower has been ahead of this one for longer than `InSyncSpec::patience`.
     pub is_slow: bool,
     round: Option<(MonoTime, Offsets)>,
-    /// When another follower was first seen to hold the offsets that end this round.
+    /// When another follower was first seen to hold all that the leader had synced at the start of this follower's
+    /// round.
     outrun_at: Option<MonoTime>,
     pub slow_at: Option<MonoTime>,
 }
@@ -66,7 +67,8 @@ impl Progress {
 }
 
 impl<G: ReportGate> ShardLeader<G> {
-    /// With etcd: the followers that are not nearly caught up, or whose current round has lasted `NEAR` or longer.
+    /// With etcd: the followers that are not nearly caught up. Also checks the current round's length against `now`,
+    /// because `is_near` may be out of date.
     pub(crate) fn behind(&self, now: MonoTime) -> impl Iterator<Item = &NodeId> {
         let followers = self.in_sync.iter().flat_map(|set| &set.followers);
         followers

@@ -1,7 +1,8 @@
 //! How a leader starts when the catalog is in etcd, up to its first report of in-sync replicas.
 //!
 //! Only an in-sync replica is promoted, so no majority has to confirm that the leader's logs are complete. The
-//! followers' statuses are requested only because one might prove that the leader's disk was restored from a backup.
+//! followers' statuses are requested only because a follower that is ahead of the leader can reveal that the leader's
+//! disk was restored from a backup.
 
 use super::super::{ReportGate, ShardLeader, ShardSpec};
 use super::{Follower, FollowerFacts, InSync, InSyncSpec};
@@ -39,8 +40,8 @@ impl ShardLeader {
 }
 
 impl<G: ReportGate> ShardLeader<G> {
-    /// Whether enough followers have sent a status to open the shard, and whether another is worth
-    /// waiting for. `None` with a catalog file.
+    /// Returns whether enough followers have answered the status request for the shard to open, and whether a
+    /// registered, reachable follower has yet to answer. `None` with a catalog file.
     pub(in super::super) fn witnesses(
         &self,
         is_heard: impl Fn(usize) -> bool,
@@ -64,8 +65,9 @@ impl<G: ReportGate> ShardLeader<G> {
         Some((heard >= set.minimum || are_others_gone, awaits))
     }
 
-    /// Whether the first report may be sent. It replaces the previous generation's in-sync set and can list only
-    /// followers that have answered their probes, so it waits up to `patience` for those answers.
+    /// Whether the leader may make its first report of in-sync replicas. That report replaces the previous generation's
+    /// set and can list only followers that have answered their probes, so the leader waits up to `patience` for those
+    /// answers.
     pub(super) fn may_report_first(&self, set: &mut InSync, now: MonoTime) -> bool {
         if set.pending.is_some() || set.fault.is_some() {
             return false;
