@@ -95,9 +95,9 @@ impl RewrittenMap {
         self.file_bytes
     }
 
-    /// The 4096-aligned range of the rewritten file that holds the extents, of any log, that lay in `position..position
-    /// + len` of the original segment. It exceeds `len` by at most two frames, plus the headers of frames and pieces;
-    /// in a regrouped file, by up to 32 MiB.
+    /// The 4096-aligned range of the rewritten file that holds the extents, of any log, that lay in the `len` bytes at
+    /// `position` of the original segment. It exceeds `len` by at most two frames, plus the headers of frames and
+    /// pieces; in a regrouped file, by up to 32 MiB.
     #[deprecated(since = "0.2.0", note = "read records with `offline::Reader`")]
     pub fn file_range(&self, position: u64, len: u64) -> Range<u64> {
         let (order, last) = (self.table.order, self.last_position(position, len));
