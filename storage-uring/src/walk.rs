@@ -150,6 +150,17 @@ impl ReadWalk {
         self.log
     }
 
+    /// The part of `wanted`, the read just requested, that walks of other logs will not read: the inside of a single
+    /// extent, beyond the reach of its neighbours' `header_window`. It is empty for other reads.
+    #[cfg(feature = "runtime")]
+    pub(crate) fn unshared(&self, wanted: WantedRead) -> std::ops::Range<u64> {
+        if !self.forward {
+            return 0..0;
+        }
+        let end = wanted.position + wanted.len;
+        wanted.position + (WINDOW - BEHIND)..end.saturating_sub(BEHIND + ALIGN as u64)
+    }
+
     /// Continues the walk with the bytes of the last requested read; `None` on the first call.
     pub fn step(&mut self, input: Option<(WantedRead, Bytes)>) -> Result<WalkStep, ReadError> {
         if let Some(read) = self.at_once.take() {

@@ -31,16 +31,24 @@ pub(super) struct CachedBlocks {
 }
 
 impl CachedBlocks {
-    /// Joins the cached blocks with `read`, the missing part. A short `read` means end of file, and ends the result.
-    pub(super) fn with(self, read: Bytes) -> Bytes {
-        let is_whole = read.len() as u64 == self.missing.end - self.missing.start;
-        let mut parts = self.before;
-        parts.extend((!read.is_empty()).then_some(read));
-        parts.extend(self.after.into_iter().filter(|_| is_whole));
-        match parts.len() {
-            1 => parts.swap_remove(0),
-            _ => parts.concat().into(),
+    /// The bytes of a range that is cached whole.
+    pub(super) fn joined(mut self) -> Bytes {
+        self.before.append(&mut self.after);
+        match self.before.len() {
+            1 => self.before.swap_remove(0),
+            _ => self.before.concat().into(),
         }
+    }
+
+    /// Copies the cached blocks to both ends of `buffer`, which is as long as the range. Returns the part between them.
+    pub(super) fn copy_into(self, buffer: &mut [u8]) -> Range<usize> {
+        let gap = self.before.len() * ALIGN..buffer.len() - self.after.len() * ALIGN;
+        for (start, blocks) in [(0, self.before), (gap.end, self.after)] {
+            for (target, block) in buffer[start..].chunks_exact_mut(ALIGN).zip(blocks) {
+                target.copy_from_slice(&block);
+            }
+        }
+        gap
     }
 }
 
@@ -130,14 +138,15 @@ impl SharedBlocks {
     }
 
     /// Caches the blocks of a finished read (`read` is empty after a failure), and wakes the readers that wait for it.
-    pub(super) fn on_read(&mut self, claim: Claim, read: &[u8]) {
+    /// Blocks in `unshared`, a byte range of the file, are left out.
+    pub(super) fn on_read(&mut self, claim: Claim, read: &[u8], unshared: Range<u64>) {
         if let Some(at) = self.in_flight.iter().position(|(it, _)| *it == claim) {
             let (_, wakers) = self.in_flight.swap_remove(at);
             wakers.into_iter().for_each(Waker::wake);
         }
         for (position, block) in claim.range.step_by(ALIGN).zip(read.chunks_exact(ALIGN)) {
             let key = (claim.file, position);
-            if self.blocks.contains_key(&key) {
+            if unshared.contains(&position) || self.blocks.contains_key(&key) {
                 continue;
             }
             if self.oldest_first.len() == BLOCKS_MAX {
@@ -186,7 +195,7 @@ mod tests {
 
     fn read(shared: &mut SharedBlocks, blocks: Range<u64>) {
         let claim = shared.claim(1, range(blocks.clone()), u64::MAX);
-        shared.on_read(claim, &bytes(blocks));
+        shared.on_read(claim, &bytes(blocks), 0..0);
     }
 
     #[test]
@@ -196,13 +205,22 @@ mod tests {
         read(&mut shared, 5..7);
         let held = shared.look_up(1, range(1..7));
         assert_eq!(held.missing, range(3..5));
-        assert_eq!(held.with(bytes(3..5)), bytes(1..7));
-        let cut_short = shared.look_up(1, range(1..7)).with(bytes(3..4));
-        assert_eq!(cut_short, bytes(1..4));
+        let mut buffer = vec![0; 6 * ALIGN];
+        let gap = held.copy_into(&mut buffer);
+        buffer[gap].copy_from_slice(&bytes(3..5));
+        assert_eq!(buffer, bytes(1..7));
         let whole = shared.look_up(1, range(5..7));
         assert!(whole.missing.is_empty());
-        assert_eq!(whole.with(Bytes::new()), bytes(5..7));
+        assert_eq!(whole.joined(), bytes(5..7));
         assert_eq!(shared.look_up(2, range(1..3)).missing, range(1..3));
+    }
+
+    #[test]
+    fn blocks_that_no_other_log_needs_are_not_cached() {
+        let mut shared = SharedBlocks::default();
+        let claim = shared.claim(1, range(0..9), u64::MAX);
+        shared.on_read(claim, &bytes(0..9), range(2..6));
+        assert_eq!(shared.look_up(1, range(0..9)).missing, range(2..6));
     }
 
     #[test]
@@ -210,7 +228,7 @@ mod tests {
         let mut shared = SharedBlocks::default();
         let claim = shared.claim(1, range(0..4), 2 * BLOCK_BYTES);
         assert_eq!(shared.in_flight(1, &range(2..4)), None);
-        shared.on_read(claim, &bytes(0..4));
+        shared.on_read(claim, &bytes(0..4), 0..0);
         assert_eq!(shared.look_up(1, range(0..4)).missing, range(2..4));
     }
 
@@ -218,7 +236,7 @@ mod tests {
     fn waiting_ends_with_the_read_or_at_the_next_tick() {
         let mut shared = SharedBlocks::default();
         let ends: [fn(&mut SharedBlocks, Claim); 2] = [
-            |shared, failed| shared.on_read(failed, &[]),
+            |shared, failed| shared.on_read(failed, &[], 0..0),
             |shared, _abandoned| shared.on_tick(),
         ];
         for end in ends {

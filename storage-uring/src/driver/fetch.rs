@@ -14,9 +14,9 @@ use super::ring::{ReadOp, Slot};
 use super::Shared;
 use crate::error::ReadError;
 use crate::format::ALIGN;
-use crate::name::LogId;
 use crate::segment_index::scrub::Notice;
-use crate::walk::WantedRead;
+use crate::slab::Draft;
+use crate::walk::{ReadWalk, WantedRead};
 
 /// How many overlapping reads of other readers a read waits for before it goes to the device itself.
 const WAITS_MAX: usize = 4;
@@ -41,10 +41,11 @@ pub(super) struct Frames {
 /// file.
 pub(super) async fn fetch(
     shared: &Rc<Shared>,
-    log: LogId,
+    walk: &ReadWalk,
     wanted: WantedRead,
     frames: &mut Option<Frames>,
 ) -> Result<Bytes, ReadError> {
+    let log = walk.log();
     let key = (wanted.core, wanted.segment);
     let open = shared.core.borrow_mut().reading.segment(key);
     let segment = match open {
@@ -54,17 +55,25 @@ pub(super) async fn fetch(
             poll_fn(|cx| opening.borrow_mut().poll(cx.waker())).await?
         }
     };
-    let read = async |position: u64, len: u64| {
+    let read = async |position: u64, len: u64, unshared: Range<u64>| {
         let result = if segment.is_shared_with(log) {
             let written_end = shared.core.borrow().written_end(key.0, key.1);
-            read_shared(shared, &segment, position..position + len, written_end).await
+            read_shared(
+                shared,
+                &segment,
+                position..position + len,
+                unshared,
+                written_end,
+            )
+            .await
         } else {
-            transfer(shared, &segment.file, position, len).await
+            let draft = buffer(shared, len)?;
+            transfer(shared, &segment.file, position, draft, 0..len as usize).await
         };
         result.inspect_err(|_| suspect(shared, wanted.core, wanted.segment))
     };
     let Some(map) = &segment.map else {
-        return read(wanted.position, wanted.len).await;
+        return read(wanted.position, wanted.len, walk.unshared(wanted)).await;
     };
     let mut gathered = map.zeros(wanted.position, wanted.len);
     for range in map.file_ranges(log, wanted.position, wanted.len).rev() {
@@ -81,7 +90,7 @@ pub(super) async fn fetch(
         });
         let missing = range.end - range.start - bytes.len() as u64;
         if missing > 0 {
-            let read = read(range.start, missing).await?;
+            let read = read(range.start, missing, 0..0).await?;
             bytes = match bytes.is_empty() || read.len() as u64 != missing {
                 true => read,
                 false => [read, bytes].concat().into(),
@@ -99,11 +108,12 @@ pub(super) async fn fetch(
 
 /// Reads `range` through the shared block cache, waiting for overlapping reads in flight. Only blocks below
 /// `written_end`, the end of the segment's durable bytes, are cached. Sample `written_end` before the read, or a block
-/// that was read half-written could be cached.
+/// that was read half-written could be cached. Blocks in `unshared` are of no use to other logs, and are not cached.
 async fn read_shared(
     shared: &Rc<Shared>,
     segment: &OpenSegment,
     range: Range<u64>,
+    unshared: Range<u64>,
     written_end: u64,
 ) -> Result<Bytes, ReadError> {
     let blocks = || RefMut::map(shared.core.borrow_mut(), |core| &mut core.reading.blocks);
@@ -118,48 +128,54 @@ async fn read_shared(
     blocks().count(&range, &held.missing);
     let Range { start, end } = held.missing;
     if start == end {
-        return Ok(held.with(Bytes::new()));
+        return Ok(held.joined());
     }
+    let mut draft = buffer(shared, range.end - range.start)?;
+    let gap = held.copy_into(draft.bytes_mut());
     let claim = blocks().claim(segment.id, start..end, written_end);
-    let read = transfer(shared, &segment.file, start, end - start).await;
-    blocks().on_read(claim, read.as_deref().unwrap_or_default());
-    Ok(held.with(read?))
+    let read = transfer(shared, &segment.file, range.start, draft, gap.clone()).await;
+    let claimed = read.as_deref().map(|bytes| &bytes[gap.start..]);
+    blocks().on_read(claim, claimed.unwrap_or_default(), unshared);
+    read
 }
 
-/// Reads a range of a file, in parts of at most `max_transfer_bytes`.
+fn buffer(shared: &Shared, len: u64) -> Result<Draft, ReadError> {
+    let len = usize::try_from(len)
+        .map_err(|_| ReadError::Io("a read too large for memory".to_owned()))?;
+    Ok(shared.core.borrow_mut().reading.buffer(len))
+}
+
+/// Fills `gap` in `draft`, a buffer for the file's bytes from `position` on, in reads of at most `max_transfer_bytes`.
+/// Returns the whole buffer, or the part before the end of the file if that lies in `gap`.
 async fn transfer(
     shared: &Rc<Shared>,
     file: &Rc<File>,
     position: u64,
-    len: u64,
+    mut draft: Draft,
+    gap: Range<usize>,
 ) -> Result<Bytes, ReadError> {
-    let io = |error: std::io::Error| ReadError::Io(error.to_string());
-    let total = usize::try_from(len)
-        .map_err(|_| ReadError::Io("a read too large for memory".to_owned()))?;
-    let (step, mut draft) = {
-        let mut core = shared.core.borrow_mut();
-        (core.config.max_transfer_bytes, core.reading.buffer(total))
-    };
-    let mut done = 0;
-    while done < total {
-        let len = step.min(total - done);
+    let step = shared.core.borrow().config.max_transfer_bytes;
+    let mut end = draft.bytes_mut().len();
+    let mut at = gap.start;
+    while at < gap.end {
         let slot = Slot::new(None);
         shared.core.borrow_mut().start_read(ReadOp {
             file: Rc::clone(file),
-            position: position + done as u64,
+            position: position + at as u64,
             draft,
-            at: done,
-            len,
+            at,
+            len: step.min(gap.end - at),
             slot: Rc::clone(&slot),
         });
         let (back, result) = poll_fn(|cx| slot.borrow_mut().poll(cx.waker())).await;
         draft = back;
-        let read = result.map_err(io)?;
-        done += read;
+        let read = result.map_err(|error| ReadError::Io(error.to_string()))?;
+        at += read;
         if read == 0 || read % ALIGN != 0 {
             // An empty or unaligned read means that the file has ended.
+            end = at;
             break;
         }
     }
-    Ok(Bytes::from_owner(draft.freeze().part(0, done)))
+    Ok(Bytes::from_owner(draft.freeze().part(0, end)))
 }

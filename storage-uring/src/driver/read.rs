@@ -309,7 +309,7 @@ async fn run(
                 if !has_room(wanted.len) {
                     return Err(ReadError::Overloaded);
                 }
-                let bytes = fetch(&permit.shared, walk.log(), wanted, &mut frames).await?;
+                let bytes = fetch(&permit.shared, &walk, wanted, &mut frames).await?;
                 input = Some((wanted, bytes));
             }
         }
