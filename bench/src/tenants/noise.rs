@@ -224,6 +224,7 @@ async fn drain(mut recv: quinn::RecvStream, achieved: &RefCell<Achieved>) {
         achieved.received_bytes += chunk.bytes.len() as u64;
         reader.push(chunk.bytes);
         while let Some(ReadEvent::Frame(frame)) = reader.next() {
+            yield_cpu();
             // Do not count a QUIC stream's first frame, which answers `auth` or names the stream's subscription.
             if std::mem::replace(&mut is_greeted, true) {
                 achieved.count(&frame.body);
