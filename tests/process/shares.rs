@@ -8,7 +8,7 @@ use felix_uring::wire::client::messages::StartAt;
 use serde_json::{json, Value};
 
 use crate::support::brokers::{Brokers, FIRST};
-use crate::support::client::{json_request, subscribe_frame, Client, Stream};
+use crate::support::client::{json_request, subscribe_frame, Answers, Client, Stream};
 use crate::support::owner::ScriptedOwner;
 use crate::support::{within, SOON};
 
@@ -280,8 +280,7 @@ async fn unread_watches_of_a_large_value_are_bounded() {
     assert!(grown < 64, "the broker grew by {grown} MiB");
     let mut readers = tokio::task::JoinSet::new();
     for _ in 0..40 {
-        let mut events =
-            crate::support::client::Answers::new(client.conn.accept_uni().await.unwrap());
+        let mut events = Answers::new(client.conn.accept_uni().await.unwrap());
         readers.spawn(async move {
             events.next().await.expect("the hello");
             assert!(events.undecoded().await.len() > 2 * MIB);
@@ -336,6 +335,41 @@ async fn prefix_watches_of_a_large_cache_hold_up_no_other_tenant() {
     }
     watching.await.unwrap();
     assert!(served > 10, "{served} requests in {:?}", started.elapsed());
+}
+
+#[tokio::test]
+async fn a_watchers_backlog_is_sent_in_small_steps_beside_another_tenant() {
+    const KEYS: usize = 4096;
+    let brokers = start(&[]);
+    let client = Client::connect(&brokers, 0).await;
+    let mut session = Session::open(&brokers, &client, TENANT).await;
+    let put = |n| json!({"type": "cache_put", "key": format!("k{n}"), "value": "eA=="});
+    let puts = (0..KEYS).flat_map(|n| session.frame(CACHE, put(n)));
+    let puts: Vec<u8> = puts.collect();
+    session.stream.send(puts).await;
+    for _ in 0..KEYS {
+        session.stream.answers.answer().await;
+    }
+    let other = Client::connect(&brokers, 0).await;
+    let mut other = Session::open(&brokers, &other, OTHER).await;
+    // The metric counts the events of one step as one frame.
+    let steps = || brokers.metric(0, "felix_client_frames_sent_total");
+    for watch in [
+        json!({"type": "cache_watch", "prefix": "k", "retained": true}),
+        json!({"type": "cache_watch", "prefix": "k", "from_offset": 0}),
+    ] {
+        let before = steps();
+        other.must(FIRST, json!({"type": "stream_shards"})).await;
+        session.must(CACHE, watch.clone()).await;
+        let mut events = Answers::new(client.conn.accept_uni().await.unwrap());
+        events.next().await.expect("the hello");
+        let mut keys = std::collections::BTreeSet::new();
+        for _ in 0..KEYS {
+            assert!(keys.insert(events.json().await["key"].to_string()));
+        }
+        let taken = steps() - before;
+        assert!(taken >= 16.0, "{watch}: {taken} steps");
+    }
 }
 
 #[tokio::test]

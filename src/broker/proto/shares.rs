@@ -14,6 +14,9 @@ const HELD_TO_FREE: usize = 3;
 
 /// The time slice that a tenant gets for each [`Activity`] in a turn, while other tenants use the core.
 const CONTENDED_SLICE: Duration = Duration::from_micros(100);
+/// How many times background work counts against a slice. Another tenant's request takes several turns, and would
+/// otherwise wait for a step of a long scan in each of them.
+const BACKGROUND_WEIGHT: u32 = 5;
 /// The slice of a tenant that has the core to itself. It is bounded so that the core still handles replication
 /// heartbeats and renews leader leases in time.
 const SOLE_SLICE: Duration = Duration::from_millis(10);
@@ -293,10 +296,19 @@ impl Slices {
     }
 
     pub(crate) fn stop(&mut self, now: Instant) {
+        self.stop_weighted(1, now);
+    }
+
+    /// Like `stop`, after work that should run in only a few of the turns.
+    pub(crate) fn stop_background(&mut self, now: Instant) {
+        self.stop_weighted(BACKGROUND_WEIGHT, now);
+    }
+
+    fn stop_weighted(&mut self, weight: u32, now: Instant) {
         if let Some((tenant, activity, since)) = self.running.take() {
             let spent = &mut self.accounts[tenant.0].spent[activity as usize];
             if now > since {
-                *spent = MAX_DEBT.min(*spent + (now - since));
+                *spent = MAX_DEBT.min(*spent + weight * (now - since));
                 self.pacer.charge(tenant, now - since, now);
             }
         }
@@ -364,6 +376,21 @@ mod tests {
         let rest: Vec<_> = std::iter::from_fn(|| queues.pop(|_| true)).collect();
         assert_eq!(rest, [1, 5, 2, 3]);
         assert!(queues.is_empty() && !queues.holds(A));
+    }
+
+    #[test]
+    fn background_work_runs_in_one_turn_of_five() {
+        let (mut slices, mut now, mut steps) = (Slices::default(), Instant::now(), 0);
+        slices.note_active(B, now);
+        for _ in 0..100 {
+            while slices.start(A, Activity::Scanning, now) {
+                now += CONTENDED_SLICE;
+                slices.stop_background(now);
+                steps += 1;
+            }
+            slices.on_turn(now);
+        }
+        assert_eq!(steps, 20);
     }
 
     #[test]

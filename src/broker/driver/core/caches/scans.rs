@@ -180,7 +180,7 @@ impl Caches {
             index.start_scan(chores.begin_pass(), now_ms);
         }
         let Some((prefix, opened)) = index.scan() else {
-            return;
+            return cx.end_background_slice();
         };
         for ticket in chores.scanning.remove(&prefix).unwrap_or_default() {
             match opened.clone() {

@@ -158,6 +158,14 @@ impl<H: Host> Context<H> {
         }
     }
 
+    /// Ends a slice of background work. Beside other tenants, such work then sits out several turns.
+    pub(crate) fn end_background_slice(&mut self) {
+        if self.is_contended() {
+            let now = slice_time(self.tenants.are_several, &self.host);
+            self.tenants.slices.stop_background(now);
+        }
+    }
+
     /// Whether a request may be served now. If not, it has to wait behind the others of its tenant.
     pub(crate) fn has_turn(&mut self, request: &Request) -> bool {
         let tenant = self.tenant(&request.shard.tenant);
