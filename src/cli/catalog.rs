@@ -7,11 +7,13 @@ use std::path::{Path, PathBuf};
 use clap::{ArgGroup, Args, Subcommand};
 
 use super::exit::{output_error, CommandError, Exit};
+use super::manage::describe_quotas;
 use super::owner::ActingAs;
 use super::serve::command_error;
 use crate::catalog::guard::{Grace, Guard};
 use crate::catalog::layout::Layout;
 use crate::catalog::pin::pin;
+use crate::catalog::policy::{format_time, TenantPolicy};
 use crate::catalog::transition::{faults, shard_fault};
 use crate::catalog::{Catalog, CatalogErrors, CatalogFile, Consistency};
 use crate::driver::disks::Disks;
@@ -139,6 +141,20 @@ pub(super) fn risk(replicas: usize, consistency: Consistency, is_on_etcd: bool) 
     ))
 }
 
+fn show_policy(policy: &TenantPolicy, lines: &mut Vec<String>) {
+    lines.extend(policy.is_suspended.then(|| "  suspended".to_owned()));
+    lines.extend(policy.is_operator.then(|| "  operator".to_owned()));
+    if !policy.quotas.is_unlimited() {
+        lines.push(format!("  quotas: {}", describe_quotas(&policy.quotas)));
+    }
+    for (subject, time) in &policy.revoked {
+        let time = format_time(*time);
+        lines.push(format!(
+            "  revoked: tokens of {subject:?} issued before {time}"
+        ));
+    }
+}
+
 fn show(catalog: &Catalog, lines: &mut Vec<String>) {
     lines.extend(catalog.cluster().map(|name| format!("cluster {name}")));
     lines.push(format!("generation {}", catalog.generation()));
@@ -149,6 +165,7 @@ fn show(catalog: &Catalog, lines: &mut Vec<String>) {
     for tenant in catalog.tenants() {
         let kids: Vec<_> = tenant.keys.iter().map(|key| &key.kid).collect();
         lines.push(format!("tenant {}: keys {kids:?}", tenant.id));
+        show_policy(catalog.policy(tenant.id.as_str()), lines);
     }
     let layout = Layout::of(catalog);
     for spec in catalog.sharded() {
@@ -260,4 +277,24 @@ fn accept(args: &Accept, lines: &mut Vec<String>) -> Result<(), CommandError> {
     };
     lines.push(verdict);
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::parse_catalog;
+
+    #[test]
+    fn show_lists_what_restricts_a_tenant() {
+        let text = "node = [{ id = 'a', client = 'a:1', internal = 'a:2' }]\n\
+            [[tenant]]\nid = 't'\nconnections = 7\nsuspended = true\n\
+            key = [{ kid = 'k', x = '11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo' }]\n\
+            [[tenant.revoked]]\nsub = 'billing'\nissued_before = 2001-09-09T01:46:40Z";
+        let catalog = parse_catalog(Path::new("c.toml"), text, &mut |_| unreachable!()).unwrap();
+        let mut lines = Vec::new();
+        show(&catalog, &mut lines);
+        let expected = "tenant t: keys [\"k\"]\n  suspended\n  quotas: 7 connections\n  \
+            revoked: tokens of \"billing\" issued before 2001-09-09T01:46:40Z";
+        assert!(lines.join("\n").contains(expected), "{lines:?}");
+    }
 }

@@ -21,6 +21,7 @@ use clap::Subcommand;
 
 use super::exit::{CommandError, Exit};
 pub(super) use session::{ask, listing, seconds};
+pub(super) use tenant::describe_quotas;
 
 type Result<T> = std::result::Result<T, CommandError>;
 

@@ -154,7 +154,7 @@ fn key_names<'a>(keys: impl IntoIterator<Item = &'a PublicKey>) -> String {
 }
 
 /// Empty without any.
-pub(super) fn describe_quotas(quotas: &Quotas) -> String {
+pub(in crate::cli) fn describe_quotas(quotas: &Quotas) -> String {
     let bytes = |limit: Option<u64>, what| limit.map(|it| format!("{}{what}", ByteSize(it)));
     let limits = [
         bytes(quotas.in_bytes_per_s, "/s in"),

@@ -117,10 +117,10 @@ pub(super) fn status_text(status: &Value) -> String {
         }
     }
     for core in list("cores") {
-        let shards = core["shards"].as_array().map_or(0, Vec::len);
+        let listed = core["shards"].as_array().map_or(0, Vec::len);
         let form = format!(
             "<phase>  clients <client_connections>  brokers <peer_connections>  \
-             publishes in flight <publishes_in_flight>  shards {shards}"
+             publishes in flight <publishes_in_flight>  logs listed {listed}"
         );
         line(&fill(core, "core <core>"), fill(core, &form));
     }
