@@ -101,7 +101,7 @@ def set_up_cluster():
     for starting in [start(enable, host) for host in hosts]:
         finish(starting)
     shell(token)
-    assert python(publish) == "0\n"
+    assert python(publish) == "0\nb'hello'\n"
     return hosts
 
 

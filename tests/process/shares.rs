@@ -364,10 +364,16 @@ async fn a_watchers_backlog_is_sent_in_small_steps_beside_another_tenant() {
         let mut events = Answers::new(client.conn.accept_uni().await.unwrap());
         events.next().await.expect("the hello");
         let mut keys = std::collections::BTreeSet::new();
-        for _ in 0..KEYS {
+        let mut other_answers = 1.0;
+        for n in 0..KEYS {
             assert!(keys.insert(events.json().await["key"].to_string()));
+            // The core forgets a tenant that has been silent for a second, which a slow host may need for the backlog.
+            if n % 64 == 0 {
+                other.must(FIRST, json!({"type": "stream_shards"})).await;
+                other_answers += 1.0;
+            }
         }
-        let taken = steps() - before;
+        let taken = steps() - before - other_answers;
         assert!(taken >= 16.0, "{watch}: {taken} steps");
     }
 }
