@@ -14,9 +14,11 @@ const HELD_TO_FREE: usize = 3;
 
 /// The time slice that a tenant gets for each [`Activity`] in a turn, while other tenants use the core.
 const CONTENDED_SLICE: Duration = Duration::from_micros(100);
-/// How many times background work counts against a slice. Another tenant's request takes several turns, and would
-/// otherwise wait for a step of a long scan in each of them.
-const BACKGROUND_WEIGHT: u32 = 5;
+/// How many times a scanning tenant's work counts against its slices. Prefix watches fill the slices of nearly every
+/// activity at once, and another tenant's request would wait for all of them in each of the turns that it takes.
+const SCANNING_WEIGHT: u32 = 4;
+/// How long that weight lasts after a step of a scan, so that it also covers sending what the scan found.
+const SCANNING_FOR: Duration = Duration::from_millis(100);
 /// The slice of a tenant that has the core to itself. It is bounded so that the core still handles replication
 /// heartbeats and renews leader leases in time.
 const SOLE_SLICE: Duration = Duration::from_millis(10);
@@ -230,6 +232,7 @@ pub(crate) enum Activity {
 struct Account {
     /// The time used for each activity. Every turn subtracts one slice.
     spent: [Duration; Activity::Scanning as usize + 1],
+    scanning_until: Option<Instant>,
     turn: u64,
 }
 
@@ -295,18 +298,19 @@ impl Slices {
         has_time
     }
 
+    /// Notes that the running tenant scans a cache. Beside other tenants, all its slices then shrink for a while.
+    pub(crate) fn note_scan(&mut self) {
+        if let Some((tenant, _, since)) = self.running.filter(|_| self.is_contended()) {
+            self.accounts[tenant.0].scanning_until = Some(since + SCANNING_FOR);
+        }
+    }
+
     pub(crate) fn stop(&mut self, now: Instant) {
-        self.stop_weighted(1, now);
-    }
-
-    /// Like `stop`, after work that should run in only a few of the turns.
-    pub(crate) fn stop_background(&mut self, now: Instant) {
-        self.stop_weighted(BACKGROUND_WEIGHT, now);
-    }
-
-    fn stop_weighted(&mut self, weight: u32, now: Instant) {
         if let Some((tenant, activity, since)) = self.running.take() {
-            let spent = &mut self.accounts[tenant.0].spent[activity as usize];
+            let account = &mut self.accounts[tenant.0];
+            account.scanning_until.take_if(|until| *until <= now);
+            let weight = account.scanning_until.map_or(1, |_| SCANNING_WEIGHT);
+            let spent = &mut account.spent[activity as usize];
             if now > since {
                 *spent = MAX_DEBT.min(*spent + weight * (now - since));
                 self.pacer.charge(tenant, now - since, now);
@@ -379,18 +383,23 @@ mod tests {
     }
 
     #[test]
-    fn background_work_runs_in_one_turn_of_five() {
-        let (mut slices, mut now, mut steps) = (Slices::default(), Instant::now(), 0);
+    fn a_scan_shrinks_all_slices_of_its_tenant_for_a_while() {
+        let (mut slices, mut now) = (Slices::default(), Instant::now());
         slices.note_active(B, now);
-        for _ in 0..100 {
-            while slices.start(A, Activity::Scanning, now) {
-                now += CONTENDED_SLICE;
-                slices.stop_background(now);
-                steps += 1;
+        assert!(slices.start(A, Activity::Scanning, now));
+        slices.note_scan();
+        for expected_steps in [25, 100] {
+            let mut steps = 0;
+            for _ in 0..100 {
+                while slices.start(A, Activity::Serving, now) {
+                    now += CONTENDED_SLICE;
+                    steps += 1;
+                }
+                slices.on_turn(now);
             }
-            slices.on_turn(now);
+            assert_eq!(steps, expected_steps);
+            now += SCANNING_FOR;
         }
-        assert_eq!(steps, 20);
     }
 
     #[test]

@@ -179,8 +179,9 @@ impl Caches {
         if chores.scanning.is_empty() {
             index.start_scan(chores.begin_pass(), now_ms);
         }
+        cx.note_scan();
         let Some((prefix, opened)) = index.scan() else {
-            return cx.end_background_slice();
+            return;
         };
         for ticket in chores.scanning.remove(&prefix).unwrap_or_default() {
             match opened.clone() {

@@ -158,12 +158,8 @@ impl<H: Host> Context<H> {
         }
     }
 
-    /// Ends a slice of background work. Beside other tenants, such work then sits out several turns.
-    pub(crate) fn end_background_slice(&mut self) {
-        if self.is_contended() {
-            let now = slice_time(self.tenants.are_several, &self.host);
-            self.tenants.slices.stop_background(now);
-        }
+    pub(crate) fn note_scan(&mut self) {
+        self.tenants.slices.note_scan();
     }
 
     /// Whether a request may be served now. If not, it has to wait behind the others of its tenant.
