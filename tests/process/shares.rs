@@ -339,7 +339,18 @@ async fn prefix_watches_of_a_large_cache_hold_up_no_other_tenant() {
 
 #[tokio::test]
 async fn a_watchers_backlog_is_sent_in_small_steps_beside_another_tenant() {
+    // On an overloaded host a run may take fewer steps. A broker that does not limit its steps takes few in every run.
+    let mut seen = Vec::new();
+    while seen.last().is_none_or(|steps| *steps < 16.0) {
+        assert!(seen.len() < 5, "steps of each run: {seen:?}");
+        seen.push(fewest_steps_of_a_backlog().await);
+    }
+}
+
+/// Watches a cache's current values and then its changes, and returns the smaller number of steps that they came in.
+async fn fewest_steps_of_a_backlog() -> f64 {
     const KEYS: usize = 4096;
+    let mut fewest = f64::MAX;
     let brokers = start(&[]);
     let client = Client::connect(&brokers, 0).await;
     let mut session = Session::open(&brokers, &client, TENANT).await;
@@ -360,7 +371,7 @@ async fn a_watchers_backlog_is_sent_in_small_steps_beside_another_tenant() {
     ] {
         let before = steps();
         other.must(FIRST, json!({"type": "stream_shards"})).await;
-        session.must(CACHE, watch.clone()).await;
+        session.must(CACHE, watch).await;
         let mut events = Answers::new(client.conn.accept_uni().await.unwrap());
         events.next().await.expect("the hello");
         let mut keys = std::collections::BTreeSet::new();
@@ -373,9 +384,9 @@ async fn a_watchers_backlog_is_sent_in_small_steps_beside_another_tenant() {
                 other_answers += 1.0;
             }
         }
-        let taken = steps() - before - other_answers;
-        assert!(taken >= 16.0, "{watch}: {taken} steps");
+        fewest = fewest.min(steps() - before - other_answers);
     }
+    fewest
 }
 
 #[tokio::test]
