@@ -234,6 +234,17 @@ fn each_mistake_has_its_line_and_a_remedy() {
 }
 
 #[test]
+fn a_mistyped_key_after_another_mistake_is_not_also_reported_as_missing() {
+    let text = good()
+        .replace("127.0.0.1:5000", "127.0.0.1")
+        .replace("jwks_file = \"keys.json\"", "")
+        .replace("x = \"11q", "x = \"1q");
+    let errors = parse(&text).expect_err("refused").to_string();
+    assert!(errors.contains("x is not a public key"), "{errors}");
+    assert!(!errors.contains("has no key"), "{errors}");
+}
+
+#[test]
 fn all_mistakes_are_reported_in_one_run() {
     let text = good()
         .replace("id = \"a\"", "id = \"a_\"")

@@ -85,6 +85,10 @@ impl Faults {
         self.list.append(&mut part.list);
     }
 
+    pub(super) fn count(&self) -> usize {
+        self.list.len()
+    }
+
     pub(super) fn is_full(&self) -> bool {
         self.list.len() > MAX_ERRORS
     }

@@ -245,7 +245,7 @@ fn read_keys(
     faults: &mut Faults,
     read: &mut dyn FnMut(&Path) -> std::io::Result<String>,
 ) -> Vec<TenantKey> {
-    let faults_before = faults.is_empty();
+    let faults_before = faults.count();
     let mut keys: Vec<(TenantKey, u32)> = Vec::new();
     for mut section in tenant.tables(faults, "key", "[[tenant.key]]") {
         let kid = section.required_text(faults, "kid", "\"k1\"");
@@ -281,7 +281,7 @@ fn read_keys(
             ),
         }
     }
-    if keys.is_empty() && faults_before == faults.is_empty() {
+    if keys.is_empty() && faults_before == faults.count() {
         faults.at(
             tenant.line,
             "[[tenant]] has no key, so no token of it can ever verify",

@@ -124,7 +124,7 @@ pub fn admit_forward(
     }
     match load {
         Load::Normal => {}
-        Load::Shedding => return refuse(PeerCode::Overload, "queue full"),
+        Load::Shedding => return refuse(PeerCode::Overload, "the broker is shutting down"),
     }
     match check_credential() {
         CredentialVerdict::Allowed => ForwardAdmission::Serve,

@@ -95,6 +95,23 @@ fn unknown_shard_is_a_stale_route() {
 }
 
 #[test]
+fn a_broker_that_shuts_down_says_so() {
+    let view = ShardView {
+        owner: Owner::Me,
+        generation: Generation(5),
+        serving: Serving::Ready,
+    };
+    let got = admit_forward(
+        &node("me"),
+        Some(view),
+        Generation(5),
+        Load::Shedding,
+        || CredentialVerdict::Allowed,
+    );
+    assert!(format!("{got:?}").contains("shutting down"), "{got:?}");
+}
+
+#[test]
 fn local_routes() {
     let other = node("other");
     let view = |owner, serving| {
