@@ -42,8 +42,15 @@ impl Default for ReplayBudget {
 
 impl ReplayBudget {
     /// Counts a turn of the event loop. `received` is the bytes that clients and peers have sent since the start.
-    pub(crate) fn on_turn(&mut self, now: MonoTime, took: Duration, received: u64) {
-        self.busy += took;
+    pub(crate) fn on_turn(
+        &mut self,
+        now: MonoTime,
+        took: Duration,
+        received: u64,
+        is_cpu_shared: bool,
+    ) {
+        // A core that competes for its CPU can count on only half of it.
+        self.busy += if is_cpu_shared { 2 * took } else { took };
         if now < self.refill_at() {
             return;
         }
@@ -85,11 +92,21 @@ mod tests {
     const BATCH: u64 = 1 << 20;
 
     /// Simulates two seconds of a subscriber with an endless backlog, and counts its batches in the last second.
-    fn replayed(budget: &mut ReplayBudget, busy_ms: u64, received_per_period: u64) -> usize {
+    fn replayed(
+        budget: &mut ReplayBudget,
+        busy_ms: u64,
+        received_per_period: u64,
+        is_cpu_shared: bool,
+    ) -> usize {
         let mut batches = 0;
         for period in 0..200 {
             let received = budget.received_before + received_per_period;
-            budget.on_turn(budget.refill_at(), Duration::from_millis(busy_ms), received);
+            budget.on_turn(
+                budget.refill_at(),
+                Duration::from_millis(busy_ms),
+                received,
+                is_cpu_shared,
+            );
             while budget.has_credit() {
                 budget.spend(BATCH);
                 batches += usize::from(period >= 100);
@@ -101,9 +118,16 @@ mod tests {
     #[test]
     fn a_replay_makes_way_only_on_a_core_that_requests_saturate() {
         let (budget, unlimited) = (&mut ReplayBudget::default(), 6400);
-        assert_eq!(replayed(budget, 10, 4 << 20), 25);
-        assert_eq!(replayed(budget, 5, 4 << 20), unlimited);
-        assert_eq!(replayed(budget, 10, 4 << 20), 25);
-        assert_eq!(replayed(budget, 10, 100), unlimited);
+        assert_eq!(replayed(budget, 10, 4 << 20, false), 25);
+        assert_eq!(replayed(budget, 5, 4 << 20, false), unlimited);
+        assert_eq!(replayed(budget, 10, 4 << 20, false), 25);
+        assert_eq!(replayed(budget, 10, 100, false), unlimited);
+    }
+
+    #[test]
+    fn a_core_on_a_shared_cpu_is_saturated_at_half_the_load() {
+        let budget = &mut ReplayBudget::default();
+        assert_eq!(replayed(budget, 4, 4 << 20, true), 25);
+        assert_eq!(replayed(budget, 3, 4 << 20, true), 6400);
     }
 }

@@ -207,7 +207,8 @@ impl Subscriptions {
 
     pub(crate) fn end_turn(&mut self, cx: &Context<impl Host>, took: Duration) {
         let received = cx.metrics.client_bytes_in.get() + cx.metrics.peer_bytes_in.get();
-        self.budget.on_turn(cx.mono, took, received);
+        self.budget
+            .on_turn(cx.mono, took, received, cx.is_cpu_shared());
         cx.metrics.replays_waiting.set(self.replays.len() as u64);
     }
 

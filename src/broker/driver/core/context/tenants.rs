@@ -116,6 +116,11 @@ impl<H: Host> Context<H> {
         self.tenants.slices.pacer.is_pacing()
     }
 
+    /// Whether other threads compete for this core's CPU.
+    pub(crate) fn is_cpu_shared(&self) -> bool {
+        self.tenants.is_cpu_shared
+    }
+
     #[cfg(feature = "runtime")]
     pub(crate) fn set_cpu_shared(&mut self, is_shared: bool) {
         self.tenants.is_cpu_shared = is_shared;
