@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use crate::error::StorageError;
 use crate::format::group::GROUP_MAGIC;
 use crate::format::ALIGN;
-use crate::slab::{Region, SlabPool, SlabWriter};
+use crate::slab::SlabWriter;
 
 /// A segment's bytes.
 pub trait SegmentSource: Send {
@@ -162,16 +162,17 @@ impl SegmentSource for ImageSource {
 
 /// Bytes read ahead at once.
 const READ_AHEAD: usize = 1 << 20;
+/// One huge page, for long reads: faulting in fresh small pages costs more than the read.
 const BUFFER_BYTES: usize = 2 << 20;
 
 /// A buffered reader of one segment, at arbitrary positions.
 pub(crate) struct Window {
     source: Box<dyn SegmentSource>,
     pub read_ahead: usize,
+    /// The buffer holds `held` bytes of the file, from the position `start`.
+    buffer: Option<SlabWriter>,
     start: u64,
-    bytes: Option<Region>,
-    /// One huge page for long reads: faulting in fresh small pages costs more than the read.
-    buffers: SlabPool,
+    held: usize,
     /// The file could not be opened: no descriptors left, or removed since it was listed.
     fault: Option<io::Error>,
 }
@@ -181,9 +182,9 @@ impl Window {
         Self {
             source,
             read_ahead: READ_AHEAD,
+            buffer: None,
             start: 0,
-            bytes: None,
-            buffers: SlabPool::new(BUFFER_BYTES, 1),
+            held: 0,
             fault: None,
         }
     }
@@ -195,19 +196,19 @@ impl Window {
     /// Up to `len` bytes at `position`; fewer only at the end of the file.
     pub(crate) fn get(&mut self, position: u64, len: usize) -> &[u8] {
         let end = position.saturating_add(len as u64).min(self.source.len());
-        let held = self.bytes.as_ref().map_or(0, |bytes| bytes.len() as u64);
-        if position < self.start || end > self.start + held || self.bytes.is_none() {
+        if position < self.start || end > self.start + self.held as u64 || self.held == 0 {
             self.fill(position, len);
         }
-        let Some(bytes) = &self.bytes else { return &[] };
-        let from = ((position - self.start) as usize).min(bytes.len());
-        &bytes.as_ref()[from..bytes.len().min(from + len)]
+        let Some(buffer) = &mut self.buffer else {
+            return &[];
+        };
+        let from = ((position - self.start) as usize).min(self.held);
+        &buffer.tail()[from..self.held.min(from + len)]
     }
 
     /// Frees the buffer and closes the file; the next `get` reads from the file again.
     pub(crate) fn release(&mut self) {
-        self.bytes = None;
-        self.buffers = SlabPool::new(BUFFER_BYTES, 1);
+        (self.buffer, self.held) = (None, 0);
         self.source.close();
     }
 
@@ -239,29 +240,33 @@ impl Window {
             .max(ahead)
             .min(usize::try_from(self.source.len().saturating_sub(start)).unwrap_or(usize::MAX))
             .next_multiple_of(ALIGN);
-        // Drop the old buffer first, so that the pool can reuse it.
-        self.bytes = None;
         if let Err(error) = self.source.open() {
             self.fault = Some(error);
-            return;
+            return self.release();
         }
-        let mut writer = match wanted {
-            READ_AHEAD..=BUFFER_BYTES => self.buffers.take(),
-            _ => SlabWriter::new(wanted),
+        let (mut buffer, kept) = self.take_buffer(start, wanted);
+        let (from, out) = (start + kept as u64, &mut buffer.tail()[kept..wanted]);
+        let read = self.source.read_at(from, out).unwrap_or_else(|error| {
+            tracing::error!(position = from, %error, "a segment cannot be read; its bytes count as damaged");
+            let here = self.source.len().saturating_sub(from).min(out.len() as u64);
+            self.read_block_by_block(from, &mut out[..here as usize])
+        });
+        (self.buffer, self.start, self.held) = (Some(buffer), start, kept + read);
+    }
+
+    /// A buffer for `wanted` bytes at `start`, and how many of them it already holds. Reading a large commit group's
+    /// header also reads ahead most of its body, which must not be read from the disk twice.
+    fn take_buffer(&mut self, start: u64, wanted: usize) -> (SlabWriter, usize) {
+        let Some(mut buffer) = self.buffer.take().filter(|it| it.room() >= wanted) else {
+            let least = if wanted < READ_AHEAD { 0 } else { BUFFER_BYTES };
+            return (SlabWriter::new(wanted.max(least)), 0);
         };
-        let read = match self.source.read_at(start, &mut writer.tail()[..wanted]) {
-            Ok(read) => read,
-            Err(error) => {
-                tracing::error!(position = start, %error, "a segment cannot be read; its bytes count as damaged");
-                let here = usize::try_from(self.source.len().saturating_sub(start))
-                    .unwrap_or(0)
-                    .min(wanted);
-                self.read_block_by_block(start, &mut writer.tail()[..here])
-            }
-        };
-        self.start = start;
-        self.bytes = Some(writer.split(read).freeze());
-        self.buffers.retire(writer);
+        let whole_blocks = self.held / ALIGN * ALIGN;
+        let skipped = start.checked_sub(self.start).unwrap_or(u64::MAX);
+        let skipped = skipped.min(whole_blocks as u64) as usize;
+        let kept = (whole_blocks - skipped).min(wanted);
+        buffer.tail().copy_within(skipped..skipped + kept, 0);
+        (buffer, kept)
     }
 
     /// Reads each block separately. An unreadable block is filled with `GROUP_MAGIC` and 0xff, which looks like a
@@ -281,5 +286,64 @@ impl Window {
             }
         }
         out.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::sync::Arc;
+
+    use super::*;
+
+    struct Counted(ImageSource, Arc<AtomicUsize>);
+
+    impl SegmentSource for Counted {
+        fn len(&self) -> u64 {
+            self.0.len()
+        }
+
+        fn read_at(&self, position: u64, out: &mut [u8]) -> io::Result<usize> {
+            let alignments = [position as usize, out.as_ptr() as usize, out.len()];
+            assert_eq!(alignments.map(|it| it % ALIGN), [0; 3]);
+            self.1.fetch_add(out.len(), Ordering::Relaxed);
+            self.0.read_at(position, out)
+        }
+    }
+
+    /// A window over a file that ends inside a block, the file's content, and the count of bytes read from it.
+    fn window() -> (Window, Vec<u8>, Arc<AtomicUsize>) {
+        let image: Vec<u8> = (0..2_000_001u32).flat_map(u32::to_le_bytes).collect();
+        let read = Arc::default();
+        let source = Counted(ImageSource(image.clone()), Arc::clone(&read));
+        (Window::new(Box::new(source)), image, read)
+    }
+
+    #[test]
+    fn a_scan_reads_each_byte_once_whatever_the_size_of_the_groups() {
+        for group_bytes in [3 * ALIGN, 600 << 10, READ_AHEAD + ALIGN] {
+            let (mut window, image, read) = window();
+            for (index, group) in image[ALIGN..].chunks(group_bytes).enumerate() {
+                let position = (ALIGN + index * group_bytes) as u64;
+                assert!(window.get(position, 4) == &group[..4]);
+                assert!(window.get(position, group_bytes) == group);
+            }
+            assert!(read.load(Ordering::Relaxed) <= image.len(), "{read:?}");
+        }
+    }
+
+    #[test]
+    fn reads_in_any_order_return_the_bytes_of_the_file() {
+        let (mut window, image, _) = window();
+        let positions = [0, 5000, 900_001, 4 << 20, 7_999_999, 9 << 20];
+        let reads = positions.map(|at| [1, 9000, 1 << 20, 3 << 20].map(|len| (at, len)));
+        let reads = reads.as_flattened();
+        for (at, len) in reads
+            .iter()
+            .flat_map(|a| reads.iter().flat_map(|b| [*a, *b]))
+        {
+            let expected = &image[at.min(image.len())..image.len().min(at + len)];
+            assert!(window.get(at as u64, len) == expected, "{len} at {at}");
+        }
     }
 }
