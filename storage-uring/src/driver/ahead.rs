@@ -62,8 +62,8 @@ struct AheadEntry {
 #[derive(Default)]
 pub(super) struct ReadsAhead {
     entries: Vec<AheadEntry>,
-    /// Log and offset where reads ended, oldest first.
-    ends: VecDeque<(LogRef, u64)>,
+    /// Log and offset where reads ended, with the length of each read's last record; oldest first.
+    ends: VecDeque<((LogRef, u64), usize)>,
     /// Number of read-aheads still in flight.
     running: usize,
     /// The latest small read results, cached until the next periodic call of `on_tick`.
@@ -93,13 +93,11 @@ impl ReadsAhead {
         self.entries.iter().position(|entry| is_it(&entry.ahead))
     }
 
-    /// Whether a read of `log` at `from` continues where an earlier one ended. Forgets that end.
-    pub(super) fn goes_on(&mut self, log: LogRef, from: u64) -> bool {
-        let known = self.ends.iter().position(|end| *end == (log, from));
-        if let Some(at) = known {
-            self.ends.remove(at);
-        }
-        known.is_some()
+    /// If a read of `log` at `from` continues where an earlier one ended, forgets that end and returns the length of
+    /// the record before it.
+    pub(super) fn take_end(&mut self, log: LogRef, from: u64) -> Option<usize> {
+        let at = self.ends.iter().position(|(end, _)| *end == (log, from))?;
+        self.ends.remove(at).map(|(_, record_bytes)| record_bytes)
     }
 
     /// Caches a small read result. A consumer group uses only the first few records of a result and then requests the
@@ -144,12 +142,12 @@ impl ReadsAhead {
         self.answers.clear();
     }
 
-    /// Notes that a read of `log` ended at `next`.
-    pub(super) fn ended(&mut self, log: LogRef, next: u64) {
+    /// Notes that a read of `log` ended at `next`, after a record of `record_bytes`.
+    pub(super) fn ended(&mut self, log: LogRef, next: u64, record_bytes: usize) {
         if self.ends.len() == ENDS_MAX {
             self.ends.pop_front();
         }
-        self.ends.push_back((log, next));
+        self.ends.push_back(((log, next), record_bytes));
     }
 
     /// Registers a read-ahead and returns the slot for its result; `None` if the limits are reached.
@@ -279,17 +277,17 @@ mod tests {
     fn only_a_read_that_continues_another_counts_as_sequential() {
         let mut ahead = ReadsAhead::default();
         let (log, other) = (LogRef(1), LogRef(2));
-        assert!(!ahead.goes_on(log, 0));
-        ahead.ended(log, 10);
-        assert!(!ahead.goes_on(other, 10), "another log");
-        assert!(!ahead.goes_on(log, 11), "another offset");
-        assert!(ahead.goes_on(log, 10));
-        assert!(!ahead.goes_on(log, 10), "one reader went on there");
-        ahead.ended(log, 20);
+        assert_eq!(ahead.take_end(log, 0), None);
+        ahead.ended(log, 10, 100);
+        assert_eq!(ahead.take_end(other, 10), None, "another log");
+        assert_eq!(ahead.take_end(log, 11), None, "another offset");
+        assert_eq!(ahead.take_end(log, 10), Some(100));
+        assert_eq!(ahead.take_end(log, 10), None, "one reader went on there");
+        ahead.ended(log, 20, 100);
         for log in 3..3 + ENDS_MAX as u32 {
-            ahead.ended(LogRef(log), 5);
+            ahead.ended(LogRef(log), 5, 100);
         }
-        assert!(!ahead.goes_on(log, 20), "forgotten for newer ones");
+        assert_eq!(ahead.take_end(log, 20), None, "forgotten for newer ones");
         assert!(ahead.ends.len() <= ENDS_MAX);
     }
 

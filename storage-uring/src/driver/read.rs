@@ -13,6 +13,7 @@ use super::damage::ReadDamage;
 use super::fetch::{fetch, suspect};
 use super::Shared;
 use crate::error::ReadError;
+use crate::format::record::RECORD_HEADER_BYTES;
 use crate::index::INDEX_EVERY_BYTES;
 use crate::machine::logs::LogState;
 use crate::machine::{LogRef, ReadBatch};
@@ -68,9 +69,9 @@ pub(super) async fn read(
     }
     let is_settled = !shared.core.borrow().machine.log_state(log).is_in_flux();
     // Start the read-ahead before waiting, so that the disk works on the next reads while this one is decoded.
-    let goes_on = shared.core.borrow_mut().ahead.goes_on(log, from);
-    if goes_on {
-        read_ahead(shared, log, from, max_bytes);
+    let last_record_bytes = shared.core.borrow_mut().ahead.take_end(log, from);
+    if let Some(record_bytes) = last_record_bytes {
+        read_ahead(shared, log, from, max_bytes, record_bytes);
     }
     let made = shared.core.borrow_mut().ahead.take(now, from);
     let batch = match made {
@@ -87,7 +88,8 @@ pub(super) async fn read(
         },
     };
     let mut core = shared.core.borrow_mut();
-    core.ahead.ended(log, batch.next_offset);
+    let record_bytes = batch.records.last().map_or(0, |it| it.len());
+    core.ahead.ended(log, batch.next_offset, record_bytes);
     if is_settled {
         core.ahead.keep_answer(now, &batch);
     }
@@ -190,8 +192,9 @@ async fn answer_of(
 }
 
 /// Starts reading the stretches from `from` on that are not in flight yet. Stops at records that are in memory, at the
-/// tail, or at the reader's limits.
-fn read_ahead(shared: &Rc<Shared>, log: LogRef, from: u64, max_bytes: usize) {
+/// tail, or at the reader's limits. The index does not tell the length of a stretch's last record, so a stretch counts
+/// for at least one record of `record_bytes`, the length of the reader's previous one.
+fn read_ahead(shared: &Rc<Shared>, log: LogRef, from: u64, max_bytes: usize, record_bytes: usize) {
     if shared.core.borrow().machine.log_state(log).is_in_flux() {
         // Do not read ahead: the log has a pending event, such as a truncation, which would make the result stale.
         return;
@@ -202,13 +205,15 @@ fn read_ahead(shared: &Rc<Shared>, log: LogRef, from: u64, max_bytes: usize) {
         return;
     }
     let version = version(shared, log);
+    // Capped, so that even the largest records are read one ahead.
+    let record_bytes = BYTES_OF_A_READER.min((record_bytes + RECORD_HEADER_BYTES) as u64);
     let (mut at, mut bytes) = (from, 0);
     for _ in 0..READS_OF_A_READER {
         let known = shared.core.borrow().ahead.find(version, at);
         let begun = known.or_else(|| begin_ahead(shared, version, at, max_bytes));
         let Some(ahead) = begun else { return };
         at = ahead.end;
-        bytes += ahead.bytes;
+        bytes += ahead.bytes.max(record_bytes);
         if bytes > BYTES_OF_A_READER {
             return;
         }

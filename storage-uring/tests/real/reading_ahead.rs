@@ -85,6 +85,28 @@ fn sequential_reads_use_read_ahead_and_a_single_read_starts_none() {
 }
 
 #[test]
+fn large_records_are_read_only_one_ahead() {
+    let dir = disk_dir();
+    on_core(cold(dir.path()), |storage| async move {
+        let (log, record) = (storage.open_log(&name(0)).expect("opens"), vec![7; 1 << 20]);
+        for _ in 0..12 {
+            let batch = std::iter::once(&record[..]);
+            storage.append(log, 1, 1, batch, 0).expect("is taken");
+            storage.kick();
+            outcomes(&storage, 1).await;
+        }
+        for from in 0..2 {
+            storage.read(log, from, READ_BYTES).await.expect("reads");
+        }
+        while storage.stats().active_reads > 0 {
+            shard_executor::rt::sleep(std::time::Duration::from_millis(1)).await;
+        }
+        assert_eq!(storage.stats().read_bytes >> 20, 3);
+        storage.close().await.expect("closes");
+    });
+}
+
+#[test]
 fn what_was_cut_meanwhile_is_never_handed_out() {
     let dir = disk_dir();
     on_core(cold(dir.path()), |storage| async move {
