@@ -36,6 +36,8 @@ struct Account {
     busy_until: Option<Instant>,
     /// When the tenant's charged work is paid off. At a share of 10 %, each 1 ms of work moves this 10 ms later.
     covered_at: Option<Instant>,
+    /// The same for the bytes of complete frames; see [`Pacer::charge_frame`].
+    frames_covered_at: Option<Instant>,
 }
 
 impl Account {
@@ -68,7 +70,11 @@ impl Pacer {
         self.paused.retain(|(_, until)| now < *until);
         let before = self.paused.len();
         while let Some(tenant) = self.charged.pop() {
-            let covered_at = self.accounts[tenant.0].covered_at.unwrap_or(now);
+            let account = &self.accounts[tenant.0];
+            let covered_at = account
+                .covered_at
+                .max(account.frames_covered_at)
+                .unwrap_or(now);
             if covered_at > now + BURST && !self.is_paused(tenant) {
                 self.accounts[tenant.0].busy_until = Some(now + BUSY_FOR);
                 self.paused.push((tenant, covered_at - BURST));
@@ -101,15 +107,35 @@ impl Pacer {
 
     /// Charges work to the tenant's share.
     pub(crate) fn charge(&mut self, tenant: Tenant, used: Duration, now: Instant) {
+        self.observe(tenant, used, now);
+        self.fill_bucket(tenant, used, now, |it| &mut it.covered_at);
+    }
+
+    /// Spaces out a tenant's frames. Large frames that arrive interleaved on many QUIC streams become complete at
+    /// about the same time, and would be decoded, written and replicated in one burst. Their bytes were charged on
+    /// arrival, so they go into a bucket of their own.
+    pub(crate) fn charge_frame(&mut self, tenant: Tenant, bytes: u64, now: Instant) {
+        self.fill_bucket(tenant, cost_of_bytes(bytes), now, |it| {
+            &mut it.frames_covered_at
+        });
+    }
+
+    fn fill_bucket(
+        &mut self,
+        tenant: Tenant,
+        used: Duration,
+        now: Instant,
+        bucket: fn(&mut Account) -> &mut Option<Instant>,
+    ) {
         let Some(percent) = self.percent_of(tenant) else {
             return;
         };
-        self.observe(tenant, used, now);
-        let account = &mut self.accounts[tenant.0];
+        let account = entry(&mut self.accounts, tenant);
         if self.protected.is_some() && account.is_busy(now) {
-            let start = account.covered_at.map_or(now, |at| at.max(now));
+            let covered_at = bucket(account);
+            let start = covered_at.map_or(now, |at| at.max(now));
             let end = start + used.min(MAX_CHARGE) * 100 / percent;
-            account.covered_at = Some(end.min(now + MAX_PAUSE));
+            *covered_at = Some(end.min(now + MAX_PAUSE));
             if !self.charged.contains(&tenant) {
                 self.charged.push(tenant);
             }
@@ -170,6 +196,22 @@ mod tests {
             assert_eq!(percent_of_busy(Some(share), 10, TURN / 5), share);
         }
         assert_eq!(percent_of_busy(None, 10, TURN / 5), 100);
+    }
+
+    #[test]
+    fn frames_that_arrived_together_are_spaced_out_and_not_charged_twice() {
+        let (mut pacer, mut now) = (Pacer::default(), Instant::now());
+        pacer.on_turn(Some(10), now);
+        (0..3).for_each(|_| pacer.observe(BUSY, MAX_CHARGE, now));
+        for arriving_bytes in [0, 0, 1_000_000] {
+            pacer.on_request(OTHER, now);
+            pacer.charge(BUSY, cost_of_bytes(arriving_bytes), now);
+            pacer.charge_frame(BUSY, 1_000_000, now);
+            pacer.charge_frame(OTHER, 1_000_000, now);
+            assert_eq!(pacer.on_turn(Some(10), now), 1);
+            now += Duration::from_millis(20);
+            assert_eq!(pacer.next_resume(), Some(now - BURST));
+        }
     }
 
     #[test]

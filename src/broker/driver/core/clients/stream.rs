@@ -176,6 +176,8 @@ impl<H: Host> Stream<'_, H> {
             ReadEvent::Frame(frame) => {
                 frame_bytes += frame.body.len();
                 self.cx.metrics.client_frames_in.inc();
+                self.cx
+                    .pace_frame(self.conn.usage.tenant, frame_bytes as u64);
                 ToBroker::decode(frame).map_err(|it| (frame_fault(&it), classify_error(&it)))
             }
             ReadEvent::Oversize(it) => Err((FrameFault::ClientTooLarge, classify_oversize(&it))),

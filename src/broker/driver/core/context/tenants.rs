@@ -139,6 +139,17 @@ impl<H: Host> Context<H> {
         }
     }
 
+    /// Charges a client's complete frame to its tenant's pace.
+    #[inline]
+    pub(crate) fn pace_frame(&mut self, tenant: Tenant, bytes: u64) {
+        if self.is_contended() {
+            self.tenants
+                .slices
+                .pacer
+                .charge_frame(tenant, bytes, self.now);
+        }
+    }
+
     pub(crate) fn renew_slices(&mut self) {
         self.tenants.slices.on_turn(self.now);
         let default = self.tenants.is_cpu_shared.then_some(SHARED_CPU_PERCENT);
