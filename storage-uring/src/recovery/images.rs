@@ -156,7 +156,7 @@ pub fn rewrite_image(
         file.extend(frames);
     }
     let totals = rewriter.into_totals();
-    let found = read_back(*uuid, plan, &mut window(&file));
+    let found = read_back(*uuid, plan, &mut window(&file), |_| {});
     match found.is_some_and(|(_, found)| found == totals) {
         true => Ok((file, totals)),
         false => Err(RewriteFault::Source("the new file does not read back")),

@@ -16,5 +16,5 @@ pub use map::RewrittenMap;
 pub(crate) use map::{FrameStart, FrameTable};
 pub use plan::{LogNeed, RewritePlan};
 pub(crate) use read_back::read_back;
-pub(crate) use rewriter::Rewriter;
 pub use rewriter::{Kept, RewriteFault, RewriteTotals};
+pub(crate) use rewriter::{Rewriter, STEP_BYTES};

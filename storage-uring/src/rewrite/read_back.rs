@@ -2,7 +2,7 @@
 
 use super::map::{FrameTable, RewrittenMap};
 use super::plan::RewritePlan;
-use super::rewriter::RewriteTotals;
+use super::rewriter::{RewriteTotals, STEP_BYTES};
 use crate::format::extent::ExtentHeader;
 use crate::format::piece_order::{PieceKey, PieceOrder};
 use crate::format::rewritten::{piece_at, FrameHeader, FRAME_HEADER_BYTES};
@@ -12,14 +12,17 @@ use crate::recovery::Window;
 
 /// Reads a whole rewritten file and verifies its headers, its checksums and the order of its extents. Returns the map
 /// from original to new positions and each log's count of kept bytes and extents, or `None` if the file is invalid.
+/// Calls `on_step` with the bytes read, after about every [`STEP_BYTES`].
 pub(crate) fn read_back(
     uuid: DataUuid,
     plan: &RewritePlan,
     file: &mut Window,
+    mut on_step: impl FnMut(u64),
 ) -> Option<(RewrittenMap, RewriteTotals)> {
     let header = SegmentHeader::decode(file.get(0, ALIGN)).ok()?;
     let is_planned = header.seq == plan.segment && header.rewritten == Some(plan.whole);
     let mut position = SEGMENT_HEADER_BYTES;
+    let mut step_start = position;
     let mut table = FrameTable::default();
     let mut totals = RewriteTotals::default();
     let (mut index, mut last) = (0, PieceKey::default());
@@ -54,6 +57,10 @@ pub(crate) fn read_back(
         index += 1;
         if frame.is_last {
             break;
+        }
+        if position - step_start >= STEP_BYTES as u64 {
+            on_step(position - step_start);
+            step_start = position;
         }
     }
     totals.file_bytes = position;

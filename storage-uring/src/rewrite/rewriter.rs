@@ -14,7 +14,7 @@ use crate::name::LogId;
 use crate::recovery::{records_are_good, Window};
 
 /// Approximate bytes that one step reads or writes.
-const STEP_BYTES: usize = 256 << 10;
+pub(crate) const STEP_BYTES: usize = 256 << 10;
 
 /// Why a segment was not rewritten.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,6 +75,7 @@ pub(crate) struct Rewriter {
     order: PieceOrder,
     frames: FrameWriter,
     is_done: bool,
+    read_bytes: u64,
     totals: RewriteTotals,
 }
 
@@ -131,6 +132,7 @@ impl Rewriter {
             order,
             frames: FrameWriter::new(uuid, order, first_frame),
             is_done: false,
+            read_bytes: 0,
             totals: RewriteTotals {
                 file_bytes: SEGMENT_HEADER_BYTES,
                 ..RewriteTotals::default()
@@ -190,7 +192,13 @@ impl Rewriter {
         if self.position.is_none() {
             self.frames.sort();
         }
+        self.read_bytes += len;
         Ok(len)
+    }
+
+    /// The bytes read from the old file and produced for the new one so far.
+    pub(crate) fn io_bytes(&self) -> u64 {
+        self.read_bytes + self.totals.file_bytes
     }
 
     /// What the new file holds; complete once `step` has returned `None`.
@@ -207,11 +215,11 @@ impl Rewriter {
             && header.boot_epoch == self.header.boot_epoch
             && header.group == self.expected
             && (header.group != whole.first_group || header.link() == whole.link);
-        let group = source.get(position, header.used_len as usize).to_vec();
+        let group = source.get(position, header.used_len as usize);
         if !is_here {
             return Err(unreadable);
         }
-        let mut body = Body::checked(header.body_matches(&group));
+        let mut body = Body::checked(header.body_matches(group));
         let mut at = GROUP_HEADER_BYTES;
         for _ in 0..header.extents {
             let bytes = group.get(at..).unwrap_or(&[]);
@@ -241,15 +249,15 @@ impl Rewriter {
             && header.boot_epoch == self.header.boot_epoch
             && Some(header.whole) == self.header.rewritten
             && u64::from(header.index) == self.expected;
-        let frame = source.get(position, header.used_len as usize).to_vec();
+        let frame = source.get(position, header.used_len as usize);
         if !is_here {
             return Err(unreadable);
         }
-        let mut body = Body::checked(header.body_matches(&frame));
+        let mut body = Body::checked(header.body_matches(frame));
         let mut at = FRAME_HEADER_BYTES;
         for _ in 0..header.pieces {
             let (piece, next) =
-                piece_at(&self.uuid, self.header.seq, &frame, at).ok_or(unreadable)?;
+                piece_at(&self.uuid, self.header.seq, frame, at).ok_or(unreadable)?;
             at = next;
             if piece.position == 0 {
                 self.names

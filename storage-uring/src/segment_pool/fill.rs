@@ -3,7 +3,8 @@
 //! A *commit* (a core's synced write of records) over written zeros costs one write. A commit into a range that is only
 //! allocated also costs a commit of the file system's journal. But writing zeros takes device time from current
 //! commits. So zeros are written while the device has spare time, and not at all while it is the bottleneck or while
-//! commits are so large that the journal's cost is negligible.
+//! commits are so large that the journal's cost is negligible. Such a *bulk* load counts only once it has lasted: a
+//! file is used several segments later, and after a short burst it would slow down small commits.
 
 use std::fs::File;
 use std::io;
@@ -31,6 +32,8 @@ const SMALL_COMMIT_BYTES: u64 = 32 << 10;
 /// The device counts as the bottleneck when zeroing would take this share of its time. The commits write the same
 /// number of bytes, so the total load is twice this.
 const BUSY_SHARE: f64 = 0.3;
+/// A bulk load counts as a burst until it has filled this many segments.
+const BURST_SEGMENTS: u64 = 2;
 /// The cost of writing zeros is averaged over about this many bytes.
 const COST_WINDOW_BYTES: f64 = (32 << 20) as f64;
 /// Factor applied to the measured cost of writing zeros after each segment that was only allocated, so that writing
@@ -90,6 +93,10 @@ impl Device {
         self.journal_commit.unwrap_or(LONGEST_JOURNAL_COMMIT)
     }
 
+    fn is_bulk(&self, load: Load) -> bool {
+        load.commit_bytes >= LARGE_COMMIT_BYTES || self.is_better_without_zeros(load)
+    }
+
     /// Whether the device is the bottleneck, and zeroing a commit's bytes takes longer than the journal commit that it
     /// saves.
     fn is_better_without_zeros(&self, load: Load) -> bool {
@@ -102,9 +109,11 @@ impl Device {
 
 /// The inputs that decide how a file is zeroed.
 #[derive(Debug, Clone, Copy)]
-struct FillInputs {
+pub(super) struct FillInputs {
     pub load: Load,
     pub device: Device,
+    /// Segments that commits have filled since the load was last seen not to be bulk.
+    pub bulk_segments: u64,
     /// A commit waits for a segment.
     pub is_waited_for: bool,
     /// Segments that the core has requested, to keep `READY_SEGMENTS` ready, and has not yet received.
@@ -118,7 +127,7 @@ struct FillInputs {
 
 /// The next step in zeroing a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum FillStep {
+pub(super) enum FillStep {
     /// Allocate the rest of the file.
     Allocate,
     /// Write this many bytes of zeros.
@@ -126,12 +135,12 @@ enum FillStep {
 }
 
 impl FillInputs {
-    fn step(&self) -> FillStep {
+    pub(super) fn step(&self) -> FillStep {
         // Skip the zeros if a commit waits, except for the first segment after a start, when no client's records are
         // queued.
         let is_late = self.is_waited_for && self.made > 0;
-        let is_bulk = self.load.commit_bytes >= LARGE_COMMIT_BYTES
-            || self.device.is_better_without_zeros(self.load);
+        let is_burst = self.bulk_segments < BURST_SEGMENTS && self.asked_for == 0;
+        let is_bulk = self.device.is_bulk(self.load) && !is_burst;
         let has_to_allocate = match self.zeros {
             SegmentZeros::WhileTheyPay => is_late || is_bulk,
             SegmentZeros::Never => true,
@@ -266,11 +275,22 @@ impl Worker {
         Ok(())
     }
 
-    fn situation(&mut self, now: Instant) -> FillInputs {
+    pub(super) fn load(&mut self, now: Instant) -> Load {
         let commits = self.gauges.commits.load(Ordering::Relaxed);
         let bytes = self.gauges.committed_bytes.load(Ordering::Relaxed);
+        self.meter.look(now, commits, bytes)
+    }
+
+    pub(super) fn situation(&mut self, now: Instant) -> FillInputs {
+        let load = self.load(now);
+        let committed_bytes = self.gauges.committed_bytes.load(Ordering::Relaxed);
+        if !self.device.is_bulk(load) {
+            self.bytes_before_bulk = committed_bytes;
+        }
         FillInputs {
-            load: self.meter.look(now, commits, bytes),
+            load,
+            bulk_segments: committed_bytes.saturating_sub(self.bytes_before_bulk)
+                / self.config.segment_bytes,
             is_waited_for: self.gauges.is_waited_for.load(Ordering::Relaxed),
             asked_for: if self.is_hurried {
                 READY_SEGMENTS as usize
@@ -310,6 +330,7 @@ mod tests {
                 bytes_per_s,
                 commit_bytes,
             },
+            bulk_segments: BURST_SEGMENTS,
             is_waited_for: false,
             asked_for: 0,
             device: Device::default(),

@@ -92,6 +92,8 @@ struct Worker {
     pending: usize,
     refill: Refill,
     meter: Meter,
+    /// The total of committed bytes when the load was last seen not to be bulk (see `fill`).
+    bytes_before_bulk: u64,
     device: Device,
     /// The file system supports `FALLOC_FL_ZERO_RANGE`, as far as is known.
     can_allocate: bool,
@@ -128,6 +130,7 @@ impl Worker {
             pending: 0,
             refill: Refill::new(config.refill_below, config.spares),
             meter: Meter::new(Instant::now()),
+            bytes_before_bulk: 0,
             device: Device::default(),
             can_allocate: true,
             gauges: Arc::default(),

@@ -1,7 +1,7 @@
 //! Rewriting a segment: the new file is written beside the old one, synced, read back, and renamed over it.
 //!
 //! The segment thread works in steps, and between them serves the core's requests for new segments and for freeing old
-//! ones. Commits get at least half of the device's time, and creating a segment that the core waits for takes priority.
+//! ones. It pauses to leave the device to commits, and creating a segment that the core waits for takes priority.
 //! The file of a failed attempt is removed, by the next start at the latest.
 
 use std::fs::File;
@@ -9,23 +9,55 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::{PoolEvent, RewrittenSegment, Worker, TICK};
 use crate::error::StorageError;
 use crate::faults::FaultOp;
 use crate::format::segment::SEGMENT_HEADER_BYTES;
 use crate::recovery::{FileSource, Window};
-use crate::rewrite::{read_back, RewriteFault, RewritePlan, RewriteTotals, Rewriter, RewrittenMap};
+use crate::rewrite::{
+    read_back, RewriteFault, RewritePlan, RewriteTotals, Rewriter, RewrittenMap, STEP_BYTES,
+};
 use crate::slab::SlabWriter;
 
 /// Free space that a rewrite must leave. It may use the reserve, because it frees more than it takes, but must not
 /// fill the file system.
 const FREE_BYTES_LEFT: u64 = 256 << 10;
 
-/// A rewrite that frees no space, and only sorts extents by log, pauses after each step for this many times the step's
-/// duration.
-const REGROUPING_PAUSES: u32 = 7;
+/// The longest pause after a step, as a multiple of the step's duration.
+const MAX_PAUSES: u32 = 7;
+/// Bytes that rewrites may read and write for each byte committed. Freeing a byte takes up to four: two are read, and
+/// one is written and read back. Twice that catches up with a backlog.
+const IO_BYTES_PER_BYTE: f64 = 8.0;
+
+/// How soon a rewrite has to finish.
+#[derive(Clone, Copy)]
+enum Urgency {
+    /// It frees no space, and only sorts extents by log.
+    Regrouping,
+    /// It has to free space as fast as commits use it.
+    Routine,
+    LowSpace,
+    NoSpace,
+}
+
+impl Urgency {
+    /// The pause after a step that read and wrote `bytes` in the time `took`.
+    fn pause(self, bytes: u64, took: Duration, committed_bytes_per_s: f64) -> Duration {
+        match self {
+            _ if committed_bytes_per_s == 0.0 => Duration::ZERO,
+            Self::NoSpace => Duration::ZERO,
+            Self::LowSpace => took,
+            Self::Regrouping => took * MAX_PAUSES,
+            Self::Routine => {
+                let due_s = bytes as f64 / (committed_bytes_per_s * IO_BYTES_PER_BYTE);
+                let due = Duration::try_from_secs_f64(due_s).unwrap_or(Duration::MAX);
+                due.saturating_sub(took).clamp(took, took * MAX_PAUSES)
+            }
+        }
+    }
+}
 
 /// Why a rewrite failed.
 enum Fault {
@@ -154,6 +186,9 @@ impl Worker {
         if totals != written {
             return Err(not_the_same());
         }
+        if self.stopped {
+            return Err(Fault::Interrupted);
+        }
         std::fs::rename(new, old)?;
         self.replaced = (Some(replaced), None);
         self.sync_directory().map_err(Fault::Directory)?;
@@ -172,7 +207,7 @@ impl Worker {
         file: &File,
     ) -> Result<RewriteTotals, Fault> {
         let uuid = self.config.data_dir.meta.uuid;
-        let mut source = Window::new(Box::new(FileSource::new(old)?));
+        let mut source = open_window(old)?;
         let rewriter = Rewriter::new(uuid, self.config.core, plan.clone(), &mut source);
         opened(&mut source, old)?;
         let mut rewriter = rewriter?;
@@ -183,7 +218,7 @@ impl Worker {
         let mut told = None;
         loop {
             let started = Instant::now();
-            let commits = self.gauges.commits.load(Ordering::Relaxed);
+            let io_bytes = rewriter.io_bytes();
             let frames = rewriter.step(&mut source);
             opened(&mut source, old)?;
             let Some(frames) = frames? else {
@@ -207,15 +242,25 @@ impl Worker {
             if self.stopped || self.is_waited_for() || is_urgent && !plan.frees_space() {
                 return Err(Fault::Interrupted);
             }
-            let is_idle = commits == self.gauges.commits.load(Ordering::Relaxed);
-            if !is_idle && !is_urgent {
-                let pauses = if plan.frees_space() {
-                    1
-                } else {
-                    REGROUPING_PAUSES
-                };
-                self.pause(took * pauses);
-            }
+            self.pause_after_step(plan, rewriter.io_bytes() - io_bytes, took);
+        }
+    }
+
+    /// Goes by the recent commit rate, not by the commits during the step: a step is often shorter than the gap
+    /// between two commits, and itself delays them.
+    fn pause_after_step(&mut self, plan: &RewritePlan, bytes: u64, took: Duration) {
+        let urgency = if self.gauges.no_space.load(Ordering::Relaxed) {
+            Urgency::NoSpace
+        } else if !plan.frees_space() {
+            Urgency::Regrouping
+        } else if self.gauges.low_space.load(Ordering::Relaxed) {
+            Urgency::LowSpace
+        } else {
+            Urgency::Routine
+        };
+        if !self.stopped && !self.is_waited_for() {
+            let load = self.load(Instant::now());
+            self.pause(urgency.pause(bytes, took, load.bytes_per_s));
         }
     }
 
@@ -235,15 +280,25 @@ impl Worker {
     }
 
     fn read_back(
-        &self,
+        &mut self,
         plan: &RewritePlan,
         new: &Path,
     ) -> Result<(RewrittenMap, RewriteTotals), Fault> {
-        let mut window = Window::new(Box::new(FileSource::new(new)?));
-        let found = read_back(self.config.data_dir.meta.uuid, plan, &mut window);
+        let (mut window, mut started) = (open_window(new)?, Instant::now());
+        let found = read_back(self.config.data_dir.meta.uuid, plan, &mut window, |bytes| {
+            self.pause_after_step(plan, bytes, started.elapsed());
+            started = Instant::now();
+        });
         opened(&mut window, new)?;
         found.ok_or_else(not_the_same)
     }
+}
+
+/// Reads ahead only one step, since a commit may have to wait at the device behind a read.
+fn open_window(file: &Path) -> io::Result<Window> {
+    let mut window = Window::new(Box::new(FileSource::new(file)?));
+    window.read_ahead = STEP_BYTES;
+    Ok(window)
 }
 
 fn not_the_same() -> Fault {
@@ -396,6 +451,39 @@ mod tests {
             matches!(events[..], [PoolEvent::NotRewritten { fault: None, .. }]),
             "{events:?}"
         );
+    }
+
+    #[test]
+    fn a_rewrite_is_only_as_fast_as_the_commits_and_the_free_space_require() {
+        for (urgency, committed_bytes_per_s, pause_ms) in [
+            (Urgency::Routine, 0.0, 0),
+            (Urgency::Routine, 1e6, 7),
+            (Urgency::Routine, 25e6, 4),
+            (Urgency::Routine, 1e9, 1),
+            (Urgency::Regrouping, 1e9, 7),
+            (Urgency::LowSpace, 1e6, 1),
+            (Urgency::NoSpace, 1e6, 0),
+        ] {
+            let pause = urgency.pause(1_000_000, Duration::from_millis(1), committed_bytes_per_s);
+            assert_eq!(pause, Duration::from_millis(pause_ms));
+        }
+    }
+
+    #[test]
+    fn a_rewrite_pauses_although_no_commit_falls_into_its_step() {
+        for (committed_bytes, pauses) in [(0, false), (4096, true)] {
+            let mut bench = bench();
+            let gauges = &bench.worker.gauges;
+            gauges
+                .committed_bytes
+                .store(committed_bytes, Ordering::Relaxed);
+            bench
+                .worker
+                .load(Instant::now() + Duration::from_secs(3600));
+            bench.worker.rewrite(&bench.plan);
+            // The bench has closed the request queue. Only a pause notices that, and then stops the worker.
+            assert_eq!(bench.worker.stopped, pauses);
+        }
     }
 
     #[test]
