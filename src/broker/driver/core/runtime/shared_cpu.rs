@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 const PERIOD: Duration = Duration::from_millis(100);
 /// The CPU is shared if the thread ran for less than this many times as long as it waited for the CPU.
 const RUN_TO_WAIT: u64 = 3;
-/// Pacing relieves a shared CPU, so it has to outlast the readings that started it.
-const LATELY: Duration = Duration::from_secs(10);
+/// Pacing relieves a shared CPU, so it has to outlast the readings that started it. Under pacing, tens of seconds
+/// can pass without another such reading.
+const LATELY: Duration = Duration::from_secs(60);
 
 pub(super) struct SharedCpu {
     /// `None` on a kernel without scheduler statistics, where the CPU counts as the core's own.
@@ -94,6 +95,7 @@ mod tests {
             assert_eq!(cpu.was_shared_lately(now), is_lasting, "{line}");
             now += PERIOD;
         }
+        assert!(cpu.was_shared_lately(now + Duration::from_secs(30)));
         assert!(!cpu.was_shared_lately(now + LATELY));
         assert!(!SharedCpu::new(None, now).is_shared(now));
     }
