@@ -43,9 +43,9 @@ const FIRST_ANSWER: Duration = Duration::from_secs(10);
     felix-bench tenants --mtu 1500\n\n  \
     # Large values alone\n  \
     felix-bench tenants --kinds get-large,put-large --large-bytes 4MiB\n\n\
-    Three brokers on etcd hold both tenants. The quiet one publishes single records to a quorum stream\n\
-    with a shard on each. The noisy one sends without waiting on 4 connections, one of which reads nothing,\n\
-    to its leader and, where requests are forwarded, to another broker. The exit status is 1 if the quiet\n\
+    Three brokers on etcd hold both tenants. The quiet one publishes single records to a quorum stream \
+    with a shard on each. The noisy one sends without waiting on 4 connections, one of which reads nothing, \
+    to its leader and, where requests are forwarded, to another broker. The exit status is 1 if the quiet \
     tenant sees an error or too high a p99, a leader changes, or memory exceeds the documented bound.")]
 pub(crate) struct TenantsArgs {
     /// Kinds of requests of the noisy tenant [default: all]
