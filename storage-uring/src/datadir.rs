@@ -16,14 +16,15 @@
 //! unfinished writes from this run's writes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{File, OpenOptions};
-use std::io::{Read, Write};
+use std::fs::{File, OpenOptions, TryLockError};
+use std::io::Write;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use crate::error::StorageError;
+use crate::file_lock::FileLock;
 use crate::format::segment::SegmentHeader;
 use crate::format::{
     get_u32, get_u64, is_known_version, put_u32, put_u64, DataUuid, ALIGN, DIRECTORY_VERSION,
@@ -440,7 +441,7 @@ pub struct DataDir {
     pub meta: Meta,
     /// The cores that the `meta` file currently records.
     noted: Mutex<CoreSet>,
-    _lock: File,
+    _lock: FileLock,
 }
 
 impl DataDir {
@@ -528,36 +529,31 @@ fn fresh_uuid() -> Result<DataUuid, StorageError> {
     Ok(uuid)
 }
 
-fn lock(dir: &Path) -> Result<File, StorageError> {
+fn lock(dir: &Path) -> Result<FileLock, StorageError> {
     let path = dir.join("lock");
-    let mut file = OpenOptions::new()
+    let file = OpenOptions::new()
         .read(true)
         .write(true)
         .create(true)
         .truncate(false)
         .open(&path)
         .map_err(|error| StorageError::io("opening", &path, error))?;
-    // SAFETY: flock on a descriptor we own.
-    if unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } != 0 {
-        let error = std::io::Error::last_os_error();
-        if error.raw_os_error() != Some(libc::EWOULDBLOCK) {
-            return Err(StorageError::io("locking", &path, error));
+    let lock = FileLock::exclusive(file).map_err(|error| match error {
+        TryLockError::Error(error) => StorageError::io("locking", &path, error),
+        TryLockError::WouldBlock => {
+            // The lock holder's process id only improves the error message, so a failed read is ignored.
+            let holder = std::fs::read_to_string(&path).unwrap_or_default();
+            StorageError::Locked {
+                dir: dir.to_owned(),
+                holder: Some(holder.trim().to_owned()).filter(|it| !it.is_empty()),
+            }
         }
-        let mut holder = String::new();
-        // The lock holder's process id only improves the error message, so a failed read is ignored.
-        let read = file.read_to_string(&mut holder).is_ok();
-        let holder = holder.trim().to_owned();
-        let holder = (read && !holder.is_empty()).then_some(holder);
-        return Err(StorageError::Locked {
-            dir: dir.to_owned(),
-            holder,
-        });
-    }
-    let write = file
-        .set_len(0)
-        .and_then(|()| write!(file, "{}", std::process::id()));
-    write.map_err(|error| StorageError::io("writing", &path, error))?;
-    Ok(file)
+    })?;
+    let mut file = &lock.0;
+    file.set_len(0)
+        .and_then(|()| write!(file, "{}", std::process::id()))
+        .map_err(|error| StorageError::io("writing", &path, error))?;
+    Ok(lock)
 }
 
 #[cfg(test)]

@@ -87,6 +87,8 @@ mod driver;
 mod end_marker;
 pub mod error;
 pub mod faults;
+#[doc(hidden)]
+pub mod file_lock;
 pub mod format;
 #[doc(hidden)]
 pub mod index;

@@ -7,6 +7,8 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use storage_uring::file_lock::FileLock;
+
 use super::format::{
     log_directory, Block, DataFile, FileReader, FileWriter, FormatError, Manifest,
 };
@@ -32,7 +34,7 @@ pub(super) enum Mode {
 pub(super) struct Directory {
     manifests: PathBuf,
     data: PathBuf,
-    _locks: Vec<File>,
+    _locks: Vec<FileLock>,
 }
 
 pub(super) fn io_error(path: &Path) -> impl Fn(io::Error) -> CommandError + '_ {
@@ -84,14 +86,14 @@ fn entries(dir: &Path) -> Result<Vec<String>> {
     Ok(names)
 }
 
-fn lock(dir: &Path, is_exclusive: bool) -> Result<File> {
+fn lock(dir: &Path, is_exclusive: bool) -> Result<FileLock> {
     let file = File::open(dir).map_err(io_error(dir))?;
     match if is_exclusive {
-        file.try_lock()
+        FileLock::exclusive(file)
     } else {
-        file.try_lock_shared()
+        FileLock::shared(file)
     } {
-        Ok(()) => Ok(file),
+        Ok(lock) => Ok(lock),
         Err(TryLockError::Error(error)) => Err(io_error(dir)(error)),
         Err(TryLockError::WouldBlock) => Err(CommandError::failed(format!(
             "another backup command is using {}; try again when it has ended",

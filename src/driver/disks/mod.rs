@@ -15,6 +15,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use storage_uring::datadir::Layout;
+use storage_uring::file_lock::FileLock;
 
 use super::ServeError;
 use record::{Id, Record};
@@ -32,7 +33,7 @@ pub(crate) struct Disks {
     missing: BTreeMap<Id, PathBuf>,
     /// Directories given that hold nothing.
     empty: Vec<PathBuf>,
-    locks: BTreeMap<PathBuf, File>,
+    locks: BTreeMap<PathBuf, FileLock>,
 }
 
 fn failed(path: &Path) -> impl Fn(io::Error) -> ServeError + '_ {
@@ -60,10 +61,10 @@ fn open_in_place(path: &Path) -> Result<File> {
 }
 
 /// The lock that a broker's storage takes.
-fn lock(dir: &Path) -> Result<File> {
+fn lock(dir: &Path) -> Result<FileLock> {
     let file = open_in_place(&dir.join("lock"))?;
-    match file.try_lock() {
-        Ok(()) => Ok(file),
+    match FileLock::exclusive(file) {
+        Ok(lock) => Ok(lock),
         Err(fs::TryLockError::WouldBlock) => Err(ServeError::Start(format!(
             "{} is in use by another broker; stop it first",
             dir.display()

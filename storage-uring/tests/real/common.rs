@@ -3,12 +3,10 @@
 use std::future::Future;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use shard_executor::rt::{spawn_core, CoreSpec};
 use storage_uring::{
     recover, Completion, LogKind, LogName, LogRef, RecoveredSet, Storage, StorageConfig,
-    StorageError,
 };
 
 /// A directory on the file system of the build, where O_DIRECT works (the system's temporary directory may
@@ -40,18 +38,9 @@ pub fn config(dir: &Path) -> StorageConfig {
     }
 }
 
-/// Recovers a directory that this test has closed. Retries while the directory is still locked: a process that another
-/// test has just forked holds this process's descriptors, locks included, until it calls exec.
+/// Recovers a directory that this test has closed.
 pub fn recovered(dir: &Path, threads: usize) -> Arc<RecoveredSet> {
-    let deadline = Instant::now() + Duration::from_secs(30);
-    loop {
-        match recover(dir, threads) {
-            Err(StorageError::Locked { .. }) if Instant::now() < deadline => {
-                std::thread::sleep(Duration::from_millis(1));
-            }
-            outcome => return outcome.expect("recovers"),
-        }
-    }
+    recover(dir, threads).expect("recovers")
 }
 
 /// Runs `body` on one core over the recovered directory, then waits for the core to end.

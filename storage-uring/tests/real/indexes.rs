@@ -137,11 +137,7 @@ fn damage_that_a_reader_met_is_known_to_the_next_start() {
 fn accepting_a_loss_reads_everything() {
     let dir = written();
     rot(dir.path(), 1);
-    // Retry: a process forked by another test holds our directory lock until it calls exec.
-    let editor = std::iter::repeat_with(|| Editor::lock(dir.path(), 1))
-        .find(|it| !matches!(it, Err(storage_uring::StorageError::Locked { .. })));
-    editor
-        .expect("endless")
+    Editor::lock(dir.path(), 1)
         .and_then(|it| it.accept_loss(Keep::Newest))
         .expect("accepts");
     assert!(!index(dir.path(), 1).exists() && index(dir.path(), 2).exists());
