@@ -9,7 +9,7 @@ use crate::wire::internal::{Marks, Payloads};
 
 /// The payload bytes that a broker reads for one block, unless the first record is larger.
 pub(crate) const BLOCK_BYTES: usize = 1 << 20;
-const BLOCK_RECORDS: usize = 16_384;
+pub(crate) const BLOCK_RECORDS: usize = 16_384;
 
 /// A validated block of at least one record.
 #[derive(Debug, Clone)]

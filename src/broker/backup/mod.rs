@@ -10,7 +10,7 @@ mod rebase;
 mod tests;
 
 pub use block::Block;
-pub(crate) use block::{encode_batch, BLOCK_BYTES};
+pub(crate) use block::{encode_batch, BLOCK_BYTES, BLOCK_RECORDS};
 pub use data_file::{DataFile, FileReader, FileWriter};
 pub use manifest::{log_directory, totals, Manifest, SavedLog, SavedShard};
 pub use rebase::{rebase_groups, TimeLimit};

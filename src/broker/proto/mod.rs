@@ -16,6 +16,7 @@
 //! * [`cache`], [`group`], `stream`: the state of caches, consumer groups, producers and commits.
 //! * `agreement`: the time and retention limits that brokers agree on.
 //! * `quota`, `shares`: tenants' quotas, and their fair shares of a core.
+//! * [`digest`]: digests of records, by which replicas are compared.
 //! * [`convert`]: converts wire messages to these machines' inputs.
 
 pub(crate) mod agreement;
@@ -25,6 +26,7 @@ pub mod client_code;
 pub mod client_session;
 pub mod convert;
 pub mod correlation;
+pub mod digest;
 pub mod forward;
 pub mod forward_order;
 pub mod group;

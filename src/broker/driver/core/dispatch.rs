@@ -154,6 +154,7 @@ impl<H: Host> EventLoop<H> {
                 return follower.handle_request(cx, ticket, key, from, generation, body);
             }
             Work::Backup(request) => return backup::handle_request(cx, ticket, &shard, &request),
+            Work::Fetch(request) => return self.handle_fetch(ticket, shard, &request),
             Work::Fence => return self.handle_fence(ticket, &shard, generation),
             Work::Cancel => {
                 logs.handle_cancel(cx, ticket, &shard);
@@ -311,6 +312,7 @@ impl<H: Host> EventLoop<H> {
                     let reply = backup::read_reply(&leader.with(cx), &request, read);
                     cx.reply(ticket, reply)
                 }
+                Reader::Fetch(fetch) => self.handle_fetch_read(fetch, read),
                 Reader::BeforeStart { led, epoch } => {
                     leader.handle_before_start(cx, led, epoch, read)
                 }

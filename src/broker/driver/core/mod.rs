@@ -14,6 +14,7 @@ mod clients;
 mod context;
 mod dispatch;
 mod events;
+mod fetch;
 mod forwarding;
 mod groups;
 pub(crate) mod host;

@@ -80,6 +80,8 @@ impl RequestFrame {
             | Extension::Fence { .. }
             | Extension::Backup(_)
             | Extension::BackupOk(..)
+            | Extension::Fetch(_)
+            | Extension::FetchOk(..)
             | Extension::ConditionalOp(..)
             | Extension::MultiPublish(_)
             | Extension::MultiPublishProbe(_)

@@ -1,4 +1,4 @@
-//! Kinds beyond 24: the protocol's kinds 25, 26, 32 and 34 to 36, and nine of this broker's own.
+//! Kinds beyond 24: the protocol's kinds 25, 26, 32 and 34 to 36, and this broker's own.
 //!
 //! A peer may answer any of them `UnsupportedKind`, and every sender has a fallback for that.
 //! `docs/protocol.md` gives the layouts.
@@ -10,6 +10,7 @@ use super::codes::ReplicaLog;
 use super::decode::Fields;
 use super::encode::{header_of_code, put_cache_op, put_prefixed, put_records_head, put_shard_ref};
 use super::error::{BodyError, EncodeError};
+use super::fetch::{FetchAnswer, FetchRequest};
 use super::header::HEADER_BYTES;
 use super::kind::ExtensionKind;
 use super::marks::Marks;
@@ -209,6 +210,8 @@ pub enum Extension {
     MultiPublishProbe(CorrelationId),
     Backup(BackupRequest),
     BackupOk(CorrelationId, BackupAnswer),
+    Fetch(FetchRequest),
+    FetchOk(CorrelationId, FetchAnswer),
 }
 
 impl Extension {
@@ -277,6 +280,8 @@ impl Extension {
             },
             ExtensionKind::Backup => Self::Backup(BackupRequest::read(correlation, fields)?),
             ExtensionKind::BackupOk => Self::BackupOk(correlation, BackupAnswer::read(fields)?),
+            ExtensionKind::Fetch => Self::Fetch(FetchRequest::read(correlation, fields)?),
+            ExtensionKind::FetchOk => Self::FetchOk(correlation, FetchAnswer::read(fields)?),
             ExtensionKind::MultiPublish => fields.multi_publish(correlation)?,
         })
     }
@@ -398,6 +403,15 @@ impl Extension {
                 section = answer.data.clone();
                 ExtensionKind::BackupOk
             }
+            Self::Fetch(request) => {
+                request.put(head);
+                ExtensionKind::Fetch
+            }
+            Self::FetchOk(correlation, answer) => {
+                answer.put_head(*correlation, head);
+                section = answer.data.clone();
+                ExtensionKind::FetchOk
+            }
             Self::MultiPublishProbe(correlation) => {
                 head.put_u64(correlation.0);
                 ExtensionKind::MultiPublish
@@ -495,6 +509,28 @@ mod tests {
                 BackupAnswer {
                     base: 1,
                     end: 2,
+                    data: "block".into(),
+                },
+            ),
+            Extension::Fetch(FetchRequest::new(
+                correlation,
+                shard.clone(),
+                log,
+                super::super::FetchForm::Digest,
+                4..5,
+            )),
+            Extension::FetchOk(correlation, FetchAnswer::default()),
+            Extension::FetchOk(
+                correlation,
+                FetchAnswer {
+                    generation: Generation(7),
+                    base: 1,
+                    tail: 5,
+                    commit: 3,
+                    matched: Some(4),
+                    is_damaged: false,
+                    is_unreadable: true,
+                    next: 2,
                     data: "block".into(),
                 },
             ),

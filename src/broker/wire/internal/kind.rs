@@ -53,6 +53,8 @@ wire_codes! {
         MultiPublish = 0x4611,
         Backup = 0x4620,
         BackupOk = 0x4621,
+        Fetch = 0x4622,
+        FetchOk = 0x4623,
     }
 }
 
@@ -68,8 +70,9 @@ impl ExtensionKind {
             | Self::Trim
             | Self::Survey
             | Self::Fence
-            | Self::Backup => Kind::ReplicateRecords,
-            Self::StatusOk | Self::SurveyOk | Self::BackupOk => Kind::ReplicateOk,
+            | Self::Backup
+            | Self::Fetch => Kind::ReplicateRecords,
+            Self::StatusOk | Self::SurveyOk | Self::BackupOk | Self::FetchOk => Kind::ReplicateOk,
             Self::ConditionalOp => Kind::AuthorizedForwardCacheOp,
             Self::ConditionalOk => Kind::ForwardCacheOk,
             Self::MultiPublish => Kind::AuthorizedForwardPublish,

@@ -20,6 +20,7 @@ mod decode;
 mod encode;
 mod error;
 mod extension;
+mod fetch;
 mod header;
 pub mod hex;
 pub mod json;
@@ -44,6 +45,8 @@ pub use encode::{
 pub use error::{BodyError, DecodeError, EncodeError, FatalReason, Handling};
 pub use extension::ReplicaStatus;
 pub(crate) use extension::{ConditionalOk, MarkedRecords};
+#[doc(hidden)]
+pub use fetch::{FetchAnswer, FetchForm, FetchRequest};
 pub use header::{correlation_of, Header, CORRELATION_BYTES, HEADER_BYTES, MAGIC, VERSION};
 pub use kind::{Family, Kind, Role};
 pub(crate) use marks::{Mark, Marks, RecordRole};

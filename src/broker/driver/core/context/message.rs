@@ -20,7 +20,9 @@ use crate::proto::stream::{Produced, Sequenced, StateAt};
 use crate::wire::client::messages::{
     InspectedSubscription, ShardInspection, SubscriptionCursor, SubscriptionFilter,
 };
-use crate::wire::internal::{BackupAnswer, BackupRequest, Payloads, RecordRole, ReplicaLog};
+use crate::wire::internal::{
+    BackupAnswer, BackupRequest, FetchAnswer, FetchRequest, Payloads, RecordRole, ReplicaLog,
+};
 
 /// Core to core. A core counts a deprecated variant as an internal fault and drops it.
 pub enum CoreMessage {
@@ -122,6 +124,8 @@ pub enum Work {
     Fence,
     /// A read for a backup, or a write of a restore.
     Backup(Box<BackupRequest>),
+    /// A read of this broker's replica, whatever its role.
+    Fetch(Box<FetchRequest>),
     /// Nobody waits for the read or poll with this request id any more. Has no reply.
     Cancel,
 }
@@ -140,6 +144,7 @@ impl Work {
             | Self::Replicate { .. }
             | Self::Fence
             | Self::Backup(_)
+            | Self::Fetch(_)
             | Self::Cancel => 0,
         }
     }
@@ -254,6 +259,7 @@ pub enum Response {
     Stream(StreamReply),
     Inspected(Inspection),
     Backup(BackupAnswer),
+    Fetched(Box<FetchAnswer>),
 }
 
 #[derive(Debug)]

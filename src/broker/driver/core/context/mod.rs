@@ -45,7 +45,9 @@ pub(super) use meters::{Admission, Meter, Throttled};
 pub use retention::shard_of;
 pub(super) use retention::{follower_bound, key_of_stream};
 pub(super) use slots::Slots;
-pub(super) use storage::{clip, log_name, BackupRead, ReadResult, Reader, StreamWrite, Writer};
+pub(super) use storage::{
+    clip, log_name, BackupRead, Fetch, ReadResult, Reader, StreamWrite, Writer,
+};
 pub(super) use timers::Timer;
 pub(super) use waiter::*;
 

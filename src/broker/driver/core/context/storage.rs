@@ -14,8 +14,11 @@ use super::{Context, Failure, Slots, StreamReply, Ticket, WatchRead};
 use crate::catalog::NameMap;
 use crate::driver::core::host::{Host, Storage};
 use crate::ids::{Generation, Offset, ShardId, ShardKind};
+use crate::proto::digest::Digester;
+use crate::proto::replication::ReplicaLogKey;
 use crate::proto::shares::{Pool, Tenant};
 use crate::shared::ShardFailure;
+use crate::wire::internal::FetchAnswer;
 
 /// A tenant's writes that may wait for the disk while other tenants use the core, whose commits wait behind them.
 const CONTENDED_QUEUED_BYTES: usize = 1 << 20;
@@ -95,6 +98,7 @@ pub(crate) enum Reader {
         fetch: u64,
     },
     Backup(Ticket, BackupRead),
+    Fetch(Box<Fetch>),
     /// For the age of the last record that a follower lacks.
     BeforeStart {
         led: u64,
@@ -108,6 +112,20 @@ pub(crate) struct BackupRead {
     pub generation: Generation,
     pub log: LogRef,
     pub end: u64,
+}
+
+/// A peer's read of the records below `end`, which may take several reads from the disk.
+pub(crate) struct Fetch {
+    pub ticket: Ticket,
+    pub key: ReplicaLogKey,
+    pub log: LogRef,
+    pub end: u64,
+    /// The size of the next read.
+    pub max_bytes: usize,
+    /// `None` if the records themselves are wanted.
+    pub digester: Option<Digester>,
+    /// The replica's offsets when the request came, and what has been read since.
+    pub answer: FetchAnswer,
 }
 
 pub(crate) type ReadResult = Result<ReadBatch, ReadError>;

@@ -186,7 +186,7 @@ impl<H: Host> Context<H> {
         if self.is_contended()
             && !matches!(
                 request.work,
-                Work::Replicate { .. } | Work::Fence | Work::Backup(_)
+                Work::Replicate { .. } | Work::Fence | Work::Backup(_) | Work::Fetch(_)
             )
         {
             let pacer = &mut self.tenants.slices.pacer;
@@ -200,7 +200,11 @@ impl<H: Host> Context<H> {
         let is_first = !self.tenants.deferred.holds(tenant);
         let is_held = waits_for_disk(&self.tenants.slices, &self.io, tenant);
         match &request.work {
-            Work::Replicate { .. } | Work::Fence | Work::Backup(_) | Work::GroupWrite(..) => true,
+            Work::Replicate { .. }
+            | Work::Fence
+            | Work::Backup(_)
+            | Work::Fetch(_)
+            | Work::GroupWrite(..) => true,
             Work::Append(..) if is_held => false,
             Work::Stream(op, _) if is_held && !matches!(op, StreamOp::State { .. }) => false,
             Work::Cache(it, _) if is_held && it.forward_op().is_write() => false,

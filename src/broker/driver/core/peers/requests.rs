@@ -257,6 +257,7 @@ impl<H: Host> PeerStream<'_, H> {
                 return self.submit_unrouted(id, &shard, log, Work::Fence, 0)
             }
             Ok(Extension::Backup(request)) => return self.backup(request),
+            Ok(Extension::Fetch(request)) => return self.fetch(request),
             Ok(Extension::Records(m)) if is_foreign(&m.records) => {
                 self.cx
                     .metrics
@@ -336,7 +337,7 @@ impl<H: Host> PeerStream<'_, H> {
         replication_bytes: usize,
     ) {
         let tenant = match request.work {
-            Work::Replicate { .. } | Work::Fence | Work::Backup(_) => Tenant::NONE,
+            Work::Replicate { .. } | Work::Fence | Work::Backup(_) | Work::Fetch(_) => Tenant::NONE,
             _ => self.cx.tenant(&request.shard.tenant),
         };
         if !self.load.take(self.cx, self.state, tenant) {
@@ -395,7 +396,12 @@ impl<H: Host> PeerStream<'_, H> {
             Ok(Response::Replicated(ReplicateAnswer::Ok { durable_offset })) => {
                 self.send(&replicate_ok_frame(correlation, Offset(durable_offset)));
             }
-            Ok(Response::Backup(answer)) => self.answer_backup(correlation, answer),
+            Ok(Response::Backup(answer)) => {
+                self.answer_with_data(correlation, &Extension::BackupOk(correlation, answer))
+            }
+            Ok(Response::Fetched(answer)) => {
+                self.answer_with_data(correlation, &Extension::FetchOk(correlation, *answer))
+            }
             Ok(Response::Replicated(answer)) => {
                 if let Some(code) = answer.code() {
                     self.count_refusal(code);

@@ -11,7 +11,7 @@ use crate::ids::{CorrelationId, Namespace, ShardId, ShardKind, StreamName, Tenan
 use crate::proto::outcome::PeerCode;
 use crate::proto::replication::types::kind_of;
 use crate::wire::internal::{
-    BackupAnswer, BackupOp, BackupRequest, Extension, Kind, ReplicaLog, ShardRef,
+    BackupOp, BackupRequest, Extension, FetchRequest, Kind, ReplicaLog, ShardRef,
 };
 
 /// The kind in whose shape these requests are refused.
@@ -46,8 +46,32 @@ impl<H: Host> PeerStream<'_, H> {
         }
     }
 
-    pub(super) fn answer_backup(&mut self, correlation: CorrelationId, answer: BackupAnswer) {
-        let Ok([head, data, _]) = Extension::BackupOk(correlation, answer).parts() else {
+    pub(super) fn fetch(&mut self, request: FetchRequest) {
+        let (id, shard, log) = (request.correlation, request.shard.clone(), request.log);
+        // Without certificates a peer is taken at its word, as for replication, and gets only its own shards.
+        if self.conn.holder.is_none() && !self.is_from_replica(&shard, log) {
+            let detail = "only a replica or a certified peer may read a log; set internal-tls-cert on the brokers";
+            return self.refuse(KIND, id, (PeerCode::Unauthorized, detail));
+        }
+        match self.check_replication_room(BLOCK_BYTES) {
+            Ok(()) => {
+                self.submit_unrouted(id, &shard, log, Work::Fetch(Box::new(request)), BLOCK_BYTES)
+            }
+            Err(refusal) => self.refuse(KIND, id, refusal),
+        }
+    }
+
+    fn is_from_replica(&mut self, shard: &ShardRef, log: ReplicaLog) -> bool {
+        let routes = &self.cx.routes;
+        let route = shard_id(shard, kind_of(log)).and_then(|it| routes.shard(&it));
+        let sender = routes.node_by_id(&self.conn.peer_name());
+        route
+            .zip(sender)
+            .is_some_and(|(route, sender)| route.replicas.contains(&sender))
+    }
+
+    pub(super) fn answer_with_data(&mut self, correlation: CorrelationId, answer: &Extension) {
+        let Ok([head, data, _]) = answer.parts() else {
             return self.refuse(
                 KIND,
                 correlation,

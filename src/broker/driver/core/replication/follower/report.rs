@@ -7,7 +7,7 @@ use storage_uring::LogRef;
 use super::Follower;
 use crate::driver::core::context::Context;
 use crate::driver::core::host::{Host, Storage};
-use crate::ids::ShardId;
+use crate::ids::{Generation, ShardId};
 use crate::proto::replication::follower::FollowerNote;
 use crate::proto::replication::types::{logs_of, ReplicaLog};
 use crate::proto::replication::ReplicaLogKey;
@@ -24,6 +24,17 @@ impl Follower {
             .get(&key)
             .and_then(|id| self.replicas.get(*id))
             .is_some_and(|replica| !replica.is_closing)
+    }
+
+    /// How far a replica is known to equal the log of that generation's leader.
+    pub(crate) fn matched_offset(
+        &self,
+        key: &ReplicaLogKey,
+        generation: Generation,
+    ) -> Option<u64> {
+        let state = self.replicas.get(*self.by_key.get(key)?)?.machine.state();
+        let matched = state.match_mark.filter(|_| state.accepted == generation)?;
+        Some(matched.min(state.durable_tail))
     }
 
     pub(crate) fn streams(&self) -> impl Iterator<Item = (&Arc<ShardId>, LogRef)> {

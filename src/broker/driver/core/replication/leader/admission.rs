@@ -64,6 +64,7 @@ impl Need {
             | Work::Replicate { .. }
             | Work::Fence
             | Work::Backup(_)
+            | Work::Fetch(_)
             | Work::Cancel => None,
         }
     }

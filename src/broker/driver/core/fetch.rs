@@ -1,0 +1,145 @@
+//! Serves ranges of this broker's replicas, as records or as digests, whatever its role in their shards.
+//!
+//! Invariants:
+//! * A fetch writes nothing and creates no log.
+//! * An answer calls records committed or matched only if they were so both before and after they were read.
+
+use std::sync::Arc;
+
+use storage_uring::{LogRef, ReadError};
+
+use super::context::{clip, log_name, Failure, Fetch, ReadResult, Reader, Response, Ticket};
+use super::host::{Host, Storage};
+use super::replication::log_kind;
+use super::EventLoop;
+use crate::backup::{encode_batch, BLOCK_BYTES, BLOCK_RECORDS};
+use crate::ids::ShardId;
+use crate::proto::digest::Digester;
+use crate::proto::replication::ReplicaLogKey;
+use crate::wire::internal::{FetchAnswer, FetchForm, FetchRequest};
+
+/// The payload bytes that are hashed in one turn of the loop.
+const DIGEST_READ_BYTES: usize = 128 << 10;
+/// A failed read is repeated at this fraction of its size, until a single record fails.
+const NARROWING: usize = 16;
+
+impl<H: Host> EventLoop<H> {
+    pub(super) fn handle_fetch(
+        &mut self,
+        ticket: Ticket,
+        shard: Arc<ShardId>,
+        request: &FetchRequest,
+    ) {
+        let name = log_name(&shard, log_kind(request.log));
+        let held = self
+            .cx
+            .storage
+            .holds(&name)
+            .then(|| self.cx.storage.open_log(&name));
+        let Ok(log) = held.transpose() else {
+            return self.cx.reply(ticket, Err(Failure::LogFailed));
+        };
+        let key = ReplicaLogKey {
+            shard,
+            log: request.log,
+        };
+        let answer = FetchAnswer {
+            next: request.from,
+            ..self.replica_offsets(&key, log)
+        };
+        let end = request.end.min(answer.tail);
+        let Some(log) = log.filter(|_| (answer.base..end).contains(&request.from)) else {
+            return self
+                .cx
+                .reply(ticket, Ok(Response::Fetched(Box::new(answer))));
+        };
+        let (digester, max_bytes) = match request.form {
+            FetchForm::Records => (None, BLOCK_BYTES),
+            FetchForm::Digest => (Some(Digester::new(request.log)), DIGEST_READ_BYTES),
+        };
+        self.start_fetch_read(Box::new(Fetch {
+            ticket,
+            key,
+            log,
+            end,
+            max_bytes,
+            digester,
+            answer,
+        }));
+    }
+
+    /// An answer without records. `log` is `None` if nothing was ever stored here.
+    fn replica_offsets(&mut self, key: &ReplicaLogKey, log: Option<LogRef>) -> FetchAnswer {
+        let cx = self.leader.with(&mut self.cx);
+        let state = log.map(|it| cx.storage.state(it)).unwrap_or_default();
+        let generation = cx.routes.shard(&key.shard).map(|it| it.generation);
+        let matched = match cx.open_generation(&key.shard) {
+            Some(_) => Some(state.durable_tail),
+            None => generation.and_then(|it| self.follower.matched_offset(key, it)),
+        };
+        FetchAnswer {
+            generation: generation.unwrap_or_default(),
+            base: state.base,
+            tail: state.durable_tail,
+            commit: state.commit.min(state.durable_tail),
+            matched: matched.map(|it| it.min(state.durable_tail)),
+            is_damaged: log.is_some_and(|it| cx.storage.damage(it).is_some()),
+            ..FetchAnswer::default()
+        }
+    }
+
+    fn start_fetch_read(&mut self, fetch: Box<Fetch>) {
+        let (shard, log) = (Arc::clone(&fetch.key.shard), fetch.log);
+        let (from, max_bytes) = (fetch.answer.next, fetch.max_bytes);
+        self.cx
+            .read_disk(&shard, log, from, max_bytes, Reader::Fetch(fetch));
+    }
+
+    pub(super) fn handle_fetch_read(&mut self, mut fetch: Box<Fetch>, read: ReadResult) {
+        match read.map(|it| clip(it, fetch.end)) {
+            Ok(batch) if batch.records.is_empty() => {}
+            Ok(batch) => match &mut fetch.digester {
+                Some(digester) => {
+                    fetch.answer.next += digester.push(&batch);
+                    if fetch.answer.next < fetch.end && !digester.is_full() {
+                        return self.start_fetch_read(fetch);
+                    }
+                }
+                None => {
+                    fetch.answer.next += batch.records.len().min(BLOCK_RECORDS) as u64;
+                    fetch.answer.data = encode_batch(batch);
+                }
+            },
+            Err(ReadError::Trimmed { .. }) => {}
+            Err(ReadError::Overloaded) => {
+                return self.cx.reply(fetch.ticket, Err(Failure::NotReady))
+            }
+            Err(ReadError::Damaged { .. } | ReadError::Io(_)) if fetch.max_bytes > 1 => {
+                fetch.max_bytes = fetch.max_bytes.div_ceil(NARROWING);
+                return self.start_fetch_read(fetch);
+            }
+            Err(_) => fetch.answer.is_unreadable = true,
+        }
+        self.finish_fetch(*fetch);
+    }
+
+    fn finish_fetch(&mut self, fetch: Fetch) {
+        let (before, after) = (
+            fetch.answer,
+            self.replica_offsets(&fetch.key, Some(fetch.log)),
+        );
+        if before.generation != after.generation {
+            return self.cx.reply(fetch.ticket, Err(Failure::Moved));
+        }
+        let answer = FetchAnswer {
+            commit: before.commit.min(after.commit),
+            matched: before.matched.min(after.matched),
+            is_unreadable: before.is_unreadable,
+            next: before.next,
+            data: fetch.digester.map_or(before.data, Digester::finish),
+            ..after
+        };
+        self.cx
+            .reply(fetch.ticket, Ok(Response::Fetched(Box::new(answer))));
+    }
+}
