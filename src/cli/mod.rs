@@ -16,6 +16,7 @@ mod log;
 mod logging;
 mod manage;
 mod owner;
+mod remote;
 mod serve;
 mod status;
 mod token;

@@ -7,27 +7,12 @@ use toml::{Table, Value};
 
 use super::directory::io_error;
 use super::{CommandError, Result};
+use crate::catalog::engine::export;
 use crate::catalog::engine::key::Name;
-use crate::catalog::engine::store::{Change, Entry};
 use crate::catalog::engine::view::View;
-use crate::catalog::engine::{export, import};
 use crate::catalog::{Catalog, CatalogFile};
+use crate::cli::remote::cluster::view_of;
 use crate::ids::{Generation, NodeId};
-
-/// The catalog as it would be after an import into etcd.
-pub(super) fn view_of(catalog: &Catalog) -> View {
-    let mut view = View::default();
-    for change in import::steps(catalog).into_iter().flat_map(|it| it.changes) {
-        if let Change::Put { key, value, .. } = change {
-            view.apply(&Entry {
-                key,
-                value: Some(value),
-                revision: 1,
-            });
-        }
-    }
-    view
-}
 
 /// The catalog file with the restored tenants and names added.
 pub(super) struct NextFile {

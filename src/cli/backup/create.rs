@@ -12,14 +12,14 @@ use bytes::{Buf, Bytes};
 use clap::Args;
 use serde_json::json;
 
-use super::cluster::Cluster;
 use super::directory::{files_in, Directory, LogWriter, Mode};
 use super::format::{Block, DataFile, Manifest, SavedLog, SavedShard};
-use super::link::{Link, LogAt};
-use super::workers::{Attempt, Fault, Pool, Worker};
 use super::{now_s, selector_text, size, CommandError, Common, Result, Transfer};
 use crate::catalog::engine::key::Name;
 use crate::catalog::engine::view::View;
+use crate::cli::remote::cluster::Cluster;
+use crate::cli::remote::link::{Link, LogAt};
+use crate::cli::remote::workers::{Attempt, Fault, Pool, Worker};
 use crate::ids::{NodeId, ShardId};
 use crate::proto::replication::types::logs_of;
 use crate::wire::internal::{BackupAnswer, BackupOp};
@@ -51,7 +51,7 @@ pub(super) fn run(args: &CreateArgs, out: &mut dyn Write) -> Result<()> {
     let cluster = Cluster::open(&transfer.peer)?;
     let mut backup = Backup {
         cluster: &cluster,
-        catalog: select(&cluster.view(), transfer)?,
+        catalog: transfer.selection.served(&cluster.view())?,
         directory: Directory::open(&args.common.dir, Mode::Create)?,
         written_bytes: 0.into(),
     };
@@ -78,12 +78,12 @@ pub(super) fn run(args: &CreateArgs, out: &mut dyn Write) -> Result<()> {
         names.remove(&name.to_string());
         backup.catalog.specs.remove(name);
     }
-    if let Some(name) = transfer.missing_from(&backup.catalog) {
+    if let Some(name) = transfer.selection.missing_from(&backup.catalog) {
         return Err(CommandError::failed(format!(
             "no backup was made, because {name} is gone"
         )));
     }
-    let selection: BTreeSet<_> = transfer.names.iter().map(selector_text).collect();
+    let selection: BTreeSet<_> = transfer.selection.names.iter().map(selector_text).collect();
     let manifest = Manifest {
         started_s,
         selection: selection.into_iter().collect(),
@@ -102,35 +102,6 @@ pub(super) fn run(args: &CreateArgs, out: &mut dyn Write) -> Result<()> {
     let [bytes, read, written] = [bytes, read, written].map(size);
     let text = format!("backup {id} holds {count} streams and caches in {bytes}; read {read} and wrote {written} in {seconds:.1} s");
     args.common.print(out, &json, &text)
-}
-
-/// The declarations to save. Names that are still being created or restored are left out.
-fn select(view: &View, transfer: &Transfer) -> Result<View> {
-    if let Some((key, why)) = view.unreadable.first_key_value() {
-        return Err(CommandError::failed(format!(
-            "the catalog's key `{key}` {why}"
-        )));
-    }
-    let mut selected = View {
-        cluster: view.cluster.clone(),
-        nodes: view.nodes.clone(),
-        tenants: view.tenants.clone(),
-        specs: view.specs.clone(),
-        ..View::default()
-    };
-    selected.tenants.retain(|id, _| transfer.selects_tenant(id));
-    selected.specs.retain(|name, spec| {
-        transfer.selects(name)
-            && !view.is_dormant(name)
-            && view.tenants.contains_key(&name.tenant)
-            && view.shards_of(name).count() >= spec.shards as usize
-    });
-    match transfer.missing_from(&selected) {
-        Some(name) => Err(CommandError::usage(format!(
-            "the cluster does not serve {name}"
-        ))),
-        None => Ok(selected),
-    }
 }
 
 impl Backup<'_> {

@@ -9,9 +9,9 @@ use serde_json::json;
 
 use super::directory::{check_file, format_error, Directory, Mode};
 use super::format::{DataFile, Manifest};
-use super::workers::Pool;
 use super::{now_s, seconds, size, CommandError, Common, Consent, Exit, Result};
 use crate::cli::manage::listing;
+use crate::cli::remote::workers::Pool;
 use crate::ids::ShardId;
 
 const CHECK_JOBS: u8 = 4;

@@ -1,28 +1,24 @@
 //! `felix-uring backup`: copies the logs of a running cluster to a directory, and back. See `docs/backup.md`.
 
 mod catalog_file;
-mod cluster;
 mod create;
 mod directory;
-mod link;
 mod maintain;
 mod restore;
 mod upload;
-mod workers;
 
 use std::io::Write;
 use std::path::PathBuf;
 
-use bytesize::ByteSize;
 use clap::{Args, Subcommand};
 use felix_uring_broker::backup as format;
 
 use super::exit::{output_error, CommandError, Exit};
 use super::manage::seconds;
 use super::now_s;
-use crate::catalog::engine::key::{Key, Name};
+use super::remote::selection::{selector, selector_text, Selection};
+use super::remote::size;
 use crate::config::PeerArgs;
-use crate::ids::TenantId;
 
 type Result<T> = std::result::Result<T, CommandError>;
 
@@ -70,9 +66,8 @@ struct Common {
 /// The flags of the commands that talk to brokers.
 #[derive(Debug, Args)]
 struct Transfer {
-    /// stream/TENANT/NAMESPACE/NAME, the same with cache, or tenant/TENANT [default: everything]
-    #[arg(value_name = "NAME", value_parser = selector)]
-    names: Vec<Key>,
+    #[command(flatten)]
+    selection: Selection,
     /// Shards that are copied at once
     #[arg(long, value_name = "N", default_value = "4", value_parser = clap::value_parser!(u8).range(1..=64))]
     jobs: u8,
@@ -115,27 +110,6 @@ impl Common {
     }
 }
 
-impl Transfer {
-    fn selects(&self, name: &Name) -> bool {
-        let keys = [Key::Spec(name.clone()), Key::Tenant(name.tenant.clone())];
-        self.names.is_empty() || keys.iter().any(|it| self.names.contains(it))
-    }
-
-    /// Whether the tenant, or one of its streams or caches, is selected.
-    fn selects_tenant(&self, tenant: &TenantId) -> bool {
-        let is_of_tenant = |key: &Key| matches!(key, Key::Spec(Name { tenant: it, .. }) | Key::Tenant(it) if it == tenant);
-        self.names.is_empty() || self.names.iter().any(is_of_tenant)
-    }
-
-    /// The first of the given names that a catalog lacks.
-    fn missing_from(&self, view: &crate::catalog::engine::view::View) -> Option<String> {
-        self.names
-            .iter()
-            .find(|key| view.revision_of(key) == 0)
-            .map(selector_text)
-    }
-}
-
 impl Consent {
     /// Returns whether to go ahead, which a dry run does not.
     fn confirm(&self, change: &str) -> Result<bool> {
@@ -154,21 +128,4 @@ fn directory(text: &str) -> std::result::Result<PathBuf, &'static str> {
         ),
         Err(_) => Ok(text.into()),
     }
-}
-
-fn selector(text: &str) -> std::result::Result<Key, &'static str> {
-    let tenant = || Key::parse(text).filter(|it| matches!(it, Key::Tenant(_)));
-    let key = Name::parse(text).map(Key::Spec).or_else(tenant);
-    key.ok_or("write stream/TENANT/NAMESPACE/NAME, the same with cache, or tenant/TENANT")
-}
-
-fn selector_text(key: &Key) -> String {
-    match key {
-        Key::Spec(name) => name.to_string(),
-        other => other.to_string(),
-    }
-}
-
-fn size(bytes: u64) -> String {
-    ByteSize(bytes).to_string()
 }

@@ -10,13 +10,10 @@ use clap::Args;
 use serde_json::json;
 
 use super::catalog_file::NextFile;
-use super::cluster::{locked, Cluster, Source};
 use super::directory::{read_blocks, Directory, Mode};
 use super::format::{digest, restore_name, totals, Manifest, SavedShard, TimeLimit};
-use super::link::LogAt;
 use super::maintain::{check_files, files_of, refuse_faults};
 use super::upload::Upload;
-use super::workers::{Attempt, Fault, Pool, Worker};
 use super::{seconds, size, CommandError, Common, Consent, Result, Transfer};
 use crate::catalog::engine::key::{Key, Name};
 use crate::catalog::engine::values::Spec;
@@ -25,6 +22,9 @@ use crate::catalog::policy::{format_time, parse_time};
 use crate::catalog::{is_plain, MAX_REPLICAS};
 use crate::cli::manage::listing;
 use crate::cli::manage::restore::{EtcdCatalog, State};
+use crate::cli::remote::cluster::{locked, Cluster, Source};
+use crate::cli::remote::link::LogAt;
+use crate::cli::remote::workers::{Attempt, Fault, Pool, Worker};
 use crate::ids::{Generation, NodeId, ShardId, ShardKind};
 use crate::proto::replication::types::logs_of;
 use crate::units::parse_size;
@@ -213,6 +213,7 @@ impl RestoreArgs {
             let manifest = directory.manifest(&id)?;
             if self
                 .transfer
+                .selection
                 .missing_from(&View::of(&manifest.catalog))
                 .is_some()
             {
@@ -221,7 +222,7 @@ impl RestoreArgs {
             let is_covered = |key: &Key| {
                 matches!(key, Key::Spec(_)) || manifest.selection.contains(&key.to_string())
             };
-            let names = &self.transfer.names;
+            let names = &self.transfer.selection.names;
             if manifest.selection.is_empty() || (!names.is_empty() && names.iter().all(is_covered))
             {
                 return Ok((id, manifest));
@@ -243,7 +244,7 @@ impl RestoreArgs {
         cluster: &View,
     ) -> Result<Vec<Item<'a>>> {
         if self.rename.as_ref().is_some_and(
-            |new| !matches!(&self.transfer.names[..], [Key::Spec(old)] if old.kind == new.kind),
+            |new| !matches!(&self.transfer.selection.names[..], [Key::Spec(old)] if old.kind == new.kind),
         ) {
             return Err(CommandError::usage(
                 "--as needs exactly one NAME, of the same kind",
@@ -279,7 +280,7 @@ impl RestoreArgs {
         saved
             .specs
             .iter()
-            .filter(|(name, _)| self.transfer.selects(name))
+            .filter(|(name, _)| self.transfer.selection.selects(name))
             .map(item)
             .collect()
     }
@@ -288,10 +289,10 @@ impl RestoreArgs {
     fn declarations(&self, items: &[Item], saved: &View, cluster: &View) -> Result<View> {
         let mut tenants = saved.tenants.clone();
         tenants.retain(|id, _| {
-            let is_needed = self
-                .rename
-                .as_ref()
-                .map_or_else(|| self.transfer.selects_tenant(id), |it| it.tenant == *id);
+            let is_needed = self.rename.as_ref().map_or_else(
+                || self.transfer.selection.selects_tenant(id),
+                |it| it.tenant == *id,
+            );
             is_needed && !cluster.tenants.contains_key(id)
         });
         if let Some(name) = self

@@ -2,11 +2,11 @@
 
 use std::collections::VecDeque;
 
-use super::cluster::Cluster;
 use super::directory::{read_blocks, Directory};
 use super::format::{rebase_groups, Block, SavedLog, TimeLimit};
-use super::link::{LogAt, IN_FLIGHT};
-use super::workers::{Attempt, Fault, Worker};
+use crate::cli::remote::cluster::Cluster;
+use crate::cli::remote::link::{LogAt, IN_FLIGHT};
+use crate::cli::remote::workers::{Attempt, Fault, Worker};
 use crate::ids::{Generation, NodeId, ShardId};
 use crate::proto::replication::types::logs_of;
 use crate::wire::internal::{BackupOp, ReplicaLog};

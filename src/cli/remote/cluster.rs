@@ -5,29 +5,46 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::link::Dialler;
-use super::{catalog_file, now_s, CommandError, Result};
+use super::{now_s, CommandError, Result};
+use crate::catalog::engine::import;
+use crate::catalog::engine::store::{Change, Entry};
 use crate::catalog::engine::values::ClusterState;
 use crate::catalog::engine::view::View;
-use crate::catalog::CatalogFile;
+use crate::catalog::{Catalog, CatalogFile};
 use crate::cli::manage::restore::EtcdCatalog;
 use crate::config::{CatalogSource, PeerArgs};
 
 /// Jobs that fail together share one read of the catalog.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
 
-pub(super) enum Source {
+pub(crate) enum Source {
     File(PathBuf),
     Etcd(Box<Mutex<EtcdCatalog>>),
 }
 
-pub(super) struct Cluster {
+pub(crate) struct Cluster {
     pub source: Source,
     pub dialler: Dialler,
     latest: Mutex<(Instant, Arc<View>)>,
 }
 
-pub(super) fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+pub(crate) fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The catalog as it would be after an import into etcd.
+pub(crate) fn view_of(catalog: &Catalog) -> View {
+    let mut view = View::default();
+    for change in import::steps(catalog).into_iter().flat_map(|it| it.changes) {
+        if let Change::Put { key, value, .. } = change {
+            view.apply(&Entry {
+                key,
+                value: Some(value),
+                revision: 1,
+            });
+        }
+    }
+    view
 }
 
 impl Source {
@@ -43,7 +60,7 @@ impl Source {
                 }
             }),
             Self::File(path) => CatalogFile::load(path)
-                .map(|it| catalog_file::view_of(&it.catalog))
+                .map(|it| view_of(&it.catalog))
                 .map_err(CommandError::usage),
         }
         .map(Arc::new)
@@ -51,7 +68,7 @@ impl Source {
 }
 
 impl Cluster {
-    pub(super) fn open(args: &PeerArgs) -> Result<Self> {
+    pub(crate) fn open(args: &PeerArgs) -> Result<Self> {
         let access = args.load(now_s()).map_err(CommandError::usage)?;
         let source = match access.catalog {
             CatalogSource::File(path) => Source::File(path),
@@ -67,12 +84,12 @@ impl Cluster {
     }
 
     /// The catalog as it was last read.
-    pub(super) fn view(&self) -> Arc<View> {
+    pub(crate) fn view(&self) -> Arc<View> {
         Arc::clone(&locked(&self.latest).1)
     }
 
     /// Reads the catalog again. If that fails the last one stays, as it does for the brokers.
-    pub(super) fn refresh(&self) {
+    pub(crate) fn refresh(&self) {
         let mut latest = locked(&self.latest);
         if latest.0.elapsed() >= REFRESH_INTERVAL {
             let view = self.source.load().unwrap_or_else(|_| Arc::clone(&latest.1));

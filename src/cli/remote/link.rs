@@ -23,7 +23,7 @@ use crate::wire::internal::{
 };
 
 /// The most requests of one connection without an answer.
-pub(super) const IN_FLIGHT: usize = 16;
+pub(crate) const IN_FLIGHT: usize = 16;
 const IDLE_TIMEOUT_MS: u32 = 4000;
 /// Covers a slow disk. A dead broker is noticed by the idle timeout.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -31,7 +31,7 @@ const RECEIVE_BUFFER_BYTES: usize = 8 << 20;
 
 type AnyResult<T> = Result<T, Box<dyn Error>>;
 
-pub(super) struct Dialler {
+pub(crate) struct Dialler {
     runtime: Handle,
     config: ClientConfig,
     me: NodeId,
@@ -39,7 +39,7 @@ pub(super) struct Dialler {
     endpoints: Mutex<BTreeMap<SocketAddr, Endpoint>>,
 }
 
-pub(super) struct Link {
+pub(crate) struct Link {
     node: NodeId,
     runtime: Handle,
     connection: Connection,
@@ -50,14 +50,14 @@ pub(super) struct Link {
 
 /// One log of a shard at a generation.
 #[derive(Clone, Copy)]
-pub(super) struct LogAt<'a> {
+pub(crate) struct LogAt<'a> {
     pub shard: &'a ShardId,
     pub log: ReplicaLog,
     pub generation: Generation,
 }
 
 impl Dialler {
-    pub(super) fn start(me: NodeId, tls: &PeerTls) -> AnyResult<Self> {
+    pub(crate) fn start(me: NodeId, tls: &PeerTls) -> AnyResult<Self> {
         let mut transport = quinn::TransportConfig::default();
         transport
             .keep_alive_interval(Some(Duration::from_secs(1)))
@@ -128,7 +128,7 @@ impl Dialler {
     }
 
     /// Connects to the first address of `host_port` that answers.
-    pub(super) fn dial(&self, node: &NodeId, host_port: &str) -> Attempt<Link> {
+    pub(crate) fn dial(&self, node: &NodeId, host_port: &str) -> Attempt<Link> {
         let peer = format!("{node} at {host_port}");
         let mut error = "its name has no address".into();
         for remote in host_port.to_socket_addrs().map_err(|it| lost(&peer, &it))? {
@@ -188,7 +188,7 @@ async fn read_frames(mut stream: RecvStream, frames: mpsc::Sender<Frame>) -> Opt
 }
 
 impl Link {
-    pub(super) fn send(
+    pub(crate) fn send(
         &mut self,
         at: LogAt,
         op: BackupOp,
@@ -222,7 +222,7 @@ impl Link {
     }
 
     /// The next answer. After an error the link must be dropped, since other answers may still be in flight.
-    pub(super) fn receive(&mut self) -> Attempt<BackupAnswer> {
+    pub(crate) fn receive(&mut self) -> Attempt<BackupAnswer> {
         let next = async { tokio::time::timeout(ANSWER_TIMEOUT, self.answers.recv()).await };
         let refusal = match self.runtime.block_on(next) {
             Ok(Some(Frame::Extension { kind, body })) => match Extension::decode(kind, body) {
@@ -261,7 +261,7 @@ impl Link {
         })
     }
 
-    pub(super) fn call(
+    pub(crate) fn call(
         &mut self,
         at: LogAt,
         op: BackupOp,

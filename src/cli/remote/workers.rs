@@ -7,9 +7,9 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::RecvTimeoutError;
+use felix_uring_broker::backup::Block;
 
 use super::cluster::{locked, Cluster};
-use super::format::Block;
 use super::link::Link;
 use super::{size, CommandError, Result};
 use crate::ids::{NodeId, ShardId};
@@ -21,16 +21,16 @@ const WARN_AFTER: Duration = Duration::from_secs(8);
 const RECORD_COST_BYTES: u64 = 256;
 
 /// Why an attempt failed.
-pub(super) enum Fault {
+pub(crate) enum Fault {
     /// A later attempt may succeed, as after a failover.
     Transient(CommandError),
     Fatal(CommandError),
 }
 
-pub(super) type Attempt<T> = std::result::Result<T, Fault>;
+pub(crate) type Attempt<T> = std::result::Result<T, Fault>;
 
 impl Fault {
-    pub(super) fn transient(message: impl std::fmt::Display) -> Self {
+    pub(crate) fn transient(message: impl std::fmt::Display) -> Self {
         Self::Transient(CommandError::failed(message))
     }
 }
@@ -41,7 +41,7 @@ impl From<CommandError> for Fault {
     }
 }
 
-pub(super) struct Pool {
+pub(crate) struct Pool {
     jobs: u8,
     /// Bytes a second; 0 is no limit.
     rate: u64,
@@ -52,14 +52,14 @@ pub(super) struct Pool {
 }
 
 /// One thread of a pool, with its connections.
-pub(super) struct Worker<'a> {
+pub(crate) struct Worker<'a> {
     pool: &'a Pool,
     links: BTreeMap<NodeId, Link>,
     progress_at: Instant,
 }
 
 impl Pool {
-    pub(super) fn new(jobs: u8, rate: u64) -> Self {
+    pub(crate) fn new(jobs: u8, rate: u64) -> Self {
         Self {
             jobs,
             rate,
@@ -69,17 +69,17 @@ impl Pool {
         }
     }
 
-    pub(super) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.bytes.load(Relaxed)
     }
 
-    pub(super) fn count(&self, bytes: u64) {
+    pub(crate) fn count(&self, bytes: u64) {
         self.bytes.fetch_add(bytes, Relaxed);
     }
 
     /// The results in the order of `tasks`, or the first error, which stops the other tasks. `done` names a finished
     /// task in the progress line, as in "shards saved".
-    pub(super) fn run<T: Sync, R: Send>(
+    pub(crate) fn run<T: Sync, R: Send>(
         &self,
         done: &str,
         tasks: &[T],
@@ -129,7 +129,7 @@ impl Pool {
 }
 
 impl Worker<'_> {
-    pub(super) fn link(&mut self, cluster: &Cluster, node: &NodeId) -> Attempt<&mut Link> {
+    pub(crate) fn link(&mut self, cluster: &Cluster, node: &NodeId) -> Attempt<&mut Link> {
         match self.links.entry(node.clone()) {
             Entry::Occupied(it) => Ok(it.into_mut()),
             Entry::Vacant(place) => match cluster.view().nodes.get(node) {
@@ -140,12 +140,12 @@ impl Worker<'_> {
     }
 
     /// Notes that the task has advanced durably, so that its timeout starts again.
-    pub(super) fn note_progress(&mut self) {
+    pub(crate) fn note_progress(&mut self) {
         self.progress_at = Instant::now();
     }
 
     /// Counts a block that is transferred, and sleeps as the rate limit requires.
-    pub(super) fn pace(&self, block: &Block) -> Result<()> {
+    pub(crate) fn pace(&self, block: &Block) -> Result<()> {
         let (pool, bytes, now) = (self.pool, block.bytes().len() as u64, Instant::now());
         pool.count(bytes);
         if pool.rate > 0 {
@@ -165,7 +165,7 @@ impl Worker<'_> {
     }
 
     /// Repeats `attempt` with new connections and a newer catalog, until it has made no progress for `timeout_s`.
-    pub(super) fn retry<R>(
+    pub(crate) fn retry<R>(
         &mut self,
         cluster: &Cluster,
         shard: &ShardId,
