@@ -44,6 +44,9 @@ enum ClusterCommand {
     Up(UpArgs),
     #[command(flatten)]
     Manage(Box<super::manage::Command>),
+    /// Compare the records of all replicas, with either catalog; changes nothing
+    #[command(after_help = super::verify::HELP)]
+    Verify(Box<super::verify::VerifyArgs>),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -98,6 +101,7 @@ struct UpArgs {
 pub(super) fn run(args: &ClusterArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
     let args = match &args.command {
         ClusterCommand::Up(args) => args,
+        ClusterCommand::Verify(args) => return super::verify::run(args, out),
         ClusterCommand::Manage(command) => return super::manage::run(command, out),
     };
     let spec = spec_of(args)?;

@@ -20,6 +20,7 @@ mod remote;
 mod serve;
 mod status;
 mod token;
+mod verify;
 
 use std::ffi::OsString;
 use std::io::Write;

@@ -16,3 +16,4 @@ mod replication;
 mod serving;
 mod shares;
 mod storage;
+mod verify;

@@ -3,6 +3,7 @@
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::error::Error;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
+use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -18,8 +19,9 @@ use super::{CommandError, Exit};
 use crate::ids::{CorrelationId, Generation, NodeId, ShardId};
 use crate::tls::PeerTls;
 use crate::wire::internal::{
-    decode_body, encode, BackupAnswer, BackupOp, BackupRequest, ErrorCode, Extension, Frame,
-    FrameReader, Hello, Message, ReadEvent, ReplicaLog, ShardRef, Text,
+    decode_body, encode, BackupAnswer, BackupOp, BackupRequest, ErrorCode, Extension, FetchAnswer,
+    FetchForm, FetchRequest, Frame, FrameReader, Hello, Message, ReadEvent, ReplicaLog, ShardRef,
+    Text,
 };
 
 /// The most requests of one connection without an answer.
@@ -54,6 +56,18 @@ pub(crate) struct LogAt<'a> {
     pub shard: &'a ShardId,
     pub log: ReplicaLog,
     pub generation: Generation,
+}
+
+impl LogAt<'_> {
+    fn shard_ref(&self) -> ShardRef {
+        ShardRef {
+            tenant: Text::from(&self.shard.tenant),
+            namespace: Text::from(&self.shard.namespace),
+            stream: Text::from(&self.shard.name),
+            shard: self.shard.shard,
+            generation: self.generation,
+        }
+    }
 }
 
 impl Dialler {
@@ -196,26 +210,28 @@ impl Link {
         argument: u64,
         data: Bytes,
     ) -> Attempt<()> {
-        let shard = ShardRef {
-            tenant: Text::from(&at.shard.tenant),
-            namespace: Text::from(&at.shard.namespace),
-            stream: Text::from(&at.shard.name),
-            shard: at.shard.shard,
-            generation: at.generation,
-        };
         let request = BackupRequest {
             correlation: CorrelationId(self.next_id),
-            shard,
+            shard: at.shard_ref(),
             log: at.log,
             op,
             offset,
             argument,
             data,
         };
+        self.send_frame(&Extension::Backup(request))
+    }
+
+    /// Asks a replica for the digest of the first records among `offsets`.
+    pub(crate) fn send_fetch(&mut self, at: LogAt, offsets: Range<u64>) -> Attempt<()> {
+        let id = CorrelationId(self.next_id);
+        let request = FetchRequest::new(id, at.shard_ref(), at.log, FetchForm::Digest, offsets);
+        self.send_frame(&Extension::Fetch(request))
+    }
+
+    fn send_frame(&mut self, request: &Extension) -> Attempt<()> {
         self.next_id += 1;
-        let frame = Extension::Backup(request)
-            .parts()
-            .map_err(CommandError::failed)?;
+        let frame = request.parts().map_err(CommandError::failed)?;
         self.requests
             .blocking_send(frame)
             .map_err(|_| self.closed())
@@ -223,15 +239,38 @@ impl Link {
 
     /// The next answer. After an error the link must be dropped, since other answers may still be in flight.
     pub(crate) fn receive(&mut self) -> Attempt<BackupAnswer> {
-        let next = async { tokio::time::timeout(ANSWER_TIMEOUT, self.answers.recv()).await };
+        self.receive_as("backups", ANSWER_TIMEOUT, |answer| match answer {
+            Extension::BackupOk(_, answer) => Some(answer),
+            _ => None,
+        })
+    }
+
+    /// The same for [`Self::send_fetch`].
+    pub(crate) fn receive_fetched(&mut self, timeout: Duration) -> Attempt<FetchAnswer> {
+        self.receive_as("`cluster verify`", timeout, |answer| match answer {
+            Extension::FetchOk(_, answer) => Some(answer),
+            _ => None,
+        })
+    }
+
+    /// `feature` is what a broker lacks that does not know the request.
+    fn receive_as<T>(
+        &mut self,
+        feature: &str,
+        timeout: Duration,
+        expected: fn(Extension) -> Option<T>,
+    ) -> Attempt<T> {
+        let next = async { tokio::time::timeout(timeout, self.answers.recv()).await };
         let refusal = match self.runtime.block_on(next) {
-            Ok(Some(Frame::Extension { kind, body })) => match Extension::decode(kind, body) {
-                Ok(Extension::BackupOk(_, answer)) => return Ok(answer),
-                _ => None,
-            },
+            Ok(Some(Frame::Extension { kind, body })) => {
+                match Extension::decode(kind, body).map(expected) {
+                    Ok(Some(answer)) => return Ok(answer),
+                    _ => None,
+                }
+            }
             Ok(Some(Frame::Base(ReadEvent::Frame { kind, body }))) => match decode_body(kind, body)
             {
-                Ok(Message::HelloOk(_)) => return self.receive(),
+                Ok(Message::HelloOk(_)) => return self.receive_as(feature, timeout, expected),
                 Ok(Message::ReplicateError(it)) => Some((it.code, it.detail)),
                 Ok(Message::ForwardPublishError(it)) => Some((it.code, it.detail)),
                 _ => None,
@@ -250,7 +289,7 @@ impl Link {
         );
         Err(match code {
             ErrorCode::UnsupportedKind => CommandError::failed(format!(
-                "{} runs a release without backups; upgrade it",
+                "{} runs a release without {feature}; upgrade it",
                 self.node
             ))
             .into(),

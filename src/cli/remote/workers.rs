@@ -14,7 +14,7 @@ use super::link::Link;
 use super::{size, CommandError, Result};
 use crate::ids::{NodeId, ShardId};
 
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// A shard that fails for longer than a failover takes is reported while the command waits for it.
 const WARN_AFTER: Duration = Duration::from_secs(8);
 /// What the rate limit charges for a record beyond its bytes, because small records cost brokers more for each byte.
@@ -139,6 +139,10 @@ impl Worker<'_> {
         }
     }
 
+    pub(crate) fn drop_link(&mut self, node: &NodeId) {
+        self.links.remove(node);
+    }
+
     /// Notes that the task has advanced durably, so that its timeout starts again.
     pub(crate) fn note_progress(&mut self) {
         self.progress_at = Instant::now();
@@ -146,11 +150,16 @@ impl Worker<'_> {
 
     /// Counts a block that is transferred, and sleeps as the rate limit requires.
     pub(crate) fn pace(&self, block: &Block) -> Result<()> {
-        let (pool, bytes, now) = (self.pool, block.bytes().len() as u64, Instant::now());
+        self.pace_records(block.count(), block.bytes().len() as u64)
+    }
+
+    /// The same for records that a broker has read without sending them.
+    pub(crate) fn pace_records(&self, records: u64, bytes: u64) -> Result<()> {
+        let (pool, now) = (self.pool, Instant::now());
         pool.count(bytes);
         if pool.rate > 0 {
             let cost = Duration::from_secs_f64(
-                (bytes + RECORD_COST_BYTES * block.count()) as f64 / pool.rate as f64,
+                (bytes + RECORD_COST_BYTES * records) as f64 / pool.rate as f64,
             );
             let mut paced_until = locked(&pool.paced_until);
             let start = now.max(*paced_until);

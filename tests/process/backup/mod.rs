@@ -23,20 +23,25 @@ struct Backups {
     catalog_file: PathBuf,
 }
 
+/// The environment variables with which a command reaches the brokers' internal ports.
+pub fn peer_settings(brokers: &Brokers) -> Vec<(&'static str, PathBuf)> {
+    let file = brokers.cluster.catalog().to_owned();
+    let catalog = brokers.cluster.etcd().map_or(file, |it| it.url().into());
+    vec![
+        ("FELIX_NODE_ID", "node-1".into()),
+        ("FELIX_CATALOG", catalog),
+        ("FELIX_INTERNAL_TLS_CERT", brokers.file(0, "peer-cert.pem")),
+        ("FELIX_INTERNAL_TLS_KEY", brokers.file(0, "peer-key.pem")),
+        ("FELIX_INTERNAL_TLS_CA", brokers.cluster.ca().to_owned()),
+    ]
+}
+
 impl Backups {
     fn of(brokers: &Brokers) -> Self {
-        let catalog_file = brokers.cluster.catalog().to_owned();
-        let settings = vec![
-            ("FELIX_NODE_ID", "node-1".into()),
-            ("FELIX_CATALOG", catalog_file.clone()),
-            ("FELIX_INTERNAL_TLS_CERT", brokers.file(0, "peer-cert.pem")),
-            ("FELIX_INTERNAL_TLS_KEY", brokers.file(0, "peer-key.pem")),
-            ("FELIX_INTERNAL_TLS_CA", brokers.cluster.ca().to_owned()),
-        ];
         Self {
             dir: scratch(),
-            settings,
-            catalog_file,
+            settings: peer_settings(brokers),
+            catalog_file: brokers.cluster.catalog().to_owned(),
         }
     }
 

@@ -47,6 +47,7 @@ pub use context::shard_of;
 pub use context::{Control, CoreMessage as LaneMsg};
 #[cfg(feature = "runtime")]
 pub use runtime::{Core, CoreEnd, CoreParts};
+pub use replication::log_kind;
 pub(crate) use settings::Setup;
 pub use settings::{RebuildBudget, Settings};
 #[cfg(feature = "runtime")]

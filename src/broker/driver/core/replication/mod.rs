@@ -15,7 +15,7 @@ pub(super) use follower::Follower;
 pub(super) use leader::{refusal, Leader, Leading, LinkState, Outgoing};
 
 /// The kind of storage log behind a replicated log.
-pub(super) const fn log_kind(log: ReplicaLog) -> LogKind {
+pub const fn log_kind(log: ReplicaLog) -> LogKind {
     match log {
         ReplicaLog::Stream => LogKind::Stream,
         ReplicaLog::Cache => LogKind::Cache,
