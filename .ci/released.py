@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).resolve().parents[1]
-LIBRARIES = {"felix-uring", "shard-executor", "storage-uring"}
+LIBRARIES = {"felix-uring", "felix-uring-broker", "shard-executor", "storage-uring"}
 # Code that runs on a core has to use the executor's own glommio.
 FOLLOWS_TODAY = "glommio"
 SECTIONS = {None: "dependencies", "dev": "dev-dependencies", "build": "build-dependencies"}
@@ -82,7 +82,8 @@ def unpack(commit: str, tree: Path, today: list[Table]) -> None:
     tree.mkdir(parents=True)
     archive = subprocess.check_output(["git", "archive", commit], cwd=ROOT)
     subprocess.run(["tar", "-x"], input=archive, cwd=tree, check=True)
-    packages = metadata(tree)["packages"]
+    # A package that is nothing but a library is replaced whole, and Cargo refuses a manifest without targets.
+    packages = [it for it in metadata(tree)["packages"] if any(target["kind"] != ["lib"] for target in it["targets"])]
     for package in packages:
         path, tables = Path(package["manifest_path"]), manifest(package, today)
         if path.parent == tree:

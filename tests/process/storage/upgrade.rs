@@ -14,23 +14,32 @@ use serde_json::{json, Value};
 use storage_uring::LogKind;
 
 use super::{log, stop};
+use crate::backup::peer_settings;
 use crate::etcd::harness::has_etcd;
 use crate::manage::Operator;
-use crate::support::brokers::Brokers;
+use crate::support::brokers::{scratch, Brokers};
 use crate::support::client::{json_request, Client, Stream};
+use crate::support::command::{felix, run};
 use crate::support::replica_set::{equal_replicas, read_all, Log, LATER};
+use crate::verify::verify;
 
 const SHARDED: &str = "sharded";
 
-fn unpack(archive: &str, spec: &mut ClusterSpec) {
+/// Unpacks `members` of an archive, or all of it if none are named.
+fn untar(archive: &str, to: &Path, members: &[&str]) {
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures");
     let unpacked = Command::new("tar")
         .arg("-xf")
         .arg(fixtures.join(archive))
         .arg("-C")
-        .arg(&spec.dir)
+        .arg(to)
+        .args(members)
         .status();
     assert!(unpacked.expect("tar runs").success());
+}
+
+fn unpack(archive: &str, spec: &mut ClusterSpec) {
+    untar(archive, &spec.dir, &[]);
     spec.env = vec![("FELIX_SEGMENT_BYTES".into(), "16777216".into())];
     spec.streams = vec![ShardedSpec::new(STREAM, 1), ShardedSpec::new(SHARDED, 4)];
 }
@@ -72,21 +81,35 @@ impl Clients {
         Self { token, streams }
     }
 
-    /// Sends `request` to the brokers in turn, for as long as they answer `not_leader` or with a refusal.
     async fn request(&mut self, name: &str, mut request: Value) -> Value {
-        request["request_id"] = 1.into();
         if request["type"] == "counter_get" {
             request["cache"] = name.into();
         }
+        self.request_all(name, &[request]).await.remove(0)
+    }
+
+    /// Sends `requests` to the brokers in turn, for as long as they answer one with `not_leader` or with a refusal.
+    async fn request_all(&mut self, name: &str, requests: &[Value]) -> Vec<Value> {
         let deadline = Instant::now() + LATER;
         loop {
             let (client, stream) = &mut self.streams[0];
-            stream.send(json_request(name, request.clone())).await;
-            let answer = stream.answers.json().await;
-            if answer["type"] != "not_leader" && answer.get("retry").is_none() {
-                return answer;
+            for (id, mut request) in (1..).zip(requests.iter().cloned()) {
+                request["request_id"] = id.into();
+                stream.send(json_request(name, request)).await;
             }
-            assert!(Instant::now() < deadline, "{request}: {answer}");
+            let mut answers = Vec::new();
+            let refusal = loop {
+                let answer = stream.answers.json().await;
+                if answer["type"] == "not_leader" || answer.get("retry").is_some() {
+                    break answer;
+                }
+                answers.push(answer);
+                if answers.len() == requests.len() {
+                    answers.sort_by_key(|it| it["request_id"].as_u64());
+                    return answers;
+                }
+            };
+            assert!(Instant::now() < deadline, "{}: {refusal}", requests[0]);
             // Open a new QUIC stream, since the broker may close one after a refusal.
             *stream = client.stream(&self.token).await;
             self.streams.rotate_left(1);
@@ -139,6 +162,25 @@ impl Clients {
         }
         sharded
     }
+
+    /// The same for the later archives, which also hold commits, and `sharded_keys` keys in the cache `SHARDED`.
+    async fn check_all_and_append(&mut self, events: u64, sharded_keys: u32) {
+        let sharded = self.check_and_append(events).await;
+        assert_eq!(sharded.values().flatten().count(), 400 + 30);
+        for n in 0..10 {
+            let (entity, key) = (blob(format!("order{n}")), format!("state{n}"));
+            let get = json!({"type": "state_get", "entity_key": entity, "key": key});
+            let answer = self.request(SHARDED, get).await;
+            assert_eq!(answer["value"], blob(format!("v{}", 20 + n)), "{answer}");
+        }
+        for numbers in Vec::from_iter(0..sharded_keys).chunks(60) {
+            let get = |n| json!({"type": "cache_get", "key": format!("s{n}")});
+            let gets = Vec::from_iter(numbers.iter().map(get));
+            for (n, answer) in numbers.iter().zip(self.request_all(SHARDED, &gets).await) {
+                assert_eq!(answer["value"], blob(n.to_string()));
+            }
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -166,18 +208,22 @@ async fn the_data_of_the_first_release_opens_whole() {
         .eq(after.lines().filter(is_sharded)));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_released_cluster_on_etcd_opens_whole() {
-    if !has_etcd() {
-        return;
-    }
+/// Lets the tenant accept the tokens of this test, since the archives have no private keys.
+fn trust_own_key(brokers: &Brokers) {
+    let keys = brokers.cluster.signing_key().with_extension("jwks.json");
+    Operator::of(brokers).change(&format!("set tenant/t1 --jwks-file {}", keys.display()));
+}
+
+/// Starts an archived cluster on etcd twice, and reads everything each time.
+async fn check_cluster_on_etcd(archive: &str, cluster_id: &str, sharded_keys: u32) {
     let mut brokers = Brokers::prepare_with(3, |spec| {
-        unpack("data-ad3371f-etcd.tar.xz", spec);
+        unpack(archive, spec);
+        spec.extra_args.push("--if-copied=rejoin".into());
         spec.etcd = Some(EtcdSpec::new(1));
     });
     // Check that this is the archive's cluster, and not a new one that the launcher created in an empty etcd.
     let keys = brokers.etcd().keys().unwrap();
-    assert_eq!(keys["cluster"]["id"], "94a2efde791f9599");
+    assert_eq!(keys["cluster"]["id"], cluster_id);
     // Update the brokers' addresses in etcd before any starts: the archived ports may now belong to another test.
     for node in brokers.cluster.nodes() {
         let key = format!("node/{}", node.node_id());
@@ -197,20 +243,53 @@ async fn a_released_cluster_on_etcd_opens_whole() {
     for events in [700, 701] {
         brokers.start_all();
         if events == 700 {
-            let keys = brokers.cluster.signing_key().with_extension("jwks.json");
-            Operator::of(&brokers).change(&format!("set tenant/t1 --jwks-file {}", keys.display()));
+            trust_own_key(&brokers);
         }
         let mut clients = Clients::connect(&brokers).await;
-        let sharded = clients.check_and_append(events).await;
-        assert_eq!(sharded.values().flatten().count(), 400 + 30);
-        for n in 0..10 {
-            let (entity, key) = (blob(format!("order{n}")), format!("state{n}"));
-            let get = json!({"type": "state_get", "entity_key": entity, "key": key});
-            let answer = clients.request(SHARDED, get).await;
-            assert_eq!(answer["value"], blob(format!("v{}", 20 + n)), "{answer}");
-        }
+        clients.check_all_and_append(events, sharded_keys).await;
+        verify(&brokers, "--rate 0", 0);
         stop(&mut brokers);
     }
     assert!(stored(&brokers) == before, "a replica has changed");
     log(&brokers, "verify", 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_released_cluster_on_etcd_opens_whole() {
+    if has_etcd() {
+        check_cluster_on_etcd("data-ad3371f-etcd.tar.xz", "94a2efde791f9599", 0).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_released_cluster_with_regrouped_segments_opens_whole() {
+    if has_etcd() {
+        check_cluster_on_etcd("data-a9c7654-etcd-backup.tar.xz", "7a9fa44d34774c1c", 6000).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_released_backup_is_restored_whole() {
+    let Some(brokers) = crate::etcd::harness::start(3, |_| {}) else {
+        return;
+    };
+    // Every local cluster starts with these two names, and a restore overwrites none.
+    for name in ["stream/t1/default/events", "cache/t1/default/primary"] {
+        Operator::of(&brokers).change(&format!("remove {name} --now"));
+    }
+    let dir = scratch();
+    untar("data-a9c7654-etcd-backup.tar.xz", dir.path(), &["backup"]);
+    for line in ["backup verify", "backup restore --yes --wait"] {
+        let mut command = felix(&Vec::from_iter(line.split(' ')));
+        let ran = run(
+            command
+                .arg(dir.path().join("backup"))
+                .envs(peer_settings(&brokers)),
+            LATER,
+        );
+        assert_eq!(ran.code(), 0, "{line}: {}", ran.text());
+    }
+    let mut clients = Clients::connect(&brokers).await;
+    clients.check_all_and_append(700, 6000).await;
+    verify(&brokers, "--rate 0", 0);
 }
