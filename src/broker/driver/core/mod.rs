@@ -45,9 +45,9 @@ use host::Host;
 #[cfg(feature = "runtime")]
 pub use context::shard_of;
 pub use context::{Control, CoreMessage as LaneMsg};
+pub use replication::log_kind;
 #[cfg(feature = "runtime")]
 pub use runtime::{Core, CoreEnd, CoreParts};
-pub use replication::log_kind;
 pub(crate) use settings::Setup;
 pub use settings::{RebuildBudget, Settings};
 #[cfg(feature = "runtime")]
