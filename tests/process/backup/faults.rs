@@ -7,7 +7,9 @@ use std::time::Duration;
 use felix_uring::ids::{CorrelationId, NodeId};
 use felix_uring::tls::PeerTls;
 use felix_uring::wire::client::messages::StartAt;
-use felix_uring::wire::internal::{BackupOp, BackupRequest, ErrorCode, Extension, ReplicaLog};
+use felix_uring::wire::internal::{
+    BackupOp, BackupRequest, ErrorCode, Extension, FetchForm, FetchRequest, ReplicaLog,
+};
 use quinn::crypto::rustls::QuicClientConfig;
 
 use super::{call, read, Backups};
@@ -133,7 +135,7 @@ fn a_certificate_of_another_authority_reads_nothing() {
 }
 
 #[tokio::test]
-async fn a_broker_without_peer_certificates_refuses_backups() {
+async fn a_broker_without_peer_certificates_gives_a_stranger_no_records() {
     let mut brokers = Brokers::prepare_with(1, |_| {});
     brokers
         .cluster
@@ -165,11 +167,18 @@ async fn a_broker_without_peer_certificates_refuses_backups() {
         argument: 1,
         data: Default::default(),
     };
-    stream
-        .send(Extension::Backup(request).parts().unwrap().concat())
-        .await;
-    assert_eq!(
-        stream.message().await.error_code(),
-        Some(ErrorCode::Unauthorized)
+    let fetch = FetchRequest::new(
+        CorrelationId(2),
+        shard(FIRST, 1),
+        request.log,
+        FetchForm::Records,
+        0..1,
     );
+    for request in [Extension::Backup(request), Extension::Fetch(fetch)] {
+        stream.send(request.parts().unwrap().concat()).await;
+        assert_eq!(
+            stream.message().await.error_code(),
+            Some(ErrorCode::Unauthorized)
+        );
+    }
 }
