@@ -167,17 +167,17 @@ impl ShardReport {
                 Source::File(_) => format!("Pause the shard's writers, name {node} its leader at the next generation, and wait until it is open."),
             });
         }
-        let others = keep.map_or("each broker that differs from it".to_owned(), |keep| {
-            let groups = differences()
-                .filter(|it| it.0 == aspect)
-                .flat_map(|it| it.3);
-            list(BTreeSet::from_iter(
-                groups.filter(|it| !it.contains(keep)).flatten(),
-            ))
-        });
+        let mut groups = differences()
+            .filter(|it| it.0 == aspect)
+            .flat_map(|it| it.3);
+        let other = keep.and_then(|keep| groups.find(|it| !it.contains(keep))?.first());
+        let other = other.map_or("a broker that differs from it", NodeId::as_str);
         let kind = log_word(logs_of(shard.kind)[0]);
-        steps.push(format!("Stop {others} (never two at once) and delete its replica: felix-uring log delete DIR --{kind} {names} --shard {number} --yes"));
-        steps.push("Start that broker, which is then refilled, and verify again.".to_owned());
+        steps.push(format!("Stop {other} and delete its replica: felix-uring log delete DIR --{kind} {names} --shard {number} --yes"));
+        steps.push(
+            "Start that broker, which is then refilled, and verify again before you stop another."
+                .to_owned(),
+        );
         steps
     }
 

@@ -161,9 +161,9 @@ fn the_report_names_the_place_and_the_way_out() {
             "offset 0: n0 against n1",
         ),
         (["abc", "aBc", "abc"], Exit::Damaged, "--ignore-times"),
-        (["Abc", "abx", "abc"], Exit::Damaged, "Stop n1 ("),
+        (["Abc", "abx", "abc"], Exit::Damaged, "Stop n1 "),
         (["axc", "abc", "abc"], Exit::Damaged, "name n1 its leader"),
-        (["xbc", "axc", "abc"], Exit::Damaged, "Stop n0, n1 ("),
+        (["xbc", "axc", "abc"], Exit::Damaged, "name n2 its leader"),
         (["abc", "axc", "ayc"], Exit::Damaged, "Choose the NODE"),
     ] {
         let (found, text) = report(&logs);
