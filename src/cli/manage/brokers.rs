@@ -137,6 +137,29 @@ impl Admins {
         })
     }
 
+    /// `/status` of each broker of the cluster that answers promptly, and the error of each address that does not.
+    pub(super) fn statuses(&self, view: &View) -> (Vec<Value>, Vec<String>) {
+        let known = view.nodes.values().filter_map(|node| node.admin.as_ref());
+        let answers = in_parallel(known.chain(&self.admin), |address| {
+            let answer = ask::<Value>(address, "/status", TIMEOUT / 5);
+            Some((address.clone(), answer.map_err(|it| it.to_string())))
+        });
+        let (mut statuses, mut errors) = (BTreeMap::new(), Vec::new());
+        for (address, answer) in answers {
+            let id_of = |status: &Value| {
+                view.nodes
+                    .keys()
+                    .find(|id| status["node_id"] == id.as_str())
+            };
+            match answer.map(|status| (id_of(&status), status)) {
+                Ok((Some(id), status)) => drop(statuses.insert(id, status)),
+                Ok((None, _)) => errors.push(format!("{address}: not a broker of this cluster")),
+                Err(error) => errors.push(format!("{address}: {error}")),
+            }
+        }
+        (statuses.into_values().collect(), errors)
+    }
+
     /// What the brokers that answer store, and could store.
     pub(super) fn sizes(&self, view: &View) -> Sizes {
         let mut sizes = Sizes::default();
@@ -207,7 +230,7 @@ impl Admins {
 }
 
 /// Calls `ask` with each address at once, and returns the answers.
-fn in_parallel<'a, T: Send>(
+pub(super) fn in_parallel<'a, T: Send>(
     addresses: impl IntoIterator<Item = &'a String>,
     ask: impl Fn(&String) -> Option<T> + Sync,
 ) -> Vec<T> {

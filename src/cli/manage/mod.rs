@@ -1,6 +1,7 @@
 //! The commands that look at and change a cluster whose catalog is on etcd.
 
 mod brokers;
+mod client_ports;
 mod declare;
 mod list;
 mod migrate;

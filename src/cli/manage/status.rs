@@ -1,16 +1,18 @@
 //! `status` and `plan`: the cluster as etcd has it.
 
+use std::cell::Cell;
 use std::io::Write;
+use std::sync::Once;
 use std::time::Duration;
 
 use clap::Args;
 use serde_json::{json, Value};
 
-use super::brokers::{has_gone_back, statuses, text, Admins};
+use super::brokers::{has_gone_back, text, Admins};
 use super::list::describe_dormant;
 use super::moves::{count, describe};
 use super::session::{cluster_of, listing, names, seconds, shard_id, state_of, Access, Store};
-use super::Result;
+use super::{client_ports, Result};
 use crate::admin::health::own_problems;
 use crate::catalog::engine::health::Attention;
 use crate::catalog::engine::member::Trouble;
@@ -27,7 +29,7 @@ pub(in crate::cli) struct Status {
     /// Show one shard, and what its brokers hold: stream/TENANT/NAMESPACE/NAME/SHARD
     #[arg(long, value_parser = shard_id, conflicts_with_all = ["check", "wait"])]
     shard: Option<ShardId>,
-    /// Exit with 1 if anything needs attention
+    /// Exit with 1 if anything needs attention, a client port does not answer, or no broker can be asked
     #[arg(long)]
     check: bool,
     /// Like --check, after waiting until no broker or shard needs attention
@@ -36,6 +38,12 @@ pub(in crate::cli) struct Status {
     /// How long --wait waits
     #[arg(long, value_name = "TIME", default_value = "30m", value_parser = seconds)]
     timeout: u64,
+    /// Do not try the brokers' client ports, which --check and --wait otherwise do
+    #[arg(long)]
+    skip_client_ports: bool,
+    /// Do not ask the brokers on their admin ports; problems that only a broker knows of then go unnoticed
+    #[arg(long, conflicts_with_all = ["admin", "shard"])]
+    skip_admin_ports: bool,
     #[command(flatten)]
     admins: Admins,
     #[command(flatten)]
@@ -46,13 +54,12 @@ pub(in crate::cli) struct Status {
 const REPORTS_CLEAR_S: u64 = 3;
 
 /// What the catalog shows, and what the brokers say of themselves.
-fn attention(view: &View) -> Vec<Attention> {
-    let statuses = statuses(view, view.nodes.keys());
+fn attention(view: &View, statuses: &[Value]) -> Vec<Attention> {
     let mut all = view.attention();
-    if has_gone_back(&statuses) {
+    if has_gone_back(statuses) {
         all.insert(0, Attention::told("went_back", &Trouble::WentBack));
     }
-    for status in &statuses {
+    for status in statuses {
         let remedy = "see `felix-uring status` on that broker";
         let found = |problem| {
             Attention::new(
@@ -111,6 +118,49 @@ fn etcd(store: &Store, attention: &mut Vec<Attention>) -> Value {
 }
 
 impl Status {
+    /// Everything that needs attention. A check adds what it cannot reach from this host.
+    fn examine(&self, view: &View) -> Vec<Attention> {
+        let (statuses, errors) = match self.skip_admin_ports {
+            true => Default::default(),
+            false => self.admins.statuses(view),
+        };
+        let mut all = attention(view, &statuses);
+        if !self.check && !self.wait {
+            return all;
+        }
+        let mut unreached = match self.skip_client_ports {
+            true => Vec::new(),
+            false => client_ports::unreachable(view),
+        };
+        let is_unasked = |id: &&NodeId| {
+            !self.skip_admin_ports && !statuses.iter().any(|it| it["node_id"] == id.as_str())
+        };
+        let unasked = names(view.live.keys().filter(is_unasked));
+        if statuses.is_empty() && !self.skip_admin_ports {
+            let why = errors.first().map_or("none has an admin address", |it| it);
+            unreached.push(Attention::new(
+                "no_broker_verified",
+                format!("no broker could be asked for its status ({why})"),
+                "check admin-advertise, --admin-ca and --admin-token-file. To go by etcd alone, add --skip-admin-ports",
+            ));
+        } else if !unasked.is_empty() {
+            static WARNED: Once = Once::new();
+            WARNED.call_once(|| {
+                tracing::warn!(
+                    errors = names(errors),
+                    "{unasked} could not be asked, so only etcd speaks for them"
+                )
+            });
+        }
+        // The cause may be with this host, and then no wait helps.
+        if let Some(first) = unreached.first().filter(|_| self.wait && all.is_empty()) {
+            static WARNED: Once = Once::new();
+            WARNED.call_once(|| tracing::warn!("waiting, because {}", first.line()));
+        }
+        all.extend(unreached);
+        all
+    }
+
     pub(crate) fn run(&self, out: &mut dyn Write) -> Result<Exit> {
         let store = self.access.open()?;
         let patience_s = match self.wait {
@@ -120,23 +170,23 @@ impl Status {
         if self.wait {
             await_fresh_reports(Duration::from_secs(self.timeout));
         }
-        // `--check` does not wait for what the catalog shows.
-        let pending = |view: &View| match self.wait || view.attention().is_empty() {
-            true => attention(view).len(),
-            false => 0,
+        // The last look is the one reported. Another could show a passing problem, and fail a wait before its timeout.
+        let last = Cell::new(None);
+        let pending = |view: &View| {
+            let found = self.examine(view);
+            // `--check` does not wait for what the catalog shows.
+            let waits = self.wait || view.attention().is_empty();
+            let count = if waits { found.len() } else { 0 };
+            last.set(Some(found));
+            count
         };
         let settled = patience_s.and_then(|it| store.wait(it, pending).ok());
-        // A second look could show a passing problem, and fail the wait long before its timeout.
-        let is_healthy = settled.as_ref().is_some_and(|it| it.attention().is_empty());
         let view = settled.map_or_else(|| store.load(), Ok)?;
         let cluster = cluster_of(&view)?;
         if let Some(id) = &self.shard {
             return self.shard(&view, id, out).map(|()| Exit::Done);
         }
-        let mut attention = match is_healthy {
-            true => Vec::new(),
-            false => attention(&view),
-        };
+        let mut attention = last.take().unwrap_or_else(|| self.examine(&view));
         let etcd = etcd(&store, &mut attention);
         let brokers: Vec<_> = view
             .nodes

@@ -59,6 +59,35 @@ fn a_shard_without_a_leader_fails_every_check() {
 }
 
 #[test]
+fn a_check_fails_for_ports_that_it_cannot_reach() {
+    // The broker advertises ports that take packets and never answer.
+    let client = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let admin = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let Some(brokers) = start(1, |spec| {
+        spec.extra_args.extend([
+            format!("--client-advertise={}", client.local_addr().unwrap()),
+            format!("--admin-advertise={}", admin.local_addr().unwrap()),
+        ])
+    }) else {
+        return;
+    };
+    let operator = Operator::of(&brokers);
+    let asked = format!("--admin {}", brokers.cluster.node(0).admin_addr());
+    operator.is_refused(
+        &format!("status --check {asked}"),
+        1,
+        "the client port of node-1",
+    );
+    operator.is_refused(
+        "status --check --skip-client-ports",
+        1,
+        "no broker could be asked",
+    );
+    operator.json(&format!("status --wait --skip-client-ports {asked}"));
+    operator.json("status --check --skip-client-ports --skip-admin-ports");
+}
+
+#[test]
 fn a_second_drain_names_its_danger_and_does_not_end() {
     let Some(brokers) = start(3, |_| {}) else {
         return;
