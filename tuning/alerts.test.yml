@@ -18,6 +18,7 @@ tests:
       - {series: 'felix_shard_failures', values: 0x10 1x9}
       - {series: 'felix_replicas_halted', values: 0x10 1x9}
       - {series: 'felix_data_dir_lost', values: 0x10 1x9}
+      - {series: 'felix_storage_stalled_cores', values: 0x10 1x9}
       - {series: 'felix_storage_headroom_bytes', values: 2000000000x10 1000000000x9}
       - {series: 'felix_catalog_trouble', values: 0x10 1x9}
       - {series: 'felix_tls_certificate_expiry_seconds', values: 2000000x10 1000000x9}
@@ -36,7 +37,7 @@ tests:
       - {expr: ALERTS, eval_time: 10m, exp_samples: []}
       - expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
         eval_time: 17m
-        exp_samples: [{labels: "{}", value: 25}]
+        exp_samples: [{labels: "{}", value: 26}]
   - name: a lag that grows fires, and one that shrinks does not
     interval: 1m
     input_series:

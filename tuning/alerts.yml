@@ -77,6 +77,11 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: A data directory was removed or renamed; put it back and restart the broker.
+      - alert: FelixDiskStalled
+        expr: felix_storage_stalled_cores > 0
+        labels: {severity: critical}
+        annotations:
+          summary: A disk does not complete writes; check the device. With a catalog file its shards do not fail over.
       - alert: FelixDiskNearlyFull
         expr: min without (core) (felix_storage_headroom_bytes) < 2^30
         for: 5m

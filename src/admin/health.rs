@@ -63,6 +63,11 @@ pub(crate) fn own_problems(status: &Value) -> Vec<String> {
     let mut problems: Vec<_> = counted
         .map(|(count, what)| format!("{what}: {count}"))
         .collect();
+    let has_dir = |state: &str| {
+        items(&status["data_dirs"])
+            .iter()
+            .any(|dir| dir["state"] == state)
+    };
     let faults = [
         (
             status["state"] != "ready"
@@ -80,11 +85,10 @@ pub(crate) fn own_problems(status: &Value) -> Vec<String> {
             "etcd is not usable",
         ),
         (
-            items(&status["data_dirs"])
-                .iter()
-                .any(|dir| dir["state"] == "full"),
-            "a data directory is full",
+            has_dir("stalled"),
+            "the disk of a data directory is stalled",
         ),
+        (has_dir("full"), "a data directory is full"),
         (
             metrics["shards_without_quorum"].is_null(),
             "this release does not report on its followers",

@@ -122,6 +122,7 @@ fn metrics_text(state: &SharedState) -> String {
     );
     text.push_str(&problems_text(state));
     text.push_str(&expiry_text(state));
+    text.push_str(&stalls_text(state));
     text.push_str(&ProcessUsage::read().render());
     text.push_str(&state.metrics().render());
     text.push_str(&state.usage.render());
@@ -144,6 +145,24 @@ fn problems_text(state: &SharedState) -> String {
         text.push_str(&format!(
             "felix_cluster_problems{{cause=\"{cause}\"}} {count}\n"
         ));
+    }
+    text
+}
+
+fn stalls_text(state: &SharedState) -> String {
+    const AGE: &str = "felix_storage_oldest_write_seconds";
+    const STALLED: &str = "felix_storage_stalled_cores";
+    let stalled = state.paces().iter().filter(|it| it.is_stalled()).count();
+    let mut text = format!(
+        "# HELP {STALLED} Cores whose disk is stalled.\n\
+         # TYPE {STALLED} gauge\n\
+         {STALLED} {stalled}\n\
+         # HELP {AGE} Age of the oldest unfinished write to the core's disk.\n\
+         # TYPE {AGE} gauge\n"
+    );
+    for (core, pace) in state.paces().iter().enumerate() {
+        let age_s = pace.oldest_write().as_secs_f64();
+        text.push_str(&format!("{AGE}{{core=\"{core}\"}} {age_s}\n"));
     }
     text
 }

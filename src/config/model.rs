@@ -213,6 +213,8 @@ pub struct Config {
     #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
     pub(crate) busy_tenant_percent: u32,
     #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
+    pub(crate) disk_stall: Duration,
+    #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
     pub(crate) if_copied: IfCopied,
     pub(crate) admin: super::admin::AdminSettings,
     pub(crate) more_data_dirs: Vec<PathBuf>,

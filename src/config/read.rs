@@ -298,6 +298,7 @@ pub(super) fn read_config(reader: &ValueReader, values: &Values) -> Draft {
         etcd: etcd::read_etcd(reader, values),
         admin: super::admin::read_admin(reader),
         streams_outlive_tokens: reader.switch("streams-outlive-tokens"),
+        disk_stall: reader.ms("disk-stall-ms"),
         busy_tenant_percent: reader.whole("busy-tenant-percent") as u32,
         member: etcd::read_member(reader),
         if_copied: match reader.word("if-copied") {

@@ -6,6 +6,10 @@ pub use felix_uring_broker::driver::{core, quic};
 #[cfg(feature = "runtime")]
 mod data_dir;
 #[cfg(feature = "runtime")]
+mod dir_writer;
+#[cfg(feature = "runtime")]
+mod disk_watch;
+#[cfg(feature = "runtime")]
 pub(crate) mod disks;
 #[cfg(feature = "runtime")]
 pub(crate) mod identity;

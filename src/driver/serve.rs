@@ -17,6 +17,7 @@ use shard_executor::{inbox, InboxSender, Mesh, StallMonitor};
 
 use super::core::{Control, CoreEnd, CoreParts, Launch};
 use super::data_dir::DataDirWatch;
+use super::disk_watch::DiskWatch;
 use super::disks::Disks;
 use super::identity::{origin, CatalogKeeper};
 use super::member::Membership;
@@ -186,6 +187,7 @@ pub(super) struct Broker {
     pub(super) catalog: CatalogSource,
     pub(super) certificates: Vec<CertWatch>,
     pub(super) data_dirs: Vec<WatchedDir>,
+    _disk_watch: DiskWatch,
     pub(super) resolver: Resolver,
     pub(super) expiry: ExpiryWatch,
     pub(super) ready_since: Instant,
@@ -339,6 +341,8 @@ impl Broker {
             .collect();
         let resolver = Resolver::start(config.node_id.clone())
             .map_err(|error| start_error("cannot start the resolver", &error))?;
+        let disk_watch = DiskWatch::start(&state, config.disk_stall)
+            .map_err(|error| start_error("cannot start to watch the disks", &error))?;
         state.release_start();
         tracing::info!(node = %config.node_id, cores = core_count, client = %config.client_listen, internal = %config.internal_listen, admin = %config.admin_listen, "ready");
         Ok(Some(Self {
@@ -353,6 +357,7 @@ impl Broker {
             catalog,
             certificates,
             data_dirs,
+            _disk_watch: disk_watch,
             resolver,
             expiry: ExpiryWatch::new(client_tls, peer_tls),
             ready_since: Instant::now(),

@@ -2,6 +2,7 @@
 //! etcd. The admin port reads it. No record passes through it.
 
 mod agreement;
+mod disk_pace;
 mod inquiries;
 pub mod lag;
 #[cfg(feature = "runtime")]
@@ -12,6 +13,7 @@ mod state;
 pub(crate) mod usage;
 
 pub(crate) use agreement::SharedAgreement;
+pub use disk_pace::{CorePace, WriteCounts};
 pub use process::ProcessUsage;
 pub use snapshot::MemberSnapshot;
 pub use snapshot::{

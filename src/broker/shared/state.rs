@@ -12,7 +12,7 @@ use serde_json::{json, Value};
 
 use super::inquiries::Inquiries;
 use super::lag::{CoreSizes, FollowerLag, Inquiry, LagInquiry};
-use super::{CatalogSnapshot, CoreSnapshot, MemberSnapshot, ProcessUsage};
+use super::{CatalogSnapshot, CorePace, CoreSnapshot, MemberSnapshot, ProcessUsage, ShardFailure};
 use crate::catalog::engine::key::Key;
 use crate::ids::{Generation, ShardId};
 use crate::metrics::MetricsHub;
@@ -89,6 +89,7 @@ pub struct SharedState {
     served: Vec<AtomicU64>,
     /// By core, whether it has no room left for publishes.
     pub(crate) is_full: Vec<AtomicBool>,
+    paces: Vec<CorePace>,
     pub disks: OnceLock<DiskLayout>,
     pub agreement: Arc<super::SharedAgreement>,
     accepted: Mutex<HashMap<ShardId, Generation>>,
@@ -109,6 +110,7 @@ impl SharedState {
             usage: Default::default(),
             served: (0..info.cores).map(|_| AtomicU64::new(0)).collect(),
             is_full: (0..info.cores).map(|_| AtomicBool::new(false)).collect(),
+            paces: (0..info.cores).map(|_| CorePace::default()).collect(),
             info,
             metrics,
             started: Instant::now(),
@@ -317,6 +319,30 @@ impl SharedState {
         free_bytes.saturating_sub(self.disks.get().map_or(0, |disks| disks.min_free_bytes))
     }
 
+    /// By core, how fast its disk completes writes.
+    pub fn paces(&self) -> &[CorePace] {
+        &self.paces
+    }
+
+    /// What an operator does about a stalled disk.
+    pub fn stall_remedy(&self) -> &'static str {
+        match lock(&self.member).is_some() {
+            true => "check the device; in-sync replicas on working disks take over its shards, and it gets none until it writes again",
+            false => "check the device; with a catalog file its shards wait until it writes again, or until you stop this broker and name other leaders",
+        }
+    }
+
+    /// The cores do not report their own stalls, because a stalled disk may block them.
+    fn stall_of(&self, core: usize) -> Option<ShardFailure> {
+        self.paces[core].is_stalled().then(|| ShardFailure {
+            shard: format!("all shards of core {core}"),
+            error: format!(
+                "the disk of core {core} is stalled: a write has taken longer than disk-stall-ms"
+            ),
+            remedy: self.stall_remedy().to_owned(),
+        })
+    }
+
     fn storage_of(&self, core: usize) -> Option<super::StorageSnapshot> {
         Some(lock(&self.cores[core]).as_ref()?.snapshot.storage.clone())
     }
@@ -330,6 +356,7 @@ impl SharedState {
             let state = match free_bytes {
                 None => "unused",
                 Some(_) if logs.iter().any(|log| log.failure.is_some()) => "failed",
+                Some(_) if cores.iter().any(|it| self.paces[*it].is_stalled()) => "stalled",
                 Some(_) if cores.iter().any(is_full) => "full",
                 Some(_) => "ok",
             };
@@ -361,7 +388,7 @@ impl SharedState {
         }
     }
 
-    /// A line for every core whose log has failed.
+    /// A line for every core whose log has failed or whose disk is stalled.
     pub fn log_failures(&self) -> Vec<String> {
         let failure = |index| {
             let why = self.storage_of(index)?.failure?;
@@ -369,7 +396,8 @@ impl SharedState {
                 "the log of core {index} has failed and takes no writes until a restart: {why}"
             ))
         };
-        (0..self.cores.len()).filter_map(failure).collect()
+        let line = |index| failure(index).or_else(|| Some(self.stall_of(index)?.error));
+        (0..self.cores.len()).filter_map(line).collect()
     }
 
     fn is_starting(&self) -> bool {
@@ -416,6 +444,7 @@ impl SharedState {
         let mut followers = Vec::new();
         let (mut cores, mut peers, mut failures) = (Vec::new(), Vec::new(), Vec::new());
         for (index, slot) in self.cores.iter().enumerate() {
+            failures.extend(self.stall_of(index).map(|it| with_core(index, &it)));
             let slot = lock(slot);
             let Some(published) = slot.as_ref() else {
                 cores.push(json!({ "core": index, "phase": "starting" }));
@@ -511,7 +540,7 @@ fn storage_summary(totals: &BTreeMap<String, u64>) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{PeerSnapshot, ShardFailure};
+    use super::super::PeerSnapshot;
     use super::*;
 
     fn state() -> Arc<SharedState> {

@@ -283,6 +283,12 @@ impl Move {
                 "{node} is not an active broker; see `felix-uring cluster status`"
             )));
         }
+        let mut named = self.to.iter().chain(&self.leader);
+        if let Some(node) = named.find(|node| view.is_stalled(node, &self.shard)) {
+            return Err(CommandError::failed(format!(
+                "the disk of {node} is stalled; check that device, or choose another broker"
+            )));
+        }
         let place = |replicas: &[NodeId], node: &NodeId| {
             let found = replicas.iter().position(|it| it == node);
             found.ok_or_else(|| {
@@ -354,6 +360,16 @@ impl Rebalance {
                 Exit::Failed,
                 "these brokers would lose all their replicas; first start, undrain or replace them:",
                 &away,
+            )?;
+            let stalled = view
+                .live
+                .iter()
+                .filter(|it| !it.1.disks.stalled_cores.is_empty());
+            let stalled = Vec::from_iter(stalled.map(|it| it.0.to_string()));
+            refuse_any(
+                Exit::Failed,
+                "these brokers have a stalled disk; first repair or replace them:",
+                &stalled,
             )?;
             let sizes = sizes.get_or_init(|| self.admins.sizes(view));
             let (mut plan, mut copies, mut bytes) = (Plan::empty(""), 0, 0);

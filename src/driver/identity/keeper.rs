@@ -18,6 +18,7 @@ use crate::admin::SharedState;
 use crate::catalog::guard::{Guard, Identity};
 use crate::catalog::{Catalog, CatalogFile, CatalogWatch};
 use crate::config::Config;
+use crate::driver::dir_writer::DirWriter;
 use crate::driver::serve::{catalog_snapshot, start_error};
 use crate::driver::ServeError;
 use crate::ids::NodeId;
@@ -33,6 +34,7 @@ const SILENCE_HOLD: Duration = Duration::from_secs(3);
 pub(in crate::driver) struct CatalogKeeper {
     node: NodeId,
     dir: PathBuf,
+    writer: DirWriter,
     grace: Duration,
     state: Arc<SharedState>,
     tls: Arc<rustls::ClientConfig>,
@@ -74,6 +76,7 @@ impl CatalogKeeper {
         let mut keeper = Self {
             node: config.node_id.clone(),
             dir: dir.clone(),
+            writer: DirWriter::start(dir.clone())?,
             grace: config.retention_grace,
             state: Arc::clone(state),
             tls: Arc::clone(tls.client_config()),
@@ -99,6 +102,7 @@ impl CatalogKeeper {
                 &dir.display(),
             ));
         }
+        keeper.writer.timeout = config.disk_stall.min(config.shutdown_deadline / 2);
         keeper.report_waiting(started);
         Ok(keeper)
     }
@@ -190,7 +194,7 @@ impl CatalogKeeper {
         warn_lowered(self.guard.accept(&catalog, self.mono(now)), self.grace);
         if is_overridden {
             self.guard.join();
-            if let Err(error) = files::remove_override(&self.dir) {
+            if let Err(error) = self.writer.run(files::remove_override) {
                 tracing::warn!(%error, "the used override cannot be removed from the data directory");
             }
         }
@@ -207,9 +211,10 @@ impl CatalogKeeper {
         let changed = self
             .guard
             .identity()
-            .filter(|now| Some(*now) != self.saved.as_ref());
-        let result = changed.map_or(Ok(()), |identity| {
-            files::write_identity(&self.dir, identity)
+            .filter(|now| self.is_save_owed || Some(*now) != self.saved.as_ref());
+        let result = changed.cloned().map_or(Ok(()), |identity| {
+            self.writer
+                .run(move |dir| files::write_identity(dir, &identity))
         });
         match &result {
             Ok(()) => self.saved = self.guard.identity().cloned(),

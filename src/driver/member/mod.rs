@@ -6,7 +6,6 @@
 mod admission;
 mod thread;
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -15,6 +14,7 @@ use storage_uring::RecoveredSet;
 use tokio::sync::watch;
 
 use super::core::Control;
+use super::dir_writer::DirWriter;
 use super::identity::files;
 use super::identity::membership::{
     forget_disowned_shards, read_disowned_shards, read_remembered, remember, storage_id,
@@ -66,7 +66,7 @@ struct Report {
 }
 
 pub(super) struct Membership {
-    dir: PathBuf,
+    writer: DirWriter,
     state: Arc<SharedState>,
     stage: watch::Sender<Stage>,
     reports: watch::Receiver<Report>,
@@ -128,7 +128,7 @@ impl Membership {
             "catalog read"
         );
         let mut membership = Self {
-            dir: dir.clone(),
+            writer: DirWriter::start(dir.clone())?,
             state: Arc::clone(state),
             stage,
             reports,
@@ -144,6 +144,7 @@ impl Membership {
                 .and_then(|()| files::remove_override(dir))
                 .map_err(|error| start_error("cannot write to the data directory", &error))?;
         }
+        membership.writer.timeout = config.disk_stall.min(config.shutdown_deadline / 2);
         Ok(Some((membership, catalog)))
     }
 
@@ -171,7 +172,7 @@ impl Membership {
 
     fn save(&mut self) -> std::io::Result<()> {
         if self.has_disowned && self.reports.borrow().has_registered {
-            forget_disowned_shards(&self.dir)?;
+            self.writer.run(forget_disowned_shards)?;
             self.has_disowned = false;
         }
         let (next, saved) = (
@@ -183,14 +184,17 @@ impl Membership {
             return Ok(());
         };
         let is_changed = saved.is_none_or(|saved| saved.identity != next.identity);
-        if let Some(identity) = next.identity.as_ref().filter(|_| is_changed) {
-            files::write_identity(&self.dir, identity)?;
+        // After a failure it is unknown what the files hold.
+        self.saved = None;
+        if let Some(identity) = next.identity.clone().filter(|_| is_changed) {
+            self.writer
+                .run(move |dir| files::write_identity(dir, &identity))?;
         }
         let remembered = Remembered {
             listeners: next.listeners,
             snapshot: next.view.snapshot(),
         };
-        remember(&self.dir, &remembered)?;
+        self.writer.run(move |dir| remember(dir, &remembered))?;
         self.saved = Some(next);
         Ok(())
     }

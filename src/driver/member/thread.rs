@@ -192,6 +192,8 @@ impl Driver {
     /// Returns how long the thread may sleep.
     fn turn(&mut self) -> Result<Duration, String> {
         let now = boot_time();
+        let paces = self.state.paces().iter().map(|core| core.pace());
+        self.member.set_paces(paces.collect());
         while let Some(output) = self.member.poll(now) {
             self.carry_out(output, now)?;
         }

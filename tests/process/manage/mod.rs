@@ -9,6 +9,7 @@ mod promises;
 mod recovery;
 mod repair;
 mod reuse;
+mod stalls;
 mod tenants;
 mod undo;
 

@@ -1,9 +1,10 @@
-//! What a broker's registration in etcd says of its disks: usage, cores that are out of space, and damaged shards.
+//! What a broker's registration in etcd says of its disks: usage, full, slow and stalled cores, and damaged shards.
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use super::stall::DiskPace;
 use super::view::View;
 use crate::catalog::core_of;
 use crate::ids::{NodeId, ShardId};
@@ -45,15 +46,36 @@ pub struct Disks {
     pub used_percent: u8,
     /// The cores that refuse publishes.
     pub full_cores: BTreeSet<u16>,
-    /// The broker's number of cores, needed to find a shard's core; 0 unless a core is full.
+    /// The broker's number of cores, needed to find a shard's core; 0 unless a core is full or slow.
     pub cores: u16,
     /// The shards that have a damaged log on this broker.
     pub damaged: BTreeSet<String>,
+    /// The cores whose disk is slow or stalled.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub slow_cores: BTreeSet<u16>,
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub stalled_cores: BTreeSet<u16>,
 }
 
 impl Disks {
     pub(super) fn is_unremarkable(&self) -> bool {
         *self == Self::default()
+    }
+
+    /// These disks, with the pace of each core's.
+    pub(super) fn at_paces(mut self, paces: &[DiskPace]) -> Self {
+        let from = |least| {
+            (0..)
+                .zip(paces)
+                .filter(move |it| *it.1 >= least)
+                .map(|it| it.0)
+        };
+        self.slow_cores = from(DiskPace::Slow).collect();
+        self.stalled_cores = from(DiskPace::Stalled).collect();
+        if !self.slow_cores.is_empty() {
+            self.cores = paces.len() as u16;
+        }
+        self
     }
 
     /// Recomputes these fields from the latest `CoreDisk` of each core.
@@ -76,9 +98,28 @@ impl View {
     /// Whether the disk that holds, or would hold, the broker's replica of the shard refuses publishes.
     #[doc(hidden)]
     pub fn is_full(&self, node: &NodeId, shard: &ShardId) -> bool {
+        self.is_on(node, shard, |disks| &disks.full_cores)
+    }
+
+    /// Whether the disk for the broker's replica of the shard is slow or stalled.
+    pub(crate) fn is_slow(&self, node: &NodeId, shard: &ShardId) -> bool {
+        self.is_on(node, shard, |disks| &disks.slow_cores)
+    }
+
+    #[doc(hidden)]
+    pub fn is_stalled(&self, node: &NodeId, shard: &ShardId) -> bool {
+        self.is_on(node, shard, |disks| &disks.stalled_cores)
+    }
+
+    /// Whether the broker may be given the shard: it is active, and its disk for the shard is not stalled.
+    pub(super) fn takes(&self, node: &NodeId, shard: &ShardId) -> bool {
+        self.is_active(node) && !self.is_stalled(node, shard)
+    }
+
+    fn is_on(&self, node: &NodeId, shard: &ShardId, cores: fn(&Disks) -> &BTreeSet<u16>) -> bool {
         self.live.get(node).is_some_and(|live| {
             let disks = &live.disks;
-            disks.cores > 0 && disks.full_cores.contains(&core_of(shard, disks.cores).0)
+            disks.cores > 0 && cores(disks).contains(&core_of(shard, disks.cores).0)
         })
     }
 

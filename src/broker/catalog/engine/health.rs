@@ -12,7 +12,7 @@ use super::view::View;
 use crate::ids::{NodeId, ShardId};
 
 /// The causes that [`View::attention`] can give, the gravest first.
-pub const CAUSES: [&str; 15] = [
+pub const CAUSES: [&str; 16] = [
     "not_running",
     "no_live_in_sync_replica",
     "no_majority",
@@ -20,6 +20,7 @@ pub const CAUSES: [&str; 15] = [
     "opening",
     "quorum_pending",
     "too_few_in_sync",
+    "disk_stalled",
     "disk_full",
     "damaged",
     "broker_gone",
@@ -161,6 +162,13 @@ impl View {
                 "broker_unreachable",
                 format!("{id} cannot reach {}", names(live.suspects.keys())),
                 "check the network and the peer certificates",
+            ));
+        }
+        if !live.disks.stalled_cores.is_empty() {
+            all.push(Attention::new(
+                "disk_stalled",
+                format!("a disk of {id} is stalled"),
+                "check that device; in-sync replicas on working disks take over its shards",
             ));
         }
         if !live.disks.full_cores.is_empty() {

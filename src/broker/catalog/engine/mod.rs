@@ -26,6 +26,8 @@ pub mod remembered;
 pub mod removal;
 mod routes;
 pub mod shard;
+#[doc(hidden)]
+pub mod stall;
 pub mod store;
 pub mod values;
 pub mod view;

@@ -45,9 +45,20 @@ impl View {
     }
 
     /// The best *active* broker (registered, and not stopping or being drained) outside `held`. The criteria, in order:
-    /// its disk is not full, it is in another zone and rack, it has ample disk space, and its hash score.
+    /// its disk is not full, it is in another zone and rack, it has ample disk space, and its hash score. A broker
+    /// whose disk is stalled is never chosen.
     pub fn next_replica(&self, shard: &ShardId, held: &[NodeId]) -> Option<NodeId> {
+        self.next_replica_among(shard, held, |_| true)
+    }
+
+    pub(super) fn next_replica_among(
+        &self,
+        shard: &ShardId,
+        held: &[NodeId],
+        may_take: impl Fn(&NodeId) -> bool,
+    ) -> Option<NodeId> {
         let free = self.active().filter(|node| !held.contains(node));
+        let free = free.filter(|node| may_take(node) && !self.is_stalled(node, shard));
         let rank = |node: &&NodeId| {
             let (crowding, score) = (self.crowding(node, held), self.score(shard, node));
             (
@@ -97,7 +108,7 @@ impl View {
             let rest = state.replicas.iter().filter(|node| !kept.contains(node));
             let best = rest.min_by_key(|node| {
                 (
-                    !self.is_active(node),
+                    !self.takes(node, shard),
                     self.crowding(node, &kept),
                     !state.is_in_sync(node),
                     Reverse(self.score(shard, node)),

@@ -177,6 +177,8 @@ impl View {
                         live.process,
                         live.stopping,
                         &disks.full_cores,
+                        &disks.slow_cores,
+                        &disks.stalled_cores,
                         &disks.damaged,
                     )
                 }

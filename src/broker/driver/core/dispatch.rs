@@ -265,6 +265,7 @@ impl<H: Host> EventLoop<H> {
             Writer::Stream(write) => logs::handle_stream_write(&mut leader.with(cx), *write, done),
             // Their log goes on when it becomes readable, and starts over if they are undone.
             Writer::Copies => {}
+            Writer::Abandoned => {}
             Writer::Piece { batch } => self.logs.handle_piece(cx, batch, done),
             Writer::Cache { write: id } => {
                 self.caches.handle_written(&mut leader.with(cx), id, done)

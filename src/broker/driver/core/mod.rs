@@ -28,6 +28,7 @@ mod report;
 #[cfg(feature = "runtime")]
 mod runtime;
 mod settings;
+mod stall;
 mod stop;
 mod turn;
 mod usage;

@@ -204,7 +204,10 @@ impl<H: Host> EventLoop<H> {
 
     fn on_control(&mut self, control: Control) {
         match control {
-            Control::Catalog(catalog) => self.on_catalog(&catalog),
+            Control::Catalog(catalog) => {
+                self.on_catalog(&catalog);
+                self.abandon_stalled_writes();
+            }
             Control::Stored(proposal) => self.leader.handle_stored(&mut self.cx, &proposal),
             Control::Resolved { node, addr } => self.links.handle_resolved(node, vec![addr]),
             Control::ResolvedAll { node, addrs } => self.links.handle_resolved(node, addrs),

@@ -18,6 +18,7 @@ use super::disks::{CoreDisk, Disks};
 use super::notice::{Notice, ProposalId};
 use super::planner::{Planner, Presence};
 use super::shard::min_in_sync;
+use super::stall::DiskPace;
 use super::store::{Body, Health, Request, Response, Revision, Step, StoreError};
 use super::values::{Id, Node};
 use super::view::{Snapshot, View};
@@ -128,6 +129,7 @@ pub struct Member {
     health: Option<Health>,
     core_disks: BTreeMap<u16, CoreDisk>,
     disks: Disks,
+    paces: Vec<DiskPace>,
     /// Shards whose logs an operator deleted on this broker. Before it registers, the broker records in etcd that it
     /// can no longer be their leader or in-sync replica.
     disowned: BTreeSet<ShardId>,
@@ -162,6 +164,7 @@ impl Member {
             health: None,
             core_disks: BTreeMap::new(),
             disks: Disks::default(),
+            paces: Vec::new(),
             disowned: BTreeSet::new(),
             routes_changed: false,
             reports_due: None,
@@ -214,9 +217,9 @@ impl Member {
     /// another broker could replace it.
     pub fn is_drained(&self) -> bool {
         let (view, me) = (&self.view, &self.config.me);
-        let is_needed = view.served_shards().any(|(_, state)| {
+        let is_needed = view.served_shards().any(|(id, state)| {
             let others = state.replicas.iter().filter(|node| *node != me);
-            let active = others.filter(|node| view.is_active(node) && !view.is_cut(me, node));
+            let active = others.filter(|node| view.takes(node, id) && !view.is_cut(me, node));
             let has_duty =
                 (state.leader.node == *me && state.refused.is_none()) || state.is_in_sync(me);
             has_duty
@@ -224,6 +227,12 @@ impl Member {
                 && active.count() > min_in_sync(state.replicas.len())
         });
         !is_needed || !view.is_running() || self.trouble.is_some()
+    }
+
+    /// Sets the pace of each core's disk. It does not come as a notice, because a stalled disk may block its core.
+    #[doc(hidden)]
+    pub fn set_paces(&mut self, paces: Vec<DiskPace>) {
+        self.paces = paces;
     }
 
     pub fn handle_notice(&mut self, notice: Notice, now: MonoTime) {

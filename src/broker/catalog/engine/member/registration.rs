@@ -182,7 +182,7 @@ impl Member {
             stopping: self.registration.life != Life::Running,
             suspects: BTreeMap::new(),
             rejects: None,
-            disks: self.disks.clone(),
+            disks: self.disks.clone().at_paces(&self.paces),
         }
     }
 

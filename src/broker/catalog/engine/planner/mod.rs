@@ -6,6 +6,9 @@
 
 mod moves;
 mod presence;
+mod slow_leaders;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,6 +23,7 @@ use crate::ids::{Generation, NodeId, ShardId};
 use crate::time::MonoTime;
 use moves::{Moves, Timers};
 pub use presence::Presence;
+use slow_leaders::SlowLeaders;
 
 /// How long registrations, which list unreachable peers, must stay unchanged before a leader that is cut off from its
 /// followers is replaced.
@@ -28,6 +32,7 @@ const PARTITION_SETTLES: Duration = Duration::from_millis(1500);
 #[derive(Debug, Default)]
 pub(crate) struct Planner {
     timers: Timers,
+    slow_leaders: SlowLeaders,
     /// When each removal's grace period ends. A new planner restarts the periods instead of trusting wall clocks, so
     /// that none ends early.
     grace_ends: BTreeMap<(Name, Generation), MonoTime>,
@@ -52,6 +57,7 @@ impl Planner {
             presence,
             now,
         };
+        self.slow_leaders.begin_round(now);
         let mut moves = Moves::new(facts, &cluster.limits, &mut self.timers);
         let (mut first, mut second, mut rest) = (Vec::new(), Vec::new(), Vec::new());
         let mut deposed: BTreeMap<_, usize> = BTreeMap::new();
@@ -62,15 +68,19 @@ impl Planner {
                 if !view.is_writable(id) {
                     continue;
                 }
-                if let Some(reason) = facts.leader_fault(state) {
-                    if let Some(step) = facts.promote(id, state) {
-                        *deposed.entry((&state.leader.node, reason)).or_default() += 1;
-                        match spec.consistency {
-                            Consistency::Quorum => first.push(step),
-                            Consistency::Leader => second.push(step),
-                        }
-                        continue;
+                let promotion = match facts.leader_fault(state) {
+                    Some(reason) => facts
+                        .promote(id, state, |it| !view.is_stalled(it, id))
+                        .zip(Some(reason)),
+                    None => self.slow_leaders.replace(facts, id, state, spec),
+                };
+                if let Some((step, reason)) = promotion {
+                    *deposed.entry((&state.leader.node, reason)).or_default() += 1;
+                    match spec.consistency {
+                        Consistency::Quorum => first.push(step),
+                        Consistency::Leader => second.push(step),
                     }
+                    continue;
                 }
                 if let Some(next) = moves.next(id, state, spec) {
                     let step = Step::put(&Key::Shard(id.clone()), state.revision, &next);
@@ -148,7 +158,12 @@ impl Facts<'_> {
             .then_some("it cannot reach its followers")
     }
 
-    fn promote(&self, id: &ShardId, state: &Versioned<ShardState>) -> Option<Step> {
+    fn promote(
+        &self,
+        id: &ShardId,
+        state: &Versioned<ShardState>,
+        is_candidate: impl Fn(&NodeId) -> bool,
+    ) -> Option<Step> {
         let has_stepped_down = |replica: &Replica| state.stepped_down.contains(&replica.node);
         // A leader that stepped down, say for a full disk, is not replaced by a broker that also did: they would
         // alternate.
@@ -162,12 +177,14 @@ impl Facts<'_> {
             .in_sync
             .iter()
             .filter(can_lead)
+            .filter(|it| is_candidate(&it.node))
             .min_by_key(|replica| {
                 let place = state.target().iter().position(|node| *node == replica.node);
                 (
                     has_stepped_down(replica),
                     self.view.is_damaged(&replica.node, id),
                     self.view.is_full(&replica.node, id),
+                    self.view.is_slow(&replica.node, id),
                     !self.view.is_active(&replica.node),
                     place.unwrap_or(usize::MAX),
                 )
@@ -208,7 +225,10 @@ impl Facts<'_> {
                 Consistency::Leader => 1,
             };
             let leader = view.replica(replicas.first().filter(|_| replicas.len() >= needed)?);
-            let state = ShardState::new(spec.first_generation.max(Generation(1)), leader, replicas);
+            let mut state =
+                ShardState::new(spec.first_generation.max(Generation(1)), leader, replicas);
+            // Nothing is committed yet, so any replica can stand in for a leader that never opens the shard.
+            state.in_sync = Vec::from_iter(state.replicas[1..].iter().map(|it| view.replica(it)));
             let step = Step::put(&Key::Shard(id), 0, &state)
                 .if_unchanged(&Key::Spec(name.clone()), spec.revision);
             Some(self.relying_on(step, &state.replicas))

@@ -13,8 +13,13 @@ use crate::time::MonoTime;
 /// While more than a third of the brokers are absent, each for less than this time, the planner does not replace the
 /// replicas of absent brokers.
 const MASS_LOSS_PAUSE: Duration = Duration::from_secs(600);
-/// A hand-over that takes longer is cancelled so that others can run. Its retry waits this long too.
+/// A hand-over that takes longer is cancelled so that others can run. A retry with the same successor waits
+/// this long too.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a move waits for a new replica whose disk is stalled. A short stall is not worth the loss of a long copy.
+const STALLED_COPY_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long other brokers are preferred to one with which a hand-over or a copy has timed out.
+const PASS_OVER: Duration = Duration::from_secs(6 * 3600);
 /// The least time between two hand-overs of a shard back to its preferred leader, the first of its replicas.
 const RETURN_PAUSE: Duration = Duration::from_secs(3600);
 /// The time that a newly registered broker is given to report a full disk, before its disk is assumed to have room.
@@ -22,11 +27,14 @@ const DISKS_ARE_KNOWN: Duration = Duration::from_secs(5);
 /// Concurrent hand-overs from a stopping broker. The limit is high because its shutdown has a deadline.
 const HANDOVERS_AT_STOP: usize = 1000;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Timer {
-    Filling(Generation),
+    /// The current step of a move waits for this broker.
+    Awaiting(Generation, NodeId),
+    Stalled(NodeId),
     HandingOver(Generation),
     HandOverFailed,
+    TimedOut(NodeId),
     /// A hand-over to the preferred leader was requested at this generation.
     Returned(Generation),
 }
@@ -65,7 +73,9 @@ impl<'a> Moves<'a> {
                 return false;
             };
             timers.retain(|timer, began| match *timer {
-                Timer::Filling(at) => at == state.generation,
+                Timer::Awaiting(at, _) => at == state.generation && state.goal.is_some(),
+                Timer::Stalled(ref node) => view.is_stalled(node, id),
+                Timer::TimedOut(_) => now.since(*began) < PASS_OVER,
                 Timer::HandingOver(at) => at == state.generation && state.successor.is_some(),
                 Timer::HandOverFailed => now.since(*began) < HANDOVER_TIMEOUT,
                 Timer::Returned(_) => now.since(*began) < RETURN_PAUSE,
@@ -135,6 +145,59 @@ impl<'a> Moves<'a> {
             .is_some_and(|timers| timers.keys().any(matches))
     }
 
+    /// When a step of the shard last timed out with `node`. Candidates are tried in this order, and so in turn.
+    fn timed_out_at(&self, id: &ShardId, node: &NodeId) -> Option<MonoTime> {
+        let timers = self.timers.0.get(id)?;
+        timers.get(&Timer::TimedOut(node.clone())).copied()
+    }
+
+    fn note_timeout(&mut self, id: &ShardId, node: &NodeId) {
+        let timers = self.timers.0.entry(id.clone()).or_default();
+        timers.insert(Timer::TimedOut(node.clone()), self.facts.now);
+    }
+
+    /// Whether the current step of a move has waited too long for `node`.
+    fn is_overdue(&mut self, id: &ShardId, state: &ShardState, node: &NodeId) -> bool {
+        let waited = self.elapsed(id, Timer::Awaiting(state.generation, node.clone()));
+        is_past(waited, self.limits.move_timeout_s)
+            || (self.facts.view.is_stalled(node, id)
+                && self.elapsed(id, Timer::Stalled(node.clone())) >= STALLED_COPY_TIMEOUT)
+    }
+
+    /// Abandons the move if it has waited too long for the new replica `node`. If the shard still needs a new replica,
+    /// `revise_goal` then chooses another broker.
+    fn abandon_if_overdue(
+        &mut self,
+        id: &ShardId,
+        state: &ShardState,
+        node: &NodeId,
+    ) -> Option<ShardState> {
+        if !self.is_overdue(id, state, node) {
+            return None;
+        }
+        tracing::warn!(shard = %id, %node, "a new replica has not caught up in time; the move is abandoned");
+        self.note_timeout(id, node);
+        let next = match state.joining.is_empty() {
+            true => state.clone(),
+            false => state.held_by(state.replicas.clone(), Vec::new())?,
+        };
+        Some(ShardState { goal: None, ..next })
+    }
+
+    /// Exchanges each new broker in `replicas` with which a step has timed out for one whose turn comes before.
+    fn pass_over(&self, id: &ShardId, state: &ShardState, replicas: &mut [NodeId]) {
+        for at in 0..replicas.len() {
+            while let Some(failed_at) = self.timed_out_at(id, &replicas[at]) {
+                let others = [&replicas[..at], &replicas[at + 1..]].concat();
+                let is_before = |node: &NodeId| self.timed_out_at(id, node) < Some(failed_at);
+                match self.facts.view.next_replica_among(id, &others, is_before) {
+                    Some(next) if !state.target().contains(&replicas[at]) => replicas[at] = next,
+                    _ => break,
+                }
+            }
+        }
+    }
+
     pub(super) fn next(
         &mut self,
         id: &ShardId,
@@ -163,11 +226,11 @@ impl<'a> Moves<'a> {
             .or_else(|| self.change_replicas(id, state))
     }
 
-    fn can_take_over(&self, state: &ShardState, node: &NodeId) -> bool {
+    fn can_take_over(&self, id: &ShardId, state: &ShardState, node: &NodeId) -> bool {
         let (view, leader) = (self.facts.view, &state.leader.node);
         node != leader
             && state.replicas.contains(node)
-            && view.is_active(node)
+            && view.takes(node, id)
             && !view.is_cut(leader, node)
             && self.facts.reaches_majority(state, node)
     }
@@ -178,11 +241,12 @@ impl<'a> Moves<'a> {
         state: &ShardState,
         successor: &NodeId,
     ) -> Option<ShardState> {
-        if self.can_take_over(state, successor) {
+        if self.can_take_over(id, state, successor) {
             if self.elapsed(id, Timer::HandingOver(state.generation)) < HANDOVER_TIMEOUT {
                 return None;
             }
             self.elapsed(id, Timer::HandOverFailed);
+            self.note_timeout(id, successor);
         }
         Some(ShardState {
             successor: None,
@@ -203,9 +267,7 @@ impl<'a> Moves<'a> {
         // A leader with a full disk can serve everything but publishes, so it keeps leading unless a successor has
         // space.
         let is_full = !has_room(leader);
-        if (is_active && preferred == leader && !is_full)
-            || self.has_timer(id, |timer| *timer == Timer::HandOverFailed)
-        {
+        if is_active && preferred == leader && !is_full {
             return None;
         }
         let limit = match view.live.get(leader)?.stopping {
@@ -223,7 +285,7 @@ impl<'a> Moves<'a> {
             return None;
         }
         // Do not hand over from a broker with disk space to a full one, which would only hand the shard back.
-        let is_ready = self.can_take_over(state, preferred) && (is_full || has_room(preferred));
+        let is_ready = self.can_take_over(id, state, preferred) && (is_full || has_room(preferred));
         let is_filled = target.iter().all(|node| state.replicas.contains(node));
         let successor =
             if is_active && is_ready && state.goal.as_ref().is_some_and(|goal| goal.first_leads) {
@@ -232,11 +294,13 @@ impl<'a> Moves<'a> {
                 let able = state
                     .replicas
                     .iter()
-                    .filter(|node| self.can_take_over(state, node));
+                    .filter(|node| self.can_take_over(id, state, node));
                 able.filter(|node| !is_active || target.contains(node))
                     .min_by_key(|node| {
                         (
                             !has_room(node),
+                            self.timed_out_at(id, node),
+                            view.is_slow(node, id),
                             !state.is_in_sync(node),
                             !target.contains(node),
                         )
@@ -248,9 +312,9 @@ impl<'a> Moves<'a> {
                         .is_some_and(|at| now >= at + DISKS_ARE_KNOWN)
                 };
                 let able = target.iter().filter(|node| {
-                    has_reported(*node) && has_room(node) && self.can_take_over(state, node)
+                    has_reported(*node) && has_room(node) && self.can_take_over(id, state, node)
                 });
-                able.min_by_key(|node| !state.is_in_sync(node))?
+                able.min_by_key(|node| (self.timed_out_at(id, node), !state.is_in_sync(node)))?
             } else {
                 let is_steady = is_past(
                     now.since(presence.registered_at(preferred)?),
@@ -260,12 +324,17 @@ impl<'a> Moves<'a> {
                     id,
                     |timer| matches!(timer, Timer::Returned(at) if *at != state.generation),
                 );
+                let is_ready = is_ready && !view.is_slow(preferred, id);
                 if !is_ready || !is_steady || has_returned || state.goal.is_some() {
                     return None;
                 }
                 self.elapsed(id, Timer::Returned(state.generation));
                 preferred
             };
+        let is_retry = self.timed_out_at(id, successor).is_some();
+        if is_retry && self.has_timer(id, |timer| *timer == Timer::HandOverFailed) {
+            return None;
+        }
         *self.handovers.entry(leader.clone()).or_default() += 1;
         Some(ShardState {
             successor: Some(successor.clone()),
@@ -294,12 +363,20 @@ impl<'a> Moves<'a> {
             usize::from(spec.replicas)
         };
         if target.len() >= count && !target.iter().any(is_unwanted) {
-            let may_take = |node: &NodeId| view.is_active(node) && !view.is_full(node, id);
-            let replicas = view.better_spread(id, target, &state.leader.node, may_take);
+            let may_take = |node: &NodeId| view.takes(node, id) && !view.is_full(node, id);
+            let is_untried =
+                |node: &NodeId| may_take(node) && self.timed_out_at(id, node).is_none();
+            let leader = &state.leader.node;
+            let replicas = view.better_spread(id, target, leader, may_take);
+            let replicas = replicas.map(|any| {
+                view.better_spread(id, target, leader, is_untried)
+                    .unwrap_or(any)
+            });
             let replicas = replicas.filter(|_| state.goal.is_none())?;
             return Some(aiming_at(replicas, false));
         }
-        let replicas = view.place(id, view.replaced(id, target, is_unwanted), count);
+        let mut replicas = view.place(id, view.replaced(id, target, is_unwanted), count);
+        self.pass_over(id, state, &mut replicas);
         if replicas
             .iter()
             .any(|node| is_unwanted(node) && !state.replicas.contains(node))
@@ -325,22 +402,39 @@ impl<'a> Moves<'a> {
             .iter()
             .filter(|node| !state.replicas.contains(node))
             .peekable();
-        if missing.peek().is_some() {
+        if let Some(&first) = missing.peek() {
+            if !missing.clone().any(|node| view.takes(node, id)) {
+                return self.abandon_if_overdue(id, state, first);
+            }
             let has_room = |node| {
                 self.copies
                     .get::<NodeId>(node)
                     .is_none_or(|count| *count < self.limits.copies_at_once)
             };
-            let node = missing.find(|node| view.is_active(node) && has_room(*node))?;
+            let node = missing.find(|node| view.takes(node, id) && has_room(*node))?;
             *self.copies.entry(node.clone()).or_default() += 1;
             return state.held_by(state.replicas.clone(), vec![node.clone()]);
+        }
+        if goal.first_leads
+            && state.leader.node != target[0]
+            && self.is_overdue(id, state, &target[0])
+        {
+            tracing::warn!(shard = %id, node = %target[0], "a replica has not taken over in time; the move goes on without that");
+            let goal = Goal {
+                first_leads: false,
+                ..goal.clone()
+            };
+            return Some(ShardState {
+                goal: Some(goal),
+                ..state.clone()
+            });
         }
         if state.replicas.len() > target.len() {
             return state.held_by(target.to_vec(), Vec::new());
         }
         let is_done = !goal.first_leads
             || state.leader.node == target[0]
-            || !view.is_active(&target[0])
+            || !view.takes(&target[0], id)
             || view.is_full(&target[0], id);
         is_done.then(|| ShardState {
             replicas: target.to_vec(),
@@ -356,22 +450,14 @@ impl<'a> Moves<'a> {
         joining: &NodeId,
     ) -> Option<ShardState> {
         let (view, target) = (self.facts.view, state.target());
-        let without_it = || state.held_by(state.replicas.clone(), Vec::new());
         if !target.contains(joining) {
-            return without_it();
+            return state.held_by(state.replicas.clone(), Vec::new());
         }
-        if !state.caught_up.contains(joining) || !view.live.contains_key(joining) {
-            if !is_past(
-                self.elapsed(id, Timer::Filling(state.generation)),
-                self.limits.move_timeout_s,
-            ) {
-                return None;
-            }
-            tracing::warn!(shard = %id, node = %joining, "a new replica has not caught up within the move timeout; the move is abandoned");
-            return Some(ShardState {
-                goal: None,
-                ..without_it()?
-            });
+        if !state.caught_up.contains(joining)
+            || !view.live.contains_key(joining)
+            || view.is_stalled(joining, id)
+        {
+            return self.abandon_if_overdue(id, state, joining);
         }
         let grown: Vec<_> = state.replicas.iter().chain([joining]).cloned().collect();
         let mut leaving: Vec<_> = state

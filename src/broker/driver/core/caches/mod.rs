@@ -196,6 +196,13 @@ impl Caches {
         self.finish_write(cx, done.log, write, stored);
     }
 
+    /// Answers a write in flight whose shard is led elsewhere now. The write stays staged until the disk is done.
+    pub(super) fn abandon_write(&mut self, cx: &mut Leading<impl Host>, write: u64) {
+        if let Some((ticket, _)) = self.writes.get_mut(write).and_then(|it| it.1.take()) {
+            cx.reply(ticket, Err(Failure::LeadershipLost));
+        }
+    }
+
     fn finish_write(
         &mut self,
         cx: &mut Leading<impl Host>,

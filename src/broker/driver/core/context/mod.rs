@@ -31,7 +31,7 @@ use crate::driver::transport::{ConnId, StreamId};
 use crate::ids::{NodeId, ShardId};
 use crate::metrics::CoreMetrics;
 use crate::proto::MonoTime;
-use crate::shared::SharedState;
+use crate::shared::{SharedState, WriteCounts};
 
 pub(super) use answers::Room;
 pub(super) use event_run::{EventFields, EventRun, EventRuns};
@@ -65,6 +65,7 @@ pub(crate) struct Context<H: Host> {
     pub verifier: Verifier,
     pub metrics: Arc<CoreMetrics>,
     pub state: Arc<SharedState>,
+    pub write_counts: Arc<WriteCounts>,
     pub is_draining: bool,
 
     pub started: Instant,
@@ -99,6 +100,7 @@ impl<H: Host> Context<H> {
         let outlive = setup.agreement.streams_outlive_tokens.get() == Some(&true);
         let busy_percent = setup.agreement.busy_tenant_percent.get().copied();
         let routes = RouteTable::build(&setup.catalog, &settings.node_id, settings.cores);
+        let pace = setup.state.paces().get(usize::from(setup.index));
         Self {
             index: setup.index,
             me: settings.node_id.clone(),
@@ -107,6 +109,7 @@ impl<H: Host> Context<H> {
             verifier: Verifier::new(&setup.catalog, settings.token_cache_entries)
                 .with_streams_outliving_tokens(outlive),
             metrics: setup.metrics,
+            write_counts: pace.map(|it| Arc::clone(&it.writes)).unwrap_or_default(),
             state: setup.state,
             is_draining: false,
             started: now,

@@ -53,6 +53,8 @@ pub(crate) enum Writer {
     Emptied,
     /// A block of a restore, or the start of its log.
     Restore(Ticket),
+    /// A write that was answered while it waited for a stalled disk.
+    Abandoned,
 }
 
 /// A reply that is due once the log is committed up to `end`.
@@ -136,7 +138,7 @@ pub(super) struct LogIo {
     shards: NameMap<LogRef, Arc<ShardId>>,
     failures: NameMap<Arc<ShardId>, ShardFailure>,
     /// Each with the bytes that it counts as in `queued_bytes`.
-    writes: Slots<(Writer, Tenant, usize)>,
+    writes: Slots<(Writer, LogRef, Tenant, usize)>,
     /// Counted only while there are several tenants.
     queued_bytes: Pool,
     /// The part of `queued_bytes` that other leaders have sent.
@@ -242,7 +244,8 @@ impl<H: Host> Context<H> {
         if matches!(writer, Writer::Replica { .. }) {
             self.io.replicated_bytes.take(tenant, bytes);
         }
-        let token = self.io.writes.insert((writer, tenant, bytes));
+        let token = self.io.writes.insert((writer, log, tenant, bytes));
+        self.write_counts.begin();
         let append = |reserve| {
             let records = records.clone();
             self.storage
@@ -254,7 +257,7 @@ impl<H: Host> Context<H> {
             }
             queued => queued,
         };
-        queued.inspect_err(|_| _ = self.take_writer(token))
+        queued.inspect_err(|_| self.cancel_write(token))
     }
 
     /// What records take of their tenant's share of the append queue.
@@ -285,13 +288,35 @@ impl<H: Host> Context<H> {
         event: ControlEvent<'_>,
         writer: Writer,
     ) -> Result<(), AppendError> {
-        let token = self.io.writes.insert((writer, Tenant::NONE, 0));
+        let token = self.io.writes.insert((writer, log, Tenant::NONE, 0));
+        self.write_counts.begin();
         let queued = self.storage.control(log, event, self.wall_us, token);
-        queued.inspect_err(|_| _ = self.take_writer(token))
+        queued.inspect_err(|_| self.cancel_write(token))
     }
 
+    fn cancel_write(&mut self, token: u64) {
+        self.remove_write(token);
+        self.write_counts.cancel();
+    }
+
+    /// The token and the log of each write in flight.
+    pub(crate) fn writes_in_flight(&self) -> Vec<(u64, LogRef)> {
+        let logs = self.io.writes.values().map(|it| it.1);
+        self.io.writes.tokens().into_iter().zip(logs).collect()
+    }
+
+    pub(crate) fn writer_mut(&mut self, token: u64) -> Option<&mut Writer> {
+        Some(&mut self.io.writes.get_mut(token)?.0)
+    }
+
+    /// Call it when the write has completed.
     pub(crate) fn take_writer(&mut self, token: u64) -> Option<Writer> {
-        let (writer, tenant, bytes) = self.io.writes.remove(token)?;
+        self.remove_write(token)
+            .inspect(|_| self.write_counts.end())
+    }
+
+    fn remove_write(&mut self, token: u64) -> Option<Writer> {
+        let (writer, _, tenant, bytes) = self.io.writes.remove(token)?;
         self.io.queued_bytes.release(tenant, bytes);
         if matches!(writer, Writer::Replica { .. }) {
             self.io.replicated_bytes.release(tenant, bytes);

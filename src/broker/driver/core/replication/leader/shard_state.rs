@@ -8,7 +8,7 @@ use crate::catalog::engine::disks::{CoreDisk, MAX_DAMAGED};
 use crate::catalog::engine::key::Name;
 use crate::catalog::engine::notice::{Notice, Proposal, ProposalId, Proposed};
 use crate::catalog::engine::shard::ShardState;
-use crate::catalog::{NameSet, RouteTable};
+use crate::catalog::{Consistency, NameSet, RouteTable};
 use crate::driver::core::context::{shard_of, Context};
 use crate::driver::core::host::{Host, Storage};
 use crate::ids::{Generation, NodeId, ShardId};
@@ -30,12 +30,18 @@ pub(super) fn facts_of<'a>(
     let view = routes.catalog().view()?;
     let (shard, state) = view.shards.get_key_value(shard)?;
     let spec = view.specs.get(&Name::of(shard))?;
+    // A follower on a stalled disk counts as gone, unless the leader's disk is no better. A `quorum` shard may still list
+    // it if no other can make a majority.
+    let is_stalled = move |node: &NodeId| {
+        view.is_stalled(node, shard) && !view.is_stalled(&state.leader.node, shard)
+    };
+    let is_quorum = spec.consistency == Consistency::Quorum;
     Some(move |node: &NodeId| FollowerFacts {
         storage: view.nodes.get(node).and_then(|node| node.storage),
         is_joining: state.joining.contains(node),
-        is_absent: view.is_absent(node),
-        is_unreachable: unreachable.contains(node),
-        is_inactive: !view.is_active(node),
+        is_absent: view.is_absent(node) || is_stalled(node),
+        is_unreachable: unreachable.contains(node) || (!is_quorum && is_stalled(node)),
+        is_inactive: !view.is_active(node) || view.is_slow(node, shard),
         is_full: view.is_full(node, shard),
         is_damaged: view.is_damaged(node, shard),
         is_leaving: !state.target().contains(node),

@@ -1,0 +1,186 @@
+//! Decides from the age of a disk's oldest unfinished write whether the disk is slow or stalled.
+//!
+//! Writers only count the writes that they begin and end. Another thread samples the counts, so a stall is noticed even
+//! if it blocks the writer's thread.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use crate::time::MonoTime;
+
+/// A longer gap between two samples counts as this long: the process was paused, which says nothing about the disk.
+const LONGEST_GAP: Duration = Duration::from_millis(500);
+/// The most samples kept for one writer. Beyond it, the newest writes seem younger than they are.
+const MAX_SAMPLES: usize = 1024;
+/// How long a disk stays slow after its first, second, third and any further stall, in multiples of the limit. The time
+/// grows so that disks which stall in turn do not pass their shards around for ever.
+const PROBATIONS: [u32; 4] = [1, 3, 9, 27];
+/// Stalls are forgotten after this long without a slow write, in multiples of the limit.
+const FORGOTTEN_AFTER: u32 = 120;
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum DiskPace {
+    #[default]
+    Normal,
+    /// A write has lately taken half the limit. When all disks slow down together, each is therefore known to be slow
+    /// before the first one stalls.
+    Slow,
+    /// A write has taken the whole limit, and none has been quick since.
+    Stalled,
+}
+
+/// The unfinished writes of one writer, which end in the order in which they began.
+#[derive(Debug, Default)]
+struct Backlog {
+    /// A count of begun writes, and when it was first seen.
+    samples: VecDeque<(u64, MonoTime)>,
+    ended: u64,
+}
+
+impl Backlog {
+    /// Returns when the newest of the writes that have ended since the last call began.
+    fn advance(&mut self, (begun, ended): (u64, u64), now: MonoTime) -> Option<MonoTime> {
+        // A write that the last sample counted may have been refused since.
+        for sample in self.samples.iter_mut().rev().take_while(|it| it.0 > begun) {
+            sample.0 = begun;
+        }
+        let known = self.samples.back().map_or(self.ended, |it| it.0);
+        if begun > known && self.samples.len() < MAX_SAMPLES {
+            self.samples.push_back((begun, now));
+        }
+        let has_advanced = std::mem::replace(&mut self.ended, ended) < ended;
+        let newest = self.samples.iter().find(|it| it.0 >= ended).map(|it| it.1);
+        self.samples.retain(|it| it.0 > ended);
+        newest.filter(|_| has_advanced)
+    }
+}
+
+/// Watches one disk.
+#[derive(Debug, Default)]
+pub struct StallDetector {
+    limit: Duration,
+    writers: Vec<Backlog>,
+    sampled_at: MonoTime,
+    /// The time without pauses of the process. All other times are on this clock.
+    clock: MonoTime,
+    slow_at: Option<MonoTime>,
+    is_stalled: bool,
+    stalls: usize,
+}
+
+impl StallDetector {
+    pub fn new(limit: Duration) -> Self {
+        Self {
+            limit,
+            ..Self::default()
+        }
+    }
+
+    /// How often an otherwise idle disk needs a write for the detector to judge it by.
+    pub fn probe_period(&self) -> Duration {
+        self.limit / 5
+    }
+
+    /// The age of the oldest unfinished write at the last sample; zero if there was none.
+    pub fn oldest_write(&self) -> Duration {
+        let oldest = self.writers.iter().filter_map(|it| it.samples.front());
+        let ages = oldest.map(|(_, began)| self.clock.since(*began));
+        ages.max().unwrap_or_default()
+    }
+
+    /// Takes each writer's counts of begun and ended writes, always in the same order. Call it several times a second.
+    pub fn sample(&mut self, counts: &[(u64, u64)], now: MonoTime) -> DiskPace {
+        let gap = now.since(std::mem::replace(&mut self.sampled_at, now));
+        self.clock = self.clock + gap.min(LONGEST_GAP);
+        let (now, quick) = (self.clock, self.limit / 2);
+        self.writers.resize_with(counts.len(), Backlog::default);
+        let writers = self.writers.iter_mut().zip(counts);
+        let ended = writers.filter_map(|(writer, counts)| writer.advance(*counts, now));
+        let was_quick = ended.max().is_some_and(|began| now.since(began) < quick);
+        let age = self.oldest_write();
+        if age >= self.limit {
+            self.stalls += usize::from(!self.is_stalled);
+            self.is_stalled = true;
+        } else if was_quick && age < quick {
+            self.is_stalled = false;
+        }
+        if self.is_stalled || age >= quick {
+            self.slow_at = Some(now);
+        }
+        let calm = self.slow_at.map_or(Duration::MAX, |at| now.since(at));
+        if calm >= self.limit * FORGOTTEN_AFTER {
+            self.stalls = 0;
+        }
+        let probation = self.limit * PROBATIONS[self.stalls.clamp(1, PROBATIONS.len()) - 1];
+        match self.is_stalled {
+            true => DiskPace::Stalled,
+            false if calm < probation => DiskPace::Slow,
+            false => DiskPace::Normal,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::DiskPace::{Normal, Slow, Stalled};
+    use super::*;
+
+    fn detector() -> StallDetector {
+        StallDetector::new(Duration::from_secs(5))
+    }
+
+    /// Samples the same counts every 100 ms, and returns the last verdict.
+    fn after(ms: u64, disk: &mut StallDetector, counts: &[(u64, u64)]) -> DiskPace {
+        let step = Duration::from_millis(100);
+        (0..ms / 100).fold(Normal, |_, _| disk.sample(counts, disk.sampled_at + step))
+    }
+
+    #[test]
+    fn a_stall_lasts_until_a_write_is_quick() {
+        let disk = &mut detector();
+        assert_eq!(after(2_400, disk, &[(1, 0)]), Normal);
+        assert_eq!(after(2_400, disk, &[(1, 0)]), Slow);
+        assert_eq!(after(400, disk, &[(1, 0)]), Stalled);
+        assert_eq!(after(60_000, disk, &[(1, 1)]), Stalled);
+        assert_eq!(after(4_000, disk, &[(2, 2)]), Slow);
+        assert_eq!(after(1_100, disk, &[(2, 2)]), Normal);
+    }
+
+    #[test]
+    fn a_busy_disk_is_judged_by_its_oldest_write() {
+        let (keeps_up, falls_behind) = (&mut detector(), &mut detector());
+        for n in 1..200 {
+            assert_eq!(after(100, keeps_up, &[(n + 10, n)]), Normal);
+            let pace = after(100, falls_behind, &[(n, n / 2), (n, n)]);
+            assert_eq!(pace == Stalled, n > 100, "{n}");
+        }
+    }
+
+    #[test]
+    fn a_refused_write_is_not_waited_for() {
+        let disk = &mut detector();
+        after(100, disk, &[(1, 0)]);
+        assert_eq!(after(9_000, disk, &[(0, 0)]), Normal);
+    }
+
+    #[test]
+    fn a_pause_of_the_process_is_no_stall() {
+        let disk = &mut detector();
+        after(100, disk, &[(1, 0)]);
+        let resumed = disk.sampled_at + Duration::from_secs(60);
+        assert_eq!(disk.sample(&[(1, 0)], resumed), Normal);
+    }
+
+    #[test]
+    fn repeated_stalls_lengthen_the_probation_until_they_are_forgotten() {
+        let disk = &mut detector();
+        let rounds = [(5, 2), (15, 2), (45, 2), (135, 2), (135, 600), (5, 2)];
+        for (n, (probation_s, rest_s)) in (0..).step_by(2).zip(rounds) {
+            assert_eq!(after(6_000, disk, &[(n + 1, n)]), Stalled);
+            let idle = [(n + 2, n + 2)];
+            assert_eq!(after((probation_s - 1) * 1000, disk, &idle), Slow);
+            assert_eq!(after(rest_s * 1000, disk, &idle), Normal);
+        }
+    }
+}
