@@ -8,7 +8,7 @@
 //! * `network`, `disk`, `log`, `catalog`: a broker's simulated surroundings.
 //! * `core`: hosts the event loop of one core.
 //! * `workload`, `consumers`, `subscribers`: the clients.
-//! * `faults`, `mistakes`: injected faults and wrong catalog files.
+//! * `faults`, `hangs`, `mistakes`: injected faults, disks that hang, and wrong catalog files.
 //! * `operator`, `moves`, `figure_eight`: changes of leader with a catalog file.
 //! * `check`: the cluster's invariants. `storage`: those of the on-disk format.
 //! * `etcd`: runs with automatic failover. `scenarios`: scripted runs.
@@ -28,6 +28,7 @@ pub mod env;
 mod etcd;
 pub mod faults;
 pub mod figure_eight;
+mod hangs;
 mod incidents;
 pub mod linearizability;
 pub mod log;

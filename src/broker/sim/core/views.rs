@@ -59,6 +59,12 @@ impl Core {
             .is_some_and(|it| it.generation().0 == generation && it.is_open())
     }
 
+    /// The writes that the event loop has begun and ended.
+    pub(in crate::sim) fn write_counts(&self) -> (u64, u64) {
+        let running = self.running.as_ref();
+        running.map_or((0, 0), |it| it.event_loop.write_counts())
+    }
+
     /// The offset below which the event loop lets retention trim a log.
     pub fn may_forget_below(&self, key: LogKey) -> u64 {
         self.journal.retention_bound(key)

@@ -8,6 +8,7 @@ use super::transport::{Fate, Sent, Watch};
 use super::{Due, EtcdEvent};
 use crate::catalog::engine::member::{Member, MemberConfig, Output, Task};
 use crate::catalog::engine::notice::Notice;
+use crate::catalog::engine::stall::DiskPace;
 use crate::catalog::engine::store::{Response, StoreError, WatchEvent};
 use crate::catalog::engine::values::{Id, Node};
 use crate::catalog::Catalog;
@@ -47,6 +48,7 @@ pub(crate) struct Process {
 pub(super) enum Input {
     Wake,
     Notice(Notice),
+    Paces(Vec<DiskPace>),
     Response(Task, Result<Response, StoreError>),
     Watch(u64, WatchEvent),
     StartUnregistered,
@@ -93,6 +95,11 @@ impl Env {
             self.check_proposal(node, proposal);
         }
         self.tell_member(50, node, Input::Notice(notice));
+    }
+
+    pub(crate) fn report_paces(&mut self, node: usize, paces: Vec<DiskPace>) {
+        self.note(|| format!("n{node} finds its disks {paces:?}"));
+        self.tell_member(50, node, Input::Paces(paces));
     }
 
     /// Starts a broker's process and its catalog member, unless it is running.
@@ -167,6 +174,7 @@ impl World {
             Input::Notice(notice) => member.handle_notice(notice, now),
             Input::Response(task, result) => member.handle_response(task, result, now),
             Input::Watch(id, event) => member.handle_watch(id, event, now),
+            Input::Paces(paces) => member.set_paces(paces),
             Input::StartUnregistered => starts = true,
             Input::Stop => {
                 process.is_stopping = true;

@@ -196,6 +196,7 @@ impl World {
                 self.env.feed_watches();
                 self.env.etcd_in(TICK_US, Due::Tick);
                 self.note_open_shards();
+                self.watch_disks();
             }
             Due::Request(number) => drop(self.env.deliver(number)),
             Due::Member(node, process, input) => self.member_input(node, process, input),

@@ -41,6 +41,7 @@ mod promises;
 mod replication;
 mod reuse;
 mod script;
+mod stalls;
 
 pub(super) use script::{Tamper, Wiretap};
 
@@ -51,4 +52,5 @@ pub(super) fn all() -> impl Iterator<Item = &'static Scenario> {
         .chain(histories::ALL)
         .chain(promises::ALL)
         .chain(reuse::ALL)
+        .chain(stalls::ALL)
 }

@@ -122,7 +122,7 @@ pub(super) fn key(log: SimLog) -> LogKey {
 
 impl World {
     /// Runs until `is_done` holds, for at most `ms`. Returns whether it holds.
-    pub(super) fn within(&mut self, ms: u64, is_done: impl Fn(&Self) -> bool) -> bool {
+    pub(in crate::sim) fn within(&mut self, ms: u64, is_done: impl Fn(&Self) -> bool) -> bool {
         let end_us = self.env.now_us + ms * 1000;
         while !is_done(self) {
             let Some((at_us, event)) = self.env.queue.pop_until(end_us) else {
@@ -136,7 +136,7 @@ impl World {
         true
     }
 
-    pub(super) fn pass(&mut self, ms: u64) {
+    pub(in crate::sim) fn pass(&mut self, ms: u64) {
         self.within(ms, |_| false);
     }
 

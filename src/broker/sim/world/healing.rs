@@ -37,6 +37,7 @@ impl World {
         for node in 0..self.env.plan.nodes {
             self.mend(node);
             self.resume(node);
+            self.thaw(node);
         }
     }
 

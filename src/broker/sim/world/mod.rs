@@ -50,6 +50,7 @@ pub struct World {
     pub figure_eight: Option<FigureEight>,
     pub(super) subscribers: Subscribers,
     pub(super) incidents: Incidents,
+    pub(super) hangs: super::hangs::Hangs,
     /// Each shard's replica that was damaged, wiped or restored from a backup: its broker, its log, and the end offset
     /// that it must reach to regain all the records that it had acknowledged.
     pub mending: BTreeMap<usize, (usize, LogKey, u64)>,
@@ -164,6 +165,7 @@ impl World {
             figure_eight: None,
             subscribers: Subscribers::default(),
             incidents: Incidents::new(seed),
+            hangs: super::hangs::Hangs::new(seed),
             mending: BTreeMap::new(),
             unsafe_promotion: false,
             has_bursts: true,
@@ -182,7 +184,7 @@ impl World {
     pub fn run(&mut self) {
         while let Some((at_us, event)) = self.env.queue.pop() {
             self.env.now_us = self.env.now_us.max(at_us);
-            if matches!(event, Event::LastWords) && self.is_over() {
+            if matches!(event, Event::LastWords) && self.is_over() && !self.run_hang_drill() {
                 break;
             }
             self.dispatch(event);
@@ -274,7 +276,10 @@ impl World {
                 }
             }
             Event::Resume { node } => self.resume(node),
-            Event::Mend { node } => self.mend(node),
+            Event::Mend { node } => {
+                self.mend(node);
+                self.thaw(node);
+            }
             Event::Incident => self.on_incident_time(),
             Event::Heal if self.figure_eight.is_some() => self.env.schedule(500_000, event),
             Event::Heal => self.heal(),
@@ -292,6 +297,9 @@ impl World {
             backlog.push_back(Event::Core { at, input });
             return;
         }
+        let Some(input) = self.hangs.admit(at, input) else {
+            return;
+        };
         let numbers = [self.env.now_us, at.node as u64, at.core as u64];
         self.env.trace.mix(&numbers);
         self.env

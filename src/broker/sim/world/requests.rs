@@ -55,6 +55,7 @@ impl World {
         self.strikes_made += 1;
         if self.env.may_inject {
             self.strike();
+            self.maybe_hang();
             let shard = self
                 .env
                 .random
