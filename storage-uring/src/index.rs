@@ -6,7 +6,11 @@
 //!
 //! Invariants: entries ascend by offset; the first entry's offset is at or below the log's base.
 
+use std::ops::Range;
+
 use crate::format::Place;
+use crate::machine::repair::Findings;
+use crate::offsets::outside;
 use crate::segment_index::Span;
 
 /// Record bytes between two index entries of a log.
@@ -48,6 +52,10 @@ pub struct LogIndex {
     entries: Vec<IndexEntry>,
     bytes_since_entry: u64,
     last: Option<Place>,
+    /// Offsets for which `entries` do not count, ascending: each range is in one patch, or with `Place::NONE` nowhere.
+    overlays: Vec<(Range<u64>, Place)>,
+    /// Set if recovery refused the log and it can be reopened.
+    pub(crate) findings: Option<Box<Findings>>,
 }
 
 /// The extents between two index entries. A read finds them by following back pointers from `newest`.
@@ -94,6 +102,7 @@ impl LogIndex {
     /// Appends `later`, an index of the same log's subsequent records.
     pub fn append(&mut self, mut later: LogIndex) {
         if self.entries.is_empty() {
+            later.overlays = std::mem::take(&mut self.overlays);
             *self = later;
             return;
         }
@@ -112,8 +121,10 @@ impl LogIndex {
         if let Some(first_cut) = self.entries.get(keep) {
             self.last = Some(first_cut.prev).filter(|prev| prev.is_some());
             self.entries.truncate(keep);
-            self.bytes_since_entry = INDEX_EVERY_BYTES;
         }
+        // The next extent starts an interval, so that no interval holds two records with one offset.
+        self.bytes_since_entry = INDEX_EVERY_BYTES;
+        self.remove_overlays(&(offset..u64::MAX));
         // If no entry was dropped, `last` still points to the newest extent, even if that is truncated. Readers walk
         // back from it to the kept records, and skip the truncated ones.
     }
@@ -130,6 +141,73 @@ impl LogIndex {
             .partition_point(|entry| entry.offset <= base)
             .saturating_sub(1);
         self.entries.drain(..first_needed);
+        self.remove_overlays(&(0..base));
+    }
+
+    /// Directs reads of `offsets` to the patch at `place`, or makes them fail if that is `Place::NONE`.
+    pub(crate) fn overlay(&mut self, offsets: Range<u64>, place: Place) {
+        self.remove_overlays(&offsets);
+        let at = self
+            .overlays
+            .partition_point(|it| it.0.end <= offsets.start);
+        self.overlays.insert(at, (offsets, place));
+    }
+
+    fn remove_overlays(&mut self, gone: &Range<u64>) {
+        let left = |(offsets, place)| outside(offsets, gone).map(move |it| (it, place));
+        self.overlays = self.overlays.drain(..).flat_map(left).collect();
+    }
+
+    /// The first overlay that ends above `offset`.
+    fn next_overlay(&self, offset: u64) -> Option<&(Range<u64>, Place)> {
+        self.overlays
+            .get(self.overlays.partition_point(|it| it.0.end <= offset))
+    }
+
+    fn is_overlaid(&self, offset: u64) -> bool {
+        self.next_overlay(offset)
+            .is_some_and(|it| it.0.start <= offset)
+    }
+
+    /// The oldest extent of the interval through which `offset` is read.
+    pub(crate) fn first_of_interval(&self, offset: u64) -> Option<Place> {
+        let after = self.entries.partition_point(|entry| entry.offset <= offset);
+        let entry = self.entries[..after].last()?;
+        (!self.is_overlaid(offset)).then_some(entry.place)
+    }
+
+    /// Ends the interval that holds `offset` with the extent at `prev`, whose records end at `end`. The rest becomes an
+    /// interval that starts at `place`.
+    pub(crate) fn split(&mut self, offset: u64, (prev, end): (Place, u64), place: Place) {
+        let after = self.entries.partition_point(|entry| entry.offset <= offset);
+        let offset = self.entries.get(after).map_or(end, |it| it.offset.min(end));
+        if self.entries[..after]
+            .last()
+            .is_some_and(|it| it.offset < offset)
+        {
+            self.entries.insert(
+                after,
+                IndexEntry {
+                    offset,
+                    place,
+                    prev,
+                },
+            );
+        }
+    }
+
+    /// Whether the index starts at or below `base`, and has no entry above `tail`.
+    pub(crate) fn spans(&self, base: u64, tail: u64) -> bool {
+        (self.is_overlaid(base) || self.first_of_interval(base).is_some())
+            && self.entries.last().is_none_or(|it| it.offset <= tail)
+    }
+
+    /// Whether a patch, or the first interval that starts within `offsets`, lies in this core directory and segment.
+    pub(crate) fn reads_from(&self, segment: (u16, u64), offsets: Range<u64>) -> bool {
+        let first = self.entries.iter().find(|it| offsets.contains(&it.offset));
+        let patches = self.overlays.iter().map(|it| it.1);
+        let mut places = patches.chain(first.map(|it| it.place));
+        places.any(|it| (it.core, it.segment) == segment)
     }
 
     pub(crate) fn shrink_to_fit(&mut self) {
@@ -143,6 +221,14 @@ impl LogIndex {
 
     /// The interval that holds `offset`; `tail` is the log's durable tail.
     pub fn interval(&self, offset: u64, tail: u64) -> Option<Interval> {
+        let tail = match self.next_overlay(offset) {
+            Some((offsets, place)) if offsets.start <= offset => {
+                let (newest, end) = (*place, offsets.end.min(tail));
+                return Some(Interval { newest, end });
+            }
+            Some((offsets, _)) => offsets.start.min(tail),
+            None => tail,
+        };
         let after = self.entries.partition_point(|entry| entry.offset <= offset);
         match self.entries.get(after) {
             Some(next) => Some(Interval {
@@ -182,7 +268,10 @@ impl LogIndex {
                 (Interval { newest, end }, Some(last.place))
             }
         };
-        is_near(interval.newest).then_some(Stretch {
+        let is_plain = self
+            .next_overlay(offset)
+            .is_none_or(|it| it.0.start >= interval.end);
+        (is_plain && is_near(interval.newest)).then_some(Stretch {
             interval,
             first,
             next,

@@ -97,6 +97,7 @@ pub mod machine;
 mod model;
 pub mod name;
 pub mod offline;
+mod offsets;
 pub mod recovery;
 #[doc(hidden)]
 pub mod rewrite;
@@ -122,8 +123,8 @@ pub use driver::Storage;
 pub use error::{AppendError, CommitError, LogError, ReadError, StorageError};
 pub use faults::{FaultEffect, FaultOp, FaultPlan, FaultRule};
 pub use machine::{
-    Completion, ControlEvent, HistoryEntry, LogRef, LogView, MachineStats, ReadBatch, ReserveUse,
-    Retention, Stamp, Trim,
+    Completion, ControlEvent, HistoryEntry, LogRef, LogView, Loss, MachineStats, ReadBatch,
+    ReserveUse, Retention, Stamp, Trim,
 };
 pub use name::{LogId, LogKind, LogName};
 pub use recovery::{

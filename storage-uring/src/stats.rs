@@ -91,6 +91,7 @@ pub struct ScrubStatus {
 
 impl ScrubStatus {
     /// What an operator does about a damaged segment.
-    pub const REMEDY: &str = "`felix-uring log verify DIR` names the logs concerned. A restart closes them: then a \
-        follower is rebuilt by its leader; without a replica, restore a backup or run `felix-uring log accept-loss`";
+    pub const REMEDY: &str = "records of replicated shards are repaired from other replicas; if this entry stays, \
+        restart the broker. Without a replica, `felix-uring log verify DIR` names the logs concerned: restore a backup \
+        or run `felix-uring log accept-loss`";
 }

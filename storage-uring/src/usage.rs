@@ -13,6 +13,7 @@ use crate::format::extent::EXTENT_HEADER_BYTES;
 use crate::format::freed::FreedRun;
 use crate::format::group::GroupHeader;
 use crate::format::rewritten::{Rewritten, PIECE_HEADER_BYTES};
+use crate::format::Place;
 use crate::name::LogId;
 use crate::rewrite::RewriteTotals;
 use crate::segment_index::Span;
@@ -367,8 +368,19 @@ impl SegmentTable {
         entry.extents = entry.extents.saturating_add(1);
     }
 
+    /// Adds a patch that ends at offset `end` to the current segment. Its bytes do not count, because those of the
+    /// damaged records still do, and too high a size would make retention trim too much.
+    pub(crate) fn on_patch(&mut self, log: LogId, end: u64) {
+        let entry = self.entry(log, &mut UseSlot::default());
+        entry.end = entry.end.max(end);
+        entry.extents = entry.extents.saturating_add(1);
+    }
+
     /// As [`Self::on_records`] for each extent of `span`, a run of one log's extents from a segment index.
     pub(crate) fn on_span(&mut self, span: &Span) {
+        if span.prev == Place::PATCH {
+            return self.on_patch(span.log, span.end_offset());
+        }
         self.held_bytes += u64::from(span.bytes);
         let entry = self.entry(span.log, &mut UseSlot::default());
         entry.end = span.end_offset();
@@ -417,12 +429,13 @@ impl SegmentTable {
     pub fn on_truncate(&mut self, log: LogId, tail: u64) -> u64 {
         let mut given_up = 0;
         self.each_of(log, |entry| {
-            let reaches_below = entry.end <= tail && entry.end > 0;
+            let reaches_below = entry.end <= tail && entry.bytes > 0;
             if entry.end > tail {
                 given_up += std::mem::take(&mut entry.bytes);
                 entry.end = tail;
             }
             // Stop at an entry that the truncation does not reach: those in older segments end at still lower offsets.
+            // That does not follow from an entry without bytes, which may hold only patches.
             !reaches_below
         });
         self.held_bytes -= given_up;

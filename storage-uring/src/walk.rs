@@ -133,7 +133,7 @@ impl ReadWalk {
 
     /// Runs the whole walk, with blocking reads.
     pub(crate) fn run(
-        mut self,
+        &mut self,
         mut read: impl FnMut(WantedRead) -> Result<Bytes, ReadError>,
     ) -> Result<ReadBatch, ReadError> {
         let mut input = None;
@@ -143,6 +143,11 @@ impl ReadWalk {
                 WalkStep::Read(wanted) => input = Some((wanted, read(wanted)?)),
             }
         }
+    }
+
+    /// After a failure: the extent whose header the walk could not read, if that was the cause.
+    pub(crate) fn broken_link(&self) -> Option<Place> {
+        (!self.forward && self.cursor.is_some()).then_some(self.cursor)
     }
 
     #[cfg(feature = "runtime")]

@@ -157,10 +157,14 @@ impl Core {
         if !name.fits() {
             return Err(LogError::too_long(name));
         }
+        let is_new = self.met.has_all_known_logs && !self.recovered.knows(name);
         let seed =
             self.recovered
                 .take_of(name, self.config.core_index, Some(self.config.core_count))?;
         let log = self.machine.add_log(name, seed)?;
+        if is_new {
+            self.machine.reopen(log, 0);
+        }
         let elsewhere = self
             .recovered
             .take_elsewhere(name.id(), self.config.core_index);

@@ -22,7 +22,7 @@ use crate::walk::{ReadWalk, WantedRead};
 const WAITS_MAX: usize = 4;
 
 /// Asks the scrub to check a segment's checksums now. Until they pass, recovery will not use its segment index.
-pub(super) fn suspect(shared: &Shared, core: u16, segment: u64) {
+fn suspect(shared: &Shared, core: u16, segment: u64) {
     shared
         .core
         .borrow()

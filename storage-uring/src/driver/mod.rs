@@ -121,7 +121,8 @@ impl Storage {
     }
 
     /// Describes lost data that recovery could not attribute to a log, if there is any. This core then refuses every
-    /// log that recovery did not find, because the lost data may have been that log's.
+    /// log that recovery did not find, because the lost data may have been that log's, until
+    /// [`Self::on_known_logs_opened`].
     pub fn unattributed_loss(&self) -> Option<String> {
         let core = self.shared.core.borrow();
         let seed = core
@@ -373,7 +374,10 @@ impl Storage {
         from: u64,
         max_bytes: usize,
     ) -> Result<ReadBatch, ReadError> {
-        read::read(&self.shared, log, from, max_bytes).await
+        let batch = read::read(&self.shared, log, from, max_bytes).await?;
+        self.machine_mut()
+            .forget_unreadable(log, from..batch.next_offset);
+        Ok(batch)
     }
 
     /// Registers `observer` to be called with the duration of each commit group's write, in microseconds. `observer`
@@ -499,6 +503,7 @@ async fn reclaim(shared: Weak<Shared>) {
             break;
         }
         shared.core.borrow_mut().reclaim();
+        shared.core.borrow_mut().accept_repaired();
         shared.core.borrow_mut().reading.on_tick();
         shared.core.borrow_mut().ahead.on_tick();
         turn(&shared);

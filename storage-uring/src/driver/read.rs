@@ -9,8 +9,8 @@ use std::task::{Context, Waker};
 use shard_executor::rt::spawn_local;
 
 use super::ahead::{split_off, Ahead, AheadSlot, Version};
-use super::damage::ReadDamage;
-use super::fetch::{fetch, suspect};
+use super::damage::relink;
+use super::fetch::fetch;
 use super::Shared;
 use crate::error::ReadError;
 use crate::format::record::RECORD_HEADER_BYTES;
@@ -110,10 +110,10 @@ async fn from_disk(
     let mut many_at_once = true;
     loop {
         let cuts_before = cuts();
-        let Some(walk) = start(shared, log, from, max_bytes, many_at_once)? else {
+        let Some(mut walk) = start(shared, log, from, max_bytes, many_at_once)? else {
             return Ok(None);
         };
-        let result = run(&Permit::take(shared)?, walk, |_| true).await;
+        let result = run(&Permit::take(shared)?, &mut walk, |_| true).await;
         // A failed read of records that were trimmed meanwhile is not damage: their file may have been rewritten or
         // freed.
         let is_trimmed = result.is_err() && from < shared.core.borrow().machine.base(log);
@@ -131,16 +131,13 @@ async fn from_disk(
             Err(ReadError::Damaged { .. } | ReadError::Io(_)) if many_at_once => {
                 many_at_once = false;
             }
-            Err(error @ ReadError::Damaged { core, segment, .. }) => {
-                suspect(shared, core, segment);
-                let met = ReadDamage {
-                    offset: from,
-                    cuts: cuts_before,
-                    detail: format!("offset {from} cannot be read: {error}"),
-                };
-                let known = &mut shared.core.borrow_mut().met;
-                known.by_log.insert(log, met);
-                known.segments.insert((core, segment));
+            Err(error @ (ReadError::Damaged { .. } | ReadError::Io(_))) => {
+                if let Some(broken) = walk.broken_link() {
+                    if relink(shared, log, from, broken).await {
+                        continue;
+                    }
+                }
+                shared.core.borrow_mut().on_unreadable(log, from, &error);
                 return Err(error);
             }
             result => return result.map(Some),
@@ -288,11 +285,11 @@ fn stretch_ahead(
 /// Runs the walk of a read-ahead. Fails if it needs more memory than the read-ahead limit allows.
 async fn run_ahead(
     permit: &Permit,
-    walk: ReadWalk,
+    mut walk: ReadWalk,
     room: u64,
     slot: &Rc<RefCell<AheadSlot>>,
 ) -> Result<ReadBatch, ReadError> {
-    run(permit, walk, |len| {
+    run(permit, &mut walk, |len| {
         let more = len.saturating_sub(room + READ_AROUND_BYTES);
         more == 0 || permit.shared.core.borrow_mut().ahead.grow(slot, more)
     })
@@ -303,7 +300,7 @@ async fn run_ahead(
 /// overloaded.
 async fn run(
     permit: &Permit,
-    mut walk: ReadWalk,
+    walk: &mut ReadWalk,
     has_room: impl Fn(u64) -> bool,
 ) -> Result<ReadBatch, ReadError> {
     let (mut input, mut frames) = (None, None);
@@ -314,7 +311,7 @@ async fn run(
                 if !has_room(wanted.len) {
                     return Err(ReadError::Overloaded);
                 }
-                let bytes = fetch(&permit.shared, &walk, wanted, &mut frames).await?;
+                let bytes = fetch(&permit.shared, walk, wanted, &mut frames).await?;
                 input = Some((wanted, bytes));
             }
         }

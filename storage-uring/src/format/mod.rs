@@ -126,6 +126,9 @@ impl Place {
     /// No location. A log's first extent has this as the pointer to its previous extent.
     pub const NONE: Place = Place::new(0, 0, 0);
 
+    /// The back pointer that marks a record extent as a patch: a copy of damaged records below the log's tail.
+    pub(crate) const PATCH: Place = Place::new(0, 0, u32::MAX);
+
     pub(crate) const fn new(core: u16, segment: u64, position: u32) -> Self {
         Self {
             segment,

@@ -133,6 +133,12 @@ impl CommitMachine {
         now_us: u64,
     ) -> Result<(), AppendError> {
         self.check_working()?;
+        if matches!(
+            event,
+            ControlEvent::Truncate(_) | ControlEvent::Place(_) | ControlEvent::Base(_)
+        ) {
+            self.check_before_removal(log)?;
+        }
         if let (ControlEvent::Place(base), true) = (event, self.damage(log).is_some()) {
             return self.reset_log(log, base, time_us, now_us);
         }
@@ -200,7 +206,7 @@ impl CommitMachine {
         }
     }
 
-    fn check_usable(&self, log: LogRef) -> Result<(), AppendError> {
+    pub(super) fn check_usable(&self, log: LogRef) -> Result<(), AppendError> {
         self.check_working()?;
         if self.logs.get(log).damage.is_some() {
             return Err(AppendError::Damaged);
@@ -209,7 +215,7 @@ impl CommitMachine {
     }
 
     /// Checks the size of each label and payload. Returns the bytes that the records take, headers included.
-    fn check_fits<'a, I>(
+    pub(super) fn check_fits<'a, I>(
         &mut self,
         log: LogRef,
         payloads: I,
@@ -262,7 +268,7 @@ impl CommitMachine {
     }
 
     /// Makes sure the open group can take a record of `record_len` bytes of `log`.
-    fn ensure_room(
+    pub(super) fn ensure_room(
         &mut self,
         log: LogRef,
         reserve: Option<ReserveUse>,
@@ -349,7 +355,7 @@ impl CommitMachine {
     /// Makes `waiter` (a pending completion) wait for the newest group that is not durable, or completes it if there is
     /// none.
     #[inline(always)] // Runs for every append: builds the waiter in place.
-    fn wait_for_newest(&mut self, waiter: Waiter) {
+    pub(super) fn wait_for_newest(&mut self, waiter: Waiter) {
         self.count_open();
         let newest = if let Some(open) = self.open.as_mut() {
             Some(&mut open.lists)

@@ -8,7 +8,7 @@ use crate::error::CommitError;
 use crate::format::extent::ExtentKind;
 use crate::format::group::GroupHeader;
 use crate::format::segment::SEGMENT_HEADER_BYTES;
-use crate::format::ALIGN;
+use crate::format::{Place, ALIGN};
 use crate::usage::GroupUse;
 
 /// The `IoId::part` that stands for a group's flush.
@@ -327,7 +327,9 @@ impl CommitMachine {
             let (header, bytes) = (extent.header(state), &bytes[extent.at as usize..]);
             self.index
                 .add_extent(&mut state.open_span, &header, extent.place, bytes);
-            if extent.kind == ExtentKind::Records {
+            if extent.prev == Place::PATCH {
+                self.apply_patch(extent);
+            } else if extent.kind == ExtentKind::Records {
                 state.on_records(extent);
                 let (tail, bytes) = (state.durable_tail, u64::from(extent.records_len));
                 self.segments
@@ -417,6 +419,10 @@ impl CommitMachine {
             }
             Change::Accept(_) | Change::Begin(_) => {}
         }
+        let dropped = change
+            .cuts_from()
+            .map_or(0..state.base, |from| from..u64::MAX);
+        self.forget_unreadable(log, dropped);
     }
 
     fn fail_sync(&mut self, what: &str, errno: i32) {
@@ -505,7 +511,7 @@ impl CommitMachine {
             state.tail = extent.tail_before;
             state.generation = extent.generation_before;
             state.named_in = 0;
-            if extent.place.is_some() {
+            if extent.place.is_some() && extent.prev != Place::PATCH {
                 state.last_sealed = extent.prev;
             }
         }

@@ -435,10 +435,14 @@ impl ClosedGroup {
             }
             let extent = &mut extents[at];
             let state = logs.get_mut(extent.log);
-            extent.prev = state.last_sealed;
+            let is_patch = extent.prev == Place::PATCH;
+            if !is_patch {
+                extent.prev = state.last_sealed;
+            }
             let place = Place::new(core, segment, (position + u64::from(extent.at)) as u32);
             extent.place = place;
             match extent.kind {
+                ExtentKind::Records if is_patch => {}
                 ExtentKind::Records => state.last_sealed = place,
                 ExtentKind::Place => state.last_sealed = Place::NONE,
                 ExtentKind::Truncate

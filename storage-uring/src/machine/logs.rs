@@ -338,6 +338,10 @@ impl LogTable {
         self.logs.iter()
     }
 
+    pub(crate) fn refs(&self) -> impl Iterator<Item = LogRef> {
+        (0..self.logs.len() as u32).map(LogRef)
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.logs.len()
     }

@@ -17,12 +17,15 @@ mod commit_offsets;
 pub(crate) mod control;
 mod expiry;
 pub(crate) mod group;
+pub(crate) mod invariants;
 pub(crate) mod logs;
 pub(crate) mod moved;
 mod recent;
 mod reclaim;
 mod reduce;
 mod regrouping;
+mod relink;
+pub(crate) mod repair;
 mod reserve;
 mod reset;
 mod rewriting;
@@ -35,6 +38,7 @@ pub use batch::{ReadBatch, Stamp};
 pub use control::{Control, ControlEvent, HistoryEntry, LogView, HISTORY_MAX};
 pub use expiry::Trim;
 pub use logs::{Intact, LogRef, LogSeed, Retention};
+pub use repair::Loss;
 pub use reserve::ReserveUse;
 pub(crate) use reserve::RESERVE_FLOOR_BYTES;
 
@@ -261,6 +265,7 @@ pub struct CommitMachine {
     /// Indexes of recently sealed segments, until the driver takes them.
     sealed: VecDeque<(u64, SegmentIndex)>,
     reclaim: reclaim::Reclaim,
+    repairs: repair::Repairs,
     moved: moved::MovedLogs,
     /// Where `expire_newest_segment` resumes checking age limits: an index into the newest segment's list of logs.
     #[cfg(any(test, feature = "runtime"))]
@@ -315,6 +320,7 @@ impl CommitMachine {
             index: SegmentIndex::default(),
             sealed: VecDeque::new(),
             reclaim: reclaim::Reclaim::default(),
+            repairs: repair::Repairs::default(),
             moved: moved::MovedLogs::default(),
             #[cfg(any(test, feature = "runtime"))]
             newest_entry: 0,

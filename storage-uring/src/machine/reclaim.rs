@@ -165,6 +165,7 @@ impl CommitMachine {
     /// Continues the sweep for about `entries` entries. Returns true if the sweep has ended or must pause, false if it
     /// should be called again.
     pub fn reclaim(&mut self, wall_us: u64, now_us: u64, entries: usize) -> bool {
+        self.restate_owed(wall_us, now_us);
         let mut left = entries;
         loop {
             let Step::Looked(looked) = self.reclaim_step(wall_us, now_us) else {
@@ -413,7 +414,7 @@ impl CommitMachine {
                 // A write of an undone group is still in flight to this segment, so leave the freeing to the next
                 // sweep.
                 self.reclaim.note_change();
-            } else {
+            } else if self.check_before_freeing(segment) {
                 self.free(segment);
             }
         }

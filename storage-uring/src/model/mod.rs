@@ -16,6 +16,7 @@ mod lost_ends;
 mod power_cut;
 mod reclaim;
 mod regrouping;
+mod repair;
 mod reset;
 mod rewriting;
 mod rewritten_damage;

@@ -242,7 +242,7 @@ impl Reader {
         let Some(interval) = seed.index.interval(from, seed.tail) else {
             return Ok(empty);
         };
-        let walk = ReadWalk::new(LogId(id), from, max_bytes, interval);
+        let mut walk = ReadWalk::new(LogId(id), from, max_bytes, interval);
         let given_back = ReadError::Trimmed {
             offset: from,
             base: from.saturating_add(1),

@@ -9,12 +9,17 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 
+use super::doubt::Doubt;
+use super::repair::corrupt_records;
 use crate::format::extent::{ExtentHeader, ExtentKind};
 use crate::format::Place;
 use crate::index::LogIndex;
 use crate::machine::control::{number_after, Change, Restated};
-use crate::machine::{Intact, LogSeed};
+use crate::machine::invariants::violation;
+use crate::machine::repair::Findings;
+use crate::machine::{Intact, LogSeed, Loss};
 use crate::name::{LogId, LogName};
+use crate::offsets::{outside, Offsets};
 use crate::segment_index::Span;
 
 /// Records of one log with consecutive offsets and no event between them.
@@ -28,9 +33,21 @@ pub(crate) struct Run {
     index: LogIndex,
 }
 
+/// An extent with a readable header and a damaged body.
+#[derive(Debug, Clone)]
+pub(crate) struct DamagedExtent {
+    /// The offsets that the extent concerns.
+    offsets: Range<u64>,
+    /// Those of its records that cannot be read and have no patch; `None` if the extent is not in the log's index.
+    corrupt: Option<Offsets>,
+    detail: Arc<str>,
+}
+
 #[derive(Debug, Clone)]
 pub(crate) enum ScanEvent {
     Run(Run),
+    /// A copy of records that were damaged.
+    Patch(Span, Place),
     /// A log event (such as a truncation), with its number in the log's events; 0 if format version 1 wrote it.
     Change(Change, u32),
     /// A state extent.
@@ -38,8 +55,8 @@ pub(crate) enum ScanEvent {
     /// Data of unknown logs was lost at this point of the scan. This log is *suspected* until its later extents show
     /// whether it was affected.
     Suspect(Arc<str>),
-    /// An extent of this log is damaged at this point of the scan; the range holds the affected offsets.
-    Damaged(Range<u64>, Arc<str>),
+    /// An extent of this log is damaged at this point of the scan.
+    Damaged(DamagedExtent),
     /// The generation in the header of an unusable extent. A damaged log's accepted generation is raised to it.
     Rescued(u64),
 }
@@ -59,7 +76,10 @@ impl Chapter {
             ScanEvent::Run(run) => Some(run.first),
             ScanEvent::Change(change, _) => change.cuts_from(),
             ScanEvent::Restated(restated) => Some(restated.tail),
-            ScanEvent::Suspect(_) | ScanEvent::Damaged(..) | ScanEvent::Rescued(_) => None,
+            ScanEvent::Patch(..)
+            | ScanEvent::Suspect(_)
+            | ScanEvent::Damaged(..)
+            | ScanEvent::Rescued(_) => None,
         });
         tails.min().unwrap_or(u64::MAX)
     }
@@ -111,7 +131,7 @@ impl Chapters {
         } else {
             // The checksums match, so the event was written in a form that this build does not understand.
             let detail = format!("an event at {place:?} cannot be read");
-            self.on_damaged(header, epoch, &detail.into());
+            self.on_damaged(header, None, epoch, &detail.into());
             return false;
         }
         true
@@ -122,16 +142,32 @@ impl Chapters {
         on_records(self.events(span.log, epoch), span, place);
     }
 
-    /// Notes a damaged extent whose header, and so whose log, is known.
-    pub(crate) fn on_damaged(&mut self, extent: &ExtentHeader, epoch: u64, detail: &Arc<str>) {
+    /// Notes a damaged extent whose header, and so whose log, is known. Given its location and bytes in `found`, its
+    /// intact records stay readable.
+    pub(crate) fn on_damaged(
+        &mut self,
+        extent: &ExtentHeader,
+        found: Option<(Place, &[u8])>,
+        epoch: u64,
+        detail: &Arc<str>,
+    ) {
         let offsets = match extent.kind {
             ExtentKind::Records => extent.first_offset..extent.end_offset(),
             ExtentKind::Truncate | ExtentKind::Place => 0..extent.first_offset,
             ExtentKind::Base | ExtentKind::Accept | ExtentKind::Begin | ExtentKind::State => 0..0,
         };
         self.on_rescued(extent, epoch);
-        self.events(extent.log, epoch)
-            .push(ScanEvent::Damaged(offsets, Arc::clone(detail)));
+        let (events, mut corrupt) = (self.events(extent.log, epoch), None);
+        if let Some((place, bytes)) = found.filter(|_| extent.kind == ExtentKind::Records) {
+            on_records(events, &Span::of(extent, place.position), place);
+            corrupt = Some(corrupt_records(bytes, extent)).filter(|it| !it.is_empty());
+        }
+        let detail = Arc::clone(detail);
+        events.push(ScanEvent::Damaged(DamagedExtent {
+            offsets,
+            corrupt,
+            detail,
+        }));
     }
 
     /// Notes the generation in a damaged extent's header, as a lower bound for its log's accepted generation.
@@ -152,6 +188,9 @@ impl Chapters {
 }
 
 fn on_records(events: &mut Vec<ScanEvent>, span: &Span, place: Place) {
+    if span.prev == Place::PATCH {
+        return events.push(ScanEvent::Patch(*span, place));
+    }
     if let Some(ScanEvent::Run(run)) = events.last_mut() {
         if run.end == span.first_offset && run.changes == span.changes {
             run.index.on_span(span, place);
@@ -180,7 +219,7 @@ struct Assembly {
     suspect: Option<Arc<str>>,
     /// Damaged extents. Each causes the log to be refused, unless a later state extent shows that the log needs none of
     /// its offsets.
-    damage: Vec<(Range<u64>, Arc<str>)>,
+    damage: Vec<DamagedExtent>,
     /// The highest generation in the headers of extents that damage has made unusable.
     rescued: u64,
     /// The event numbers have a gap: an event of unknown content is missing.
@@ -189,19 +228,24 @@ struct Assembly {
     may_lack_events: bool,
     /// Records below this offset may have been truncated by an event that was lost.
     doubtful_below: u64,
+    /// Those of them that a repair has to replace.
+    doubts: Vec<Doubt>,
+    /// Two extents claim one offset, and no truncation explains it.
+    has_overlap: bool,
 }
 
 impl Assembly {
     fn apply(&mut self, event: ScanEvent) {
         match event {
             ScanEvent::Run(run) => self.apply_run(run),
+            ScanEvent::Patch(span, place) => self.apply_patch(&span, place),
             ScanEvent::Restated(restated) => self.apply_restated(*restated),
             ScanEvent::Change(change, number) => self.apply_change(&change, number),
             ScanEvent::Suspect(detail) => {
                 self.suspect = Some(detail);
                 self.may_lack_events = true;
             }
-            ScanEvent::Damaged(offsets, detail) => self.damage.push((offsets, detail)),
+            ScanEvent::Damaged(extent) => self.damage.push(extent),
             ScanEvent::Rescued(generation) => self.rescued = self.rescued.max(generation),
         }
     }
@@ -212,6 +256,11 @@ impl Assembly {
     fn check_numbers(&mut self, number: u32) {
         if self.may_lack_events && number != self.seed.control.changes {
             self.doubtful_below = self.doubtful_below.max(self.seed.tail);
+            let history = (!self.lost_change).then(|| self.seed.control.history.clone());
+            self.doubts.push(Doubt {
+                offsets: std::iter::once(0..self.seed.tail).collect(),
+                history: history.unwrap_or_default(),
+            });
         }
         self.may_lack_events = false;
     }
@@ -219,12 +268,12 @@ impl Assembly {
     fn apply_change(&mut self, change: &Change, number: u32) {
         if number != 0 {
             let follows = number == number_after(self.seed.control.changes);
-            self.lost_change |= !follows;
             self.check_numbers(if follows {
                 self.seed.control.changes
             } else {
                 number
             });
+            self.lost_change |= !follows;
             self.seed.control.changes = number;
         }
         self.seed.control.apply(change);
@@ -244,7 +293,10 @@ impl Assembly {
         self.check_numbers(restated.control.changes);
         self.cut_damage(restated.tail);
         self.damage
-            .retain(|(offsets, _)| !offsets.is_empty() && offsets.end > restated.base);
+            .retain(|it| !it.offsets.is_empty() && it.offsets.end > restated.base);
+        for doubt in &mut self.doubts {
+            doubt.narrow(restated.base, &restated.control.history);
+        }
         if restated.tail < self.seed.tail {
             self.cut(restated.tail);
         } else if restated.tail > self.seed.tail {
@@ -283,6 +335,32 @@ impl Assembly {
         cut_gaps(&mut self.gaps, offset);
         self.cut_damage(offset);
         self.doubtful_below = self.doubtful_below.min(offset);
+        self.forget_faults(&(offset..u64::MAX));
+    }
+
+    fn apply_patch(&mut self, span: &Span, place: Place) {
+        self.check_numbers(span.changes);
+        self.lost_change |= span.changes != self.seed.control.changes;
+        self.seed.control.changes = span.changes;
+        let offsets = span.first_offset..span.end_offset();
+        self.gaps.push((self.seed.tail, offsets.end));
+        self.seed.tail = self.seed.tail.max(offsets.end);
+        let gaps = self
+            .gaps
+            .iter()
+            .flat_map(|it| outside(it.0..it.1, &offsets));
+        self.gaps = gaps.map(|it| (it.start, it.end)).collect();
+        self.forget_faults(&offsets);
+        self.seed.index.overlay(offsets, place);
+    }
+
+    /// The records at `offsets` were dropped or patched.
+    fn forget_faults(&mut self, offsets: &Range<u64>) {
+        let corrupt = self.damage.iter_mut().flat_map(|it| &mut it.corrupt);
+        let doubted = self.doubts.iter_mut().map(|it| &mut it.offsets);
+        corrupt.chain(doubted).for_each(|it| it.remove(offsets));
+        self.damage
+            .retain(|it| !it.corrupt.as_ref().is_some_and(Offsets::is_empty));
     }
 
     fn apply_run(&mut self, run: Run) {
@@ -301,6 +379,7 @@ impl Assembly {
         if run.first > self.seed.tail || (run.first < self.seed.tail && !may_be_cut) {
             let (from, to) = (self.seed.tail.min(run.first), self.seed.tail.max(run.first));
             self.gaps.push((from, to));
+            self.has_overlap |= run.first < self.seed.tail;
         } else if run.first < self.seed.tail {
             // These records start below the tail, so a truncation is missing. The log is refused unless a state extent
             // follows.
@@ -316,7 +395,7 @@ impl Assembly {
 
     /// Drops the offsets from `tail` on from the damaged ranges: a later extent shows that they were truncated.
     fn cut_damage(&mut self, tail: u64) {
-        for (offsets, _) in &mut self.damage {
+        for DamagedExtent { offsets, .. } in &mut self.damage {
             offsets.end = offsets.end.min(tail);
         }
     }
@@ -328,7 +407,7 @@ impl Assembly {
         let damaged = self
             .damage
             .iter()
-            .map(|(offsets, _)| (offsets.start, offsets.end));
+            .map(|it| (it.offsets.start, it.offsets.end));
         let holes = damaged
             .chain(self.gaps.iter().copied())
             .chain([(0, self.doubtful_below)]);
@@ -343,13 +422,33 @@ impl Assembly {
         }
     }
 
+    /// What a repair has to replace; `None` if the log has records and its state is unknown.
+    fn findings(&self) -> Option<Findings> {
+        if self.has_overlap || (self.lost_change && self.seed.tail > 0) {
+            return None;
+        }
+        let has_end = self.suspect.is_none()
+            && !self.lost_change
+            && self.damage.iter().all(|it| it.corrupt.is_some());
+        let gaps = self.gaps.iter().map(|it| it.0..it.1);
+        let doubted = self.doubts.iter().flat_map(|it| it.offsets.iter());
+        let corrupt = self.damage.iter().flat_map(|it| &it.corrupt);
+        Some(Findings {
+            loss: if has_end { Loss::Records } else { Loss::End },
+            missing: gaps.chain(doubted).collect(),
+            corrupt: corrupt.flat_map(Offsets::iter).collect(),
+        })
+    }
+
     fn finish(mut self) -> LogSeed {
+        self.forget_faults(&(0..self.seed.base));
+        let findings = self.findings();
         self.seed.index.on_base(self.seed.base);
         self.seed.index.shrink_to_fit();
         let base = self.seed.base;
         let gap = self.gaps.iter().find(|(_, end)| *end > base);
         self.seed.intact = self.intact();
-        let damage = self.damage.pop().map(|(_, detail)| detail);
+        let damage = self.damage.pop().map(|it| it.detail);
         self.seed.damage = match (damage, gap, self.suspect) {
             (Some(detail), _, _) => Some(detail),
             (None, Some((from, to)), suspect) => {
@@ -377,11 +476,16 @@ impl Assembly {
             // The newest *accept* event may be lost, so raise the accepted generation to the highest one on any extent.
             let named = self.seed.generation.max(self.rescued);
             self.seed.control.accepted = self.seed.control.accepted.max(named);
+            self.seed.index.findings = findings.map(Box::new);
         }
         if self.seed.tail < base {
             self.seed.tail = base;
         }
-        self.seed
+        let mut seed = self.seed;
+        if seed.damage.is_none() {
+            seed.damage = violation(base, seed.tail, &seed.control, &seed.index).map(Arc::from);
+        }
+        seed
     }
 }
 
@@ -504,7 +608,10 @@ mod tests {
     }
 
     fn run(first: u64, end: u64, changes: u32) -> ScanEvent {
+        let mut index = LogIndex::default();
+        index.on_extent(first, Place::new(0, 1, 4096), Place::NONE, 0);
         ScanEvent::Run(Run {
+            index,
             first,
             end,
             changes,

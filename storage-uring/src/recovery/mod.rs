@@ -8,6 +8,7 @@
 
 pub(crate) mod accepted;
 mod chain;
+mod doubt;
 pub(crate) mod events;
 mod generations;
 pub mod images;
@@ -156,6 +157,9 @@ pub(crate) struct CoreSegments {
     /// Segment of the newest state extent of each log.
     restated: HashMap<LogId, u64>,
     sealed: Vec<SealedSegment>,
+    /// The locations of all damage; empty if all of it is accepted already.
+    #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
+    damaged: accepted::Places,
 }
 
 /// Locks `dir`, raises its boot epoch and recovers all logs in it, on up to `threads` threads.
@@ -222,6 +226,7 @@ pub(crate) fn recover_locked(
     // Before raising the boot epoch, record on disk which segment files were found cut short, which is damage. A later
     // start would otherwise assume that this recovery had truncated them.
     for scan in &scans {
+        settle::check(scan)?;
         layout.forget_restored(scan.core)?;
         for segment in &scan.shortened {
             layout.note_shortened(scan.core, *segment)?;
@@ -512,6 +517,10 @@ fn merge_scans(boot_epoch: u64, scans: Vec<CoreScan>) -> MergedScans {
             table: scan.uses.into_finished(),
             freed: scan.freed,
             restated: scan.restated,
+            damaged: match scan.damages.is_empty() {
+                true => accepted::Places::new(),
+                false => scan.places,
+            },
         };
         segments.insert(scan.core, of_core);
         report.counts.segments += scan.counts.segments;

@@ -13,6 +13,7 @@ use crate::format::group::{GroupHeader, GROUP_HEADER_BYTES};
 use crate::format::segment::SEGMENT_HEADER_BYTES;
 use crate::format::{record, Place, ALIGN};
 use crate::machine::control::{Change, Restated};
+use crate::offsets::Offsets;
 use crate::usage::GroupUse;
 
 impl Scanner<'_> {
@@ -178,10 +179,10 @@ impl Scanner<'_> {
         for (extent_at, extent, good) in readable_extents(&group, header.extents) {
             seen += 1;
             note_name(&mut self.out.chapters, &extent, &group[extent_at..]);
+            let place = Place::new(core, seq, (position + extent_at as u64) as u32);
+            let bytes = &group[extent_at..];
             let is_taken = good && {
                 note_use(&mut self.out, &extent, seq);
-                let place = Place::new(core, seq, (position + extent_at as u64) as u32);
-                let bytes = &group[extent_at..];
                 let chapters = &mut self.out.chapters;
                 chapters.on_extent(header.boot_epoch, &extent, place, bytes)
             };
@@ -192,9 +193,12 @@ impl Scanner<'_> {
                     true => note_use(&mut self.out, &extent, seq),
                     false => hides_unknown = true,
                 }
-                self.out
-                    .chapters
-                    .on_damaged(&extent, header.boot_epoch, &detail);
+                self.out.chapters.on_damaged(
+                    &extent,
+                    Some((place, bytes)),
+                    header.boot_epoch,
+                    &detail,
+                );
                 note_log(&self.out.chapters, extent.log, None, &mut logs);
             }
         }
@@ -304,4 +308,26 @@ pub(crate) fn records_are_good(bytes: &[u8], extent: &ExtentHeader) -> bool {
         }
     }
     at == body.len()
+}
+
+/// The offsets in a record extent that a read would refuse: for their own checksum, or that of the record with their label.
+pub(super) fn corrupt_records(bytes: &[u8], extent: &ExtentHeader) -> Offsets {
+    let body = bytes.get(..extent.total_len()).unwrap_or_default();
+    let (mut corrupt, mut at, mut holder) = (Offsets::default(), extent.records_at(), None);
+    for offset in extent.first_offset..extent.end_offset() {
+        let Ok(span) = record::skip(body, at) else {
+            corrupt.insert(offset..extent.end_offset());
+            break;
+        };
+        let is_good = record::decode(body, at, extent.log, offset).is_ok();
+        let label = record::label_holder(body, at);
+        if label == Some(at) {
+            holder = label.filter(|_| is_good);
+        }
+        if !is_good || (label.is_some() && label != holder) {
+            corrupt.insert(offset..offset + 1);
+        }
+        at = span.end;
+    }
+    corrupt
 }

@@ -200,14 +200,13 @@ impl Scanner<'_> {
         };
         let key = pass.order.key(extent.log, piece.position);
         let follows = key > pass.last && u64::from(piece.position) < pass.whole.end;
-        let is_good = follows
-            && extent.total_len() == piece.bytes.len()
-            && (is_whole || records_are_good(piece.bytes, &extent));
+        let fits = follows && extent.total_len() == piece.bytes.len();
+        let place = Place::new(self.out.core, pass.seq, piece.position);
+        let is_good = fits && (is_whole || records_are_good(piece.bytes, &extent));
         pass.last = pass.last.max(key);
         note_name(&mut self.out.chapters, &extent, piece.bytes);
         let is_taken = is_good && {
             note_use(&mut self.out, &extent, pass.seq);
-            let place = Place::new(self.out.core, pass.seq, piece.position);
             let chapters = &mut self.out.chapters;
             chapters.on_extent(pass.epoch, &extent, place, piece.bytes)
         };
@@ -215,7 +214,12 @@ impl Scanner<'_> {
             let file = self.segments[pass.at].file.display();
             let detail: Arc<str> = format!("an extent of {file} is not readable").into();
             let chapters = &mut self.out.chapters;
-            chapters.on_damaged(&extent, pass.epoch, &detail);
+            chapters.on_damaged(
+                &extent,
+                fits.then_some((place, piece.bytes)),
+                pass.epoch,
+                &detail,
+            );
             note_log(chapters, extent.log, None, &mut faults.logs);
         }
     }

@@ -544,6 +544,9 @@ impl Scanner<'_> {
 pub(super) fn note_use(out: &mut CoreScan, extent: &ExtentHeader, seq: u64) {
     let (uses, mut slot) = (&mut out.uses, UseSlot::default());
     if extent.kind == ExtentKind::Records {
+        if extent.prev == Place::PATCH {
+            return uses.on_patch(extent.log, extent.end_offset());
+        }
         let bytes = u64::from(extent.records_len);
         return uses.on_records(extent.log, &mut slot, extent.end_offset(), bytes);
     }

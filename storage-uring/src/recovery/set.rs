@@ -5,8 +5,11 @@ use std::sync::PoisonError;
 use super::{BlindSpot, CoreEnd, Logs, RecoveredLog, RecoveredSet, RecoveryReport};
 use crate::error::LogError;
 use crate::format::freed::FreedRuns;
-use crate::machine::LogSeed;
+use crate::index::LogIndex;
+use crate::machine::repair::Findings;
+use crate::machine::{LogSeed, Loss};
 use crate::name::LogName;
+use crate::offsets::Offsets;
 use crate::usage::SegmentTable;
 
 impl RecoveredSet {
@@ -75,10 +78,42 @@ impl RecoveredSet {
             spot.core == core || spot.core_count.is_none() || spot.core_count != core_count
         };
         let spot = self.blind_spots.iter().find(concerns);
+        let mut index = LogIndex::default();
+        index.findings = spot.map(|_| {
+            Box::new(Findings {
+                loss: Loss::End,
+                missing: Offsets::default(),
+                corrupt: Offsets::default(),
+            })
+        });
         LogSeed {
+            index,
             damage: spot.map(|spot| format!("all its records may be lost: {}", spot.detail).into()),
             ..LogSeed::default()
         }
+    }
+
+    /// Whether recovery found the log, or a core has opened it since.
+    #[cfg(feature = "runtime")]
+    pub(crate) fn knows(&self, name: &LogName) -> bool {
+        let logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
+        logs.contains_key(&name.id())
+    }
+
+    /// Takes the locations of the damage in the directory of `core`, unless it may concern a log of another core or one
+    /// that is not open.
+    #[cfg(feature = "runtime")]
+    pub(crate) fn take_own_damage(
+        &self,
+        core: u16,
+        core_count: u16,
+    ) -> Option<super::accepted::Places> {
+        let mut spots = self.blind_spots.iter().filter(|it| it.core == core);
+        let logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_own = spots.all(|it| core_count == 1 || it.core_count == Some(core_count))
+            && logs.values().all(|log| log.seed.damage.is_none());
+        let mut segments = self.segments.lock().unwrap_or_else(PoisonError::into_inner);
+        is_own.then(|| std::mem::take(&mut segments.entry(core).or_default().damaged))
     }
 
     /// Takes every log that was found.

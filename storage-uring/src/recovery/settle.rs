@@ -123,6 +123,22 @@ pub(crate) fn steps(scan: &CoreScan) -> Vec<SettleStep> {
     steps
 }
 
+/// Checks INV-S14: a start removes no segment of the core log, and shortens none below its last complete group.
+pub(crate) fn check(scan: &CoreScan) -> Result<(), StorageError> {
+    let end_of = |segment| scan.uses.get(segment).map_or(0, |it| it.end);
+    let destroys = |step: &SettleStep| match *step {
+        SettleStep::Remove { segment } => end_of(segment) > 0,
+        SettleStep::Shorten { segment, bytes } => bytes < end_of(segment),
+        SettleStep::SetAside { .. } | SettleStep::SyncDirectory => false,
+    };
+    steps(scan).into_iter().find(destroys).map_or(Ok(()), |step| {
+        Err(StorageError::Failed(format!(
+            "INV-S14: {step:?} would remove complete commit groups of core {}; nothing was removed; report this as a bug",
+            scan.core
+        )))
+    })
+}
+
 /// Removes the spare files of a core directory, and makes the changes that `steps` lists.
 pub(super) fn carry_out(
     layout: &Layout,

@@ -47,6 +47,9 @@ pub(crate) enum Notice {
     Freed(u64),
     /// A read of a segment failed, so it may be damaged. Holds its core directory's number and its sequence.
     Suspect(u16, u64),
+    /// No log suffers from the damage at these locations any more.
+    #[cfg(feature = "runtime")]
+    Repaired(crate::recovery::accepted::Places),
     Stop,
 }
 
@@ -233,6 +236,14 @@ impl ScrubWorker {
                     // notice, so a retrying client could keep the scrub from ever finishing.
                     Some(_) => _ = self.urgent.insert(seq),
                     None => self.unsealed_suspect = self.unsealed_suspect.max(Some(seq)),
+                }
+            }
+            #[cfg(feature = "runtime")]
+            Ok(Notice::Repaired(places)) => {
+                if let Err(error) =
+                    crate::recovery::accepted::store(&self.data_dir.layout, self.core, &places)
+                {
+                    tracing::warn!(%error, "repaired damage cannot be recorded; the next start reports it again");
                 }
             }
             Ok(Notice::Stop) | Err(RecvTimeoutError::Disconnected) => self.stopped = true,

@@ -13,6 +13,7 @@
 //! It opens no files and runs neither the io_uring driver nor its threads. A running broker uses none of it.
 
 mod checks;
+mod damage;
 pub mod device;
 pub mod history;
 mod losses;

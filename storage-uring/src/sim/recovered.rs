@@ -175,6 +175,8 @@ pub(crate) fn recover_indexed(images: Images, since: Since<'_>, indexes: &Images
 /// Like [`recover`], with the last boot epoch, end marker and other state that earlier runs left.
 pub(crate) fn recover_since(mut images: Images, since: Since<'_>) -> Recovered {
     let scan = scan_since(&images, since);
+    let checked = settle::check(&scan);
+    holds!(6, checked.is_ok(), "{checked:?}");
     let steps = settle::steps(&scan);
     let newest = images.keys().last().copied().unwrap_or(0).max(scan.end.0);
     let marker = scan.next_marker(scan.first_unused.max(newest.max(scan.freed.newest()) + 1));
@@ -248,7 +250,19 @@ pub fn read_images(
     from: u64,
     max_bytes: usize,
 ) -> Result<ReadBatch, ReadError> {
-    ReadWalk::new(log.id(), from, max_bytes, interval).run(|wanted| {
+    walk_images(
+        images,
+        log,
+        &mut ReadWalk::new(log.id(), from, max_bytes, interval),
+    )
+}
+
+pub(super) fn walk_images(
+    images: &Images,
+    log: &LogName,
+    walk: &mut ReadWalk,
+) -> Result<ReadBatch, ReadError> {
+    walk.run(|wanted| {
         let image = images.get(&wanted.segment).map_or(&[][..], Vec::as_slice);
         assert_eq!(wanted.position as usize % ALIGN, 0);
         let map = map_of_image(wanted.segment, image);

@@ -172,12 +172,12 @@ async fn append_two(storage: &Storage) -> LogRef {
 #[test]
 fn failed_reads_are_errors() {
     let dir = disk_dir();
-    // Two device reads must fail, because the driver retries a failed large read with a smaller one.
-    on_core(first_reads_fail(dir.path(), 2), |storage| async move {
+    // Three device reads must fail: the driver retries with a smaller read, and then around the unreadable extent.
+    on_core(first_reads_fail(dir.path(), 3), |storage| async move {
         let log = append_two(&storage).await;
         let failed = storage.read(log, 0, 100).await;
         assert!(matches!(failed, Err(ReadError::Io(_))), "{failed:?}");
-        assert_eq!(storage.stats().read_failures, 2);
+        assert_eq!(storage.stats().read_failures, 3);
         assert_eq!(read_all(&storage, log).await.len(), 2);
         storage.close().await.expect("closes");
     });

@@ -1,0 +1,213 @@
+//! Repairs a log in place: tracks its unreadable records, and stores copies of them that another replica supplies.
+//!
+//! Such a copy is a *patch*: a record extent below the tail, which is in no chain of back pointers and takes precedence
+//! over what was stored at its offsets before. A repair removes nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::group::{ExtentMeta, NewRecord, Waiter};
+use super::{CommitMachine, LogRef};
+use crate::error::AppendError;
+use crate::format::Place;
+use crate::offsets::Offsets;
+
+/// What a log that recovery refused has lost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Loss {
+    /// Only records, at known offsets.
+    Records,
+    /// Perhaps also its newest records and events. What is left is a state that the log once had.
+    End,
+    /// An event before its end, so its state is unknown. It can only be emptied.
+    State,
+}
+
+/// What recovery knows of a refused log that can be reopened.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Findings {
+    pub loss: Loss,
+    /// Offsets without an extent, or whose extents a lost event may have truncated.
+    pub missing: Offsets,
+    /// Offsets of records that fail their checksums.
+    pub corrupt: Offsets,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Repairs {
+    /// The offsets that have to be read again or patched, and the first fault among them.
+    unreadable: BTreeMap<LogRef, (Offsets, Arc<str>)>,
+    /// Logs that are owed a state extent.
+    to_restate: BTreeSet<LogRef>,
+}
+
+impl CommitMachine {
+    /// What a refused log has lost; `None` if the log is usable.
+    pub fn loss(&self, log: LogRef) -> Option<Loss> {
+        let state = self.logs.get(log);
+        let findings = state.index.findings.as_ref();
+        let loss = findings.map_or(Loss::State, |it| it.loss);
+        state.damage.as_ref().map(|_| loss)
+    }
+
+    /// Makes a refused log usable with the records that it has. Those that it lacks below `tail`, or below its own tail
+    /// if that is higher, are [unreadable](Self::unreadable). Returns false if that is impossible.
+    ///
+    /// After [`Loss::End`] the caller must know that no acknowledgement depends on what may be missing beyond.
+    pub fn reopen(&mut self, log: LogRef, tail: u64) -> bool {
+        let state = self.logs.get_mut(log);
+        let Some((mut found, detail)) = state.index.findings.take().zip(state.damage.clone())
+        else {
+            return false;
+        };
+        let tail = tail.max(state.tail);
+        found.missing.insert(state.tail..tail);
+        (state.damage, state.tail, state.durable_tail) = (None, tail, tail);
+        state.control.history.retain(|it| it.start <= tail);
+        for offsets in found.missing.iter() {
+            state.index.overlay(offsets, Place::NONE);
+        }
+        for offsets in found.missing.iter().chain(found.corrupt.iter()) {
+            self.note_unreadable(log, offsets, &detail);
+        }
+        // Without a state extent, the next recovery would doubt the log's end again.
+        self.repairs.to_restate.insert(log);
+        true
+    }
+
+    /// Notes that a read of the first of `offsets` has failed, and that the others may be affected.
+    pub(crate) fn note_unreadable(&mut self, log: LogRef, offsets: Range<u64>, detail: &str) {
+        let held = offsets.start.max(self.base(log))..offsets.end.min(self.durable_tail(log));
+        if !held.is_empty() {
+            let entry = self.repairs.unreadable.entry(log);
+            let (known, _) = entry.or_insert_with(|| (Offsets::default(), detail.into()));
+            known.insert(held);
+        }
+    }
+
+    /// The records at `offsets` were read, patched or dropped.
+    #[inline]
+    pub(crate) fn forget_unreadable(&mut self, log: LogRef, offsets: Range<u64>) {
+        if let Some((known, _)) = self.repairs.unreadable.get_mut(&log) {
+            known.remove(&offsets);
+            if known.is_empty() {
+                self.repairs.unreadable.remove(&log);
+            }
+        }
+    }
+
+    /// The offsets of a log that could not be read or lie next to such damage, ascending. A successful read or a patch
+    /// takes offsets off the list.
+    pub fn unreadable(&self, log: LogRef) -> Vec<Range<u64>> {
+        let known = self.repairs.unreadable.get(&log).into_iter();
+        known.flat_map(|(offsets, _)| offsets.iter()).collect()
+    }
+
+    /// The logs that are refused or have unreadable records, each with a description.
+    pub fn damaged_logs(&self) -> impl Iterator<Item = (LogRef, &str)> {
+        self.logs.refs().filter_map(|log| {
+            let unreadable = || Some(&*self.repairs.unreadable.get(&log)?.1);
+            Some((log, self.damage(log).or_else(unreadable)?))
+        })
+    }
+
+    /// Queues copies of the durable records from offset `first` on, which replace those. The other arguments and the
+    /// completion are those of [`Self::append_labelled`].
+    pub fn patch<'a, I>(
+        &mut self,
+        (log, first): (LogRef, u64),
+        (time_us, now_us): (u64, u64),
+        payloads: I,
+        labels: &[(usize, &[u8])],
+        token: u64,
+    ) -> Result<(), AppendError>
+    where
+        I: ExactSizeIterator<Item = &'a [u8]> + Clone,
+    {
+        self.check_usable(log)?;
+        let state = self.logs.get(log);
+        let (tail, generation) = (state.tail, state.generation);
+        let range = first..first.saturating_add(payloads.len() as u64);
+        if first < state.queued_base || range.end > state.settled_tail() {
+            return Err(AppendError::OutOfRange);
+        }
+        let total = self.check_fits(log, payloads.clone(), labels)?;
+        self.check_queue(total)?;
+        self.check_space_for_records(total, None)?;
+        // A patch gets commit groups of its own, so that it shares no extent with an append.
+        self.close_open();
+        self.logs.get_mut(log).tail = first;
+        let mut first_group = None;
+        for (index, payload) in payloads.enumerate() {
+            let begun = &labels[..labels.partition_point(|(at, _)| *at <= index)];
+            let record = NewRecord {
+                payload,
+                label: begun.last().map_or(&[], |(_, label)| label),
+                has_same_label: false,
+            };
+            self.ensure_room(log, None, generation, now_us, record.len());
+            let Some(open) = self.open.as_mut() else {
+                break;
+            };
+            first_group = first_group.or(Some((open.ordinal, open.position)));
+            open.push_record(
+                self.writer.tail(),
+                &mut self.logs,
+                log,
+                generation,
+                time_us,
+                record,
+            );
+            if let Some(extent) = open.lists.extents.last_mut() {
+                (extent.prev, extent.tail_before) = (Place::PATCH, tail);
+            }
+        }
+        self.logs.get_mut(log).tail = tail;
+        self.close_open();
+        self.wait_for_newest(Waiter {
+            token,
+            log,
+            range,
+            first_group,
+            refused: None,
+        });
+        Ok(())
+    }
+
+    #[cold]
+    pub(super) fn apply_patch(&mut self, extent: &ExtentMeta) {
+        let offsets = extent.first_offset..extent.first_offset + u64::from(extent.record_count);
+        let state = self.logs.get_mut(extent.log);
+        state.index.overlay(offsets.clone(), extent.place);
+        self.segments.on_patch(state.id, offsets.end);
+        self.forget_unreadable(extent.log, offsets);
+    }
+
+    /// Has the sweep write a state extent for every log. Damage may hide whose extents it destroyed, and the next
+    /// recovery would then doubt the end of each log that has written nothing since.
+    #[cfg(feature = "runtime")]
+    pub(crate) fn restate_all(&mut self) {
+        self.repairs.to_restate.extend(self.logs.refs());
+    }
+
+    /// Queues state extents that logs are owed.
+    pub(super) fn restate_owed(&mut self, wall_us: u64, now_us: u64) {
+        let owed = self.repairs.to_restate.iter().take(self.step_entries);
+        for log in Vec::from_iter(owed.copied()) {
+            let may_queue = !self.is_too_busy_to_reclaim();
+            if self.damage(log).is_some() || (may_queue && self.restate(log, wall_us, now_us)) {
+                self.repairs.to_restate.remove(&log);
+            }
+        }
+    }
+
+    /// Whether every log is whole, and the state extents that say so are durable.
+    #[cfg(feature = "runtime")]
+    pub(crate) fn is_repaired(&self) -> bool {
+        self.repairs.to_restate.is_empty()
+            && self.damaged_logs().next().is_none()
+            && !self.logs.iter().any(|it| it.restating)
+    }
+}
