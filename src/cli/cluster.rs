@@ -47,6 +47,9 @@ enum ClusterCommand {
     /// Compare the records of all replicas, with either catalog; changes nothing
     #[command(after_help = super::verify::HELP)]
     Verify(Box<super::verify::VerifyArgs>),
+    /// Give up the records of which no replica has a good copy, with either catalog
+    #[command(after_help = super::accept_loss::HELP)]
+    AcceptLoss(Box<super::accept_loss::AcceptLossArgs>),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -102,6 +105,7 @@ pub(super) fn run(args: &ClusterArgs, out: &mut dyn Write) -> Result<Exit, Comma
     let args = match &args.command {
         ClusterCommand::Up(args) => args,
         ClusterCommand::Verify(args) => return super::verify::run(args, out),
+        ClusterCommand::AcceptLoss(args) => return super::accept_loss::run(args, out),
         ClusterCommand::Manage(command) => return super::manage::run(command, out),
     };
     let spec = spec_of(args)?;

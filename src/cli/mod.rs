@@ -4,6 +4,7 @@
 //! Commands print results on standard output and everything else on standard error; each ends
 //! with a status of [`Exit`].
 
+mod accept_loss;
 mod backup;
 mod catalog;
 mod certs;

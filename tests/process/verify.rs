@@ -22,7 +22,7 @@ const COUNT: usize = 60;
 const UNNOTICED: [u8; 5] = [0xf1, 0x76, 0xec, 0x05, 0x01];
 
 #[track_caller]
-fn command(brokers: &Brokers, line: &str, status: i32) -> String {
+pub fn command(brokers: &Brokers, line: &str, status: i32) -> String {
     let words = Vec::from_iter(line.split_whitespace());
     let ran = run(felix(&words).envs(peer_settings(brokers)), 2 * LATER);
     assert_eq!(ran.code(), status, "{line}: {}", ran.text());

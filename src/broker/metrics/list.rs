@@ -139,7 +139,7 @@ metrics! {
         counter follower_conflicts "follower_conflicts_total" "Batches refused because stored records differ and may not be dropped.";
         counter follower_bootstraps "follower_bootstraps_total" "Replicas started where their leader's log starts.";
         counter follower_shortened "follower_shortened_total" "Times a follower trimmed records that its leader had compacted.";
-        counter follower_rebuilds "follower_rebuilds_total" "Replicas discarded at their leader's request.";
+        counter follower_rebuilds "follower_rebuilds_total" "Replicas rebuilt here: whole at their leader's request, or only their damaged records.";
         counter follower_poisoned "follower_poisoned_total" "Replicas closed by a failed write or sync until the next start.";
         counter peer_bytes_in "peer_received_bytes_total" "Stream bytes read from other brokers.";
         counter peer_bytes_out "peer_sent_bytes_total" "Stream bytes written to other brokers.";
@@ -276,6 +276,8 @@ metrics! {
         counter storage_scrubbed_bytes "storage_scrubbed_bytes_total" "Bytes that the scrub has verified.";
         gauge storage_unindexed_segments "storage_unindexed_segments" "Sealed segments without an index; a start reads them.";
         gauge storage_damaged_segments "storage_damaged_segments" "Segments that the scrub found damaged.";
+        counter repaired_records "repaired_records_total" "Damaged records that were replaced by another replica's copy.";
+        gauge lost_records "lost_records" "Damaged records of which no replica has a good copy.";
         histogram storage_commit_us "storage_commit_seconds" "From a commit's write to its durability.";
     }
 }

@@ -23,7 +23,7 @@ use crate::wire::internal::{
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PeerReply {
     Appended(Appended),
-    /// The value of a cache operation (`None` for a miss or a put), or a peer's encoded answer to a survey.
+    /// The value of a cache operation (`None` for a miss or a put), or a peer's encoded answer to a survey or fetch.
     Cached(Option<Bytes>),
     /// One past the follower's last durable record.
     Durable(Offset),
@@ -89,7 +89,11 @@ pub(crate) fn decode_answer(frame: Frame) -> Result<(CorrelationId, Answer<PeerR
             let kind = message.kind();
             Ok(answer_of(message).ok_or(AnswerFault::Request { kind })?)
         }
-        Frame::Extension { kind, body } => match Extension::decode(kind, body) {
+        Frame::Extension { kind, body } => match Extension::decode(kind, body.clone()) {
+            Ok(Extension::FetchOk(correlation, _)) => Ok((
+                correlation,
+                Answer::ReplicateOk(PeerReply::Cached(Some(body))),
+            )),
             Ok(Extension::StatusOk {
                 correlation,
                 status,

@@ -36,6 +36,7 @@ pub mod ownership;
 pub(crate) mod pacing;
 pub mod peer;
 pub(crate) mod quota;
+pub(crate) mod repair;
 pub(crate) mod replay_budget;
 pub mod replication;
 pub(crate) mod shares;

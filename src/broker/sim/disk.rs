@@ -4,13 +4,14 @@
 //! images. This module checks that the data which the machine reads or recovers equals the images.
 
 mod machine;
+mod rot;
 mod seam;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use storage_uring::sim::violation::broken;
-use storage_uring::{AppendError, CommitError, ReadBatch};
+use storage_uring::{AppendError, CommitError, Loss, ReadBatch};
 
 use super::random::Choices;
 use crate::ids::ShardId;
@@ -129,7 +130,7 @@ impl Journal {
         self.recover(|| false);
     }
 
-    /// Corrupts a record of a log while the broker is stopped.
+    /// Corrupts an event of a log while the broker is stopped.
     pub fn damage(&mut self, key: LogKey) {
         self.damaged.insert(key);
         self.storage.disk().corrupt(key);
@@ -420,8 +421,9 @@ impl Journal {
     }
 
     fn check_recovered(&mut self, key: LogKey, mut unsynced: impl Iterator<Item = Change>) {
-        let (found, is_refused) = self.storage.disk().recovered(key);
-        if is_refused {
+        let (found, loss) = self.storage.disk().recovered(key);
+        let is_rotten = loss == Some(Loss::Records) && self.storage.disk().rotten.contains(&key);
+        if loss.is_some() && !is_rotten {
             if !self.damaged.contains(&key) {
                 broken(6, format_args!("{key:?} is intact and recovery refuses it"));
             }
@@ -430,7 +432,11 @@ impl Journal {
         let empty = LogImage::default();
         loop {
             let image = self.disk.get(&key).unwrap_or(&empty);
-            let is_wrong = self.damaged.contains(&key) || found.records != image.records;
+            let has_records = match is_rotten {
+                true => self.storage.disk().is_damaged_copy(key, image),
+                false => found.records == image.records,
+            };
+            let is_wrong = self.damaged.contains(&key) || !has_records;
             let Some(invariant) = is_wrong.then_some(6).or(state_difference(&found, image)) else {
                 return;
             };

@@ -220,8 +220,8 @@ impl World {
         self.core_input(at, CoreInput::Trim { key, base });
     }
 
-    /// Sometimes corrupts a log of a broker that is starting. It picks only followers, and one replica of a shard at a
-    /// time, because damage to several replicas could destroy committed records.
+    /// Sometimes destroys the state of a log of a broker that is starting, so that it must be rebuilt. It picks only
+    /// followers, and one replica of a shard at a time. The `rot` module damages records, on all replicas.
     pub fn maybe_rot(&mut self, node: usize, journals: &mut [Journal]) {
         if !self.env.may_inject || !self.env.random.faults.chance(80) {
             return;
@@ -251,7 +251,9 @@ impl World {
     /// Whether every replica of the shard that lost records to a fault or a rebuild is back at its end offset from
     /// before the loss.
     pub fn mended(&mut self, shard: usize) -> bool {
-        if (0..self.env.plan.nodes).any(|node| self.is_refilling(shard, node)) {
+        if self.rot.affects(shard)
+            || (0..self.env.plan.nodes).any(|node| self.is_refilling(shard, node))
+        {
             return false;
         }
         let Some((node, key, counted_for)) = self.mending.get(&shard).copied() else {

@@ -39,6 +39,7 @@ pub mod operator;
 pub mod queue;
 pub mod random;
 pub mod reports;
+mod rot;
 mod scenarios;
 pub mod seeds;
 pub mod storage;

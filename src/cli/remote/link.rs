@@ -222,10 +222,15 @@ impl Link {
         self.send_frame(&Extension::Backup(request))
     }
 
-    /// Asks a replica for the digest of the first records among `offsets`.
-    pub(crate) fn send_fetch(&mut self, at: LogAt, offsets: Range<u64>) -> Attempt<()> {
+    /// Asks a replica about the first records among `offsets`.
+    pub(crate) fn send_fetch(
+        &mut self,
+        at: LogAt,
+        form: FetchForm,
+        offsets: Range<u64>,
+    ) -> Attempt<()> {
         let id = CorrelationId(self.next_id);
-        let request = FetchRequest::new(id, at.shard_ref(), at.log, FetchForm::Digest, offsets);
+        let request = FetchRequest::new(id, at.shard_ref(), at.log, form, offsets);
         self.send_frame(&Extension::Fetch(request))
     }
 
@@ -247,7 +252,7 @@ impl Link {
 
     /// The same for [`Self::send_fetch`].
     pub(crate) fn receive_fetched(&mut self, timeout: Duration) -> Attempt<FetchAnswer> {
-        self.receive_as("`cluster verify`", timeout, |answer| match answer {
+        self.receive_as("this command", timeout, |answer| match answer {
             Extension::FetchOk(_, answer) => Some(answer),
             _ => None,
         })

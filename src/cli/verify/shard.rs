@@ -17,7 +17,7 @@ use crate::cli::remote::workers::{Fault, Worker, RETRY_PAUSE};
 use crate::ids::{NodeId, ShardId};
 use crate::proto::digest::RangeDigest;
 use crate::proto::replication::types::logs_of;
-use crate::wire::internal::{FetchAnswer, ReplicaLog};
+use crate::wire::internal::{FetchAnswer, FetchForm, ReplicaLog};
 
 /// The wait for a broker that has used up the timeout once, so that it does not cost a timeout for each of its logs.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -160,7 +160,7 @@ impl<'a> Verifier<'a> {
             }
             worker
                 .link(self.cluster, node)?
-                .send_fetch(at, range.clone())
+                .send_fetch(at, FetchForm::Digest, range.clone())
         };
         let sent: Vec<_> = nodes.map(|node| (node, send(node))).collect();
         let (mut answers, mut stalled) = (BTreeMap::new(), Stalled::new());

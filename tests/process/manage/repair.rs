@@ -1,15 +1,16 @@
 //! Tests faults that the cluster repairs itself: replicas left behind by a move, full disks, damaged records, reused
 //! node ids, and a majority of a shard's replicas in one zone.
 
-use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
 use felix_uring::wire::client::PublishOutcome;
 use tokio::runtime::Runtime;
 
 use super::{node, Operator, S0};
+use crate::backup::peer_settings;
 use crate::etcd::harness::{eventually, prepare, start};
 use crate::etcd::load::Load;
+use crate::replication::damaged_replica::zero;
 use crate::support::brokers::Brokers;
 use crate::support::cache_client::{CacheClient, CACHE};
 use crate::support::client::code_and_class;
@@ -17,6 +18,7 @@ use crate::support::command::{felix, run};
 use crate::support::faults::small_disk;
 use crate::support::group_client::GroupClient;
 use crate::support::replica_set::{client, read_all, replicated, LATER};
+use crate::verify::command;
 
 async fn publish_all(brokers: &Brokers, node: usize, records: impl Iterator<Item = Vec<u8>>) {
     let (_client, mut stream) = client(brokers, node).await;
@@ -200,7 +202,7 @@ fn a_full_cluster_refuses_only_publishes_and_puts_and_can_be_emptied() {
 }
 
 #[test]
-fn a_leader_that_meets_damage_is_replaced_and_rebuilt() {
+fn zeroed_blocks_on_every_replica_are_repaired_and_close_no_new_shard() {
     let Some(mut brokers) = start(3, |spec| spec.extra_args.push("--recent-bytes=0".into())) else {
         return;
     };
@@ -211,20 +213,20 @@ fn a_leader_that_meets_damage_is_replaced_and_rebuilt() {
     };
     let runtime = Runtime::new().unwrap();
     runtime.block_on(publish_all(&brokers, 0, (0..60).map(record)));
-    let (file, at) = crate::replication::damaged_replica::find(&brokers, 0, b"<record 003>");
-    let segment = std::fs::File::options().write(true).open(file).unwrap();
-    segment
-        .write_all_at(b"!", at + 100)
-        .and_then(|()| segment.sync_all())
-        .unwrap();
-    runtime.block_on(async {
-        let mut group = GroupClient::connect(&brokers, 0, "s0").await;
-        while group.try_poll(1, 100).await.is_ok() {}
-    });
-    eventually("another leader", || brokers.shard("s0").leader != 0);
-    let operator = Operator::of(&brokers);
-    operator.wait_healthy();
-    operator.change(&format!("move {S0}/0 --leader {}", node(0)));
+    let (operator, verify) = (Operator::of(&brokers), "cluster verify --rate 0");
+    command(&brokers, verify, 0);
+    for node in 0..3 {
+        zero(&brokers, node, &format!("<record 0{node}8>"), 4096);
+    }
+    let meet_damage = || {
+        run(
+            felix(&Vec::from_iter(verify.split(' '))).envs(peer_settings(&brokers)),
+            LATER,
+        )
+    };
+    eventually("whole replicas", || meet_damage().code() == 0);
+    assert_eq!(brokers.shard("s0").leader, 0);
+    assert!(brokers.metric(0, "felix_repaired_records_total") < 5.0);
     let read = runtime.block_on(read_all(&brokers, 0, "s0", 60));
     assert!(read
         .iter()
@@ -232,6 +234,7 @@ fn a_leader_that_meets_damage_is_replaced_and_rebuilt() {
     // The damage does not reappear after a restart.
     brokers.kill(0);
     brokers.start_all();
+    operator.change("create stream/t1/default/new --replicas 3 --shards 6");
     operator.wait_healthy();
 }
 

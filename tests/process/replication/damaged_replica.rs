@@ -1,34 +1,66 @@
-//! A replica that is damaged on a follower's disk does not count towards a majority, affects no other log, and is
-//! rebuilt from its leader.
+//! Damaged replicas repair each other, and only a record without a good copy needs an operator.
 
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
 
 use storage_uring::LogKind;
 
 use crate::support::brokers::Brokers;
 use crate::support::cache_client::{CacheClient, CACHE};
 use crate::support::replica_set::{
-    assert_replicas_equal, client, equal_replicas, replicated, status_of, wait_level, wait_open,
-    wait_tail, Log, LATER,
+    assert_replicas_equal, client, equal_replicas, read_all, replicated, wait_open, wait_tail, Log,
+    LATER,
 };
+use crate::verify::command;
 
 const ROTTEN: &str = "rotten";
-const SOUND: &str = "sound";
+const IDLE: &str = "events";
 const RECORDS: Log = Log::of(LogKind::Stream, ROTTEN);
-const BESIDE: Log = Log::of(LogKind::Stream, SOUND);
+const BESIDE: Log = Log::of(LogKind::Stream, IDLE);
 const VALUES: Log = Log::of(LogKind::Cache, CACHE);
 const COUNTERS: Log = Log::of(LogKind::Counters, CACHE);
-const DAMAGED: usize = 2;
+const TAILS: [(Log, u64); 4] = [(BESIDE, 1), (VALUES, 10), (COUNTERS, 10), (RECORDS, 40)];
+const NODES: [usize; 3] = [0, 1, 2];
 
-fn start() -> Brokers {
-    Brokers::start_with(3, |spec| {
-        spec.extra_args.push("--quorum-timeout-ms=3000".into());
-        spec.streams.push(replicated(ROTTEN, 3, "quorum"));
-        spec.streams.push(replicated(SOUND, 3, "quorum"));
-        spec.caches = vec![replicated(CACHE, 3, "quorum")];
-    })
+/// Large enough that no block holds parts of more than two records.
+fn record(nth: usize) -> String {
+    format!("rot-{nth:03}{}", ".".repeat(16 << 10))
+}
+
+async fn filled() -> Brokers {
+    let brokers = Brokers::start_with(3, |spec| {
+        // Small commits, so that a lagging follower does not put many records behind one header.
+        spec.extra_args.push("--commit-max-bytes=64KiB".into());
+        spec.streams = vec![replicated(ROTTEN, 3, "quorum")];
+        spec.streams.push(replicated(IDLE, 3, "quorum"));
+        spec.caches = vec![
+            replicated(CACHE, 3, "quorum"),
+            replicated("primary", 3, "quorum"),
+        ];
+    });
+    wait_all_open(&brokers).await;
+    let (_client, mut stream) = client(&brokers, 0).await;
+    stream.must_publish(IDLE, "alone").await;
+    let mut cache = CacheClient::connect(&brokers, 0).await;
+    for nth in 0..10 {
+        cache.put(&format!("key-{nth}."), b"v").await;
+        cache.add(&format!("sum-{nth}."), 7).await;
+    }
+    for nth in 0..40 {
+        stream.must_publish(ROTTEN, record(nth)).await;
+    }
+    for (log, records) in TAILS {
+        for follower in [1, 2] {
+            wait_tail(&brokers, follower, log, records).await;
+        }
+    }
+    brokers
+}
+
+async fn wait_all_open(brokers: &Brokers) {
+    for log in [RECORDS, BESIDE, VALUES] {
+        wait_open(brokers, 0, log).await;
+    }
 }
 
 /// The segment of a broker that holds these bytes, and where.
@@ -49,108 +81,86 @@ pub fn find(brokers: &Brokers, node: usize, bytes: &[u8]) -> (PathBuf, u64) {
     panic!("nobody wrote {:?}", String::from_utf8_lossy(bytes));
 }
 
-/// Flips one bit of these bytes on disk, and returns their segment.
-fn rot(brokers: &Brokers, node: usize, bytes: &[u8]) -> PathBuf {
-    let (file, at) = find(brokers, node, bytes);
-    let open = std::fs::OpenOptions::new().write(true).open(&file);
-    let flipped = [bytes[0] ^ 1];
-    open.expect("writable")
-        .write_all_at(&flipped, at)
-        .expect("written");
-    file
+/// Zeroes the aligned `size` bytes in which `text` begins.
+pub fn zero(brokers: &Brokers, node: usize, text: &str, size: u64) {
+    let (path, at) = find(brokers, node, text.as_bytes());
+    let file = std::fs::OpenOptions::new().write(true).open(path).unwrap();
+    file.write_all_at(&vec![0; size as usize], at / size * size)
+        .unwrap();
 }
 
-fn stop(brokers: &mut Brokers, node: usize) {
-    let stopped = brokers.cluster.node_mut(node).stop();
-    stopped.unwrap_or_else(|e| panic!("{e}"));
+fn wait_healthy(brokers: &Brokers) {
+    let admins = NODES.map(|it| brokers.cluster.node(it).admin_addr().to_string());
+    command(
+        brokers,
+        &format!("status --check --wait --timeout 60s {}", admins.join(" ")),
+        0,
+    );
 }
 
-/// Waits until the leader lists the follower as halted for a log.
-async fn wait_halted(brokers: &Brokers, leader: usize, log: &str) {
-    let deadline = Instant::now() + LATER;
-    loop {
-        let status = brokers.cluster.node(leader).status();
-        let status = status.unwrap_or_else(|e| panic!("{e}")).to_string();
-        if status.contains("\"diverged\"") && status.contains(log) {
-            return;
-        }
-        assert!(Instant::now() < deadline, "{log} is not halted: {status}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replicas_that_all_start_with_damage_repair_each_other() {
+    let mut brokers = filled().await;
+    brokers.cluster.stop().unwrap();
+    for node in NODES {
+        zero(&brokers, node, &format!("rot-0{}0", node + 1), 4096);
+        zero(&brokers, node, &format!("key-{}.", 9 - node), 1);
+        // The leader loses the end of its counter log without a trace.
+        zero(
+            &brokers,
+            node,
+            &format!("sum-{}.", 9 - node),
+            [4096, 1, 1][node],
+        );
+    }
+    NODES.into_iter().for_each(|it| brokers.start_node(it));
+    wait_all_open(&brokers).await;
+    wait_healthy(&brokers);
+    assert_eq!(
+        CacheClient::connect(&brokers, 0).await.sum("sum-9.").await,
+        Some(7)
+    );
+    assert_eq!(
+        brokers.metric(0, "felix_replication_rebuilds_started_total"),
+        0.0
+    );
+    let records = assert_replicas_equal(&mut brokers, &NODES, RECORDS).records;
+    assert!(records.into_iter().eq((0..40).map(record)));
+    for (log, tail) in TAILS {
+        assert_eq!(equal_replicas(&brokers, &NODES, log).tail(), tail);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_damaged_replica_does_not_count_and_is_rebuilt_from_its_leader() {
-    let mut brokers = start();
-    wait_open(&brokers, 0, VALUES).await;
-    let (_client, mut stream) = client(&brokers, 0).await;
-    for nth in 0..40 {
-        stream.must_publish(ROTTEN, format!("rot-{nth:03}.")).await;
-        stream.must_publish(SOUND, format!("whole-{nth:03}.")).await;
-    }
-    let mut cache = CacheClient::connect(&brokers, 0).await;
-    for nth in 0..10 {
-        cache.put(&format!("k{nth}"), b"v").await;
-        cache.add(&format!("sum-{nth}."), 7).await;
-    }
-    for (log, records) in [(RECORDS, 40), (BESIDE, 40), (VALUES, 10), (COUNTERS, 10)] {
-        for follower in [1, 2] {
-            wait_tail(&brokers, follower, log, records).await;
-        }
-    }
-    for node in 0..3 {
-        stop(&mut brokers, node);
-    }
-    let evidence = rot(&brokers, DAMAGED, b"rot-017.");
-    rot(&brokers, DAMAGED, b"sum-4.");
-
-    // The leader and the damaged replica are two of three brokers, but no majority for the damaged stream.
-    for node in [DAMAGED, 0] {
+async fn a_record_without_a_good_copy_is_named_and_one_command_gives_it_up() {
+    let mut brokers = filled().await;
+    brokers.cluster.stop().unwrap();
+    for node in NODES {
+        zero(&brokers, node, "rot-039", 1);
+        zero(&brokers, node, "key-4.", 1);
         brokers.start_node(node);
     }
-    wait_halted(&brokers, 0, ROTTEN).await;
-    wait_open(&brokers, 0, BESIDE).await;
-    wait_open(&brokers, 0, VALUES).await;
-    let shard = status_of(&brokers, 0, RECORDS);
-    assert_eq!(shard["opening"], "probing", "it is fenced by nobody else");
-    let (_client, mut stream) = client(&brokers, 0).await;
-    for nth in 40..60 {
-        stream.must_publish(SOUND, format!("whole-{nth:03}.")).await;
-    }
-    assert!(brokers.log(DAMAGED).contains("the replica is damaged"));
-
-    brokers.start_node(1);
-    wait_open(&brokers, 0, RECORDS).await;
-    stream.publish_until_taken(ROTTEN, LATER).await;
-    wait_level(&brokers, 0, RECORDS, 41).await;
-    wait_tail(&brokers, DAMAGED, COUNTERS, 10).await;
-    assert_eq!(
-        brokers.metric(DAMAGED, "felix_follower_rebuilds_total"),
-        2.0
+    brokers.wait_metric_for(0, "felix_lost_records", 2.0, LATER);
+    let plan = command(&brokers, "cluster accept-loss --dry-run", 0);
+    assert!(
+        plan.contains("rotten/0, stream log: give up offsets 39..40"),
+        "{plan}"
     );
+    assert!(brokers.log(0).contains("a good copy of offsets [39..40]"));
+
+    command(&brokers, "cluster accept-loss --yes", 0);
+    wait_healthy(&brokers);
     let mut cache = CacheClient::connect(&brokers, 0).await;
-    assert_eq!(cache.add("sum-4.", 1).await, 8);
-    wait_tail(&brokers, DAMAGED, COUNTERS, 11).await;
-
-    // The next start finds intact logs, and the damaged segment is kept for inspection.
-    stop(&mut brokers, DAMAGED);
-    brokers.start_node(DAMAGED);
-    stream.must_publish(ROTTEN, b"after").await;
-    wait_level(&brokers, 0, RECORDS, 42).await;
     assert_eq!(
-        brokers.metric(DAMAGED, "felix_follower_rebuilds_total"),
-        0.0
+        (cache.get("key-4.").await, cache.get("key-5.").await),
+        (None, Some(b"v".to_vec()))
     );
-    let records = assert_replicas_equal(&mut brokers, &[0, 1, DAMAGED], RECORDS);
-    assert_eq!(records.records[17], "rot-017.");
-    assert_eq!(
-        equal_replicas(&brokers, &[0, 1, DAMAGED], BESIDE).tail(),
-        60
-    );
-    equal_replicas(&brokers, &[0, 1, DAMAGED], VALUES);
-    assert_eq!(
-        equal_replicas(&brokers, &[0, 1, DAMAGED], COUNTERS).tail(),
-        11
-    );
-    assert!(evidence.exists(), "the damaged segment is kept");
+    let (_client, mut stream) = client(&brokers, 0).await;
+    stream.must_publish(ROTTEN, "after").await;
+    let offsets = read_all(&brokers, 0, ROTTEN, 40)
+        .await
+        .into_iter()
+        .map(|it| it.0);
+    assert!(offsets.eq((0..39).chain([40])));
+    command(&brokers, "cluster verify", 0);
 }

@@ -1,6 +1,6 @@
 //! Carries requests, replies and storage completions to the part they are for.
 
-use storage_uring::Completion;
+use storage_uring::{Completion, ReadError};
 
 use super::caches::Admitted;
 use super::clients::Router;
@@ -8,6 +8,7 @@ use super::context::{Failure, Reader, Reply, Request, Response, Ticket, Waiter, 
 use super::groups::GroupRequest;
 use super::host::{Host, Storage};
 use super::logs::StreamRequest;
+use super::repair::Input;
 use super::replication::LinkState;
 use super::{backup, logs, EventLoop};
 use crate::proto::group::GroupRefusal;
@@ -37,6 +38,8 @@ impl<H: Host> EventLoop<H> {
                     Ok(()) => self.groups.retry_waiting(cx, &mut self.caches),
                     Err(why) => self.groups.refuse_waiting(cx, why, |it| it.key.0 == shard),
                 }
+            } else if let Some((job, result)) = self.links.poll_fetched() {
+                self.handle_repair(job, Input::Fetched(result));
             } else {
                 return self.cx.end_slice();
             }
@@ -272,6 +275,8 @@ impl<H: Host> EventLoop<H> {
             }
             Writer::Emptied => self.reused.has_news |= is_durable,
             Writer::Restore(ticket) => backup::handle_written(cx, ticket, done),
+            Writer::Repair(job) => self.handle_repair(job, Input::Written(done.clone())),
+            Writer::Placeholders(ticket) => self.handle_placeholders(ticket, done),
             Writer::Trim(pass) => self.caches.handle_trimmed(cx, pass, is_durable),
             Writer::Replica { replica, work } => {
                 self.follower.handle_written(cx, replica, work, done)
@@ -283,6 +288,9 @@ impl<H: Host> EventLoop<H> {
 
     pub(super) fn take_disk_reads(&mut self) {
         while let Some((reader, read)) = self.cx.poll_disk_read() {
+            if matches!(read, Err(ReadError::Damaged { .. } | ReadError::Io(_))) {
+                self.handle_failed_read();
+            }
             let (cx, leader) = (&mut self.cx, &mut self.leader);
             match reader {
                 Reader::Request {
@@ -314,6 +322,8 @@ impl<H: Host> EventLoop<H> {
                     cx.reply(ticket, reply)
                 }
                 Reader::Fetch(fetch) => self.handle_fetch_read(fetch, read),
+                Reader::Repair(job) => self.handle_repair(job, Input::Read(read)),
+                Reader::BesideLoss(ticket, loss) => self.write_placeholders(ticket, *loss, read),
                 Reader::BeforeStart { led, epoch } => {
                     leader.handle_before_start(cx, led, epoch, read)
                 }

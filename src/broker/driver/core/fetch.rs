@@ -1,7 +1,7 @@
 //! Serves ranges of this broker's replicas, as records or as digests, whatever its role in their shards.
 //!
 //! Invariants:
-//! * A fetch writes nothing and creates no log.
+//! * A fetch of records or digests writes nothing, and no fetch creates a log.
 //! * An answer calls records committed or matched only if they were so both before and after they were read.
 
 use std::sync::Arc;
@@ -13,15 +13,14 @@ use super::host::{Host, Storage};
 use super::replication::log_kind;
 use super::EventLoop;
 use crate::backup::{encode_batch, BLOCK_BYTES, BLOCK_RECORDS};
-use crate::ids::ShardId;
+use crate::ids::{Generation, ShardId};
 use crate::proto::digest::Digester;
+use crate::proto::replication::leader::OpeningPhase;
 use crate::proto::replication::ReplicaLogKey;
 use crate::wire::internal::{FetchAnswer, FetchForm, FetchRequest};
 
 /// The payload bytes that are hashed in one turn of the loop.
 const DIGEST_READ_BYTES: usize = 128 << 10;
-/// A failed read is repeated at this fraction of its size, until a single record fails.
-const NARROWING: usize = 16;
 
 impl<H: Host> EventLoop<H> {
     pub(super) fn handle_fetch(
@@ -43,9 +42,24 @@ impl<H: Host> EventLoop<H> {
             shard,
             log: request.log,
         };
+        match (request.form, log) {
+            (FetchForm::Reopen, Some(log)) => {
+                self.reopen_for_leader(&key, log, request.shard.generation)
+            }
+            (FetchForm::AcceptLoss, Some(log)) => {
+                return self.accept_loss(ticket, key, log, request.from..request.end)
+            }
+            (FetchForm::NextLoss | FetchForm::AcceptLoss, _) => {
+                let answer = self.next_loss(&key, log, request.from);
+                return self
+                    .cx
+                    .reply(ticket, answer.map(|it| Response::Fetched(Box::new(it))));
+            }
+            _ => {}
+        }
         let answer = FetchAnswer {
             next: request.from,
-            ..self.replica_offsets(&key, log)
+            ..self.replica_offsets(&key, log, request.from)
         };
         let end = request.end.min(answer.tail);
         let Some(log) = log.filter(|_| (answer.base..end).contains(&request.from)) else {
@@ -54,8 +68,8 @@ impl<H: Host> EventLoop<H> {
                 .reply(ticket, Ok(Response::Fetched(Box::new(answer))));
         };
         let (digester, max_bytes) = match request.form {
-            FetchForm::Records => (None, BLOCK_BYTES),
             FetchForm::Digest => (Some(Digester::new(request.log)), DIGEST_READ_BYTES),
+            _ => (None, BLOCK_BYTES),
         };
         self.start_fetch_read(Box::new(Fetch {
             ticket,
@@ -69,15 +83,28 @@ impl<H: Host> EventLoop<H> {
     }
 
     /// An answer without records. `log` is `None` if nothing was ever stored here.
-    fn replica_offsets(&mut self, key: &ReplicaLogKey, log: Option<LogRef>) -> FetchAnswer {
+    pub(super) fn replica_offsets(
+        &mut self,
+        key: &ReplicaLogKey,
+        log: Option<LogRef>,
+        from: u64,
+    ) -> FetchAnswer {
+        // Opening may take a repair, so a leader counts from when it is known to lack nothing.
+        let is_leading = self
+            .leader
+            .machine_of(&key.shard)
+            .is_some_and(|it| it.opening() == OpeningPhase::Probing && !it.is_verifying());
         let cx = self.leader.with(&mut self.cx);
         let state = log.map(|it| cx.storage.state(it)).unwrap_or_default();
         let generation = cx.routes.shard(&key.shard).map(|it| it.generation);
-        let matched = match cx.open_generation(&key.shard) {
-            Some(_) => Some(state.durable_tail),
-            None => generation.and_then(|it| self.follower.matched_offset(key, it)),
+        let matched = match is_leading || cx.open_generation(&key.shard).is_some() {
+            true => Some(state.durable_tail),
+            false => generation.and_then(|it| self.follower.matched_offset(key, it)),
         };
+        let mut history = state.history.iter();
+        let writer = history.rfind(|it| it.start <= from && it.start < state.durable_tail);
         FetchAnswer {
+            writer: writer.map(|it| Generation(it.generation)),
             generation: generation.unwrap_or_default(),
             base: state.base,
             tail: state.durable_tail,
@@ -114,10 +141,7 @@ impl<H: Host> EventLoop<H> {
             Err(ReadError::Overloaded) => {
                 return self.cx.reply(fetch.ticket, Err(Failure::NotReady))
             }
-            Err(ReadError::Damaged { .. } | ReadError::Io(_)) if fetch.max_bytes > 1 => {
-                fetch.max_bytes = fetch.max_bytes.div_ceil(NARROWING);
-                return self.start_fetch_read(fetch);
-            }
+            // A read returns the good records before a bad one, so it fails only for its first.
             Err(_) => fetch.answer.is_unreadable = true,
         }
         self.finish_fetch(*fetch);
@@ -126,7 +150,7 @@ impl<H: Host> EventLoop<H> {
     fn finish_fetch(&mut self, fetch: Fetch) {
         let (before, after) = (
             fetch.answer,
-            self.replica_offsets(&fetch.key, Some(fetch.log)),
+            self.replica_offsets(&fetch.key, Some(fetch.log), 0),
         );
         if before.generation != after.generation {
             return self.cx.reply(fetch.ticket, Err(Failure::Moved));
@@ -135,6 +159,7 @@ impl<H: Host> EventLoop<H> {
             commit: before.commit.min(after.commit),
             matched: before.matched.min(after.matched),
             is_unreadable: before.is_unreadable,
+            writer: before.writer,
             next: before.next,
             data: fetch.digester.map_or(before.data, Digester::finish),
             ..after

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use rustls::pki_types::CertificateDer;
 use storage_uring::{
-    AppendError, Completion, ControlEvent, LogError, LogName, LogRef, LogView, MachineStats,
+    AppendError, Completion, ControlEvent, LogError, LogName, LogRef, LogView, Loss, MachineStats,
     ReadBatch, ReadError, ReserveUse, Retention, ScrubStatus, StorageStats, Trim,
 };
 
@@ -300,9 +300,18 @@ pub(crate) trait Storage {
     }
     fn is_full(&self) -> bool;
 
-    fn refuse_if_damaged(&self, _log: LogRef) -> bool {
-        false
-    }
+    fn patch<'a>(
+        &self,
+        at: (LogRef, u64),
+        time_us: u64,
+        payloads: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
+        labels: &[(usize, &[u8])],
+        token: u64,
+    ) -> Result<(), AppendError>;
+    fn loss(&self, log: LogRef) -> Option<Loss>;
+    fn reopen(&self, log: LogRef, tail: u64) -> bool;
+    fn unreadable(&self, log: LogRef) -> Vec<Range<u64>>;
+    fn on_known_logs_opened(&self) {}
     /// Starts to find out whose records the scrub has found damaged, unless that was done lately.
     fn verify_damaged_segments(&self) {}
     fn damage(&self, log: LogRef) -> Option<String>;

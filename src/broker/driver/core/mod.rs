@@ -23,6 +23,7 @@ mod isolation;
 mod links;
 mod logs;
 mod peers;
+mod repair;
 mod replication;
 mod report;
 #[cfg(feature = "runtime")]
@@ -69,6 +70,7 @@ pub(crate) struct EventLoop<H: Host> {
     forwards: forwarding::Forwards,
     peers: peers::Peers,
     clients: clients::Clients,
+    repairs: repair::Repairs,
     reused: catalog::ReusedNames,
     /// On core 0.
     isolation: IsolationDetector,
@@ -99,6 +101,7 @@ impl<H: Host> EventLoop<H> {
             forwards: forwarding::Forwards::new(),
             peers: peers::Peers::new(cx.settings.max_peer_connections_per_node),
             clients: clients::Clients::default(),
+            repairs: repair::Repairs::default(),
             reused: catalog::ReusedNames::default(),
             isolation: IsolationDetector::default(),
             must_cut: false,

@@ -15,9 +15,9 @@ use super::EventLoop;
 const MAX_LISTED_SHARDS: usize = 256;
 
 const DAMAGE_REMEDY: &str =
-    "a follower's replica is rebuilt by its leader; otherwise make a broker with a whole replica \
-    the leader, or stop this one and restore a backup, or give up what is lost: \
-    `felix-uring log accept-loss DIR --dry-run`";
+    "it is repaired from the shard's other replicas, so start them all; if it stays closed on the leader, make \
+    a broker with a whole replica the leader. Without a replica, stop this broker and restore a backup, or give up \
+    what is lost: `felix-uring log accept-loss DIR --dry-run`";
 
 impl<H: Host> EventLoop<H> {
     /// Publishes the snapshot and copies totals kept elsewhere into the metrics.
@@ -296,19 +296,13 @@ impl<H: Host> EventLoop<H> {
                 error,
                 remedy: storage_uring::ScrubStatus::REMEDY.to_owned(),
             });
-        let unattributed = self.cx.storage.unattributed_loss();
-        known
-            .chain(segments)
-            .chain(unattributed.map(|error| ShardFailure {
-                shard: format!("any shard of core {} with no log on disk", self.cx.index),
-                error,
-                remedy: DAMAGE_REMEDY.to_owned(),
-            }))
+        known.chain(segments)
     }
 
     fn failures(&self) -> Vec<ShardFailure> {
         let mut failures: Vec<ShardFailure> = self.cx.shard_failures().cloned().collect();
         failures.extend(self.leader.failures());
+        failures.extend(self.report_losses().into_iter().take(MAX_LISTED_SHARDS));
         failures.extend(self.damage_failures());
         if let Some(why) = self.cx.storage.failure() {
             failures.push(ShardFailure {

@@ -18,8 +18,12 @@ impl<H: Host> EventLoop<H> {
         self.cx.tick();
         match self.cx.is_on_etcd() {
             true => self.on_catalog(&Arc::clone(self.cx.routes.catalog())),
-            false => self.leader.lead_assigned(&mut self.cx),
+            false => {
+                self.reopen_damaged();
+                self.leader.lead_assigned(&mut self.cx);
+            }
         }
+        self.cx.storage.on_known_logs_opened();
         self.links.ping(&mut self.cx, &mut self.leader);
     }
 
@@ -116,6 +120,7 @@ impl<H: Host> EventLoop<H> {
         self.cx.log_trims();
         self.cx.prune_answers();
         self.follower.housekeep(&self.cx);
+        self.housekeep_repairs();
         self.delete_unassigned();
         self.peers.housekeep(&mut self.cx);
         self.clients.release_ended(&mut self.cx);

@@ -75,6 +75,15 @@ impl<'a, K: From<&'a str>> CopyRecord<K> {
     }
 }
 
+/// A copy record of nothing, for a run of them that starts at `events_end`.
+pub(crate) fn empty_copy(events_end: u64) -> Vec<u8> {
+    let copy = CopyRecord::<&str> {
+        events_end,
+        ..CopyRecord::default()
+    };
+    copy.encode(&[])
+}
+
 /// Whether a record that is labelled as a commit is well-formed: as a copy record for `COPY_MARK`, else as a commit.
 pub(crate) fn is_valid_commit(mark: Mark<'_>, record: &[u8]) -> bool {
     match mark == COPY_MARK {

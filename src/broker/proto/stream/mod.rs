@@ -23,7 +23,7 @@ mod tests;
 
 pub(crate) use carry::{Carry, CarryStep, CarryView, Obstacle};
 pub(crate) use commit::{CommitRecord, COMMIT_VERSION};
-pub(crate) use copy::{copy_of_trimmed_state, is_valid_commit, COPY_MARK};
+pub(crate) use copy::{copy_of_trimmed_state, empty_copy, is_valid_commit, COPY_MARK};
 pub(crate) use index::{IndexLimits, Produced, Sequenced, StateAt, StreamIndex};
 pub(crate) use label::{into_events, marks_of, plain_label, Label, Labels, PLAIN_LABEL_BYTES};
 pub(crate) use time_search::TimeSearch;

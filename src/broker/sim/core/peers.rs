@@ -113,6 +113,7 @@ impl Core {
                 Ok(
                     Extension::Survey { .. }
                     | Extension::MultiPublishProbe(_)
+                    | Extension::Fetch(_)
                     | Extension::Fence { .. },
                 ) => return wire.send(frame),
                 Ok(Extension::MultiPublish(m)) => return self.on_multi_publish(wire, m),

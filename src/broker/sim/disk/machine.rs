@@ -9,7 +9,8 @@ use std::rc::Rc;
 use bytes::Bytes;
 use storage_uring::sim::device::{write_id, Sim, SimOptions};
 use storage_uring::{
-    AppendError, CommitError, Completion, ControlEvent, HistoryEntry, LogRef, ReadBatch, ReadError,
+    AppendError, CommitError, Completion, ControlEvent, HistoryEntry, LogRef, Loss, ReadBatch,
+    ReadError,
 };
 
 use super::seam::KINDS;
@@ -17,8 +18,8 @@ use super::{Began, Change, LogImage, LogKey, Operation, TRIM_TOKEN};
 use crate::ids::ShardId;
 use crate::sim::catalog::node_index;
 
-/// Payload of the record that `Disk::corrupt` appends and then damages.
-const ROTTING: &[u8] = b"this record rots";
+/// The leader in the event that `Disk::corrupt` appends and then damages.
+const ROTTING: usize = 987_654_321;
 
 /// Disk activity that the `Journal` has yet to process. It applies writes to its models, and checks reads against them.
 pub(super) enum Observed {
@@ -80,6 +81,11 @@ pub(super) struct Disk {
     pub completions: Vec<Completion>,
     /// The number of records in operations that have completed successfully.
     completed_records: u64,
+    /// The tokens of the patches in flight, which change no model.
+    pub patches: BTreeSet<u64>,
+    /// The segment and position of each byte that was flipped in a record, and the logs of those records.
+    pub flipped: Vec<(u64, usize)>,
+    pub rotten: BTreeSet<LogKey>,
 }
 
 /// The number under which the device knows a log.
@@ -112,6 +118,9 @@ impl Disk {
 
             completions: Vec::new(),
             completed_records: 0,
+            patches: BTreeSet::new(),
+            flipped: Vec::new(),
+            rotten: BTreeSet::new(),
         }
     }
 
@@ -142,16 +151,15 @@ impl Disk {
         }
     }
 
-    /// Returns a log's content as the last recovery read it, and whether recovery refused the log as damaged. Only the
+    /// Returns a log's content as the last recovery read it, and what it has lost if recovery refused it. Only the
     /// first call gets the records.
-    pub(super) fn recovered(&mut self, key: LogKey) -> (LogImage, bool) {
+    pub(super) fn recovered(&mut self, key: LogKey) -> (LogImage, Option<Loss>) {
         let read = self.sim.shadows.remove(&number(key)).unwrap_or_default();
         let mut image = self.state(key);
         image.records = read.submitted.into_iter().map(Bytes::from).collect();
         (
             image,
-            self.find(key)
-                .is_some_and(|log| self.sim.machine.damage(log).is_some()),
+            self.find(key).and_then(|log| self.sim.machine.loss(log)),
         )
     }
 
@@ -260,7 +268,9 @@ impl Disk {
     pub(super) fn collect(&mut self) {
         self.sim.collect();
         for done in self.sim.completions.drain(..) {
-            self.observed.push_back(Observed::Ended(done.result));
+            if !self.patches.remove(&done.token) {
+                self.observed.push_back(Observed::Ended(done.result));
+            }
             if done.result.is_ok() {
                 self.completed_records += done.range.end - done.range.start;
             }
@@ -276,23 +286,29 @@ impl Disk {
         self.is_writing = false;
         self.completions.clear();
         self.due.clear();
+        self.patches.clear();
         self.reads.clear();
         self.finished_reads.clear();
         self.completed_records = 0;
     }
 
-    /// Corrupts a log by flipping a bit in a record that is appended for this purpose, since the log may be empty.
+    /// Makes a log's state unknown: appends an event and a record, and flips a bit in the event.
     pub(super) fn corrupt(&mut self, key: LogKey) {
+        let log = self.sim.log(number(key));
+        self.sim.machine.reopen(log, 0);
+        let (generation, leader) = (self.state(key).accepted, ROTTING);
         let record = Change::Append {
             generation: 0,
             first: 0,
-            records: vec![ROTTING.into()],
+            records: vec![Bytes::new()],
         };
-        if self.queue(&Operation::new(key, record, 0)) == Err(AppendError::Damaged) {
-            return;
+        for change in [Change::Begin { generation, leader }, record] {
+            if self.queue(&Operation::new(key, change, 0)) == Err(AppendError::Damaged) {
+                return;
+            }
         }
         self.sim.settle();
-        self.flip_bit(ROTTING);
+        self.flip_bit(ROTTING.to_string().as_bytes());
     }
 
     pub(super) fn flip_bit(&mut self, within: &[u8]) {
@@ -326,6 +342,7 @@ impl Disk {
         replaced: LogKey,
         damaged: &BTreeSet<LogKey>,
     ) {
+        self.undo_rot();
         let mut old = std::mem::replace(self, Self::new());
         let mut logs: Vec<_> = logs.iter().filter(|(_, image)| image.exists).collect();
         for (key, image) in &logs {

@@ -3,8 +3,9 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use storage_uring::sim::violation::broken;
 use storage_uring::{
-    AppendError, Completion, ControlEvent, LogError, LogKind, LogName, LogRef, LogView,
+    AppendError, Completion, ControlEvent, LogError, LogKind, LogName, LogRef, LogView, Loss,
     MachineStats, ReadBatch, ReadError, Retention, StorageStats, Trim,
 };
 
@@ -65,8 +66,11 @@ impl Disk {
         if offset < base {
             return Err(ReadError::Trimmed { offset, base });
         }
-        let batch = self.sim.read_device(number(key), offset, max_bytes);
-        let batch = batch.unwrap_or(ReadBatch::empty_at(offset));
+        let batch = self.sim.read(log, offset, max_bytes).inspect_err(|error| {
+            if !self.rotten.contains(&key) {
+                broken(5, format_args!("{key:?} at {offset}: {error}"));
+            }
+        })?;
         self.observed.push_back(Observed::Read(key, batch.clone()));
         Ok(batch)
     }
@@ -264,16 +268,55 @@ impl Storage for SimStorage {
 
     fn damaged_logs(&self) -> Vec<(LogName, String)> {
         let disk = self.disk();
-        let damage = |log: &LogRef| {
-            disk.sim
-                .machine
-                .damage(*log)
-                .map(|why| (disk.name(*log), why.to_owned()))
-        };
-        disk.sim.logs.values().filter_map(damage).collect()
+        let damaged = disk.sim.machine.damaged_logs();
+        damaged
+            .map(|(log, why)| (disk.name(log), why.to_owned()))
+            .collect()
     }
 
-    /// The simulator corrupts only records, so damage can always be attributed to a log.
+    fn patch<'a>(
+        &self,
+        at: (LogRef, u64),
+        time_us: u64,
+        payloads: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
+        labels: &[(usize, &[u8])],
+        token: u64,
+    ) -> Result<(), AppendError> {
+        let mut disk = self.disk();
+        if disk.is_full {
+            return Err(AppendError::DiskFull);
+        }
+        let times = (time_us, disk.sim.now_us);
+        disk.sim
+            .machine
+            .patch(at, times, payloads.clone(), labels, token)?;
+        disk.patches.insert(token);
+        // A patch must hold what a read would have returned.
+        let records = Vec::from_iter(payloads.map(Bytes::copy_from_slice));
+        let read = Observed::Read(
+            disk.key(at.0),
+            ReadBatch {
+                records,
+                ..ReadBatch::empty_at(at.1)
+            },
+        );
+        disk.observed.push_back(read);
+        Ok(())
+    }
+
+    fn loss(&self, log: LogRef) -> Option<Loss> {
+        self.disk().sim.machine.loss(log)
+    }
+
+    fn reopen(&self, log: LogRef, tail: u64) -> bool {
+        self.disk().sim.machine.reopen(log, tail)
+    }
+
+    fn unreadable(&self, log: LogRef) -> Vec<Range<u64>> {
+        self.disk().sim.machine.unreadable(log)
+    }
+
+    /// The simulator corrupts no header, so damage can always be attributed to a log.
     fn unattributed_loss(&self) -> Option<String> {
         None
     }

@@ -78,6 +78,7 @@ impl World {
                 .iter()
                 .flatten()
                 .all(|it| it.unsettled().is_none())
+            && self.unrepaired().is_none()
             && self.unrest().is_none();
         let rounds = if self.env.etcd.is_on {
             LAST_WORDS / 2

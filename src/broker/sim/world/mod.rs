@@ -51,6 +51,7 @@ pub struct World {
     pub(super) subscribers: Subscribers,
     pub(super) incidents: Incidents,
     pub(super) hangs: super::hangs::Hangs,
+    pub(super) rot: super::rot::Rot,
     /// Each shard's replica that was damaged, wiped or restored from a backup: its broker, its log, and the end offset
     /// that it must reach to regain all the records that it had acknowledged.
     pub mending: BTreeMap<usize, (usize, LogKey, u64)>,
@@ -166,6 +167,7 @@ impl World {
             subscribers: Subscribers::default(),
             incidents: Incidents::new(seed),
             hangs: super::hangs::Hangs::new(seed),
+            rot: super::rot::Rot::new(seed),
             mending: BTreeMap::new(),
             unsafe_promotion: false,
             has_bursts: true,
@@ -188,6 +190,7 @@ impl World {
                 break;
             }
             self.dispatch(event);
+            self.step_rot();
             if !self.env.judge.violations.is_empty() {
                 return;
             }
@@ -199,7 +202,7 @@ impl World {
                 return self.env.judge.fail(40, seen);
             }
         }
-        if let Some((invariant, seen)) = self.unrest() {
+        if let Some((invariant, seen)) = self.unrepaired().or_else(|| self.unrest()) {
             self.env.judge.fail(invariant, seen);
         }
         self.subscribers_at_the_end();

@@ -528,6 +528,7 @@ mod tests {
                     tail: 5,
                     commit: 3,
                     matched: Some(4),
+                    writer: Some(Generation(6)),
                     is_damaged: false,
                     is_unreadable: true,
                     next: 2,

@@ -19,6 +19,12 @@ wire_codes! {
         Records = 1,
         /// Their size, and digests that are equal on replicas with equal records.
         Digest = 2,
+        /// No records. The leader of the request's generation lets a damaged replica open again.
+        Reopen = 3,
+        /// No records. The leader answers the first range of which no replica has a good copy as `base..next`.
+        NextLoss = 4,
+        /// No records. The leader gives up the first of these lost records, and answers them as `base..next`.
+        AcceptLoss = 5,
     }
 }
 
@@ -27,7 +33,7 @@ wire_codes! {
 #[non_exhaustive]
 pub struct FetchRequest {
     pub correlation: CorrelationId,
-    /// Its generation is ignored. The answer names the replica's.
+    /// Its generation counts only with [`FetchForm::Reopen`]. The answer names the replica's.
     pub shard: ShardRef,
     pub log: ReplicaLog,
     pub form: FetchForm,
@@ -49,6 +55,8 @@ pub struct FetchAnswer {
     pub commit: u64,
     /// Below this offset the log is known to equal that of the leader of `generation`. An open leader names its tail.
     pub matched: Option<u64>,
+    /// The generation of the first requested record, or of the last record if the log ends before that.
+    pub writer: Option<Generation>,
     /// The log is closed because of damage, so its offsets may say less than it once held.
     pub is_damaged: bool,
     /// The record at `next` is held but cannot be read.
@@ -118,6 +126,9 @@ impl FetchAnswer {
             is_damaged: fields.flag("damaged")?,
             is_unreadable: fields.flag("unreadable")?,
             matched: fields.optional("present", "matched_offset", S::u64)?,
+            writer: fields
+                .optional("present", "record_generation", S::u64)?
+                .map(Generation),
             data: fields.bytes("data")?,
         })
     }
@@ -137,6 +148,10 @@ impl FetchAnswer {
         out.put_slice(&[self.is_damaged, self.is_unreadable, self.matched.is_some()].map(u8::from));
         if let Some(matched) = self.matched {
             out.put_u64(matched);
+        }
+        out.put_u8(self.writer.is_some().into());
+        if let Some(writer) = self.writer {
+            out.put_u64(writer.0);
         }
         out.put_u32(self.data.len() as u32);
     }

@@ -123,6 +123,14 @@ impl Caches {
         Ok(self.open(cx, key)?.1.loading.is_none())
     }
 
+    /// Records of the log were replaced, so its index is read again at the next request.
+    pub(crate) fn reload(&mut self, cx: &mut Leading<impl Host>, log: LogRef) {
+        if let Some(cache) = self.caches.get_mut(&log) {
+            cache.is_stale = true;
+            self.compact(cx);
+        }
+    }
+
     pub(crate) fn poll_loaded(&mut self) -> Option<(Arc<ShardId>, Result<(), Failure>)> {
         self.loaded.pop()
     }

@@ -10,7 +10,7 @@ mod unassigned;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use storage_uring::{ControlEvent, LogRef};
+use storage_uring::{ControlEvent, LogRef, Loss};
 
 use super::context::{log_name, Context, Failure, Response, Ticket, Writer};
 use super::host::{Host, Storage};
@@ -103,6 +103,15 @@ impl<H: Host> EventLoop<H> {
         }
     }
 
+    /// Leads the shards that could not be led when the catalog came.
+    pub(super) fn reapply_catalog(&mut self) {
+        match self.reused.whole.clone() {
+            Some(catalog) => self.on_catalog(&catalog),
+            None => self.leader.lead_assigned(&mut self.cx),
+        }
+        self.dispatch();
+    }
+
     /// Refused until the fence is durable; the peer asks again.
     pub(super) fn handle_fence(&mut self, ticket: Ticket, shard: &ShardId, generation: Generation) {
         let (name, reused) = (Name::of(shard), &mut self.reused);
@@ -152,6 +161,7 @@ impl<H: Host> EventLoop<H> {
 
     fn apply_catalog(&mut self, catalog: &Arc<Catalog>) {
         self.cx.handle_catalog(catalog);
+        self.reopen_damaged();
         self.reused.unassigned.is_current = false;
         if self.cx.is_on_etcd() {
             self.leader
@@ -204,8 +214,8 @@ fn place_if_empty(cx: &mut Context<impl Host>, shard: &ShardId, first: u64) -> b
 /// True once the log holds nothing of an earlier use.
 fn empty_if_older(cx: &mut Context<impl Host>, log: LogRef, first: Generation) -> bool {
     let state = cx.storage.state(log);
-    // A damaged log may have lost the record of its generation, and is never served anyway.
-    if state.accepted >= first.0 || cx.storage.damage(log).is_some() {
+    // A log that has lost more than records may have lost its generation. It is not reopened for a later use.
+    if state.accepted >= first.0 || cx.storage.loss(log).is_some_and(|it| it != Loss::Records) {
         return true;
     }
     let is_settled = cx.storage.is_settled(log);

@@ -142,6 +142,8 @@ impl<H: Host> Context<H> {
         self.start_disk_reads();
         match &result {
             Ok(_) | Err(ReadError::Trimmed { .. }) => {}
+            // Repairs try damaged records again and again, and report them in ranges.
+            Err(_) if matches!(read.reader, Reader::Repair(_) | Reader::Fetch(_)) => {}
             Err(error) => {
                 tracing::error!(shard = %read.shard, from = read.from, %error, "a read failed")
             }

@@ -17,6 +17,7 @@ use crate::ids::{Generation, Offset, ShardId, ShardKind};
 use crate::proto::digest::Digester;
 use crate::proto::replication::ReplicaLogKey;
 use crate::proto::shares::{Pool, Tenant};
+use crate::proto::stream::Labels;
 use crate::shared::ShardFailure;
 use crate::wire::internal::FetchAnswer;
 
@@ -55,6 +56,10 @@ pub(crate) enum Writer {
     Restore(Ticket),
     /// A write that was answered while it waited for a stalled disk.
     Abandoned,
+    /// A patch of the repair with this id.
+    Repair(u64),
+    /// A patch for records whose loss an operator has accepted.
+    Placeholders(Ticket),
 }
 
 /// A reply that is due once the log is committed up to `end`.
@@ -101,6 +106,9 @@ pub(crate) enum Reader {
     },
     Backup(Ticket, BackupRead),
     Fetch(Box<Fetch>),
+    Repair(u64),
+    /// For the time of the record next to these lost ones.
+    BesideLoss(Ticket, Box<(ReplicaLogKey, LogRef, Range<u64>)>),
     /// For the age of the last record that a follower lacks.
     BeforeStart {
         led: u64,
@@ -307,6 +315,23 @@ impl<H: Host> Context<H> {
 
     pub(crate) fn writer_mut(&mut self, token: u64) -> Option<&mut Writer> {
         Some(&mut self.io.writes.get_mut(token)?.0)
+    }
+
+    /// The same for records that replace a log's damaged ones from an offset on.
+    pub(crate) fn write_patch<'a>(
+        &mut self,
+        at: (LogRef, u64),
+        records: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
+        labels: &Labels,
+        writer: Writer,
+    ) -> Result<(), AppendError> {
+        let time_us = labels.latest_time_us().unwrap_or_else(|| self.stamp_us());
+        let token = self.io.writes.insert((writer, at.0, Tenant::NONE, 0));
+        self.write_counts.begin();
+        let queued = self
+            .storage
+            .patch(at, time_us, records, &labels.runs(), token);
+        queued.inspect_err(|_| self.cancel_write(token))
     }
 
     /// Call it when the write has completed.

@@ -4,6 +4,7 @@
 //! [`Links::poll_forward`]. A frame is encoded only when its link can send it.
 
 mod fences;
+mod fetches;
 mod link;
 mod liveness;
 mod multi_publish;
@@ -32,6 +33,7 @@ use crate::wire::internal::Extension;
 use link::Link;
 use multi_publish::Support;
 
+pub(super) use fetches::{FetchResult, NoAnswer};
 pub(super) use multi_publish::Publish;
 pub(super) use places::LinkPlace;
 
@@ -45,6 +47,7 @@ pub(super) enum Requester {
     Survey,
     Usage,
     Fence(u64),
+    Fetch(u64),
     MultiPublishProbe(ConnectionEpoch),
 }
 
@@ -78,6 +81,7 @@ pub(super) struct Links {
     surveyor: Option<survey::Surveyor>,
     usage: usage::UsageQuestions,
     fences: fences::Fences,
+    fetches: fetches::Fetches,
 }
 
 /// A request that is not a forward.
@@ -223,6 +227,7 @@ impl Links {
                         Requester::MultiPublishProbe(_) => {
                             Extension::MultiPublishProbe(correlation).parts().ok()
                         }
+                        Requester::Fetch(token) => self.fetches.encode(token, correlation),
                         Requester::Fence(token) => self.fences.encode(token, correlation),
                     };
                     self.write(cx, id, stream, correlation, frame);
@@ -248,6 +253,7 @@ impl Links {
                             conn.multi_publish = Support::Confirmed;
                         }
                     }
+                    Requester::Fetch(token) => self.fetches.handle_answer(token, result),
                     Requester::Fence(token) => self.handle_fenced(cx, token, &result),
                 },
                 Some(LinkAction::Dial { epoch }) => self

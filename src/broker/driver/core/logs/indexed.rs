@@ -98,7 +98,7 @@ pub(super) struct Indexed {
 
 impl Indexed {
     /// Forgets what it knows, which is read from the log again.
-    fn reset(&mut self, cx: &Context<impl Host>, log: LogRef) {
+    pub(super) fn reset(&mut self, cx: &Context<impl Host>, log: LogRef) {
         let end = self.index.end().min(cx.storage.tail(log));
         self.index = StreamIndex::new(end, cx.limits.stream_index);
         (self.undos, self.base) = (cx.storage.undos(), cx.storage.base(log));

@@ -18,6 +18,13 @@ use crate::ids::ShardId;
 use crate::proto::replication::leader::Readable;
 
 impl Logs {
+    /// Records of the log were replaced, so its state and producers are read again.
+    pub(crate) fn reindex(&mut self, cx: &Context<impl Host>, log: LogRef) {
+        if let Some(indexed) = self.indexes.by_log.get_mut(&log) {
+            indexed.reset(cx, log);
+        }
+    }
+
     pub(crate) fn handle_read(
         &mut self,
         cx: &mut Leading<impl Host>,

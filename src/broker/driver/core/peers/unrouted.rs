@@ -11,7 +11,7 @@ use crate::ids::{CorrelationId, Namespace, ShardId, ShardKind, StreamName, Tenan
 use crate::proto::outcome::PeerCode;
 use crate::proto::replication::types::kind_of;
 use crate::wire::internal::{
-    BackupOp, BackupRequest, Extension, FetchRequest, Kind, ReplicaLog, ShardRef,
+    BackupOp, BackupRequest, Extension, FetchForm, FetchRequest, Kind, ReplicaLog, ShardRef,
 };
 
 /// The kind in whose shape these requests are refused.
@@ -49,7 +49,9 @@ impl<H: Host> PeerStream<'_, H> {
     pub(super) fn fetch(&mut self, request: FetchRequest) {
         let (id, shard, log) = (request.correlation, request.shard.clone(), request.log);
         // Without certificates a peer is taken at its word, as for replication, and gets only its own shards.
-        if self.conn.holder.is_none() && !self.is_from_replica(&shard, log) {
+        if self.conn.holder.is_none()
+            && (request.form == FetchForm::AcceptLoss || !self.is_from_replica(&shard, log))
+        {
             let detail = "only a replica or a certified peer may read a log; set internal-tls-cert on the brokers";
             return self.refuse(KIND, id, (PeerCode::Unauthorized, detail));
         }

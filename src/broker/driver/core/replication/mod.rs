@@ -12,7 +12,7 @@ use crate::proto::replication::{History, HistoryEntry, LogState};
 use crate::wire::internal::ReplicaLog;
 
 pub(super) use follower::Follower;
-pub(super) use leader::{refusal, Leader, Leading, LinkState, Outgoing};
+pub(super) use leader::{refusal, state_of, Leader, Leading, LinkState, Outgoing};
 
 /// The kind of storage log behind a replicated log.
 pub const fn log_kind(log: ReplicaLog) -> LogKind {

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use storage_uring::{
-    AppendError, Completion, ControlEvent, LogError, LogName, LogRef, LogView, MachineStats,
+    AppendError, Completion, ControlEvent, LogError, LogName, LogRef, LogView, Loss, MachineStats,
     ReadBatch, ReadError, ReserveUse, Retention, ScrubStatus, StorageStats, Trim,
 };
 
@@ -78,6 +78,17 @@ impl Storage for Disk {
             .append_with_reserve(log, generation, now_us, payloads, labels, token)
     }
 
+    fn patch<'a>(
+        &self,
+        at: (LogRef, u64),
+        time_us: u64,
+        payloads: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
+        labels: &[(usize, &[u8])],
+        token: u64,
+    ) -> Result<(), AppendError> {
+        self.logs.patch(at, time_us, payloads, labels, token)
+    }
+
     delegate! {
         to logs;
         fn open_log(&self, name: &LogName) -> Result<LogRef, LogError>;
@@ -101,7 +112,10 @@ impl Storage for Disk {
         fn stored_bytes(&self, log: LogRef) -> u64;
         fn is_out_of_segments(&self) -> bool;
         fn is_full(&self) -> bool;
-        fn refuse_if_damaged(&self, log: LogRef) -> bool;
+        fn loss(&self, log: LogRef) -> Option<Loss>;
+        fn reopen(&self, log: LogRef, tail: u64) -> bool;
+        fn unreadable(&self, log: LogRef) -> Vec<Range<u64>>;
+        fn on_known_logs_opened(&self);
         fn take_trim(&self, log: LogRef) -> Option<Trim>;
         fn poll_raised(&self, out: &mut Vec<LogRef>);
         fn base(&self, log: LogRef) -> u64;

@@ -306,7 +306,7 @@ impl FollowerLog {
         self.at = state;
         self.matched = None;
         self.resync = None;
-        if self.health == LogHealth::Opening {
+        if matches!(self.health, LogHealth::Opening | LogHealth::Broken) {
             self.health = LogHealth::Open;
         }
         if self.at.durable_tail < self.at.tail {

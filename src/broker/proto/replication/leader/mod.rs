@@ -47,7 +47,7 @@ pub use halt::HaltReason;
 pub use limits::ShipLimits;
 pub use opening::{LeadRefusal, LogStart, Opening, OpeningPhase, OwnRun};
 pub use readers::{HeldBackBy, Readable, ShownMark};
-pub(crate) use shard::{takeover_wait, FollowerFacts, InSyncSpec};
+pub(crate) use shard::{takeover_wait, FollowerFacts, InSyncSpec, Stuck};
 pub use shard::{FollowerIdx, HaltedReplica, RebuildSlots, ShardEvent, ShardLeader, ShardSpec};
 pub(crate) use verify::Dispute;
 pub use waits::QuorumWaits;

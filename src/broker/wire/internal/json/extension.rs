@@ -115,6 +115,7 @@ fn to_json(kind: ExtensionKind, message: &Extension) -> Value {
             "damaged": m.is_damaged,
             "unreadable": m.is_unreadable,
             "matched_offset": m.matched.map(|it| it.to_string()),
+            "record_generation": m.writer.map(|it| it.to_string()),
             "data": to_hex(&m.data),
         }),
         Extension::MultiPublishProbe(_) => json!({"publishes": []}),

@@ -83,11 +83,6 @@ impl Follower {
             return cx.reply(ticket, Ok(Response::Replicated(answer)));
         }
         let id = known.unwrap_or_else(|| self.open(cx, key));
-        // Only while a leader runs and asks: it takes the replica out of the in-sync set at once.
-        let asked = self.replicas.get_mut(id);
-        if let Some(replica) = asked.filter(|_| matches!(body, ReplicateBody::Status { .. })) {
-            replica.refuse_if_damaged(cx);
-        }
         if let Some(Replica {
             key,
             machine,
@@ -224,6 +219,17 @@ impl Follower {
         }
     }
 
+    /// A log that was closed because of damage is usable again.
+    pub(crate) fn handle_reopened(&mut self, cx: &mut Context<impl Host>, key: &ReplicaLogKey) {
+        let Some(&id) = self.by_key.get(key) else {
+            return;
+        };
+        if let Some(replica) = self.replicas.get_mut(id) {
+            replica.load_state(cx);
+        }
+        self.run(cx, id);
+    }
+
     /// Before [`Self::handle_catalog`]: the shards it will close, and when each was last asked.
     pub(crate) fn leaving<'a>(
         &'a self,
@@ -349,14 +355,6 @@ impl Replica {
         self.machine.on_marked_read(work, stored, &marks);
     }
 
-    /// A replica in which a read has met damage asks to be rebuilt.
-    fn refuse_if_damaged(&mut self, cx: &Context<impl Host>) {
-        let log = self.log.filter(|_| self.machine.is_at_rest());
-        if log.is_some_and(|log| cx.storage.refuse_if_damaged(log)) {
-            self.load_state(cx);
-        }
-    }
-
     fn load_state(&mut self, cx: &Context<impl Host>) {
         let Some(log) = self.log else {
             return self.machine.on_unusable();
@@ -369,7 +367,7 @@ impl Replica {
         // accepted it as well.
         let of_shard = cx.state.accepted(&self.key.shard).unwrap_or(Generation(0));
         self.machine.on_broken(found.accepted.max(of_shard));
-        tracing::error!(log = %self.key, damage, "the replica is damaged, and waits for its leader to rebuild it");
+        tracing::error!(log = %self.key, damage, "the replica is damaged, and stays closed until it is compared with the others or rebuilt");
     }
 
     /// Passes on the commit offset, and how far retention may trim (INV-10).

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use storage_uring::LogRef;
+use storage_uring::{LogRef, Loss};
 
 use super::super::{log_kind, log_state};
 use super::shard_state::{facts_of, state_of};
@@ -102,6 +102,10 @@ impl Leader {
                 }
                 return;
             };
+            if cx.storage.loss(log) == Some(Loss::End) {
+                // The repair compares it with the other replicas, and then reopens it or gives the shard up.
+                return;
+            }
             if let Some(damage) = cx.storage.damage(log) {
                 // Nobody may read it or compare with it.
                 let error = format!("its {} log is damaged: {damage}", log_word(kind));
@@ -239,6 +243,7 @@ impl Leader {
         };
         match begun {
             Ok(mut machine) => {
+                machine.guard_discards();
                 machine.on_fault(self.fault.clone());
                 led.machine = Some(machine);
                 led.epoch += 1;

@@ -14,6 +14,7 @@ mod assign;
 mod batch;
 mod commit;
 mod completeness;
+mod damage;
 mod generation;
 mod health;
 mod inspect;
@@ -43,7 +44,7 @@ use crate::shared::ShardFailure;
 use crate::wire::internal::{ReplicaLog, ShardRef};
 
 pub(crate) use commit::{refusal, Leading};
-pub(super) use shard_state::state_of;
+pub(crate) use shard_state::state_of;
 pub(crate) use ship::{LinkState, Outgoing};
 
 #[derive(Default)]
@@ -75,6 +76,8 @@ pub(crate) struct Leader {
     older: admission::OlderReleases,
     /// What the member was last told of this core's storage.
     disk: CoreDisk,
+    /// The led shards with damage that their followers cannot repair.
+    beyond_repair: BTreeSet<ShardId>,
     /// The led shards that were given up for damage.
     damaged: BTreeSet<ShardId>,
     fault: Option<String>,
@@ -322,9 +325,11 @@ impl Leader {
                 // The newer generation may be this broker's own, which the next catalog shows.
                 ShardEvent::Superseded if led.awaits_catalog(cx) => {}
                 ShardEvent::Superseded => led.fail_waits(cx),
+                ShardEvent::RebuildStarted { .. } => {
+                    led.machine.iter_mut().for_each(ShardLeader::guard_discards)
+                }
                 ShardEvent::Halted { .. }
                 | ShardEvent::Paused { .. }
-                | ShardEvent::RebuildStarted { .. }
                 | ShardEvent::RebuildRefused { .. }
                 | ShardEvent::RebuildCompleted { .. } => {}
             }

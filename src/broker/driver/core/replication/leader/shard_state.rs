@@ -15,10 +15,7 @@ use crate::ids::{Generation, NodeId, ShardId};
 use crate::proto::replication::leader::{FollowerFacts, InSyncSpec, ShardLeader};
 
 /// `None` with a catalog file.
-pub(in super::super) fn state_of<'a>(
-    routes: &'a RouteTable,
-    shard: &ShardId,
-) -> Option<&'a ShardState> {
+pub(crate) fn state_of<'a>(routes: &'a RouteTable, shard: &ShardId) -> Option<&'a ShardState> {
     Some(routes.catalog().view()?.shards.get(shard)?)
 }
 
@@ -196,6 +193,7 @@ impl Leader {
         }
         let is_news = fault != self.fault;
         self.fault = fault;
+        self.beyond_repair.retain(|it| damaged.contains(it));
         let before = std::mem::take(&mut self.damaged);
         let mut registered = cx
             .routes
@@ -216,8 +214,8 @@ impl Leader {
                 let named = led.machine.as_ref().and_then(|it| it.in_sync_replicas());
                 named.is_some_and(|mut it| it.next().is_some())
             };
-            let is_damaged =
-                cx.has_failed(&led.shard) || (damaged.contains(&led.shard) && has_successor());
+            let is_unfit = self.beyond_repair.contains(&led.shard);
+            let is_damaged = cx.has_failed(&led.shard) || (is_unfit && has_successor());
             if is_damaged {
                 self.damaged.insert(ShardId::clone(&led.shard));
             }

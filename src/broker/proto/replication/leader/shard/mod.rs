@@ -2,6 +2,7 @@
 //! the commit offset.
 
 mod commit_offset;
+mod discards;
 mod in_sync;
 mod next_request;
 mod starts;
@@ -22,6 +23,7 @@ use crate::proto::replication::types::{is_a_state, ReplicateBody};
 use crate::proto::MonoTime;
 use crate::wire::internal::ReplicaLog;
 
+pub(crate) use discards::Stuck;
 pub(crate) use in_sync::{takeover_wait, FollowerFacts, InSyncSpec};
 pub use types::{FollowerIdx, HaltedReplica, RebuildSlots, ShardEvent, ShardSpec};
 
@@ -35,6 +37,8 @@ struct ShippedLog {
     /// The offset at which this generation begins in the log.
     began: u64,
     own: OwnLog,
+    /// Until when all its records count as readable; `None` if the driver does not check that.
+    readable_until: Option<MonoTime>,
     /// Each follower's progress in this log, in the order of `ShardSpec::followers`.
     cursors: Vec<Cursor>,
 }
@@ -97,6 +101,7 @@ impl<G: ReportGate> ShardLeader<G> {
                 log: start.log,
                 base: start.state.base,
                 synced: start.state.durable_tail,
+                readable_until: None,
                 restated: start.state.durable_tail,
                 began: own.generation_start,
                 own: OwnLog::of(&start.state, &spec.me),
@@ -175,6 +180,7 @@ impl<G: ReportGate> ShardLeader<G> {
     ) -> Option<(ReplicaLog, Asked)> {
         let (at, want) = self.find_want(follower, now)?;
         let may_rebuild = want == Want::Rebuild
+            && self.can_refill(at, usize::from(follower.0), now)
             && self.may_be_filled(at, follower)
             && self.may_discard(at, usize::from(follower.0));
         // I29: a follower that a stored report allows to be promoted must not discard its replica.

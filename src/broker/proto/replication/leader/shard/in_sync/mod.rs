@@ -268,8 +268,8 @@ impl<G: ReportGate> ShardLeader<G> {
         self.in_sync = Some(set);
     }
 
-    /// Requests a status again from the followers known to have damage, unless they are being rebuilt. A follower marks
-    /// a log as damaged only while no work on it is in flight, so its first answer may not show the damage.
+    /// Requests a status again from the followers known to have damage, unless they are being rebuilt. One of an older
+    /// release closes a damaged log only while no work on it is in flight, so its first answer may not show the damage.
     pub(crate) fn ask_damaged(&mut self) {
         let followers = self.in_sync.iter().flat_map(|set| &set.followers);
         for (place, _) in followers.enumerate().filter(|(_, it)| it.facts.is_damaged) {
