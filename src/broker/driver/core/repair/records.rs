@@ -9,6 +9,7 @@ use crate::driver::core::host::{Host, Storage};
 use crate::driver::core::links::{FetchResult, NoAnswer};
 use crate::driver::core::replication::state_of;
 use crate::driver::core::EventLoop;
+use crate::ids::Generation;
 use crate::proto::repair::{same_below, Pass, Step, Supply};
 use crate::proto::stream::Labels;
 use crate::wire::internal::{FetchForm, ReplicaLog};
@@ -64,7 +65,15 @@ impl<H: Host> EventLoop<H> {
         let theirs = result.map_err(|_| Supply::Unknown)?;
         let block =
             Block::decode(theirs.data.clone()).map_err(|_| Supply::of_empty(&theirs, from))?;
-        let ours = self.replica_offsets(&job.key, Some(job.log), from);
+        let mut ours = self.replica_offsets(&job.key, Some(job.log), from);
+        // Older releases store a record under the generation that sent it. If this broker led that one, it sent its own.
+        let history = self.cx.storage.state(job.log).history;
+        let mut led = history
+            .iter()
+            .filter(|it| *it.leader == *self.cx.me.as_str());
+        if led.any(|it| Some(Generation(it.generation)) == theirs.writer) {
+            ours.writer = ours.writer.max(theirs.writer);
+        }
         let trusts_commits =
             state_of(&self.cx.routes, shard).is_none_or(|it| it.accepted_loss.is_none());
         // The log may have been truncated and refilled since the request.
@@ -75,13 +84,9 @@ impl<H: Host> EventLoop<H> {
             .ok_or(Supply::Unknown)?;
         let end = same_below(&ours, &theirs, from, trusts_commits).min(damaged.end);
         if end == from {
-            // A record of another generation that is neither committed nor matched is a former leader's surplus.
-            let is_surplus = ours.writer != theirs.writer && from >= theirs.settled();
-            return Err(if is_surplus {
-                Supply::Lacks(from + 1)
-            } else {
-                Supply::Unknown
-            });
+            // The copy may be a former leader's surplus, or good and stored under the generation that sent it.
+            tracing::warn!(log = %job.key, offset = from, "another replica has a record for this damaged offset, but it is not known to be the same; if this lasts, see docs/repair.md");
+            return Err(Supply::Unknown);
         }
         let labels = match job.key.log {
             ReplicaLog::Stream => Labels::of_marks(&block.marks, 0),
