@@ -56,6 +56,7 @@ impl Block {
 
     pub(super) fn records(&self) -> impl Iterator<Item = (&[u8], Label<'_>)> {
         let labels = self.marks.iter().map(|(mark, time)| Label {
+            is_replicated: true,
             mark,
             time_us: time.unwrap_or(0),
         });

@@ -11,11 +11,16 @@ use crate::wire::internal::{Mark, ReplicaLog};
 
 /// Each record's time is its index.
 fn block(mark: Mark, records: &[impl AsRef<[u8]>]) -> Block {
-    Block::of_records(
-        (0..)
-            .zip(records)
-            .map(|(time_us, it)| (it, Label { mark, time_us })),
-    )
+    Block::of_records((0..).zip(records).map(|(time_us, it)| {
+        (
+            it,
+            Label {
+                mark,
+                time_us,
+                is_replicated: true,
+            },
+        )
+    }))
     .unwrap()
 }
 

@@ -202,10 +202,14 @@ impl SimCatalog {
 }
 
 pub(super) fn node_index(node: impl ToString) -> usize {
-    node.to_string()[1..]
-        .parse()
-        .expect("nodes are n0, n1, ...")
+    match &node.to_string()[..] {
+        storage_uring::HistoryEntry::UNKNOWN_LEADER => UNKNOWN_NODE,
+        name => name[1..].parse().expect("nodes are n0, n1, ..."),
+    }
 }
+
+/// The index that stands for the unknown leader of an inherited generation.
+pub(super) const UNKNOWN_NODE: usize = usize::MAX;
 
 /// The only shard of a stream or cache, named so that the broker gives it to core `index % cores`.
 pub(super) fn placed_shard(kind: ShardKind, index: usize, cores: usize) -> ShardId {

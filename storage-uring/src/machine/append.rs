@@ -174,6 +174,10 @@ impl CommitMachine {
             ControlEvent::Begin { leader, .. } if leader.len() > MAX_LEADER_BYTES => {
                 Err(AppendError::OutOfRange)
             }
+            ControlEvent::Begin {
+                leader: crate::HistoryEntry::UNKNOWN_LEADER,
+                ..
+            } => Ok(()),
             ControlEvent::Accept(generation) | ControlEvent::Begin { generation, .. } => {
                 let stale = AppendError::StaleGeneration { accepted };
                 (generation >= accepted).then_some(()).ok_or(stale)

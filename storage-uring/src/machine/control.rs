@@ -39,7 +39,7 @@ pub enum ControlEvent<'a> {
     Accept(u64),
     /// Records from the tail on belong to this generation, which also becomes the accepted one.
     Begin {
-        /// The generation; at least the accepted one.
+        /// The generation; at least the accepted one, unless the leader is [`HistoryEntry::UNKNOWN_LEADER`].
         generation: u64,
         /// Node id of its leader, at most 255 bytes.
         leader: &'a str,
@@ -170,6 +170,12 @@ impl Change {
             }),
         })
     }
+}
+
+impl HistoryEntry {
+    /// The leader of an entry that a follower copied from a later leader, since the protocol does not carry the name.
+    /// It is a reserved DNS name, so earlier releases read it as a node id that no broker has.
+    pub const UNKNOWN_LEADER: &'static str = "unknown.invalid";
 }
 
 /// The durable replication state of a log.

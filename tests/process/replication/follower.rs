@@ -150,9 +150,9 @@ async fn a_dead_leader_s_suffix_is_dropped_for_the_next_one() {
     site.assign(9, "node-2");
     let (_third, mut third) = site.leader(1).await;
     let gap = ask(&mut third, &records(log, 9, 5, &["t5"])).await;
-    assert_eq!(gap, Err((ErrorCode::LogGap, 2)), "uncompared records of 8");
-    let batch = ["r2", "t3"];
-    assert_eq!(ask(&mut third, &records(log, 9, 2, &batch)).await, Ok(4));
+    assert_eq!(gap, Err((ErrorCode::LogGap, 0)), "nothing is proven equal");
+    let batch = ["r0", "r1", "r2", "t3"];
+    assert_eq!(ask(&mut third, &records(log, 9, 0, &batch)).await, Ok(4));
     let dropped = "felix_follower_dropped_records_total";
     assert_eq!(site.brokers.metric(0, dropped), 2.0);
     // Record t3, which replaced s3 and s4, survives a crash.

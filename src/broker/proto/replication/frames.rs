@@ -62,7 +62,12 @@ impl RequestFrame {
     /// `None` if the message is not a replication request.
     pub(crate) fn of_extension(extension: Extension) -> Option<Self> {
         Some(match extension {
-            Extension::Records(m) => Self::of_records(m.records, m.commit),
+            Extension::Records(mut m) => {
+                if let Some(generations) = m.generations.filter(|it| !it.is_empty()) {
+                    m.records.payloads = m.records.payloads.with_generations(&generations);
+                }
+                Self::of_records(m.records, m.commit)
+            }
             Extension::Status {
                 correlation,
                 shard,
@@ -130,8 +135,12 @@ impl RequestFrame {
                     checksum,
                     payloads,
                 };
-                let generations = None;
-                match commit.is_some() || records.payloads.marks().is_some() {
+                let generations =
+                    Some(records.payloads.generations().to_vec()).filter(|it| !it.is_empty());
+                match commit.is_some()
+                    || generations.is_some()
+                    || records.payloads.marks().is_some()
+                {
                     true => Extension::Records(MarkedRecords {
                         records,
                         commit,

@@ -1,4 +1,8 @@
-//! The generation history of a log: which leader's generation its records were appended under.
+//! The generation history of a log: which generation wrote which of its records.
+//!
+//! An entry states that the log, up to the next entry's start, is a prefix of the log of that generation's leader. It
+//! names the generation that first wrote the records. Where a follower was not told that, it names the generation that
+//! sent them, for which the statement holds too. So two logs are equal as far as both have an entry of one generation.
 //!
 //! Storage keeps the same list on disk and updates it by the same rules. If a history is lost or shortened, a
 //! follower's log that differs from the leader's might not be repaired automatically, but correctness is unaffected.
@@ -22,17 +26,15 @@ pub struct HistoryEntry {
     pub leader: NodeId,
 }
 
-/// The newest generation with records in a log. It tells a follower from which offset to compare its records with a new
-/// leader's.
+/// The newest generation with records in a log. Only these records may be truncated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Newest {
     /// The newest generation with records.
     pub generation: Generation,
     /// Where its records start.
     pub start: u64,
-    /// The first offset of the newest run of consecutive entries with the same leader; never above `start`. A follower
-    /// must compare its uncommitted records from here on with a new leader's, because logs are not compared again when
-    /// the generation rises under the same leader.
+    /// The first offset of the newest run of consecutive entries with the same leader; never above `start`. Logs are
+    /// not matched by it.
     pub run_start: u64,
 }
 
@@ -137,10 +139,36 @@ impl History {
         self.entries[..covered].last().map(|entry| entry.generation)
     }
 
+    /// The offset below which this log, which ends at `tail`, is known to equal a leader's log with these `generations`
+    /// and first offsets. The leader's last generation is known to reach `reached`.
+    pub(super) fn common_end(&self, tail: u64, generations: &[(u64, u64)], reached: u64) -> u64 {
+        let mut end = tail;
+        for entry in self.entries.iter().rev() {
+            if let Some(theirs) = end_of(generations, entry.generation, reached) {
+                return end.min(theirs);
+            }
+            end = entry.start;
+        }
+        0
+    }
+
     fn forget_oldest(&mut self) {
         let over = self.entries.len().saturating_sub(MAX_HISTORY_ENTRIES);
         self.entries.drain(..over);
     }
+}
+
+/// Where `generation` ends among `generations` and their first offsets, the last of which is known to reach `reached`.
+pub(super) fn end_of(
+    generations: &[(u64, u64)],
+    generation: Generation,
+    reached: u64,
+) -> Option<u64> {
+    let at = generations
+        .binary_search_by_key(&generation.0, |it| it.0)
+        .ok()?;
+    let next = generations.get(at + 1);
+    Some(next.map_or(reached.max(generations[at].1), |it| it.1))
 }
 
 #[cfg(test)]

@@ -227,7 +227,9 @@ impl ReplicateBody {
     /// The encoded size of a batch's records and metadata, in bytes.
     pub(crate) fn wire_bytes(&self) -> usize {
         self.batch().map_or(0, |(.., it)| {
-            it.as_wire().len() + it.marks().map_or(0, Marks::wire_bytes)
+            it.as_wire().len()
+                + it.marks().map_or(0, Marks::wire_bytes)
+                + size_of_val(it.generations())
         })
     }
 

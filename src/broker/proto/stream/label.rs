@@ -16,11 +16,13 @@ use crate::wire::internal::{Mark, Marks, RecordRole};
 pub(crate) const PLAIN_LABEL_BYTES: usize = 2 + u8::MAX as usize;
 
 /// The decoded metadata and timestamp of stored records.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Label<'a> {
     pub mark: Mark<'a>,
     /// When the leader appended the records, in microseconds since 1970.
     pub time_us: u64,
+    /// The time came from another broker, not from this one's storage.
+    pub is_replicated: bool,
 }
 
 impl<'a> Label<'a> {
@@ -28,7 +30,11 @@ impl<'a> Label<'a> {
         let mut rest = &stamp.label[..];
         let mark = Mark::take(&mut rest).unwrap_or_default();
         let time_us = rest.try_into().map_or(stamp.time_us, u64::from_be_bytes);
-        Self { mark, time_us }
+        Self {
+            mark,
+            time_us,
+            is_replicated: !rest.is_empty(),
+        }
     }
 
     /// The label of each record of a batch.

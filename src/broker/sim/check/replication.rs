@@ -443,20 +443,22 @@ impl Judge {
         }
     }
 
-    /// I13: no record lies before the start offset of its generation.
+    /// I13: the history enters no record under a later generation than the one that sent it, or under one whose leader
+    /// had another record there.
     pub(super) fn check_labels(&mut self, node: usize, key: LogKey, image: &LogImage) {
-        let early = image.generations.iter().enumerate().find(|(index, label)| {
-            let offset = image.base + *index as u64;
-            let entry = image
-                .history
-                .iter()
-                .find(|entry| entry.generation == **label);
-            entry.is_some_and(|entry| offset < entry.start)
-        });
-        if let Some((index, label)) = early {
-            let offset = image.base + index as u64;
-            let seen = format!("n{node} {key:?}: {offset} of {label}, {:?}", image.history);
-            self.fail(13, seen);
+        for (offset, sender) in (image.base..).zip(&image.generations) {
+            let entry = image.history.iter().rev().find(|it| it.start <= offset);
+            let is_right = entry.is_some_and(|entry| {
+                let leader = self.replication.leaders.get(&(key, entry.generation));
+                let leader = leader.filter(|it| offset >= it.base);
+                // A log that was restored from a backup has 0 for every sender.
+                (entry.generation <= *sender || *sender == 0)
+                    && leader.is_none_or(|it| it.get(offset) == image.record(offset))
+            });
+            if !is_right {
+                let seen = format!("n{node} {key:?}: {offset} of {sender}, {:?}", image.history);
+                return self.fail(13, seen);
+            }
         }
     }
 }

@@ -18,7 +18,7 @@ use crate::proto::replication::follower::{
 use crate::proto::replication::leader::{FollowerIdx, HaltReason, ShardEvent, ShardLeader};
 use crate::proto::replication::types::logs_of;
 use crate::proto::replication::ReplicateBody;
-use crate::sim::catalog::node_index;
+use crate::sim::catalog::{node_index, UNKNOWN_NODE};
 use crate::sim::check::refusals::refused_for;
 use crate::sim::check::replication::Counted;
 use crate::sim::check::{CacheEffect, Origin};
@@ -363,6 +363,12 @@ impl Core {
                 };
                 let request = (it.generation.0, it.body.fails_checksum(), is_rebuild(&it));
                 judge.on_follower_answer(&env.catalog, node, key, request, answer, journal);
+            }
+            FollowerAction::Disk {
+                work: DiskWork::Begin { leader, .. },
+                ..
+            } if node_index(&leader) == UNKNOWN_NODE => {
+                self.seen.follower_work = Some((key, journal.seen(key).accepted()));
             }
             FollowerAction::Disk { work, .. } => {
                 let (DiskWork::Accept { generation }

@@ -16,7 +16,7 @@ use storage_uring::{
 use super::seam::KINDS;
 use super::{Began, Change, LogImage, LogKey, Operation, TRIM_TOKEN};
 use crate::ids::ShardId;
-use crate::sim::catalog::node_index;
+use crate::sim::catalog::{node_index, UNKNOWN_NODE};
 
 /// The leader in the event that `Disk::corrupt` appends and then damages.
 const ROTTING: usize = 987_654_321;
@@ -197,7 +197,10 @@ impl Disk {
             Change::Place { base } => ControlEvent::Place(base),
             Change::RaiseBase { base } => ControlEvent::Base(base),
             Change::Begin { generation, leader } => {
-                name = format!("n{leader}");
+                name = match leader {
+                    UNKNOWN_NODE => HistoryEntry::UNKNOWN_LEADER.to_owned(),
+                    _ => format!("n{leader}"),
+                };
                 ControlEvent::Begin {
                     generation,
                     leader: &name,

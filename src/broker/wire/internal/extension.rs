@@ -45,7 +45,7 @@ pub struct ReplicaStatus {
 pub struct MarkedRecords {
     pub records: Records,
     pub commit: Option<u64>,
-    /// Generations and their starts. This broker compares records instead, and sends none.
+    /// The generations that wrote the leader's records, and their first offsets, oldest first.
     pub generations: Option<Vec<(u64, u64)>>,
 }
 

@@ -1,5 +1,7 @@
 //! The marks section: what travels with each replicated record besides its payload.
 
+use std::ops::Range;
+
 use bytes::{BufMut, Bytes};
 
 use super::error::BodyError;
@@ -135,6 +137,17 @@ impl Marks {
             Mark::take(&mut rest)?;
         }
         Ok(bytes.len() - rest.len())
+    }
+
+    /// The marks of the records at these indexes, which must exist.
+    pub(super) fn slice(&self, Range { start, end }: Range<usize>) -> Self {
+        let position = |index| Self::measure(&self.section, index).unwrap_or(self.section.len());
+        let times = self.times.as_ref();
+        Self {
+            section: self.section.slice(position(start)..position(end)),
+            is_hashed: self.is_hashed,
+            times: times.map(|it| it.slice(start * TIME_BYTES..end * TIME_BYTES)),
+        }
     }
 
     pub(crate) fn wire_bytes(&self) -> usize {

@@ -6,11 +6,13 @@
 //! [`Payloads::iter`] yields exactly [`Payloads::len`] slices.
 
 use std::fmt;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::error::{BodyError, EncodeError};
+use super::extension::MAX_GENERATIONS;
 use super::marks::Marks;
 use crate::limits::{MAX_INTERNAL_BODY_BYTES, MAX_PAYLOADS};
 
@@ -23,8 +25,14 @@ const FIELD: &str = "payloads";
 pub struct Payloads {
     section: Bytes,
     count: u32,
-    /// Of a replicated batch.
-    marks: Option<Arc<Marks>>,
+    trailer: Option<Arc<Trailer>>,
+}
+
+/// What travels with the payloads of a replicated batch.
+#[derive(PartialEq, Eq)]
+struct Trailer {
+    marks: Option<Marks>,
+    generations: Vec<(u64, u64)>,
 }
 
 impl Payloads {
@@ -37,7 +45,7 @@ impl Payloads {
         Self {
             section,
             count,
-            marks: None,
+            trailer: None,
         }
     }
 
@@ -138,12 +146,36 @@ impl Payloads {
 
     /// The same payloads with these marks, which are as many.
     pub(crate) fn with_marks(self, marks: Option<Marks>) -> Self {
-        let marks = marks.map(Arc::new);
-        Self { marks, ..self }
+        self.with_trailer(marks, Vec::new())
+    }
+
+    /// The same payloads and marks with a leader's generations and their first offsets, oldest first. Only as many of
+    /// the newest are kept as a frame holds.
+    pub(crate) fn with_generations(self, generations: &[(u64, u64)]) -> Self {
+        let oldest = generations.len().saturating_sub(MAX_GENERATIONS as usize);
+        let marks = self.marks().cloned();
+        self.with_trailer(marks, generations[oldest..].to_vec())
+    }
+
+    fn with_trailer(self, marks: Option<Marks>, generations: Vec<(u64, u64)>) -> Self {
+        let is_needed = marks.is_some() || !generations.is_empty();
+        let trailer = is_needed.then(|| Arc::new(Trailer { marks, generations }));
+        Self { trailer, ..self }
     }
 
     pub(crate) fn marks(&self) -> Option<&Marks> {
-        self.marks.as_deref()
+        self.trailer.as_ref()?.marks.as_ref()
+    }
+
+    pub(crate) fn generations(&self) -> &[(u64, u64)] {
+        self.trailer.as_ref().map_or(&[], |it| &it.generations)
+    }
+
+    /// A copy of the payloads and marks at these indexes, which must exist.
+    pub(crate) fn slice(&self, indexes: Range<usize>) -> Self {
+        let payloads = self.iter().take(indexes.end).skip(indexes.start);
+        let part = Self::from_slices(payloads).expect("INV: a part of a batch fits a frame");
+        part.with_marks(self.marks().map(|it| it.slice(indexes)))
     }
 
     /// How many payloads there are.
@@ -195,7 +227,7 @@ impl Payloads {
         Self {
             section: Bytes::copy_from_slice(&self.section),
             count: self.count,
-            marks: self.marks.clone(),
+            trailer: self.trailer.clone(),
         }
     }
 }

@@ -63,7 +63,7 @@ pub enum DiskWork {
     /// Record in the log's generation history that `generation` starts at the log's tail.
     Begin {
         generation: Generation,
-        /// The leader of that generation.
+        /// The leader of that generation, or [`storage_uring::HistoryEntry::UNKNOWN_LEADER`] for an earlier one.
         leader: NodeId,
     },
     /// Append `payloads`, except the first `skip`, at `first_offset`. Fails unless that is the log's

@@ -24,6 +24,7 @@
 mod action;
 mod checks;
 mod disk;
+mod generations;
 pub mod position;
 mod records;
 mod status;
@@ -36,7 +37,7 @@ use bytes::Bytes;
 use crate::ids::{Generation, NodeId};
 use crate::limits::{FOLLOWER_OWED_ANSWERS, FOLLOWER_WAITING_BYTES, FOLLOWER_WAITING_REQUESTS};
 use crate::proto::outcome::PeerCode;
-use crate::wire::internal::Mark;
+use crate::proto::stream::Label;
 
 use super::types::{is_a_state, is_main, LogState, ReplicaLog, ReplicaView, ReplicateAnswer};
 use position::Positions;
@@ -382,12 +383,12 @@ impl FollowerLog {
         self.on_marked_read(ticket, result, &[]);
     }
 
-    /// As [`Self::on_read`], with the records' labels (`marks`), which are compared too.
+    /// As [`Self::on_read`], with the records' labels, which are compared too.
     pub(crate) fn on_marked_read(
         &mut self,
         ticket: u64,
         result: Result<(u64, &[Bytes]), StoredReadError>,
-        marks: &[Mark<'_>],
+        labels: &[Label<'_>],
     ) {
         let Some(current) = self.current.take() else {
             return;
@@ -397,7 +398,7 @@ impl FollowerLog {
                 ticket: asked,
                 next,
                 until,
-            } if asked == ticket => self.take_read(current, next..until, result, marks),
+            } if asked == ticket => self.take_read(current, next..until, result, labels),
             // Ignore the result: the current request is not waiting for this read.
             _ => self.current = Some(current),
         }

@@ -44,11 +44,18 @@ pub fn mark_at_first_contact(
 /// even if it starts at or below the tail, because it would skip stored records of an older generation that have not
 /// been compared with the leader's.
 pub fn highest_start(at: &Positions) -> u64 {
+    highest_start_given(at, 0)
+}
+
+/// [`highest_start`] where the generation histories show that the logs are equal below `common_end`.
+///
+/// Only that and the commit offset prove a prefix equal; an equal record does not, because clients resend. The last
+/// proven record is compared all the same, which exposes a leader whose disk was restored from a backup.
+pub(super) fn highest_start_given(at: &Positions, common_end: u64) -> u64 {
     if let Some(mark) = at.match_mark {
         return mark.max(at.base);
     }
-    let run_start = at.newest.map_or(0, |newest| newest.run_start);
-    let known = run_start.max(at.commit).min(at.tail);
+    let known = common_end.max(at.commit).min(at.tail);
     at.base.max(known.saturating_sub(1))
 }
 
@@ -138,18 +145,18 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_starts_at_the_match_offset_or_before_the_last_leaders_records() {
+    fn a_batch_starts_at_the_match_offset_or_at_the_base() {
         let cases = [
             (at(0, 0, Some(0), None), 0),
             (at(7, 7, Some(7), None), 7),
             (at(7, 7, None, None), 7),
             (at(7, 7, None, newest(2, 5, 3)), 7),
-            (at(0, 13, None, newest(2, 10, 10)), 9),
+            (at(0, 13, None, newest(2, 10, 10)), 0),
             (at(0, 13, Some(11), newest(2, 10, 10)), 11),
             (at(0, 13, None, newest(1, 0, 0)), 0),
             (at(5, 13, None, newest(1, 2, 2)), 5),
             (at(5, 13, None, None), 5),
-            (at(0, 15, None, newest(3, 12, 10)), 9),
+            (at(0, 15, None, newest(3, 12, 10)), 0),
         ];
         for (positions, start) in cases {
             assert_eq!(highest_start(&positions), start, "{positions:?}");
@@ -163,7 +170,7 @@ mod tests {
             ..at(0, 20, None, newest)
         };
         assert_eq!(highest_start(&with_commit(15, newest(2, 10, 10))), 14);
-        assert_eq!(highest_start(&with_commit(5, newest(2, 10, 10))), 9);
+        assert_eq!(highest_start(&with_commit(5, newest(2, 10, 10))), 4);
         assert_eq!(highest_start(&with_commit(15, None)), 14);
         assert_eq!(
             highest_start(&with_commit(50, None)),

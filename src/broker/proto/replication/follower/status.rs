@@ -11,7 +11,7 @@ impl FollowerLog {
                 // The follower's whole log equals the leader's, so add the leader's generation to the follower's
                 // generation history. As with Raft's no-op entry, a later leader then ranks this log above any that
                 // ends in an older generation.
-                self.begin_if_first(request);
+                self.begin_if_first(request, request.generation);
             }
         }
         let answer = ReplicateAnswer::Status(self.at.status());

@@ -80,7 +80,7 @@ impl FollowerLog {
             return self.refuse(&request, code, detail);
         }
         match change {
-            Change::Truncate { at } => self.drop_suffix(&request, at),
+            Change::Truncate { at } => self.drop_suffix(request, at),
             Change::Bootstrap { base } => {
                 self.place(&request, base);
                 self.note(FollowerNote::Bootstrapped { base });

@@ -2,9 +2,9 @@
 //!
 //! Answers are applied in [`answers`](super::answers).
 //!
-//! A cursor starts with a probe: an empty batch at the offset just before the leader's generation begins. The
+//! A cursor starts with a probe: an empty batch at the last inherited record that is proven equal. The
 //! answer says how far the follower's log matches. So a caught-up follower costs one small exchange however long
-//! the log is, and any other is compared from the generation boundary on. Then batches are pipelined on one ordered
+//! the log is, and any other is compared from that record on. Then batches are pipelined on one ordered
 //! stream. A refusal or a lost answer discards the window of requests in flight, and their records are sent again;
 //! the follower skips those it already has.
 
@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 use super::halt::HaltReason;
 use super::limits::ShipLimits;
 use super::pace::Doubling;
-use super::status::Exchange;
+use super::status::{Exchange, Surplus};
 use crate::ids::Offset;
 use crate::proto::MonoTime;
 
@@ -209,6 +209,10 @@ pub struct Cursor {
 pub(super) enum Want {
     Nothing,
     Probe {
+        at: u64,
+    },
+    /// A probe with the generation history, on which the follower truncates a former leader's surplus.
+    Truncation {
         at: u64,
     },
     Fetch {
@@ -414,6 +418,10 @@ impl Cursor {
             Want::Nothing => return None,
             Want::Status { confirm } => (Ask::Status { confirm }, Sent::Status { confirm }),
             Want::Probe { at } => (Ask::Probe { at: Offset(at) }, Sent::Probe { at }),
+            Want::Truncation { at } => {
+                self.exchange.surplus = Surplus::Truncating(AskId(self.next_id));
+                (Ask::Probe { at: Offset(at) }, Sent::Probe { at })
+            }
             Want::Fetch { from } => {
                 let id = self.take_id();
                 self.next = from;

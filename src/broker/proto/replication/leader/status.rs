@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::answers::{Answered, Context};
 use super::cursor::{AskId, Cursor, Sent, Want};
+use super::halt::HaltReason;
 use crate::proto::outcome::PeerCode;
 use crate::proto::replication::types::ReplicaStatus;
 use crate::proto::MonoTime;
@@ -19,6 +20,18 @@ pub(super) enum Heard {
     Damaged,
     /// The follower does not support status requests.
     Unsupported,
+}
+
+/// How far the removal of a former leader's surplus records from a follower has come.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Surplus {
+    /// The follower's status shows whether it has any.
+    #[default]
+    AsReported,
+    /// This probe tells the follower to truncate them.
+    Truncating(AskId),
+    /// The follower has truncated them, or runs a release that does so only when they are overwritten.
+    Truncated,
 }
 
 /// The state of the protocol extensions on the current connection to one follower. The default uses none of them.
@@ -52,6 +65,7 @@ pub(super) struct Exchange {
     pub owed_base: Option<(u64, u64)>,
     /// The follower's base may exceed the leader's up to this offset without causing a rebuild.
     pub allowed_start: u64,
+    pub surplus: Surplus,
 }
 
 impl Exchange {
@@ -167,10 +181,23 @@ impl Cursor {
         answer: Answered,
         cx: &mut Context<'_>,
     ) -> bool {
-        use PeerCode::{LogConflict, Malformed, UnsupportedKind};
+        use PeerCode::{LogConflict, LogGap, Malformed, UnsupportedKind};
         let code = answer.code();
         let exchange = &mut self.exchange;
+        let is_truncation = exchange.surplus == Surplus::Truncating(id);
         match (sent, answer, code) {
+            (_, Answered::Ok { .. }, _) | (_, _, Some(UnsupportedKind | Malformed))
+                if is_truncation =>
+            {
+                (exchange.surplus, cx.effects.moved) = (Surplus::Truncated, true);
+                return code.is_some();
+            }
+            // The follower holds nothing but its surplus, and so has no record by which to match its log.
+            (Sent::Probe { at }, Answered::Refused { expected, .. }, Some(LogGap))
+                if is_truncation && expected >= at =>
+            {
+                self.halt_for(HaltReason::NeedsBootstrap, cx);
+            }
             (Sent::Status { confirm }, Answered::Status(status), _) => {
                 (exchange.heard, exchange.has_answered) = (Some(Heard::Status(status)), true);
                 match confirm && !std::mem::take(&mut exchange.claims) {

@@ -347,12 +347,8 @@ impl Replica {
             }
             Err(_) => Err(StoredReadError::Failed),
         };
-        let marks: Vec<_> = read
-            .iter()
-            .flat_map(Label::of_each)
-            .map(|it| it.mark)
-            .collect();
-        self.machine.on_marked_read(work, stored, &marks);
+        let labels: Vec<_> = read.iter().flat_map(Label::of_each).collect();
+        self.machine.on_marked_read(work, stored, &labels);
     }
 
     fn load_state(&mut self, cx: &Context<impl Host>) {

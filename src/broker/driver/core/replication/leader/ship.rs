@@ -377,6 +377,7 @@ impl Leader {
 
     fn send(&mut self, origin: Origin, body: ReplicateBody) -> Option<Outgoing> {
         let machine = self.machine(origin.led, origin.epoch)?;
+        let body = machine.with_generations(origin.follower, origin.log, body);
         let body = machine.with_commit(origin.follower, origin.log, body);
         let (family, bytes) = (body.family(), (FRAME_HEAD_BYTES + body.wire_bytes()) as u64);
         let tenant = origin.tenant;

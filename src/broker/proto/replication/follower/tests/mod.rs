@@ -1,5 +1,6 @@
 //! Tests of the follower's state machine on an in-memory log.
 
+mod generations;
 mod scenarios;
 mod sequences;
 mod support;

@@ -337,23 +337,23 @@ fn gap_repair_does_not_hide_a_stale_suffix() {
     take_over(&mut f, 2, "dead", 85, &names("dead", 85..90));
     f.set_view(view(3, "c"));
     f.reconnect();
-    assert_eq!(refusal(f.records(3, 99, &["c99"])), gap(84), "not 90");
-    let mut own = vec!["a84".to_owned()];
+    assert_eq!(refusal(f.records(3, 99, &["c99"])), gap(0), "not 90");
+    let mut own = names("a", 0..85);
     own.extend(names("c", 85..110));
-    assert_eq!(f.records(3, 84, &refs(&own)), ok(110));
+    assert_eq!(f.records(3, 0, &refs(&own)), ok(110));
     let mut expected = names("a", 0..85);
     expected.extend(names("c", 85..110));
     assert_eq!(f.synced.bytes(), expected);
 }
 
 #[test]
-fn a_longer_follower_is_truncated_at_the_new_leaders_first_write() {
+fn without_generations_a_longer_follower_is_truncated_at_the_first_write() {
     let mut f = holding(10);
     take_over(&mut f, 2, "b", 10, &names("b", 10..13));
     f.set_view(view(3, "c"));
     f.reconnect();
     assert_eq!(
-        f.records(3, 9, &["a9"]),
+        f.records(3, 0, &refs(&names("a", 0..10))),
         ok(10),
         "the leader's tail, not its own"
     );

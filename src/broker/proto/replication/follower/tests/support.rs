@@ -109,7 +109,10 @@ impl Stored {
             } => {
                 assert_eq!(*first_offset, self.tail(), "I17: stored where it was named");
                 let begun = self.history.last().map(|last| last.generation);
-                assert_eq!(begun, Some(*generation), "I13: its generation has begun");
+                assert!(
+                    begun.is_some_and(|it| it <= *generation),
+                    "I13: its generation has begun"
+                );
                 let fresh = payloads.iter().skip(*skip);
                 self.records
                     .extend(fresh.map(|p| (Bytes::copy_from_slice(p), generation.0)));
@@ -140,6 +143,7 @@ impl Stored {
             DiskWork::Place { base, .. } => {
                 self.records.clear();
                 self.history.clear();
+                self.commit = 0;
                 self.base = *base;
             }
         }
@@ -373,6 +377,11 @@ impl Replica {
             return self.machine.on_disk_done(ticket, Err(error));
         }
         let generation = match work {
+            DiskWork::Begin { leader, .. }
+                if leader.as_str() == storage_uring::HistoryEntry::UNKNOWN_LEADER =>
+            {
+                self.applied.accepted
+            }
             DiskWork::Accept { generation }
             | DiskWork::Begin { generation, .. }
             | DiskWork::Append { generation, .. }

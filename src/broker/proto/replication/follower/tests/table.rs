@@ -16,10 +16,11 @@ fn matched() -> Replica {
     Replica::new(ten_to_fifteen(), view(2, "lead"))
 }
 
-/// Generation 3 has a new leader. Records below offset 13 are of generation 1, the rest of generation 2.
+/// Generation 3 has a new leader. Records below offset 13 are committed and of generation 1, the rest of generation 2.
 fn behind() -> Replica {
     let records = [("r10", 1), ("r11", 1), ("r12", 1), ("r13", 2), ("r14", 2)];
-    let stored = Stored::of(10, &records, &[(1, 10, "a"), (2, 13, "b")]);
+    let mut stored = Stored::of(10, &records, &[(1, 10, "a"), (2, 13, "b")]);
+    stored.commit = 13;
     Replica::new(stored, view(3, "lead"))
 }
 

@@ -3,12 +3,15 @@
 use super::support::*;
 use crate::proto::outcome::PeerCode;
 
-/// A follower's log with offsets 0 to 9 from generation 1, and 10 to 12 from generation 2, whose leader has died.
+/// A follower's log with the committed offsets 0 to 9 from generation 1, and 10 to 12 from a dead leader.
 fn with_dead_suffix() -> Stored {
     let mut records: Vec<(String, u64)> = (0..10).map(|n| (format!("a{n}"), 1)).collect();
     records.extend((10..13).map(|n| (format!("b{n}"), 2)));
     let records: Vec<(&str, u64)> = records.iter().map(|(t, g)| (t.as_str(), *g)).collect();
-    Stored::of(0, &records, &[(1, 0, "x"), (2, 10, "dead")])
+    Stored {
+        commit: 10,
+        ..Stored::of(0, &records, &[(1, 0, "x"), (2, 10, "dead")])
+    }
 }
 
 #[test]
@@ -32,8 +35,10 @@ fn found_late() {
 #[test]
 fn too_deep() {
     let mut f = Replica::new(with_dead_suffix(), view(3, "new"));
+    f.synced.commit = 9;
+    f.crash();
     let before = f.synced.records.clone();
-    let answer = f.records(3, 9, &["other", "c10"]);
+    let answer = f.records(3, 8, &["a8", "other", "c10"]);
     assert_eq!(refusal(answer), refused(PeerCode::LogConflict));
     assert_eq!(f.synced.records, before);
 }
@@ -109,6 +114,7 @@ fn follower_longer_than_leader() {
 fn history_lost() {
     let mut stored = with_dead_suffix();
     stored.history.clear();
+    stored.commit = 0;
     let mut f = Replica::new(stored, view(3, "new"));
     assert_eq!(refusal(f.records(3, 9, &["a9", "c10"])), gap(0));
     let names: Vec<String> = (0..10)
@@ -130,7 +136,7 @@ fn idle_leaderships() {
     let mut stored = Stored::of(0, &records, &history);
     stored.accepted = 3;
     let mut f = Replica::new(stored, view(4, "new"));
-    assert_eq!(refusal(f.records(4, 14, &["b14"])), gap(9));
+    assert_eq!(refusal(f.records(4, 14, &["b14"])), gap(0));
 }
 
 #[test]

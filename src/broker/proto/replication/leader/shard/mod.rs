@@ -4,6 +4,7 @@
 mod commit_offset;
 mod discards;
 mod in_sync;
+mod matching;
 mod next_request;
 mod starts;
 mod types;
@@ -36,6 +37,8 @@ struct ShippedLog {
     restated: u64,
     /// The offset at which this generation begins in the log.
     began: u64,
+    /// The generation history as followers are sent it.
+    generations: Vec<(u64, u64)>,
     own: OwnLog,
     /// Until when all its records count as readable; `None` if the driver does not check that.
     readable_until: Option<MonoTime>,
@@ -104,6 +107,11 @@ impl<G: ReportGate> ShardLeader<G> {
                 readable_until: None,
                 restated: start.state.durable_tail,
                 began: own.generation_start,
+                generations: matching::generations(
+                    &start.state.history,
+                    spec.generation,
+                    own.generation_start,
+                ),
                 own: OwnLog::of(&start.state, &spec.me),
                 cursors: spec.followers.iter().map(cursor).collect(),
             });
@@ -324,6 +332,7 @@ impl<G: ReportGate> ShardLeader<G> {
         if has_shrunk {
             self.on_shrunk(place);
         }
+        self.place_first_probe(place);
         self.apply_effects(at, follower, effects, slots);
         if at > 0 && matches!(answer, Answered::Status(_)) {
             self.on_follower_status(place);

@@ -43,6 +43,11 @@ impl<G: ReportGate> ShardLeader<G> {
                 }
                 want = cursor.want_of_open(want, self.floor, self.mark.get().unwrap_or(0));
             }
+            if want == Want::Nothing {
+                want = self
+                    .want_truncation(at, usize::from(follower.0))
+                    .unwrap_or(want);
+            }
             let may = match want {
                 Want::Nothing => false,
                 Want::Status { .. } => true,
@@ -52,7 +57,7 @@ impl<G: ReportGate> ShardLeader<G> {
                 // Send only status requests while the leader checks that it lacks no committed record. Ship no
                 // companion log until the shard is open.
                 _ if self.is_verifying() || (at > 0 && !self.is_open()) => false,
-                Want::Probe { .. } => true,
+                Want::Probe { .. } | Want::Truncation { .. } => true,
                 Want::Fetch { .. } => {
                     (self.opening.is_open() || cursor.probe_refused || !cursor.is_started)
                         && self.is_in_turn(at, follower)

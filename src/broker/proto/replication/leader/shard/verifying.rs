@@ -234,9 +234,9 @@ impl<G: ReportGate> ShardLeader<G> {
         let Some(main) = self.logs.first().filter(|_| self.asks_status) else {
             return false;
         };
-        let holders = main
-            .cursors
-            .iter()
+        let holders = (0..main.cursors.len())
+            .filter(|place| !self.has_surplus(0, *place))
+            .map(|place| &main.cursors[place])
             .filter(|cursor| cursor.counted() >= Some(self.floor));
         let statuses = holders
             .clone()

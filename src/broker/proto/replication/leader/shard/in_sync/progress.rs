@@ -33,8 +33,8 @@ pub(super) struct Progress {
     /// The follower's acknowledged offset in each log. `None` if, for any log, it has not answered, is halted, or needs
     /// a bootstrap or rebuild.
     pub held: Option<Offsets>,
-    /// The follower holds all committed and inherited records and all acknowledged conditional writes, so it may join
-    /// the in-sync set.
+    /// The follower holds all committed and inherited records and all acknowledged conditional writes, and no
+    /// former leader's surplus, so it may join the in-sync set.
     pub is_complete: bool,
     pub is_near: bool,
     /// Shipping to the follower is halted, or its disk is full.
@@ -116,8 +116,9 @@ impl<G: ReportGate> ShardLeader<G> {
             let progress = &mut follower.progress;
             progress.held = (has_answered && !needs_refill).then_some(held);
             progress.is_failing = is_failing;
-            progress.is_complete =
-                reaches(progress.held, inherited) && reaches(progress.held, committed);
+            progress.is_complete = reaches(progress.held, inherited)
+                && reaches(progress.held, committed)
+                && !(0..self.logs.len()).any(|at| self.has_surplus(at, place));
             progress.advance(synced, now);
         }
         for (place, node) in self.spec.followers.iter().enumerate() {
