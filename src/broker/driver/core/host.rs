@@ -67,6 +67,8 @@ pub(crate) trait Host {
 
 /// What a state machine decided or was told, for the simulator's checkers.
 pub(crate) enum Decision<'a> {
+    /// A state machine has halted rather than break the invariant whose code begins this text.
+    Violated(&'static str),
     /// A leader's state machine is about to be created.
     LeaderStarting {
         shard: &'a ShardId,

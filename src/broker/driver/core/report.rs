@@ -303,6 +303,7 @@ impl<H: Host> EventLoop<H> {
         let mut failures: Vec<ShardFailure> = self.cx.shard_failures().cloned().collect();
         failures.extend(self.leader.failures());
         failures.extend(self.report_losses().into_iter().take(MAX_LISTED_SHARDS));
+        failures.extend(self.follower.failures());
         failures.extend(self.damage_failures());
         if let Some(why) = self.cx.storage.failure() {
             failures.push(ShardFailure {

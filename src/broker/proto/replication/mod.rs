@@ -19,6 +19,7 @@ pub(crate) mod frames;
 pub mod history;
 pub mod leader;
 pub mod types;
+pub(crate) mod violation;
 
 pub use follower::{FollowerAction, FollowerLog, FollowerState};
 pub use history::{History, HistoryEntry};

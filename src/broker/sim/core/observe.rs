@@ -71,6 +71,11 @@ impl SimHost {
 pub(super) fn record(host: &SimHost, decision: Decision<'_>) {
     let key_of = |shard: &ShardId, log| LogKey::new(host.index_of(shard), log);
     match decision {
+        Decision::Violated(text) => host.after_turn(move |core, env| {
+            let (code, step) = text[1..].split_once(": ").expect("it begins with a code");
+            let seen = format!("n{} halts before {step}", core.at.node);
+            env.judge.fail(code.parse().expect("a number"), seen);
+        }),
         Decision::LeaderStarting { shard, spec } => {
             let (shard, generation) = (host.index_of(shard), spec.generation.0);
             let led = Led {

@@ -4,6 +4,7 @@
 
 mod follower;
 mod leader;
+mod violation;
 
 use storage_uring::LogKind;
 

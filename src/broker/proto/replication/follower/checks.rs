@@ -66,6 +66,9 @@ impl FollowerLog {
     }
 
     fn usable(&self, body: &ReplicateBody) -> Result<(), Objection> {
+        if let Some(violation) = self.violation {
+            return Err((PeerCode::StorageFailed, violation.0));
+        }
         let is_rebuild = matches!(body, ReplicateBody::Rebuild { .. });
         match self.health {
             LogHealth::Open => Ok(()),

@@ -11,6 +11,9 @@ use crate::proto::replication::types::ReplicateAnswer;
 impl FollowerLog {
     /// Starts disk work and applies it to the in-memory state of the log.
     pub(super) fn start(&mut self, work: DiskWork) {
+        if !self.passes(self.check_work(&work)) {
+            return;
+        }
         let at = &mut self.at;
         match &work {
             DiskWork::Accept { generation } => at.accepted = at.accepted.max(*generation),
@@ -99,7 +102,11 @@ impl FollowerLog {
     pub(super) fn release(&mut self) {
         let oldest = self.pending.front().map_or(u64::MAX, |p| p.ticket);
         while let Some(owed) = self.owed.front().filter(|owed| owed.after < oldest) {
-            let (request, answer) = (owed.request, self.answer_now(owed));
+            let (request, mut answer) = (owed.request, self.answer_now(owed));
+            self.passes(self.check_answer(owed.generation, answer));
+            if let Some(violation) = self.violation {
+                answer = ReplicateAnswer::refused(PeerCode::StorageFailed, violation.0);
+            }
             self.owed.pop_front();
             self.outbox
                 .push_back(FollowerAction::Answer { request, answer });

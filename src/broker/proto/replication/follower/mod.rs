@@ -25,6 +25,7 @@ mod action;
 mod checks;
 mod disk;
 mod generations;
+mod invariants;
 pub mod position;
 mod records;
 mod status;
@@ -40,6 +41,7 @@ use crate::proto::outcome::PeerCode;
 use crate::proto::stream::Label;
 
 use super::types::{is_a_state, is_main, LogState, ReplicaLog, ReplicaView, ReplicateAnswer};
+use super::violation::Violation;
 use position::Positions;
 
 pub use action::{
@@ -184,6 +186,7 @@ pub struct FollowerLog {
     pending: VecDeque<Pending>,
     owed: VecDeque<Owed>,
     resync: Option<Resync>,
+    violation: Option<Violation>,
     last_ticket: u64,
     outbox: VecDeque<FollowerAction>,
 }
@@ -211,6 +214,7 @@ impl FollowerLog {
             pending: VecDeque::new(),
             owed: VecDeque::new(),
             resync: None,
+            violation: None,
             last_ticket: 0,
             outbox: VecDeque::new(),
         }
@@ -269,7 +273,9 @@ impl FollowerLog {
     pub(crate) fn released_below(&self) -> u64 {
         let released = self.released.filter(|it| it.0 == self.at.accepted);
         let base = released.map(|(_, base)| base);
-        base.min(self.match_mark()).unwrap_or(0)
+        base.min(self.match_mark())
+            .filter(|_| self.violation.is_none())
+            .unwrap_or(0)
     }
 
     /// Whether no request waits for an answer.
@@ -518,7 +524,10 @@ impl FollowerLog {
     }
 
     fn note(&mut self, note: FollowerNote) {
-        self.outbox.push_back(FollowerAction::Note(note));
+        // A halted replica has not taken the step that the note describes.
+        if self.violation.is_none() {
+            self.outbox.push_back(FollowerAction::Note(note));
+        }
     }
 }
 

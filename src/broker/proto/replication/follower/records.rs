@@ -209,6 +209,9 @@ impl FollowerLog {
             let skip = (tail - range.start) as usize;
             self.append(&request, payloads, skip, newest);
         }
+        if let Some(violation) = self.violation {
+            return self.refuse(&request, PeerCode::StorageFailed, violation.0);
+        }
         self.raise_mark(range.end);
         self.owe_matched(request);
     }

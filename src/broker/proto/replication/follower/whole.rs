@@ -82,6 +82,7 @@ impl FollowerLog {
         match change {
             Change::Truncate { at } => self.drop_suffix(request, at),
             Change::Bootstrap { base } => {
+                self.passes(self.check_bootstrap());
                 self.place(&request, base);
                 self.note(FollowerNote::Bootstrapped { base });
             }

@@ -49,6 +49,8 @@ struct Replica {
     machine: FollowerLog,
     /// The shard is no longer followed; the replica stays until everything is answered.
     is_closing: bool,
+    /// The machine has found a broken invariant, and that has been logged.
+    is_halted: bool,
     /// The retention bound the storage was last given.
     bound: Option<u64>,
     /// When the last request came, which may have granted its leader a lease.
@@ -129,6 +131,7 @@ impl Follower {
             log,
             machine: FollowerLog::new(cx.me.clone(), view(&cx.routes, &key.shard)).of_log(key.log),
             is_closing: false,
+            is_halted: false,
             bound: None,
             asked_at: cx.mono,
         };
@@ -179,6 +182,10 @@ impl Follower {
                 FollowerAction::ReportState => replica.load_state(cx),
                 FollowerAction::Note(note) => report::note(cx, &replica.key, note),
             }
+        }
+        if let Some(violation) = replica.machine.violation().filter(|_| !replica.is_halted) {
+            replica.is_halted = true;
+            super::violation::report(cx, &replica.key.shard, violation);
         }
         if !replica.is_closing {
             replica.update_storage(cx);

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use storage_uring::LogRef;
 
+use super::super::violation;
 use super::Follower;
 use crate::driver::core::context::Context;
 use crate::driver::core::host::{Host, Storage};
@@ -11,7 +12,7 @@ use crate::ids::{Generation, ShardId};
 use crate::proto::replication::follower::FollowerNote;
 use crate::proto::replication::types::{logs_of, ReplicaLog};
 use crate::proto::replication::ReplicaLogKey;
-use crate::shared::ShardSnapshot;
+use crate::shared::{ShardFailure, ShardSnapshot};
 
 impl Follower {
     /// Whether [`Self::snapshots`] has the shard's main log, as it does once the leader has asked for it.
@@ -35,6 +36,12 @@ impl Follower {
         let state = self.replicas.get(*self.by_key.get(key)?)?.machine.state();
         let matched = state.match_mark.filter(|_| state.accepted == generation)?;
         Some(matched.min(state.durable_tail))
+    }
+
+    /// The replicas that have halted for a broken invariant.
+    pub(crate) fn failures(&self) -> impl Iterator<Item = ShardFailure> + '_ {
+        let replicas = self.replicas.values();
+        replicas.filter_map(|it| Some(violation::failure(&it.key.shard, it.machine.violation()?)))
     }
 
     pub(crate) fn streams(&self) -> impl Iterator<Item = (&Arc<ShardId>, LogRef)> {

@@ -305,6 +305,11 @@ impl Leader {
                 machine,
                 event: &event,
             });
+            if let (ShardEvent::Superseded, Some(violation)) = (event, machine.violation()) {
+                super::violation::report(cx, &led.shard, violation);
+                led.fail_waits(cx);
+                continue;
+            }
             led.report_event(cx, &event);
             match event {
                 ShardEvent::Record { log } => self.record_generation(cx, id, log),

@@ -148,6 +148,9 @@ impl Leader {
 
     pub(crate) fn failures(&self) -> impl Iterator<Item = ShardFailure> + '_ {
         let disputed = self.shards.values().filter_map(|led| {
+            if let Some(violation) = led.machine.as_ref()?.violation() {
+                return Some(super::super::violation::failure(&led.shard, violation));
+            }
             let dispute = led.dispute()?;
             Some(ShardFailure {
                 shard: format!("{:#}", led.shard),
@@ -165,7 +168,9 @@ impl Leader {
     pub(crate) fn status(&self, shard: &ShardId) -> Option<(Option<u64>, &'static str)> {
         let led = self.find(shard)?;
         Some(match &led.machine {
-            Some(machine) if machine.dispute().is_some() => (machine.mark(), "halted"),
+            Some(machine) if machine.dispute().is_some() || machine.violation().is_some() => {
+                (machine.mark(), "halted")
+            }
             Some(machine) => (machine.mark(), machine.opening().name()),
             None => (None, "settling"),
         })

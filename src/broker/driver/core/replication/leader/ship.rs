@@ -211,6 +211,13 @@ impl Leader {
                 machine.and_then(|it| it.next_ask(follower, cx.mono, &*cx.settings.rebuilds));
             let Some((log, next)) = next else {
                 led.arm_timer(cx, id);
+                if led
+                    .machine
+                    .as_ref()
+                    .is_some_and(|it| it.violation().is_some())
+                {
+                    self.run(cx, id);
+                }
                 continue;
             };
             // It may have more, after the others.

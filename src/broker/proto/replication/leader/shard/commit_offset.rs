@@ -85,7 +85,15 @@ impl<G: ReportGate> ShardLeader<G> {
     }
 
     pub(super) fn release(&mut self, mark: u64) {
+        self.release_on(mark, self.mark.majority() - 1);
+    }
+
+    /// Raises the commit offset to `mark`, for which a majority needs that many `followers`.
+    pub(super) fn release_on(&mut self, mark: u64, followers: usize) {
         if self.opening.phase() != OpeningPhase::Fenced && self.mark.get() < Some(mark) {
+            if !self.passes(self.check_commit(mark, followers)) {
+                return;
+            }
             self.mark.release(mark);
             self.events.push_back(ShardEvent::Marked { mark });
         }

@@ -4,6 +4,7 @@
 mod commit_offset;
 mod discards;
 mod in_sync;
+mod invariants;
 mod matching;
 mod next_request;
 mod starts;
@@ -21,6 +22,7 @@ use super::halt::HaltReason;
 use super::opening::{LeadRefusal, LogStart, Opening, OpeningPhase};
 use super::verify::{Dispute, OwnLog};
 use crate::proto::replication::types::{is_a_state, ReplicateBody};
+use crate::proto::replication::violation::Violation;
 use crate::proto::MonoTime;
 use crate::wire::internal::ReplicaLog;
 
@@ -60,6 +62,7 @@ pub struct ShardLeader<G = MajorityAlone> {
     asks_status: bool,
     verifying: Option<verifying::Verifying>,
     dispute: Option<Dispute>,
+    violation: Option<Violation>,
     gate: G,
     /// With etcd: the in-sync replicas, which decide the commit offset. `None` with a catalog file.
     in_sync: Option<Box<in_sync::InSync>>,
@@ -131,6 +134,7 @@ impl<G: ReportGate> ShardLeader<G> {
             asks_status: false,
             verifying: None,
             dispute: None,
+            violation: None,
             pending_report: None,
             positions: Vec::with_capacity(followers),
             random: spec.seed,
@@ -187,6 +191,9 @@ impl<G: ReportGate> ShardLeader<G> {
         slots: &dyn RebuildSlots,
     ) -> Option<(ReplicaLog, Asked)> {
         let (at, want) = self.find_want(follower, now)?;
+        if !self.passes(self.check_request(at, follower, want)) {
+            return None;
+        }
         let may_rebuild = want == Want::Rebuild
             && self.can_refill(at, usize::from(follower.0), now)
             && self.may_be_filled(at, follower)
@@ -338,6 +345,9 @@ impl<G: ReportGate> ShardLeader<G> {
             self.on_follower_status(place);
         }
         self.verify(now);
+        if self.violation.is_some() {
+            self.give_slots_back(slots);
+        }
     }
 
     fn apply_effects(

@@ -193,7 +193,7 @@ impl<G: ReportGate> ShardLeader<G> {
             }
             if self.is_open() && !set.is_held {
                 if let Some(commit) = set.commit(self.offsets(|log| log.synced)) {
-                    self.release(commit);
+                    self.release_on(commit, set.minimum);
                 }
             }
         }
@@ -205,6 +205,8 @@ impl<G: ReportGate> ShardLeader<G> {
                 .filter(|it| it.reason == HaltReason::LeaderBehind);
             if let Some(dispute) = dispute {
                 set.propose(Proposed::Refusal(dispute.to_string()));
+            } else if let Some(violation) = self.violation {
+                set.propose(Proposed::StepDown(violation.0.to_owned()));
             } else if let Some(fault) = set.fault.clone() {
                 set.propose(Proposed::StepDown(fault));
             }
