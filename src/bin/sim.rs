@@ -15,7 +15,7 @@ use clap::Parser;
 use felix_uring::sim::seeds::kept_seeds;
 use felix_uring::sim::{
     keep_panics_for_reports, run_etcd_seed, run_scenario, run_seed, run_seed_with_unsafe_promotion,
-    scenario_aliases, scenario_names, SeedReport,
+    scenario_aliases, scenario_names, search_successions, SeedReport,
 };
 
 /// Simulates clusters on virtual time, one for each seed, and checks their invariants.
@@ -56,6 +56,12 @@ struct Args {
     /// Where the catalog is. With etcd, brokers fail over by themselves.
     #[arg(long, default_value = "file", value_parser = ["file", "etcd"], conflicts_with_all = ["scenario", "unsafe_promotion"])]
     catalog: String,
+    /// Instead of seeds, try every succession of this many leaders over three replicas and two payloads.
+    #[arg(long, value_name = "GENERATIONS", conflicts_with_all = ["scenario", "seeds", "start"])]
+    exhaustive: Option<u64>,
+    /// The most records in the log of an exhaustive search.
+    #[arg(long, default_value_t = 2, requires = "exhaustive")]
+    records: usize,
 }
 
 impl Args {
@@ -179,6 +185,14 @@ fn scenarios() -> Vec<PossibleValue> {
 
 fn main() -> ExitCode {
     let args = Args::parse();
+    if let Some(generations) = args.exhaustive {
+        let result = search_successions(args.catalog == "etcd", generations, args.records);
+        match &result {
+            Ok(runs) => println!("{}", serde_json::json!({"passed": runs, "failed": 0})),
+            Err(failure) => println!("FAILED {failure}"),
+        }
+        return ExitCode::from(u8::from(result.is_err()));
+    }
     // A panic counts as a failed seed, and is reported in one line.
     keep_panics_for_reports();
     let kept = match kept_seeds() {

@@ -9,16 +9,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::random::Choices;
+use super::successions::replica::Disk;
 use crate::catalog::Consistency;
 use crate::ids::{Generation, NodeId, Offset};
-use crate::proto::replication::follower::{DiskWork, FollowerRequest};
+use crate::proto::replication::follower::FollowerRequest;
 use crate::proto::replication::leader::{
     Answered, Ask, AskId, Fetched, FollowerIdx, LogStart, MajorityAlone, RebuildSlots, ShardEvent,
     ShardLeader, ShardSpec, ShipLimits,
 };
-use crate::proto::replication::{
-    FollowerAction, FollowerLog, LogState, ReplicaLog, ReplicaView, ReplicateAnswer, ReplicateBody,
-};
+use crate::proto::replication::{FollowerLog, LogState, ReplicaLog, ReplicaView, ReplicateBody};
 use crate::proto::MonoTime;
 use crate::wire::internal::Payloads;
 
@@ -27,7 +26,8 @@ const LOG: ReplicaLog = ReplicaLog::Stream;
 /// Time does not advance, so no wait for a follower times out.
 const NOW: MonoTime = MonoTime::ZERO;
 
-struct AnySlot;
+/// Allows any number of rebuilds at once.
+pub(super) struct AnySlot;
 
 impl RebuildSlots for AnySlot {
     fn try_take(&self) -> bool {
@@ -47,10 +47,10 @@ struct Leader {
 
 struct Follower {
     machine: FollowerLog,
-    records: Vec<Bytes>,
+    disk: Disk,
 }
 
-fn nodes() -> [NodeId; 3] {
+pub(super) fn nodes() -> [NodeId; 3] {
     ["a", "b", "c"].map(|name| NodeId::new(name).expect("a name"))
 }
 
@@ -167,50 +167,19 @@ impl Follower {
         machine.on_state(LogState::default());
         Self {
             machine,
-            records: Vec::new(),
+            disk: Disk::default(),
         }
     }
 
     fn answer(&mut self, connection: u64, body: ReplicateBody) -> Answered {
-        self.machine.on_request(FollowerRequest {
+        let request = FollowerRequest {
             request: 0,
             sender: Arc::from("a"),
             connection,
             generation: GENERATION,
             body,
-        });
-        while let Some(action) = self.machine.poll_action() {
-            match action {
-                FollowerAction::Disk { ticket, work } => {
-                    if let DiskWork::Append { payloads, skip, .. } = work {
-                        self.records
-                            .extend(payloads.iter().skip(skip).map(Bytes::copy_from_slice));
-                    }
-                    self.machine.on_disk_done(ticket, Ok(()));
-                }
-                FollowerAction::Read { ticket, from, .. } => self
-                    .machine
-                    .on_read(ticket, Ok((from, &self.records[from as usize..]))),
-                FollowerAction::Answer { answer, .. } => {
-                    return match answer {
-                        ReplicateAnswer::Ok { durable_offset } => Answered::Ok {
-                            durable: durable_offset,
-                        },
-                        ReplicateAnswer::Status(status) => Answered::Status(status),
-                        ReplicateAnswer::Refused {
-                            code,
-                            expected_offset,
-                            ..
-                        } => Answered::Refused {
-                            code,
-                            expected: expected_offset,
-                        },
-                    }
-                }
-                FollowerAction::ReportState | FollowerAction::Note(_) => {}
-            }
-        }
-        Answered::Unknown
+        };
+        self.disk.answer(&mut self.machine, request)
     }
 }
 

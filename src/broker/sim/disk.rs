@@ -98,6 +98,20 @@ impl Journal {
         self.disk.get(&key)
     }
 
+    /// The time and label of each record of a log, by offset, as the device has them.
+    pub(super) fn stamps(&self, key: LogKey) -> BTreeMap<u64, storage_uring::Stamp> {
+        let (mut disk, mut stamps) = (self.storage.disk(), BTreeMap::new());
+        let mut offsets = self.on_disk(key).map_or(0..0, |it| it.base..it.tail());
+        while let Some(log) = disk.find(key).filter(|_| !offsets.is_empty()) {
+            let batch = disk.read(log, offsets.start, 1 << 20).unwrap_or_default();
+            for (indexes, stamp) in batch.runs() {
+                stamps.extend(indexes.map(|it| (offsets.start + it as u64, stamp.clone())));
+            }
+            offsets.start += batch.records.len().max(1) as u64;
+        }
+        stamps
+    }
+
     pub fn logs_on_disk(&self) -> impl Iterator<Item = (&LogKey, &LogImage)> {
         self.disk.iter()
     }

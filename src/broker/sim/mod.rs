@@ -13,6 +13,7 @@
 //! * `check`: the cluster's invariants. `storage`: those of the on-disk format.
 //! * `etcd`: runs with automatic failover. `scenarios`: scripted runs.
 //! * `applications`: clients that use producers, locks, commits and a watch, and a check of the answers they get.
+//! * `successions`: changes of leader over the replication machines alone, drawn or searched exhaustively.
 //! * `administration`: an operator's catalog edits, which the broker's real code accepts or refuses.
 
 mod administration;
@@ -28,6 +29,7 @@ pub mod env;
 mod etcd;
 pub mod faults;
 pub mod figure_eight;
+mod habits;
 mod hangs;
 mod incidents;
 pub mod linearizability;
@@ -44,6 +46,7 @@ mod scenarios;
 pub mod seeds;
 pub mod storage;
 pub mod subscribers;
+mod successions;
 pub mod trace;
 pub mod workload;
 pub mod world;
@@ -56,6 +59,7 @@ use std::panic::{catch_unwind, AssertUnwindSafe};
 pub use check::readings::ReadingCounts;
 pub use env::Fault;
 use storage_uring::sim::HistoryCounts;
+pub use successions::search as search_successions;
 use world::World;
 
 /// The result of one seed.
@@ -124,7 +128,20 @@ pub fn run_seed(seed: u64, is_shown: bool) -> SeedReport {
             report.failure = report.failure.or(Some(format!("{broken} {place}")));
         }
     }
-    for run in [clones::run, administration::run] {
+    run_beside(
+        report,
+        &[clones::run, administration::run, |seed| {
+            successions::run(seed, false)
+        }],
+    )
+}
+
+/// A simulation that is separate from the cluster's. It takes a seed, and returns a broken invariant.
+type Separate = fn(u64) -> Result<(), String>;
+
+fn run_beside(mut report: SeedReport, runs: &[Separate]) -> SeedReport {
+    let seed = report.seed;
+    for run in runs {
         let result = catch_unwind(|| run(seed))
             .unwrap_or_else(|panic| Err(format!("panic: {}", panic_text(panic.as_ref()))));
         report.failure = report.failure.or(result.err());
@@ -142,7 +159,8 @@ pub fn run_seed_with_unsafe_promotion(seed: u64, is_shown: bool) -> SeedReport {
 
 /// Runs one seed with the catalog on a simulated etcd.
 pub fn run_etcd_seed(seed: u64, is_shown: bool) -> SeedReport {
-    run_world(World::drawn(seed, is_shown, true), seed, World::run)
+    let report = run_world(World::drawn(seed, is_shown, true), seed, World::run);
+    run_beside(report, &[|seed| successions::run(seed, true)])
 }
 
 /// The names of the scripted runs.

@@ -1,5 +1,5 @@
-//! Generates the simulated clients' publishes and cache operations. Every record contains the id of its request, so
-//! that a checker can identify it in any log.
+//! Generates the simulated clients' publishes and cache operations. A record contains the id of its request, so that
+//! a checker can identify it in any log, unless the run repeats payloads (`habits`).
 
 use std::num::NonZeroU64;
 use std::sync::{Arc, LazyLock};
@@ -135,13 +135,16 @@ impl Env {
         Arc::new(Request {
             id,
             shard,
-            work,
+            work: self.with_habits(work),
             has_good_credential: !is_bad,
         })
     }
 
     /// Reports the end of a request to the checkers.
     pub(super) fn end_request(&mut self, request: &Request, ended: super::check::Ended) {
+        if ended == super::check::Ended::Indeterminate {
+            self.maybe_resend(request);
+        }
         self.judge.on_end(request.id, self.now_us, ended);
         self.judge
             .note_promise(&self.catalog, request.id, self.now_us);

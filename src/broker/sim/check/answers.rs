@@ -131,7 +131,12 @@ impl Judge {
         self.on_quorum_release(key, at.last.0 + 1, &reply);
         let committed = self.replication.committed.get(&key);
         let record = committed.and_then(|log| log.get(at.last.0));
-        if record.is_some_and(|record| self.request_of(key, record) != Some(id)) {
+        let is_its =
+            |record: &[u8]| match self.requests[&id].request.payload(at.last.0 - at.first.0) {
+                Some(payload) => payload == record,
+                None => self.request_of(key, record) == Some(id),
+            };
+        if record.is_some_and(|record| !is_its(record)) {
             self.fail(26, format!("request {id} is Ok; another has {at:?}"));
         }
     }
@@ -146,7 +151,8 @@ impl Judge {
         };
         let overtaken = self.requests.values().find(|it| {
             (it.at, it.request.shard) == (this.at, this.request.shard)
-                && (needs_majority || it.generation == this.generation)
+                && (needs_majority
+                    || (it.generation == this.generation && it.appends.min(this.appends) > 0))
                 && offset(it).is_some()
                 && it.sequence.cmp(&this.sequence) != offset(it).cmp(&offset(this))
         });

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::{Ended, Judge, Watched};
 use crate::sim::core::Work;
 use crate::sim::env::CoreAt;
-use crate::sim::workload::Request;
+use crate::sim::workload::{RecordMark, Request};
 
 /// The most attempts to forward one request.
 const SEND_BUDGET: u32 = 5;
@@ -74,9 +74,8 @@ impl Judge {
         }
         match &ended {
             Ended::Stored { node, at } => {
-                let is_empty = matches!(&request.work, Work::Publish(p) if p.is_empty());
                 let is_known = durable.iter().any(|d| *node == Some(d.0) && *at == d.1);
-                if !is_known && !is_empty {
+                if !is_known && !request.is_anonymous() {
                     let seen = format!("request {id} is Ok {node:?} {at:?}; durable: {durable:?}");
                     self.fail(38, seen);
                 }
@@ -106,7 +105,7 @@ impl Judge {
             );
         };
         let writes_a_record = match &op.operation {
-            Operation::Put { value, .. } => !value.is_empty(),
+            Operation::Put { value, .. } => RecordMark::read(value).is_some(),
             Operation::CounterAdd { .. } => true,
             _ => false,
         };

@@ -86,8 +86,8 @@ impl Judge {
                         !(at.first.0.max(base)..=at.last.0).all(|offset| {
                             image
                                 .and_then(|image| image.record(offset))
-                                .and_then(|record| self.request_of(key, record))
-                                == Some(*id)
+                                .map(|record| &record[..])
+                                == watched.request.payload(offset - at.first.0)
                         })
                     };
                     if let Some(holder) = holders.iter().find(|holder| lacks(holder)) {

@@ -9,6 +9,7 @@ mod forwards;
 pub mod groups;
 mod handover;
 pub mod last;
+mod matching;
 mod promises;
 pub mod readings;
 pub mod refusals;
@@ -111,7 +112,7 @@ pub struct Judge {
     pub acked_quorum: u64,
     /// Which brokers model an old release that does not check credentials.
     pub legacy_nodes: Vec<bool>,
-    /// Whether the run has idempotent producers, which disables the check that no committed record is truncated (I3).
+    /// Whether the run has equal records, which disables the check that no committed record is truncated (I3).
     /// That check compares bytes, so it would mistake a truncated, uncommitted record for its committed resend.
     pub has_resends: bool,
     pub refused: u64,

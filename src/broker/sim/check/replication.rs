@@ -159,6 +159,7 @@ impl Judge {
                 let seen = format!("n{node} opens {key:?} at {generation} with {image:?} on disk");
                 self.fail(14, seen);
             }
+            self.check_no_surplus(node, *key, generation, image);
             self.on_opened_reading(node, *key, generation, journal);
             if key.log == SimLog::GroupCursors {
                 self.on_opened_groups(node, *key, journal);

@@ -399,6 +399,7 @@ fn damaged(payloads: &Payloads, draw: u64) -> Payloads {
     let mut records: Vec<Vec<u8>> = payloads.iter().map(<[u8]>::to_vec).collect();
     match &mut records[..] {
         [first, second, ..] if draw.is_multiple_of(2) => drop(second.splice(..0, first.pop())),
+        [.., last] if last.is_empty() => last.push(0),
         [.., last] => {
             let at = (draw as usize / 2) % last.len();
             last[at] ^= 1 << (draw % 8);

@@ -92,6 +92,7 @@ impl World {
         let catalog = first_catalog(&mut shape, nodes, plan.cores, is_on_etcd);
         let mut world = Self::stopped(seed, is_shown, plan, random, latency_us, catalog);
         world.env.draw_ageing();
+        world.env.draw_habits(seed);
         if is_on_etcd {
             world.env.draw_etcd();
         }
@@ -128,6 +129,7 @@ impl World {
         let nodes = plan.nodes;
         let env = Env {
             wiretap: Default::default(),
+            habits: Default::default(),
             ageing: super::ageing::Ageing::new(seed),
             etcd: super::etcd::Etcd::new(seed, nodes),
             now_us: 0,
@@ -206,6 +208,7 @@ impl World {
             self.env.judge.fail(invariant, seen);
         }
         self.subscribers_at_the_end();
+        self.check_metadata();
         let Self { env, nodes, .. } = self;
         env.judge.at_the_end(nodes, &env.catalog);
     }

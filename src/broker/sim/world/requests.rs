@@ -79,7 +79,11 @@ impl World {
             let [old, new] =
                 [view.unwrap_or(version), version].map(|it| self.env.catalog.assignment(it, shard));
             let changes = old != new && (old.leader == node || new.leader == node);
-            if changes && self.env.may_inject && self.env.random.workload.chance(500) {
+            if changes
+                && self.env.may_inject
+                && !self.env.habits.is_idle
+                && self.env.random.workload.chance(500)
+            {
                 for syncs in [0, 0, 0, 3] {
                     self.send_extra(shard, at, syncs * self.env.plan.sync_us);
                 }
@@ -89,6 +93,10 @@ impl World {
 
     /// Sends a few requests through random brokers, so that a fault does not hit an idle cluster.
     pub(in crate::sim) fn send_burst(&mut self, shard: usize, within_us: u64) {
+        if self.env.habits.is_idle {
+            let leader = self.nodes[self.env.catalog.current(shard).leader][0].at;
+            return self.send_extra(shard, leader, 1);
+        }
         for _ in 0..self.env.random.workload.below(8) {
             let (choices, plan) = (&mut self.env.random.workload, &self.env.plan);
             let at = self.nodes[choices.index(plan.nodes)][choices.index(plan.cores)].at;
@@ -125,7 +133,12 @@ impl World {
         if self.env.may_inject {
             self.operate_once();
         }
-        let after_us = self.env.random.schedule.below(1_500_000);
+        let gap_us = if self.env.habits.is_hasty {
+            400_000
+        } else {
+            1_500_000
+        };
+        let after_us = self.env.random.schedule.below(gap_us);
         self.env.schedule(after_us, Event::Operator);
     }
 
