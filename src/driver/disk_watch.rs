@@ -33,6 +33,8 @@ impl DiskWatch {
             let writes = |core: &usize| Arc::clone(&state.paces()[*core].writes);
             let mut probe = Probe {
                 dir: dir.clone(),
+                // Opened now, since descriptors may have run out when the disk first falls idle.
+                file: unnamed_file(dir).ok(),
                 cores: cores.iter().map(writes).collect(),
                 ..Probe::default()
             };
