@@ -5,9 +5,7 @@ use std::collections::BTreeMap;
 
 use felix_uring::sim::check::readings::ReadingCounts;
 use felix_uring::sim::seeds::kept_seeds;
-use felix_uring::sim::{
-    keep_panics_for_reports, run_etcd_seed, run_scenario, run_seed, run_seed_with_unsafe_promotion,
-};
+use felix_uring::sim::{keep_panics_for_reports, run_etcd_seed, run_scenario, run_seed};
 use storage_uring::sim::HistoryCounts;
 
 const SEEDS: u64 = 100;
@@ -186,22 +184,6 @@ fn clusters_on_etcd_keep_their_invariants() {
     for must in expected.split(' ') {
         assert!(seen.contains(must), "no {must}");
     }
-}
-
-/// Promoting the replica with the newest generation, whatever its log's length, can lose records. A checker must
-/// notice.
-#[test]
-fn promotion_by_generation_alone_is_noticed() {
-    keep_panics_for_reports();
-    // Changing the simulator changes which seeds lose records. Find new seeds with `sim --unsafe-promotion`.
-    let lost = (2890..2950).find_map(|seed| {
-        let failure = run_seed_with_unsafe_promotion(seed, false).failure?;
-        failure.starts_with("I35").then_some(failure)
-    });
-    assert!(
-        lost.is_some(),
-        "nothing was lost: the operator's rule proves nothing"
-    );
 }
 
 /// Two runs of a seed must be identical, or a failure could not be replayed.

@@ -395,3 +395,28 @@ fn a_leader_restarts_with_only_a_lagging_follower(w: &mut World) {
     w.until_open();
     w.pass(5_000);
 }
+
+/// An older follower enters what it copies under the sender's generation, so the newest generation can be on a log that
+/// lacks committed records. A checker must notice its promotion.
+#[test]
+fn promotion_by_generation_alone_is_noticed() {
+    let mut w = Setup::quorum(3).world(0, false);
+    w.env.plan.legacy_nodes[2] = true;
+    w.kill(2);
+    w.until_open();
+    assert_eq!(w.publish(0, 60), 60);
+    w.kill(1);
+    w.reassign(0);
+    w.boot(2);
+    w.until(|it| it.log(2, Stream).tail() > 0);
+    w.kill(0);
+    let replacement = crate::sim::operator::Replacement {
+        shard: STREAM,
+        old: 0,
+    };
+    w.promote(replacement, Some(&[1, 2]));
+    assert_eq!(w.leader(STREAM), 0, "the manual's rule promotes nobody");
+    w.unsafe_promotion = true;
+    w.promote(replacement, Some(&[1, 2]));
+    assert_eq!(w.env.judge.violations[0].invariant, 35);
+}
