@@ -406,5 +406,7 @@ fn damaged(payloads: &Payloads, draw: u64) -> Payloads {
         }
         [] => {}
     }
-    batch(records).with_marks(payloads.marks().cloned())
+    batch(records)
+        .with_marks(payloads.marks().cloned())
+        .with_generations(payloads.generations())
 }
