@@ -22,6 +22,8 @@ pub(crate) enum Supply {
     Stored(u64),
     /// The replica has no usable copy below this offset.
     Lacks(u64),
+    /// The replica has the leader's record at that offset, which is not known to be the damaged one.
+    Doubtful,
     /// The replica may have a copy, but it did not arrive or was not stored.
     Unknown,
 }
@@ -45,6 +47,7 @@ pub(crate) struct Pass {
     /// Every replica has answered so far.
     is_conclusive: bool,
     lost: Vec<Range<u64>>,
+    doubtful: Vec<u64>,
 }
 
 impl Pass {
@@ -55,6 +58,7 @@ impl Pass {
             useless_below: vec![0; other_replicas],
             is_conclusive: true,
             lost: Vec::new(),
+            doubtful: Vec::new(),
         }
     }
 
@@ -101,15 +105,26 @@ impl Pass {
         let Stage::Fetching(source) = self.stage else {
             return;
         };
+        if supply == Supply::Doubtful {
+            self.doubtful.push(self.range.start);
+        }
         match supply {
             Supply::Stored(end) => self.range.start = end,
             Supply::Lacks(end) => self.useless_below[source] = end,
-            Supply::Unknown => (self.useless_below[source], self.is_conclusive) = (u64::MAX, false),
+            Supply::Doubtful | Supply::Unknown => {
+                (self.useless_below[source], self.is_conclusive) = (u64::MAX, false)
+            }
         }
     }
 
     pub(crate) fn wanted(&self) -> Range<u64> {
         self.range.clone()
+    }
+
+    /// The first record that is still unreadable because the copy of another replica was doubtful.
+    pub(crate) fn irreparable(&self, unreadable: &[Range<u64>]) -> Option<u64> {
+        let mut doubtful = self.doubtful.iter().copied();
+        doubtful.find(|at| unreadable.iter().any(|it| it.contains(at)))
     }
 
     /// The records of which every replica has said that it has no usable copy.

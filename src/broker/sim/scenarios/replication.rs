@@ -30,6 +30,8 @@ scenarios! {
     followers_trim_compacted_positions: Setup::quorum(3),
     a_leader_trimmed_above_its_commit_offset: Setup::quorum(5),
     a_rebuild_after_the_loss_of_an_accepted_generation: Setup::quorum(3),
+    a_former_leader_returns_with_a_damaged_surplus: Setup::quorum(3),
+    refilled_counters_repair_their_leader: Setup { replicas: 2, ..Setup::quorum(3) },
     a_leader_restarts_with_only_a_lagging_follower | a_report_of_a_restarted_leader: Setup::quorum(3),
 }
 
@@ -419,4 +421,39 @@ fn promotion_by_generation_alone_is_noticed() {
     w.unsafe_promotion = true;
     w.promote(replacement, Some(&[1, 2]));
     assert_eq!(w.env.judge.violations[0].invariant, 35);
+}
+
+/// No other replica has the damaged record, and it cannot be compared with the one that replaced it.
+fn a_former_leader_returns_with_a_damaged_surplus(w: &mut World) {
+    w.until_open();
+    w.publish(0, 2);
+    w.starve(1, Stream);
+    w.starve(2, Stream);
+    w.publish(0, 2);
+    w.nodes[0][0].journal.flip_record(key(Stream), 2);
+    w.kill(0);
+    w.stop_tampering();
+    w.reassign(1);
+    w.until_open();
+    assert_eq!(w.publish(1, 3), 3);
+    w.boot(0);
+    w.until_caught_up(0, Stream);
+    assert_eq!(w.log(0, Stream).records, w.log(1, Stream).records);
+}
+
+/// An idle companion log has no commit offset and no later records, so only its generations identify a record.
+fn refilled_counters_repair_their_leader(w: &mut World) {
+    w.until_open();
+    ["a", "b", "c"].into_iter().for_each(|it| w.update(0, it));
+    w.reassign_shard(CACHE, 0, vec![0, 1, 2]);
+    w.until_caught_up(2, Counters);
+    w.pass(1_000);
+    w.nodes[0][0].journal.flip_record(key(Counters), 1);
+    w.kill(0);
+    w.reassign_shard(CACHE, 0, vec![0, 2]);
+    w.pass(1_000);
+    w.boot(0);
+    let is_readable = |it: &World| it.nodes[0][0].journal.is_readable(key(Counters), 1);
+    assert!(!is_readable(w));
+    w.until(is_readable);
 }

@@ -38,7 +38,8 @@ impl<H: Host> EventLoop<H> {
                 pass.on_supply(Supply::Stored(done.range.end));
             }
         }
-        match pass.next(&self.cx.storage.unreadable(job.log)) {
+        let unreadable = self.cx.storage.unreadable(job.log);
+        match pass.next(&unreadable) {
             Step::Read(offset) => self.read_for(job, offset, 1),
             Step::Fetch(source, offsets) => {
                 self.fetch_for(job, &job.others[source], FetchForm::Records, offsets)?
@@ -47,6 +48,10 @@ impl<H: Host> EventLoop<H> {
                 if repaired > 0 {
                     self.cx.metrics.follower_rebuilds.inc();
                     tracing::warn!(log = %job.key, records = repaired, "damaged records were repaired from other replicas; check this disk");
+                }
+                if let Some(offset) = pass.irreparable(&unreadable) {
+                    self.follower
+                        .handle_irreparable(&job.key, job.generation, offset);
                 }
                 self.note_lost(job, pass.into_lost());
                 return None;
@@ -66,12 +71,13 @@ impl<H: Host> EventLoop<H> {
         let block =
             Block::decode(theirs.data.clone()).map_err(|_| Supply::of_empty(&theirs, from))?;
         let mut ours = self.replica_offsets(&job.key, Some(job.log), from);
-        // Older releases store a record under the generation that sent it. If this broker led that one, it sent its own.
+        // Their record may be stored under the generation that sent it. Up to where that generation ends in this log,
+        // both hold the records of its leader.
         let history = self.cx.storage.state(job.log).history;
-        let mut led = history
+        if history
             .iter()
-            .filter(|it| *it.leader == *self.cx.me.as_str());
-        if led.any(|it| Some(Generation(it.generation)) == theirs.writer) {
+            .any(|it| Some(Generation(it.generation)) == theirs.writer)
+        {
             ours.writer = ours.writer.max(theirs.writer);
         }
         let trusts_commits =
@@ -86,7 +92,10 @@ impl<H: Host> EventLoop<H> {
         if end == from {
             // The copy may be a former leader's surplus, or good and stored under the generation that sent it.
             tracing::warn!(log = %job.key, offset = from, "another replica has a record for this damaged offset, but it is not known to be the same; if this lasts, see docs/repair.md");
-            return Err(Supply::Unknown);
+            return Err(match from < theirs.settled() {
+                true => Supply::Doubtful,
+                false => Supply::Unknown,
+            });
         }
         let labels = match job.key.log {
             ReplicaLog::Stream => Labels::of_marks(&block.marks, 0),

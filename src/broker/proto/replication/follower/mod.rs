@@ -176,6 +176,8 @@ pub struct FollowerLog {
     confirmed: Option<(Generation, u64)>,
     /// The generation whose leader sent a record that conflicts with a committed one.
     below_commit: Option<Generation>,
+    /// A generation, and a damaged record that no replica could replace with the same one under its leader.
+    irreparable: Option<(Generation, u64)>,
     /// The generation whose leader lacked committed records, if an operator has accepted their loss.
     accepted_loss: Option<Generation>,
     /// A generation, and the base to which its leader has allowed retention to trim.
@@ -206,6 +208,7 @@ impl FollowerLog {
             matched: None,
             confirmed: None,
             below_commit: None,
+            irreparable: None,
             accepted_loss: None,
             released: None,
             waiting: VecDeque::new(),

@@ -118,6 +118,11 @@ impl FollowerLog {
         self.wait(request, stage);
     }
 
+    /// Other replicas hold a record at this damaged offset, but none that is known to be the same.
+    pub(crate) fn on_irreparable(&mut self, generation: Generation, offset: u64) {
+        self.irreparable = Some((generation, offset));
+    }
+
     pub(super) fn take_read(
         &mut self,
         current: Current,
@@ -134,6 +139,13 @@ impl FollowerLog {
             }
             Err(StoredReadError::Overloaded) => {
                 return self.refuse(&request, PeerCode::Overload, "too many reads wait");
+            }
+            // A truncation could destroy the last good copies of later records. The leader checks that before a rebuild.
+            Err(StoredReadError::Failed)
+                if self.irreparable == Some((request.generation, wanted.start)) =>
+            {
+                let detail = "a damaged record is not known to be the leader's";
+                return self.refuse_at(&request, (PeerCode::LogConflict, detail), wanted.start);
             }
             Ok(_) | Err(StoredReadError::Trimmed | StoredReadError::Failed) => {
                 let detail = "the stored records cannot be read";

@@ -58,6 +58,9 @@ pub(super) struct Exchange {
     marks_sent: bool,
     /// The follower has refused record metadata, and has not accepted any since.
     refused_marks: bool,
+    /// A batch of a companion log was sent with the generation history (kind 32).
+    generations_sent: bool,
+    refused_generations: bool,
     pub commit_told: u64,
     pub commit_due: Option<MonoTime>,
     /// A base that the follower must trim to, and the offset that its log must reach before the trim is sent. Later
@@ -110,6 +113,14 @@ impl Exchange {
     pub(super) fn take_marks(&mut self) -> bool {
         let takes = self.takes_marks && self.is_understood();
         self.marks_sent |= takes;
+        takes
+    }
+
+    /// Whether to attach the generation history to inherited records of a companion log, which end at `began`. Records
+    /// it as sent. Only a follower that lacks some of them stores their generations.
+    pub(super) fn take_generations(&mut self, began: u64) -> bool {
+        let takes = !self.refused_generations && self.status().is_some_and(|it| it.tail < began);
+        self.generations_sent |= takes;
         takes
     }
 
@@ -235,8 +246,9 @@ impl Cursor {
                 exchange.trim_refused = true;
             }
             (Sent::Probe { at } | Sent::Records { first: at, .. }, _, Some(UnsupportedKind))
-                if exchange.marks_sent || exchange.commit_sent =>
+                if exchange.marks_sent || exchange.commit_sent || exchange.generations_sent =>
             {
+                exchange.refused_generations |= std::mem::take(&mut exchange.generations_sent);
                 match std::mem::take(&mut exchange.marks_sent) {
                     true => (exchange.takes_marks, exchange.refused_marks) = (false, true),
                     false => (exchange.takes_commit, exchange.commit_sent) = (false, false),

@@ -226,6 +226,22 @@ impl Follower {
         }
     }
 
+    /// A repair has found no copy that is known to be this damaged record.
+    pub(crate) fn handle_irreparable(
+        &mut self,
+        key: &ReplicaLogKey,
+        generation: Generation,
+        offset: u64,
+    ) {
+        if let Some(replica) = self
+            .by_key
+            .get(key)
+            .and_then(|id| self.replicas.get_mut(*id))
+        {
+            replica.machine.on_irreparable(generation, offset);
+        }
+    }
+
     /// A log that was closed because of damage is usable again.
     pub(crate) fn handle_reopened(&mut self, cx: &mut Context<impl Host>, key: &ReplicaLogKey) {
         let Some(&id) = self.by_key.get(key) else {

@@ -10,7 +10,7 @@ use crate::ids::Generation;
 use crate::proto::replication::history::{end_of, History};
 use crate::proto::replication::leader::cursor::Want;
 use crate::proto::replication::leader::status::{Heard, Surplus};
-use crate::proto::replication::types::ReplicateBody;
+use crate::proto::replication::types::{is_main, ReplicateBody};
 use crate::wire::internal::ReplicaLog;
 
 /// The generations and their first offsets that a leader sends, ending with its own, which begins at `began`.
@@ -22,14 +22,14 @@ pub(super) fn generations(history: &History, own: Generation, began: u64) -> Vec
 
 impl<G: ReportGate> ShardLeader<G> {
     /// Attaches the generation history to a batch that is about to be sent, if the follower needs it. Later batches of
-    /// the leader's own records go without. So do those of companion logs, which are compared from their base.
+    /// the leader's own records go without.
     pub(crate) fn with_generations(
-        &self,
+        &mut self,
         follower: FollowerIdx,
         log: ReplicaLog,
         mut body: ReplicateBody,
     ) -> ReplicateBody {
-        let shipped = self.logs.iter().find(|it| it.log == log);
+        let shipped = self.logs.iter_mut().find(|it| it.log == log);
         if let (
             Some(shipped),
             ReplicateBody::Records {
@@ -39,8 +39,16 @@ impl<G: ReportGate> ShardLeader<G> {
             },
         ) = (shipped, &mut body)
         {
-            let cursor = &shipped.cursors[usize::from(follower.0)];
-            let is_inherited = *first_offset <= shipped.began && payloads.marks().is_some();
+            let cursor = &mut shipped.cursors[usize::from(follower.0)];
+            let is_inherited = match is_main(log) {
+                true => *first_offset <= shipped.began && payloads.marks().is_some(),
+                // A companion log is compared from its base. Its generations identify records for a repair.
+                false => {
+                    *first_offset < shipped.began
+                        && !payloads.is_empty()
+                        && cursor.exchange.take_generations(shipped.began)
+                }
+            };
             let newest = cursor.window.back().map(|(id, _)| Surplus::Truncating(*id));
             if is_inherited || newest == Some(cursor.exchange.surplus) {
                 *payloads = payloads.clone().with_generations(&shipped.generations);
