@@ -36,6 +36,10 @@ impl FollowerLog {
             );
             return self.refuse_at(&request, refusal, DUPLICATE_LEADER);
         }
+        if self.is_late_discard(&request) {
+            let detail = "the leader has moved to a newer connection";
+            return self.refuse(&request, PeerCode::Unavailable, detail);
+        }
         if self.health != LogHealth::Broken {
             self.accept(&request);
         }

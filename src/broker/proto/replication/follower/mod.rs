@@ -174,6 +174,8 @@ pub struct FollowerLog {
     /// The generation and connection of the leader's latest status request with `confirm` set. Requests of that
     /// generation on earlier connections are refused, which shuts out a second process with the leader's node id.
     confirmed: Option<(Generation, u64)>,
+    /// A generation whose leader has sent a status request, and the newest connection that has carried any other.
+    newest_connection: Option<(Generation, u64)>,
     /// The generation whose leader sent a record that conflicts with a committed one.
     below_commit: Option<Generation>,
     /// A generation, and a damaged record that no replica could replace with the same one under its leader.
@@ -207,6 +209,7 @@ impl FollowerLog {
             at: LogState::default(),
             matched: None,
             confirmed: None,
+            newest_connection: None,
             below_commit: None,
             irreparable: None,
             accepted_loss: None,

@@ -1,7 +1,7 @@
 //! Answers status requests, and detects a second process that leads under the same node id.
 
 use super::{FollowerLog, FollowerRequest, OwedAnswer};
-use crate::proto::replication::types::ReplicateAnswer;
+use crate::proto::replication::types::{ReplicateAnswer, ReplicateBody};
 
 impl FollowerLog {
     pub(super) fn decide_status(&mut self, request: &FollowerRequest, confirm: bool) {
@@ -16,6 +16,24 @@ impl FollowerLog {
         }
         let answer = ReplicateAnswer::Status(self.at.status());
         self.owe(request, OwedAnswer::Fixed(answer));
+    }
+
+    /// Notes the request's connection. Returns whether the request would discard the log although its leader has gone on
+    /// over a newer connection, where it may have refilled this replica and reported it as in sync.
+    ///
+    /// Only a leader that sends status requests is known to use one connection at a time.
+    pub(super) fn is_late_discard(&mut self, request: &FollowerRequest) -> bool {
+        use ReplicateBody::{Bootstrap, Rebuild, Status};
+        let known = self
+            .newest_connection
+            .filter(|it| it.0 == request.generation);
+        let newest = match (&request.body, known) {
+            (Status { .. }, _) => known.map_or(0, |it| it.1),
+            (_, Some((_, newest))) => newest.max(request.connection),
+            (_, None) => return false,
+        };
+        self.newest_connection = Some((request.generation, newest));
+        request.connection < newest && matches!(request.body, Rebuild { .. } | Bootstrap { .. })
     }
 
     /// Whether `request` came on an older connection than the one on which its generation's leader last sent a status

@@ -554,3 +554,20 @@ fn an_older_leader_counts_nothing_once_a_newer_one_is_accepted() {
     assert_eq!(refusal(answer), refused(PeerCode::FencedEpoch));
     assert_eq!(f.answer(new), Some(ok(1)));
 }
+
+#[test]
+fn a_rebuild_that_a_newer_connection_has_overtaken_discards_nothing() {
+    for (asks_status, records_left) in [(true, 2), (false, 0)] {
+        let mut f = Replica::new(Stored::default(), view(1, "x"));
+        f.reconnect();
+        if asks_status {
+            f.ask(1, ReplicateBody::Status { confirm: false });
+        }
+        assert_eq!(f.records(1, 0, &["a", "b"]), ok(2));
+        f.connection -= 1;
+        f.rebuild(1, 0);
+        assert_eq!(f.synced.tail(), records_left);
+        f.reconnect();
+        assert_eq!(f.rebuild(1, 0), ok(0));
+    }
+}

@@ -177,7 +177,7 @@ pub(super) struct Replica {
     /// Whether work becomes durable as soon as it is started.
     pub syncs_at_once: bool,
     view: Option<ReplicaView>,
-    connection: u64,
+    pub connection: u64,
     /// The highest generation of any request answered with success or `LogGap`. The follower must start no further disk
     /// work for a lower generation.
     answered_at: u64,
