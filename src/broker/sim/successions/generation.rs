@@ -293,8 +293,22 @@ impl<'a> Run<'a> {
         let (cluster, inherited) = (&mut self.cluster, self.machine.floor());
         let disk = &mut cluster.disks[self.leader];
         disk.commit = disk.commit.max(commit);
-        if commit as usize > cluster.committed.len() {
-            cluster.committed = disk.records[..commit as usize].to_vec();
+        // A leader that sends no history also counts an equal cache record that a follower keeps under an older
+        // generation. With a file that follower's vote does not protect it, as `docs/replication.md` warns.
+        let Variant {
+            is_on_etcd,
+            is_stream,
+            sends_generations,
+            ..
+        } = self.variant;
+        let records = disk.records[..commit as usize].to_vec();
+        let voters = cluster.disks.iter().filter(|it| {
+            let newest = it.history.last().map(|it| it.generation.0);
+            newest == Some(cluster.generation) && it.records.starts_with(&records)
+        });
+        let is_protected = is_on_etcd || is_stream || sends_generations || voters.count() > 1;
+        if is_protected && records.len() > cluster.committed.len() {
+            cluster.committed = records;
         }
         // With a file, an empty replica votes for any leader, because it may have lost its disk.
         let can_outvote = self.variant.is_on_etcd || inherited > 0;
