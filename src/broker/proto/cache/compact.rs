@@ -84,6 +84,22 @@ impl LogUse {
         self.live_bytes
     }
 
+    /// The bytes that a pass would free.
+    pub(crate) fn dead_bytes(&self) -> u64 {
+        self.log_bytes.saturating_sub(self.live_bytes)
+    }
+
+    /// `limits` with a read rate that rises with the log's excess over its bound, so that writers cannot outrun the passes.
+    pub(crate) fn limits_of_pass(&self, mut limits: CompactionLimits) -> CompactionLimits {
+        let bound = limits
+            .floor_bytes
+            .max(limits.ratio * self.live_bytes)
+            .max(1);
+        let excess = (self.log_bytes as f64 / bound as f64).max(1.0);
+        limits.bytes_per_s = (limits.bytes_per_s as f64 * excess) as u64;
+        limits
+    }
+
     /// How many keys have their live record below the cut. `None` if no pass is running, or if the in-memory state was
     /// reloaded from the log during the pass.
     pub fn live_below_cut(&self) -> Option<usize> {
@@ -396,5 +412,27 @@ impl Compaction {
     /// The log starts at the cut, durably.
     pub fn on_raised(&mut self) {
         self.phase = Phase::Over { raised: true };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_log_levels_off_under_writes_far_above_the_read_rate() {
+        let (limits, live_bytes) = (CompactionLimits::VALUES, 100 << 20);
+        let bound = limits.ratio * live_bytes;
+        let mut usage = LogUse {
+            log_bytes: bound,
+            live_bytes,
+            cut: None,
+        };
+        for _ in 0..100 {
+            let seconds = usage.log_bytes as f64 / usage.limits_of_pass(limits).bytes_per_s as f64;
+            let written = (seconds * 4.0 * limits.bytes_per_s as f64) as u64;
+            usage.log_bytes = bound.max(live_bytes + written);
+            assert!(usage.log_bytes < 5 * bound);
+        }
     }
 }

@@ -22,6 +22,7 @@ scenarios! {
     a_follower_that_trimmed_alone: Setup::quorum(3),
     a_leader_that_trimmed_alone: Setup::quorum(3),
     compaction_with_a_full_follower: Setup::quorum(3),
+    one_compaction_follows_another: Setup { replicas: 1, ..Setup::leader(3) },
     a_follower_that_refuses_empty_batches: Setup::quorum(3),
     an_abandoned_read_of_trimmed_records: Setup::quorum(3),
     a_trim_of_unsynced_records: Setup::quorum(3),
@@ -249,6 +250,18 @@ fn compaction_with_a_full_follower(w: &mut World) {
     );
     w.mend(2);
     w.until(|w| w.log(2, Counters).base > 0);
+}
+
+fn one_compaction_follows_another(w: &mut World) {
+    w.pass(500);
+    (0..12).for_each(|_| w.send_update(0, "k"));
+    let trimmed = |w: &World| [Cache, Counters].map(|log| w.log(0, log).base > 0);
+    w.until(|w| trimmed(w).contains(&true));
+    // Rounds of housekeeping are at least 200 ms apart.
+    assert!(
+        w.within(100, |w| trimmed(w) == [true; 2]),
+        "I40: a compaction waits on an idle core"
+    );
 }
 
 fn a_follower_that_refuses_empty_batches(w: &mut World) {

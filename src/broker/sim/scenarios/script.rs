@@ -238,13 +238,18 @@ impl World {
 
     /// Sends a cache put and a counter add, both for `key`, through broker `node`.
     pub(super) fn update(&mut self, node: usize, key: &str) {
+        self.send_update(node, key);
+        self.pass(30);
+    }
+
+    /// Like [`Self::update`], but lets no time pass.
+    pub(super) fn send_update(&mut self, node: usize, key: &str) {
         for mut request in self.extra_requests(CACHE) {
             if let Some(Work::Cache(it)) = Arc::get_mut(&mut request).map(|it| &mut it.work) {
                 it.key = key.into();
             }
             self.input(node, CoreInput::Request(request));
         }
-        self.pass(30);
     }
 
     pub(super) fn cache_op(&mut self, node: usize, key: &str, operation: Operation) {

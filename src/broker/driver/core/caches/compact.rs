@@ -1,6 +1,6 @@
 //! Compaction of the logs of caches, counters and consumer groups; [`Compaction`] decides.
 //!
-//! One pass runs at a time on a core, the worst log first, on no write's path: a read of a quarter
+//! A core runs one pass after another, the worst log first, on no write's path: a read of a quarter
 //! of a mebibyte, batches of 64 copies that share the commits of foreground writes, and a pause.
 
 use storage_uring::{ControlEvent, LogRef};
@@ -25,33 +25,47 @@ pub(super) struct Pass {
 }
 
 impl Caches {
-    /// Starts a pass over the log that is furthest over its bound.
-    pub(super) fn start_compaction(&mut self, cx: &mut Leading<impl Host>) {
-        if self.compaction.is_some() || cx.storage.failure().is_some() {
-            return;
-        }
-        let candidates = self.caches.iter_mut().filter_map(|(&log, cache)| {
-            let limits = cx.limits.compaction(cache.kind);
-            let usage = cache.index.log_use();
-            // Copies that no follower takes only make the log longer.
-            let lags = || cx.replicated_end(log) + MAX_LAG < cx.storage.tail(log);
-            if !usage.wants_compaction(&limits) || lags() {
-                return None;
-            }
-            let ratio = usage.log_bytes() / usage.live_bytes().max(1);
-            Some((ratio, log, cache.writable(cx)?, limits, cache))
-        });
-        if let Some((_, log, generation, limits, cache)) = candidates.max_by_key(|it| it.0) {
-            let (base, cut) = (cx.storage.base(log), cache.index.begin_compaction());
-            tracing::debug!(shard = %cache.shard, log = ?cache.kind, base, cut, "compacting");
-            self.pass_serial += 1;
-            self.compaction = Some(Pass {
-                log,
-                generation,
-                machine: Compaction::new(limits, base, cut),
-                is_due: true,
+    /// Lists the logs that are over their bound, once all that were listed before have had their pass. So a log whose
+    /// passes fail cannot keep the others waiting.
+    pub(super) fn plan_compactions(&mut self, cx: &mut Leading<impl Host>) {
+        if self.to_compact.is_empty() {
+            let due = self.caches.iter().filter_map(|(&log, cache)| {
+                let usage = cache.index.log_use();
+                let is_due = usage.wants_compaction(&cx.limits.compaction(cache.kind));
+                is_due.then(|| (usage.dead_bytes(), log))
             });
+            self.to_compact.extend(due);
         }
+        self.start_compaction(cx);
+    }
+
+    fn start_compaction(&mut self, cx: &mut Leading<impl Host>) {
+        while self.compaction.is_none() && !cx.is_draining && cx.storage.failure().is_none() {
+            let Some((_, log)) = self.to_compact.pop() else {
+                return;
+            };
+            self.compaction = self.begin_pass(cx, log);
+        }
+    }
+
+    fn begin_pass(&mut self, cx: &mut Leading<impl Host>, log: LogRef) -> Option<Pass> {
+        let cache = self.caches.get_mut(&log)?;
+        let (generation, usage) = (cache.writable(cx)?, cache.index.log_use());
+        let limits = usage.limits_of_pass(cx.limits.compaction(cache.kind));
+        // Copies that no follower takes only make the log longer.
+        let lags = cx.replicated_end(log) + MAX_LAG < cx.storage.tail(log);
+        if !usage.wants_compaction(&limits) || lags {
+            return None;
+        }
+        let (base, cut) = (cx.storage.base(log), cache.index.begin_compaction());
+        tracing::debug!(shard = %cache.shard, log = ?cache.kind, base, cut, "compacting");
+        self.pass_serial += 1;
+        Some(Pass {
+            log,
+            generation,
+            machine: Compaction::new(limits, base, cut),
+            is_due: true,
+        })
     }
 
     pub(crate) fn is_compaction_due(&self) -> bool {
@@ -118,7 +132,7 @@ impl Caches {
         }
     }
 
-    fn end_compaction(&mut self, cx: &Context<impl Host>, is_trimmed: bool) {
+    fn end_compaction(&mut self, cx: &mut Leading<impl Host>, is_trimmed: bool) {
         let pass = self.compaction.take();
         if let Some(cache) = pass.and_then(|pass| self.caches.get_mut(&pass.log)) {
             cache.index.end_compaction(is_trimmed);
@@ -127,6 +141,7 @@ impl Caches {
                 tracing::debug!(shard = %cache.shard, log = ?cache.kind, "compacted");
             }
         }
+        self.start_compaction(cx);
     }
 
     fn feed_pass(&mut self, serial: u64, input: impl FnOnce(&mut Compaction)) {

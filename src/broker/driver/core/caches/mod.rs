@@ -16,6 +16,7 @@ mod load;
 mod memory;
 mod scans;
 
+use std::collections::BinaryHeap;
 use std::sync::Arc;
 
 use storage_uring::{Completion, LogRef};
@@ -48,6 +49,8 @@ pub(crate) struct Caches {
     /// Shards of which a load has ended.
     loaded: Vec<(Arc<ShardId>, Result<(), Failure>)>,
     compaction: Option<compact::Pass>,
+    /// The logs that wait for a pass, by their dead bytes.
+    to_compact: BinaryHeap<(u64, LogRef)>,
     /// The serial number of the latest pass. Results for an earlier one are dropped.
     pass_serial: u64,
 }
@@ -331,7 +334,7 @@ impl Caches {
         m.cache_value_bytes.set(total.value_bytes.total() as u64);
         if !cx.is_draining {
             self.start_expiry(cx);
-            self.start_compaction(cx);
+            self.plan_compactions(cx);
         }
     }
 
