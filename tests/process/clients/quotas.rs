@@ -193,6 +193,28 @@ async fn at_its_stored_bytes_a_tenant_can_only_read_and_delete() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replaced_values_do_not_count_even_after_a_restart() {
+    let mut brokers = cluster();
+    let mut cache = CacheClient::connect(&brokers, 0).await;
+    // The log stays below the size at which it is compacted.
+    for _ in 0..8 {
+        cache.put("key", &[7; 100_000]).await;
+    }
+    set_quota(&brokers, "stored_bytes", 500_000);
+    brokers.kill(0);
+    brokers.start_node(0);
+    let began = Instant::now();
+    while !(100_000.0..200_000.0).contains(&brokers.metric(0, "felix_tenant_stored_bytes")) {
+        assert!(began.elapsed() < SOON, "replaced values still count");
+        sleep(Duration::from_millis(50)).await;
+    }
+    // Each core renews its allowance in its own round.
+    brokers.wait_fresh_status(0).await;
+    let mut cache = CacheClient::connect(&brokers, 0).await;
+    cache.put("key", b"value").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connections_count_over_all_brokers_and_streams_do_not() {
     let brokers = cluster();
     set_quota(&brokers, "connections", 3);

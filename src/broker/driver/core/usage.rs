@@ -1,14 +1,25 @@
 //! Once a second a core enters what its tenants use in the broker's ledger, and takes their new allowances.
 
 use std::rc::Rc;
+use std::sync::Arc;
+
+use storage_uring::LogRef;
 
 use crate::driver::core::host::{Host, Storage};
 use crate::shared::usage::Sample;
 
+use super::caches::Caches;
+use super::context::Context;
 use super::EventLoop;
 
 /// Rounds between two sums of the stored bytes while no quota depends on them.
 const ROUNDS_BETWEEN_WEIGHINGS: u32 = 4;
+
+/// What a log counts for in its tenant's quota. Replaced and deleted values only wait for compaction, and do not count.
+fn counted_bytes(cx: &Context<impl Host>, caches: &Caches, log: LogRef) -> u64 {
+    let stored = cx.storage.stored_bytes(log);
+    caches.live_bytes(log).map_or(stored, |it| it.min(stored))
+}
 
 impl<H: Host> EventLoop<H> {
     pub(super) fn account_for_tenants(&mut self) {
@@ -46,7 +57,7 @@ impl<H: Host> EventLoop<H> {
         cx.meters.rounds_to_weighing = ROUNDS_BETWEEN_WEIGHINGS;
         let mut sums = std::collections::BTreeMap::new();
         for (shard, logs) in cx.held_shards().filter(|(shard, _)| cx.is_leader(shard)) {
-            let bytes = logs.iter().map(|log| cx.storage.stored_bytes(*log));
+            let bytes = logs.iter().map(|log| counted_bytes(cx, &self.caches, *log));
             *sums.entry(&shard.tenant).or_insert(0) += bytes.sum::<u64>();
         }
         let sums = Vec::from_iter(sums.into_iter().map(|(it, sum)| (it.clone(), sum)));
@@ -56,6 +67,17 @@ impl<H: Host> EventLoop<H> {
         for (tenant, bytes) in sums {
             cx.meter(&tenant).stored_bytes.set(bytes);
         }
+        // A log counts whole until it is loaded, and the writes that would load it are refused.
+        let is_full = |tenant| {
+            cx.meters
+                .by_tenant
+                .get(tenant)
+                .is_some_and(|it| it.is_full())
+        };
+        let shards = cx.held_shards().filter(|(it, _)| is_full(&it.tenant));
+        for shard in Vec::from_iter(shards.map(|(it, _)| Arc::clone(it))) {
+            self.caches.load_stored(&mut self.leader.with(cx), &shard);
+        }
     }
 
     /// An operator's question is answered with the traffic between two rounds.
@@ -63,7 +85,7 @@ impl<H: Host> EventLoop<H> {
         let cx = &mut self.cx;
         if let Some(mut sample) = cx.meters.sample.take() {
             for (shard, logs) in cx.held_shards().filter(|(shard, _)| cx.is_leader(shard)) {
-                let bytes = logs.iter().map(|log| cx.storage.stored_bytes(*log));
+                let bytes = logs.iter().map(|log| counted_bytes(cx, &self.caches, *log));
                 sample.add_stored(shard, bytes.sum());
             }
             sample.end(cx.mono);

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use storage_uring::{LogError, LogKind, LogRef, ReadError};
 
 use super::{Admitted, Cache, CacheKey, Caches, Done, Memory};
-use crate::driver::core::context::{Context, Failure, ReadResult, Reader};
+use crate::driver::core::context::{log_name, Context, Failure, ReadResult, Reader};
 use crate::driver::core::host::{Host, Storage};
 use crate::driver::core::replication::Leading;
-use crate::ids::ShardId;
+use crate::ids::{ShardId, ShardKind};
 use crate::proto::cache::record::ValueRecord;
 use crate::proto::cache::{CacheLog, CacheReply, LogIndex};
 
@@ -121,6 +121,31 @@ impl Caches {
         key: &CacheKey,
     ) -> Result<bool, Failure> {
         Ok(self.open(cx, key)?.1.loading.is_none())
+    }
+
+    /// Starts to load the logs that a shard has stored, so that their dead bytes become known.
+    pub(crate) fn load_stored(&mut self, cx: &mut Leading<impl Host>, shard: &Arc<ShardId>) {
+        let kinds = match shard.kind {
+            ShardKind::Cache => [CacheLog::Values, CacheLog::Counters],
+            ShardKind::Stream => [CacheLog::Cursors, CacheLog::DeadLetters],
+        };
+        for kind in kinds {
+            if cx.open_generation(shard).is_some()
+                && cx.storage.holds(&log_name(shard, log_kind(kind)))
+            {
+                // A failure is reported to the requests that meet it.
+                let _ = self.load(cx, &(Arc::clone(shard), kind));
+            }
+        }
+    }
+
+    /// The bytes of a log's current values, if its index is loaded.
+    pub(crate) fn live_bytes(&self, log: LogRef) -> Option<u64> {
+        let cache = self
+            .caches
+            .get(&log)
+            .filter(|it| it.loading.is_none() && !it.is_stale)?;
+        Some(cache.index.log_use().live_bytes())
     }
 
     /// Records of the log were replaced, so its index is read again at the next request.

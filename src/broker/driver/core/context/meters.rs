@@ -74,6 +74,10 @@ impl Meter {
         self.is_limited.get()
     }
 
+    pub(crate) fn is_full(&self) -> bool {
+        self.allowance.get().full_at.is_some()
+    }
+
     /// Fails with the quota of stored bytes if the tenant has reached it.
     pub(crate) fn check_room(&self) -> Result<(), u64> {
         let full_at = self.allowance.get().full_at;
