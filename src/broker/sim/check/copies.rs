@@ -134,7 +134,12 @@ impl Judge {
             let record = image.record(first);
             (record.is_some() && record == committed.get(first)).then_some(first)
         });
-        if let Some(offset) = dropped.filter(|_| !self.has_resends) {
+        // The first can as well, if this leader has written the committed one itself.
+        let leader = self.replication.leaders.get(&(key, generation));
+        let is_rewritten = |at| {
+            !is_rebuild && leader.is_some_and(|it| at >= it.began && it.get(at) == image.record(at))
+        };
+        if let Some(offset) = dropped.filter(|at| !self.has_resends && !is_rewritten(*at)) {
             let seen = format!("n{node} cuts {key:?} to {to}: {offset} is committed");
             self.fail(3, seen);
         }

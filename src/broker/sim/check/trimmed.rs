@@ -28,13 +28,13 @@ impl Judge {
         *known = base.max(*known);
     }
 
-    /// Called when a leader tells a follower to trim its main log. Forgets the follower's trimmed records that differ
-    /// from the leader's, so that it is checked as if it had been bootstrapped at the new base and never held them.
+    /// Called when a leader tells a follower to trim its main log. Forgets the follower's trimmed records that this
+    /// leader never had, so that it is checked as if it had been bootstrapped at the new base and never held them.
     pub(super) fn on_trimmed_by_leader(&mut self, node: usize, key: LogKey, generation: u64) {
         let leader = self.replication.leaders.get(&(key, generation));
         let records = self.trimmed.records.get_mut(&(node, key));
         if let (Some(leader), Some(records), true) = (leader, records, key.log.is_main()) {
-            records.retain(|offset, record| leader.get(*offset).is_none_or(|it| it == record));
+            records.retain(|offset, record| leader.get(*offset) == Some(&*record));
         }
     }
 
