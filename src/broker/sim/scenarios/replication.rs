@@ -31,6 +31,7 @@ scenarios! {
     followers_trim_compacted_positions: Setup::quorum(3),
     a_leader_trimmed_above_its_commit_offset: Setup::quorum(5),
     a_rebuild_after_the_loss_of_an_accepted_generation: Setup::quorum(3),
+    a_leader_is_deposed_while_it_records_its_generation: Setup::quorum(3),
     a_former_leader_returns_with_a_damaged_surplus: Setup::quorum(3),
     refilled_counters_repair_their_leader: Setup { replicas: 2, ..Setup::quorum(3) },
     a_leader_restarts_with_only_a_lagging_follower | a_report_of_a_restarted_leader: Setup::quorum(3),
@@ -469,4 +470,26 @@ fn refilled_counters_repair_their_leader(w: &mut World) {
     let is_readable = |it: &World| it.nodes[0][0].journal.is_readable(key(Counters), 1);
     assert!(!is_readable(w));
     w.until(is_readable);
+}
+
+fn a_leader_is_deposed_while_it_records_its_generation(w: &mut World) {
+    w.until_open();
+    w.starve(1, Stream);
+    w.starve(2, Stream);
+    w.publish(0, 2);
+    w.kill(0);
+    w.stop_tampering();
+    w.hang(1, STREAM);
+    w.reassign(1);
+    w.pass(1_000);
+    w.reassign(0);
+    w.boot(0);
+    w.until_open();
+    w.thaw(1);
+    w.until_caught_up(1, Stream);
+    let first = w.log(1, Stream).history[0].generation;
+    assert_ne!(
+        first, 1,
+        "I13: records are entered under a generation that never had them"
+    );
 }

@@ -20,10 +20,10 @@ use std::time::Duration;
 
 use storage_uring::{Completion, LogRef, Loss};
 
-use super::context::{log_name, shard_of, ReadResult, Reader};
+use super::context::{shard_of, ReadResult, Reader};
 use super::host::{Host, Storage};
 use super::links::{FetchResult, NoAnswer};
-use super::replication::log_kind;
+use super::replication::{held_log, log_kind};
 use super::EventLoop;
 use crate::ids::{CorrelationId, Generation, NodeId};
 use crate::proto::repair::Pass;
@@ -134,7 +134,7 @@ impl<H: Host> EventLoop<H> {
                 shard,
                 log: replica.log,
             };
-            if let Some(log) = self.held_log(&key) {
+            if let Some(log) = held_log(&self.cx, &key) {
                 stuck
                     .entry(log)
                     .or_insert((key, Vec::new()))
@@ -203,11 +203,6 @@ impl<H: Host> EventLoop<H> {
                 ))
             });
         named.collect()
-    }
-
-    fn held_log(&self, key: &ReplicaLogKey) -> Option<LogRef> {
-        let (storage, name) = (&self.cx.storage, log_name(&key.shard, log_kind(key.log)));
-        storage.holds(&name).then(|| storage.open_log(&name).ok())?
     }
 
     fn queue_job(&mut self, key: ReplicaLogKey, log: LogRef, task: impl FnOnce(&Job) -> Task) {

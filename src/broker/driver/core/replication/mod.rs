@@ -6,10 +6,12 @@ mod follower;
 mod leader;
 mod violation;
 
-use storage_uring::LogKind;
+use storage_uring::{LogKind, LogRef};
 
+use super::context::{log_name, Context};
+use super::host::{Host, Storage};
 use crate::ids::{Generation, NodeId};
-use crate::proto::replication::{History, HistoryEntry, LogState};
+use crate::proto::replication::{History, HistoryEntry, LogState, ReplicaLogKey};
 use crate::wire::internal::ReplicaLog;
 
 pub(super) use follower::Follower;
@@ -24,6 +26,14 @@ pub const fn log_kind(log: ReplicaLog) -> LogKind {
         ReplicaLog::GroupDeadLetters => LogKind::DeadLetters,
         ReplicaLog::Counters => LogKind::Counters,
     }
+}
+
+/// Finds a log without creating it.
+pub(super) fn held_log(cx: &Context<impl Host>, key: &ReplicaLogKey) -> Option<LogRef> {
+    let name = log_name(&key.shard, log_kind(key.log));
+    cx.storage
+        .holds(&name)
+        .then(|| cx.storage.open_log(&name).ok())?
 }
 
 /// What storage knows of a log, in the words of the machines. A history that is out of order, or names a

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use storage_uring::{AppendError, CommitError, Completion, ControlEvent, LogRef, ReadError};
 
 use super::leader::state_of;
-use super::{log_kind, log_state};
+use super::{held_log, log_kind, log_state};
 use crate::catalog::{NameMap, RouteTable};
 use crate::driver::core::context::{
     follower_bound, Context, ReadResult, Reader, Response, Slots, Ticket, Writer,
@@ -75,11 +75,7 @@ impl Follower {
             return cx.reply(ticket, Ok(Response::Replicated(answer)));
         }
         let known = self.by_key.get(&key).copied();
-        if known.is_none()
-            && self.replicas.len() > self.by_key.len()
-            && self.replicas.values().any(|it| it.key == key)
-        {
-            // A closing replica still owes answers to an older leader, and would not learn of a newer one.
+        if known.is_none() && self.is_in_former_role(cx, &key) {
             let answer =
                 ReplicateAnswer::refused(PeerCode::Unavailable, "the assignment is changing");
             return cx.reply(ticket, Ok(Response::Replicated(answer)));
@@ -116,6 +112,15 @@ impl Follower {
             machine.on_request(request);
         }
         self.run(cx, id);
+    }
+
+    /// A closing replica still owes answers to an older leader, and would not learn of a newer one. A generation that
+    /// this broker is still recording as leader would be missing from a new replica's history.
+    fn is_in_former_role(&self, cx: &Context<impl Host>, key: &ReplicaLogKey) -> bool {
+        let is_closing = self.replicas.len() > self.by_key.len()
+            && self.replicas.values().any(|it| it.key == *key);
+        let is_writing = held_log(cx, key).is_some_and(|log| !cx.storage.is_settled(log));
+        is_closing || (is_writing && cx.storage.failure().is_none())
     }
 
     fn open(&mut self, cx: &mut Context<impl Host>, key: ReplicaLogKey) -> u64 {
