@@ -166,9 +166,9 @@ impl World {
                 continue;
             }
             journal.flip_record(key, offset);
-            // The records that share its label go with it.
+            // The records that share its label go with it, unless they have been repaired before.
             let mut hit =
-                (offset..journal.durable_tail(key)).take_while(|at| !journal.is_readable(key, *at));
+                (offset..journal.durable_tail(key)).filter(|at| !journal.is_readable(key, *at));
             let has_copy = |at| {
                 shared
                     .iter()
