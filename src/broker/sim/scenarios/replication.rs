@@ -32,6 +32,7 @@ scenarios! {
     a_leader_trimmed_above_its_commit_offset: Setup::quorum(5),
     a_rebuild_after_the_loss_of_an_accepted_generation: Setup::quorum(3),
     a_leader_is_deposed_while_it_records_its_generation: Setup::quorum(3),
+    a_former_leader_returns_with_a_surplus_addition: Setup::quorum(3),
     a_former_leader_returns_with_a_damaged_surplus: Setup::quorum(3),
     refilled_counters_repair_their_leader: Setup { replicas: 2, ..Setup::quorum(3) },
     a_leader_restarts_with_only_a_lagging_follower | a_report_of_a_restarted_leader: Setup::quorum(3),
@@ -492,4 +493,20 @@ fn a_leader_is_deposed_while_it_records_its_generation(w: &mut World) {
         first, 1,
         "I13: records are entered under a generation that never had them"
     );
+}
+
+fn a_former_leader_returns_with_a_surplus_addition(w: &mut World) {
+    w.until_open();
+    w.update(0, "a");
+    w.starve(1, Counters);
+    w.starve(2, Counters);
+    w.update(0, "b");
+    assert_eq!(w.log(0, Counters).tail(), 2);
+    w.kill(0);
+    w.stop_tampering();
+    w.reassign(1);
+    w.until_open();
+    w.boot(0);
+    let is_truncated = w.within(10_000, |it| it.log(0, Counters).tail() == 1);
+    assert!(is_truncated, "I71: an idle log keeps its surplus");
 }
