@@ -6,6 +6,7 @@
 //!
 //! Invariants: entries ascend by offset; the first entry's offset is at or below the log's base.
 
+use std::collections::VecDeque;
 use std::ops::Range;
 
 use crate::format::Place;
@@ -49,7 +50,8 @@ impl Stretch {
 /// The sparse index of one log, from offsets to locations on disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LogIndex {
-    entries: Vec<IndexEntry>,
+    /// A deque, so that a trim does not move the entries that stay.
+    entries: VecDeque<IndexEntry>,
     bytes_since_entry: u64,
     last: Option<Place>,
     /// Offsets for which `entries` do not count, ascending: each range is in one patch, or with `Place::NONE` nowhere.
@@ -81,7 +83,7 @@ impl LogIndex {
                 let len = self.entries.len();
                 self.entries.reserve_exact(len.clamp(4, 64).max(len / 4));
             }
-            self.entries.push(IndexEntry {
+            self.entries.push_back(IndexEntry {
                 offset,
                 place,
                 prev: before,
@@ -106,7 +108,7 @@ impl LogIndex {
             *self = later;
             return;
         }
-        if let (Some(first), Some(last)) = (later.entries.first_mut(), self.last) {
+        if let (Some(first), Some(last)) = (later.entries.front_mut(), self.last) {
             // Point to this index's last extent: the stored back pointer may lead to a truncated, unreadable extent.
             first.prev = last;
         }
@@ -172,7 +174,7 @@ impl LogIndex {
     /// The oldest extent of the interval through which `offset` is read.
     pub(crate) fn first_of_interval(&self, offset: u64) -> Option<Place> {
         let after = self.entries.partition_point(|entry| entry.offset <= offset);
-        let entry = self.entries[..after].last()?;
+        let entry = self.entries.range(..after).next_back()?;
         (!self.is_overlaid(offset)).then_some(entry.place)
     }
 
@@ -181,8 +183,10 @@ impl LogIndex {
     pub(crate) fn split(&mut self, offset: u64, (prev, end): (Place, u64), place: Place) {
         let after = self.entries.partition_point(|entry| entry.offset <= offset);
         let offset = self.entries.get(after).map_or(end, |it| it.offset.min(end));
-        if self.entries[..after]
-            .last()
+        if self
+            .entries
+            .range(..after)
+            .next_back()
             .is_some_and(|it| it.offset < offset)
         {
             self.entries.insert(
@@ -199,7 +203,7 @@ impl LogIndex {
     /// Whether the index starts at or below `base`, and has no entry above `tail`.
     pub(crate) fn spans(&self, base: u64, tail: u64) -> bool {
         (self.is_overlaid(base) || self.first_of_interval(base).is_some())
-            && self.entries.last().is_none_or(|it| it.offset <= tail)
+            && self.entries.back().is_none_or(|it| it.offset <= tail)
     }
 
     /// Whether a patch, or the first interval that starts within `offsets`, lies in this core directory and segment.
@@ -249,11 +253,12 @@ impl LogIndex {
                 && place.position >= first.position
                 && u64::from(place.position - first.position) <= reach
         };
-        let later = &self.entries[after..];
-        let near = later.partition_point(|entry| is_near(entry.place));
+        let far = self
+            .entries
+            .partition_point(|it| it.offset <= offset || is_near(it.place));
         // The stretch ends at the tail if all later entries are within `reach`, and otherwise with the last interval
         // that is wholly within `reach`.
-        let (interval, next) = match later.get(near) {
+        let (interval, next) = match self.entries.get(far) {
             None => {
                 let newest = self.last?;
                 (Interval { newest, end: tail }, None)
@@ -263,7 +268,7 @@ impl LogIndex {
                 (Interval { newest, end }, None)
             }
             Some(_) => {
-                let last = later.get(near.checked_sub(1)?)?;
+                let last = self.entries.range(after..far).next_back()?;
                 let (newest, end) = (last.prev, last.offset.min(tail));
                 (Interval { newest, end }, Some(last.place))
             }
@@ -299,6 +304,17 @@ mod tests {
             position,
             core: 0,
         }
+    }
+
+    #[test]
+    fn a_trim_does_not_move_the_entries_that_stay() {
+        let mut index = LogIndex::default();
+        for at in 0..100 {
+            index.on_extent(at.into(), place(4096 + at), index.last(), INDEX_EVERY_BYTES);
+        }
+        let newest = std::ptr::from_ref(&index.entries[99]);
+        index.on_base(10);
+        assert!(std::ptr::eq(newest, &index.entries[89]));
     }
 
     #[test]
