@@ -18,8 +18,8 @@
 //! - A *generation* is a leader epoch. A log rejects an *accept* or *begin* event of a generation below the accepted
 //!   one.
 //! - The *boot epoch* counts the starts of a data directory.
-//! - The *sweep* applies retention, and frees or rewrites segments. The *scrub* rereads sealed segments to find
-//!   damage.
+//! - The *sweep* looks for segments to free or rewrite that no trim has pointed to. The *scrub* rereads sealed segments
+//!   to find damage.
 //!
 //! # Example
 //!

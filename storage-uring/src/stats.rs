@@ -29,7 +29,7 @@ pub struct StorageStats {
     pub segments: u64,
     /// Total file size of the segments that `segments` counts, in bytes.
     pub segment_bytes: u64,
-    /// Bytes of untrimmed records, as of the reclaim sweep's last pass over each segment.
+    /// Bytes of untrimmed records.
     pub held_bytes: u64,
     /// New segment files that were discarded after an I/O error, such as a failed sync.
     pub segment_sync_failures: u64,

@@ -7,7 +7,7 @@
 //! the new tail, even if it removes all of the entry's records. The segment is still needed, because reads of older
 //! records follow back pointers through the truncated extents.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
 use crate::format::extent::EXTENT_HEADER_BYTES;
 use crate::format::freed::FreedRun;
@@ -17,6 +17,12 @@ use crate::format::Place;
 use crate::name::LogId;
 use crate::rewrite::RewriteTotals;
 use crate::segment_index::Span;
+
+#[cfg(test)]
+thread_local! {
+    /// Counts the entries that were looked up, as a measure of work.
+    pub(crate) static VISITS: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
+}
 
 /// What one segment holds of one log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -120,6 +126,8 @@ pub struct SegmentUse {
     pub(crate) has_failed_rewrite: bool,
     /// The segment has records of a log that was emptied after the file was written.
     pub(crate) has_deleted_log: bool,
+    /// How many more bytes trims must release before the segment is worth examining again.
+    pub(crate) slack_bytes: u64,
     /// An entry for each log in the segment; sorted by id once the next segment is begun.
     pub logs: Vec<LogUse>,
 }
@@ -149,6 +157,44 @@ impl SegmentUse {
     }
 }
 
+/// One entry of a log, with its place in the table.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Part {
+    pub segment: u64,
+    /// The entry's index in the segment's `logs`.
+    pub at: usize,
+    pub entry: LogUse,
+    /// The latest record time of any log in the segment.
+    pub newest_us: u64,
+}
+
+/// For each log, the segments in which it has an entry, ascending.
+#[derive(Debug, Default)]
+struct SegmentsByLog(HashMap<LogId, VecDeque<u64>>);
+
+impl SegmentsByLog {
+    fn push(&mut self, log: LogId, seq: u64) {
+        self.0.entry(log).or_default().push_back(seq);
+    }
+
+    fn remove(&mut self, log: LogId, seq: u64) {
+        let Some(list) = self.0.get_mut(&log) else {
+            return;
+        };
+        if let Ok(at) = list.binary_search(&seq) {
+            list.remove(at);
+        }
+        if list.is_empty() {
+            self.0.remove(&log);
+        }
+    }
+
+    fn after(&self, log: LogId, seq: u64) -> impl Iterator<Item = &u64> {
+        let list = self.0.get(&log).into_iter();
+        list.flat_map(move |list| list.range(list.partition_point(|it| *it <= seq)..))
+    }
+}
+
 /// The segments of one core directory that hold groups.
 #[derive(Debug, Default)]
 pub struct SegmentTable {
@@ -156,6 +202,7 @@ pub struct SegmentTable {
     /// The sequence of the segment being written. `slots` has the index of each log's entry in that segment's `logs`.
     current: u64,
     slots: HashMap<LogId, usize>,
+    by_log: SegmentsByLog,
     /// Sum of the bytes of all entries.
     held_bytes: u64,
     /// Segments whose extents a rewrite has sorted by log.
@@ -169,10 +216,12 @@ impl SegmentTable {
             segments,
             ..Self::default()
         };
-        for segment in table.segments.values_mut() {
+        for (seq, segment) in &mut table.segments {
             segment.logs.sort_unstable_by_key(|entry| entry.log);
-            let bytes: u64 = segment.logs.iter().map(|entry| entry.bytes).sum();
-            table.held_bytes += bytes;
+            for entry in &segment.logs {
+                table.held_bytes += entry.bytes;
+                table.by_log.push(entry.log, *seq);
+            }
         }
         table
     }
@@ -221,8 +270,10 @@ impl SegmentTable {
     pub fn remove(&mut self, seq: u64) {
         self.regrouped.remove(&seq);
         if let Some(gone) = self.segments.remove(&seq) {
-            let bytes: u64 = gone.logs.iter().map(|entry| entry.bytes).sum();
-            self.held_bytes -= bytes;
+            for entry in &gone.logs {
+                self.held_bytes -= entry.bytes;
+                self.by_log.remove(entry.log, seq);
+            }
         }
     }
 
@@ -241,26 +292,35 @@ impl SegmentTable {
         self.held_bytes
     }
 
-    /// The log's entries that end above `offset`, oldest segment first.
-    fn entries_above(
-        &self,
-        log: LogId,
-        offset: u64,
-    ) -> impl Iterator<Item = (u64, &SegmentUse, &LogUse)> {
-        self.segments.iter().filter_map(move |(seq, segment)| {
+    /// The log's entries in the segments after `seq`, oldest first.
+    pub(crate) fn parts_after(&self, log: LogId, seq: u64) -> impl Iterator<Item = Part> + '_ {
+        self.by_log.after(log, seq).filter_map(move |seq| {
+            #[cfg(test)]
+            VISITS.set(VISITS.get() + 1);
+            let segment = self.segments.get(seq)?;
             let at = match *seq == self.current {
                 true => *self.slots.get(&log)?,
                 false => segment.logs.binary_search_by_key(&log, |it| it.log).ok()?,
             };
-            let entry = segment.logs.get(at).filter(|it| it.end > offset)?;
-            Some((*seq, segment, entry))
+            Some(Part {
+                segment: *seq,
+                at,
+                entry: *segment.logs.get(at)?,
+                newest_us: segment.newest_time_us,
+            })
         })
+    }
+
+    /// The log's entries that end above `offset`, oldest segment first.
+    fn entries_above(&self, log: LogId, offset: u64) -> impl Iterator<Item = Part> + '_ {
+        self.parts_after(log, 0)
+            .filter(move |it| it.entry.end > offset)
     }
 
     /// Total bytes of the log's entries that end above `offset`.
     pub(crate) fn bytes_above(&self, log: LogId, offset: u64) -> u64 {
         let entries = self.entries_above(log, offset);
-        entries.map(|(_, _, entry)| entry.bytes).sum()
+        entries.map(|it| it.entry.bytes).sum()
     }
 
     /// For each entry of the log that ends above `offset`: the segment, its latest record time, and the entry's end
@@ -271,7 +331,7 @@ impl SegmentTable {
         offset: u64,
     ) -> impl Iterator<Item = (u64, u64, u64)> + '_ {
         let entries = self.entries_above(log, offset);
-        entries.map(|(seq, segment, entry)| (seq, segment.newest_time_us, entry.end))
+        entries.map(|it| (it.segment, it.newest_us, it.entry.end))
     }
 
     /// Sets the record bytes of entry `at` in segment `seq`.
@@ -318,6 +378,9 @@ impl SegmentTable {
             entry.bytes -= gone;
             entry.extents = left.extents;
             entry.event_bytes = left.event_bytes;
+            if kept.is_none() {
+                self.by_log.remove(entry.log, seq);
+            }
             kept.is_some()
         });
         segment.logs.shrink_to_fit();
@@ -406,6 +469,7 @@ impl SegmentTable {
         let segment = self.segments.entry(current).or_default();
         if known.segment != current {
             let at = *self.slots.entry(log).or_insert_with(|| {
+                self.by_log.push(log, current);
                 segment.logs.push(LogUse {
                     log,
                     end: 0,

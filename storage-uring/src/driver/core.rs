@@ -222,9 +222,9 @@ impl Core {
         self.retention_time = Some((time_us, self.now_us()));
     }
 
-    /// Runs a part of the sweep, a larger part when space is short. Returns true if the sweep has ended or cannot go on
-    /// now, for example because many appends are queued.
-    pub(super) fn reclaim(&mut self) -> bool {
+    /// Does a part of the trimming and freeing that is due, and with `sweeps` a part of the sweep; larger parts when
+    /// space is short. Returns true if that work has ended or cannot go on now, as when many appends are queued.
+    pub(super) fn reclaim(&mut self, sweeps: bool) -> bool {
         let gauges = &self.pool.gauges;
         let is_urgent =
             gauges.no_space.load(Ordering::Relaxed) || gauges.low_space.load(Ordering::Relaxed);
@@ -242,10 +242,12 @@ impl Core {
                 wall.map_or(0, |it| u64::try_from(it.as_micros()).unwrap_or(u64::MAX))
             }
         };
-        self.machine.expire_elsewhere(wall_us, now_us);
-        self.machine.exchange_releases(&self.recovered.releases);
-        self.machine.expire_newest_segment(wall_us, now_us);
-        self.machine.reclaim(wall_us, now_us, entries)
+        if sweeps {
+            self.machine.expire_elsewhere(wall_us, now_us);
+            self.machine.exchange_releases(&self.recovered.releases);
+            self.machine.expire_newest_segment(wall_us, now_us);
+        }
+        self.machine.reclaim_with(wall_us, now_us, entries, sweeps)
     }
 
     /// Asks the `SegmentPool` thread to free the segment in `leaving`, once no read can be using that segment.
@@ -380,7 +382,7 @@ impl Core {
                 PoolEvent::Freed { seq } => {
                     self.machine.on_segment_freed(seq);
                     // Segments are freed one at a time, so look for the next now instead of at the next periodic sweep.
-                    self.reclaim();
+                    self.reclaim(true);
                 }
                 PoolEvent::NotFreed => self.machine.on_free_failed(),
                 PoolEvent::Rewritten(rewritten) => self.rewriting.done = Some(rewritten),
@@ -400,7 +402,7 @@ impl Core {
         self.machine.on_free_bytes(free_bytes);
         // Sweep twice: the current sweep may already have passed a segment that has since become unneeded.
         for _ in 0..2 {
-            if !self.machine.may_give_back() || !self.reclaim() {
+            if !self.machine.may_give_back() || !self.reclaim(true) {
                 break;
             }
         }

@@ -23,7 +23,7 @@ use std::ops::Range;
 use std::rc::{Rc, Weak};
 use std::sync::atomic::Ordering;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use shard_executor::rt::{spawn_local, yield_now, EventFd, Task};
 use shard_executor::Signal;
@@ -40,6 +40,8 @@ use core::Core;
 
 /// Interval between two runs of the reclaim sweep.
 const RECLAIM_TICK: Duration = Duration::from_millis(200);
+/// Interval between two steps of trimming and freeing while more is due than one step does.
+const BACKLOG_TICK: Duration = Duration::from_millis(2);
 
 struct Shared {
     core: RefCell<Core>,
@@ -496,19 +498,28 @@ fn turn(shared: &Rc<Shared>) {
 }
 
 /// Every `RECLAIM_TICK` while the storage is open: runs the sweep, drops idle read caches and closes idle segment
-/// files.
+/// files. In between, works off the trimming and freeing that is due.
 async fn reclaim(shared: Weak<Shared>) {
+    let mut next_tick = Instant::now();
     while let Some(shared) = shared.upgrade() {
         if shared.core.borrow().stopped {
             break;
         }
-        shared.core.borrow_mut().reclaim();
-        shared.core.borrow_mut().accept_repaired();
-        shared.core.borrow_mut().reading.on_tick();
-        shared.core.borrow_mut().ahead.on_tick();
+        let now = Instant::now();
+        shared.core.borrow_mut().reclaim(now >= next_tick);
+        if now >= next_tick {
+            next_tick = now + RECLAIM_TICK;
+            shared.core.borrow_mut().accept_repaired();
+            shared.core.borrow_mut().reading.on_tick();
+            shared.core.borrow_mut().ahead.on_tick();
+        }
         turn(&shared);
+        let pause = match shared.core.borrow().machine.has_reclaim_backlog() {
+            true => BACKLOG_TICK,
+            false => next_tick - now,
+        };
         drop(shared);
-        shard_executor::rt::sleep(RECLAIM_TICK).await;
+        shard_executor::rt::sleep(pause).await;
     }
 }
 

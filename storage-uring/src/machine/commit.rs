@@ -297,9 +297,8 @@ impl CommitMachine {
                 self.sealed
                     .push_back((self.durable_segment, self.index.take()));
             }
-            self.durable_segment = flight.segment;
-            // The previous segment is now sealed, so the sweep may free or rewrite it.
-            self.reclaim.note_change();
+            let sealed = std::mem::replace(&mut self.durable_segment, flight.segment);
+            self.on_segment_sealed(sealed);
         }
         self.queued_bytes = self.queued_bytes.saturating_sub(flight.region.len());
         self.closed |= flight.header.flags & crate::format::group::GROUP_FLAG_CLOSE != 0;
@@ -334,6 +333,7 @@ impl CommitMachine {
                 let (tail, bytes) = (state.durable_tail, u64::from(extent.records_len));
                 self.segments
                     .on_records(state.id, &mut state.use_slot, tail, bytes);
+                self.trims.on_records(extent.log, state, bytes);
                 if keeps {
                     self.recent.add(extent, state);
                 }
@@ -374,7 +374,9 @@ impl CommitMachine {
         self.segments
             .on_event(state.id, &mut state.use_slot, extent.total_len());
         self.stats.restatements += 1;
-        self.reclaim.note_change();
+        // A damaged log, which retention skips, writes a state extent when it is reopened.
+        self.trims.push(extent.log, state);
+        self.reclaim.retry_freeing();
     }
 
     fn apply_change(&mut self, extent: &ExtentMeta, change: &Change) {
@@ -385,14 +387,16 @@ impl CommitMachine {
         if let Some(offset) = change.cuts_from() {
             self.moved.on_cut(log, offset);
             state.on_cut_over();
+            state.progress.forget_expired();
         }
+        self.trims.push(log, state);
         self.segments
             .on_event(state.id, &mut state.use_slot, extent.total_len());
         if matches!(
             change,
             Change::Truncate(_) | Change::Place(_) | Change::Base(_)
         ) {
-            self.reclaim.note_change();
+            self.reclaim.retry_freeing();
         }
         match change {
             Change::Truncate(offset) => {
@@ -498,6 +502,7 @@ impl CommitMachine {
                 state.restating = false;
             }
             if extent.kind.is_change() {
+                self.trims.push(extent.log, state);
                 if let Some(pending) = changes.pop() {
                     state.accepted = pending.accepted_before;
                     state.queued_base = pending.base_before;

@@ -3,6 +3,7 @@
 //! Times need not ascend along a log, because clocks get adjusted and replicas store their leaders' times. So a *part*
 //! of a log (its records in one segment) expires only together with everything before it.
 
+use std::collections::VecDeque;
 use std::ops::Range;
 
 use super::{CommitMachine, ControlEvent, LogRef};
@@ -22,20 +23,32 @@ pub struct Trim {
 }
 
 /// The retention state of one log.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Expiry {
     /// The last segment that the log wrote records to in this run, and the latest time of those records.
     newest: (u64, u64),
     /// The same pair as `newest` for each earlier segment, ascending. For a segment that is not listed, retention uses
     /// the latest record time of any log in that segment.
-    earlier: Vec<(u64, u64)>,
+    earlier: VecDeque<(u64, u64)>,
     /// The retention limits allow trimming everything below this offset.
     pub due: u64,
-    /// The number of a sweep, and how many expired bytes of this log that sweep could not trim.
-    pub overdue: (u64, u64),
     exempt_bytes: u64,
-    held_from: Option<u64>,
-    trim: Option<Trim>,
+    held_from: u64,
+    /// Boxed to keep an idle log small.
+    trim: Option<Box<Trim>>,
+}
+
+impl Default for Expiry {
+    fn default() -> Self {
+        Self {
+            newest: (0, 0),
+            earlier: VecDeque::new(),
+            due: 0,
+            exempt_bytes: 0,
+            held_from: u64::MAX,
+            trim: None,
+        }
+    }
 }
 
 impl Expiry {
@@ -55,7 +68,7 @@ impl Expiry {
         self.newest.1 = self.newest.1.max(time_us);
     }
 
-    fn time_in(&self, segment: u64) -> Option<u64> {
+    pub(super) fn time_in(&self, segment: u64) -> Option<u64> {
         let found = || self.earlier.binary_search_by_key(&segment, |it| it.0).ok();
         match self.newest.0 == segment {
             true => Some(self.newest.1),
@@ -81,7 +94,7 @@ impl Expiry {
 }
 
 impl CommitMachine {
-    /// The offset below which the sweep has found the log's records expired, by age or size, even if `hold_retention`
+    /// The offset below which retention has found the log's records expired, by age or size, even if `hold_retention`
     /// or `Retention::below` prevents trimming them.
     pub fn retention_due(&self, log: LogRef) -> u64 {
         self.logs.get(log).expiry.due
@@ -89,25 +102,28 @@ impl CommitMachine {
 
     /// Keeps retention from trimming at or above `from`, whatever [`Retention::below`](super::Retention) says.
     pub fn hold_retention(&mut self, log: LogRef, from: u64) {
-        let before = self.logs.get_mut(log).expiry.held_from.replace(from);
-        if before.is_some_and(|before| before < from) {
+        if std::mem::replace(&mut self.logs.get_mut(log).expiry.held_from, from) < from {
+            self.on_bound_raised(log);
             self.reclaim.note_change();
         }
     }
 
     /// Sets how many bytes of the log do not count towards its byte limit.
     pub fn exempt_from_limit(&mut self, log: LogRef, bytes: u64) {
-        self.logs.get_mut(log).expiry.exempt_bytes = bytes;
+        let state = self.logs.get_mut(log);
+        if std::mem::replace(&mut state.expiry.exempt_bytes, bytes) > bytes {
+            self.trims.push(log, state);
+        }
     }
 
     /// The offset from which retention may not trim a log.
     pub fn retention_bound(&self, log: LogRef) -> u64 {
         let state = self.logs.get(log);
-        let held_from = state.expiry.held_from.unwrap_or(u64::MAX);
+        let held_from = state.expiry.held_from;
         held_from.min(state.retention.below).min(state.durable_tail)
     }
 
-    /// An upper bound on the bytes that the log holds from `offset` on. Slow: scans every segment's list of logs.
+    /// An upper bound on the bytes that the log holds from `offset` on. Slow: visits each of the log's segments.
     pub fn bytes_from(&self, log: LogRef, offset: u64) -> u64 {
         let here = self.segments.bytes_above(self.logs.get(log).id, offset);
         here + self.moved.bytes_above(log, offset)
@@ -116,17 +132,17 @@ impl CommitMachine {
     /// What retention has durably trimmed of a log since the last call.
     pub fn take_trim(&mut self, log: LogRef) -> Option<Trim> {
         let state = self.logs.get_mut(log);
-        let mut trim = state.expiry.trim.take()?;
+        let mut trim = *state.expiry.trim.take()?;
         if state.queued_base > state.base {
             let offsets = state.base..trim.offsets.end;
-            state.expiry.trim = Some(Trim { offsets, ..trim });
+            state.expiry.trim = Some(Box::new(Trim { offsets, ..trim }));
         }
         trim.offsets.end = trim.offsets.end.min(state.base);
         (!trim.offsets.is_empty()).then_some(trim)
     }
 
-    /// The offset below which all records of the log have reached its age limit at `wall_us`. Slow: scans every
-    /// segment's list of logs.
+    /// The offset below which all records of the log have reached its age limit at `wall_us`. Slow: visits each of
+    /// the log's segments.
     pub fn expired_below(&mut self, log: LogRef, wall_us: u64) -> u64 {
         let (id, base) = (self.logs.get(log).id, self.logs.get(log).base);
         let parts: Vec<_> = self.segments.parts_of(id, base).collect();
@@ -149,16 +165,30 @@ impl CommitMachine {
         newest_us: u64,
         wall_us: u64,
     ) -> bool {
+        self.clamp_time_in(log, segment, newest_us, wall_us);
+        let state = self.logs.get(log);
+        let time_us = state.expiry.time_in(segment).unwrap_or(newest_us);
+        state.retention.is_expired(time_us, wall_us)
+    }
+
+    /// Makes the log's records in a segment age from `wall_us` on, if their time is far in the future.
+    pub(super) fn clamp_time_in(
+        &mut self,
+        log: LogRef,
+        segment: u64,
+        newest_us: u64,
+        wall_us: u64,
+    ) {
         let state = self.logs.get_mut(log);
         if state.retention.age_us == 0 {
-            return false;
+            return;
         }
         let time_us = state.expiry.time_in(segment).unwrap_or(newest_us);
         if time_us > wall_us.saturating_add(FAR_AHEAD_US) {
             let is_earlier = segment != state.expiry.newest.0;
             state.expiry.set_time(segment, wall_us, is_earlier);
+            self.trims.push(log, state);
         }
-        state.retention.is_expired(time_us, wall_us)
     }
 
     /// Raises the log's base towards `end`, as far as `retention_bound` allows. Returns the base that was queued.
@@ -182,17 +212,18 @@ impl CommitMachine {
         if base <= from || self.is_too_busy_to_reclaim() {
             return None;
         }
-        // If the append queue or the disk is full, the next sweep tries again.
+        // If the append queue or the disk is full, the caller tries again later.
         self.queue_control(log, ControlEvent::Base(base), wall_us, now_us)
             .ok()?;
         self.stats.retention_raises += 1;
+        self.reclaim.note_change();
         let trim = &mut self.logs.get_mut(log).expiry.trim;
         let offsets = trim.as_ref().map_or(from, |it| it.offsets.start)..base;
-        *trim = Some(Trim { offsets, is_by_age });
+        *trim = Some(Box::new(Trim { offsets, is_by_age }));
         Some(base)
     }
 
-    /// Applies the age limit to the newest segment, which the sweep skips and an idle broker never seals. Examines a
+    /// Applies the age limit to the newest segment, which `trimming` skips and an idle broker never seals. Examines a
     /// bounded number of logs per call.
     #[cfg(any(test, feature = "runtime"))]
     pub(crate) fn expire_newest_segment(&mut self, wall_us: u64, now_us: u64) {
@@ -211,10 +242,8 @@ impl CommitMachine {
                 continue;
             };
             let bound = self.retention_bound(log);
-            let state = self.logs.get_mut(log);
+            let state = self.logs.get(log);
             if entry.end <= state.base {
-                state.held_bytes = state.held_bytes.saturating_sub(entry.bytes);
-                self.segments.set_bytes(seq, at, 0);
                 continue;
             }
             let is_held = bound <= state.base && state.expiry.due >= entry.end;

@@ -126,11 +126,9 @@ pub(crate) struct LogState {
     pub held_bytes: u64,
     pub retention: Retention,
     pub expiry: super::expiry::Expiry,
+    pub progress: super::trimming::TrimProgress,
     /// The base has risen, and `CommitMachine::poll_raised` has yet to report that to the driver.
     pub base_rise_is_unpolled: bool,
-    /// The number of the last sweep that kept this log's records in some segment. That sweep must not trim the log in
-    /// later segments, because a trim removes all earlier records too.
-    pub kept_in_sweep: u64,
     /// Disk location of the log's newest record extent in a sealed commit group, durable or not.
     pub last_sealed: Place,
     /// The last segment to which the log's name was written, as it is once per segment; 0 if none. Segments are counted
@@ -173,8 +171,8 @@ impl LogState {
             held_bytes: seed.held_bytes,
             retention: Retention::default(),
             expiry: Default::default(),
+            progress: Default::default(),
             base_rise_is_unpolled: false,
-            kept_in_sweep: u64::MAX,
             last_sealed: seed.index.last(),
             named_in: 0,
             index: seed.index,
@@ -209,6 +207,12 @@ impl LogState {
         if self.pending_cuts == 0 {
             self.cut_floor = u64::MAX;
         }
+    }
+
+    /// Subtracts trimmed records in `segment` from the log's size.
+    pub(crate) fn on_released(&mut self, segment: u64, bytes: u64) {
+        self.held_bytes = self.held_bytes.saturating_sub(bytes);
+        self.progress.on_released(segment, bytes);
     }
 
     /// Updates the durable tail, index, size and record times for a record extent that became durable.

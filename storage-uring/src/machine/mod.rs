@@ -29,6 +29,7 @@ pub(crate) mod repair;
 mod reserve;
 mod reset;
 mod rewriting;
+mod trimming;
 mod writes;
 
 use std::collections::VecDeque;
@@ -265,6 +266,7 @@ pub struct CommitMachine {
     /// Indexes of recently sealed segments, until the driver takes them.
     sealed: VecDeque<(u64, SegmentIndex)>,
     reclaim: reclaim::Reclaim,
+    trims: trimming::TrimQueue,
     repairs: repair::Repairs,
     moved: moved::MovedLogs,
     /// Where `expire_newest_segment` resumes checking age limits: an index into the newest segment's list of logs.
@@ -320,6 +322,7 @@ impl CommitMachine {
             index: SegmentIndex::default(),
             sealed: VecDeque::new(),
             reclaim: reclaim::Reclaim::default(),
+            trims: trimming::TrimQueue::default(),
             repairs: repair::Repairs::default(),
             moved: moved::MovedLogs::default(),
             #[cfg(any(test, feature = "runtime"))]

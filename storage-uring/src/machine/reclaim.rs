@@ -1,9 +1,12 @@
-//! The reclaim sweep: applies retention and frees the segments that no log needs.
+//! Frees the segments that no log needs.
 //!
-//! A sweep visits the sealed segments from oldest to newest, a bounded number of *entries* (`LogUse`: what one log
-//! stores in one segment) per step, and then starts over. In each segment it raises the bases that retention allows.
-//! When no records of a segment are needed, each log with events there and no later state extent gets a state extent at
-//! the end of the core log. Once those extents are durable, the segment is freed.
+//! A segment is *due* for examination when it is sealed, and when trims (`trimming`) have released enough of it to
+//! change the verdict. An examination reads a bounded number of *entries* (`LogUse`: what one log stores in one
+//! segment) per step. When no records of a segment are needed, each log with events there and no later state extent
+//! gets a state extent at the end of the core log. Once those extents are durable, the segment is freed.
+//!
+//! While nothing is due, the *sweep* examines all sealed segments in turn, at a fixed rate. It finds what no trim
+//! announces, such as a segment that is old enough to regroup, or one that a repaired or moved log no longer needs.
 //!
 //! A segment that holds mostly obsolete data is rewritten (`rewriting`), and so is a segment from which reading a
 //! single log is costly (`regrouping`).
@@ -16,6 +19,8 @@
 //!   missing) names it before its file is removed;
 //! - INV-S7: the events and state extents that the sweep queues never make an append wait for room in the queue.
 
+use std::collections::BTreeSet;
+
 use super::append::state_name_bytes;
 use super::control::Restated;
 use super::logs::LogRef;
@@ -25,7 +30,7 @@ use super::{Action, CommitMachine};
 use crate::format::body::CRC_BYTES;
 use crate::format::extent::EXTENT_HEADER_BYTES;
 use crate::format::freed::{FreedRuns, RUNS_MAX};
-use crate::usage::{LogUse, SegmentTable, SegmentUse};
+use crate::usage::{LogUse, Part, SegmentTable, SegmentUse};
 
 /// Usage entries (one per log and segment) examined in one step.
 pub(super) const STEP_ENTRIES: usize = 1024;
@@ -43,9 +48,16 @@ pub(super) struct Reclaim {
     pub(super) rewriting: Rewriting,
     pub(super) regroup_after_us: Option<u64>,
     pub(super) is_low_on_space: bool,
+    /// The examination in progress, unless its segment is 0.
     cursor: Cursor,
-    /// Number of the current sweep.
-    sweep: u64,
+    /// The segments to examine before the sweep continues.
+    pub(super) due: BTreeSet<u64>,
+    /// Segments without needed records, which wait for state extents or for their turn to be freed.
+    unneeded: BTreeSet<u64>,
+    /// What the oldest of `unneeded` waits for may have happened.
+    may_free: bool,
+    /// The sequence at which the sweep continues.
+    sweep_from: u64,
     /// `note_change` was called since the current sweep began, so the next sweep may find a segment to free.
     has_changed: bool,
     /// The last whole sweep found nothing to do, and `note_change` has not been called since.
@@ -59,30 +71,25 @@ impl Reclaim {
         self.is_fruitless = false;
     }
 
-    /// Restarts the sweep's pass over `segment`, whose entries have changed.
-    pub(super) fn restart_pass_over(&mut self, segment: u64) {
+    /// Notes a change that may allow an unneeded segment to be freed.
+    pub(super) fn retry_freeing(&mut self) {
+        self.may_free = true;
+        self.note_change();
+    }
+
+    /// Makes `segment` due, and abandons an examination of it, since its entries may have changed.
+    pub(super) fn examine_again(&mut self, segment: u64) {
         if self.cursor.segment == segment {
-            self.cursor = Cursor::at(segment);
+            self.cursor = Cursor::default();
         }
+        self.due.insert(segment);
     }
 
-    fn restart_sweep(&mut self) {
-        self.cursor = Cursor::default();
-        self.sweep += 1;
-        self.is_fruitless = !self.has_changed;
-        self.rewriting.on_sweep_done();
+    fn next_due(&mut self) -> Option<u64> {
+        let may_free = self.leaving.is_none() && std::mem::take(&mut self.may_free);
+        let unneeded = self.unneeded.first().copied().filter(|_| may_free);
+        unneeded.or_else(|| self.due.pop_first())
     }
-}
-
-/// What one step of the sweep did.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Step {
-    /// Examined this many entries.
-    Looked(usize),
-    /// The sweep reached the newest segment and starts over.
-    Restarted,
-    /// Did nothing: the append queue is more than half full, or the core log is closing or has failed.
-    Busy,
 }
 
 #[derive(Debug, Default)]
@@ -97,22 +104,19 @@ struct Cursor {
     is_unsure: bool,
     /// Estimated size of the segment's needed data after a rewrite.
     kept_bytes: u64,
+    /// The share of `kept_bytes` that trims can release.
+    record_bytes: u64,
+    /// A trim of records in the segment is pending.
+    is_trimming: bool,
     read_cost: ReadCost,
-}
-
-impl Cursor {
-    fn at(segment: u64) -> Self {
-        Self {
-            segment,
-            ..Self::default()
-        }
-    }
 }
 
 /// What one log still needs from a segment.
 enum Need {
-    /// Unknown for now: the log is damaged or not yet added to the machine, or a trim of it is pending.
+    /// Unknown for now: the log is damaged or not yet added to the machine.
     Unsure,
+    /// The log needs its records until a pending trim is durable.
+    Trimming,
     /// The log needs its records in the segment.
     Needed,
     /// Only the log's events are needed, until a state extent is written for it.
@@ -136,7 +140,13 @@ impl CommitMachine {
         if !has_bounds {
             state.expiry.due = 0;
         }
-        state.retention = retention;
+        let before = std::mem::replace(&mut state.retention, retention);
+        if (before.bytes, before.age_us) != (retention.bytes, retention.age_us) {
+            state.progress.forget_expired();
+            self.trims.push(log, state);
+        } else if before.below < retention.below {
+            self.on_bound_raised(log);
+        }
         if has_changed {
             self.reclaim.note_change();
         }
@@ -147,7 +157,7 @@ impl CommitMachine {
         self.logs.get(log).retention
     }
 
-    /// Bytes of the untrimmed records of all logs, as of the sweep's last pass over each segment.
+    /// Bytes of the untrimmed records of all logs, as of the last call of `reclaim`.
     pub fn held_bytes(&self) -> u64 {
         self.segments.held_bytes()
     }
@@ -162,20 +172,45 @@ impl CommitMachine {
         self.segments.len()
     }
 
-    /// Continues the sweep for about `entries` entries. Returns true if the sweep has ended or must pause, false if it
-    /// should be called again.
+    /// Applies retention, examines the segments that are due, and continues the sweep with what is left of about
+    /// `entries` entries. Returns true if the sweep has ended or must pause, false if it should be called again.
     pub fn reclaim(&mut self, wall_us: u64, now_us: u64, entries: usize) -> bool {
+        self.reclaim_with(wall_us, now_us, entries, true)
+    }
+
+    /// As [`Self::reclaim`], but the sweep continues only if `sweeps` is set.
+    pub(crate) fn reclaim_with(
+        &mut self,
+        wall_us: u64,
+        now_us: u64,
+        entries: usize,
+        sweeps: bool,
+    ) -> bool {
         self.restate_owed(wall_us, now_us);
-        let mut left = entries;
-        loop {
-            let Step::Looked(looked) = self.reclaim_step(wall_us, now_us) else {
-                return true;
-            };
-            left = left.saturating_sub(looked + STEP_COST);
-            if left == 0 {
-                return false;
-            }
+        // Segments wait for the end of the round, so that one examination sees the trims of all logs.
+        if !self.trim_logs(wall_us, now_us, STEP_ENTRIES.max(entries / 4)) {
+            return self.is_too_busy_to_reclaim();
         }
+        let mut examined = 0;
+        while examined < entries.max(1) {
+            if self.is_too_busy_to_reclaim() || !self.begin_examination(sweeps) {
+                return true;
+            }
+            examined += STEP_COST + self.examine_entries(wall_us, now_us);
+        }
+        false
+    }
+
+    /// Whether logs or segments are due, or will be as soon as the segment that is being freed is gone.
+    #[cfg(feature = "runtime")]
+    pub(crate) fn has_reclaim_backlog(&self) -> bool {
+        let reclaim = &self.reclaim;
+        let is_freeing = reclaim.may_free || reclaim.leaving.is_some();
+        let has_work = self.trims.left_in_round > 0
+            || reclaim.cursor.segment != 0
+            || !reclaim.due.is_empty()
+            || (is_freeing && !reclaim.unneeded.is_empty());
+        has_work && self.failure.is_none() && !self.close_requested
     }
 
     pub(super) fn is_too_busy_to_reclaim(&self) -> bool {
@@ -183,26 +218,63 @@ impl CommitMachine {
         self.failure.is_some() || self.close_requested || busy
     }
 
-    fn reclaim_step(&mut self, wall_us: u64, now_us: u64) -> Step {
-        if self.is_too_busy_to_reclaim() {
-            return Step::Busy;
+    /// Points the cursor at the next segment, unless it is within one. Returns false if there is none.
+    fn begin_examination(&mut self, sweeps: bool) -> bool {
+        while self.reclaim.cursor.segment == 0 {
+            let due = self.reclaim.next_due();
+            let Some(segment) = due.or_else(|| sweeps.then(|| self.advance_sweep())?) else {
+                return false;
+            };
+            self.reclaim.due.remove(&segment);
+            let is_staying = self.reclaim.leaving != Some(segment);
+            if let Some(found) = self.segments.get_mut(segment).filter(|_| is_staying) {
+                // A release during the examination makes the segment due again.
+                found.slack_bytes = 0;
+                self.reclaim.cursor.segment = segment;
+            }
         }
+        true
+    }
+
+    /// The sweep's next segment, or `None` when the sweep ends and starts over.
+    fn advance_sweep(&mut self) -> Option<u64> {
+        let reclaim = &mut self.reclaim;
         // Stop before the segment with the newest durable group: it and later segments may still be written to.
-        let finished_below = self.durable_segment;
-        let Some(segment) = self.next_segment().filter(|seq| *seq < finished_below) else {
-            self.reclaim.restart_sweep();
+        let next = self.segments.next_from(reclaim.sweep_from);
+        let Some(segment) = next.filter(|seq| *seq < self.durable_segment) else {
+            (reclaim.sweep_from, reclaim.is_fruitless) = (0, !reclaim.has_changed);
+            reclaim.rewriting.on_sweep_done();
             self.rewrite_next();
-            return Step::Restarted;
+            return None;
         };
-        if self.reclaim.cursor.segment == 0 {
-            // A new sweep starts here and will see all changes so far. Only a later `note_change` requires another
-            // sweep.
-            self.reclaim.has_changed = false;
+        if reclaim.sweep_from == 0 {
+            // A new sweep will see all changes so far. Only a later `note_change` requires another.
+            reclaim.has_changed = false;
         }
-        if self.reclaim.cursor.segment != segment {
-            self.reclaim.cursor = Cursor::at(segment);
+        reclaim.sweep_from = segment + 1;
+        Some(segment)
+    }
+
+    pub(super) fn on_segment_sealed(&mut self, segment: u64) {
+        self.queue_logs_of(segment);
+        self.reclaim.due.insert(segment);
+        self.reclaim.retry_freeing();
+    }
+
+    /// Charges a trimmed part to the slack of its sealed segment.
+    pub(super) fn on_part_released(&mut self, part: &Part) {
+        let found = self.segments.get_mut(part.segment);
+        let Some(found) = found.filter(|_| part.entry.extents > 0) else {
+            return;
+        };
+        found.slack_bytes = found
+            .slack_bytes
+            .saturating_sub(part.entry.kept_bytes(true, false));
+        // The size of a truncated or deleted part is no longer known.
+        if found.slack_bytes == 0 || part.entry.bytes == 0 {
+            self.reclaim.due.insert(part.segment);
+            self.reclaim.note_change();
         }
-        Step::Looked(self.examine_entries(segment, wall_us, now_us))
     }
 
     /// Reports that [`Action::Free`] is done: the `freed` list is durable and the segment's file is gone.
@@ -210,12 +282,12 @@ impl CommitMachine {
         self.reclaim.leaving = None;
         self.segments.remove(segment);
         self.stats.segments_freed += 1;
-        self.reclaim.note_change();
+        self.reclaim.retry_freeing();
     }
 
-    /// Reports that the `freed` list could not be stored. The segment stays, and a later sweep tries again.
+    /// Reports that the `freed` list could not be stored. The segment stays, and `reclaim` tries again.
     pub fn on_free_failed(&mut self) {
-        self.reclaim.leaving = None;
+        self.reclaim.unneeded.extend(self.reclaim.leaving.take());
         self.reclaim.note_change();
     }
 
@@ -225,18 +297,11 @@ impl CommitMachine {
         self.reclaim.leaving.is_some() || is_rewriting || !self.reclaim.is_fruitless
     }
 
-    fn next_segment(&self) -> Option<u64> {
-        let from = self.reclaim.cursor.segment;
-        let next = self.segments.next_from(from)?;
-        if self.reclaim.leaving == Some(next) {
-            return self.segments.next_from(next + 1);
-        }
-        Some(next)
-    }
-
-    /// Examines the next entries of `segment`, and returns how many.
-    fn examine_entries(&mut self, segment: u64, wall_us: u64, now_us: u64) -> usize {
+    /// Examines the next entries of the cursor's segment, and returns how many.
+    fn examine_entries(&mut self, wall_us: u64, now_us: u64) -> usize {
+        let segment = self.reclaim.cursor.segment;
         let Some(found) = self.segments.get_mut(segment) else {
+            self.reclaim.cursor = Cursor::default();
             return 0;
         };
         let (newest_us, from) = (found.newest_time_us, self.reclaim.cursor.entry);
@@ -249,13 +314,18 @@ impl CommitMachine {
             let Some(entry) = self.entry(segment, at) else {
                 break;
             };
-            let (bytes, need) = self.examine_entry(segment, entry, newest_us, wall_us, now_us);
+            let (bytes, need) = self.examine_entry(segment, entry, newest_us, wall_us);
             self.segments.set_bytes(segment, at, bytes);
             self.reclaim.cursor.kept_bytes += self.kept_bytes(segment, entry);
             match need {
                 Need::Needed => {
                     self.reclaim.cursor.is_needed = true;
                     self.reclaim.cursor.read_cost.add(entry, end);
+                    self.reclaim.cursor.record_bytes += entry.kept_bytes(true, false);
+                }
+                Need::Trimming => {
+                    self.reclaim.cursor.is_needed = true;
+                    self.reclaim.cursor.is_trimming = true;
                 }
                 Need::Unsure => {
                     self.reclaim.cursor.is_needed = true;
@@ -282,19 +352,19 @@ impl CommitMachine {
     }
 
     pub(super) fn entry(&mut self, segment: u64, at: usize) -> Option<LogUse> {
+        #[cfg(test)]
+        crate::usage::VISITS.set(crate::usage::VISITS.get() + 1);
         let found = self.segments.get_mut(segment)?;
         found.logs.get(at).copied()
     }
 
-    /// Applies retention to one log's entry in a segment. Returns the entry's remaining record bytes, and what the log
-    /// needs from the segment.
+    /// Returns the entry's remaining record bytes, and what its log needs from the segment.
     fn examine_entry(
         &mut self,
         segment: u64,
         entry: LogUse,
         newest_us: u64,
         wall_us: u64,
-        now_us: u64,
     ) -> (u64, Need) {
         let Some(log) = self.logs.by_id(entry.log) else {
             return match self.moved.released_below(entry.log) {
@@ -308,67 +378,19 @@ impl CommitMachine {
             return (entry.bytes, Need::Unsure);
         }
         if entry.end > state.base {
-            let is_old = self.is_expired_in(log, segment, newest_us, wall_us);
-            let given_up = self.expire(log, entry, is_old, wall_us, now_us);
-            // A queued trim sets the entry's `bytes` to 0 at once, but the segment must stay until the trim is durable.
-            let is_raising = entry.bytes == 0 && self.logs.get(log).is_in_flux();
-            return match (given_up, is_raising) {
-                (true, _) => (0, Need::Unsure),
-                (false, true) => (entry.bytes, Need::Unsure),
-                (false, false) => (entry.bytes, Need::Needed),
-            };
+            if entry.end <= state.queued_base {
+                return (entry.bytes, Need::Trimming);
+            }
+            self.clamp_time_in(log, segment, newest_us, wall_us);
+            return (entry.bytes, Need::Needed);
         }
         let need = if entry.has_events() && state.restated_in <= segment {
             Need::Restate(log)
         } else {
             Need::Nothing
         };
-        let state = self.logs.get_mut(log);
-        state.held_bytes = state.held_bytes.saturating_sub(entry.bytes);
-        if entry.end > 0 {
-            state.expiry.forget_through(segment);
-        }
+        self.logs.get_mut(log).on_released(segment, entry.bytes);
         (0, need)
-    }
-
-    /// Trims a log's records in one sealed segment, if retention allows. Returns whether the trim was queued.
-    fn expire(
-        &mut self,
-        log: LogRef,
-        entry: LogUse,
-        is_old: bool,
-        wall_us: u64,
-        now_us: u64,
-    ) -> bool {
-        let too_old =
-            is_old && self.expired_elsewhere_below(log, entry.end, entry.end, wall_us) >= entry.end;
-        let (state, sweep) = (self.logs.get(log), self.reclaim.sweep);
-        let kept = state.expiry.kept_bytes(state.retention.bytes);
-        let (seen_in, overdue) = state.expiry.overdue;
-        let overdue = if seen_in == sweep { overdue } else { 0 };
-        let left = state.held_bytes.saturating_sub(overdue + entry.bytes);
-        let too_much = || kept > 0 && left + self.moved.bytes_above(log, entry.end) >= kept;
-        // Once a sweep has kept a log's records in one segment, it trims none in later segments, even if the log has
-        // grown since. That trim would also drop the kept records, without subtracting them from `held_bytes`.
-        let may_go = state.kept_in_sweep != sweep && (too_old || too_much());
-        // `overdue` counts this log's expired bytes in earlier segments that could not be trimmed. If there are any, do
-        // not trim here either; only raise `expiry.due`, the offset below which records have expired.
-        let is_gone = may_go
-            && overdue == 0
-            && self.trim_to(log, entry.end, too_old, wall_us, now_us) == Some(entry.end);
-        let state = self.logs.get_mut(log);
-        if !is_gone {
-            if may_go && !state.is_in_flux() {
-                state.expiry.overdue = (sweep, overdue + entry.bytes);
-                state.expiry.due = state.expiry.due.max(entry.end.min(state.durable_tail));
-            } else if entry.bytes > 0 {
-                state.kept_in_sweep = sweep;
-            }
-            return false;
-        }
-        state.held_bytes = state.held_bytes.saturating_sub(entry.bytes);
-        self.reclaim.note_change();
-        true
     }
 
     /// The body of a state extent for the log, and an upper bound on the extent's size.
@@ -407,20 +429,37 @@ impl CommitMachine {
     }
 
     fn finish_segment(&mut self, segment: u64, is_regrouping_due: bool) {
-        let seen = std::mem::replace(&mut self.reclaim.cursor, Cursor::at(segment + 1));
-        let can_go = !seen.is_needed && seen.missing == 0;
-        if can_go && self.reclaim.leaving.is_none() && !self.is_being_rewritten(segment) {
-            if self.writes_out.reach(segment) {
-                // A write of an undone group is still in flight to this segment, so leave the freeing to the next
-                // sweep.
-                self.reclaim.note_change();
-            } else if self.check_before_freeing(segment) {
-                self.free(segment);
-            }
+        let seen = std::mem::take(&mut self.reclaim.cursor);
+        let was_unneeded = self.reclaim.unneeded.remove(&segment);
+        if seen.is_needed {
+            self.keep_segment(segment, &seen, is_regrouping_due);
+        } else if self.is_being_rewritten(segment) {
+            // The end of the rewrite makes the segment due.
+        } else if seen.missing > 0
+            || self.reclaim.leaving.is_some()
+            || self.writes_out.reach(segment)
+        {
+            self.reclaim.unneeded.insert(segment);
+            return self.reclaim.note_change();
+        } else if self.check_before_freeing(segment) {
+            self.free(segment);
         }
-        if seen.is_needed && !seen.is_unsure {
+        self.reclaim.may_free |= was_unneeded;
+    }
+
+    /// Considers rewriting a needed segment, and decides when it is due again.
+    fn keep_segment(&mut self, segment: u64, seen: &Cursor, is_regrouping_due: bool) {
+        if seen.is_trimming {
+            return;
+        }
+        // Halving limits a segment to a few examinations, even if its logs are trimmed one by one.
+        let slack_bytes = seen.record_bytes / 2;
+        if !seen.is_unsure {
             let regroups = self.gains_by_regrouping(segment, seen.read_cost);
             self.consider_rewriting(segment, seen.kept_bytes, regroups, is_regrouping_due);
+        }
+        if let Some(found) = self.segments.get_mut(segment) {
+            found.slack_bytes = slack_bytes;
         }
     }
 

@@ -84,6 +84,7 @@ impl Rewriting {
     }
 
     fn note(&mut self, new: Candidate) {
+        self.noted.retain(|it| it.segment != new.segment);
         if self.noted.len() == NOTED_MAX {
             let fullest = self.noted.iter().enumerate();
             let fullest = fullest.max_by_key(|(_, noted)| noted.share());
@@ -114,14 +115,13 @@ impl CommitMachine {
         let logs = &mut self.logs;
         self.segments.on_rewritten(segment, totals, |id, bytes| {
             if let Some(log) = logs.by_id(id) {
-                let state = logs.get_mut(log);
-                state.held_bytes = state.held_bytes.saturating_sub(bytes);
+                logs.get_mut(log).on_released(segment, bytes);
             }
         });
         if noted.regroups {
             self.segments.mark_regrouped(segment);
         }
-        self.reclaim.restart_pass_over(segment);
+        self.reclaim.examine_again(segment);
         self.stats.segments_rewritten += 1;
         self.stats.rewrite_copied_bytes += totals.file_bytes;
         self.stats.rewrite_returned_bytes += noted.file_bytes.saturating_sub(totals.file_bytes);

@@ -23,6 +23,7 @@ mod rewritten_damage;
 mod scattered;
 mod torn_tail;
 mod unreadable;
+mod upkeep;
 mod version1;
 
 use crate::recovery::scan::{CoreScan, Since};
