@@ -214,6 +214,8 @@ impl Core {
         gauges.committed_bytes.store(bytes, Ordering::Relaxed);
         gauges.note_durable(&self.machine);
         gauges.is_waited_for.store(is_waiting, Ordering::Relaxed);
+        let is_lagging = self.machine.is_rewriting_lagging();
+        gauges.rewrites_lag.store(is_lagging, Ordering::Relaxed);
         let needs_reserve = self.machine.needs_reserve_segment();
         gauges.needs_reserve.store(needs_reserve, Ordering::Relaxed);
     }

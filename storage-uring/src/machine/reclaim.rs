@@ -106,6 +106,8 @@ struct Cursor {
     kept_bytes: u64,
     /// The share of `kept_bytes` that trims can release.
     record_bytes: u64,
+    /// The share of `record_bytes` in logs with a retention limit.
+    limited_bytes: u64,
     /// A trim of records in the segment is pending.
     is_trimming: bool,
     read_cost: ReadCost,
@@ -186,6 +188,7 @@ impl CommitMachine {
         entries: usize,
         sweeps: bool,
     ) -> bool {
+        self.reclaim.rewriting.on_time(now_us, sweeps);
         self.restate_owed(wall_us, now_us);
         // Segments wait for the end of the round, so that one examination sees the trims of all logs.
         if !self.trim_logs(wall_us, now_us, STEP_ENTRIES.max(entries / 4)) {
@@ -194,11 +197,12 @@ impl CommitMachine {
         let mut examined = 0;
         while examined < entries.max(1) {
             if self.is_too_busy_to_reclaim() || !self.begin_examination(sweeps) {
-                return true;
+                break;
             }
             examined += STEP_COST + self.examine_entries(wall_us, now_us);
         }
-        false
+        self.rewrite_next();
+        examined < entries.max(1)
     }
 
     /// Whether logs or segments are due, or will be as soon as the segment that is being freed is gone.
@@ -243,8 +247,6 @@ impl CommitMachine {
         let next = self.segments.next_from(reclaim.sweep_from);
         let Some(segment) = next.filter(|seq| *seq < self.durable_segment) else {
             (reclaim.sweep_from, reclaim.is_fruitless) = (0, !reclaim.has_changed);
-            reclaim.rewriting.on_sweep_done();
-            self.rewrite_next();
             return None;
         };
         if reclaim.sweep_from == 0 {
@@ -381,6 +383,9 @@ impl CommitMachine {
             if entry.end <= state.queued_base {
                 return (entry.bytes, Need::Trimming);
             }
+            if state.retention.bytes > 0 || state.retention.age_us > 0 {
+                self.reclaim.cursor.limited_bytes += entry.kept_bytes(true, false);
+            }
             self.clamp_time_in(log, segment, newest_us, wall_us);
             return (entry.bytes, Need::Needed);
         }
@@ -431,6 +436,9 @@ impl CommitMachine {
     fn finish_segment(&mut self, segment: u64, is_regrouping_due: bool) {
         let seen = std::mem::take(&mut self.reclaim.cursor);
         let was_unneeded = self.reclaim.unneeded.remove(&segment);
+        if !seen.is_needed || seen.is_unsure || seen.is_trimming {
+            self.reclaim.rewriting.forget(segment);
+        }
         if seen.is_needed {
             self.keep_segment(segment, &seen, is_regrouping_due);
         } else if self.is_being_rewritten(segment) {
@@ -453,10 +461,12 @@ impl CommitMachine {
             return;
         }
         // Halving limits a segment to a few examinations, even if its logs are trimmed one by one.
-        let slack_bytes = seen.record_bytes / 2;
+        let mut slack_bytes = seen.record_bytes / 2;
         if !seen.is_unsure {
             let regroups = self.gains_by_regrouping(segment, seen.read_cost);
-            self.consider_rewriting(segment, seen.kept_bytes, regroups, is_regrouping_due);
+            let kept = (seen.kept_bytes, seen.limited_bytes);
+            let excess = self.consider_rewriting(segment, kept, regroups, is_regrouping_due);
+            slack_bytes = slack_bytes.min(excess.unwrap_or(u64::MAX));
         }
         if let Some(found) = self.segments.get_mut(segment) {
             found.slack_bytes = slack_bytes;

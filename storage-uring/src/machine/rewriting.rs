@@ -1,8 +1,8 @@
 //! Chooses the segments to rewrite without their obsolete data, and what to keep of them.
 //!
-//! A sweep collects the sealed segments of which little is needed, the *candidates*. When the sweep ends they are
-//! rewritten one at a time, the emptiest first. A segment whose rewrite would free too little space is left alone until
-//! less of it is needed.
+//! A sealed segment of which an examination (`reclaim`) finds little needed is a *candidate*. Candidates are rewritten
+//! one at a time, the emptiest first. A segment whose rewrite would free too little space is left alone until less of
+//! it is needed.
 //!
 //! Invariants:
 //! - INV-S8: a rewrite drops only records below their log's durable base, records of a log that a *place* event has
@@ -10,6 +10,8 @@
 //! - INV-S9: one segment is rewritten at a time, and a segment is never rewritten and freed at once;
 //! - INV-S10: a rewrite that does not regroup frees at least as many bytes as it writes, unless the segment holds data
 //!   of a deleted log.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Action, CommitMachine};
 use crate::format::rewritten::{FRAME_BYTES, FRAME_HEADER_BYTES, PIECE_HEADER_BYTES};
@@ -26,10 +28,14 @@ const KEPT_SHARE: (u64, u64) = (1, 2);
 /// that even a small deletion frees space.
 const KEPT_SHARE_AFTER_DELETION: (u64, u64) = (2, 3);
 const KEPT_SHARE_IN_NEED: (u64, u64) = (7, 8);
-/// Most candidates collected in one sweep. Beyond that, an emptier segment replaces the fullest candidate.
-const NOTED_MAX: usize = 64;
-/// The number of sweeps for which rewriting pauses after a failed rewrite, since the cause may take a while to clear.
-const PAUSED_SWEEPS: u32 = 8;
+/// Rewriting is *lagging* once the candidates would free this many whole segments.
+const LAGGING_SEGMENTS: u64 = 2;
+/// How long a candidate waits if retention may trim most of what it keeps. Logs with the same limits leave a segment at
+/// about the same time, and then it is freed without a copy.
+const SETTLE_US: u64 = 1_000_000;
+/// The number of periodic `reclaim` calls for which rewriting pauses after a failure, whose cause may take a while to
+/// clear.
+const PAUSED_TICKS: u32 = 8;
 
 /// A segment worth rewriting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,11 +46,21 @@ struct Candidate {
     /// The largest new file for which the rewrite is worthwhile.
     max_bytes: u64,
     regroups: bool,
+    /// The monotonic time before which the rewrite starts only if rewriting lags or space is low.
+    settled_us: u64,
 }
 
 impl Candidate {
     fn frees_space(&self) -> bool {
         file_bytes_for(self.kept_bytes) <= self.max_bytes
+    }
+
+    /// The disk space that the rewrite is expected to free.
+    fn owed_bytes(&self) -> u64 {
+        match self.frees_space() {
+            true => self.file_bytes - file_bytes_for(self.kept_bytes),
+            false => 0,
+        }
     }
 
     /// `kept_bytes / file_bytes`, scaled by 2^32.
@@ -58,42 +74,59 @@ impl Candidate {
 #[derive(Debug, Default)]
 pub(super) struct Rewriting {
     in_progress: Option<Candidate>,
-    /// Candidates from the last complete sweep, the emptiest last.
-    waiting: Vec<Candidate>,
-    /// Candidates from the current sweep.
-    noted: Vec<Candidate>,
-    /// Sweeps left before rewriting resumes after a failed rewrite.
-    paused_sweeps: u32,
+    /// The candidates by segment.
+    waiting: BTreeMap<u64, Candidate>,
+    /// The share and segment of each of `waiting`, the emptiest first.
+    order: BTreeSet<(u64, u64)>,
+    /// The disk space that rewriting all of `waiting` would free.
+    waiting_bytes: u64,
+    paused_ticks: u32,
+    /// The monotonic time of the last `reclaim` call.
+    now_us: u64,
 }
 
 impl Rewriting {
-    /// Whether a rewrite that frees disk space, rather than only regrouping, is running or queued.
+    /// The disk space that the running and the queued rewrites would free.
+    pub(super) fn owed_bytes(&self) -> u64 {
+        self.waiting_bytes + self.in_progress.map_or(0, |it| it.owed_bytes())
+    }
+
+    /// Whether a rewrite that frees disk space, rather than only regrouping, is running or about to.
     pub(super) fn frees_space(&self) -> bool {
-        let mut all = self.in_progress.iter().chain(&self.waiting);
-        all.any(Candidate::frees_space)
+        self.paused_ticks == 0 && self.owed_bytes() > 0
     }
 
-    pub(super) fn on_sweep_done(&mut self) {
-        self.waiting = std::mem::take(&mut self.noted);
-        self.paused_sweeps = self.paused_sweeps.saturating_sub(1);
-        if self.paused_sweeps > 0 {
-            self.waiting.clear();
-        }
-        self.waiting
-            .sort_by_key(|noted| std::cmp::Reverse(noted.share()));
+    pub(super) fn on_time(&mut self, now_us: u64, is_tick: bool) {
+        self.now_us = now_us;
+        self.paused_ticks = self.paused_ticks.saturating_sub(is_tick.into());
     }
 
-    fn note(&mut self, new: Candidate) {
-        self.noted.retain(|it| it.segment != new.segment);
-        if self.noted.len() == NOTED_MAX {
-            let fullest = self.noted.iter().enumerate();
-            let fullest = fullest.max_by_key(|(_, noted)| noted.share());
-            match fullest.map(|(at, noted)| (at, noted.share())) {
-                Some((at, share)) if share > new.share() => drop(self.noted.swap_remove(at)),
-                _ => return,
-            }
+    /// Adds or updates a candidate. An update does not prolong its wait.
+    fn note(&mut self, mut new: Candidate) {
+        if let Some(old) = self.remove(new.segment) {
+            new.settled_us = new.settled_us.min(old.settled_us);
         }
-        self.noted.push(new);
+        self.waiting.insert(new.segment, new);
+        self.order.insert((new.share(), new.segment));
+        self.waiting_bytes += new.owed_bytes();
+    }
+
+    pub(super) fn forget(&mut self, segment: u64) {
+        self.remove(segment);
+    }
+
+    fn remove(&mut self, segment: u64) -> Option<Candidate> {
+        let gone = self.waiting.remove(&segment)?;
+        self.order.remove(&(gone.share(), segment));
+        self.waiting_bytes -= gone.owed_bytes();
+        Some(gone)
+    }
+
+    /// Takes the emptiest candidate that may start now.
+    fn pop(&mut self, is_urgent: bool) -> Option<Candidate> {
+        let mut candidates = self.order.iter().map(|(_, segment)| self.waiting[segment]);
+        let next = candidates.find(|it| is_urgent || it.settled_us <= self.now_us)?;
+        self.remove(next.segment)
     }
 }
 
@@ -130,11 +163,15 @@ impl CommitMachine {
     }
 
     /// Reports that a rewrite failed and left the segment unchanged. `fault` is `None` for a transient cause, such as
-    /// an I/O error; all rewriting then pauses for `PAUSED_SWEEPS` sweeps.
+    /// an I/O error; all rewriting then pauses for `PAUSED_TICKS` calls of `reclaim`.
     pub fn on_rewrite_failed(&mut self, segment: u64, fault: Option<RewriteFault>) {
         let Some(noted) = self.end_rewriting(segment) else {
             return;
         };
+        // The segment may have become unneeded meanwhile. A lack of room is left to the sweep, which retries slowly.
+        if fault != Some(RewriteFault::NoRoom) {
+            self.reclaim.examine_again(segment);
+        }
         match fault {
             Some(RewriteFault::Source(_)) => {
                 self.segments.mark_damage(segment, false);
@@ -151,13 +188,11 @@ impl CommitMachine {
             // too.
             Some(RewriteFault::NoRoom) if !self.reclaim.rewriting.frees_space() => {
                 self.reclaim.rewriting.waiting.clear();
+                self.reclaim.rewriting.order.clear();
             }
             // Go on to the next candidate, which may need less free space.
             Some(RewriteFault::NoRoom) => {}
-            None => {
-                self.reclaim.rewriting.waiting.clear();
-                self.reclaim.rewriting.paused_sweeps = PAUSED_SWEEPS;
-            }
+            None => self.reclaim.rewriting.paused_ticks = PAUSED_TICKS,
         }
         self.rewrite_next();
     }
@@ -200,20 +235,24 @@ impl CommitMachine {
         }
     }
 
-    /// Makes a segment that the sweep has examined a candidate, if rewriting it is worthwhile.
+    /// Whether so much space waits for rewrites that they should hurry.
+    pub(crate) fn is_rewriting_lagging(&self) -> bool {
+        self.reclaim.rewriting.owed_bytes() >= LAGGING_SEGMENTS * self.config.segment_bytes
+    }
+
+    /// Makes an examined segment a candidate, if rewriting it is worthwhile. If it keeps too much for a rewrite to free
+    /// space, returns by how many bytes. `limited_bytes` of `kept_bytes` belong to logs with a retention limit.
     pub(super) fn consider_rewriting(
         &mut self,
         segment: u64,
-        kept_bytes: u64,
+        (kept_bytes, limited_bytes): (u64, u64),
         regroups: bool,
         is_regrouping_due: bool,
-    ) {
+    ) -> Option<u64> {
         if self.is_being_rewritten(segment) {
-            return;
+            return None;
         }
-        let Some(found) = self.segments.get_mut(segment) else {
-            return;
-        };
+        let found = self.segments.get(segment)?;
         let (kept, of) = match (found.has_deleted_log, self.reclaim.is_low_on_space) {
             (false, _) => KEPT_SHARE,
             (true, false) => KEPT_SHARE_AFTER_DELETION,
@@ -225,25 +264,36 @@ impl CommitMachine {
             file_bytes: found.file_bytes,
             max_bytes: found.file_bytes / of * kept,
             regroups,
+            settled_us: match limited_bytes > kept_bytes / 2 {
+                true => self.reclaim.rewriting.now_us + SETTLE_US,
+                false => 0,
+            },
         };
         // Do not regroup while freeing a deleted log's space: a regrouped file is larger, and may not fit the disk.
         noted.regroups &= !(found.has_deleted_log && noted.frees_space());
         let is_new = found.tried_at == 0 || kept_bytes / 3 < found.tried_at / 4;
         if is_new && (noted.frees_space() || noted.regroups && is_regrouping_due) {
             self.reclaim.rewriting.note(noted);
+        } else {
+            self.reclaim.rewriting.forget(segment);
         }
+        (!noted.frees_space()).then(|| file_bytes_for(kept_bytes) - noted.max_bytes)
     }
 
     /// Starts rewriting the next candidate, unless a rewrite is running.
     pub(super) fn rewrite_next(&mut self) {
         let is_ending = self.failure.is_some() || self.close_requested;
-        while self.reclaim.rewriting.in_progress.is_none() && !is_ending {
-            let Some(noted) = self.reclaim.rewriting.waiting.pop() else {
+        let may_start = !is_ending && self.reclaim.rewriting.paused_ticks == 0;
+        while self.reclaim.rewriting.in_progress.is_none() && may_start {
+            let is_urgent = self.reclaim.is_low_on_space || self.is_rewriting_lagging();
+            let Some(noted) = self.reclaim.rewriting.pop(is_urgent) else {
                 return;
             };
-            // The sweep may have begun to free the segment since it became a candidate.
-            let is_leaving = self.reclaim.leaving == Some(noted.segment);
-            if let Some(plan) = self.plan_rewriting(noted).filter(|_| !is_leaving) {
+            // A due segment may no longer be needed at all. If it is, its examination makes it a candidate again.
+            if self.reclaim.due.contains(&noted.segment) {
+                continue;
+            }
+            if let Some(plan) = self.plan_rewriting(noted) {
                 self.reclaim.rewriting.in_progress = Some(noted);
                 let plan = Box::new(plan);
                 self.outbox.push_back(Action::Rewrite { plan });
@@ -255,11 +305,9 @@ impl CommitMachine {
     fn plan_rewriting(&mut self, noted: Candidate) -> Option<RewritePlan> {
         let segment = noted.segment;
         let found = self.segments.get(segment)?;
-        // Two sweeps may have chosen the segment, and the first rewrite may be done already.
-        let is_as_noted = found.file_bytes == noted.file_bytes
-            && !(noted.regroups && self.segments.is_regrouped(segment));
+        let is_leaving = self.reclaim.leaving == Some(segment);
         let is_written = segment >= self.durable_segment || self.writes_out.reach(segment);
-        if found.hides_unknown || found.has_failed_rewrite || is_written || !is_as_noted {
+        if found.hides_unknown || found.has_failed_rewrite || is_written || is_leaving {
             return None;
         }
         let mut logs = Vec::with_capacity(found.logs.len());
@@ -300,30 +348,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_emptiest_come_first_and_the_fullest_are_left_out() {
+    fn the_emptiest_settled_candidate_comes_first() {
         let mut rewriting = Rewriting::default();
-        for segment in 1..=NOTED_MAX as u64 + 10 {
+        for (segment, kept_bytes, settled_us) in [
+            (1, 900, 0),
+            (2, 500, 0),
+            (3, 100, 5),
+            (4, 700, 0),
+            (1, 600, 5),
+        ] {
             rewriting.note(Candidate {
                 segment,
-                kept_bytes: 1000 - segment,
+                kept_bytes,
                 file_bytes: 1 << 20,
                 max_bytes: 1 << 19,
                 regroups: false,
+                settled_us,
             });
         }
-        rewriting.note(Candidate {
-            segment: 500,
-            kept_bytes: 999,
-            file_bytes: 1 << 20,
-            max_bytes: 1 << 19,
-            regroups: false,
-        });
-        assert!(!rewriting.frees_space());
-        rewriting.on_sweep_done();
-        let order: Vec<u64> = std::iter::from_fn(|| rewriting.waiting.pop())
-            .map(|noted| noted.segment)
-            .collect();
-        let emptiest: Vec<u64> = (11..=NOTED_MAX as u64 + 10).rev().collect();
-        assert_eq!(order, emptiest);
+        let settled = std::iter::from_fn(|| Some(rewriting.pop(false)?.segment));
+        assert_eq!(Vec::from_iter(settled), [2, 1, 4]);
+        assert_eq!(rewriting.pop(true).map(|it| it.segment), Some(3));
+        assert_eq!(rewriting.owed_bytes(), 0);
     }
 }

@@ -180,3 +180,26 @@ fn held_records_are_judged_again_when_the_hold_ends() {
         assert_eq!(sim.machine.base(log), base);
     }
 }
+
+#[test]
+fn a_rewrite_starts_after_the_same_work_however_much_is_stored() {
+    assert_alike([100, 2000].map(|segments| {
+        let mut sim = stored(segments);
+        limit(&mut sim, 0..900, 0, AGE_US);
+        work_until(&mut sim, AGE_US + 1, |sim| !sim.rewriting.is_empty())
+    }));
+}
+
+#[test]
+fn a_rewrite_waits_briefly_for_retention_to_trim_the_rest_unless_rewrites_lag() {
+    for (expired, now_us, starts) in [(1, 0, false), (1, 1_000_000, true), (5, 0, true)] {
+        let mut sim = stored(40);
+        limit(&mut sim, 0..900, 0, AGE_US);
+        limit(&mut sim, 900..1000, 0, 2 * AGE_US);
+        for now_us in [0, 0, now_us] {
+            sim.machine.reclaim(AGE_US + expired, now_us, usize::MAX);
+            sim.settle();
+        }
+        assert_eq!(!sim.rewriting.is_empty(), starts, "{expired} at {now_us}");
+    }
+}

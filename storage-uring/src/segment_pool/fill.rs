@@ -254,7 +254,10 @@ impl Worker {
             self.device.on_zeros(len, started.elapsed());
             at += len as u64;
             self.serve();
-            self.pause(situation.pause(len, started.elapsed()));
+            // Paced zeroing takes two thirds of the thread's time, which lagging rewrites need.
+            if !self.gauges.rewrites_lag.load(Ordering::Relaxed) {
+                self.pause(situation.pause(len, started.elapsed()));
+            }
             if self.stopped {
                 return Err(io::Error::from(io::ErrorKind::Interrupted));
             }

@@ -74,7 +74,7 @@ pub enum PoolEvent {
         /// The segment's sequence.
         seq: u64,
         /// Why the segment was not rewritten. `None` for a transient cause: an I/O error, or an interruption, for
-        /// example to create a new segment.
+        /// example of regrouping on a full disk.
         fault: Option<RewriteFault>,
     },
     /// The directory could not be synced, or a file with a new segment's name already exists. The thread stops, and the
@@ -122,6 +122,8 @@ pub struct PoolGauges {
     pub is_waited_for: AtomicBool,
     /// Whether the core needs a reserve segment.
     pub(crate) needs_reserve: AtomicBool,
+    /// Whether so much space waits for rewrites that the thread should hurry.
+    pub(crate) rewrites_lag: AtomicBool,
     /// Spares that were zeroed wholly or partly with `fallocate` instead of by writing zeros.
     pub segments_allocated: AtomicU64,
     /// Freed segments whose file became a spare again.

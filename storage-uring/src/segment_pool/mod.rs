@@ -86,8 +86,6 @@ struct Worker {
     rewrite: Option<Box<RewritePlan>>,
     /// The file that the last rewrite replaced, and when it may be closed.
     replaced: (Option<File>, Option<Instant>),
-    /// A spare was created since the last rewrite.
-    has_made_spare: bool,
     is_hurried: bool,
     pending: usize,
     refill: Refill,
@@ -125,7 +123,6 @@ impl Worker {
             to_free: VecDeque::new(),
             rewrite: None,
             replaced: (None, None),
-            has_made_spare: false,
             is_hurried: false,
             pending: 0,
             refill: Refill::new(config.refill_below, config.spares),
@@ -149,7 +146,7 @@ impl Worker {
         while !self.stopped {
             let has_spare_to_hand_over = self.pending > 0 && !self.spares.is_empty();
             let is_stuck = self.gauges.no_space.load(Ordering::Relaxed) && !has_spare_to_hand_over;
-            if !self.has_to_make_spares() || is_stuck {
+            if self.rewrite.is_none() && (!self.has_to_make_spares() || is_stuck) {
                 match self.inbox.recv_timeout(TICK) {
                     Ok(request) => self.take(request),
                     Err(RecvTimeoutError::Timeout) => self.check_free_space(),
@@ -159,7 +156,7 @@ impl Worker {
             self.serve();
             self.close_replaced();
             self.note_supply();
-            if let Some(plan) = self.next_rewrite() {
+            if let Some(plan) = self.rewrite.take().filter(|_| !self.stopped) {
                 self.rewrite(&plan);
             }
             if !self.stopped && self.has_to_make_spares() {

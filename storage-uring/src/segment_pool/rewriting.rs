@@ -1,7 +1,7 @@
 //! Rewriting a segment: the new file is written beside the old one, synced, read back, and renamed over it.
 //!
 //! The segment thread works in steps, and between them serves the core's requests for new segments and for freeing old
-//! ones. It pauses to leave the device to commits, and creating a segment that the core waits for takes priority.
+//! ones. It pauses to leave the device to commits, unless it would then free space more slowly than they use it.
 //! The file of a failed attempt is removed, by the next start at the latest.
 
 use std::fs::File;
@@ -38,6 +38,8 @@ enum Urgency {
     Regrouping,
     /// It has to free space as fast as commits use it.
     Routine,
+    /// As `Routine`, but with a backlog, so it may take all of the thread's time.
+    Lagging,
     LowSpace,
     NoSpace,
 }
@@ -45,17 +47,17 @@ enum Urgency {
 impl Urgency {
     /// The pause after a step that read and wrote `bytes` in the time `took`.
     fn pause(self, bytes: u64, took: Duration, committed_bytes_per_s: f64) -> Duration {
-        match self {
-            _ if committed_bytes_per_s == 0.0 => Duration::ZERO,
-            Self::NoSpace => Duration::ZERO,
-            Self::LowSpace => took,
-            Self::Regrouping => took * MAX_PAUSES,
-            Self::Routine => {
-                let due_s = bytes as f64 / (committed_bytes_per_s * IO_BYTES_PER_BYTE);
-                let due = Duration::try_from_secs_f64(due_s).unwrap_or(Duration::MAX);
-                due.saturating_sub(took).clamp(took, took * MAX_PAUSES)
-            }
-        }
+        let due_s = bytes as f64 / (committed_bytes_per_s * IO_BYTES_PER_BYTE);
+        let due = Duration::try_from_secs_f64(due_s).unwrap_or(Duration::MAX);
+        let (least, most) = match self {
+            _ if committed_bytes_per_s == 0.0 => (0, 0),
+            Self::NoSpace => (0, 0),
+            Self::LowSpace => (0, 1),
+            Self::Lagging => (0, MAX_PAUSES),
+            Self::Routine => (1, MAX_PAUSES),
+            Self::Regrouping => (MAX_PAUSES, MAX_PAUSES),
+        };
+        due.saturating_sub(took).clamp(took * least, took * most)
     }
 }
 
@@ -63,7 +65,7 @@ impl Urgency {
 enum Fault {
     /// The segment is damaged, holds too much needed data to be worth rewriting, or is too large for the free space.
     Segment(RewriteFault),
-    /// A new segment must be created first, or the thread is stopping.
+    /// The disk is too full to regroup, or the thread is stopping.
     Interrupted,
     Io(io::Error),
     /// The directory sync after the rename failed, so a power cut may leave the old file or the new one. This fails the
@@ -84,17 +86,6 @@ impl From<io::Error> for Fault {
 }
 
 impl Worker {
-    /// The rewrite to run now, if any. While there are too few spares and the disk has space for more, one spare is
-    /// created before each rewrite.
-    pub(super) fn next_rewrite(&mut self) -> Option<Box<RewritePlan>> {
-        let is_short = self.has_to_make_spares() && self.can_make_spares();
-        let is_its_turn = self.has_made_spare && self.pending == 0 && !self.spares.is_empty();
-        let has_time = !self.stopped && (!is_short || is_its_turn);
-        let plan = self.rewrite.take_if(|_| has_time)?;
-        self.has_made_spare = false;
-        Some(plan)
-    }
-
     /// Whether there is space for a spare. A freed segment's file can be recycled even on a full disk.
     fn can_make_spares(&self) -> bool {
         !self.gauges.no_space.load(Ordering::Relaxed) || !self.used.is_empty()
@@ -230,19 +221,23 @@ impl Worker {
                 position += frames.len() as u64;
             }
             let took = started.elapsed();
-            self.serve();
-            // If the core waits for a segment, a rewrite that only regroups stops to create one and then continues. If
-            // it aborted each time, as other rewrites do, it might never finish.
-            while !plan.frees_space() && self.is_waited_for() && !self.stopped {
-                self.add_spare();
-                self.serve();
-            }
+            self.serve_between_steps();
             self.notify_no_space(&mut told);
             let is_urgent = self.gauges.no_space.load(Ordering::Relaxed);
-            if self.stopped || self.is_waited_for() || is_urgent && !plan.frees_space() {
+            if self.stopped || is_urgent && !plan.frees_space() {
                 return Err(Fault::Interrupted);
             }
             self.pause_after_step(plan, rewriter.io_bytes() - io_bytes, took);
+        }
+    }
+
+    /// Serves the core's requests, and creates a segment if no spare is left. A rewrite that was abandoned for each new
+    /// segment would never finish under load.
+    fn serve_between_steps(&mut self) {
+        self.serve();
+        if self.is_waited_for() && !self.stopped {
+            self.add_spare();
+            self.serve();
         }
     }
 
@@ -251,10 +246,13 @@ impl Worker {
     fn pause_after_step(&mut self, plan: &RewritePlan, bytes: u64, took: Duration) {
         let urgency = if self.gauges.no_space.load(Ordering::Relaxed) {
             Urgency::NoSpace
+        } else if plan.frees_space() && self.gauges.low_space.load(Ordering::Relaxed) {
+            Urgency::LowSpace
+        } else if self.gauges.rewrites_lag.load(Ordering::Relaxed) {
+            // Regrouping hurries too, because the backlog waits behind it.
+            Urgency::Lagging
         } else if !plan.frees_space() {
             Urgency::Regrouping
-        } else if self.gauges.low_space.load(Ordering::Relaxed) {
-            Urgency::LowSpace
         } else {
             Urgency::Routine
         };
@@ -287,6 +285,7 @@ impl Worker {
         let (mut window, mut started) = (open_window(new)?, Instant::now());
         let found = read_back(self.config.data_dir.meta.uuid, plan, &mut window, |bytes| {
             self.pause_after_step(plan, bytes, started.elapsed());
+            self.serve_between_steps();
             started = Instant::now();
         });
         opened(&mut window, new)?;
@@ -422,35 +421,31 @@ mod tests {
             panic!("{events:?}");
         };
         assert_eq!((done.seq, done.totals.file_bytes), (1, 8192));
-        // With a freed file to recycle, the segment that the core waits for can be created, so the rewrite is aborted.
-        let bench = &mut self::bench();
-        bench.worker.pending = 1;
-        bench.worker.gauges.no_space.store(true, Ordering::Relaxed);
-        bench.worker.used.push("somewhere".into());
-        bench.worker.rewrite(&bench.plan);
-        let events: Vec<PoolEvent> = bench.events.try_iter().collect();
-        let not_now = |event: &PoolEvent| {
-            matches!(
-                event,
-                PoolEvent::NotRewritten {
-                    seq: 1,
-                    fault: None
-                }
-            )
-        };
-        assert!(events.iter().any(not_now), "{events:?}");
     }
 
     #[test]
-    fn a_disk_with_space_is_not_reported_as_full_during_a_rewriting() {
-        let mut bench = bench();
-        bench.worker.pending = 1;
-        bench.worker.rewrite(&bench.plan);
-        let events: Vec<PoolEvent> = bench.events.try_iter().collect();
-        assert!(
-            matches!(events[..], [PoolEvent::NotRewritten { fault: None, .. }]),
-            "{events:?}"
-        );
+    fn a_rewrite_creates_the_segment_that_the_core_requests_and_continues() {
+        for is_full in [false, true] {
+            let mut bench = bench();
+            let worker = &mut bench.worker;
+            worker.pending = 1;
+            if is_full {
+                // A freed segment's file can be recycled even on a full disk.
+                let used = worker.next_spare_path();
+                File::create(&used).expect("creates");
+                worker.used.push(used);
+                worker.gauges.no_space.store(true, Ordering::Relaxed);
+            }
+            worker.rewrite(&bench.plan);
+            let events: Vec<PoolEvent> = bench.events.try_iter().collect();
+            assert!(
+                matches!(
+                    events[..],
+                    [PoolEvent::Segment { .. }, PoolEvent::Rewritten(_)]
+                ),
+                "{events:?}"
+            );
+        }
     }
 
     #[test]
@@ -460,6 +455,9 @@ mod tests {
             (Urgency::Routine, 1e6, 7),
             (Urgency::Routine, 25e6, 4),
             (Urgency::Routine, 1e9, 1),
+            (Urgency::Lagging, 1e6, 7),
+            (Urgency::Lagging, 1e9, 0),
+            (Urgency::LowSpace, 1e9, 0),
             (Urgency::Regrouping, 1e9, 7),
             (Urgency::LowSpace, 1e6, 1),
             (Urgency::NoSpace, 1e6, 0),
@@ -487,31 +485,27 @@ mod tests {
     }
 
     #[test]
-    fn spares_and_rewritings_take_turns() {
+    fn zeroing_does_not_pause_while_rewrites_lag() {
+        for is_lagging in [false, true] {
+            let mut bench = bench();
+            let gauges = &bench.worker.gauges;
+            gauges.segments_made.store(2, Ordering::Relaxed);
+            gauges.rewrites_lag.store(is_lagging, Ordering::Relaxed);
+            bench.worker.add_spare();
+            // A pause finds the request queue closed, and stops the worker.
+            assert_eq!(bench.worker.stopped, !is_lagging);
+        }
+    }
+
+    #[test]
+    fn a_rewrite_does_not_wait_for_spares() {
         let mut bench = bench();
-        let mut is_next = |change: &dyn Fn(&mut Worker)| {
-            change(&mut bench.worker);
-            bench.worker.rewrite = Some(bench.plan.clone());
-            bench.worker.next_rewrite().is_some()
-        };
-        assert!(!is_next(&|_| {}), "spares are short");
-        let made = |worker: &mut Worker| {
-            worker.spares.push("spare".into());
-            worker.has_made_spare = true;
-        };
-        assert!(is_next(&made), "one was made");
-        assert!(!is_next(&|_| {}), "and another comes before the next");
-        assert!(is_next(&made), "all spares are there");
-        assert!(is_next(&|_| {}), "none is wanted");
-        assert!(!is_next(&|worker| {
-            worker.spares.clear();
-            worker.pending = 1;
-        }));
-        let no_space = |worker: &mut Worker| {
-            worker.gauges.no_space.store(true, Ordering::Relaxed);
-        };
-        assert!(is_next(&no_space), "no spare can be made");
-        assert!(!is_next(&|worker| worker.used.push("used".into())));
+        bench.worker.take(Request::Rewrite(bench.plan));
+        bench.worker.pending = 4;
+        // The bench has closed the request queue, so the worker stops when it first waits or pauses.
+        bench.worker.run();
+        let mut events = bench.events.try_iter();
+        assert!(events.any(|it| matches!(it, PoolEvent::Rewritten(_))));
     }
 
     #[test]

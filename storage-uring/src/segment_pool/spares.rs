@@ -24,7 +24,6 @@ impl Worker {
         match self.make_spare() {
             Ok(path) => {
                 self.spares.push(path);
-                self.has_made_spare = true;
                 self.gauges
                     .no_space
                     .store(self.is_from_reserve, Ordering::Relaxed);
