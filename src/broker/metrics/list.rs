@@ -274,6 +274,7 @@ metrics! {
         gauge_per_core storage_headroom_bytes "storage_headroom_bytes" "Free bytes of its disk beyond the reserve and one segment.";
         gauge_per_core group_lag_records "group_lag_records" "The largest lag of a consumer group led here, updated every 5 s; /lag names the groups.";
         counter storage_scrubbed_bytes "storage_scrubbed_bytes_total" "Bytes that the scrub has verified.";
+        gauge storage_owed_bytes "storage_owed_bytes" "Disk space that waits for segments to be freed or rewritten. If it keeps growing, the disk will fill.";
         gauge storage_unindexed_segments "storage_unindexed_segments" "Sealed segments without an index; a start reads them.";
         gauge storage_damaged_segments "storage_damaged_segments" "Segments that the scrub found damaged.";
         counter repaired_records "repaired_records_total" "Damaged records that were replaced by another replica's copy.";

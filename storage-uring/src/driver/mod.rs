@@ -111,6 +111,11 @@ impl Storage {
         self.shared.core.borrow().damaged_logs()
     }
 
+    /// Disk space, in bytes, that this core has yet to return by freeing and rewriting segments.
+    pub fn owed_bytes(&self) -> u64 {
+        self.machine().owed_bytes()
+    }
+
     /// Progress and findings of the scrub. Core 0 also reports on the core logs left over from a run with more cores.
     pub fn scrub_status(&self) -> ScrubStatus {
         let scrub = &self.shared.core.borrow().scrub;

@@ -169,6 +169,14 @@ impl CommitMachine {
         self.segments.iter().map(|(_, it)| it.file_bytes).sum()
     }
 
+    /// Bytes of the segments that wait to be freed, and that pending rewrites would free.
+    #[cfg(any(test, feature = "runtime"))]
+    pub(crate) fn owed_bytes(&self) -> u64 {
+        let unneeded = self.reclaim.unneeded.iter().chain(&self.reclaim.leaving);
+        let files = unneeded.filter_map(|seq| Some(self.segments.get(*seq)?.file_bytes));
+        files.sum::<u64>() + self.reclaim.rewriting.owed_bytes()
+    }
+
     /// Number of segments that hold at least one commit group.
     pub fn segment_count(&self) -> usize {
         self.segments.len()

@@ -203,3 +203,24 @@ fn a_rewrite_waits_briefly_for_retention_to_trim_the_rest_unless_rewrites_lag() 
         assert_eq!(!sim.rewriting.is_empty(), starts, "{expired} at {now_us}");
     }
 }
+
+#[test]
+fn space_is_owed_until_it_is_returned() {
+    let owing = |shards| {
+        let mut sim = stored(40);
+        limit(&mut sim, shards, 0, AGE_US);
+        for _ in 0..2 {
+            assert_eq!(sim.machine.owed_bytes(), 0);
+            sim.machine.reclaim(AGE_US + 10, 0, usize::MAX);
+            sim.settle();
+        }
+        sim
+    };
+    let by_rewrites = owing(0..900).machine.owed_bytes();
+    assert!((7 * SEGMENT_BYTES..9 * SEGMENT_BYTES).contains(&by_rewrites));
+    let mut sim = owing(0..1000);
+    for left in (0..10).rev() {
+        work_until(&mut sim, AGE_US + 10, |sim| sim.free_next().is_some());
+        assert_eq!(sim.machine.owed_bytes(), left * SEGMENT_BYTES);
+    }
+}

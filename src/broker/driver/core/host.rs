@@ -319,6 +319,9 @@ pub(crate) trait Storage {
     fn damage(&self, log: LogRef) -> Option<String>;
     fn damaged_logs(&self) -> Vec<(LogName, String)>;
     fn unattributed_loss(&self) -> Option<String>;
+    fn owed_bytes(&self) -> u64 {
+        0
+    }
     fn scrub_status(&self) -> ScrubStatus {
         ScrubStatus::default()
     }

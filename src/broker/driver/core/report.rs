@@ -81,6 +81,7 @@ impl<H: Host> EventLoop<H> {
         if !scrub.damaged_segments.is_empty() {
             storage.verify_damaged_segments();
         }
+        health.storage_owed_bytes.set(storage.owed_bytes());
         health.storage_scrubbed_bytes.set_total(scrub.bytes);
         health
             .storage_unindexed_segments

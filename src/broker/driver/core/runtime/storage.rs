@@ -131,6 +131,7 @@ impl Storage for Disk {
         fn stats(&self) -> StorageStats;
         fn damage(&self, log: LogRef) -> Option<String>;
         fn damaged_logs(&self) -> Vec<(LogName, String)>;
+        fn owed_bytes(&self) -> u64;
         fn scrub_status(&self) -> ScrubStatus;
         fn unattributed_loss(&self) -> Option<String>;
         fn failure(&self) -> Option<String>;
