@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use storage_uring::LogKind;
 
-use crate::support::brokers::Brokers;
+use crate::support::brokers::{Brokers, FIRST};
 use crate::support::cache_client::{CacheClient, CACHE};
 use crate::support::replica_set::{
     assert_replicas_equal, client, equal_replicas, read_all, replicated, wait_open, wait_tail, Log,
@@ -163,4 +163,26 @@ async fn a_record_without_a_good_copy_is_named_and_one_command_gives_it_up() {
         .map(|it| it.0);
     assert!(offsets.eq((0..39).chain([40])));
     command(&brokers, "cluster verify", 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn old_damage_closes_no_new_shard() {
+    let mut brokers = Brokers::start(1);
+    let (_client, mut stream) = client(&brokers, 0).await;
+    for nth in 0..10 {
+        stream.must_publish(FIRST, record(nth)).await;
+    }
+    brokers.cluster.stop().unwrap();
+    // Without the commit's header, recovery cannot tell which logs have lost records.
+    zero(&brokers, 0, "rot-005", 4096);
+    brokers.start_node(0);
+    brokers.edit_catalog(|catalog| {
+        let streams = catalog["stream"].as_array_mut().unwrap();
+        let mut added = streams[0].clone();
+        added["name"] = "added".into();
+        streams.push(added);
+    });
+    brokers.wait_reloads(0, 1.0);
+    let (_client, mut stream) = client(&brokers, 0).await;
+    stream.must_publish("added", "new").await;
 }
