@@ -19,6 +19,8 @@ const IDLE_BYTES_PER_CORE: u64 = 2 << 20;
 const IDLE_BYTES_PER_LANE: u64 = 1 << 10;
 /// Buffers for disk reads, received datagrams and the commit being filled.
 const BUFFER_BYTES_PER_CORE: u64 = 40 << 20;
+/// Offset indexes and segment tables for a GiB of regrouped segments with 1,000 logs each.
+const INDEX_BYTES_PER_GIB: u64 = 3 << 20;
 /// The executor, four helper threads and one io_uring worker of the kernel.
 const THREADS_PER_CORE: u64 = 6;
 const BASE_THREADS: u64 = 32;
@@ -53,8 +55,15 @@ impl Demand {
 
 /// `root` is `/` outside of tests.
 pub(super) fn check_memory(root: &Path, demand: &Demand) -> Check {
+    let storable = volumes(demand).map(|it| it.free_bytes + it.segments * demand.segment_bytes);
+    let indexes = (storable.sum::<u64>() >> 30) * INDEX_BYTES_PER_GIB;
     let (idle, loaded) = (demand.idle_bytes(), demand.loaded_bytes());
-    let needed = format!("{} idle, {} with full buffers", mib(idle), mib(loaded));
+    let needed = format!(
+        "{} idle, {} with full buffers, {} more for the indexes of full disks",
+        mib(idle),
+        mib(loaded),
+        mib(indexes)
+    );
     let files = ["memory.max", "memory.high", "memory.limit_in_bytes"];
     let ram = ram_bytes(root).map(|bytes| (bytes, "of RAM".to_owned()));
     let cgroup = lowest_limit(root, "memory", &files)
@@ -67,10 +76,12 @@ pub(super) fn check_memory(root: &Path, demand: &Demand) -> Check {
         format!("{} of memory may not hold an idle broker of {} cores; the kernel may kill it as it starts", mib(bytes), demand.cores)
     } else if bytes < loaded {
         format!("the broker's buffers may grow to {}, and it may use {} of memory; the kernel may kill it under load", mib(loaded), mib(bytes))
+    } else if bytes < loaded + indexes {
+        format!("buffers and indexes may grow to {} as the disks fill, and the broker may use {} of memory; add memory, or let retention keep less", mib(loaded + indexes), mib(bytes))
     } else {
         return check;
     };
-    let limit_mib = loaded.div_ceil(1 << 20);
+    let limit_mib = (loaded + indexes).div_ceil(1 << 20);
     let remedy = Remedy::new(
         "lower cores, recent-bytes, max-queued-bytes, client-queued-bytes or client-buffered-bytes",
         format!("MemoryMax={limit_mib}M or more, and no lower MemoryHigh=, also on its slices"),
@@ -114,10 +125,30 @@ struct Volume {
     free_bytes: u64,
     /// Files that a running or killed broker has prepared; they are part of what is needed.
     spare_bytes: u64,
+    /// The number of stored segments.
+    segments: u64,
+}
+
+impl Volume {
+    fn count_files(&mut self, layout: &Layout) {
+        let cores = layout.cores().unwrap_or_default().into_iter();
+        for core in cores.filter(|core| !layout.core(*core).is_symlink()) {
+            let spares = layout.spares(core).unwrap_or_default();
+            let sizes = spares
+                .iter()
+                .filter_map(|file| Some(file.metadata().ok()?.len()));
+            self.spare_bytes += sizes.sum::<u64>();
+            self.segments += layout.segments(core).map_or(0, |it| it.len() as u64);
+        }
+    }
 }
 
 /// One check for each file system that holds data directories.
 pub(super) fn check_free_space(demand: &Demand) -> Vec<Check> {
+    volumes(demand).map(|it| judge_space(&it, demand)).collect()
+}
+
+fn volumes(demand: &Demand) -> impl Iterator<Item = Volume> {
     let mut volumes: BTreeMap<u64, Volume> = BTreeMap::new();
     let dir_count = demand.data_dirs.len() as u64;
     for (index, dir) in (0..).zip(&demand.data_dirs) {
@@ -129,9 +160,9 @@ pub(super) fn check_free_space(demand: &Demand) -> Vec<Check> {
         volume.dirs.push(dir.display().to_string());
         volume.cores += demand.cores.saturating_sub(index).div_ceil(dir_count);
         volume.free_bytes = free_bytes;
-        volume.spare_bytes += spare_bytes(dir);
+        volume.count_files(&Layout::new(dir));
     }
-    volumes.values().map(|it| judge_space(it, demand)).collect()
+    volumes.into_values()
 }
 
 /// Device and free bytes of the directory, or of its nearest parent that exists.
@@ -139,16 +170,6 @@ fn space_at(dir: &Path) -> Option<(u64, u64)> {
     let dir = std::path::absolute(dir).ok()?;
     let existing = dir.ancestors().find(|path| path.exists())?;
     Some((existing.metadata().ok()?.dev(), free_bytes(existing).ok()?))
-}
-
-fn spare_bytes(dir: &Path) -> u64 {
-    let layout = Layout::new(dir);
-    let cores = layout.cores().unwrap_or_default().into_iter();
-    cores
-        .filter(|core| !layout.core(*core).is_symlink())
-        .flat_map(|core| layout.spares(core).unwrap_or_default())
-        .filter_map(|file| Some(file.metadata().ok()?.len()))
-        .sum()
 }
 
 fn judge_space(volume: &Volume, demand: &Demand) -> Check {
@@ -241,6 +262,21 @@ mod tests {
     }
 
     #[test]
+    fn memory_must_hold_the_indexes_of_what_the_disks_can_store() {
+        let dir = tempfile::tempdir().expect("directory");
+        let layout = Layout::new(dir.path());
+        fs::create_dir_all(layout.core(0)).expect("directories");
+        fs::write(layout.segment(0, 1), "").expect("file");
+        let demand = Demand {
+            data_dirs: vec![dir.path().into()],
+            segment_bytes: 2 << 40,
+            ..demand(4)
+        };
+        let check = check_memory(host("memory.max", 8192 * MIB).path(), &demand);
+        assert!(check.cause.contains("as the disks fill"), "{check:?}");
+    }
+
+    #[test]
     fn threads_are_judged_against_the_cgroup() {
         let host = host("pids.max", 1024);
         assert_eq!(check_threads(host.path(), &demand(64)).status, Status::Ok);
@@ -258,6 +294,7 @@ mod tests {
                 cores: 2,
                 free_bytes: free_mib * MIB,
                 spare_bytes: spare_mib * MIB,
+                segments: 0,
             };
             judge_space(&volume, &demand(2))
         };
