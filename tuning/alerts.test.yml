@@ -47,6 +47,15 @@ tests:
       - expr: count by (alertname, core) (ALERTS{alertstate="firing"})
         eval_time: 65m
         exp_samples: [{labels: '{alertname="FelixGroupFallingBehind", core="0"}', value: 1}]
+  - name: owed space that grows fires, and a backlog that is worked off does not
+    interval: 1m
+    input_series:
+      - {series: 'felix_storage_owed_bytes{core="0"}', values: 2000000000+1000000x30}
+      - {series: 'felix_storage_owed_bytes{core="1"}', values: 9000000000-1000000x30}
+    promql_expr_test:
+      - expr: count by (alertname, core) (ALERTS{alertstate="firing"})
+        eval_time: 25m
+        exp_samples: [{labels: '{alertname="FelixUpkeepFallingBehind", core="0"}', value: 1}]
   - name: the quick restart of a follower fires nothing
     interval: 15s
     input_series:

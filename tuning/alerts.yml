@@ -82,6 +82,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: A disk does not complete writes; check the device. With a catalog file its shards do not fail over.
+      - alert: FelixUpkeepFallingBehind
+        expr: min_over_time(felix_storage_owed_bytes[10m]) > 2^30 and deriv(felix_storage_owed_bytes[10m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Disk space is freed more slowly than it expires; lower the write rate or add disks.
       - alert: FelixDiskNearlyFull
         expr: min without (core) (felix_storage_headroom_bytes) < 2^30
         for: 5m
