@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::{FollowerIdx, ReportGate, ShardLeader};
 use crate::ids::NodeId;
+use crate::proto::replication::leader::halt::HaltReason;
 use crate::proto::replication::leader::status::Heard;
 use crate::proto::MonoTime;
 use crate::wire::internal::ReplicaLog;
@@ -41,8 +42,16 @@ impl<G: ReportGate> ShardLeader<G> {
     pub(super) fn can_refill(&self, at: usize, place: usize, now: MonoTime) -> bool {
         let shipped = &self.logs[at];
         let cursor = &shipped.cursors[place];
+        let has_diverged = cursor
+            .halt
+            .is_some_and(|it| it.reason == HaltReason::Diverged);
         let shares_none = cursor.exchange.status().is_some_and(|it| {
-            it.tail.max(cursor.position.unwrap_or(0)) <= it.base.max(shipped.base)
+            // A follower that took batches may have stored some whose answers were lost.
+            let stored = match has_diverged && (cursor.position.is_some() || it.tail == 0) {
+                true => cursor.shipped,
+                false => cursor.position.unwrap_or(0),
+            };
+            it.tail.max(stored) <= it.base.max(shipped.base)
         });
         shares_none || shipped.readable_until.is_none_or(|until| now < until)
     }
