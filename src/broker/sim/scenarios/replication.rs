@@ -451,6 +451,9 @@ fn a_former_leader_returns_with_a_damaged_surplus(w: &mut World) {
     w.reassign(1);
     w.until_open();
     assert_eq!(w.publish(1, 3), 3);
+    // The damaged offset is now among the inherited ones, which are not truncated unread.
+    w.reassign(2);
+    w.until_open();
     w.boot(0);
     w.until_caught_up(0, Stream);
     assert_eq!(w.log(0, Stream).records, w.log(1, Stream).records);
@@ -489,8 +492,8 @@ fn a_leader_is_deposed_while_it_records_its_generation(w: &mut World) {
     w.thaw(1);
     w.until_caught_up(1, Stream);
     let first = w.log(1, Stream).history[0].generation;
-    assert_ne!(
-        first, 1,
+    assert!(
+        first != 1,
         "I13: records are entered under a generation that never had them"
     );
 }
