@@ -86,6 +86,8 @@ pub mod dir_probe;
 mod driver;
 mod end_marker;
 pub mod error;
+#[doc(hidden)]
+pub mod fair_queue;
 pub mod faults;
 #[doc(hidden)]
 pub mod file_lock;
