@@ -146,6 +146,9 @@ async fn with_etcd_the_way_out_ends_a_difference_and_damage_is_named() {
     // After a start, records are read from the disk.
     brokers.cluster.node_mut(2).stop().unwrap();
     brokers.start_all();
+    // The scrub must be past the record, or it might have it repaired before the command begins.
+    let stored = (COUNT * record(0).len()) as f64;
+    brokers.wait_metric_for(2, "felix_storage_scrubbed_bytes_total", stored, LATER);
     flip(&brokers, 2, "record-010", &[1]);
     let damaged = json!([{"type": "damaged", "log": "stream", "node": "node-3", "offset": 10}]);
     assert_eq!(verify(&brokers, "", 5)["attention"][0]["findings"], damaged);

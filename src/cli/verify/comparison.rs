@@ -137,15 +137,22 @@ impl Comparison {
         Ok(())
     }
 
-    /// Leaves a replica out once the comparison has reached its damage. Returns whether it stays.
+    /// Notes damage at first sight, because the read has started a repair that may hide it from the next request. Leaves
+    /// the replica out once the comparison has reached the damage. Returns whether it stays.
     fn check_readable(&mut self, node: &NodeId, answer: &FetchAnswer) -> bool {
-        let offset = Some(answer.next).filter(|it| answer.is_unreadable && *it == self.next);
-        if answer.is_damaged || offset.is_some() {
+        let offset = answer.is_unreadable.then_some(answer.next);
+        if !answer.is_damaged && offset.is_none() {
+            return self.includes(node);
+        }
+        if answer.is_damaged || offset == Some(self.next) {
             self.left_out.insert(node.clone());
-            self.findings.push(Finding::Damaged {
-                node: node.clone(),
-                offset,
-            });
+        }
+        let finding = Finding::Damaged {
+            node: node.clone(),
+            offset,
+        };
+        if !self.findings.contains(&finding) {
+            self.findings.push(finding);
         }
         self.includes(node)
     }

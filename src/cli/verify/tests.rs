@@ -123,6 +123,15 @@ fn appends_truncations_and_trims_are_no_difference() {
 }
 
 #[test]
+fn damage_is_named_although_the_broker_repairs_it_at_once() {
+    let damaged = &["abcd", "ab!d"];
+    let comparison = compare(&[damaged, damaged, &["abcd", "abcd"]]);
+    let (node, offset) = (node(1), Some(2));
+    assert_eq!(comparison.findings, [Finding::Damaged { node, offset }]);
+    assert_eq!(comparison.records, 4);
+}
+
+#[test]
 fn only_an_open_leader_of_the_catalogs_generation_says_where_the_log_ends() {
     for (generation, matched) in [(1, Some(0)), (0, None)] {
         let mut leader = FetchAnswer::default();
