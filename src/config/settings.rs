@@ -326,7 +326,7 @@ pub const SETTINGS: &[Setting] = &[
     setting(CLIENTS, "group-max-attempts", Whole(1, 1_000_000), Default("5"),
         "Failed deliveries that make a record a dead letter"),
     setting(CLIENTS, "busy-tenant-percent", Whole(0, 100), Default("0"),
-        "Percent of a core's time that a busy tenant gets while a light tenant is using the core; 100: no limit; 0: 10 while other threads compete for the core's CPU, otherwise no limit"),
+        "Percent of a core's time that a busy tenant gets while a light tenant is using the core; 0 or 100: no limit"),
     setting(CLIENTS, "streams-outlive-tokens", Switch, Default("false"),
         "Keep open streams after their token has expired; set it on every broker. Revocation, suspension and a removed key still end them"),
     setting(CLIENTS, "token-cache-entries", Whole(16, 1 << 20), Default("4096"),

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use base64::prelude::{Engine, BASE64_STANDARD};
 use felix_uring::cluster::{ShardedSpec, CACHE, TENANT};
 use felix_uring::wire::client::messages::StartAt;
+use felix_uring::wire::client::PublishOutcome;
 use serde_json::{json, Value};
 
 use crate::support::brokers::{Brokers, FIRST};
@@ -338,19 +339,8 @@ async fn prefix_watches_of_a_large_cache_hold_up_no_other_tenant() {
 }
 
 #[tokio::test]
-async fn a_watchers_backlog_is_sent_in_small_steps_beside_another_tenant() {
-    // On an overloaded host a run may take fewer steps. A broker that does not limit its steps takes few in every run.
-    let mut seen = Vec::new();
-    while seen.last().is_none_or(|steps| *steps < 16.0) {
-        assert!(seen.len() < 5, "steps of each run: {seen:?}");
-        seen.push(fewest_steps_of_a_backlog().await);
-    }
-}
-
-/// Watches a cache's current values and then its changes, and returns the smaller number of steps that they came in.
-async fn fewest_steps_of_a_backlog() -> f64 {
-    const KEYS: usize = 4096;
-    let mut fewest = f64::MAX;
+async fn a_watchers_backlog_of_tiny_changes_is_sent_in_steps() {
+    const KEYS: usize = 8192;
     let brokers = start(&[]);
     let client = Client::connect(&brokers, 0).await;
     let mut session = Session::open(&brokers, &client, TENANT).await;
@@ -361,8 +351,6 @@ async fn fewest_steps_of_a_backlog() -> f64 {
     for _ in 0..KEYS {
         session.stream.answers.answer().await;
     }
-    let other = Client::connect(&brokers, 0).await;
-    let mut other = Session::open(&brokers, &other, OTHER).await;
     // The metric counts the events of one step as one frame.
     let steps = || brokers.metric(0, "felix_client_frames_sent_total");
     for watch in [
@@ -370,23 +358,16 @@ async fn fewest_steps_of_a_backlog() -> f64 {
         json!({"type": "cache_watch", "prefix": "k", "from_offset": 0}),
     ] {
         let before = steps();
-        other.must(FIRST, json!({"type": "stream_shards"})).await;
         session.must(CACHE, watch).await;
         let mut events = Answers::new(client.conn.accept_uni().await.unwrap());
         events.next().await.expect("the hello");
         let mut keys = std::collections::BTreeSet::new();
-        let mut other_answers = 1.0;
-        for n in 0..KEYS {
+        for _ in 0..KEYS {
             assert!(keys.insert(events.json().await["key"].to_string()));
-            // The core forgets a tenant that has been silent for a second, which a slow host may need for the backlog.
-            if n % 64 == 0 {
-                other.must(FIRST, json!({"type": "stream_shards"})).await;
-                other_answers += 1.0;
-            }
         }
-        fewest = fewest.min(steps() - before - other_answers);
+        let steps = steps() - before;
+        assert!(steps >= 5.0, "{steps} frames");
     }
-    fewest
 }
 
 #[tokio::test]
@@ -489,44 +470,25 @@ async fn a_tenant_leaves_room_in_the_append_queue_to_another() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn beside_another_tenant_large_writes_do_not_pile_up_in_one_commit() {
-    // Each commit group is delayed by a second and could hold all six records. But while another tenant is active, the
-    // broker limits this tenant's bytes that wait for the disk to two such records, so the six take three seconds.
+async fn large_writes_wait_outside_the_append_queue_that_tenants_share() {
+    // The tenant's share of the queue holds seven of these records, and the broker reads ten at once.
     let brokers = start(&[
-        "--commit-max-bytes=4MiB",
-        "--peer-request-timeout-ms=9000",
+        "--max-queued-bytes=1MiB",
+        "--commit-max-bytes=64KiB",
         "--commits-in-flight=1",
-        "--commit-max-delay-us=1000000",
     ]);
-    let other = Client::connect(&brokers, 0).await;
-    let mut other = Session::open(&brokers, &other, OTHER).await;
-    let get = json!({"type": "cache_get", "key": "k"});
-    other.must(CACHE, get.clone()).await;
-    let reader = tokio::spawn(async move {
-        loop {
-            other.must(CACHE, get.clone()).await;
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    });
-    let request = publish(&text_of(600_000));
-    for node in [0, 1] {
-        let began = Instant::now();
-        let client = Client::connect(&brokers, node).await;
-        let mut publishers = tokio::task::JoinSet::new();
-        for _ in 0..6 {
-            let (mut session, request) = (
-                Session::open(&brokers, &client, TENANT).await,
-                request.clone(),
-            );
-            publishers.spawn(async move { session.must(FIRST, request).await });
-        }
-        publishers.join_all().await;
+    let client = Client::connect(&brokers, 0).await;
+    let mut publisher = client.stream(&brokers.token()).await;
+    for _ in 0..100 {
+        publisher.start_publish(FIRST, &[[7; 100_000]]).await;
+    }
+    for _ in 0..100 {
+        let outcome = publisher.answers.ack().await.outcome;
         assert!(
-            began.elapsed() >= Duration::from_secs(3),
-            "fewer than three commits"
+            matches!(outcome, PublishOutcome::Accepted { .. }),
+            "{outcome:?}"
         );
     }
-    assert!(!reader.is_finished());
 }
 
 #[tokio::test]

@@ -227,7 +227,7 @@ metrics! {
 
         gauge subscriptions "subscriptions" "Subscriptions open now.";
         gauge subscriptions_waiting "subscriptions_waiting" "Subscriptions that have something to read and no room for it.";
-        gauge replays_waiting "replays_waiting" "Subscriptions that replay old records and wait because requests saturate their core.";
+        gauge replays_waiting "replays_waiting" "Subscriptions that lag, and whose next batch waits for its turn on their core.";
         gauge client_queued_bytes "client_queued_bytes" "Bytes queued for clients and peers that their transport has not taken.";
         gauge client_buffered_bytes "client_buffered_bytes" "Bytes of clients' frames that have not come whole.";
         counter subscriptions_opened "subscriptions_opened_total" "Subscriptions accepted.";

@@ -12,10 +12,10 @@
 //! * [`ownership`]: whether this broker may serve a request for a shard.
 //! * [`replication`]: leaders, followers, commit offsets, in-sync replicas and leases.
 //! * [`client_code`], [`client_session`]: client errors, connections and streams.
-//! * [`subscription`], `replay_budget`: a subscriber's position, and how fast subscribers may read old records.
+//! * [`subscription`]: a subscriber's position.
 //! * [`cache`], [`group`], `stream`: the state of caches, consumer groups, producers and commits.
 //! * `agreement`: the time and retention limits that brokers agree on.
-//! * `quota`, `shares`: tenants' quotas, and their fair shares of a core.
+//! * `quota`, `shares`, `scheduler`: tenants' quotas, and their shares of a core's limits and of its time.
 //! * [`digest`]: digests of records, by which replicas are compared.
 //! * [`convert`]: converts wire messages to these machines' inputs.
 
@@ -33,12 +33,11 @@ pub mod group;
 pub mod handshake;
 pub mod outcome;
 pub mod ownership;
-pub(crate) mod pacing;
 pub mod peer;
 pub(crate) mod quota;
 pub(crate) mod repair;
-pub(crate) mod replay_budget;
 pub mod replication;
+pub(crate) mod scheduler;
 pub(crate) mod shares;
 pub(crate) mod stream;
 pub mod subscription;

@@ -1,32 +1,15 @@
-//! How tenants share a core: [`Pool`] divides a limited resource, [`Queues`] orders their work, [`Slices`] divides CPU
-//! time.
+//! How tenants share a core: [`Pool`] divides a limited resource, and [`Queues`] orders their work.
 //!
 //! A pool uses dynamic thresholds: a tenant may take more while it holds less than [`HELD_TO_FREE`] times what is free.
 //! The first tenant to take all it can gets three quarters of a limit, the second gets three quarters of the rest, and
 //! so on. Tenants that compete converge on equal shares. Nothing is set aside for a tenant that takes nothing.
 
 use std::collections::VecDeque;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use super::pacing::Pacer;
+use storage_uring::fair_queue::FairQueue;
 
 const HELD_TO_FREE: usize = 3;
-
-/// The time slice that a tenant gets for each [`Activity`] in a turn, while other tenants use the core.
-const CONTENDED_SLICE: Duration = Duration::from_micros(100);
-/// How many times a scanning tenant's work counts against its slices. Prefix watches fill the slices of nearly every
-/// activity at once, and another tenant's request would wait for all of them in each of the turns that it takes.
-const SCANNING_WEIGHT: u32 = 4;
-/// How long that weight lasts after a step of a scan, so that it also covers sending what the scan found.
-const SCANNING_FOR: Duration = Duration::from_millis(100);
-/// The slice of a tenant that has the core to itself. It is bounded so that the core still handles replication
-/// heartbeats and renews leader leases in time.
-const SOLE_SLICE: Duration = Duration::from_millis(10);
-/// How long after its last work a tenant counts as using the core.
-const ACTIVE_FOR: Duration = Duration::from_secs(1);
-/// The most time that a tenant must pay back after overrunning its slice. A longer overrun probably means that the
-/// process was suspended.
-const MAX_DEBT: Duration = Duration::from_millis(50);
 
 /// A tenant's index in one core's per-tenant tables.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -193,6 +176,18 @@ impl<T> Queues<T> {
         queue
     }
 
+    /// Removes the oldest item of the tenant that is furthest behind in `order`, of those for which `may_go` returns
+    /// true. Its classes are the tenants' indexes.
+    pub(crate) fn pop_fair(
+        &mut self,
+        order: &mut FairQueue,
+        may_go: impl Fn(Tenant) -> bool,
+    ) -> Option<T> {
+        let ready = self.tenants().filter(|it| may_go(*it)).map(|it| it.0);
+        let next = order.next(ready, Duration::ZERO)?;
+        self.pop(|it| it.0 == next)
+    }
+
     /// Removes the oldest item of the next tenant for which `may_go` returns true.
     pub(crate) fn pop(&mut self, mut may_go: impl FnMut(Tenant) -> bool) -> Option<T> {
         for _ in 0..self.waiting.len() {
@@ -208,114 +203,6 @@ impl<T> Queues<T> {
             }
         }
         None
-    }
-}
-
-/// A kind of work. Each has a slice of its own, so that a tenant's publishers cannot starve its subscribers.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum Activity {
-    /// Reading and decoding frames of clients.
-    Receiving,
-    /// Executing requests on their shards.
-    Serving,
-    /// Encoding answers.
-    Answering,
-    /// Encoding records for delivery to subscribers.
-    Delivering,
-    /// Handling completed disk reads for clients.
-    Reading,
-    /// Scans of a cache's keys.
-    Scanning,
-}
-
-#[derive(Debug, Default)]
-struct Account {
-    /// The time used for each activity. Every turn subtracts one slice.
-    spent: [Duration; Activity::Scanning as usize + 1],
-    scanning_until: Option<Instant>,
-    turn: u64,
-}
-
-/// Deficit round robin over a core's time. A tenant that overruns its slice skips turns until the excess is paid back.
-/// This wastes almost no time, because a turn that all tenants skip takes microseconds. Only the [`Pacer`], which
-/// pauses busy tenants to keep latency low for the rest, can leave the core idle while work waits.
-#[derive(Debug, Default)]
-pub(crate) struct Slices {
-    accounts: Vec<Account>,
-    turn: u64,
-    running: Option<(Tenant, Activity, Instant)>,
-    last_active: Option<(Tenant, Instant)>,
-    contended_until: Option<Instant>,
-    pub pacer: Pacer,
-}
-
-impl Slices {
-    pub(crate) fn on_turn(&mut self, now: Instant) {
-        self.turn += 1;
-        self.contended_until.take_if(|until| *until <= now);
-    }
-
-    /// Whether several tenants have used the core lately.
-    pub(crate) fn is_contended(&self) -> bool {
-        self.contended_until.is_some()
-    }
-
-    pub(crate) fn is_running(&self) -> bool {
-        self.running.is_some()
-    }
-
-    pub(crate) fn note_active(&mut self, tenant: Tenant, now: Instant) {
-        if tenant == Tenant::NONE {
-            return;
-        }
-        match self.last_active.replace((tenant, now)) {
-            Some((other, at)) if other != tenant && now < at + ACTIVE_FOR => {
-                self.contended_until = Some(at + ACTIVE_FOR);
-            }
-            Some(_) | None => {}
-        }
-    }
-
-    /// Whether the tenant has time left in this turn. If so, it is charged from `now` until the next `start` or `stop`.
-    pub(crate) fn start(&mut self, tenant: Tenant, activity: Activity, now: Instant) -> bool {
-        self.stop(now);
-        self.note_active(tenant, now);
-        if matches!(activity, Activity::Receiving) {
-            self.pacer.on_request(tenant, now);
-        }
-        let slice = match self.is_contended() {
-            true => CONTENDED_SLICE,
-            false => SOLE_SLICE,
-        };
-        let account = entry(&mut self.accounts, tenant);
-        let turns = self.turn - std::mem::replace(&mut account.turn, self.turn);
-        if turns > 0 {
-            let credit = slice.saturating_mul(u32::try_from(turns).unwrap_or(u32::MAX));
-            account.spent = account.spent.map(|it| it.saturating_sub(credit));
-        }
-        let has_time = account.spent[activity as usize] < slice && !self.pacer.is_paused(tenant);
-        self.running = has_time.then_some((tenant, activity, now));
-        has_time
-    }
-
-    /// Notes that the running tenant scans a cache. Beside other tenants, all its slices then shrink for a while.
-    pub(crate) fn note_scan(&mut self) {
-        if let Some((tenant, _, since)) = self.running.filter(|_| self.is_contended()) {
-            self.accounts[tenant.0].scanning_until = Some(since + SCANNING_FOR);
-        }
-    }
-
-    pub(crate) fn stop(&mut self, now: Instant) {
-        if let Some((tenant, activity, since)) = self.running.take() {
-            let account = &mut self.accounts[tenant.0];
-            account.scanning_until.take_if(|until| *until <= now);
-            let weight = account.scanning_until.map_or(1, |_| SCANNING_WEIGHT);
-            let spent = &mut account.spent[activity as usize];
-            if now > since {
-                *spent = MAX_DEBT.min(*spent + weight * (now - since));
-                self.pacer.charge(tenant, now - since, now);
-            }
-        }
     }
 }
 
@@ -380,43 +267,5 @@ mod tests {
         let rest: Vec<_> = std::iter::from_fn(|| queues.pop(|_| true)).collect();
         assert_eq!(rest, [1, 5, 2, 3]);
         assert!(queues.is_empty() && !queues.holds(A));
-    }
-
-    #[test]
-    fn a_scan_shrinks_all_slices_of_its_tenant_for_a_while() {
-        let (mut slices, mut now) = (Slices::default(), Instant::now());
-        slices.note_active(B, now);
-        assert!(slices.start(A, Activity::Scanning, now));
-        slices.note_scan();
-        for expected_steps in [25, 100] {
-            let mut steps = 0;
-            for _ in 0..100 {
-                while slices.start(A, Activity::Serving, now) {
-                    now += CONTENDED_SLICE;
-                    steps += 1;
-                }
-                slices.on_turn(now);
-            }
-            assert_eq!(steps, expected_steps);
-            now += SCANNING_FOR;
-        }
-    }
-
-    #[test]
-    fn an_overrun_is_made_up_for_while_others_go_on() {
-        let (mut slices, start) = (Slices::default(), Instant::now());
-        slices.note_active(B, start);
-        assert!(slices.start(A, Activity::Serving, start));
-        let now = start + 10 * CONTENDED_SLICE;
-        assert!(slices.start(A, Activity::Delivering, now));
-        let mut turns_sat_out = 0;
-        while !slices.start(A, Activity::Serving, now) {
-            assert!(slices.start(B, Activity::Serving, now));
-            slices.on_turn(now);
-            turns_sat_out += 1;
-        }
-        assert_eq!(turns_sat_out, 10);
-        slices.on_turn(now + ACTIVE_FOR);
-        assert!(!slices.is_contended());
     }
 }

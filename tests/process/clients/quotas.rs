@@ -29,7 +29,8 @@ fn cluster() -> Brokers {
 
 /// Sets one of the tenant's quotas; 0 means no limit.
 fn set_quota(brokers: &Brokers, key: &str, value: u64) {
-    let reloads = [0, 1, 2].map(|node| brokers.metric(node, "felix_catalog_reloads_total"));
+    let nodes = 0..brokers.cluster.nodes().len();
+    let reloads = Vec::from_iter(nodes.map(|it| brokers.metric(it, "felix_catalog_reloads_total")));
     brokers.edit_catalog(|catalog| {
         let tenant = catalog["tenant"][0].as_table_mut().unwrap();
         tenant.insert(key.into(), (value as i64).into());
@@ -153,6 +154,32 @@ async fn readers_are_slowed_to_the_rate_and_do_not_slow_publishers() {
     let mut publishers = Load::default();
     publishers.publish(&brokers, 1, FIRST).await;
     assert!(publishers.bytes_per_s(2).await > RATE as f64);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_small_answer_passes_large_ones_that_wait_for_the_rate() {
+    const LARGE: usize = 24;
+    let brokers = Brokers::start_with(1, |spec| spec.caches = vec![ShardedSpec::new(CACHE, 1)]);
+    let mut cache = CacheClient::connect(&brokers, 0).await;
+    cache.put("small", b"1").await;
+    cache.put("large", &vec![7; RATE as usize / 5]).await;
+    let mut clients = Vec::new();
+    for _ in 0..LARGE {
+        clients.push(CacheClient::connect(&brokers, 0).await);
+    }
+    set_quota(&brokers, "out_bytes_per_s", RATE);
+    // A core applies a quota in its next housekeeping.
+    while brokers.metric(0, "felix_tenant_throttled_total") == 0.0 {
+        clients[0].get("large").await;
+    }
+    let mut gets = JoinSet::new();
+    for mut client in clients {
+        gets.spawn(async move { client.get("large").await });
+    }
+    gets.join_next().await;
+    assert!(cache.get("small").await.is_some());
+    let before = std::iter::from_fn(|| gets.try_join_next()).count();
+    assert!(before < LARGE - 4, "{before} more large answers came first");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -46,12 +46,16 @@ impl<H: Host> EventLoop<H> {
         }
     }
 
-    /// Goes on with the requests, answers and client streams that have waited for their tenant's slice.
-    pub(super) fn run_deferred(&mut self) {
+    pub(super) fn serve_deferred(&mut self) {
         while let Some((ticket, request)) = self.cx.poll_deferred() {
             self.serve_now(ticket, request);
             self.dispatch();
         }
+    }
+
+    /// Goes on with the requests, answers and client streams that have waited for their tenant's slice.
+    pub(super) fn run_deferred(&mut self) {
+        self.serve_deferred();
         self.clients.send_answers(&mut self.cx);
         while let Some((conn, stream)) = self.clients.poll_deferred(&mut self.cx) {
             self.on_readable(conn, stream);

@@ -42,10 +42,6 @@ pub(crate) trait Host {
 
     /// Monotonic time. Only differences are used.
     fn now(&self) -> Instant;
-    /// [`Self::now`] at less cost, and up to one tick of the kernel (1 to 10 ms) late.
-    fn coarse_now(&self) -> Instant {
-        self.now()
-    }
     /// How long the host has been suspended in all, which [`Self::now`] does not count.
     fn suspended(&self) -> Duration {
         Duration::ZERO

@@ -11,7 +11,9 @@ impl<H: Host> EventLoop<H> {
         let cx = &mut self.leader.with(&mut self.cx);
         let view = cx.routes.catalog().view();
         let live = view.and_then(|view| view.live.get(&cx.me));
-        if !live.is_some_and(|live| live.disks.stalled_cores.contains(&cx.index)) {
+        let is_stalled = live.is_some_and(|live| live.disks.stalled_cores.contains(&cx.index));
+        cx.set_disk_stalled(is_stalled);
+        if !is_stalled {
             return;
         }
         for (token, log) in cx.writes_in_flight() {

@@ -53,6 +53,8 @@ impl<H: Host> EventLoop<H> {
             self.dispatch();
         }
         self.take_completions();
+        // Writes that have waited for these completions join this turn's commit.
+        self.serve_deferred();
         self.take_disk_reads();
         while let Some(timer) = self.cx.timers.pop_due(self.cx.mono) {
             self.on_timer(timer);
@@ -95,9 +97,7 @@ impl<H: Host> EventLoop<H> {
         if is_housekeeping && H::PUBLISHES_STATUS {
             self.report();
         }
-        let took = self.cx.host.now() - self.cx.now;
-        self.clients.subscriptions_mut().end_turn(&self.cx, took);
-        let took = took.as_micros() as u64;
+        let took = (self.cx.host.now() - self.cx.now).as_micros() as u64;
         if took > self.cx.metrics.longest_turn_us.get() {
             self.cx.metrics.longest_turn_us.set(took);
         }
@@ -135,8 +135,7 @@ impl<H: Host> EventLoop<H> {
 
     /// When the next turn is due if nothing arrives.
     pub(crate) fn next_deadline(&self) -> Instant {
-        let replay = self.clients.subscriptions().next_deadline();
-        let due = self.cx.timers.next().into_iter().chain(replay).min();
+        let due = self.cx.timers.next();
         let due = due.map(|at| self.cx.started + Duration::from_micros(at.as_micros()));
         let deadlines = due.into_iter().chain(self.cx.next_resume());
         deadlines.fold(self.report_at, Instant::min)

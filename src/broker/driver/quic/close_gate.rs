@@ -17,7 +17,6 @@ use quinn_proto::{Connection, RttEstimator};
 /// Creates CUBIC controllers wrapped in a `Gate`.
 pub(super) struct Gated {
     pub cubic: Arc<CubicConfig>,
-    pub send_window_bytes: u64,
 }
 
 impl ControllerFactory for Gated {
@@ -25,7 +24,6 @@ impl ControllerFactory for Gated {
         Box::new(Gate {
             inner: Arc::clone(&self.cubic).build(now, current_mtu),
             is_open: Arc::default(),
-            send_window_bytes: self.send_window_bytes,
         })
     }
 }
@@ -39,14 +37,7 @@ pub(super) fn open(proto: &Connection) {
     }
 }
 
-/// The send window that a connection was configured with. The gate carries it, since quinn-proto has no getter.
-pub(super) fn send_window_bytes(proto: &Connection) -> Option<u64> {
-    let copy = proto.congestion_state().clone_box().into_any();
-    Some(copy.downcast::<Gate>().ok()?.send_window_bytes)
-}
-
 struct Gate {
-    send_window_bytes: u64,
     inner: Box<dyn Controller>,
     is_open: Arc<AtomicBool>,
 }
@@ -63,7 +54,6 @@ impl Controller for Gate {
         Box::new(Self {
             inner: self.inner.clone_box(),
             is_open: Arc::clone(&self.is_open),
-            send_window_bytes: self.send_window_bytes,
         })
     }
 

@@ -10,9 +10,7 @@ use std::time::Instant;
 
 use quinn_proto::{Connection, ConnectionHandle, StreamId};
 
-use super::send_queue::{
-    self, Progress, SendQueue, CONTENDED_QUANTUM_BYTES, EXPEDITED_BYTES, QUANTUM_BYTES,
-};
+use super::send_queue::{self, Progress, SendQueue, QUANTUM_BYTES};
 use super::{ConnId, EndpointId, StreamError, StreamMap};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,9 +41,6 @@ pub(super) struct Conn {
     /// Streams whose send queue may be able to make progress.
     to_push: Vec<StreamId>,
     queued_bytes: usize,
-    /// The configured send window. quinn-proto has no getter for it, so it is read from our congestion controller
-    /// (module `close_gate`); `None` if the connection uses another controller.
-    send_window_bytes: Option<u64>,
     /// Whether opening a stream has failed at the peer's stream limit, for each kind of stream (bidirectional,
     /// unidirectional).
     pub(super) wants_streams: [bool; 2],
@@ -133,41 +128,27 @@ impl Conn {
 
     /// Moves queued bytes into quinn-proto as far as flow control allows, and calls `drained` for each queue that was
     /// blocked and is now empty. Returns the number of bytes dropped because their stream is closed.
-    pub(super) fn push_queues(
-        &mut self,
-        is_contended: bool,
-        mut drained: impl FnMut(StreamId),
-    ) -> u64 {
+    pub(super) fn push_queues(&mut self, mut drained: impl FnMut(StreamId)) -> u64 {
         let mut dropped = 0;
         let mut to_push = std::mem::take(&mut self.to_push);
         let queues = &self.queues;
         send_queue::order(&mut to_push, |stream| {
             queues.get(&stream).map_or(0, SendQueue::queued_bytes)
         });
-        let mut push = |conn: &mut Self, stream, max_bytes| {
-            let (progress, gone_bytes) = conn.push_queue(stream, max_bytes, &mut drained);
+        send_queue::share(&mut to_push, |stream| {
+            let (progress, gone_bytes) = self.push_queue(stream, &mut drained);
             dropped += gone_bytes;
             progress
-        };
-        if let Some(whole) = self.send_window_bytes.filter(|_| is_contended) {
-            to_push.retain(|&it| push(self, it, EXPEDITED_BYTES) == Progress::More);
-            let window = send_queue::contended_window(self.proto.min_rtt()).min(whole);
-            self.proto.set_send_window(window);
-            send_queue::share(&mut to_push, |it| push(self, it, CONTENDED_QUANTUM_BYTES));
-            self.proto.set_send_window(whole);
-        } else {
-            send_queue::share(&mut to_push, |it| push(self, it, QUANTUM_BYTES));
-        }
+        });
         self.to_push = to_push;
         dropped
     }
 
-    /// Moves about `max_bytes` of one queue into quinn-proto. Returns the queue's resulting state, and the bytes
+    /// Moves a quantum of one queue into quinn-proto. Returns the queue's resulting state, and the bytes
     /// dropped if the stream is closed.
     fn push_queue(
         &mut self,
         stream: StreamId,
-        max_bytes: usize,
         drained: &mut impl FnMut(StreamId),
     ) -> (Progress, u64) {
         let Some(queue) = self.queues.get_mut(&stream) else {
@@ -175,7 +156,7 @@ impl Conn {
         };
         let before = queue.queued_bytes();
         let mut send = self.proto.send_stream(stream);
-        let progress = queue.push_into(&mut send, max_bytes);
+        let progress = queue.push_into(&mut send, QUANTUM_BYTES);
         self.queued_bytes -= before - queue.queued_bytes();
         queue.listed = progress == Progress::More;
         match progress {
@@ -239,7 +220,6 @@ impl ConnTable {
             id,
             endpoint,
             handle,
-            send_window_bytes: super::close_gate::send_window_bytes(&proto),
             proto,
             phase: Phase::Handshaking,
             close_unsent: false,

@@ -1,4 +1,4 @@
-//! Tests of links and sockets that several tenants share, between two `Pump`s (QUIC drivers) on loopback. The clock
+//! Tests of links and sockets that many senders share, between two `Pump`s (QUIC drivers) on loopback. The clock
 //! advances only when a test runs a turn.
 
 use std::time::{Duration, Instant};
@@ -60,16 +60,9 @@ fn connect() -> (Pump, Pump, ConnId, Instant) {
 
 #[test]
 fn a_sender_that_builds_a_queue_in_a_shared_socket_is_slowed_without_loss() {
-    for (is_contended, is_pacing, backlog_bytes, is_slowed) in [
-        (true, false, 1 << 20, true),
-        (false, false, 1 << 20, false),
-        (true, true, 32 << 10, true),
-        (true, false, 32 << 10, false),
-    ] {
+    for (backlog_bytes, is_slowed) in [(8 << 20, true), (1 << 20, false)] {
         let (mut client, mut broker, conn, mut now) = connect();
         broker.client_endpoint = Some(EndpointId(0));
-        broker.has_short_turns = is_contended;
-        broker.is_pacing = is_pacing;
         // Fake a backlog of unread datagrams: the host's default socket buffers may be too small for a real one.
         broker.endpoints[0].backlog_bytes = backlog_bytes;
         let stream = client.open_bi(conn).unwrap();
@@ -89,23 +82,30 @@ fn a_sender_that_builds_a_queue_in_a_shared_socket_is_slowed_without_loss() {
 }
 
 #[test]
-fn a_large_frame_waits_at_the_sender_and_a_small_one_passes_it() {
+fn a_small_frame_passes_a_large_one_that_fills_the_send_window() {
     let (mut leader, mut follower, link, mut now) = connect();
-    // Sends `bytes` bytes on a new stream, and returns how many of them remain queued at the sender.
-    let send = |pump: &mut Pump, now, bytes| {
-        let stream = pump.open_bi(link).unwrap();
-        pump.send(link, stream, vec![7; bytes].into()).unwrap();
-        pump.flush(now);
-        pump.queued_bytes(link, stream)
-    };
-
-    leader.has_short_turns = true;
-    assert!(send(&mut leader, now, 2 << 20) > 1 << 20);
-    assert_eq!(send(&mut leader, now, 100), 0);
-    turn_until([&mut leader, &mut follower], &mut now, |it| {
-        matches!(it, PumpEvent::Drained { .. })
+    let [large, small] = [32 << 20, 100].map(|bytes| {
+        let stream = leader.open_bi(link).unwrap();
+        leader.send(link, stream, vec![7; bytes].into()).unwrap();
+        leader.flush(now);
+        stream
     });
-
-    leader.has_short_turns = false;
-    assert_eq!(send(&mut leader, now, 2 << 20), 0);
+    assert!(leader.queued_bytes(link, large) > 0);
+    let mut arrived = 0;
+    for _ in 0..100_000 {
+        now += Duration::from_micros(10);
+        for pump in [&mut leader, &mut follower] {
+            pump.poll_io(now);
+            pump.flush(now);
+        }
+        while let Some(event) = follower.next_event() {
+            if let PumpEvent::Readable { conn, stream } = event {
+                if stream == small {
+                    return assert!(arrived < 1 << 20, "{arrived} bytes came first");
+                }
+                follower.read_each(conn, stream, usize::MAX, |it| arrived += it.len());
+            }
+        }
+    }
+    panic!("the small frame did not arrive");
 }

@@ -123,12 +123,7 @@ pub struct Pump {
     pub(super) crowded_line: Throttle,
     /// Bytes queued on all streams of all connections.
     pub(super) queued_bytes: usize,
-    /// Limits each connection to one send call a turn. Set while several tenants are using the core.
-    pub(crate) has_short_turns: bool,
-    /// Set while the core throttles a busy tenant to cut the other tenants' latency. The pump then receives less per
-    /// turn, and lowers the `backlog_bytes` at which it marks clients' packets as congested (ECN) to slow them down.
-    pub(crate) is_pacing: bool,
-    /// The endpoint that clients connect to. The others carry links between brokers, which tenants share.
+    /// The endpoint that clients connect to. The others carry links between brokers.
     pub(crate) client_endpoint: Option<EndpointId>,
     send_buffer: Vec<u8>,
     pub(super) response: Vec<u8>,
@@ -153,8 +148,6 @@ impl Pump {
             spin: SpinHistory::default(),
             crowded_line: Throttle::default(),
             queued_bytes: 0,
-            has_short_turns: false,
-            is_pacing: false,
             client_endpoint: None,
             send_buffer: Vec::new(),
             response: Vec::new(),
@@ -313,17 +306,11 @@ impl Pump {
         conn.dirty = false;
         let (id, events) = (conn.id, &mut self.events);
         let queued = conn.queued_bytes();
-        let is_contended = self.has_short_turns && Some(conn.endpoint) != self.client_endpoint;
-        self.counters.dropped_after_reset_bytes += conn.push_queues(is_contended, |stream| {
-            events.push_back(PumpEvent::Drained { conn: id, stream })
-        });
+        self.counters.dropped_after_reset_bytes +=
+            conn.push_queues(|stream| events.push_back(PumpEvent::Drained { conn: id, stream }));
         self.queued_bytes -= queued - conn.queued_bytes();
         let endpoint = &mut self.endpoints[conn.endpoint.index()];
-        let mut calls_left = match self.has_short_turns {
-            true => 1,
-            false => self.config.send_calls_per_turn.max(1),
-        };
-        let mut is_first = true;
+        let mut calls_left = self.config.send_calls_per_turn.max(1);
         loop {
             if endpoint.outbox.is_blocked() {
                 endpoint.retry_at.get_or_insert(now + SEND_RETRY);
@@ -347,12 +334,6 @@ impl Pump {
                     // If the connection is closed, this transmit can only be its CONNECTION_CLOSE frame.
                     conn.close_unsent = false;
                     endpoint.outbox.send(&transmit, &self.send_buffer);
-                    // A transmit smaller than the MTU usually means that the connection has no more to send. Allow one
-                    // extra `poll_transmit` to confirm that, or the connection would be queued for another turn.
-                    calls_left += usize::from(
-                        self.has_short_turns && transmit.size < usize::from(mtu) && is_first,
-                    );
-                    is_first = false;
                 }
                 None => break,
             }

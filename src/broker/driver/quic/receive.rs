@@ -16,17 +16,13 @@ use super::handshakes::Admission;
 use super::keys::foreign_core;
 use super::pump::{touch, Pump};
 use super::{CloseReason, ConnId, EndpointId, PumpEvent, Side, StrayDatagram};
+use crate::proto::scheduler::IN_FLIGHT_BYTES;
 
 /// Most batches of coalesced (GRO) datagrams that one turn takes from a socket during a bulk transfer, so that they are
 /// still in the CPU cache when they are read.
 const BULK_BATCHES_PER_TURN: usize = 4;
 /// A batch of this size is part of a bulk transfer.
 const BULK_BYTES: usize = 32 << 10;
-/// A socket that yields this much without becoming empty has a standing queue.
-const STANDING_QUEUE_BYTES: usize = 128 << 10;
-/// Replaces `STANDING_QUEUE_BYTES` while the core throttles a busy tenant to cut the other tenants' latency
-/// (`is_pacing`). A turn then also stops reading a socket once one receive call has returned this many bytes.
-const PACED_QUEUE_BYTES: usize = 16_000;
 /// A packet of this size, QUIC's minimum MTU, suggests a bulk sender. Smaller packets get no ECN marks.
 const FULL_PACKET_BYTES: usize = 1200;
 
@@ -65,8 +61,7 @@ impl Pump {
             let bytes: usize = meta[..batches].iter().map(|it| it.len).sum();
             let is_bulk = bytes >= batches * BULK_BYTES;
             self.endpoints[index].is_bulk = is_bulk;
-            let is_enough = self.is_pacing && bytes >= PACED_QUEUE_BYTES;
-            if !full || is_enough || is_bulk && slots >= BULK_BATCHES_PER_TURN {
+            if !full || is_bulk && slots >= BULK_BATCHES_PER_TURN {
                 break;
             }
             self.buffers.grow();
@@ -78,19 +73,16 @@ impl Pump {
         full
     }
 
-    /// Active queue management for a socket that several tenants are using. Without it, a fast sender fills the
-    /// socket's buffer with megabytes, behind which every other tenant's request waits. An ECN mark makes the sender
+    /// Active queue management for the clients' socket. Without it, a fast sender fills the
+    /// socket's buffer with megabytes, behind which every other client's request waits. An ECN mark makes the sender
     /// shrink its congestion window, and loses nothing.
     fn mark_congestion(&mut self, index: usize, meta: &mut RecvMeta) {
-        if !self.has_short_turns || self.client_endpoint != Some(EndpointId(index as u8)) {
+        if self.client_endpoint != Some(EndpointId(index as u8)) {
             return;
         }
-        let limit = match self.is_pacing {
-            true => PACED_QUEUE_BYTES,
-            false => STANDING_QUEUE_BYTES,
-        };
         let backlog = &mut self.endpoints[index].backlog_bytes;
-        if *backlog >= limit && meta.stride >= FULL_PACKET_BYTES {
+        // A socket that yields this much without becoming empty has a standing queue.
+        if *backlog >= IN_FLIGHT_BYTES && meta.stride >= FULL_PACKET_BYTES {
             meta.ecn = meta.ecn.and(Some(quinn_udp::EcnCodepoint::Ce));
         }
         *backlog += meta.len;

@@ -12,7 +12,6 @@
 //! Invariant: `queued_bytes` is the sum of what `chunks` and `tail` hold, in order of queueing.
 
 use std::collections::VecDeque;
-use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use quinn_proto::{SendStream, StreamId, WriteError};
@@ -26,21 +25,6 @@ const RUN_BYTES: usize = 32 * 1024;
 const SLICE_BYTES: usize = 128 * 1024;
 /// The bytes that a stream may pass to quinn-proto before the connection's next stream is served.
 pub(super) const QUANTUM_BYTES: usize = 256 * 1024;
-
-/// Replaces `QUANTUM_BYTES` on a link that several tenants are using.
-pub(super) const CONTENDED_QUANTUM_BYTES: usize = 16 * 1024;
-/// The bytes that each stream may pass to quinn-proto before the round-robin starts, regardless of
-/// [`contended_window`], so that small requests need not wait.
-pub(super) const EXPEDITED_BYTES: usize = 4 * 1024;
-
-/// The send window of a link that several tenants are using: the bandwidth-delay product at 10 Gbit/s, and at least 64
-/// KiB. More would only queue in the receiver's socket, ahead of the other tenants' requests.
-pub(super) fn contended_window(min_rtt: Duration) -> u64 {
-    const BYTES_PER_US: u64 = 1250;
-    (min_rtt.as_micros() as u64)
-        .saturating_mul(BYTES_PER_US)
-        .max(64 << 10)
-}
 
 /// The result of moving a queue's bytes into quinn-proto.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -108,7 +108,6 @@ impl TransportSettings {
             .mtu_discovery_config(Some(discovery))
             .congestion_controller_factory(Arc::new(Gated {
                 cubic: Arc::default(),
-                send_window_bytes: self.send_window_bytes,
             }))
             .crypto_buffer_size(super::hello::MAX_HELLO_BYTES)
             // Disable QUIC's DATAGRAM extension, which neither clients nor brokers use. The ACK frequency is left at

@@ -1,28 +1,34 @@
-//! A token bucket that may be overdrawn, with a queue of the requests or subscriptions that wait for credit.
+//! A tenant's rate in one direction, with the requests, subscriptions and large answers that wait for credit.
 
 use std::collections::VecDeque;
 use std::time::Duration;
+
+use storage_uring::fair_queue::{FairQueue, Rate, LATENCY_GOAL};
 
 use super::Demand;
 use crate::proto::MonoTime;
 
 /// The bucket's capacity is the rate times this duration.
 const BURST: Duration = Duration::from_millis(250);
-/// One waiter is released per this many bytes of credit. It is an estimate, since the bytes that a waiter will transfer
-/// are not known yet.
-const RELEASE_BYTES: f64 = 65_536.0;
-const SHORTEST_WAIT: Duration = Duration::from_millis(1);
+/// What a waiter counts for whose bytes are not known yet.
+const ESTIMATED_BYTES: u64 = 64 << 10;
 /// Waiters are checked at least this often, because the rate may have been raised.
 const LONGEST_WAIT: Duration = Duration::from_millis(100);
 
 /// Limits the byte rate of one tenant's traffic on one core. While credit is positive, a message of any size may pass.
+///
+/// Large answers are a class of their own, so other waiters get through after one of them, however many are queued.
 #[derive(Debug)]
 pub(crate) struct Limiter<W> {
-    bytes_per_s: f64,
-    /// In bytes; negative after an overdraft.
-    credit: f64,
-    refilled_at: MonoTime,
-    waiting: VecDeque<W>,
+    rate: Rate,
+    /// The time up to which credit has accrued. While there are waiters, only [`Self::release`] advances it, so they go
+    /// first.
+    accrued_at: Duration,
+    classes: FairQueue,
+    /// By class, each with its bytes if they are known.
+    waiting: [VecDeque<(W, Option<u64>)>; 2],
+    /// The large answers of the last release, which are charged only when they are sent.
+    released_bytes: u64,
     /// Bytes that were charged and not yet reported by [`Self::take_demand`].
     unreported: f64,
     reported_at: MonoTime,
@@ -30,78 +36,92 @@ pub(crate) struct Limiter<W> {
 
 impl<W> Limiter<W> {
     pub(crate) fn new(bytes_per_s: u64, now: MonoTime) -> Self {
-        let bytes_per_s = bytes_per_s.max(1) as f64;
+        let accrued_at = now.since(MonoTime::ZERO);
         Self {
-            bytes_per_s,
-            credit: bytes_per_s * BURST.as_secs_f64(),
-            refilled_at: now,
-            waiting: VecDeque::new(),
+            rate: Rate::new(bytes_per_s, BURST, accrued_at),
+            accrued_at,
+            classes: FairQueue::default(),
+            waiting: Default::default(),
+            released_bytes: 0,
             unreported: 0.0,
             reported_at: now,
         }
     }
 
     pub(crate) fn set_rate(&mut self, bytes_per_s: u64, now: MonoTime) {
-        self.refill(now);
-        self.bytes_per_s = bytes_per_s.max(1) as f64;
+        self.accrue(now);
+        self.rate.set(bytes_per_s, self.accrued_at);
     }
 
-    /// Whether a frame may pass now. While there are waiters, only [`Self::release`] refills the bucket, so they go
-    /// first.
+    /// Whether a frame may pass now.
     pub(crate) fn has_credit(&mut self, now: MonoTime) -> bool {
-        if self.waiting.is_empty() {
-            self.refill(now);
+        if !self.is_awaited() {
+            self.accrue(now);
         }
-        self.credit > 0.0
+        self.rate.credit(self.accrued_at) > 0.0
     }
 
-    /// The bytes in the bucket; 0 after an overdraft.
-    pub(crate) fn credit(&mut self, now: MonoTime) -> u64 {
-        self.has_credit(now);
-        self.credit as u64
+    /// Whether nobody waits, and `bytes` would not overdraw the credit.
+    pub(crate) fn covers(&mut self, bytes: u64, now: MonoTime) -> bool {
+        !self.is_awaited() && self.accrue(now) >= bytes as f64
     }
 
     pub(crate) fn charge(&mut self, bytes: u64, now: MonoTime) {
         self.has_credit(now);
-        self.credit -= bytes as f64;
+        self.rate.charge(bytes, self.accrued_at);
         self.unreported += bytes as f64;
     }
 
-    pub(crate) fn wait(&mut self, waiter: W) {
-        self.waiting.push_back(waiter);
+    /// `large_bytes` is the size of a large answer.
+    pub(crate) fn wait(&mut self, waiter: W, large_bytes: Option<u64>) {
+        self.waiting[usize::from(large_bytes.is_some())].push_back((waiter, large_bytes));
     }
 
-    pub(crate) fn is_awaited(&self) -> bool {
-        !self.waiting.is_empty()
+    pub(super) fn is_awaited(&self) -> bool {
+        self.waiting.iter().any(|it| !it.is_empty())
     }
 
-    pub(crate) fn retain(&mut self, still_waits: impl FnMut(&W) -> bool) {
-        self.waiting.retain(still_waits);
+    pub(crate) fn retain(&mut self, mut still_waits: impl FnMut(&W) -> bool) {
+        for queue in &mut self.waiting {
+            queue.retain(|it| still_waits(&it.0));
+        }
     }
 
     /// When to call [`Self::release`]. `None` if nobody waits.
     pub(crate) fn next_release(&self, now: MonoTime) -> Option<MonoTime> {
-        let wait_s = (-self.credit / self.bytes_per_s).clamp(0.0, LONGEST_WAIT.as_secs_f64());
-        let wait = Duration::from_secs_f64(wait_s).max(SHORTEST_WAIT);
-        self.is_awaited().then(|| now + wait)
+        let wait = self.rate.wait_for(self.released_bytes, self.accrued_at);
+        self.is_awaited()
+            .then(|| now + wait.clamp(LATENCY_GOAL, LONGEST_WAIT))
     }
 
-    /// Removes and returns the waiters that the credit covers, oldest first.
-    pub(crate) fn release(&mut self, now: MonoTime) -> impl Iterator<Item = W> + '_ {
-        self.refill(now);
-        let count = (self.credit / RELEASE_BYTES).ceil() as usize;
-        self.waiting.drain(..count.min(self.waiting.len()))
+    /// Removes and returns the waiters that the credit covers, oldest first within their class.
+    pub(crate) fn release(&mut self, now: MonoTime) -> Vec<W> {
+        let (mut credit, mut released) = (self.accrue(now), Vec::new());
+        self.released_bytes = 0;
+        while credit > 0.0 {
+            let with_work = (0..2).filter(|it| !self.waiting[*it].is_empty());
+            let Some(class) = self.classes.next(with_work, self.accrued_at) else {
+                break;
+            };
+            if let Some((waiter, large_bytes)) = self.waiting[class].pop_front() {
+                let bytes = large_bytes.unwrap_or(ESTIMATED_BYTES);
+                self.classes.charge(class, bytes, self.accrued_at);
+                self.released_bytes += large_bytes.unwrap_or(0);
+                credit -= bytes as f64;
+                released.push(waiter);
+            }
+        }
+        released
     }
 
-    pub(crate) fn into_waiting(self) -> VecDeque<W> {
-        self.waiting
+    pub(crate) fn into_waiting(self) -> impl Iterator<Item = W> {
+        self.waiting.into_iter().flatten().map(|it| it.0)
     }
 
     /// The traffic rate since the last call. Bytes charged beyond the credit are reported later, as refills pay them
     /// off: the quota is divided among the cores by these rates, and one large frame would skew that division.
     pub(crate) fn take_demand(&mut self, now: MonoTime) -> Demand {
-        self.refill(now);
-        let overdraft = (-self.credit).max(0.0);
+        let overdraft = (-self.accrue(now)).max(0.0);
         let paid = std::mem::replace(&mut self.unreported, overdraft) - overdraft;
         let span = now.since(std::mem::replace(&mut self.reported_at, now));
         Demand {
@@ -110,9 +130,9 @@ impl<W> Limiter<W> {
         }
     }
 
-    fn refill(&mut self, now: MonoTime) {
-        let span = now.since(std::mem::replace(&mut self.refilled_at, now));
-        let credit = self.credit + self.bytes_per_s * span.as_secs_f64();
-        self.credit = credit.min(self.bytes_per_s * BURST.as_secs_f64());
+    /// Returns the credit.
+    fn accrue(&mut self, now: MonoTime) -> f64 {
+        self.accrued_at = now.since(MonoTime::ZERO);
+        self.rate.credit(self.accrued_at)
     }
 }

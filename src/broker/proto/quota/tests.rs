@@ -61,14 +61,14 @@ impl Cluster {
             for core in 0..CORES {
                 let (limiter, backlog) = (&mut self.limiters[core], &mut self.backlog[core]);
                 *backlog = backlog.saturating_add(offered[core] / 1000);
-                limiter.release(now).for_each(drop);
+                limiter.release(now);
                 while *backlog >= self.frame_bytes && !limiter.is_awaited() {
                     if limiter.has_credit(now) {
                         limiter.charge(self.frame_bytes, now);
                         *backlog -= self.frame_bytes;
                         passed[core] += self.frame_bytes;
                     } else {
-                        limiter.wait(());
+                        limiter.wait((), None);
                     }
                 }
                 if self.now_ms % 1000 == self.phases_ms[core] {
@@ -169,13 +169,33 @@ fn a_changed_rate_holds_within_seconds() {
 fn waiters_are_released_in_order_and_before_newcomers_get_credit() {
     let mut limiter = Limiter::new(100_000, MonoTime::ZERO);
     limiter.charge(125_000, MonoTime::ZERO);
-    (0..3).for_each(|waiter| limiter.wait(waiter));
-    assert_eq!(limiter.release(at_s(1)).count(), 0);
+    (0..3).for_each(|waiter| limiter.wait(waiter, None));
+    assert_eq!(limiter.release(at_s(1)), [0; 0]);
     assert!(!limiter.has_credit(at_s(2)));
-    assert_eq!(Vec::from_iter(limiter.release(at_s(2))), [0]);
-    assert_eq!(Vec::from_iter(limiter.release(at_s(3))), [1]);
+    assert_eq!(limiter.release(at_s(2)), [0]);
+    assert_eq!(limiter.release(at_s(3)), [1]);
     limiter.retain(|waiter| *waiter != 2);
     assert_eq!(limiter.next_release(at_s(3)), None);
+}
+
+#[test]
+fn small_and_large_answers_share_a_rate_by_bytes() {
+    let mut limiter = Limiter::new(1 << 20, MonoTime::ZERO);
+    (0..8).for_each(|_| limiter.wait(4 << 20, Some(4 << 20)));
+    let mut sent = Vec::new();
+    let mut now = MonoTime::ZERO;
+    while let Some(due) = limiter.next_release(now) {
+        now = due;
+        for bytes in limiter.release(now) {
+            limiter.charge(bytes, now);
+            sent.push(bytes);
+            if sent.len() == 1 {
+                (0..100).for_each(|_| limiter.wait(1, None));
+            }
+        }
+    }
+    let large = sent.iter().enumerate().filter(|it| *it.1 > 1);
+    assert_eq!(Vec::from_iter(large.map(|it| it.0).take(3)), [0, 66, 102]);
 }
 
 #[test]

@@ -7,7 +7,6 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
-use std::time::Duration;
 
 use storage_uring::LogRef;
 
@@ -16,10 +15,7 @@ use crate::driver::core::host::Host;
 use crate::driver::core::replication::Leading;
 use crate::proto::cache::CacheRequest;
 
-/// What pacing charges for a step of a key's queue: each takes a commit and a round of replication of its own.
-const STEP_COST: Duration = Duration::from_micros(100);
-
-/// By key. A key has a queue only while a write to it is in flight, or while it is in `Chores::paused_keys`.
+/// By key. A key has a queue only while a write to it is in flight.
 pub(super) type KeyQueues = HashMap<Arc<str>, VecDeque<Admitted>>;
 
 impl Cache {
@@ -59,11 +55,6 @@ impl Caches {
         let Some(cache) = cache.filter(|it| it.queues.contains_key(key)) else {
             return;
         };
-        if cx.is_paused(cache.tenant) {
-            cache.chores.paused_keys.push_back(Arc::clone(key));
-            return self.list_chores(log);
-        }
-        cx.pace(cache.tenant, STEP_COST);
         let of = (Arc::clone(&cache.shard), cache.kind);
         let mut queue = cache.queues.remove(key).unwrap_or_default();
         while let Some(admitted) = queue.pop_front() {

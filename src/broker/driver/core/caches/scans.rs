@@ -12,7 +12,7 @@ use crate::driver::core::context::{Context, Failure, Ticket};
 use crate::driver::core::host::{Decision, Host};
 use crate::driver::core::replication::Leading;
 use crate::proto::cache::{CacheReply, CacheRequest, Operation, Prefixes, Staged, WatchStart};
-use crate::proto::shares::Activity;
+use crate::proto::scheduler::Activity;
 
 /// Waiting watches that are considered for one pass.
 const WATCHES_PER_PASS: usize = 1024;
@@ -28,8 +28,6 @@ pub(super) struct Chores {
     scanning: BTreeMap<Arc<str>, Vec<Ticket>>,
     /// Expired keys that may still be deleted before the next housekeeping.
     to_expire: usize,
-    /// Keys whose queued writes wait for the end of their tenant's pause.
-    pub paused_keys: VecDeque<Arc<str>>,
 }
 
 impl Chores {
@@ -85,9 +83,6 @@ impl Caches {
         {
             if let Some(cache) = self.caches.get_mut(&log) {
                 cache.chores.is_listed = false;
-                if let Some(key) = cache.chores.paused_keys.pop_front() {
-                    self.release(cx, log, &key);
-                }
             }
             self.expire(cx, log);
             self.scan(cx, log);
@@ -100,9 +95,7 @@ impl Caches {
         let Some(Cache { chores, tenant, .. }) = self.caches.get_mut(&log) else {
             return;
         };
-        if !chores.is_listed
-            && (chores.to_expire > 0 || chores.has_watches() || !chores.paused_keys.is_empty())
-        {
+        if !chores.is_listed && (chores.to_expire > 0 || chores.has_watches()) {
             chores.is_listed = true;
             self.with_chores.push(*tenant, log);
         }
@@ -179,7 +172,6 @@ impl Caches {
         if chores.scanning.is_empty() {
             index.start_scan(chores.begin_pass(), now_ms);
         }
-        cx.note_scan();
         let Some((prefix, opened)) = index.scan() else {
             return;
         };

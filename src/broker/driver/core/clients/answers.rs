@@ -9,12 +9,16 @@ use std::time::{Duration, Instant};
 
 use super::stream::{send_frames, Stream};
 use super::{Clients, Router};
-use crate::driver::core::context::{ClientCache, ClientGroup, ClientQuery, Context, Failure, Room};
+use crate::driver::core::context::{
+    ClientCache, ClientGroup, ClientQuery, Context, Failure, Room, Throttled,
+};
 use crate::driver::core::host::Host;
 use crate::driver::transport::{ConnId, StreamId};
 use crate::limits::{Limit, MAX_CLIENT_FRAME_BYTES, USUAL_ANSWER_BYTES};
 use crate::proto::client_session::{LargeAnswer, Requested};
-use crate::proto::shares::{Activity, Queues, Tenant};
+use crate::proto::quota::Direction;
+use crate::proto::scheduler::Activity;
+use crate::proto::shares::{Queues, Tenant};
 use crate::wire::client::{Answer, ErrorCode, Refusal};
 
 /// Parked requests are refused when none of their connection has found room for this long.
@@ -75,11 +79,26 @@ pub(super) struct Waiting {
     /// With the bytes that each needs.
     parked: VecDeque<(Parked, usize)>,
     moved_at: Option<Instant>,
+    credit: Credit,
     /// Streams that are not read meanwhile.
     streams: Vec<StreamId>,
 }
 
+/// Where the first parked request of a connection stands with its tenant's rate out.
+#[derive(Default, Clone, Copy, PartialEq, Eq)]
+enum Credit {
+    #[default]
+    NotRequested,
+    Awaited,
+    Granted,
+}
+
 impl Waiting {
+    /// The rate allows the first parked request.
+    pub(super) fn release(&mut self, now: Instant) {
+        (self.credit, self.moved_at) = (Credit::Granted, Some(now));
+    }
+
     fn is_empty(&self) -> bool {
         self.parked.is_empty() && self.streams.is_empty()
     }
@@ -101,9 +120,11 @@ impl<H: Host> Stream<'_, H> {
     /// Reserves `likely` bytes if there is room for them now, and the usual room otherwise.
     pub(super) fn reserve(&mut self, likely: usize) -> Room {
         let (conn, tenant) = (self.id.0, self.conn.usage.tenant);
+        let meter = self.state.quota.meter.as_ref();
         let is_granted = likely > USUAL_ANSWER_BYTES
             && self.conn.waiting.parked.is_empty()
-            && self.cx.has_room_for_large_answer(conn, tenant);
+            && self.cx.has_room_for_large_answer(conn, tenant)
+            && meter.is_none_or(|it| self.cx.is_within_rate(it, tenant, likely));
         let bytes = if is_granted {
             likely
         } else {
@@ -275,7 +296,7 @@ impl Clients {
         let mut served = Vec::new();
         for _ in 0..self.shared.answers.waiting.len() {
             let conn = self.shared.answers.waiting.pop_front();
-            let Some((conn, (client, _))) =
+            let Some((conn, (client, streams))) =
                 conn.and_then(|it| Some((it, self.conns.get_mut(&it)?)))
             else {
                 continue;
@@ -286,13 +307,28 @@ impl Clients {
                     .extend(waiting.streams.drain(..).map(|it| (conn, it)));
             }
             let has_room = !waiting.parked.is_empty() && cx.has_room_for_large_answer(conn, tenant);
+            if let (true, Credit::NotRequested, Some((request, bytes))) =
+                (has_room, waiting.credit, waiting.parked.front())
+            {
+                let stream = streams.get(&request.origin().1);
+                let meter = stream.and_then(|it| it.quota.meter.as_ref());
+                if let Some(meter) = meter.filter(|it| !cx.is_within_rate(it, tenant, *bytes)) {
+                    waiting.credit = Credit::Awaited;
+                    let waiter = Throttled::Answer(conn, *bytes as u64);
+                    cx.throttle(meter, Direction::Out, waiter);
+                }
+            }
             let is_late = waiting.moved_at.is_some_and(|at| cx.now >= at + MAX_WAIT);
             if has_room {
                 waiting.moved_at = Some(cx.now);
             }
-            let next = (has_room || is_late)
+            // A rate only slows requests down, so none is refused for the time that it waits for credit.
+            let next = ((has_room || is_late) && waiting.credit != Credit::Awaited)
                 .then(|| waiting.parked.pop_front())
                 .flatten();
+            if next.is_some() {
+                waiting.credit = Credit::NotRequested;
+            }
             let stays = !waiting.is_empty();
             match next {
                 Some((request, bytes)) => served.push((

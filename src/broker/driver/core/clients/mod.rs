@@ -41,6 +41,7 @@ use crate::proto::client_session::{CacheRoutes, ConnectionClose, ConnectionSessi
 use crate::proto::convert::PeerReply;
 use crate::proto::outcome::Outcome;
 use crate::proto::quota::Direction;
+use crate::proto::scheduler::Activity;
 use crate::wire::client::messages::GroupRecords;
 use auth::Identity;
 use stream::{Stream, StreamState};
@@ -309,7 +310,8 @@ impl Clients {
         stream.run_actions();
         let sent = stream.cx.metrics.client_bytes_out.get() - sent_before;
         stream.charge(Direction::Out, sent);
-        stream.cx.pace_bytes(stream.conn.usage.tenant, sent);
+        let tenant = stream.conn.usage.tenant;
+        stream.cx.charge_bytes(tenant, Activity::Answering, sent);
         if stream.state.session.is_ended() {
             stream.drop_held();
             stream.count_buffered(0);

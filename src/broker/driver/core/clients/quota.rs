@@ -20,7 +20,7 @@ const RETRY_MS: u64 = 1000;
 
 #[derive(Default)]
 pub(super) struct StreamQuota {
-    meter: Option<Rc<Meter>>,
+    pub meter: Option<Rc<Meter>>,
     held: Option<Box<Held>>,
     /// The stream or cache of the last request in a sample, which the answers are counted for.
     sampled: Option<Arc<ShardId>>,
@@ -139,6 +139,7 @@ impl Clients {
                 streams.is_some_and(|it| it.contains_key(&stream))
             }
             Throttled::Subscription(token) => self.shared.subscriptions.is_throttled(token),
+            Throttled::Answer(conn, _) => self.conns.contains_key(&conn),
         }
     }
 
@@ -153,6 +154,11 @@ impl Clients {
                 }
             }
             Throttled::Subscription(token) => self.shared.subscriptions.release(cx, token),
+            Throttled::Answer(conn, _) => {
+                if let Some((client, _)) = self.conns.get_mut(&conn) {
+                    client.waiting.release(cx.now);
+                }
+            }
         }
     }
 }

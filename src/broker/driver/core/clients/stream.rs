@@ -21,6 +21,7 @@ use crate::proto::client_session::{
     StreamAction, StreamDirection, StreamSession, Verdict,
 };
 use crate::proto::quota::Direction;
+use crate::proto::scheduler::Activity;
 use crate::wire::client::{
     Answer, EncodeError, ErrorCode, FatalReason, FrameError, FrameReader, HeaderError, ReadEvent,
     ReadLimits, Refusal, ToBroker, WireCode, HEADER_BYTES,
@@ -107,7 +108,8 @@ impl<H: Host> Stream<'_, H> {
                 .cx
                 .read_stream_up_to(self.id, quantum, |it| reader.push(it));
             self.cx.metrics.client_bytes_in.add(bytes);
-            self.cx.pace_bytes(self.conn.usage.tenant, bytes);
+            let tenant = self.conn.usage.tenant;
+            self.cx.charge_bytes(tenant, Activity::Receiving, bytes);
             match end {
                 ReadEnd::Blocked | ReadEnd::Limit => {}
                 ReadEnd::Finished => self.state.end_seen = true,
@@ -176,8 +178,6 @@ impl<H: Host> Stream<'_, H> {
             ReadEvent::Frame(frame) => {
                 frame_bytes += frame.body.len();
                 self.cx.metrics.client_frames_in.inc();
-                self.cx
-                    .pace_frame(self.conn.usage.tenant, frame_bytes as u64);
                 ToBroker::decode(frame).map_err(|it| (frame_fault(&it), classify_error(&it)))
             }
             ReadEvent::Oversize(it) => Err((FrameFault::ClientTooLarge, classify_oversize(&it))),

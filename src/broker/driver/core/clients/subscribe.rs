@@ -21,9 +21,6 @@ use crate::proto::subscription::{Opened, Readable, StartPosition, Subscription};
 use crate::wire::client::messages::{EventStreamHello, StartAt, Subscribe};
 use crate::wire::client::{encode_message, Answer, ErrorCode, Refusal, RetryClass};
 
-/// A subscriber that is no further behind, as after a reconnect, gets its first batch ahead of the replays.
-const RESUME_RECORDS: u64 = 1024;
-
 impl Clients {
     pub(crate) fn handle_bounds(
         &mut self,
@@ -171,10 +168,6 @@ impl<H: Host> Stream<'_, H> {
             it.queue_capacity = request.capacity.map(|_| limits.capacity() as u32);
         }
         self.answer(answer);
-        let behind = match watch {
-            Some(_) => 0,
-            None => opened.live.0.saturating_sub(opened.start.0),
-        };
         let subscriber = Subscriber {
             id,
             events,
@@ -185,8 +178,6 @@ impl<H: Host> Stream<'_, H> {
             identity: self.state.identity.clone(),
             remote: self.conn.remote,
             cursor,
-            is_replay: behind > 0,
-            waits_for_budget: behind > RESUME_RECORDS,
             watch: watch.map(Box::new),
             serial: 0,
             connection: self.conn.serial,

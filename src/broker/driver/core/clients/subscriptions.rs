@@ -2,14 +2,10 @@
 //!
 //! A slow subscriber costs a bounded buffer, holds up nobody and loses nothing. Three bounds are checked
 //! before each read: the bytes queued on its stream, on its connection, and for its tenant ([`EventMemory`]).
-//!
-//! A subscription that starts behind the end of its log is a replay until it has caught up once. Between two reads
-//! it waits for the core's [`ReplayBudget`].
 
 use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
 use super::auth::Identity;
 use super::events::{EventMemory, Share};
@@ -29,9 +25,11 @@ use crate::metrics::SubscriberEnd;
 use crate::proto::cache::watch::{Held, WatchFilter};
 use crate::proto::client_session::{event_stream_end, watch_end, EventStreamEnd};
 use crate::proto::quota::Direction;
-use crate::proto::replay_budget::ReplayBudget;
-use crate::proto::shares::{Activity, Pool, Queues, Tenant};
-use crate::proto::subscription::{Delivery, EndReason, Ended, Subscription, SubscriptionStep};
+use crate::proto::scheduler::Activity;
+use crate::proto::shares::{Pool, Queues, Tenant};
+use crate::proto::subscription::{
+    Delivery, EndReason, Ended, Subscription, SubscriptionLimits, SubscriptionStep,
+};
 use crate::proto::MonoTime;
 use crate::shared::lag::SubscriberCursor;
 use crate::wire::client::answers::ErrorAnswer;
@@ -42,6 +40,9 @@ use crate::wire::client::{Answer, ClientOffer, Features, Flags, Refusal};
 const READS_PER_TURN: usize = 1024;
 /// Subscribers without room that are looked at again in one turn.
 const RECHECKS_PER_TURN: usize = 256;
+/// Encoding this many changes for a watcher takes about the scheduler's latency goal.
+const MANY_CHANGES: u64 = 1024;
+const FEW_CHANGES: u64 = MANY_CHANGES / 2;
 
 pub(super) struct Subscriber {
     /// As the client knows it.
@@ -62,8 +63,6 @@ pub(super) struct Subscriber {
     /// The request id of the read in flight.
     pub read: Option<u64>,
     pub waits_for_room: bool,
-    pub is_replay: bool,
-    pub waits_for_budget: bool,
     pub share: Share,
 }
 
@@ -72,21 +71,37 @@ pub(super) struct Watch {
     filter: WatchFilter,
     /// Current values that precede the changes, and how many of them have been sent.
     snapshot: Option<(Arc<[Held]>, usize)>,
+    /// The most bytes of changes to read at once.
+    step_bytes: usize,
 }
 
 impl Watch {
     pub(super) fn new(filter: WatchFilter, snapshot: Option<Arc<[Held]>>) -> Self {
         let snapshot = snapshot.filter(|it| !it.is_empty()).map(|it| (it, 0));
-        Self { filter, snapshot }
+        Self {
+            filter,
+            snapshot,
+            step_bytes: 0,
+        }
     }
 
-    fn read(&self, from: u64, max_bytes: usize) -> WatchRead {
+    /// Each change becomes a JSON event, so the size of a read follows the number of changes that the last one brought.
+    fn adapt_step(&mut self, changes: u64, limits: SubscriptionLimits) {
+        let last = self.step_bytes.max(limits.held_back_batch_bytes);
+        self.step_bytes = match changes {
+            0..FEW_CHANGES => limits.batch_bytes.min(2 * last),
+            FEW_CHANGES..MANY_CHANGES => last,
+            MANY_CHANGES.. => 0,
+        };
+    }
+
+    fn read(&self, from: u64, max_bytes: usize, limits: SubscriptionLimits) -> WatchRead {
         match self.snapshot.clone() {
             Some((snapshot, at)) => WatchRead::Values { snapshot, at },
             None => WatchRead::Changes {
                 filter: self.filter.clone(),
                 from,
-                max_bytes,
+                max_bytes: max_bytes.min(self.step_bytes.max(limits.held_back_batch_bytes)),
             },
         }
     }
@@ -111,9 +126,8 @@ pub(crate) struct Subscriptions {
     may_have_room: bool,
     /// Those that wait for their tenant's rate.
     throttled: NameSet<u64>,
-    budget: ReplayBudget,
-    /// Replays that wait for the budget, with the cost of the batch that each got last.
-    replays: Queues<(u64, u64)>,
+    /// How many of `reads` are of subscribers that lag.
+    replays: u64,
     opened: u64,
     /// Of the snapshots that are still being sent.
     snapshot_keys: Pool,
@@ -198,18 +212,6 @@ impl Subscriptions {
         cx.has_runnable(&self.reads)
             || self.unchecked > 0
             || self.may_have_room && !self.waiting.is_empty()
-            || self.budget.has_credit() && !self.replays.is_empty()
-    }
-
-    pub(crate) fn next_deadline(&self) -> Option<MonoTime> {
-        (!self.replays.is_empty()).then(|| self.budget.refill_at())
-    }
-
-    pub(crate) fn end_turn(&mut self, cx: &Context<impl Host>, took: Duration) {
-        let received = cx.metrics.client_bytes_in.get() + cx.metrics.peer_bytes_in.get();
-        self.budget
-            .on_turn(cx.mono, took, received, cx.is_cpu_shared());
-        cx.metrics.replays_waiting.set(self.replays.len() as u64);
     }
 
     pub(super) fn insert(&mut self, cx: &mut Context<impl Host>, mut subscriber: Subscriber) {
@@ -219,11 +221,7 @@ impl Subscriptions {
         self.counted.take(tenant, subscriber.share.weight);
         self.snapshot_keys.take(tenant, subscriber.snapshot_keys());
         let (conn, stream) = subscriber.events;
-        let waits_for_budget = subscriber.waits_for_budget;
         let token = self.running.insert(subscriber);
-        if waits_for_budget {
-            self.replays.push(tenant, (token, 0));
-        }
         let streams = self.by_stream.entry(conn).or_default();
         streams.insert(stream, token);
         cx.metrics.subscriptions_opened.inc();
@@ -250,6 +248,7 @@ impl Subscriptions {
             }
         }
         share.needed = 0;
+        self.replays += u64::from(is_replay(&read));
         self.reads.push(share.tenant, (token, read));
     }
 
@@ -368,19 +367,11 @@ impl Subscriptions {
             else {
                 break;
             };
+            self.replays -= u64::from(is_replay(&read));
             self.send_read(cx, token, read);
         }
         cx.end_slice();
-        for _ in 0..READS_PER_TURN {
-            let Some((token, cost)) = self.replays.pop(|_| self.budget.has_credit()) else {
-                break;
-            };
-            if let Some(subscriber) = self.running.get_mut(token) {
-                subscriber.waits_for_budget = false;
-                self.budget.spend(cost);
-                self.step(cx, token);
-            }
-        }
+        cx.metrics.replays_waiting.set(self.replays);
     }
 
     fn recheck_waiting(&mut self, cx: &mut Context<impl Host>) {
@@ -408,15 +399,6 @@ impl Subscriptions {
             return;
         };
         let (tenant, keys) = (subscriber.share.tenant, subscriber.snapshot_keys());
-        if let (true, Ok(Read::Run { run, readable_end })) = (subscriber.is_replay, &read) {
-            subscriber.is_replay = run.next_offset() < *readable_end;
-            subscriber.waits_for_budget = subscriber.is_replay;
-            let cost = ReplayBudget::cost(run.records(), run.payload_bytes());
-            match subscriber.is_replay {
-                true => self.replays.push(tenant, (token, cost)),
-                false => self.budget.spend(cost),
-            }
-        }
         subscriber.handle_read(cx, read);
         self.snapshot_keys
             .replace(tenant, keys, subscriber.snapshot_keys());
@@ -431,9 +413,6 @@ impl Subscriptions {
         };
         let (conn, share) = (subscriber.events.0, &mut subscriber.share);
         let queued = self.memory.recount(cx, subscriber.events, share);
-        if subscriber.waits_for_budget {
-            return;
-        }
         let cursor = &mut subscriber.cursor;
         let meter = cx.meters.by_tenant.get(&subscriber.shard.tenant);
         let limited = meter.filter(|it| it.is_limited()).cloned();
@@ -446,11 +425,12 @@ impl Subscriptions {
             }
         }
         // Small batches keep the waits of a throttled tenant short.
-        let is_full = limited.is_some_and(|it| it.is_near_limit(Direction::Out, cx.mono))
+        let limits = cx.limits.subscriptions;
+        let is_full = limited
+            .is_some_and(|it| !it.covers_output(limits.batch_bytes as u64, cx.mono))
             || self.memory.is_held_back(cx, conn, share);
         cursor.set_held_back(is_full);
         cursor.on_untaken(queued);
-        let limits = cx.limits.subscriptions;
         let mut next = cursor.poll_step();
         let reads = matches!(
             next,
@@ -488,7 +468,7 @@ impl Subscriptions {
         };
         subscriber.read.get_or_insert_with(|| {
             let work = match &subscriber.watch {
-                Some(watch) => Work::Watch(watch.read(from, max_bytes)),
+                Some(watch) => Work::Watch(watch.read(from, max_bytes, limits)),
                 None => Work::Read(ReadRequest::Records { from, max_bytes }),
             };
             let request = Request::new(Arc::clone(&subscriber.shard), Generation(0), work);
@@ -546,6 +526,9 @@ impl Subscriber {
             Ok(Read::Trimmed { .. }) if self.watch.is_some() => self.cursor.end(EndReason::Lagged),
             Ok(Read::Run { run, readable_end }) => {
                 self.cursor.on_readable(Offset(readable_end));
+                if let Some(watch) = &mut self.watch {
+                    watch.adapt_step(run.records(), cx.limits.subscriptions);
+                }
                 // A read that had waited was not a fetch yet.
                 let _ = self.cursor.poll_step();
                 let range = Offset(run.first_offset())..Offset(run.next_offset());
@@ -634,6 +617,11 @@ impl Subscriber {
             EventStreamEnd::WithConnection => {}
         }
     }
+}
+
+/// Whether the log has more for the subscriber than this read has brought.
+fn is_replay(read: &Result<Read, Failure>) -> bool {
+    matches!(read, Ok(Read::Run { run, readable_end }) if run.next_offset() < *readable_end)
 }
 
 fn counted_as(reason: &EndReason) -> SubscriberEnd {

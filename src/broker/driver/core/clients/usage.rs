@@ -7,12 +7,11 @@ use super::{Clients, Connection};
 use crate::driver::core::context::Context;
 use crate::driver::core::host::{Host, Network};
 use crate::driver::transport::{ConnId, StreamId};
-use crate::proto::shares::{Activity, Pool, Queues, Tenant};
+use crate::proto::scheduler::Activity;
+use crate::proto::shares::{Pool, Queues, Tenant};
 
 /// Requests in flight get as much as `client-buffered-bytes`, and at least this.
 const LEAST_IN_FLIGHT_BYTES: usize = 128 << 20;
-/// Bytes read from a stream at once while other tenants use the core.
-const CONTENDED_QUANTUM_BYTES: usize = 32 << 10;
 /// Once a connection has read so many bytes that it cannot serve yet, it reads in small steps.
 const UNSERVED_BYTES: usize = 4 << 20;
 const SMALL_QUANTUM_BYTES: usize = 16 << 10;
@@ -142,13 +141,9 @@ impl<H: Host> Stream<'_, H> {
     }
 
     pub(super) fn quantum_bytes(&self) -> usize {
-        match (
-            self.conn.usage.unserved >= UNSERVED_BYTES,
-            self.cx.is_contended(),
-        ) {
-            (true, _) => SMALL_QUANTUM_BYTES,
-            (false, true) => CONTENDED_QUANTUM_BYTES,
-            (false, false) => usize::MAX,
+        match self.conn.usage.unserved >= UNSERVED_BYTES {
+            true => SMALL_QUANTUM_BYTES,
+            false => usize::MAX,
         }
     }
 

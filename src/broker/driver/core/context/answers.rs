@@ -3,11 +3,12 @@
 //! A request whose answer carries stored data reserves [`Room`] first, and its shard refuses to read more than that.
 //! What is written to a stream counts as unread for as long as flow control holds it back.
 
-use super::Context;
+use super::{Context, Meter};
 use crate::catalog::NameMap;
 use crate::driver::core::host::{Host, Network};
 use crate::driver::transport::{ConnId, StreamId, StreamMap};
 use crate::limits::USUAL_ANSWER_BYTES;
+use crate::proto::scheduler::IN_FLIGHT_BYTES;
 use crate::proto::shares::{Pool, Tenant};
 
 /// A connection that holds less is read whatever others hold.
@@ -20,8 +21,6 @@ const CONNECTION_BYTES: usize = 32 << 20;
 const LEAST_POOL_BYTES: usize = 8 << 20;
 /// Large answers that are being read or fetched from other brokers at once.
 const FETCHING_BYTES: usize = 64 << 20;
-/// The same for one tenant while others use the core, whose requests wait behind these bytes.
-const CONTENDED_FETCHING_BYTES: usize = 1 << 20;
 
 /// A reservation, which [`Context::release_room`] must end.
 #[derive(Debug, Default)]
@@ -113,9 +112,15 @@ impl<H: Host> Context<H> {
     pub(crate) fn has_room_for_large_answer(&self, conn: ConnId, tenant: Tenant) -> bool {
         let fetching = &self.answers.fetching;
         fetching.has_room(tenant, self.cap(FETCHING_BYTES))
-            && !(self.is_contended() && fetching.held_by(tenant) >= CONTENDED_FETCHING_BYTES)
+            && fetching.held_by(tenant) < IN_FLIGHT_BYTES
             && self.tenant_has_room(tenant)
             && self.answers.of_conn(conn) < CONNECTION_LARGE_BYTES
+    }
+
+    /// Whether the tenant's rate out covers a large answer now, together with those that are being read.
+    pub(crate) fn is_within_rate(&self, meter: &Meter, tenant: Tenant, bytes: usize) -> bool {
+        let bytes = bytes + self.answers.fetching.held_by(tenant);
+        meter.covers_output(bytes as u64, self.mono)
     }
 
     pub(crate) fn reserve_room(&mut self, conn: ConnId, tenant: Tenant, bytes: usize) -> Room {

@@ -9,12 +9,11 @@ use storage_uring::{LogRef, ReadError};
 use super::{clip, Context, ReadResult, Reader, Slots};
 use crate::driver::core::host::{Host, Storage};
 use crate::ids::ShardId;
-use crate::proto::shares::{Activity, Pool, Queues, Tenant};
+use crate::proto::scheduler::{Activity, IN_FLIGHT_BYTES};
+use crate::proto::shares::{Pool, Queues, Tenant};
 
 /// Disk reads of one core in flight at once, however deep the queue: each holds a buffer.
 const MAX_DISK_READS: usize = 192;
-/// Bytes that one tenant reads at once while others use the core. The storage checks them between two turns.
-const CONTENDED_READ_BYTES: usize = 1 << 20;
 
 struct DiskRead {
     shard: Arc<ShardId>,
@@ -37,7 +36,7 @@ struct ReadBytes {
 
 impl ReadBytes {
     fn is_full(&self, tenant: Tenant) -> bool {
-        self.in_flight.held_by(tenant) >= CONTENDED_READ_BYTES
+        self.in_flight.held_by(tenant) >= IN_FLIGHT_BYTES
     }
 
     /// Returns the bytes charged.
@@ -94,13 +93,17 @@ impl<H: Host> Context<H> {
         self.start_disk_reads();
     }
 
+    /// How many reads may be in flight. The rest of the ring is for commits and for reading ahead.
+    pub(crate) fn max_disk_reads(&self) -> usize {
+        (self.storage.queue_depth() / 4).clamp(1, MAX_DISK_READS)
+    }
+
     fn start_disk_reads(&mut self) {
-        // The rest of the ring is for commits and for reading ahead.
-        let cap = self.cap((self.storage.queue_depth() / 4).clamp(1, MAX_DISK_READS));
-        let (is_contended, reads) = (self.is_contended(), &mut self.disk_reads);
+        let (cap, reads) = (self.cap(self.max_disk_reads()), &mut self.disk_reads);
         while let Some(mut read) = reads.queued.pop(|tenant| {
-            let is_paced = is_contended && tenant != Tenant::NONE;
-            reads.places.has_room(tenant, cap) && !(is_paced && reads.bytes.is_full(tenant))
+            // The reads for each follower have a bound of their own.
+            reads.places.has_room(tenant, cap)
+                && (tenant == Tenant::NONE || !reads.bytes.is_full(tenant))
         }) {
             let (log, from, max_bytes) = (read.log, read.from, read.max_bytes);
             reads.places.take(read.tenant, 1);
@@ -167,10 +170,10 @@ mod tests {
             bytes.on_end(tenant, charged, excess);
             is_full
         };
-        assert!(!read(tenant, 4 << 20));
+        assert!(!read(tenant, 11 << 20));
         assert!(!read(other, 0));
         assert!(read(tenant, 0));
-        assert!(read(tenant, 0), "one small record ended the pacing");
+        assert!(read(tenant, 0), "one small record ended the limit");
         assert!((0..20).any(|_| !read(tenant, 0)));
     }
 }

@@ -11,16 +11,17 @@ use crate::driver::core::host::Host;
 use crate::driver::transport::{ConnId, StreamId};
 use crate::ids::{ShardId, TenantId};
 use crate::proto::quota::{Allowance, CoreUse, Direction, Limiter, Totals, Use};
+use crate::proto::scheduler::Activity;
 use crate::proto::MonoTime;
 use crate::shared::usage::Sample;
-
-const LARGE_BATCH_BYTES: u64 = 1 << 20;
 
 /// What waits for a rate.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Throttled {
     Stream((ConnId, StreamId)),
     Subscription(u64),
+    /// The next large answer of a connection, and its bytes.
+    Answer(ConnId, u64),
 }
 
 #[derive(Default)]
@@ -97,10 +98,9 @@ impl Meter {
         self.with_limiter(direction, |it| it.has_credit(now)) != Some(false)
     }
 
-    /// Whether others wait, or one large batch would overdraw the credit.
-    pub(crate) fn is_near_limit(&self, direction: Direction, now: MonoTime) -> bool {
-        let is_near = |it: &mut Limiter<_>| it.is_awaited() || it.credit(now) < LARGE_BATCH_BYTES;
-        self.with_limiter(direction, is_near) == Some(true)
+    /// Whether nobody waits for the rate out, and `bytes` would not overdraw its credit.
+    pub(crate) fn covers_output(&self, bytes: u64, now: MonoTime) -> bool {
+        self.with_limiter(Direction::Out, |it| it.covers(bytes, now)) != Some(false)
     }
 
     /// Forgets the waiters that are gone.
@@ -193,7 +193,7 @@ impl<H: Host> Context<H> {
     }
 
     pub(crate) fn charge_events(&mut self, shard: &ShardId, connection: u64, bytes: u64) {
-        self.pace_bytes(self.tenant(&shard.tenant), bytes);
+        self.charge_bytes(self.tenant(&shard.tenant), Activity::Delivering, bytes);
         if let Some(meter) = self.meters.by_tenant.get(&shard.tenant) {
             meter.charge(Direction::Out, bytes, self.mono);
         }
@@ -205,7 +205,11 @@ impl<H: Host> Context<H> {
     /// Queues a waiter of a meter that has no credit.
     pub(crate) fn throttle(&mut self, meter: &Meter, direction: Direction, waiter: Throttled) {
         meter.events.borrow_mut().throttled[direction as usize] += 1;
-        meter.with_limiter(direction, |it| it.wait(waiter));
+        let large_bytes = match waiter {
+            Throttled::Answer(_, bytes) => Some(bytes),
+            Throttled::Stream(_) | Throttled::Subscription(_) => None,
+        };
+        meter.with_limiter(direction, |it| it.wait(waiter, large_bytes));
         if !meter.has_timer[direction as usize].get() {
             self.time_release(meter, direction);
         }
@@ -220,7 +224,7 @@ impl<H: Host> Context<H> {
         let Some(meter) = self.meters.by_tenant.get(tenant).cloned() else {
             return Vec::new();
         };
-        let released = meter.with_limiter(direction, |it| it.release(self.mono).collect());
+        let released = meter.with_limiter(direction, |it| it.release(self.mono));
         self.time_release(&meter, direction);
         released.unwrap_or_default()
     }

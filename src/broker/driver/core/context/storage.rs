@@ -21,9 +21,6 @@ use crate::proto::stream::Labels;
 use crate::shared::ShardFailure;
 use crate::wire::internal::FetchAnswer;
 
-/// A tenant's writes that may wait for the disk while other tenants use the core, whose commits wait behind them.
-const CONTENDED_QUEUED_BYTES: usize = 1 << 20;
-
 pub(crate) enum Writer {
     /// A batch; or the last piece of one, with the offset of the first piece.
     Publish(Ticket, Option<Offset>),
@@ -154,10 +151,9 @@ pub(super) struct LogIo {
 }
 
 impl LogIo {
-    /// Whether further writes of the tenant have to wait for the disk on a contended core.
-    pub(super) fn has_write_backlog(&self, tenant: Tenant) -> bool {
+    /// The bytes that wait for the disk in the tenant's shards that this core leads.
+    pub(super) fn led_bytes(&self, tenant: Tenant) -> usize {
         self.queued_bytes.held_by(tenant) - self.replicated_bytes.held_by(tenant)
-            >= CONTENDED_QUEUED_BYTES
     }
 }
 

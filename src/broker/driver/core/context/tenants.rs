@@ -3,18 +3,14 @@
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-use super::storage::LogIo;
 use super::{Context, Request, StreamOp, Ticket, Work};
 use crate::catalog::{Catalog, NameMap};
 use crate::driver::core::host::Host;
 use crate::ids::TenantId;
-use crate::proto::pacing::cost_of_bytes;
-use crate::proto::shares::{Activity, Cap, Queues, Slices, Tenant};
+use crate::proto::scheduler::{Activity, Scheduler};
+use crate::proto::shares::{Cap, Queues, Tenant};
+use crate::proto::MonoTime;
 
-/// The share of a paced tenant on a shared CPU, unless `busy-tenant-percent` is set.
-const SHARED_CPU_PERCENT: u32 = 10;
-
-#[derive(Default)]
 pub(super) struct Tenants {
     /// A tenant keeps its number when it leaves the catalog, since it may still hold something.
     numbers: NameMap<TenantId, Tenant>,
@@ -23,19 +19,25 @@ pub(super) struct Tenants {
     /// The index of the name that was looked up last; the next is mostly the same.
     last: Cell<usize>,
     are_several: bool,
-    slices: Slices,
-    /// The setting `busy-tenant-percent`, unless it is 0.
-    busy_percent: Option<u32>,
-    is_cpu_shared: bool,
-    /// Bound: each is one of the requests that a client or peer may have unanswered.
+    scheduler: Scheduler,
+    is_disk_stalled: bool,
+    /// Bound, of both queues: each is one of the requests that a client or peer may have unanswered.
     deferred: Queues<(Ticket, Request)>,
+    /// Reads have a queue of their own, so that subscribers do not wait behind their tenant's publishers.
+    deferred_reads: Queues<(Ticket, Request)>,
 }
 
 impl Tenants {
     pub(super) fn of(catalog: &Catalog, busy_percent: Option<u32>) -> Self {
         let mut tenants = Self {
-            busy_percent: busy_percent.filter(|it| *it > 0),
-            ..Self::default()
+            numbers: NameMap::default(),
+            names: Vec::new(),
+            last: Cell::new(0),
+            are_several: false,
+            scheduler: Scheduler::new(busy_percent.unwrap_or(0)),
+            is_disk_stalled: false,
+            deferred: Queues::default(),
+            deferred_reads: Queues::default(),
         };
         tenants.add(catalog);
         tenants
@@ -50,19 +52,6 @@ impl Tenants {
             });
         }
     }
-}
-
-/// A sole tenant's long slices need no exact clock, and a request reads it several times. Contention must not
-/// choose the clock: it begins within a slice, which would then be charged the difference between the two.
-fn slice_time(are_several: bool, host: &impl Host) -> Instant {
-    match are_several {
-        true => host.now(),
-        false => host.coarse_now(),
-    }
-}
-
-fn waits_for_disk(slices: &Slices, io: &LogIo, tenant: Tenant) -> bool {
-    slices.is_contended() && io.has_write_backlog(tenant)
 }
 
 impl<H: Host> Context<H> {
@@ -92,157 +81,130 @@ impl<H: Host> Context<H> {
         Cap { max, is_shared }
     }
 
-    /// Whether several tenants have used this core lately.
-    pub(crate) fn is_contended(&self) -> bool {
-        self.tenants.slices.is_contended()
-    }
-
-    pub(crate) fn is_paused(&self, tenant: Tenant) -> bool {
-        self.tenants.slices.pacer.is_paused(tenant)
-    }
-
     /// Whether the queues hold work of a tenant that pacing has not paused.
     pub(crate) fn has_runnable<T>(&self, queues: &Queues<T>) -> bool {
-        queues.tenants().any(|it| !self.is_paused(it))
+        let scheduler = &self.tenants.scheduler;
+        queues.tenants().any(|it| !scheduler.is_paused(it))
     }
 
     /// When the first pause of a paced tenant ends.
     pub(crate) fn next_resume(&self) -> Option<Instant> {
-        self.tenants.slices.pacer.next_resume()
+        Some(self.started + self.tenants.scheduler.next_resume()?)
     }
 
-    #[cfg(feature = "runtime")]
-    pub(crate) fn is_pacing(&self) -> bool {
-        self.tenants.slices.pacer.is_pacing()
-    }
-
-    /// Whether other threads compete for this core's CPU.
-    pub(crate) fn is_cpu_shared(&self) -> bool {
-        self.tenants.is_cpu_shared
-    }
-
-    #[cfg(feature = "runtime")]
-    pub(crate) fn set_cpu_shared(&mut self, is_shared: bool) {
-        self.tenants.is_cpu_shared = is_shared;
-    }
-
-    /// Charges work outside a tenant's slices to its pace.
-    pub(crate) fn pace(&mut self, tenant: Tenant, cost: Duration) {
-        self.tenants.slices.pacer.charge(tenant, cost, self.now);
-    }
-
-    /// Charges bytes from or to a client to its tenant's pace.
+    /// Charges bytes from or to a client to its tenant's time.
     #[inline]
-    pub(crate) fn pace_bytes(&mut self, tenant: Tenant, bytes: u64) {
-        if self.is_contended() && bytes > 0 {
-            self.pace(tenant, cost_of_bytes(bytes));
-        }
-    }
-
-    /// Charges a client's complete frame to its tenant's pace.
-    #[inline]
-    pub(crate) fn pace_frame(&mut self, tenant: Tenant, bytes: u64) {
-        if self.is_contended() {
-            self.tenants
-                .slices
-                .pacer
-                .charge_frame(tenant, bytes, self.now);
+    pub(crate) fn charge_bytes(&mut self, tenant: Tenant, activity: Activity, bytes: u64) {
+        if bytes > 0 {
+            let (scheduler, now) = (&mut self.tenants.scheduler, self.mono.since(MonoTime::ZERO));
+            scheduler.charge_bytes((tenant, activity), bytes, now);
         }
     }
 
     pub(crate) fn renew_slices(&mut self) {
-        self.tenants.slices.on_turn(self.now);
-        let default = self.tenants.is_cpu_shared.then_some(SHARED_CPU_PERCENT);
-        let percent = self.tenants.busy_percent.or(default);
-        let percent = percent.filter(|_| self.is_contended());
-        let pauses = self.tenants.slices.pacer.on_turn(percent, self.now);
+        let now = self.mono.since(MonoTime::ZERO);
+        let pauses = self.tenants.scheduler.on_turn(now);
         if pauses > 0 {
             self.metrics.tenant_pauses.add(pauses);
         }
     }
 
+    fn uptime(&self) -> Duration {
+        self.host.now() - self.started
+    }
+
     /// Whether the tenant has time left in this turn. If so, what follows is charged to it.
     pub(crate) fn start_slice(&mut self, tenant: Tenant, activity: Activity) -> bool {
-        let now = slice_time(self.tenants.are_several, &self.host);
-        self.tenants.slices.start(tenant, activity, now)
+        let now = self.uptime();
+        self.tenants.scheduler.start(tenant, activity, now)
     }
 
     pub(crate) fn end_slice(&mut self) {
-        if self.tenants.slices.is_running() {
-            let now = slice_time(self.tenants.are_several, &self.host);
-            self.tenants.slices.stop(now);
+        if self.tenants.scheduler.is_running() {
+            let now = self.uptime();
+            self.tenants.scheduler.stop(now);
         }
     }
 
-    pub(crate) fn note_scan(&mut self) {
-        self.tenants.slices.note_scan();
+    pub(crate) fn set_disk_stalled(&mut self, is_stalled: bool) {
+        self.tenants.is_disk_stalled = is_stalled;
+    }
+
+    /// Whether the tenant's writes have to wait for a commit. On a stalled disk they go on, to be told of the next leader.
+    fn waits_for_disk(&self, tenant: Tenant) -> bool {
+        // Enough for the commits in flight and for those that follow them, so that the disk never waits.
+        let max_bytes = 2 * self.settings.bulk_queued_bytes;
+        self.io.led_bytes(tenant) >= max_bytes && !self.tenants.is_disk_stalled
     }
 
     /// Whether a request may be served now. If not, it has to wait behind the others of its tenant.
     pub(crate) fn has_turn(&mut self, request: &Request) -> bool {
         let tenant = self.tenant(&request.shard.tenant);
-        self.tenants.slices.note_active(tenant, self.now);
-        // Replication says nothing about a tenant's load: a few batches may carry all that its leader can take.
-        if self.is_contended()
-            && !matches!(
-                request.work,
-                Work::Replicate { .. } | Work::Fence | Work::Backup(_) | Work::Fetch(_)
-            )
-        {
-            let pacer = &mut self.tenants.slices.pacer;
-            if let Work::Append(payloads, _) = &request.work {
-                // The core that received these bytes has paced them.
-                let bytes = payloads.as_wire().len() as u64;
-                pacer.observe(tenant, cost_of_bytes(bytes), self.now);
-            }
-            pacer.on_request(tenant, self.now);
-        }
         let is_first = !self.tenants.deferred.holds(tenant);
-        let is_held = waits_for_disk(&self.tenants.slices, &self.io, tenant);
-        match &request.work {
+        let is_first_read = !self.tenants.deferred_reads.holds(tenant);
+        let is_write = match &request.work {
             Work::Replicate { .. }
             | Work::Fence
             | Work::Backup(_)
             | Work::Fetch(_)
-            | Work::GroupWrite(..) => true,
-            Work::Append(..) if is_held => false,
-            Work::Stream(op, _) if is_held && !matches!(op, StreamOp::State { .. }) => false,
-            Work::Cache(it, _) if is_held && it.forward_op().is_write() => false,
-            // An append costs what its bytes cost, and receiving those took a slice.
-            Work::Append(..) | Work::Cancel => is_first,
-            _ => is_first && self.start_slice(tenant, Activity::Serving),
-        }
+            | Work::GroupWrite(..) => return true,
+            Work::Cancel => return is_first && is_first_read,
+            Work::Read(_) | Work::Watch(_) => {
+                return is_first_read && self.start_slice(tenant, Activity::Reading)
+            }
+            Work::Append(..) => true,
+            Work::Stream(op, _) => !matches!(op, StreamOp::State { .. }),
+            Work::Cache(it, _) => it.forward_op().is_write(),
+            _ => false,
+        };
+        is_first
+            && !(is_write && self.waits_for_disk(tenant))
+            && self.start_slice(tenant, Activity::Serving)
     }
 
     /// Has a request served when it is its tenant's turn.
     pub(crate) fn defer_request(&mut self, ticket: Ticket, request: Request) {
         let tenant = self.tenant(&request.shard.tenant);
-        self.tenants.deferred.push(tenant, (ticket, request));
+        let queue = match request.work {
+            Work::Read(_) | Work::Watch(_) | Work::Cancel => &mut self.tenants.deferred_reads,
+            _ => &mut self.tenants.deferred,
+        };
+        queue.push(tenant, (ticket, request));
     }
 
     pub(crate) fn poll_deferred(&mut self) -> Option<(Ticket, Request)> {
-        let (
-            Tenants {
-                slices,
-                deferred,
-                are_several,
-                ..
-            },
-            host,
-        ) = (&mut self.tenants, &self.host);
-        deferred.pop(|tenant| {
-            !waits_for_disk(slices, &self.io, tenant)
-                && slices.start(tenant, Activity::Serving, slice_time(*are_several, host))
-        })
+        while !self.tenants.deferred_reads.is_empty() {
+            let mut reads = std::mem::take(&mut self.tenants.deferred_reads);
+            let next = reads.pop(|it| self.start_slice(it, Activity::Reading));
+            self.tenants.deferred_reads = reads;
+            match next {
+                // What it cancels may be in either queue, so it passes through both.
+                Some(it) if matches!(it.1.work, Work::Cancel) => {
+                    let tenant = self.tenant(&it.1.shard.tenant);
+                    self.tenants.deferred.push(tenant, it);
+                }
+                Some(it) => return Some(it),
+                None => break,
+            }
+        }
+        if self.tenants.deferred.is_empty() {
+            return None;
+        }
+        let mut requests = std::mem::take(&mut self.tenants.deferred);
+        let next =
+            requests.pop(|it| !self.waits_for_disk(it) && self.start_slice(it, Activity::Serving));
+        self.tenants.deferred = requests;
+        next
     }
 
     /// Whether a deferred request waits for nothing but a slice.
     pub(crate) fn has_requests_to_resume(&self) -> bool {
-        let mut waiting = self.tenants.deferred.tenants();
-        waiting.any(|it| !self.is_paused(it) && !waits_for_disk(&self.tenants.slices, &self.io, it))
+        let (scheduler, mut waiting) = (&self.tenants.scheduler, self.tenants.deferred.tenants());
+        waiting.any(|it| !scheduler.is_paused(it) && !self.waits_for_disk(it))
+            || self.has_runnable(&self.tenants.deferred_reads)
     }
 
     pub(crate) fn deferred_requests(&self) -> usize {
-        self.tenants.deferred.len()
+        self.tenants.deferred.len() + self.tenants.deferred_reads.len()
     }
 }

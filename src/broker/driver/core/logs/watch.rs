@@ -22,11 +22,6 @@ use crate::wire::client::encode_message;
 
 /// A snapshot's values are scattered, so much of a longer read would be in vain.
 const SNAPSHOT_READ_BYTES: usize = 64 << 10;
-/// Each record becomes a JSON event, and 64 KiB of tiny records take over a millisecond to encode. So while several
-/// tenants use the core, a snapshot is read in smaller steps.
-const CONTENDED_SNAPSHOT_READ_BYTES: usize = 4 << 10;
-/// The same bound for changes in memory. It counts records, so that a watcher keeps up with writers of large values.
-const CONTENDED_CHANGES: u64 = 256;
 /// Bytes of changes that are encoded for the watchers of one batch at once. Further watchers read it in their tenant's turn.
 const ENCODED_BYTES: usize = 256 << 10;
 
@@ -187,9 +182,6 @@ impl Logs {
     ) {
         let passed = self.watchers.get(&log).map_or(0, |it| it.next);
         let (from, max_bytes, end) = match &request {
-            WatchRead::Values { snapshot, at } if cx.is_contended() => {
-                (snapshot[*at].1, CONTENDED_SNAPSHOT_READ_BYTES, u64::MAX)
-            }
             WatchRead::Values { snapshot, at } => (snapshot[*at].1, SNAPSHOT_READ_BYTES, u64::MAX),
             WatchRead::Changes {
                 filter,
@@ -208,14 +200,7 @@ impl Logs {
                         *from,
                     );
                 }
-                let max_bytes = match cx.is_contended() {
-                    true => cx
-                        .limits
-                        .subscriptions
-                        .held_back_batch_bytes
-                        .min(*max_bytes),
-                    false => *max_bytes,
-                };
+                let max_bytes = *max_bytes;
                 if let Some(found) = self.changes.find((log, filter.clone()), *from, max_bytes) {
                     return cx.reply(ticket, run(&found));
                 }
@@ -238,10 +223,6 @@ impl Logs {
                     end,
                 },
             );
-        };
-        let end = match cx.is_contended() {
-            true => end.min(from + CONTENDED_CHANGES),
-            false => end,
         };
         let reply = watch_reply(&request, Ok(batch), end);
         if let (Ok(Response::Read(Read::Run { run, .. })), WatchRead::Changes { filter, .. }) =

@@ -124,7 +124,6 @@ impl Core {
         let disk = Disk::new(storage);
         let host = System {
             inbox: parts.inbox,
-            origin: (Instant::now(), read_clock(libc::CLOCK_MONOTONIC)),
             state: Arc::clone(&setup.state),
         };
         Ok(Self {
@@ -145,25 +144,12 @@ impl Core {
             if self.inner.is_finished() {
                 break;
             }
-            let is_contended = self.inner.cx.is_contended();
-            self.inner.cx.pump.pump.has_short_turns = is_contended;
-            self.inner.cx.pump.pump.is_pacing = self.inner.cx.is_pacing();
-            let now = self.inner.cx.now;
-            let is_cpu_shared = match is_contended {
-                true => cpu.was_shared_lately(now),
-                false => cpu.is_shared(now),
-            };
-            self.inner.cx.set_cpu_shared(is_cpu_shared);
             if is_busy {
-                if is_contended {
-                    // Where the CPU is shared, what the other tenant waits for may need it: a follower, or the disk's worker.
-                    std::thread::yield_now();
-                }
                 // Lets the storage's tasks submit and the reactor look for completions.
                 rt::yield_now().await;
                 continue;
             }
-            if self.finds_work_soon(is_cpu_shared) {
+            if self.finds_work_soon(cpu.is_shared(self.inner.cx.now)) {
                 rt::yield_if_needed().await;
                 continue;
             }
@@ -259,8 +245,6 @@ pub fn read_clock(clock: libc::clockid_t) -> Duration {
 struct System {
     state: Arc<SharedState>,
     inbox: Inbox<Control>,
-    /// One moment, as an `Instant` and on the monotonic clock.
-    origin: (Instant, Duration),
 }
 
 impl Host for System {
@@ -271,11 +255,6 @@ impl Host for System {
 
     fn now(&self) -> Instant {
         Instant::now()
-    }
-
-    fn coarse_now(&self) -> Instant {
-        let (instant, clock) = self.origin;
-        instant + read_clock(libc::CLOCK_MONOTONIC_COARSE).saturating_sub(clock)
     }
 
     fn suspended(&self) -> Duration {

@@ -8,9 +8,6 @@ use std::time::{Duration, Instant};
 const PERIOD: Duration = Duration::from_millis(100);
 /// The CPU is shared if the thread ran for less than this many times as long as it waited for the CPU.
 const RUN_TO_WAIT: u64 = 3;
-/// Pacing relieves a shared CPU, so it has to outlast the readings that started it. Under pacing, tens of seconds
-/// can pass without another such reading.
-const LATELY: Duration = Duration::from_secs(60);
 
 pub(super) struct SharedCpu {
     /// `None` on a kernel without scheduler statistics, where the CPU counts as the core's own.
@@ -19,7 +16,6 @@ pub(super) struct SharedCpu {
     totals: [u64; 2],
     next_reading: Instant,
     is_shared: bool,
-    last_shared: Option<Instant>,
 }
 
 impl SharedCpu {
@@ -33,7 +29,6 @@ impl SharedCpu {
             totals: [0; 2],
             next_reading: now,
             is_shared: false,
-            last_shared: None,
         }
     }
 
@@ -44,18 +39,9 @@ impl SharedCpu {
             let totals = self.read().unwrap_or(self.totals);
             let [ran, waited] = [0, 1].map(|at| totals[at].saturating_sub(self.totals[at]));
             self.totals = totals;
-            let was_shared = std::mem::replace(&mut self.is_shared, ran / RUN_TO_WAIT < waited);
-            if was_shared && self.is_shared {
-                self.last_shared = Some(now);
-            }
+            self.is_shared = ran / RUN_TO_WAIT < waited;
         }
         self.is_shared
-    }
-
-    /// Whether the CPU was shared for two periods in a row within [`LATELY`].
-    pub(super) fn was_shared_lately(&mut self, now: Instant) -> bool {
-        self.is_shared(now);
-        self.last_shared.is_some_and(|at| now < at + LATELY)
     }
 
     fn read(&self) -> Option<[u64; 2]> {
@@ -86,17 +72,6 @@ mod tests {
             assert_eq!(cpu.is_shared(now + PERIOD / 2), is_shared, "{line}");
             now += PERIOD;
         }
-        for (line, is_lasting) in [
-            ("2600 3000 13\n", false),
-            ("2700 4000 14\n", true),
-            ("3700 4000 15\n", true),
-        ] {
-            file.write_all_at(line.as_bytes(), 0).unwrap();
-            assert_eq!(cpu.was_shared_lately(now), is_lasting, "{line}");
-            now += PERIOD;
-        }
-        assert!(cpu.was_shared_lately(now + Duration::from_secs(30)));
-        assert!(!cpu.was_shared_lately(now + LATELY));
         assert!(!SharedCpu::new(None, now).is_shared(now));
     }
 }

@@ -1,13 +1,17 @@
 //! The shards that have something to send to one broker, and how much is in flight to it.
 //!
 //! Bounds: each shard and follower is queued once; requests and bytes in flight
-//! ([`SHIP_LANE_REQUESTS`], [`SHIP_LANE_BYTES`]); reads from the disk ([`SHIP_LANE_DISK_READS`]), none of
-//! which begins while there is no room for what it brings. Tenants take turns, and share the requests and bytes.
+//! ([`SHIP_LANE_REQUESTS`], [`SHIP_LANE_BYTES`]); reads from the disk, by their number and by the bytes that they
+//! are likely to bring. No read begins while there is no room in flight. Tenants share the bytes by a fair queue.
 
 use std::hash::Hash;
+use std::time::Duration;
+
+use storage_uring::fair_queue::FairQueue;
 
 use crate::catalog::NameSet;
-use crate::limits::{SHIP_LANE_BYTES, SHIP_LANE_DISK_READS, SHIP_LANE_REQUESTS};
+use crate::limits::{SHIP_BATCH_BYTES, SHIP_LANE_BYTES, SHIP_LANE_REQUESTS};
+use crate::proto::scheduler::IN_FLIGHT_BYTES;
 use crate::proto::shares::{Cap, Pool, Queues, Tenant};
 
 /// `P` names a shard and one of its followers.
@@ -16,7 +20,11 @@ pub(super) struct ReplicationQueue<P> {
     ready: Queues<P>,
     queued: NameSet<P>,
     in_flight: InFlight,
+    /// The bytes that each tenant has sent.
+    order: FairQueue,
     disk_reads: usize,
+    /// The size of the larger ones of the recent reads.
+    read_bytes: usize,
     waiting_reads: Queues<u64>,
 }
 
@@ -26,7 +34,9 @@ impl<P> Default for ReplicationQueue<P> {
             ready: Queues::default(),
             queued: NameSet::default(),
             in_flight: InFlight::default(),
+            order: FairQueue::default(),
             disk_reads: 0,
+            read_bytes: SHIP_BATCH_BYTES as usize,
             waiting_reads: Queues::default(),
         }
     }
@@ -53,7 +63,7 @@ impl<P: Copy + Eq + Hash> ReplicationQueue<P> {
     pub(super) fn pop(&mut self, is_shared: bool) -> Option<P> {
         let place = self
             .ready
-            .pop(|it| self.in_flight.has_room(it, is_shared))?;
+            .pop_fair(&mut self.order, |it| self.in_flight.has_room(it, is_shared))?;
         self.queued.remove(&place);
         Some(place)
     }
@@ -69,8 +79,9 @@ impl<P: Copy + Eq + Hash> ReplicationQueue<P> {
     }
 
     /// The next fetch that may begin; it counts as a read until [`Self::read_ended`].
-    pub(super) fn pop_read(&mut self, is_shared: bool) -> Option<u64> {
-        let may_read = self.disk_reads < SHIP_LANE_DISK_READS;
+    pub(super) fn pop_read(&mut self, is_shared: bool, max_reads: usize) -> Option<u64> {
+        let may_read =
+            self.disk_reads < max_reads && self.disk_reads * self.read_bytes < IN_FLIGHT_BYTES;
         let token = self
             .waiting_reads
             .pop(|it| may_read && self.in_flight.has_room(it, is_shared))?;
@@ -78,12 +89,14 @@ impl<P: Copy + Eq + Hash> ReplicationQueue<P> {
         Some(token)
     }
 
-    pub(super) fn read_ended(&mut self) {
+    pub(super) fn read_ended(&mut self, bytes: usize) {
+        self.read_bytes = bytes.max(self.read_bytes / 8 * 7);
         self.disk_reads = self.disk_reads.saturating_sub(1);
     }
 
     /// A request is in flight.
     pub(super) fn sent(&mut self, tenant: Tenant, bytes: u64) {
+        self.order.charge(tenant.0, bytes, Duration::ZERO);
         self.in_flight.requests.take(tenant, 1);
         self.in_flight.bytes.take(tenant, bytes as usize);
     }
@@ -130,6 +143,34 @@ mod tests {
     }
 
     #[test]
+    fn tenants_get_equal_bytes_whatever_their_batches_hold() {
+        let (mut queue, mut sent) = (ReplicationQueue::default(), [0, 0]);
+        for _ in 0..1010 {
+            (0..2).for_each(|it| queue.push(Tenant(it), it));
+            let tenant = queue.pop(true).unwrap();
+            let bytes = [10, 1000][tenant];
+            queue.sent(Tenant(tenant), bytes);
+            queue.ended(Tenant(tenant), bytes);
+            sent[tenant] += bytes;
+        }
+        assert_eq!(sent, [10_000, 10_000]);
+    }
+
+    #[test]
+    fn small_reads_fill_the_disks_queue_and_large_ones_a_window() {
+        for (bytes, expected) in [(16 << 10, 48), (1 << 20, 8)] {
+            let (mut queue, mut reading) = (ReplicationQueue::<()>::default(), 0);
+            (0..1000).for_each(|token| queue.push_read(A, token));
+            for _ in 0..100 {
+                reading += std::iter::from_fn(|| queue.pop_read(false, 48)).count();
+                queue.read_ended(bytes);
+                reading -= 1;
+            }
+            assert_eq!(reading + 1, expected);
+        }
+    }
+
+    #[test]
     fn each_is_queued_once_however_often_it_is_put_there() {
         let mut queue = ReplicationQueue::default();
         for _ in 0..1000 {
@@ -154,13 +195,13 @@ mod tests {
             queue.push_read(A, token);
         }
         queue.sent(A, SHIP_LANE_BYTES);
-        assert_eq!((queue.pop(false), queue.pop_read(false)), (None, None));
+        assert_eq!((queue.pop(false), queue.pop_read(false, 4)), (None, None));
         assert!(queue.has_work());
         queue.ended(A, SHIP_LANE_BYTES);
-        let reads: Vec<u64> = std::iter::from_fn(|| queue.pop_read(false)).collect();
-        assert_eq!(reads, (0..SHIP_LANE_DISK_READS as u64).collect::<Vec<_>>());
-        queue.read_ended();
-        assert_eq!(queue.pop_read(false), Some(SHIP_LANE_DISK_READS as u64));
+        let reads: Vec<u64> = std::iter::from_fn(|| queue.pop_read(false, 4)).collect();
+        assert_eq!(reads, [0, 1, 2, 3]);
+        queue.read_ended(0);
+        assert_eq!(queue.pop_read(false, 4), Some(4));
         for _ in 0..SHIP_LANE_REQUESTS {
             queue.sent(A, 1);
         }

@@ -183,7 +183,9 @@ impl Leader {
     ) -> Option<Outgoing> {
         loop {
             let queue = &mut self.shipping.brokers.get_mut(node)?.queue;
-            while let Some(id) = queue.pop_read(cx.has_several_tenants()) {
+            // The other half is for other followers and for clients.
+            let max_reads = cx.max_disk_reads().div_ceil(2);
+            while let Some(id) = queue.pop_read(cx.has_several_tenants(), max_reads) {
                 let fetch = self.shipping.fetches.get(id)?;
                 if let Some(led) = self.shards.get(fetch.origin.led) {
                     cx.metrics.ship_disk_reads.inc();
@@ -191,7 +193,7 @@ impl Leader {
                     cx.read_disk(&led.shard, fetch.log, fetch.from, fetch.max_bytes, reader);
                 } else {
                     self.shipping.fetches.remove(id);
-                    queue.read_ended();
+                    queue.read_ended(0);
                 }
             }
             let (id, follower) = queue.pop(cx.has_several_tenants())?;
@@ -302,7 +304,8 @@ impl Leader {
     ) -> Option<(NodeId, Outgoing)> {
         let fetch = self.shipping.fetches.remove(id)?;
         let node = fetch.origin.node.clone();
-        self.shipping.wake(&node)?.queue.read_ended();
+        let bytes = read.iter().flat_map(|it| &it.records).map(|it| it.len());
+        self.shipping.wake(&node)?.queue.read_ended(bytes.sum());
         // What an earlier machine read may have been replaced since: it must not be kept for others.
         self.machine(fetch.origin.led, fetch.origin.epoch)?;
         // It left the queue while it waited. Without this the next fetch would wait for an answer.
