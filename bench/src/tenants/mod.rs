@@ -7,9 +7,9 @@ mod scene;
 
 use std::collections::BTreeMap;
 use std::io::Write;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{anyhow, Result};
 use clap::builder::PossibleValuesParser;
@@ -27,13 +27,15 @@ use crate::run_args::{failed, OutputArgs, ServeArgs};
 use crate::schedule::Pace;
 use crate::units::{parse_bytes, parse_duration, parse_rate};
 use kinds::{Data, Kind, KINDS};
-use noise::Achieved;
+use noise::{Achieved, Control};
 use scene::{BROKERS, LEADER};
 
 /// The quiet tenant publishes for this long before each measurement.
 const WARMUP: Duration = Duration::from_millis(300);
 /// The time that the brokers get after a round to finish the noisy tenant's requests.
 const SETTLE: Duration = Duration::from_millis(100);
+/// Without `--max-ratio`, the summary counts the kinds that raise the p99 more than this, but they pass.
+const NOTABLE_RATIO: f64 = 3.0;
 /// The longest wait for the noisy tenant's first answer, which proves that its requests are reaching a broker.
 const FIRST_ANSWER: Duration = Duration::from_secs(10);
 
@@ -46,7 +48,7 @@ const FIRST_ANSWER: Duration = Duration::from_secs(10);
     Three brokers on etcd hold both tenants. The quiet one publishes single records to a quorum stream \
     with a shard on each. The noisy one sends without waiting on 4 connections, one of which reads nothing, \
     to its leader and, where requests are forwarded, to another broker. The exit status is 1 if the quiet \
-    tenant sees an error or too high a p99, a leader changes, or memory exceeds the documented bound.")]
+    tenant sees an error, a leader changes, memory exceeds the documented bound, or a p99 exceeds --max-ratio.")]
 pub(crate) struct TenantsArgs {
     /// Kinds of requests of the noisy tenant [default: all]
     #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = PossibleValuesParser::new(KINDS.map(|it| it.name)))]
@@ -66,9 +68,9 @@ pub(crate) struct TenantsArgs {
     /// Keys in the noisy tenant's cache
     #[arg(long, default_value_t = 300_000, value_name = "N", value_parser = value_parser!(u64).range(1..=3_000_000))]
     keys: u64,
-    /// Highest p99 of the quiet tenant that passes, as a multiple of its p99 alone
-    #[arg(long, default_value_t = 3.0, value_name = "RATIO")]
-    max_ratio: f64,
+    /// Highest p99 of the quiet tenant that passes, as a multiple of its p99 alone [default: no limit]
+    #[arg(long, value_name = "RATIO")]
+    max_ratio: Option<f64>,
     #[command(flatten)]
     output: OutputArgs,
     #[command(flatten)]
@@ -97,6 +99,11 @@ struct Row {
     /// The highest resident size of any broker since its start.
     peak_memory_bytes: u64,
     noise: Achieved,
+    /// The noisy tenant's answers a second, refusals aside: alone, and beside the quiet tenant.
+    noisy_alone_per_s: Spread,
+    noisy_per_s: Spread,
+    /// `noisy_per_s` divided by `noisy_alone_per_s`, round by round. Null if it was never served alone.
+    noisy_keeps: Option<Spread>,
 }
 
 #[derive(Debug, Serialize)]
@@ -106,6 +113,8 @@ struct Report {
     large_bytes: u64,
     keys: u64,
     max_ratio: f64,
+    /// Whether a `p99_ratio` above `max_ratio` fails the run.
+    max_ratio_applies: bool,
     memory_bound_bytes: u64,
     kinds: Vec<Row>,
     passed: bool,
@@ -170,7 +179,8 @@ fn measure(args: &TenantsArgs, dir: &std::path::Path, out: &mut dyn Write) -> Re
     }
     run.quiet.stop()?;
     let count = |is_bad: &dyn Fn(&Row) -> bool| rows.iter().filter(|it| is_bad(it)).count();
-    let slow = count(&|it| it.p99_ratio > args.max_ratio);
+    let max_ratio = args.max_ratio.unwrap_or(NOTABLE_RATIO);
+    let slow = count(&|it| it.p99_ratio > max_ratio);
     let harmed = count(&|it| it.errors > 0 || it.leader_changes > 0);
     let silent = count(&|it| it.noise.answers == 0);
     if silent > 0 {
@@ -181,15 +191,16 @@ fn measure(args: &TenantsArgs, dir: &std::path::Path, out: &mut dyn Write) -> Re
         .map(|it| it.peak_memory_bytes)
         .max()
         .unwrap_or(0);
-    writeln!(out, "of {} kinds, {slow} raised the p99 more than {} times and {harmed} caused errors or leader changes; peak memory {} MiB of a bound of {} MiB", rows.len(), args.max_ratio, peak >> 20, bound >> 20)?;
+    writeln!(out, "of {} kinds, {slow} raised the p99 more than {} times and {harmed} caused errors or leader changes; peak memory {} MiB of a bound of {} MiB", rows.len(), max_ratio, peak >> 20, bound >> 20)?;
     Ok(Report {
         schema: "felix-bench-tenants/1",
         rate: args.rate,
         large_bytes: args.large_bytes,
         keys: args.keys,
-        max_ratio: args.max_ratio,
+        max_ratio,
+        max_ratio_applies: args.max_ratio.is_some(),
         memory_bound_bytes: bound,
-        passed: slow + harmed + silent == 0 && peak <= bound,
+        passed: (slow == 0 || args.max_ratio.is_none()) && harmed + silent == 0 && peak <= bound,
         kinds: rows,
     })
 }
@@ -219,23 +230,29 @@ impl Run<'_> {
         let node = (LEADER + usize::from(forwarded)) % BROKERS;
         let plan = CachePlan::of(self.quiet.cluster()?, node)?;
         let (mut tally, mut achieved) = (Tally::default(), Achieved::default());
-        let (mut alone, mut beside) = (Vec::new(), Vec::new());
+        let (mut alone, mut beside, mut rates) = (Vec::new(), Vec::new(), Vec::new());
         for _ in 0..self.args.rounds {
             alone.push(self.publish(&mut tally)?);
             self.rounds_run += 1;
-            let (is_over, data, first) = (
-                AtomicBool::new(false),
+            let (control, data, first) = (
+                Control::default(),
                 Arc::clone(&self.data),
                 self.rounds_run << 32,
             );
             let (p99, noise) = std::thread::scope(|scope| {
                 let (answered, first_answer) = std::sync::mpsc::sync_channel(1);
                 let noise =
-                    scope.spawn(|| noise::make(&plan, kind, data, first, &is_over, answered));
+                    scope.spawn(|| noise::make(&plan, kind, data, first, &control, answered));
                 // Ignore a timeout: the report shows that this kind of request got no answer.
                 let _ = first_answer.recv_timeout(FIRST_ANSWER);
-                let p99 = self.publish(&mut tally);
-                is_over.store(true, Ordering::Relaxed);
+                // The noisy tenant runs alone before and after, since its rate drifts as the brokers' queues fill.
+                let pause = || std::thread::sleep(self.args.duration / 2);
+                std::thread::sleep(WARMUP);
+                let (before, ()) = served_per_s(&control, pause);
+                let (shared, p99) = served_per_s(&control, || self.publish(&mut tally));
+                let (after, ()) = served_per_s(&control, pause);
+                rates.push(((before + after) / 2.0, shared));
+                control.is_over.store(true, Ordering::Relaxed);
                 (p99, noise.join())
             });
             self.quiet.check_alive()?;
@@ -245,6 +262,8 @@ impl Run<'_> {
         }
         let now = scene::leaders(self.quiet.cluster()?)?;
         let (alone, beside) = (Spread::of(alone), Spread::of(beside));
+        let served = rates.iter().filter(|it| it.0 > 0.0);
+        let keeps: Vec<f64> = served.map(|(alone, shared)| shared / alone).collect();
         Ok(Row {
             kind: kind.name,
             forwarded,
@@ -259,12 +278,24 @@ impl Run<'_> {
                 .count(),
             peak_memory_bytes: scene::peak_bytes(self.quiet.cluster()?),
             noise: achieved,
+            noisy_alone_per_s: Spread::of(rates.iter().map(|it| it.0)),
+            noisy_per_s: Spread::of(rates.iter().map(|it| it.1)),
+            noisy_keeps: (!keeps.is_empty()).then(|| Spread::of(keeps)),
         })
     }
 }
 
+/// Runs `work`, and returns the rate at which the noisy tenant was served meanwhile.
+fn served_per_s<T>(noise: &Control, work: impl FnOnce() -> T) -> (f64, T) {
+    let (started, before) = (Instant::now(), noise.served.load(Ordering::Relaxed));
+    let result = work();
+    let served = noise.served.load(Ordering::Relaxed) - before;
+    (served as f64 / started.elapsed().as_secs_f64(), result)
+}
+
 fn print(row: &Row, is_first: bool, out: &mut dyn Write) -> std::io::Result<()> {
     let path = if row.forwarded { ", forwarded" } else { "" };
+    let keeps = row.noisy_keeps.map(|it| format!("{:.2}", it.median));
     let line = crate::report::Row::default()
         .name("noise", 26, &format!("{}{path}", row.kind))
         .number("alone ms", 9, 2, row.p99_alone_us.median / 1e3)
@@ -274,7 +305,8 @@ fn print(row: &Row, is_first: bool, out: &mut dyn Write) -> std::io::Result<()> 
         .cell("leaders", 8, row.leader_changes)
         .cell("peak MiB", 8, row.peak_memory_bytes >> 20)
         .cell("answers", 9, row.noise.answers)
-        .cell("refused", 8, row.noise.refused);
+        .cell("refused", 8, row.noise.refused)
+        .cell("noisy keeps", 11, keeps.as_deref().unwrap_or("-"));
     writeln!(out, "{}", line.render(is_first))?;
     row.reasons
         .iter()

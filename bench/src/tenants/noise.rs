@@ -3,7 +3,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::SyncSender;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -62,6 +62,14 @@ impl Achieved {
     }
 }
 
+/// What the noisy client shares with the thread that measures.
+#[derive(Default)]
+pub(super) struct Control {
+    pub is_over: AtomicBool,
+    /// The answers so far that were not refusals.
+    pub served: AtomicU64,
+}
+
 struct Noise {
     auth: Bytes,
     kind: Kind,
@@ -110,14 +118,14 @@ pub(super) fn fill(plan: &CachePlan, data: &Data) -> Result<()> {
     })
 }
 
-/// Sends requests numbered from `first` until `is_over`, and signals `answered` once it has an answer. The thread runs
+/// Sends requests numbered from `first` until `control` ends it, and signals `answered` once it has an answer. The thread runs
 /// at idle priority, so that it delays other tenants only through its requests, not by taking the brokers' CPU.
 pub(super) fn make(
     plan: &CachePlan,
     kind: Kind,
     data: Arc<Data>,
     first: u64,
-    is_over: &AtomicBool,
+    control: &Control,
     answered: SyncSender<()>,
 ) -> Result<Achieved> {
     CpuShare::GivesWay.apply()?;
@@ -144,9 +152,13 @@ pub(super) fn make(
                 spawn_local(Rc::clone(&noise).read_events(connection.clone()));
             }
         }
-        while !is_over.load(Ordering::Relaxed) {
+        while !control.is_over.load(Ordering::Relaxed) {
             tokio::time::sleep(Duration::from_millis(20)).await;
-            if noise.achieved.borrow().answers > 0 {
+            let Achieved {
+                answers, refused, ..
+            } = *noise.achieved.borrow();
+            control.served.store(answers - refused, Ordering::Relaxed);
+            if answers > 0 {
                 // A failed send is harmless: the receiver waits only for the first signal.
                 let _ = answered.try_send(());
             }
