@@ -1,5 +1,5 @@
 //! The `plot` command: draws a benchmark's JSON report as an SVG of latency percentiles, and rate and latency over
-//! time.
+//! time. Of a run with retention it draws the timeline.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -7,10 +7,12 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use felix_uring::cli::CommandError;
 use serde::de::DeserializeOwned;
+use serde::Deserialize;
 
 use crate::chart::{self, Line, Lines};
+use crate::forward::{Point, Sustained};
 use crate::meter::{SeriesPoint, POINT_NS};
-use crate::report::{count, micros, RunReport};
+use crate::report::{count, micros, RunReport, Workload};
 use crate::{peers, sweep};
 
 /// Flags of `plot`.
@@ -38,9 +40,13 @@ pub(crate) fn run_overlay(
     more: &[PathBuf],
     out: &mut dyn Write,
 ) -> Result<(), CommandError> {
-    let svg = match read::<serde_json::Value>(&args.run)?["schema"].as_str() {
+    let first = read::<serde_json::Value>(&args.run)?;
+    let svg = match first["schema"].as_str() {
         Some(peers::SCHEMA) if more.is_empty() => read::<peers::PeersReport>(&args.run)?.draw(),
         Some(sweep::SCHEMA) if more.is_empty() => read::<sweep::SweepReport>(&args.run)?.draw(),
+        _ if more.is_empty() && first["sustained"]["timeline"][0].is_object() => {
+            read::<LongRun>(&args.run)?.draw()
+        }
         _ => {
             let paths: Vec<_> = std::iter::once(&args.run).chain(more).collect();
             let mut runs = Vec::new();
@@ -168,6 +174,85 @@ fn draw_runs(runs: &[(String, RunReport)]) -> anyhow::Result<String> {
         over_time("records/s over time, last round", each(rates)).draw_rates(&panels[1])?;
         latency.draw_latencies(&panels[2])
     })
+}
+
+/// The report of a run with retention.
+#[derive(Deserialize)]
+struct LongRun {
+    workload: Workload,
+    sustained: Sustained,
+}
+
+impl LongRun {
+    fn title(&self) -> String {
+        let w = &self.workload;
+        let shape = format!(
+            "{}, {} B x {}, shards {}, replicas {}",
+            w.mode, w.payload_bytes, w.batch, w.shards, w.replicas
+        );
+        let Some(phase) = &self.sustained.turned_over else {
+            return shape;
+        };
+        let (rate, p99) = (count(phase.records_per_s), micros(phase.latency_us.p99));
+        format!("{shape}: sustains {rate} records/s, p99 {p99}")
+    }
+
+    fn line(&self, name: &str, pick: impl Fn(&Point) -> Option<f64>) -> Line {
+        let points = self.sustained.timeline.iter();
+        Line {
+            name: name.into(),
+            points: points.filter_map(|it| Some((it.t_s, pick(it)?))).collect(),
+            marked: None,
+        }
+    }
+
+    fn draw(&self) -> anyhow::Result<String> {
+        let panel = |caption, mut lines: Vec<Line>| {
+            lines.retain(|line| !line.points.is_empty());
+            Lines {
+                caption,
+                x_label: |s| format!("{s} s"),
+                x_ticks: 10,
+                lines,
+            }
+        };
+        let mib = |name: &str, pick: &dyn Fn(&Point) -> Option<u64>| {
+            self.line(name, |it| Some(pick(it)? as f64 / f64::from(1 << 20)))
+        };
+        let lag =
+            |name, pick: fn(&Point) -> Option<u64>| self.line(name, |it| Some(pick(it)? as f64));
+        let rate = vec![self.line("acknowledged", |it| Some(it.records_per_s))];
+        let p99 = vec![self.line("p99", |it| Some(it.p99_us).filter(|us| *us > 0.0))];
+        let disk = vec![
+            mib("files", &|it| Some(it.file_bytes)),
+            mib("without prewritten", &|it| Some(it.used_bytes())),
+            mib("kept", &|it| Some(it.kept_bytes)),
+            mib("owed", &|it| Some(it.owed_bytes)),
+        ];
+        let brokers = self.sustained.timeline[0].memory_bytes.len();
+        let mut memory = vec![mib("load tool", &|it| Some(it.load_memory_bytes))];
+        memory.extend((0..brokers).map(|nth| {
+            mib(&format!("node-{}", nth + 1), &|it| {
+                it.memory_bytes.get(nth).copied()
+            })
+        }));
+        let mut lags = vec![
+            lag("subscriber", |it| it.consumer_lag_records),
+            lag("late subscriber", |it| it.late_lag_records),
+        ];
+        if self.workload.replicas > 1 {
+            lags.push(lag("follower, worst log", |it| {
+                Some(it.follower_lag_records)
+            }));
+        }
+        chart::figure(&self.title(), 5, 1, 210, |panels| {
+            panel("records/s", rate).draw_rates(&panels[0])?;
+            panel("latency", p99).draw_latencies(&panels[1])?;
+            panel("MiB on disk, all brokers", disk).draw_rates(&panels[2])?;
+            panel("resident MiB", memory).draw_rates(&panels[3])?;
+            panel("lag in records", lags).draw_rates(&panels[4])
+        })
+    }
 }
 
 /// Latency by the percentile's number of nines: x is 1 for p90 and 2 for p99. The maximum, whose x would be infinite,

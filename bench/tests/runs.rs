@@ -440,6 +440,42 @@ fn replicas_that_retention_trimmed_at_other_offsets_are_equal() {
     assert_eq!(report["copies"]["unequal"], 0, "{report}");
 }
 
+/// Whether the follower and the late subscriber catch up before the load ends depends on the host's speed, so this
+/// asserts only that the exit status agrees with the report.
+#[test]
+fn a_scene_with_retention_is_verified_as_it_goes_and_drawn() {
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let json = dir.path().join("run.json");
+    let line = format!(
+        "forward --direct --brokers 3 --replicas 3 --ack quorum --shards 5 --retention 64K,128K,1G --rate 500 \
+         --batch 4 --cache-rate 100 --subscriber-behind 1s --follower-away 1s --no-probe --rounds 1 --duration 8s \
+         --warmup 300ms --json {} -- --segment-bytes 12MiB --prewritten-segments 1",
+        json.display()
+    );
+    let output = bench(&line.split_whitespace().collect::<Vec<_>>());
+    let saved = std::fs::read_to_string(&json).unwrap_or_else(|_| panic!("{}", text(&output)));
+    let report: Value = serde_json::from_str(&saved).unwrap();
+    let of = |path: &str| report.pointer(path).and_then(Value::as_f64);
+    assert!(of("/verify/checked") >= of("/result/records"), "{report}");
+    assert_eq!(report["verify"]["findings"], json!([]));
+    assert_eq!(report["copies"]["copies"], 10);
+    assert_eq!(report["copies"]["unequal"], 0);
+    for path in "cache/puts timeline/0/file_bytes timeline/0/memory_bytes/2 whole_run/records_per_s"
+        .split(' ')
+    {
+        assert!(
+            of(&format!("/sustained/{path}")) > Some(0.0),
+            "{path}: {report}"
+        );
+    }
+    let caught_up = |who| of(&format!("/sustained/{who}/caught_up_after_s")).is_some();
+    let is_complete = caught_up("follower") && caught_up("late_subscriber");
+    assert_eq!(output.status.success(), is_complete, "{}", text(&output));
+    assert!(bench(&["plot", json.to_str().unwrap()]).status.success());
+    let svg = std::fs::read_to_string(json.with_extension("svg")).unwrap();
+    assert!(svg.contains("without prewritten") && !svg.contains("NaN"));
+}
+
 #[test]
 fn replicated_shards_that_are_left_alone_say_nothing_to_each_other() {
     let report = command_to_json("idle --shards 200 --duration 2s");

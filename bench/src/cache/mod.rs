@@ -12,6 +12,7 @@ mod watchers;
 
 pub use args::{CacheArgs, Mix};
 pub use check::CacheVerify;
+pub(crate) use puts::read_back as read_back_puts;
 pub use puts::PutsReport;
 pub use report::CacheReport;
 

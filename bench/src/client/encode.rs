@@ -7,6 +7,7 @@ use felix_uring::wire::client::HEADER_BYTES;
 
 use super::protocol::{key_of_put, put_if, Protocol, KEYS_OF_A_WRITER};
 use super::spec::LoadSpec;
+use super::tap::Tap;
 use crate::record::RecordMaker;
 
 pub(super) struct Encoder {
@@ -21,12 +22,18 @@ pub(super) struct Encoder {
 }
 
 impl Encoder {
-    pub(super) fn new(spec: &LoadSpec) -> Result<Self, String> {
+    pub(super) fn new(spec: &LoadSpec, tap: Option<&Tap>) -> Result<Self, String> {
         let maker = RecordMaker::new(spec.run, spec.payload_bytes);
         let section = maker.section(0, 0, 0, spec.batch).freeze();
         let headers = (0..spec.shard_count as usize).map(|shard| {
             let key = spec.keys.get(shard).cloned().flatten();
-            spec.protocol
+            let mut protocol = spec.protocol.clone();
+            if let (Protocol::Felix(names) | Protocol::Idempotent(names), Some(tap)) =
+                (&mut protocol, tap)
+            {
+                names.stream.clone_from(&tap.shards[shard].stream);
+            }
+            protocol
                 .publish(0, key, section.clone())
                 .map(|[header, _]| header)
         });

@@ -130,7 +130,7 @@ impl Load {
             by_id: HashMap::new(),
             free: VecDeque::new(),
             retries: VecDeque::new(),
-            encoder: Encoder::new(&spec).map_err(LoadError::Setup)?,
+            encoder: Encoder::new(&spec, progress.tap.as_deref()).map_err(LoadError::Setup)?,
             unflushed: Vec::new(),
             cores,
             sockets,

@@ -1,6 +1,7 @@
 //! The load-generating client, and the subscriber that reads its records back from a running cluster to verify them.
 
 mod connection;
+mod consumer;
 mod cores;
 mod encode;
 mod gaps;
@@ -10,6 +11,7 @@ mod reader;
 mod receive;
 mod send;
 mod spec;
+mod tap;
 mod trust;
 
 #[allow(deprecated)]
@@ -18,6 +20,7 @@ pub use {
     reader::{ask_owners, ask_width},
 };
 
+pub(crate) use consumer::{Consumer, Subscription};
 pub(crate) use cores::run_load_on;
 pub(crate) use gaps::Gaps;
 pub(crate) use load::any_local;
@@ -29,4 +32,5 @@ pub use protocol::{
 pub(crate) use reader::{fetch_layout, follow_shard, replay_shard};
 pub use reader::{fetch_owners, fetch_width, read_shard, ReadPlan, StreamWidth};
 pub use spec::{LoadError, LoadReport, LoadSpec, Progress, Tally, Target};
+pub(crate) use tap::{StreamShard, Tap};
 pub use trust::trust;

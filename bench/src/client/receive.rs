@@ -165,6 +165,10 @@ impl Load {
         if let Some(gaps) = &self.progress.gaps {
             gaps.note(pending.shard, now);
         }
+        if let Some(tap) = &self.progress.tap {
+            let latency_ns = now_ns.saturating_sub(pending.op.due_ns);
+            tap.on_acked(pending.shard, offset, records, latency_ns);
+        }
     }
 
     fn on_refused(

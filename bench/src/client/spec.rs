@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::gaps::Gaps;
 use super::protocol::Protocol;
+use super::tap::Tap;
 use crate::cpu::CpuShare;
 use crate::meter::Meter;
 use crate::schedule::{Pace, ScheduleReport};
@@ -183,6 +184,7 @@ pub struct Progress {
     failed: AtomicU64,
     is_ending: AtomicBool,
     pub(super) gaps: Option<Arc<Gaps>>,
+    pub(super) tap: Option<Arc<Tap>>,
 }
 
 impl Progress {
@@ -190,6 +192,14 @@ impl Progress {
     pub(crate) fn with_gaps(gaps: Arc<Gaps>) -> Self {
         Self {
             gaps: Some(gaps),
+            ..Self::default()
+        }
+    }
+
+    /// Like `default`, but with a `tap` the load publishes to its shards and passes each acknowledgement to it.
+    pub(crate) fn with_tap(tap: Option<Arc<Tap>>) -> Self {
+        Self {
+            tap,
             ..Self::default()
         }
     }

@@ -68,6 +68,8 @@ pub enum Verify {
     felix-bench forward --batch 1 --connections 1 --in-flight 1 --rounds 5\n\n  \
     # On a fixed schedule: latency counts from the moment a batch was due\n  \
     felix-bench forward --rate 50k --batch 10 --duration 30s\n\n  \
+    # Ten minutes with retention: verified as it goes, with disk, memory and lag over time\n  \
+    felix-bench forward --shards 256 --retention 16MiB --rounds 1 --duration 10m --no-probe\n\n  \
     # A cluster that runs already\n  \
     felix-bench forward --addr a:5000,b:5000 --admin a:5002,b:5002 --ca ca.pem --token \"$TOKEN\" --stream events\n\n\
     --in-flight counts unanswered batches of one connection: 16 connections with --in-flight 1 have\n\
@@ -140,7 +142,7 @@ pub struct ForwardArgs {
     /// Leave the data where it is after the run
     #[arg(long)]
     pub keep_data: bool,
-    /// How the records are read back [default: log, or subscribe with --addr]
+    /// How the records are read back [default: log, or subscribe with --addr]; with retention, a subscriber reads them during the run
     #[arg(long, value_enum, num_args = 0..=1, default_missing_value = "log")]
     pub verify: Option<Verify>,
     /// A batch unanswered for this long is of unknown outcome

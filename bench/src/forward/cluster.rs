@@ -16,6 +16,7 @@ use felix_uring::wire::routing::{shard_for_key, Routing};
 
 use super::args::ForwardArgs;
 use super::placement::Placement;
+use super::sustained::Scene;
 use crate::client::{
     fetch_width, trust, FelixNames, LoadError, LoadSpec, Protocol, ReadPlan, Target,
 };
@@ -170,7 +171,7 @@ impl Destination {
     /// Starts a cluster in which the first broker forwards and the other brokers lead the shards.
     pub fn start(args: &ForwardArgs, dir: &Path, plan: &CpuPlan) -> Result<Self> {
         let (spec, owners) = spec_of_own(dir, plan, args.brokers.into())?;
-        Self::launch(args, spec, owners)
+        Self::launch(args, &Scene::default(), spec, owners)
     }
 
     /// Starts brokers that all lead shards. Besides the benchmark's stream, they get a second stream and a cache, both
@@ -183,7 +184,12 @@ impl Destination {
     ) -> Result<Self> {
         let (mut spec, _) = spec_of_own(dir, plan, args.brokers.into())?;
         (spec.streams, spec.caches) = (vec![beside.clone()], vec![beside]);
-        Self::launch(args, spec, (0..args.brokers.into()).collect())
+        Self::launch(
+            args,
+            &Scene::default(),
+            spec,
+            (0..args.brokers.into()).collect(),
+        )
     }
 
     pub(super) fn start_placed(args: &ForwardArgs, dir: &Path, placed: &Placement) -> Result<Self> {
@@ -199,28 +205,43 @@ impl Destination {
             );
             spec.program = BrokerProgram::serve_of(std::path::absolute(program)?);
         }
-        Self::launch(args, spec, owners)
+        Self::launch(args, &placed.scene, spec, owners)
     }
 
-    fn launch(args: &ForwardArgs, mut spec: ClusterSpec, owners: Vec<usize>) -> Result<Self> {
+    fn launch(
+        args: &ForwardArgs,
+        scene: &Scene,
+        mut spec: ClusterSpec,
+        mut owners: Vec<usize>,
+    ) -> Result<Self> {
         spec.etcd = (args.catalog == "etcd").then(|| EtcdSpec::new(1));
         spec.cores_per_node = usize::from(args.cores_per_broker);
         spec.queue_depth = Some(args.queue_depth);
         spec.extra_args = args.serve.serve_flags.clone();
-        let mut stream = ShardedSpec::new(OWN_STREAM, args.shards).led_by(&owners);
-        stream.replicas = args.replicas;
-        stream.consistency = Some(args.ack.name().into());
-        spec.streams.insert(0, stream);
+        owners.retain(|node| Some(*node) != scene.absentee(args));
+        let owner_of: Vec<usize> = (0..args.shards as usize)
+            .map(|shard| owners[shard % owners.len()])
+            .collect();
+        let (mut streams, mut keys) = (scene.streams(args), Vec::new());
+        for stream in &mut streams {
+            stream.leaders = owner_of[keys.len()..][..stream.shards as usize].to_vec();
+            keys.extend(keys_for(stream.shards, Routing::Modulo));
+        }
+        if scene.cache_rate.is_some() {
+            spec.caches.push(ShardedSpec {
+                shards: 1,
+                retention_bytes: None,
+                ..streams[0].clone()
+            });
+        }
+        spec.streams.splice(0..0, streams);
         let cluster = Cluster::start(&spec)?;
         if let Some(etcd) = cluster.etcd() {
             etcd.wait_in_sync(Duration::from_secs(60))?;
         }
-        let owner_of: Vec<usize> = (0..args.shards as usize)
-            .map(|shard| owners[shard % owners.len()])
-            .collect();
         let direct = direct_targets(owner_of.iter().map(|it| cluster.node(*it).client_addr()));
         let mut destination = Self::of_own(cluster, 0, args.shards)?;
-        destination.owner_of = owner_of;
+        (destination.owner_of, destination.keys) = (owner_of, keys);
         if args.direct {
             destination.targets = direct;
         }

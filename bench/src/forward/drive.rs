@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-use crate::client::{run_load_on, LoadError, LoadReport, LoadSpec, Progress};
+use crate::client::{run_load_on, LoadError, LoadReport, LoadSpec, Progress, Tap};
 use crate::report::count;
 
 /// How often the load's progress is polled. Kept long, because each wake-up takes CPU from the measurement.
@@ -30,18 +30,19 @@ pub fn drive(
     at_edge: impl FnMut(Edge) -> anyhow::Result<()>,
     watch: impl FnMut() -> anyhow::Result<()>,
 ) -> Result<LoadReport, LoadError> {
-    drive_on(label, spec, Vec::new(), at_edge, watch)
+    drive_on(label, spec, Vec::new(), None, at_edge, watch)
 }
 
-/// Like [`drive`], but the load generator runs on `more_cpus` as well as on `spec.cpu`.
+/// Like [`drive`], but the load generator runs on `more_cpus` as well as on `spec.cpu`, and reports to `tap`.
 pub(super) fn drive_on(
     label: &str,
     spec: LoadSpec,
     more_cpus: Vec<usize>,
+    tap: Option<Arc<Tap>>,
     mut at_edge: impl FnMut(Edge) -> anyhow::Result<()>,
     mut watch: impl FnMut() -> anyhow::Result<()>,
 ) -> Result<LoadReport, LoadError> {
-    let progress = Arc::new(Progress::default());
+    let progress = Arc::new(Progress::with_tap(tap));
     let stop = Arc::new(AtomicBool::new(false));
     let (warmup, duration) = (spec.warmup, spec.duration);
     let load = {

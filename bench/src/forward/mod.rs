@@ -13,6 +13,7 @@ mod replay;
 mod replicas;
 mod rounds;
 mod stages;
+mod sustained;
 mod tail;
 mod turns;
 
@@ -48,6 +49,7 @@ use crate::report::{
 use crate::run_args::{failed, SEGMENT_BYTES};
 pub(crate) use replay::Replay;
 use rounds::Rounds;
+pub(crate) use sustained::{Point, Sustained};
 pub(crate) use tail::Tail;
 
 /// How long followers may take to catch up after the load.
@@ -82,9 +84,9 @@ pub(crate) fn measure(
 ) -> Result<Described<RunReport>, CommandError> {
     args.check()?;
     let run = on_own_cluster(args, &Placement::new(args, launch, &usable_cpus()))?;
-    match verdict(args, &run.report) {
+    match verdict(args, &run) {
         Exit::Done => Ok(run),
-        exit => Err(CommandError::new(exit, report::render(&run.report))),
+        exit => Err(CommandError::new(exit, run.render(report::render))),
     }
 }
 
@@ -95,6 +97,7 @@ pub(crate) fn run_launched(
     out: &mut dyn Write,
 ) -> Result<Exit, CommandError> {
     args.check()?;
+    launch.scene.check(args)?;
     let placed = Placement::new(args, launch, &usable_cpus());
     if launch.load_cores > Some(args.connections) {
         eprintln!("felix-bench: warning: --load-cores above --connections has no effect");
@@ -116,7 +119,7 @@ pub(crate) fn run_launched(
     for path in files(args) {
         report::write_json(&path, &report).map_err(failed)?;
     }
-    Ok(verdict(args, &report.report))
+    Ok(verdict(args, &report))
 }
 
 fn files(args: &ForwardArgs) -> impl Iterator<Item = PathBuf> + '_ {
@@ -127,15 +130,18 @@ fn files(args: &ForwardArgs) -> impl Iterator<Item = PathBuf> + '_ {
     args.output.json.iter().cloned().chain(recorded)
 }
 
-/// The exit status. A run fails if nothing was acknowledged, the records read back do not match, or replicas differ.
-fn verdict(args: &ForwardArgs, report: &RunReport) -> Exit {
+/// The exit status. A run fails if nothing was acknowledged, the records read back do not match, or replicas differ. A
+/// run with retention also fails if a subscriber or a follower did not catch up.
+fn verdict(args: &ForwardArgs, run: &Described<RunReport>) -> Exit {
+    let report = &run.report;
     let is_equal = report.copies.as_ref().is_none_or(ReplicaCounts::is_equal);
     if !report.verify.is_clean() || !is_equal {
         return Exit::Damaged;
     }
     let unchecked =
         args.verify_mode() != Verify::None && report.verify.checked < report.result.records;
-    match report.result.records == 0 || unchecked {
+    let is_complete = run.sustained.as_ref().is_none_or(Sustained::is_complete);
+    match report.result.records == 0 || unchecked || !is_complete {
         true => Exit::Failed,
         false => Exit::Done,
     }
@@ -150,7 +156,8 @@ fn on_own_cluster(
         usize::from(args.cores_per_broker),
         args.queue_depth as usize,
     )?;
-    dir.require_space(least_bytes(args))?;
+    let has_retention = placed.scene.has_retention(args);
+    dir.require_space(least_bytes(args, has_retention))?;
     if args.keep_data {
         dir.keep();
         eprintln!("felix-bench: the data stays in {}", dir.path().display());
@@ -159,6 +166,9 @@ fn on_own_cluster(
     connected(&destination.targets, args.connections.into());
     let mut rounds = Rounds::new(args, placed, Some(&dir)).map_err(failed)?;
     rounds.run(&mut destination).map_err(load_failed)?;
+    let ledger = rounds.ledger(destination.shards);
+    let watched = rounds.monitor.take().map(|it| it.finish(&ledger));
+    let (verified, sustained) = watched.transpose().map_err(failed)?.unzip();
     if args.replicas > 1 {
         destination
             .wait_caught_up(CATCH_UP_TIMEOUT)
@@ -176,8 +186,8 @@ fn on_own_cluster(
     if mode != Verify::Subscribe {
         destination.stop().map_err(failed)?;
     }
-    let ledger = rounds.ledger(destination.shards);
-    let verify = read_back(&destination, ledger, mode).map_err(failed)?;
+    let verify = verified.map_or_else(|| read_back(&destination, ledger, mode), Ok);
+    let verify = verify.map_err(failed)?;
     destination.stop().map_err(failed)?;
     let tail = tail
         .zip(probed_rate)
@@ -186,7 +196,8 @@ fn on_own_cluster(
     let mut report = rounds.report(&destination);
     report.verify = verify;
     if args.replicas > 1 {
-        report.copies = Some(replicas::compare(&destination, has_retention(args)).map_err(failed)?);
+        let copies = replicas::compare(&destination, &placed.scene.shards(args), has_retention);
+        report.copies = Some(copies.map_err(failed)?);
     }
     if !args.no_probe {
         add_limits(args, &placed.first_hop(args), &dir, &rounds, &mut report).map_err(failed)?;
@@ -196,18 +207,14 @@ fn on_own_cluster(
         packet_bytes: rounds.packet_bytes(),
         tail,
         replay: rounds.replay(),
+        sustained,
         ..Described::new(report, cluster)
     })
 }
 
-fn has_retention(args: &ForwardArgs) -> bool {
-    let mut flags = args.serve.serve_flags.iter();
-    flags.any(|flag| flag.starts_with("--retention"))
-}
-
 /// A lower bound on the disk space that a run needs, assuming a slow host. A faster host writes more, so free space is
 /// also checked during the run.
-fn least_bytes(args: &ForwardArgs) -> u64 {
+fn least_bytes(args: &ForwardArgs, has_retention: bool) -> u64 {
     let segments = u64::from(args.brokers) * u64::from(args.cores_per_broker) * SEGMENT_BYTES;
     let probes = if args.no_probe {
         0
@@ -218,7 +225,7 @@ fn least_bytes(args: &ForwardArgs) -> u64 {
     let in_flight = f64::from(args.connections) * f64::from(args.in_flight) * f64::from(args.batch);
     let records_per_s = (in_flight * SLOW_COMMITS_PER_S).min(args.rate.unwrap_or(f64::INFINITY));
     let bytes_per_s = records_per_s * args.payload_bytes as f64 * f64::from(args.replicas);
-    let logs = if !has_retention(args) {
+    let logs = if !has_retention {
         bytes_per_s.min(SLOW_BYTES_PER_S) * seconds
     } else {
         0.0

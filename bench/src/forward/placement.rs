@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 
 use super::args::ForwardArgs;
+use super::sustained::Scene;
 use crate::cpu::{plan_cpus, CpuPlan};
 
 #[derive(Debug, Clone, Default, Args)]
@@ -23,6 +24,8 @@ pub(crate) struct Launch {
     /// at least three --rounds
     #[arg(long, conflicts_with_all = ["addr", "baseline_program"])]
     pub replay: bool,
+    #[command(flatten)]
+    pub scene: Scene,
     /// Confines each broker's helper threads to the CPUs of that broker's cores. Otherwise they may also run on unused
     /// CPUs.
     #[arg(skip)]
@@ -38,6 +41,7 @@ pub(crate) struct Placement {
     pub program: Option<PathBuf>,
     /// Subscribers replay the stream during every other round.
     pub replays: bool,
+    pub scene: Scene,
 }
 
 impl Placement {
@@ -85,6 +89,7 @@ impl Placement {
             load,
             program: launch.broker_program.clone(),
             replays: launch.replay,
+            scene: launch.scene.clone(),
         }
     }
 

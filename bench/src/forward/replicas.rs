@@ -8,6 +8,7 @@ use storage_uring::offline::Reader;
 
 use super::cluster::Destination;
 use super::readback::{log_name, open_reader, READ_BYTES};
+use crate::client::StreamShard;
 use crate::report::ReplicaCounts;
 
 const STABLE: Duration = Duration::from_millis(2500);
@@ -54,12 +55,17 @@ impl Destination {
 
 /// Compares every replica of every shard with its leader's log. The brokers must be stopped.
 pub fn compare_replicas(destination: &Destination) -> Result<ReplicaCounts> {
-    compare(destination, false)
+    let shards = StreamShard::all(&destination.names.stream, destination.shards);
+    compare(destination, &shards, false)
 }
 
 /// Like `compare_replicas`. With `has_retention`, brokers trim at different times, so only records that both leader and
 /// follower still hold are compared.
-pub(super) fn compare(destination: &Destination, has_retention: bool) -> Result<ReplicaCounts> {
+pub(super) fn compare(
+    destination: &Destination,
+    shards: &[StreamShard],
+    has_retention: bool,
+) -> Result<ReplicaCounts> {
     let mut counts = ReplicaCounts::default();
     let Some(own) = &destination.own else {
         return Ok(counts);
@@ -68,9 +74,12 @@ pub(super) fn compare(destination: &Destination, has_retention: bool) -> Result<
     for node in own.nodes() {
         readers.push((node.node_id().to_string(), open_reader(node.data_dir())?));
     }
-    for shard in 0..destination.shards {
-        let name = log_name(destination, shard);
-        let leader = destination.owner_of[shard as usize];
+    for (shard, place) in shards.iter().enumerate() {
+        let name = LogName {
+            name: place.stream.clone(),
+            ..log_name(destination, place.index)
+        };
+        let leader = destination.owner_of[shard];
         for follower in (0..readers.len()).filter(|node| *node != leader) {
             // A broker that holds no replica of the shard has no such log.
             if readers[follower].1.log(&name).is_none() {

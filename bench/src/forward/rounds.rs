@@ -1,6 +1,7 @@
 //! The rounds of one `felix-bench forward` run. They alternate between the brokers and the relay probe (the same disk
 //! and network work without a broker), so that a change in the host's speed affects both alike.
 
+use std::cell::RefCell;
 use std::path::Path;
 
 use anyhow::Result;
@@ -12,6 +13,7 @@ use super::drive::{drive_on, Edge};
 use super::path::{one_outstanding, PathProbe, PathSample};
 use super::placement::Placement;
 use super::replay::{self, Replay};
+use super::sustained::Monitor;
 use crate::client::{trust, LoadError, LoadReport, LoadSpec, Protocol, Tally, Target};
 use crate::meter::{Latency, Spread};
 use crate::place::{random_u64, WorkDir};
@@ -45,6 +47,8 @@ pub(super) struct Rounds<'a> {
     replayed_mb_per_s: Vec<f64>,
     accounts: Vec<Usage>,
     next_writer: u32,
+    /// Watches a run with retention on a cluster that this tool started.
+    pub monitor: Option<Monitor<'a>>,
 }
 
 impl<'a> Rounds<'a> {
@@ -77,11 +81,13 @@ impl<'a> Rounds<'a> {
         let path =
             |dir| PathProbe::start(dir, &placed.first_hop(args), args.payload_bytes as usize);
         let path_dir = dir.filter(|_| args.is_one_outstanding());
+        let run = random_u64();
+        let is_watched = work_dir.is_some() && placed.scene.has_retention(args);
         Ok(Self {
             args,
             placed,
             work_dir,
-            run: random_u64(),
+            run,
             relay: dir.map(relay).transpose()?,
             path: path_dir.map(path).transpose()?,
             path_samples: Vec::new(),
@@ -90,6 +96,7 @@ impl<'a> Rounds<'a> {
             replayed_mb_per_s: Vec::new(),
             accounts: Vec::new(),
             next_writer: 0,
+            monitor: is_watched.then(|| Monitor::new(args, placed, run)),
         })
     }
 
@@ -157,11 +164,12 @@ impl<'a> Rounds<'a> {
             ..spec
         };
         let mut cpu = [[0.0; 2]; 2];
-        let pair = std::cell::RefCell::new(relay);
+        let pair = RefCell::new(relay);
         let load = drive_on(
             "relay probe",
             spec,
             self.placed.load[1..].to_vec(),
+            None,
             |edge| {
                 cpu[usize::from(edge == Edge::End)] = pair.borrow().cpu_seconds();
                 Ok(())
@@ -189,11 +197,18 @@ impl<'a> Rounds<'a> {
         spec.first_writer = self.next_writer;
         let admins = destination.admins.clone();
         let mut snapshots: [Vec<Usage>; 2] = Default::default();
+        let tap = self.monitor.as_mut().map(|it| it.start_round(destination));
+        let tap = tap.transpose().map_err(setup)?;
+        let watched = RefCell::new((&mut self.monitor, destination));
         let load = drive_on(
             self.args.mode(),
             spec,
             self.placed.load[1..].to_vec(),
+            tap,
             |edge| {
+                if let (Some(monitor), destination) = &mut *watched.borrow_mut() {
+                    monitor.on_edge(edge, destination)?;
+                }
                 let taken: Result<Vec<_>> =
                     admins.iter().map(|(_, addr)| Usage::take(*addr)).collect();
                 snapshots[usize::from(edge == Edge::End)] = taken?;
@@ -201,7 +216,10 @@ impl<'a> Rounds<'a> {
             },
             || {
                 self.work_dir.map_or(Ok(()), WorkDir::check_reserve)?;
-                destination.check_alive()
+                match &mut *watched.borrow_mut() {
+                    (Some(monitor), destination) => monitor.on_tick(destination),
+                    (None, destination) => destination.check_alive(),
+                }
             },
         )?;
         let [from, to] = &snapshots;

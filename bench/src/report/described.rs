@@ -67,6 +67,9 @@ pub(crate) struct Described<R> {
     /// For a run with `--replay`: how subscribers that reread the stream affected the publishers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replay: Option<crate::forward::Replay>,
+    /// For a run with retention: its timeline, and the figures after the retained data has turned over.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sustained: Option<crate::forward::Sustained>,
     /// The paths of report fields whose value could not be determined. Such a field is 0 if it is numeric.
     pub unknown: Vec<&'static str>,
 }
@@ -79,6 +82,7 @@ impl<R> Described<R> {
             packet_bytes: None,
             tail: None,
             replay: None,
+            sustained: None,
             unknown: Vec::new(),
         }
     }
@@ -86,6 +90,9 @@ impl<R> Described<R> {
     /// Formats the inner report with `own`, then adds the optional measurements, the brokers and the unknown fields.
     pub(crate) fn render(&self, own: impl Fn(&R) -> String) -> String {
         let mut out = own(&self.report) + "\n";
+        if let Some(sustained) = &self.sustained {
+            out += &format!("{sustained}\n");
+        }
         if let Some(replay) = self.replay {
             out += &format!("replay        {replay}\n");
         }

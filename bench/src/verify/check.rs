@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ledger::{placement, Ledger};
 use super::ranges::RangeSet;
-use crate::record::parse_record;
+use crate::record::{parse_record, RecordId};
 
 /// The most descriptions that `VerifyCounts::findings` keeps.
 const MAX_FINDINGS: usize = 8;
@@ -80,7 +80,7 @@ impl VerifyCounts {
         )
     }
 
-    fn find(&mut self, finding: String) {
+    pub(super) fn find(&mut self, finding: String) {
         if self.findings.len() < MAX_FINDINGS {
             self.findings.push(finding);
         }
@@ -88,10 +88,33 @@ impl VerifyCounts {
 }
 
 #[derive(Default)]
-struct Seen {
-    sequences: RangeSet,
+pub(super) struct Seen {
+    pub sequences: RangeSet,
     /// One above the highest sequence number seen in this writer's records.
     next: u64,
+}
+
+impl Seen {
+    /// Adds the writer's next record in the log, and counts it if it is repeated or out of order.
+    pub(super) fn note(&mut self, id: RecordId, offset: u64, counts: &mut VerifyCounts) {
+        let (shard, writer, sequence) = (id.shard, id.writer, id.sequence);
+        let place = |what: &str| {
+            format!("shard {shard} offset {offset}: writer {writer} sequence {sequence} {what}")
+        };
+        if self.next > sequence {
+            if self.sequences.contains(sequence) {
+                counts.duplicated += 1;
+                return counts.find(place("is here a second time"));
+            }
+            counts.reordered += 1;
+            counts.find(place(&format!(
+                "is stored after sequence {}",
+                self.next - 1
+            )));
+        }
+        self.sequences.insert(sequence, sequence + 1);
+        self.next = self.next.max(sequence + 1);
+    }
 }
 
 /// Checks one shard, record by record in the order of its log.
@@ -159,31 +182,8 @@ impl<L: Borrow<Ledger>> ShardCheck<L> {
                 self.placement_sum
                     .wrapping_add(placement(id.writer, id.sequence, offset));
         }
-        self.note_order(offset, id.writer, id.sequence);
-    }
-
-    fn note_order(&mut self, offset: u64, writer: u32, sequence: u64) {
-        let seen = self.seen.entry(writer).or_default();
-        let place = |what: &str| {
-            format!(
-                "shard {} offset {offset}: writer {writer} sequence {sequence} {what}",
-                self.shard
-            )
-        };
-        if seen.next > sequence {
-            if seen.sequences.contains(sequence) {
-                self.counts.duplicated += 1;
-                self.counts.find(place("is here a second time"));
-                return;
-            }
-            self.counts.reordered += 1;
-            self.counts.find(place(&format!(
-                "is stored after sequence {}",
-                seen.next - 1
-            )));
-        }
-        seen.sequences.insert(sequence, sequence + 1);
-        seen.next = seen.next.max(sequence + 1);
+        let seen = self.seen.entry(id.writer).or_default();
+        seen.note(id, offset, &mut self.counts);
     }
 
     /// Call this after the log's last record: it counts the acknowledged records that were not seen, and returns the

@@ -5,8 +5,10 @@
 
 mod check;
 mod ledger;
+mod live;
 mod ranges;
 
 pub use check::{ShardCheck, VerifyCounts};
 pub use ledger::{Ledger, ShardLedger, WriterLedger};
+pub(crate) use live::LiveCheck;
 pub use ranges::RangeSet;
