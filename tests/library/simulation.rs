@@ -186,6 +186,24 @@ fn clusters_on_etcd_keep_their_invariants() {
     }
 }
 
+/// Seeds 76 to 81 have several tenants, and their work takes time.
+#[test]
+fn seeds_with_tenants_defer_writes_and_refuse_revoked_tokens() {
+    keep_panics_for_reports();
+    let mut readings = ReadingCounts::new();
+    for seed in 76..=81 {
+        let report = run_seed(seed, false);
+        assert_eq!(report.failure, None, "seed {seed}");
+        assert!(seed > 76 || report == run_seed(seed, false), "no replay");
+        for (what, count) in report.readings {
+            *readings.entry(what).or_default() += count;
+        }
+    }
+    for must in ["work_us", "deferred_writes", "revoked_requests"] {
+        assert!(readings.get(must) > Some(&0), "{must}: {readings:?}");
+    }
+}
+
 /// Two runs of a seed must be identical, or a failure could not be replayed.
 #[test]
 fn a_seed_repeats_to_the_byte() {

@@ -26,6 +26,8 @@ pub(super) struct Ageing {
     choices: Choices,
     /// The brokers' default retention age; 0 means no limit.
     age_us: u64,
+    /// Retention also runs while no faults are injected.
+    never_rests: bool,
     odd_broker: Option<usize>,
     bad_clock: Option<usize>,
     processes: BTreeMap<usize, Process>,
@@ -52,6 +54,7 @@ impl Ageing {
         Self {
             choices: Choices::new(seed, 40),
             age_us: 0,
+            never_rests: false,
             odd_broker: None,
             bad_clock: None,
             processes: BTreeMap::new(),
@@ -77,6 +80,11 @@ impl Env {
         let is_odd = ageing.odd_broker.is_some();
         self.judge
             .count("brokers_with_other_defaults", is_odd.into());
+    }
+
+    /// Gives a scenario's streams an age limit, unless it is 0. Call it before a broker starts.
+    pub(super) fn keep_for(&mut self, age_us: u64) {
+        (self.ageing.age_us, self.ageing.never_rests) = (age_us, age_us > 0);
     }
 
     pub(super) fn default_age_us(&self, node: usize) -> u64 {
@@ -138,7 +146,9 @@ impl Env {
             *base = journal.seen(stream_of(shard)).base().max(*base);
         }
         let swept_us = self.ageing.swept_us.entry((at.node, at.core)).or_default();
-        if !self.may_inject || self.now_us < *swept_us + SWEEP_PERIOD_US {
+        if !(self.may_inject || self.ageing.never_rests)
+            || self.now_us < *swept_us + SWEEP_PERIOD_US
+        {
             return false;
         }
         *swept_us = self.now_us;

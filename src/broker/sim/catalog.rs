@@ -8,6 +8,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::log::SimLog;
+use super::workload::REVOCABLE;
+use crate::catalog::policy::Quotas;
 use crate::catalog::{
     core_of, parse_catalog, Catalog, CatalogDraft, Consistency, DraftAssignment, DraftKey,
     DraftNode, DraftSharded, DraftTenant,
@@ -18,6 +20,9 @@ use crate::wire::internal::ShardRef;
 
 /// Catalog files that the simulated operator installs by mistake get version numbers from this value up.
 const WRONG: usize = 1 << 32;
+
+/// The tenants that may own shards. Most runs have only the first.
+pub(super) const TENANTS: [&str; 3] = ["t", "u", "v"];
 
 /// Who leads and who follows, at one generation.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,6 +70,9 @@ pub struct SimCatalog {
     wrong: Vec<Vec<Assignment>>,
     leaders: Vec<BTreeMap<u64, usize>>,
     parsed: BTreeMap<usize, Arc<Catalog>>,
+    quotas: BTreeMap<&'static str, Quotas>,
+    /// The first version that revokes the tokens of `REVOCABLE`.
+    revoked_from: Option<usize>,
 }
 
 impl SimCatalog {
@@ -82,6 +90,8 @@ impl SimCatalog {
             wrong: Vec::new(),
             parsed: BTreeMap::new(),
             leaders,
+            quotas: BTreeMap::new(),
+            revoked_from: None,
         }
     }
 
@@ -129,12 +139,38 @@ impl SimCatalog {
     /// A version of the catalog, written as TOML and parsed as a broker parses it.
     pub(super) fn parsed(&mut self, version: usize) -> Arc<Catalog> {
         if !self.parsed.contains_key(&version) {
-            let text = draft(self, version).to_toml().expect("a draft is TOML");
+            let text = self.text(version);
             let no_files = &mut |_: &Path| Err(std::io::ErrorKind::NotFound.into());
             let parsed = parse_catalog(Path::new("catalog.toml"), &text, no_files);
             self.parsed.insert(version, parsed.expect("valid").into());
         }
         Arc::clone(&self.parsed[&version])
+    }
+
+    /// A draft has no fields for quotas and revocations, so they are added to its TOML.
+    fn text(&self, version: usize) -> String {
+        let mut text = draft(self, version).to_toml().expect("a draft is TOML");
+        for tenant in TENANTS {
+            let id = format!("[[tenant]]\nid = \"{tenant}\"\n");
+            let quotas = self.quotas.get(tenant).copied().unwrap_or_default();
+            let mut policy = toml::to_string(&quotas).expect("quotas are TOML");
+            if self.revoked_from.is_some_and(|from| version >= from) {
+                policy += &format!("revoked = [{{ sub = \"{REVOCABLE}\", issued_before = 1 }}]\n");
+            }
+            text = text.replacen(&id, &(id.clone() + &policy), 1);
+        }
+        text
+    }
+
+    /// Sets a tenant's quotas in all versions. Call it before a broker starts.
+    pub(super) fn set_quotas(&mut self, tenant: &'static str, quotas: Quotas) {
+        self.quotas.insert(tenant, quotas);
+    }
+
+    /// Adds a version that revokes the tokens of `REVOCABLE`. Returns its number.
+    pub(super) fn revoke(&mut self) -> usize {
+        self.versions.push(self.versions[self.newest()].clone());
+        *self.revoked_from.insert(self.newest())
     }
 
     pub(super) fn replica_view(&self, version: usize, shard: usize) -> ReplicaView {
@@ -212,8 +248,9 @@ pub(super) fn node_index(node: impl ToString) -> usize {
 pub(super) const UNKNOWN_NODE: usize = usize::MAX;
 
 /// The only shard of a stream or cache, named so that the broker gives it to core `index % cores`.
-pub(super) fn placed_shard(kind: ShardKind, index: usize, cores: usize) -> ShardId {
+pub(super) fn placed_shard(tenant: &str, kind: ShardKind, index: usize, cores: usize) -> ShardId {
     let named = |number| ShardId {
+        tenant: TenantId::new(tenant).expect("a name"),
         name: StreamName::new(&format!("same-{number}")).expect("a name"),
         ..shard_id(kind, 0)
     };
@@ -239,6 +276,15 @@ pub fn shard_id(kind: ShardKind, index: u32) -> ShardId {
 
 fn draft(catalog: &SimCatalog, version: usize) -> CatalogDraft {
     let nodes = catalog.nodes.iter().zip(1..);
+    let owns_a_shard = |id: &&str| catalog.shards.iter().any(|it| it.id.tenant.as_str() == *id);
+    let tenant = |id: &str| DraftTenant {
+        id: id.to_string(),
+        jwks_file: None,
+        keys: vec![DraftKey {
+            kid: "k".to_string(),
+            x: super::workload::signing_key().x(),
+        }],
+    };
     let mut draft = CatalogDraft {
         nodes: nodes
             .map(|(id, number): (_, u16)| DraftNode {
@@ -247,14 +293,11 @@ fn draft(catalog: &SimCatalog, version: usize) -> CatalogDraft {
                 internal: format!("127.0.0.1:{}", 6000 + number),
             })
             .collect(),
-        tenants: vec![DraftTenant {
-            id: catalog.shards[0].id.tenant.to_string(),
-            jwks_file: None,
-            keys: vec![DraftKey {
-                kid: "k".to_string(),
-                x: super::workload::signing_key().x(),
-            }],
-        }],
+        tenants: TENANTS
+            .into_iter()
+            .filter(owns_a_shard)
+            .map(tenant)
+            .collect(),
         ..CatalogDraft::default()
     };
     for shard in 0..catalog.shards.len() {

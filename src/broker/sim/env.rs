@@ -201,6 +201,7 @@ pub struct Env {
     pub(super) etcd: super::etcd::Etcd,
     pub(super) ageing: super::ageing::Ageing,
     pub(super) habits: super::habits::Habits,
+    pub(super) tenancy: super::tenancy::Tenancy,
     pub(super) wiretap: super::scenarios::Wiretap,
     pub plan: Plan,
     pub faults: BTreeMap<Fault, u64>,

@@ -84,7 +84,9 @@ impl World {
         match kind {
             Mistake::Older => {
                 let older = running.checked_sub(1)?;
-                return Some(catalog.file(mistakes.index(older + 1)).to_vec());
+                // A revocation makes a version with the same assignments, which would be no mistake.
+                let file = catalog.file(mistakes.index(older + 1));
+                return (file != shards).then(|| file.to_vec());
             }
             Mistake::AnotherLeader => {
                 let other = (*leader + 1 + mistakes.index(nodes - 1)) % nodes;

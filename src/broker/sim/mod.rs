@@ -8,6 +8,7 @@
 //! * `network`, `disk`, `log`, `catalog`: a broker's simulated surroundings.
 //! * `core`: hosts the event loop of one core.
 //! * `workload`, `consumers`, `subscribers`: the clients.
+//! * `tenancy`, `cost`: runs with several tenants, in which work takes time.
 //! * `faults`, `hangs`, `mistakes`: injected faults, disks that hang, and wrong catalog files.
 //! * `operator`, `moves`, `figure_eight`: changes of leader with a catalog file.
 //! * `check`: the cluster's invariants. `storage`: those of the on-disk format.
@@ -24,6 +25,7 @@ pub mod check;
 mod clones;
 pub mod consumers;
 pub mod core;
+mod cost;
 pub mod disk;
 pub mod env;
 mod etcd;
@@ -47,6 +49,7 @@ pub mod seeds;
 pub mod storage;
 pub mod subscribers;
 mod successions;
+mod tenancy;
 pub mod trace;
 pub mod workload;
 pub mod world;

@@ -4,6 +4,7 @@
 use super::check::subscribers::{Handed, Subscribed};
 use super::core::stream_of;
 use super::env::{CoreAt, Event};
+use super::workload::Subject;
 use super::world::World;
 use crate::ids::Offset;
 use crate::proto::subscription::{EndReason, Ended, StartRefusal};
@@ -109,7 +110,7 @@ impl World {
             subscriber.connection = Some((core.at, conn));
             let start = subscriber.next.map_or(fresh_start, StartAt::Offset);
             let request = serde_json::json!({"type": "subscribe", "start": start});
-            core.authenticate(conn, 0, true);
+            core.authenticate(conn, 0, shard, Subject::Allowed);
             core.send_json(env, conn, shard, request);
         }
     }
@@ -130,6 +131,10 @@ impl World {
     pub(super) fn new_connection(&mut self) -> u32 {
         self.subscribers.connections += 1;
         self.subscribers.connections
+    }
+
+    pub(super) fn has_unclaimed_frames(&self) -> bool {
+        !self.subscribers.unclaimed.is_empty()
     }
 
     pub(super) fn take_unclaimed_frames(&mut self) -> Vec<(u32, ToClient)> {

@@ -6,7 +6,7 @@ use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 
-use super::catalog::Shard;
+use super::catalog::{Shard, TENANTS};
 use super::core::Work;
 use super::env::{Env, Fault};
 use super::random::Choices;
@@ -25,18 +25,42 @@ pub(super) fn signing_key() -> SigningKey {
     SigningKey::from_secret([1; 32]).expect("any 32 bytes are a key")
 }
 
-/// A valid token, for the simulated namespace or for another one.
-pub(super) fn token(is_allowed: bool) -> &'static str {
-    static TOKENS: LazyLock<[String; 2]> = LazyLock::new(|| ["other", "ns"].map(mint_for));
-    &TOKENS[usize::from(is_allowed)]
+/// The subject whose tokens a run may revoke.
+pub(super) const REVOCABLE: &str = "former";
+
+/// Whose token a client presents.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Subject {
+    /// Its permissions are for another namespace.
+    Stranger,
+    Allowed,
+    /// Allowed, until the run revokes its tokens.
+    Revocable,
 }
 
-fn mint_for(namespace: &str) -> String {
+/// A valid token of the first tenant, for the simulated namespace or for another one.
+pub(super) fn token(is_allowed: bool) -> &'static str {
+    let subject = [Subject::Stranger, Subject::Allowed][usize::from(is_allowed)];
+    token_of(0, subject)
+}
+
+/// A token of the tenant with this index in `TENANTS`.
+pub(super) fn token_of(tenant: usize, subject: Subject) -> &'static str {
+    static TOKENS: LazyLock<[[String; 3]; TENANTS.len()]> = LazyLock::new(|| {
+        let subjects = [("sim", "other"), ("sim", "ns"), (REVOCABLE, "ns")];
+        TENANTS.map(|tenant| subjects.map(|(sub, namespace)| mint_for(tenant, sub, namespace)))
+    });
+    &TOKENS[tenant][subject as usize]
+}
+
+fn mint_for(tenant: &str, sub: &str, namespace: &str) -> String {
     let actions = "stream.publish:stream stream.subscribe:stream group.manage:stream cache.read:cache cache.write:cache";
-    let perms = actions.split(' ').map(|it| format!("{it}:t/{namespace}/*"));
+    let perms = actions
+        .split(' ')
+        .map(|it| format!("{it}:{tenant}/{namespace}/*"));
     let request = MintRequest {
-        tenant: "t".into(),
-        sub: "sim".into(),
+        tenant: tenant.into(),
+        sub: sub.into(),
         iat: 0,
         exp: u32::MAX.into(),
         nbf: None,

@@ -90,7 +90,16 @@ impl<H: Host> EventLoop<H> {
     pub(super) fn serve(&mut self, ticket: Ticket, request: Request) {
         match self.cx.has_turn(&request) {
             true => self.serve_now(ticket, request),
-            false => self.cx.defer_request(ticket, request),
+            false => {
+                let is_write = match &request.work {
+                    Work::Cache(it, _) => it.forward_op().is_write(),
+                    work => matches!(work, Work::Append(..)),
+                };
+                self.cx
+                    .host
+                    .observe(super::host::Decision::Deferred { is_write });
+                self.cx.defer_request(ticket, request)
+            }
         }
     }
 

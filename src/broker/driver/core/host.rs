@@ -65,6 +65,10 @@ pub(crate) trait Host {
 pub(crate) enum Decision<'a> {
     /// A state machine has halted rather than break the invariant whose code begins this text.
     Violated(&'static str),
+    /// A request waits for its tenant's turn.
+    Deferred {
+        is_write: bool,
+    },
     /// A leader's state machine is about to be created.
     LeaderStarting {
         shard: &'a ShardId,

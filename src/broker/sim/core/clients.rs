@@ -1,10 +1,10 @@
 //! The clients of one core: encodes their requests as frames of the client protocol, and decodes
 //! the answers.
 //!
-//! Publishes share one QUIC stream, so the broker must keep their order. Every other request has a stream to itself,
+//! Each tenant has a connection. Its publishes share one QUIC stream, so the broker must keep their order. Every other request has a stream to itself,
 //! because an error answer carries no request id. Each subscriber has its own connection.
 
-use std::collections::BTreeMap;
+use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -12,15 +12,17 @@ use serde_json::{json, Value};
 
 use super::host::{conn_id, event_stream, CLIENT};
 use super::{Core, Work};
+use crate::catalog::Catalog;
 use crate::driver::transport::{ConnId, StreamId};
 use crate::ids::{Offset, ShardId};
 use crate::proto::cache::{CacheFailure, CacheReply, Operation};
 use crate::proto::group::{Delivered, GroupInfo, GroupOp, GroupRefusal, GroupReply, SeekTo};
 use crate::proto::outcome::Appended;
+use crate::sim::catalog::TENANTS;
 use crate::sim::check::Ended;
 use crate::sim::consumers::{group_name, GroupAt};
 use crate::sim::env::Env;
-use crate::sim::workload::{token, Request};
+use crate::sim::workload::{token_of, Request, Subject, REVOCABLE};
 use crate::wire::client::ack::{PublishAck, PublishOutcome};
 use crate::wire::client::blob::Blob;
 use crate::wire::client::messages::StartAt;
@@ -28,23 +30,43 @@ use crate::wire::client::{
     AckGranularity, AckRequest, Answer, Flags, FrameHeader, FrameReader, PublishBatch, ReadEvent,
     ReadLimits, Refusal, RetryClass, ToClient,
 };
+use crate::wire::internal::Payloads;
 
 const PUBLISH_STREAM: usize = 0;
+/// The connection of each tenant. Subscribers and scenarios number theirs from 1 up.
+const WORKLOAD_CONNS: [u32; TENANTS.len()] = [0, u32::MAX - 1, u32::MAX - 2];
+/// How soon a revocation must end the QUIC streams that are open.
+const REVOCATION_US: u64 = 2_000_000;
 
 #[derive(Default)]
 pub(super) struct Clients {
-    streams: usize,
+    /// For each connection, who has authenticated on each of its QUIC streams.
+    subjects: BTreeMap<u32, Vec<Subject>>,
     /// Authenticated QUIC streams without a pending request.
-    idle: Vec<usize>,
+    idle: BTreeMap<(u32, Subject), Vec<usize>>,
     publishes: BTreeMap<u64, Arc<Request>>,
-    pending: BTreeMap<usize, Pending>,
+    pending: BTreeMap<(u32, usize), Pending>,
+    revoked_since_us: Option<u64>,
     /// Frames for subscribers, as (connection, size, frame). The size counts against flow control until the subscriber
     /// reads the frame; it is 0 unless the frame came on the QUIC stream that carries the subscription's events.
     pub for_subscribers: Vec<(u32, usize, ToClient)>,
 }
 
+impl Clients {
+    fn opened(&self) -> usize {
+        self.subjects.values().map(Vec::len).sum()
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Sent {
+    at_us: u64,
+    /// Whether the request opened its QUIC stream.
+    is_first: bool,
+}
+
 enum Pending {
-    Cache(Arc<Request>),
+    Cache(Arc<Request>, Sent),
     /// The consumer group, the request's id, and the time of sending in microseconds.
     Group(GroupAt, u64, u64),
 }
@@ -70,55 +92,136 @@ impl Core {
             .receive(conn_id(conn, CLIENT), stream, frame);
     }
 
-    pub(in crate::sim) fn authenticate(&self, conn: u32, stream: usize, is_allowed: bool) {
+    fn tenant_of(&self, shard: usize) -> usize {
+        let is_owner = |it: &&str| *it == self.shards[shard].tenant.as_str();
+        TENANTS.iter().position(is_owner).expect("a known tenant")
+    }
+
+    /// Authenticates a QUIC stream as a subject of the tenant that owns `shard`. Stream 0 also opens the connection.
+    pub(in crate::sim) fn authenticate(
+        &self,
+        conn: u32,
+        stream: usize,
+        shard: usize,
+        who: Subject,
+    ) {
         if stream == 0 {
             self.io.borrow_mut().connect(conn_id(conn, CLIENT), "");
         }
+        let tenant = self.tenant_of(shard);
         let auth = json!({
-            "type": "auth", "tenant_id": self.shards[0].tenant.as_str(), "token": token(is_allowed),
+            "type": "auth", "tenant_id": TENANTS[tenant], "token": token_of(tenant, who),
             "client_flags": Flags::ALL.bits(), "client_features": i32::MAX,
         });
         self.write(conn, stream, json_frame(&auth));
     }
 
-    fn stream_for(&mut self, is_publish: bool, is_allowed: bool) -> usize {
-        if self.clients.streams == 0 {
-            self.clients.streams = 1;
-            self.authenticate(0, PUBLISH_STREAM, true);
+    /// Returns the connection and QUIC stream for a request to `shard`.
+    fn stream_for(&mut self, shard: usize, is_publish: bool, who: Subject) -> (u32, usize) {
+        let conn = WORKLOAD_CONNS[self.tenant_of(shard)];
+        if let Entry::Vacant(first) = self.clients.subjects.entry(conn) {
+            first.insert(vec![Subject::Allowed]);
+            self.authenticate(conn, PUBLISH_STREAM, shard, Subject::Allowed);
         }
-        let open = match (is_allowed, is_publish) {
-            (true, true) => Some(PUBLISH_STREAM),
-            (true, false) => self.clients.idle.pop(),
-            (false, _) => None,
+        let open = match (who, is_publish) {
+            (Subject::Stranger, _) => None,
+            (_, true) => Some(PUBLISH_STREAM),
+            (_, false) => self.clients.idle.entry((conn, who)).or_default().pop(),
         };
-        open.unwrap_or_else(|| {
-            self.authenticate(0, self.clients.streams, is_allowed);
-            self.clients.streams += 1;
-            self.clients.streams - 1
-        })
+        let stream = open.unwrap_or_else(|| {
+            let subjects = self.clients.subjects.entry(conn).or_default();
+            let stream = subjects.len();
+            subjects.push(who);
+            self.authenticate(conn, stream, shard, who);
+            stream
+        });
+        (conn, stream)
+    }
+
+    fn publish_frame(&self, shard: usize, request_id: u64, payloads: Payloads) -> Bytes {
+        let (shard, granularity) = (&self.shards[shard], AckGranularity::PerBatch);
+        let batch = PublishBatch {
+            ack: Some(AckRequest {
+                request_id,
+                granularity,
+            }),
+            producer: None,
+            key: None,
+            tenant_id: shard.tenant.as_str().into(),
+            namespace: shard.namespace.as_str().into(),
+            stream: shard.name.as_str().into(),
+            payloads,
+        };
+        batch.encode().expect("short records fit")
+    }
+
+    /// Sends a publish on the first QUIC stream of a scenario's connection. Returns the size of its frame.
+    pub(in crate::sim) fn send_publish(
+        &mut self,
+        env: &mut Env,
+        conn: u32,
+        shard: usize,
+        request_id: u64,
+        payloads: Payloads,
+    ) -> u64 {
+        let frame = self.publish_frame(shard, request_id, payloads);
+        let bytes = frame.len() as u64;
+        self.write(conn, 0, frame);
+        self.wake_in(env, 1);
+        bytes
+    }
+
+    /// Notes whether the catalog that the event loop has just taken revokes tokens.
+    pub(super) fn note_catalog(&mut self, env: &Env, catalog: &Catalog) {
+        let since = self.clients.revoked_since_us.or(Some(env.now_us));
+        // With etcd the tenants are revoked one by one. Only the last shard, the cache, gets revocable requests.
+        let tenant = self.shards[self.shards.len() - 1].tenant.as_str();
+        let is_revoked = catalog.policy(tenant).revoked.contains_key(REVOCABLE);
+        self.clients.revoked_since_us = since.filter(|_| is_revoked);
+    }
+
+    pub(in crate::sim) fn knows_revocation(&self) -> bool {
+        self.clients.revoked_since_us.is_some()
+    }
+
+    /// I81: a core that knows of a revocation refuses the token at once on a new QUIC stream, and soon on an open one.
+    fn check_revocation(&self, env: &mut Env, request: &Request, sent: Sent, ended: &Ended) {
+        let since_us = self
+            .clients
+            .revoked_since_us
+            .filter(|_| request.is_revocable());
+        let grace_us = if sent.is_first { 0 } else { REVOCATION_US };
+        if since_us.is_some_and(|since_us| sent.at_us > since_us + grace_us) {
+            env.judge.count("revoked_requests", 1);
+            if *ended != Ended::Refused {
+                let seen = format!(
+                    "request {} has a revoked token and ends {ended:?}",
+                    request.id
+                );
+                env.judge.fail(81, seen);
+            }
+        }
     }
 
     pub(super) fn send_request(&mut self, env: &mut Env, request: Arc<Request>) {
         env.judge.on_start(&request, self.at, env.now_us);
         let is_publish = matches!(request.work, Work::Publish(_));
-        let stream = self.stream_for(is_publish, request.has_good_credential);
+        let who = match (request.has_good_credential, request.is_revocable()) {
+            (false, _) => Subject::Stranger,
+            (true, false) => Subject::Allowed,
+            (true, true) => Subject::Revocable,
+        };
+        let opened = self.clients.opened();
+        let (conn, stream) = self.stream_for(request.shard, is_publish, who);
+        let sent = Sent {
+            at_us: env.now_us,
+            is_first: self.clients.opened() > opened,
+        };
         let (shard, request_id) = (&self.shards[request.shard], request.id);
         match &request.work {
             Work::Publish(payloads) => {
-                let granularity = AckGranularity::PerBatch;
-                let batch = PublishBatch {
-                    ack: Some(AckRequest {
-                        request_id,
-                        granularity,
-                    }),
-                    producer: None,
-                    key: None,
-                    tenant_id: shard.tenant.as_str().into(),
-                    namespace: shard.namespace.as_str().into(),
-                    stream: shard.name.as_str().into(),
-                    payloads: payloads.clone(),
-                };
-                self.write(0, stream, batch.encode().expect("short records fit"));
+                let frame = self.publish_frame(request.shard, request_id, payloads.clone());
+                self.write(conn, stream, frame);
                 self.clients.publishes.insert(request_id, request);
             }
             Work::Cache(op) => {
@@ -145,8 +248,10 @@ impl Core {
                 };
                 message["key"] = op.key[..].into();
                 message["request_id"] = request_id.into();
-                self.write(0, stream, scoped(shard, kind, message));
-                self.clients.pending.insert(stream, Pending::Cache(request));
+                self.write(conn, stream, scoped(shard, kind, message));
+                self.clients
+                    .pending
+                    .insert((conn, stream), Pending::Cache(request, sent));
             }
         }
     }
@@ -195,14 +300,19 @@ impl Core {
                 ("seek", json!({"start": start, "if_new": if_new}))
             }
         };
-        let (stream, shard) = (self.stream_for(false, true), &self.shards[at.shard]);
+        let (conn, stream) = self.stream_for(at.shard, false, Subject::Allowed);
+        let shard = &self.shards[at.shard];
         message["shard"] = shard.shard.into();
         message["group"] = group_name(at.group).into();
         message["request_id"] = ticket.into();
-        self.write(0, stream, scoped(shard, &format!("group_{kind}"), message));
+        self.write(
+            conn,
+            stream,
+            scoped(shard, &format!("group_{kind}"), message),
+        );
         self.clients
             .pending
-            .insert(stream, Pending::Group(at, ticket, now_us));
+            .insert((conn, stream), Pending::Group(at, ticket, now_us));
     }
 
     /// Adds the shard's tenant, namespace and name to the JSON `request`, and sends it on the first QUIC stream of
@@ -268,10 +378,11 @@ impl Core {
     ) {
         env.note(|| format!("n{} answers on {id}: {frame:?}", self.at.node));
         let stream = id.index() as usize;
+        let is_workload = WORKLOAD_CONNS.contains(&conn.index);
         let answer = match frame {
             ToClient::Answer(Answer::AuthOk(_)) => return,
-            ToClient::Ack(ack) => return self.on_ack(env, ack),
-            ToClient::Answer(answer) if conn.index == 0 => answer,
+            ToClient::Ack(ack) if is_workload => return self.on_ack(env, ack),
+            ToClient::Answer(answer) if is_workload => answer,
             _ => {
                 return self
                     .clients
@@ -280,11 +391,21 @@ impl Core {
             }
         };
         // The broker may end a QUIC stream after a refusal, so do not reuse that stream.
-        if !matches!(answer, Answer::ErrorAnswer(_) | Answer::NotLeader(_)) {
-            self.clients.idle.push(stream);
+        let who = self.clients.subjects[&conn.index][stream];
+        let is_refusal = matches!(answer, Answer::ErrorAnswer(_) | Answer::NotLeader(_));
+        let idle = self.clients.idle.entry((conn.index, who)).or_default();
+        match is_refusal {
+            true => idle.retain(|it| *it != stream),
+            false => idle.push(stream),
         }
-        match self.clients.pending.remove(&stream) {
-            Some(Pending::Cache(request)) => env.end_request(&request, cache_outcome(answer)),
+        match self.clients.pending.remove(&(conn.index, stream)) {
+            // A revocation ends an idle QUIC stream with an error.
+            None if is_refusal && who == Subject::Revocable => {}
+            Some(Pending::Cache(request, sent)) => {
+                let ended = cache_outcome(answer);
+                self.check_revocation(env, &request, sent, &ended);
+                env.end_request(&request, ended);
+            }
             Some(Pending::Group(at, ticket, sent_us)) => {
                 let result = group_outcome(answer);
                 let seen = self.view.map(|view| env.catalog.assignment(view, at.shard));

@@ -5,6 +5,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -22,6 +23,7 @@ use crate::driver::transport::{
 use crate::ids::{NodeId, ShardId};
 use crate::metrics::CoreMetrics;
 use crate::sim::catalog::node_index;
+use crate::sim::cost::Steps;
 use crate::sim::disk::SimStorage;
 use crate::sim::env::{Env, Fault};
 use crate::sim::random::Choices;
@@ -37,8 +39,12 @@ pub(super) type Output = Box<dyn FnOnce(&mut Core, &mut Env)>;
 /// The clocks, inputs, outputs and connections that one event loop shares with the simulator.
 #[derive(Default)]
 pub(super) struct Io {
+    /// The clocks at the start of the turn.
     pub now_us: u64,
     pub wall_us: u64,
+    /// The work of this turn so far, and the time of one step.
+    pub steps: Steps,
+    pub step_ns: u64,
     pub controls: VecDeque<MemberMsg>,
     pub messages: VecDeque<(usize, LaneMsg)>,
     /// Free slots in the queue to each core.
@@ -56,7 +62,7 @@ pub(super) struct Io {
 #[derive(Default)]
 struct Conn {
     /// Unread bytes of each bidirectional stream.
-    streams: Vec<Vec<Bytes>>,
+    streams: Vec<VecDeque<Bytes>>,
     /// Bytes sent on `event_stream()` that the subscriber has not read yet.
     untaken: usize,
     answered_pings: u64,
@@ -76,6 +82,18 @@ fn bi_stream(index: usize) -> StreamId {
 }
 
 impl Io {
+    pub(super) fn new(step_ns: u64) -> Self {
+        Self {
+            step_ns,
+            ..Self::default()
+        }
+    }
+
+    /// The time that this turn has taken so far.
+    pub(super) fn spent_us(&self) -> u64 {
+        self.steps.count() * self.step_ns / 1000
+    }
+
     pub(super) fn close(&mut self, conn: ConnId, reason: CloseReason) {
         self.events.push_back(PumpEvent::Closed { conn, reason });
     }
@@ -108,13 +126,17 @@ impl Io {
     pub(super) fn receive(&mut self, conn: ConnId, index: usize, bytes: Bytes) {
         let Ok(state) = self.conn(conn) else { return };
         let known = state.streams.len();
-        state.streams.resize(known.max(index + 1), Vec::new());
-        state.streams[index].push(bytes);
+        state.streams.resize(known.max(index + 1), VecDeque::new());
+        state.streams[index].push_back(bytes);
         let (stream, bi) = (bi_stream(index), true);
         let opened = |stream| PumpEvent::StreamOpened { conn, stream, bi };
         self.events
             .extend((known..=index).map(bi_stream).map(opened));
-        self.events.push_back(PumpEvent::Readable { conn, stream });
+        // Frames that are sent together share packets, and so one event.
+        let is_reported = matches!(self.events.back(), Some(PumpEvent::Readable { conn: c, stream: s }) if (*c, *s) == (conn, stream));
+        if !is_reported || self.step_ns == 0 {
+            self.events.push_back(PumpEvent::Readable { conn, stream });
+        }
     }
 
     /// Records that a subscriber has read `bytes` from its `event_stream()`.
@@ -162,11 +184,13 @@ impl Host for SimHost {
     const PUBLISHES_STATUS: bool = false;
 
     fn now(&self) -> Instant {
-        self.epoch + Duration::from_micros(self.io.borrow().now_us)
+        let io = self.io.borrow();
+        self.epoch + Duration::from_micros(io.now_us + io.spent_us())
     }
 
     fn wall_us(&self) -> u64 {
-        self.io.borrow().wall_us
+        let io = self.io.borrow();
+        io.wall_us + io.spent_us()
     }
 
     fn random_u64(&mut self) -> u64 {
@@ -183,6 +207,10 @@ impl Host for SimHost {
     fn poll_control(&mut self) -> Option<Control> {
         let MemberMsg(version, control) = self.io.borrow_mut().controls.pop_front()?;
         self.after_turn(move |core, _| core.view = version.or(core.view));
+        if let Control::Catalog(catalog) = &control {
+            let catalog = Arc::clone(catalog);
+            self.after_turn(move |core, env| core.note_catalog(env, &catalog));
+        }
         Some(control)
     }
 
@@ -212,7 +240,10 @@ impl Mesh for SimHost {
 
     fn drain(&mut self, max: usize, mut each: impl FnMut(usize, LaneMsg)) -> usize {
         let messages = std::iter::from_fn(|| self.io.borrow_mut().messages.pop_front());
-        messages.take(max).map(|(from, it)| each(from, it)).count()
+        let messages = messages
+            .take(max)
+            .inspect(|_| self.io.borrow().steps.add(0));
+        messages.map(|(from, it)| each(from, it)).count()
     }
 
     fn flush_wakes(&mut self) {}
@@ -251,7 +282,7 @@ impl Network for SimHost {
     fn open_bi(&mut self, conn: ConnId) -> Result<StreamId, StreamError> {
         let mut io = self.io.borrow_mut();
         let streams = &mut io.conn(conn)?.streams;
-        streams.push(Vec::new());
+        streams.push(VecDeque::new());
         Ok(bi_stream(streams.len() - 1))
     }
 
@@ -263,14 +294,33 @@ impl Network for SimHost {
         &mut self,
         conn: ConnId,
         id: StreamId,
-        _: usize,
-        each: impl FnMut(Bytes),
+        max_bytes: usize,
+        mut each: impl FnMut(Bytes),
     ) -> ReadEnd {
-        match self.io.borrow_mut().conn(conn) {
-            Ok(state) => state.streams[id.index() as usize].drain(..).for_each(each),
-            Err(_) => return ReadEnd::Closed,
+        let mut io = self.io.borrow_mut();
+        // Where work is free, a limit would only change the order of the runs that are stored as seeds.
+        let mut room = if io.step_ns > 0 {
+            max_bytes
+        } else {
+            usize::MAX
+        };
+        let steps = io.steps.clone();
+        let Ok(state) = io.conn(conn) else {
+            return ReadEnd::Closed;
+        };
+        let unread = &mut state.streams[id.index() as usize];
+        while let Some(mut chunk) = (room > 0).then(|| unread.pop_front()).flatten() {
+            if chunk.len() > room {
+                unread.push_front(chunk.split_off(room));
+            }
+            room -= chunk.len();
+            steps.add(chunk.len());
+            each(chunk);
         }
-        ReadEnd::Blocked
+        match unread.is_empty() {
+            true => ReadEnd::Blocked,
+            false => ReadEnd::Limit,
+        }
     }
 
     /// Treats `parts` as one frame: the event loop passes exactly one whole frame in each call.
@@ -281,6 +331,7 @@ impl Network for SimHost {
         parts: impl IntoIterator<Item = Bytes>,
     ) -> Result<(), StreamError> {
         let frame = Bytes::from(Vec::from_iter(parts).concat());
+        self.io.borrow().steps.add(frame.len());
         let untaken = usize::from(stream == event_stream()) * frame.len();
         self.io.borrow_mut().conn(conn)?.untaken += untaken;
         self.after_turn(move |core, env| match conn.generation {

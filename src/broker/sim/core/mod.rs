@@ -1,7 +1,8 @@
 //! One core of a simulated broker: hosts the broker's own event loop.
 //!
 //! The loop gets a turn after each input or, to model a busy core, later for several inputs together. The turn's
-//! outputs are buffered, and then passed in order (`replay`) to the network, the clients and the checkers.
+//! outputs are buffered, and then passed in order (`replay`) to the network, the clients and the checkers. Where work
+//! takes time, the outputs leave at the time of the turn's start, and the core is busy until its end.
 
 mod clients;
 mod host;
@@ -80,7 +81,7 @@ impl Core {
             cores,
             shards: env.catalog.shards.iter().map(|it| it.id.clone()).collect(),
             running: None,
-            io: Rc::default(),
+            io: Rc::new(RefCell::new(Io::new(env.tenancy.step_ns))),
             next_view: None,
             clients: Default::default(),
             seen: Default::default(),
@@ -160,6 +161,7 @@ impl Core {
             self.read_catalog(env, version, catalog);
         }
         let is_busy = self.running.as_mut().is_some_and(|it| it.event_loop.turn());
+        let spent_us = self.stay_busy(env);
         self.replay(env);
         let led = (0..self.shards.len()).filter(|shard| self.leads_any(env, *shard));
         let led: Vec<_> = led.collect();
@@ -189,14 +191,28 @@ impl Core {
         assert_eq!(metrics.internal_faults.get(), 0, "internal faults");
         let due_us = (event_loop.next_deadline() - *epoch).as_micros() as u64;
         match is_busy || self.journal.has_completions() {
+            true if spent_us > 0 => self.wake_in(env, spent_us),
             true => self.wake_in(env, 1 + env.plan.sync_us / 20),
             false => self.wake_in(env, env.until_clock_us(self.at.node, due_us)),
         }
     }
 
+    /// Keeps the core from its next turn until the clock has caught up with this one. Returns how long that is.
+    fn stay_busy(&mut self, env: &mut Env) -> u64 {
+        let io = self.io.borrow();
+        if io.spent_us() == 0 {
+            return 0;
+        }
+        let spent_us = env.until_clock_us(self.at.node, io.now_us + io.spent_us());
+        self.busy_until_us = env.now_us + spent_us;
+        env.judge.count("work_us", spent_us);
+        spent_us
+    }
+
     fn prepare_turn(&mut self, env: &mut Env) {
         let (CoreAt { node, core, .. }, mut io) = (self.at, self.io.borrow_mut());
         (io.now_us, io.wall_us) = (env.clock_us(node), env.wall_us(node));
+        io.steps.reset();
         env.before_turn(node);
         io.next_conn = env.network.next_conn().0;
         for (from, _) in &io.messages {
@@ -249,6 +265,8 @@ impl Core {
                 .note_accepted(&self.shards[key.shard], Generation(log.accepted));
         }
         let storage = self.journal.storage(self.shards.clone());
+        storage.count_work_in(self.io.borrow().steps.clone());
+        self.note_catalog(env, &setup.catalog);
         let host = SimHost {
             io: Rc::clone(&self.io),
             storage: storage.clone(),

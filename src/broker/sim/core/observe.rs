@@ -76,6 +76,10 @@ pub(super) fn record(host: &SimHost, decision: Decision<'_>) {
             let seen = format!("n{} halts before {step}", core.at.node);
             env.judge.fail(code.parse().expect("a number"), seen);
         }),
+        Decision::Deferred { is_write } => host.after_turn(move |_, env| {
+            env.judge.count("deferred_requests", 1);
+            env.judge.count("deferred_writes", is_write.into());
+        }),
         Decision::LeaderStarting { shard, spec } => {
             let (shard, generation) = (host.index_of(shard), spec.generation.0);
             let led = Led {

@@ -17,6 +17,7 @@ use super::seam::KINDS;
 use super::{Began, Change, LogImage, LogKey, Operation, TRIM_TOKEN};
 use crate::ids::ShardId;
 use crate::sim::catalog::{node_index, UNKNOWN_NODE};
+use crate::sim::cost::Steps;
 
 /// The leader in the event that `Disk::corrupt` appends and then damages.
 const ROTTING: usize = 987_654_321;
@@ -47,6 +48,10 @@ impl SimStorage {
             .count()
     }
 
+    pub(crate) fn count_work_in(&self, steps: Steps) {
+        self.disk().steps = steps;
+    }
+
     pub(super) fn disk(&self) -> RefMut<'_, Disk> {
         self.0.borrow_mut()
     }
@@ -67,6 +72,8 @@ impl fmt::Debug for SimStorage {
 pub(super) struct Disk {
     pub sim: Sim,
     pub shards: Vec<ShardId>,
+    /// The work that the event loop does through this storage.
+    pub steps: Steps,
     pub observed: VecDeque<Observed>,
     /// Reads in flight: log, offset, byte limit, and the id of the read.
     pub reads: Vec<(LogRef, u64, usize, u64)>,
@@ -108,6 +115,7 @@ impl Disk {
         Self {
             sim,
             shards: Vec::new(),
+            steps: Steps::default(),
             observed: VecDeque::new(),
             reads: Vec::new(),
             finished_reads: VecDeque::new(),

@@ -35,8 +35,10 @@ impl Disk {
 
     fn number_of(&self, name: &LogName) -> Option<u32> {
         let (log, _, kind) = KINDS.into_iter().find(|row| row.1 == name.kind)?;
-        let is_named =
-            |id: &ShardId| (id.kind, id.shard, id.name.as_str()) == (kind, name.shard, &name.name);
+        let is_named = |id: &ShardId| {
+            (id.kind, id.shard, id.name.as_str()) == (kind, name.shard, &name.name)
+                && id.tenant.as_str() == name.tenant
+        };
         let shard = self.shards.iter().position(is_named)?;
         Some(number(LogKey { shard, log }))
     }
@@ -51,6 +53,10 @@ impl Disk {
             name: id.name.as_str().into(),
             shard: id.shard,
         }
+    }
+
+    fn count_read(&self, batch: &ReadBatch) {
+        self.steps.add(batch.records.iter().map(Bytes::len).sum());
     }
 
     pub(super) fn read(
@@ -108,6 +114,9 @@ impl Storage for SimStorage {
         token: u64,
     ) -> Result<Range<u64>, AppendError> {
         let (key, first) = (self.key(log), self.tail(log));
+        payloads
+            .clone()
+            .for_each(|it| self.disk().steps.add(it.len()));
         let records = payloads.map(Bytes::copy_from_slice).collect();
         let change = Change::Append {
             generation,
@@ -161,6 +170,7 @@ impl Storage for SimStorage {
 
     fn read_recent(&self, log: LogRef, from: u64, max_bytes: usize) -> Option<ReadBatch> {
         let batch = self.disk().sim.machine.read_recent(log, from, max_bytes)?;
+        self.disk().count_read(&batch);
         let read = Observed::Read(self.key(log), batch.clone());
         self.disk().observed.push_back(read);
         Some(batch)
@@ -171,7 +181,9 @@ impl Storage for SimStorage {
     }
 
     fn poll_read(&self) -> Option<(u64, Result<ReadBatch, ReadError>)> {
-        self.disk().finished_reads.pop_front()
+        let (ticket, read) = self.disk().finished_reads.pop_front()?;
+        read.iter().for_each(|batch| self.disk().count_read(batch));
+        Some((ticket, read))
     }
 
     fn set_retention(&self, log: LogRef, retention: Retention) {

@@ -21,7 +21,7 @@ use crate::catalog::engine::import;
 use crate::catalog::engine::key::{Key, Name};
 use crate::catalog::engine::shard::ShardState;
 use crate::catalog::engine::store::{Revision, Step};
-use crate::catalog::engine::values::{Cluster, ClusterState, Id, Spec};
+use crate::catalog::engine::values::{Cluster, ClusterState, Id, Spec, TenantKeys};
 use crate::catalog::engine::view::View;
 use broker::{Broker, Input};
 use store::Store;
@@ -135,6 +135,14 @@ impl Env {
         let mut spec = Spec::clone(&self.etcd.view.specs[&name]);
         edit(&mut spec);
         self.put(&Key::Spec(name), &spec);
+    }
+
+    pub(super) fn revoke_in_store(&mut self) {
+        for (id, tenant) in self.etcd.view.tenants.clone() {
+            let mut tenant = TenantKeys::clone(&tenant);
+            tenant.revoked.insert(super::workload::REVOCABLE.into(), 1);
+            self.put(&Key::Tenant(id), &tenant);
+        }
     }
 
     fn put(&mut self, key: &Key, value: &impl serde::Serialize) {

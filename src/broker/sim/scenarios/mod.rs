@@ -36,12 +36,14 @@ macro_rules! scenarios {
 }
 
 mod failover;
+mod fairness;
 mod histories;
 mod promises;
 mod replication;
 mod reuse;
 mod script;
 mod stalls;
+mod traffic;
 
 pub(super) use script::{Tamper, Wiretap};
 
@@ -49,6 +51,7 @@ pub(super) fn all() -> impl Iterator<Item = &'static Scenario> {
     replication::ALL
         .iter()
         .chain(failover::ALL)
+        .chain(fairness::ALL)
         .chain(histories::ALL)
         .chain(promises::ALL)
         .chain(reuse::ALL)

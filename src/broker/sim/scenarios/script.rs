@@ -3,18 +3,18 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::ids::ShardKind;
+use crate::ids::{ShardId, ShardKind};
 use crate::proto::cache::{CacheRequest, Operation};
 use crate::proto::group::GroupOp;
 use crate::proto::outcome::PeerCode;
 use crate::proto::replication::ReplicateBody;
-use crate::sim::catalog::{placed_shard, Acknowledge, Assignment, Shard, SimCatalog};
+use crate::sim::catalog::{placed_shard, Acknowledge, Assignment, Shard, SimCatalog, TENANTS};
 use crate::sim::consumers::GroupAt;
 use crate::sim::core::{CoreInput, Work};
 use crate::sim::disk::{LogImage, LogKey, SimLog};
 use crate::sim::env::{CoreAt, Event, Plan};
 use crate::sim::random::{Choices, Random};
-use crate::sim::workload::Request;
+use crate::sim::workload::{Request, Subject};
 use crate::sim::world::World;
 
 pub(super) const STREAM: usize = 0;
@@ -86,6 +86,17 @@ impl Setup {
     }
 
     pub(super) fn world(self, seed: u64, is_shown: bool) -> World {
+        let shards = [(ShardKind::Stream, 0), (ShardKind::Cache, 0)];
+        let mut world = self.stopped(seed, is_shown, &shards);
+        match self.is_on_etcd {
+            true => world.env.start_etcd(),
+            false => (0..self.nodes).for_each(|node| world.boot(node)),
+        }
+        world
+    }
+
+    /// A cluster in which nothing runs yet, with a shard for each kind and index into `TENANTS`.
+    pub(super) fn stopped(self, seed: u64, is_shown: bool, shards: &[(ShardKind, usize)]) -> World {
         let (mut shape, mut random) = (Choices::new(seed, 0), Random::new(seed));
         let plan = Plan {
             nodes: self.nodes,
@@ -94,23 +105,25 @@ impl Setup {
             sync_us: 2_000,
             ..Plan::draw(&mut shape, &mut random.upkeep)
         };
-        let shards = [ShardKind::Stream, ShardKind::Cache].map(|kind| Shard {
-            id: placed_shard(kind, 0, 1),
-            acknowledge: self.acknowledge,
-        });
+        let shard = |(index, &(kind, tenant)): (usize, &(ShardKind, usize))| {
+            let nth = shards[..index].iter().filter(|it| it.0 == kind).count();
+            let name = placed_shard(TENANTS[tenant], ShardKind::Stream, nth, 1);
+            Shard {
+                id: ShardId { kind, ..name },
+                acknowledge: self.acknowledge,
+            }
+        };
+        let shards = Vec::from_iter(shards.iter().enumerate().map(shard));
         let first = Assignment {
             generation: 0,
             leader: 0,
             replicas: (0..self.replicas).collect(),
         };
-        let catalog = SimCatalog::new(self.nodes, shards.into(), vec![first; 2]);
+        let first = vec![first; shards.len()];
+        let catalog = SimCatalog::new(self.nodes, shards, first);
         let latency_us = vec![vec![200; self.nodes]; self.nodes];
         let mut world = World::stopped(seed, is_shown, plan, random, latency_us, catalog);
         world.env.may_inject = false;
-        match self.is_on_etcd {
-            true => world.env.start_etcd(),
-            false => (0..self.nodes).for_each(|node| world.boot(node)),
-        }
         world
     }
 }
@@ -197,7 +210,7 @@ impl World {
     /// Opens an authenticated client connection, if the broker is up.
     pub(super) fn connect(&mut self, node: usize) -> Option<(CoreAt, u32)> {
         let (at, conn) = (self.core_at(node, 0)?, self.new_connection());
-        self.nodes[node][0].authenticate(conn, 0, true);
+        self.nodes[node][0].authenticate(conn, 0, STREAM, Subject::Allowed);
         Some((at, conn))
     }
 

@@ -20,6 +20,7 @@ use super::queue::Queue;
 use super::random::{Choices, Random};
 use super::reports::Reports;
 use super::subscribers::Subscribers;
+use super::tenancy::Tenancy;
 use super::trace::Trace;
 use crate::ids::ShardKind;
 
@@ -85,12 +86,19 @@ impl World {
             plan.legacy_nodes.fill(false);
             plan.request_gap_us = plan.request_gap_us.max(20_000);
         }
+        let mut tenancy = Tenancy::drawn(seed);
+        if tenancy.tenants > 1 {
+            // An older release refuses a catalog with quotas or revocations.
+            plan.legacy_nodes.fill(false);
+        }
         let nodes = plan.nodes;
         let latency_us = (0..nodes)
             .map(|_| (0..nodes).map(|_| shape.between(40, 2_000)).collect())
             .collect();
-        let catalog = first_catalog(&mut shape, nodes, plan.cores, is_on_etcd);
+        let catalog = first_catalog(&mut shape, &mut tenancy, nodes, plan.cores, is_on_etcd);
         let mut world = Self::stopped(seed, is_shown, plan, random, latency_us, catalog);
+        world.env.tenancy = tenancy;
+        world.env.draw_quotas();
         world.env.draw_ageing();
         world.env.draw_habits(seed);
         if is_on_etcd {
@@ -130,6 +138,7 @@ impl World {
         let env = Env {
             wiretap: Default::default(),
             habits: Default::default(),
+            tenancy: Tenancy::new(seed),
             ageing: super::ageing::Ageing::new(seed),
             etcd: super::etcd::Etcd::new(seed, nodes),
             now_us: 0,
@@ -327,9 +336,15 @@ impl World {
     }
 }
 
-/// The first catalog: one to three streams and a cache, replicated in most runs.
-fn first_catalog(shape: &mut Choices, nodes: usize, cores: usize, is_on_etcd: bool) -> SimCatalog {
-    let streams = *shape.pick(&[1, 1, 1, 2, 3]);
+/// The first catalog: one to three streams, one more for each further tenant, and a cache, replicated in most runs.
+fn first_catalog(
+    shape: &mut Choices,
+    tenancy: &mut Tenancy,
+    nodes: usize,
+    cores: usize,
+    is_on_etcd: bool,
+) -> SimCatalog {
+    let streams = *shape.pick(&[1, 1, 1, 2, 3]) + tenancy.tenants - 1;
     let is_replicated = shape.chance(850) || is_on_etcd;
     let acknowledge = |shape: &mut Choices| match shape.chance(650) {
         true => Acknowledge::Quorum,
@@ -337,12 +352,17 @@ fn first_catalog(shape: &mut Choices, nodes: usize, cores: usize, is_on_etcd: bo
     };
     let mut shards: Vec<Shard> = (0..streams)
         .map(|index| Shard {
-            id: placed_shard(ShardKind::Stream, index, cores),
+            id: placed_shard(tenancy.draw_owner(index), ShardKind::Stream, index, cores),
             acknowledge: acknowledge(shape),
         })
         .collect();
     shards.push(Shard {
-        id: placed_shard(ShardKind::Cache, streams, cores),
+        id: placed_shard(
+            tenancy.draw_owner(streams),
+            ShardKind::Cache,
+            streams,
+            cores,
+        ),
         acknowledge: acknowledge(shape),
     });
     let members = match (is_replicated, shape.below(10)) {

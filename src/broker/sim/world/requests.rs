@@ -17,6 +17,7 @@ impl World {
         }
         let id = self.requests_made;
         self.requests_made += 1;
+        self.step_tenancy();
         let request = self.env.next_request(id);
         let node = self.env.random.workload.index(self.env.plan.nodes);
         let core = self.env.random.workload.index(self.env.plan.cores);
