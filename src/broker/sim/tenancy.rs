@@ -24,6 +24,8 @@ pub(super) struct Tenancy {
     pub tenants: usize,
     /// The virtual time that one step of a core's work takes. With 0 the clock stands still within a turn.
     pub step_ns: u64,
+    /// Brokers have their default windows and batch sizes, so that only a core's time limits a flood.
+    pub has_wide_limits: bool,
     /// How many more of the workload's requests come before the revocation.
     until_revocation: Option<u64>,
     next_id: u64,
@@ -36,6 +38,7 @@ impl Tenancy {
             choices: Choices::new(seed, 90),
             tenants: 1,
             step_ns: 0,
+            has_wide_limits: false,
             until_revocation: None,
             next_id: FIRST_ID,
         }

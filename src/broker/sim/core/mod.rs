@@ -250,6 +250,9 @@ impl Core {
         self.io.borrow_mut().wall_us = env.wall_us(self.at.node);
         let mut settings = settings::settings(node, self.cores, &mut choices);
         settings.retention.age_us = env.default_age_us(self.at.node);
+        if env.tenancy.has_wide_limits {
+            settings::widen(&mut settings);
+        }
         let setup = Setup {
             index: self.at.core as u16,
             settings: settings.into(),

@@ -68,6 +68,15 @@ pub(super) fn limits(choices: &mut Choices, is_hurried: bool, has_old_nodes: boo
     }
 }
 
+/// Lifts the limits that would hold a flood back before it has used up a core's time.
+pub(super) fn widen(settings: &mut Settings) {
+    settings.link_limits = LinkLimits::default();
+    settings.ship_limits = ShipLimits::default();
+    settings.peer_inbound_in_flight = 1024;
+    settings.bulk_queued_bytes = 1 << 20;
+    settings.client_queued_bytes = 1 << 20;
+}
+
 pub(super) fn settings(node_id: NodeId, cores: usize, choices: &mut Choices) -> Settings {
     Settings {
         node_id,

@@ -53,6 +53,7 @@ impl Tenants {
         shards.resize(OUR_CACHE + 1 + self.more_caches, (Cache, 0));
         let mut world = Setup::quorum(3).stopped(seed, is_shown, &shards);
         world.env.tenancy.step_ns = STEP_NS;
+        world.env.tenancy.has_wide_limits = true;
         world.env.keep_for(self.age_us);
         let quotas = Quotas {
             in_bytes_per_s: self.in_bytes_per_s,
