@@ -70,12 +70,13 @@ fn begin(world: &mut World) -> Traffic<'_> {
     Traffic::new(world)
 }
 
-/// Starts the second tenant's flood of publishes, puts and gets, and returns its publishers.
+/// Starts the second tenant's flood of publishes, puts and gets, and returns its publishers. Their windows are small,
+/// because the publishes of one read become one append, which the broker does not divide.
 fn flood(traffic: &mut Traffic<'_>, node: usize) -> Vec<usize> {
     for ask in [Ask::Put, Ask::Get] {
-        traffic.add(node, THEIR_CACHE, ask, 64);
+        traffic.add(node, THEIR_CACHE, ask, 32);
     }
-    Vec::from_iter((0..4).map(|_| traffic.add(node, THEIR_STREAM, Ask::Publish, 256)))
+    Vec::from_iter((0..32).map(|_| traffic.add(node, THEIR_STREAM, Ask::Publish, 32)))
 }
 
 fn quiet_beside_flood(world: &mut World, node: usize) {
