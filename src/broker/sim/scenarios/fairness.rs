@@ -32,7 +32,7 @@ const OUR_CACHE: usize = 3;
 
 /// A publish takes about four steps, so a core does about 5,000 a second.
 const STEP_NS: u64 = 50_000;
-/// The longest that a quiet tenant's request may take for each broker on its way. The flood's backlog is 200 ms of work.
+/// The longest that a quiet tenant's request may take. The flood's backlog is 200 ms of work.
 const QUIET_BOUND_US: u64 = 40_000;
 const RATE: u64 = 4_000;
 const CACHES: usize = 8;
@@ -95,8 +95,7 @@ fn quiet_beside_flood(world: &mut World, node: usize) {
     for (client, (_, ask)) in quiet.into_iter().zip(asks) {
         let it = traffic.tally(&[client]);
         traffic.note("quiet_longest_us", it.longest_us);
-        let bound_us = QUIET_BOUND_US * (1 + node as u64);
-        let is_served = it.refused == 0 && it.served > 0 && it.longest_us <= bound_us;
+        let is_served = it.refused == 0 && it.served > 0 && it.longest_us <= QUIET_BOUND_US;
         assert!(is_served, "I80: a quiet tenant's {ask:?} ends as {it:?}");
     }
     let it = traffic.tally(&flood);
