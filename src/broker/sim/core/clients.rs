@@ -11,12 +11,13 @@ use bytes::Bytes;
 use serde_json::{json, Value};
 
 use super::host::{conn_id, event_stream, CLIENT};
+use super::outcomes::{cache_outcome, failed, group_outcome};
 use super::{Core, Work};
 use crate::catalog::Catalog;
 use crate::driver::transport::{ConnId, StreamId};
 use crate::ids::{Offset, ShardId};
-use crate::proto::cache::{CacheFailure, CacheReply, Operation};
-use crate::proto::group::{Delivered, GroupInfo, GroupOp, GroupRefusal, GroupReply, SeekTo};
+use crate::proto::cache::Operation;
+use crate::proto::group::{GroupOp, GroupReply, SeekTo};
 use crate::proto::outcome::Appended;
 use crate::sim::catalog::TENANTS;
 use crate::sim::check::Ended;
@@ -28,7 +29,7 @@ use crate::wire::client::blob::Blob;
 use crate::wire::client::messages::StartAt;
 use crate::wire::client::{
     AckGranularity, AckRequest, Answer, Flags, FrameHeader, FrameReader, PublishBatch, ReadEvent,
-    ReadLimits, Refusal, RetryClass, ToClient,
+    ReadLimits, ToClient,
 };
 use crate::wire::internal::Payloads;
 
@@ -458,50 +459,4 @@ impl Core {
         };
         env.end_request(request, ended);
     }
-}
-
-fn failed(refusal: &Refusal) -> Ended {
-    match refusal.class() {
-        Some(RetryClass::OutcomeUnknown) => Ended::Indeterminate,
-        _ => Ended::Refused,
-    }
-}
-
-fn cache_outcome(answer: Answer) -> Ended {
-    Ended::Cached(match answer {
-        Answer::CacheOk(_) => CacheReply::Stored,
-        Answer::CacheValue(it) => CacheReply::Value(it.value.map(|blob| blob.0)),
-        Answer::CounterValue(it) => CacheReply::Sum(it.value),
-        Answer::ErrorAnswer(error) => return failed(&error.into()),
-        other => panic!("I40: {other:?} answers a cache request"),
-    })
-}
-
-/// Converts the answer to a consumer group request. Records, dead-letter lists and group descriptions keep their
-/// content; any other success becomes `GroupReply::Settled`, which has none.
-fn group_outcome(answer: Answer) -> Result<GroupReply, GroupRefusal> {
-    Ok(match answer {
-        Answer::GroupRecords(it) => {
-            let records = it.records.into_iter().map(|it| Delivered {
-                offset: it.offset,
-                payload: it.payload.0,
-                attempts: it.attempts,
-                skipped_before: it.skipped_before,
-                time_us: it.timestamp_micros,
-                publisher: it.publisher,
-            });
-            GroupReply::Records(records.collect())
-        }
-        Answer::GroupDeadLetterList(it) => GroupReply::DeadLetters(it.offsets),
-        Answer::GroupInfo(it) => GroupReply::Info(GroupInfo {
-            committed: it.committed,
-            tail: it.tail,
-            in_flight: it.in_flight,
-            owed: it.owed,
-            dead_letters: it.dead_letters,
-        }),
-        Answer::ErrorAnswer(_) => return Err(GroupRefusal::Busy),
-        Answer::NotLeader(_) => return Err(GroupRefusal::Log(CacheFailure::Moved)),
-        _ => GroupReply::Settled,
-    })
 }

@@ -8,6 +8,7 @@ mod clients;
 mod host;
 mod input;
 mod observe;
+mod outcomes;
 mod peers;
 mod settings;
 mod views;
