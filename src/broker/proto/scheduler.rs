@@ -108,6 +108,12 @@ impl Scheduler {
         self.running.is_some()
     }
 
+    /// Whether the activity is being charged now.
+    pub(crate) fn is_charging(&self, tenant: Tenant, activity: Activity) -> bool {
+        self.running
+            .is_some_and(|it| (it.0, it.1) == (tenant, activity))
+    }
+
     /// Whether the activity has time left in this turn. If so, it is charged from `now` until the next `start` or `stop`.
     pub(crate) fn start(&mut self, tenant: Tenant, activity: Activity, now: Duration) -> bool {
         self.stop(now);

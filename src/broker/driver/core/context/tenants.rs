@@ -157,9 +157,15 @@ impl<H: Host> Context<H> {
             Work::Cache(it, _) => it.forward_op().is_write(),
             _ => false,
         };
+        // The appends that one read has brought are timed together, which saves reading the clock for each.
+        let is_timed = matches!(request.work, Work::Append(..))
+            && self
+                .tenants
+                .scheduler
+                .is_charging(tenant, Activity::Serving);
         is_first
             && !(is_write && self.waits_for_disk(tenant))
-            && self.start_slice(tenant, Activity::Serving)
+            && (is_timed || self.start_slice(tenant, Activity::Serving))
     }
 
     /// Has a request served when it is its tenant's turn.
