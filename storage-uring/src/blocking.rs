@@ -46,11 +46,11 @@ impl BlockingCore {
         };
         let (machine, pool) = recovered.resume_core(&config, || {})?;
         Ok(Self {
+            scrubber: scrub
+                .map(|it| recovered.start_scrub(&config, it, &pool))
+                .transpose()?,
             machine,
             pool,
-            scrubber: scrub
-                .map(|it| recovered.start_scrub(&config, it))
-                .transpose()?,
             files: HashMap::new(),
             pending: 0,
         })

@@ -82,6 +82,7 @@ mod blocking;
 pub mod config;
 pub mod datadir;
 pub mod dir_probe;
+mod disk_share;
 #[cfg(feature = "runtime")]
 mod driver;
 mod end_marker;

@@ -205,6 +205,8 @@ pub struct SegmentTable {
     by_log: SegmentsByLog,
     /// Sum of the bytes of all entries.
     held_bytes: u64,
+    /// Sum of the lengths of all files.
+    file_bytes: u64,
     /// Segments whose extents a rewrite has sorted by log.
     regrouped: BTreeSet<u64>,
 }
@@ -217,6 +219,7 @@ impl SegmentTable {
             ..Self::default()
         };
         for (seq, segment) in &mut table.segments {
+            table.file_bytes += segment.file_bytes;
             segment.logs.sort_unstable_by_key(|entry| entry.log);
             for entry in &segment.logs {
                 table.held_bytes += entry.bytes;
@@ -270,6 +273,7 @@ impl SegmentTable {
     pub fn remove(&mut self, seq: u64) {
         self.regrouped.remove(&seq);
         if let Some(gone) = self.segments.remove(&seq) {
+            self.file_bytes = self.file_bytes.saturating_sub(gone.file_bytes);
             for entry in &gone.logs {
                 self.held_bytes -= entry.bytes;
                 self.by_log.remove(entry.log, seq);
@@ -290,6 +294,10 @@ impl SegmentTable {
     /// Bytes of untrimmed records.
     pub fn held_bytes(&self) -> u64 {
         self.held_bytes
+    }
+
+    pub(crate) fn file_bytes(&self) -> u64 {
+        self.file_bytes
     }
 
     /// The log's entries in the segments after `seq`, oldest first.
@@ -346,6 +354,7 @@ impl SegmentTable {
     /// Sets the length of a segment's file.
     pub fn set_file_bytes(&mut self, seq: u64, bytes: u64) {
         if let Some(segment) = self.segments.get_mut(&seq) {
+            self.file_bytes = (self.file_bytes + bytes).saturating_sub(segment.file_bytes);
             segment.file_bytes = bytes;
         }
     }
@@ -358,10 +367,10 @@ impl SegmentTable {
         totals: &RewriteTotals,
         mut on_dropped: impl FnMut(LogId, u64),
     ) {
+        self.set_file_bytes(seq, totals.file_bytes);
         let Some(segment) = self.segments.get_mut(&seq) else {
             return;
         };
-        segment.file_bytes = totals.file_bytes;
         segment.tried_at = 0;
         (segment.is_damaged, segment.has_deleted_log) = (false, false);
         let mut dropped = 0;
@@ -411,9 +420,9 @@ impl SegmentTable {
         let segment = self.segments.entry(seq).or_insert_with(|| SegmentUse {
             first_group: group.group,
             link: group.link,
-            file_bytes: group.file_bytes,
             ..SegmentUse::default()
         });
+        self.file_bytes += group.file_bytes.saturating_sub(segment.file_bytes);
         segment.file_bytes = segment.file_bytes.max(group.file_bytes);
         segment.last_group = group.group;
         segment.end = group.end;

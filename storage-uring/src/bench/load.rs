@@ -192,9 +192,7 @@ impl<'a> AppendLoad<'a> {
     }
 
     async fn run(mut self) -> Result<AppendReport> {
-        self.storage.hurry_zeroing(true);
         self.wait_for_spares().await?;
-        self.storage.hurry_zeroing(false);
         let payload = vec![0x5au8; self.bench.payload_bytes];
         let batch = vec![payload.as_slice(); self.bench.batch.max(1) as usize];
         let signal = self.storage.signal();

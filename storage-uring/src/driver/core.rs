@@ -14,7 +14,9 @@ use super::retired::RetiredCores;
 use super::rewriting::PendingRewrite;
 use super::ring::{ring_bell, Done, Op, ReadOp, Ring};
 use crate::config::{StorageConfig, SyncMethod};
+use crate::disk_share::OPERATION_BYTES;
 use crate::error::{LogError, StorageError};
+use crate::fair_queue::LATENCY_GOAL;
 use crate::faults::{FaultEffect, FaultOp, FaultState};
 use crate::machine::{Action, CommitMachine, LogRef, ReadySegment};
 use crate::name::LogName;
@@ -25,8 +27,6 @@ use crate::stats::StorageStats;
 
 /// How many empty segments the segment thread is asked to have ready before they are needed.
 const SEGMENTS_AHEAD: usize = 2;
-/// Delay before resubmitting operations that the kernel had no room for, unless another I/O completes first.
-const RESUBMIT_AFTER: Duration = Duration::from_millis(1);
 /// How long appends may wait for a segment on a full disk. Chosen so that they fail within a second.
 const SPACE_WAIT_US: u64 = 400_000;
 /// How many (log, segment) pairs the sweep examines per call of `reclaim`, normally and when space is short. Each takes
@@ -94,7 +94,7 @@ impl Core {
         let scrub = Arc::default();
         Ok(Self {
             retired: RetiredCores::start(&recovered, &config, &scrub)?,
-            scrubber: recovered.start_scrub(&config, Arc::clone(&scrub))?,
+            scrubber: recovered.start_scrub(&config, Arc::clone(&scrub), &pool)?,
             scrub,
             met: Default::default(),
             machine,
@@ -214,8 +214,12 @@ impl Core {
         gauges.committed_bytes.store(bytes, Ordering::Relaxed);
         gauges.note_durable(&self.machine);
         gauges.is_waited_for.store(is_waiting, Ordering::Relaxed);
-        let is_lagging = self.machine.is_rewriting_lagging();
-        gauges.rewrites_lag.store(is_lagging, Ordering::Relaxed);
+        let debt_bytes = self.machine.debt_bytes();
+        gauges.debt_bytes.store(debt_bytes, Ordering::Relaxed);
+        let cost = bytes + self.read_bytes + (stats.commits + self.reads) * OPERATION_BYTES;
+        gauges.foreground.total_cost.store(cost, Ordering::Relaxed);
+        let is_busy = self.machine.oldest_segment_in_flight().is_some();
+        gauges.foreground.is_busy.store(is_busy, Ordering::Relaxed);
         let needs_reserve = self.machine.needs_reserve_segment();
         gauges.needs_reserve.store(needs_reserve, Ordering::Relaxed);
     }
@@ -225,12 +229,14 @@ impl Core {
     }
 
     /// Does a part of the trimming and freeing that is due, and with `sweeps` a part of the sweep; larger parts when
-    /// space is short. Returns true if that work has ended or cannot go on now, as when many appends are queued.
+    /// space is short. Returns true if that work has ended or cannot go on now.
     pub(super) fn reclaim(&mut self, sweeps: bool) -> bool {
         let gauges = &self.pool.gauges;
         let is_urgent =
             gauges.no_space.load(Ordering::Relaxed) || gauges.low_space.load(Ordering::Relaxed);
-        self.machine.on_low_space(is_urgent);
+        let free_bytes = gauges.free_bytes.load(Ordering::Relaxed);
+        let cores = u64::from(self.config.core_count);
+        self.machine.on_space(is_urgent, free_bytes / cores);
         let entries = if is_urgent {
             RECLAIM_ENTRIES_URGENT
         } else {
@@ -292,7 +298,8 @@ impl Core {
             .iter()
             .map(|(due, _)| due.saturating_duration_since(Instant::now()))
             .min();
-        let by_policy = if self.config.commit_max_delay_us > 0 {
+        let is_held = self.machine.is_held_for_upkeep();
+        let by_policy = if self.config.commit_max_delay_us > 0 && !is_held {
             let now = self.now_us();
             self.machine
                 .next_deadline_us()
@@ -301,7 +308,8 @@ impl Core {
             None
         };
         let is_refused = self.ring.has_unsubmitted() && self.machine.failure().is_none();
-        let wanted = [by_delay, by_policy, is_refused.then_some(RESUBMIT_AFTER)]
+        let polls = is_refused || is_held;
+        let wanted = [by_delay, by_policy, polls.then_some(LATENCY_GOAL)]
             .into_iter()
             .flatten()
             .min();
@@ -417,6 +425,8 @@ impl Core {
 
     fn start_actions(&mut self) {
         let now = self.now_us();
+        let upkeep_cost = self.pool.gauges.upkeep_cost.load(Ordering::Relaxed);
+        self.machine.share_disk(upkeep_cost, now);
         while let Some(action) = self.machine.poll_action(now) {
             match action {
                 Action::Write { segment, .. } => self.start_write(action, segment),

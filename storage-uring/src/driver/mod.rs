@@ -30,6 +30,7 @@ use shard_executor::Signal;
 
 use crate::config::StorageConfig;
 use crate::error::{AppendError, LogError, ReadError, StorageError};
+use crate::fair_queue::LATENCY_GOAL;
 use crate::machine::{
     CommitMachine, Completion, ControlEvent, LogRef, LogView, ReadBatch, Retention, Trim,
 };
@@ -40,8 +41,6 @@ use core::Core;
 
 /// Interval between two runs of the reclaim sweep.
 const RECLAIM_TICK: Duration = Duration::from_millis(200);
-/// Interval between two steps of trimming and freeing while more is due than one step does.
-const BACKLOG_TICK: Duration = Duration::from_millis(2);
 
 struct Shared {
     core: RefCell<Core>,
@@ -114,6 +113,11 @@ impl Storage {
     /// Disk space, in bytes, that this core has yet to return by freeing and rewriting segments.
     pub fn owed_bytes(&self) -> u64 {
         self.machine().owed_bytes()
+    }
+
+    /// How often commits were held back because segments were freed too slowly.
+    pub fn upkeep_holds(&self) -> u64 {
+        self.machine().upkeep_holds()
     }
 
     /// Progress and findings of the scrub. Core 0 also reports on the core logs left over from a run with more cores.
@@ -419,11 +423,6 @@ impl Storage {
         self.machine().max_queued_bytes()
     }
 
-    /// Sets whether spares are zeroed at the device's full speed, or with pauses for other writers.
-    pub(crate) fn hurry_zeroing(&self, is_hurried: bool) {
-        self.shared.core.borrow().pool.hurry(is_hurried);
-    }
-
     /// The number of durable commit groups and their bytes; cheaper than calling `stats`.
     pub(crate) fn committed(&self) -> (u64, u64) {
         let core = self.shared.core.borrow();
@@ -520,7 +519,7 @@ async fn reclaim(shared: Weak<Shared>) {
         }
         turn(&shared);
         let pause = match shared.core.borrow().machine.has_reclaim_backlog() {
-            true => BACKLOG_TICK,
+            true => LATENCY_GOAL,
             false => next_tick - now,
         };
         drop(shared);

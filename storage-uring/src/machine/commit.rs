@@ -90,7 +90,7 @@ impl CommitMachine {
         if let Some(action) = self.outbox.pop_front() {
             return Some(action);
         }
-        if self.failure.is_some() || self.flights.len() >= self.config.commits_in_flight {
+        if self.failure.is_some() || !self.has_free_slot() {
             return None;
         }
         if !self.commit_offsets.unsaved.is_empty() && !self.closed {

@@ -209,7 +209,7 @@ impl CommitMachine {
         }
         state.expiry.due = state.expiry.due.max(end.min(state.durable_tail));
         let from = state.base;
-        if base <= from || self.is_too_busy_to_reclaim() {
+        if base <= from || self.is_ending() {
             return None;
         }
         // If the append queue or the disk is full, the caller tries again later.

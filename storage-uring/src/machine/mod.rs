@@ -11,6 +11,8 @@
 //! - INV-S4: bytes queued and in flight never exceed `max_queued_bytes` by more than one append.
 
 mod append;
+#[cfg(any(test, feature = "runtime"))]
+mod backpressure;
 mod batch;
 mod commit;
 mod commit_offsets;
@@ -266,6 +268,8 @@ pub struct CommitMachine {
     /// Indexes of recently sealed segments, until the driver takes them.
     sealed: VecDeque<(u64, SegmentIndex)>,
     reclaim: reclaim::Reclaim,
+    #[cfg(any(test, feature = "runtime"))]
+    backpressure: backpressure::Backpressure,
     trims: trimming::TrimQueue,
     repairs: repair::Repairs,
     moved: moved::MovedLogs,
@@ -322,6 +326,8 @@ impl CommitMachine {
             index: SegmentIndex::default(),
             sealed: VecDeque::new(),
             reclaim: reclaim::Reclaim::default(),
+            #[cfg(any(test, feature = "runtime"))]
+            backpressure: backpressure::Backpressure::default(),
             trims: trimming::TrimQueue::default(),
             repairs: repair::Repairs::default(),
             moved: moved::MovedLogs::default(),
@@ -521,6 +527,10 @@ impl CommitMachine {
 
     /// Whether another group may be handed to the device.
     pub fn has_free_slot(&self) -> bool {
+        #[cfg(any(test, feature = "runtime"))]
+        if self.backpressure.is_holding {
+            return false;
+        }
         self.flights.len() < self.config.commits_in_flight
     }
 

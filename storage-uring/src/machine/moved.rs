@@ -87,7 +87,7 @@ impl CommitMachine {
                 self.moved.next_log = 0;
                 return;
             };
-            if self.is_too_busy_to_reclaim() {
+            if self.is_ending() {
                 return;
             }
             self.moved.next_log = log.0 + 1;

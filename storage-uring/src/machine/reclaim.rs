@@ -17,7 +17,7 @@
 //!   reused;
 //! - INV-S6: one segment is freed at a time, and the `freed` list (a file that tells recovery which segments may be
 //!   missing) names it before its file is removed;
-//! - INV-S7: the events and state extents that the sweep queues never make an append wait for room in the queue.
+//! - INV-S7: appends never keep trims and state extents out of the queue, which has an eighth more room for those.
 
 use std::collections::BTreeSet;
 
@@ -30,6 +30,7 @@ use super::{Action, CommitMachine};
 use crate::format::body::CRC_BYTES;
 use crate::format::extent::EXTENT_HEADER_BYTES;
 use crate::format::freed::{FreedRuns, RUNS_MAX};
+use crate::name::LogKind;
 use crate::usage::{LogUse, Part, SegmentTable, SegmentUse};
 
 /// Usage entries (one per log and segment) examined in one step.
@@ -48,6 +49,8 @@ pub(super) struct Reclaim {
     pub(super) rewriting: Rewriting,
     pub(super) regroup_after_us: Option<u64>,
     pub(super) is_low_on_space: bool,
+    /// This core's part of the free disk space, if known.
+    pub(super) free_bytes: Option<u64>,
     /// The examination in progress, unless its segment is 0.
     cursor: Cursor,
     /// The segments to examine before the sweep continues.
@@ -106,7 +109,7 @@ struct Cursor {
     kept_bytes: u64,
     /// The share of `kept_bytes` that trims can release.
     record_bytes: u64,
-    /// The share of `record_bytes` in logs with a retention limit.
+    /// The share of `record_bytes` in logs that have a retention limit or are compacted.
     limited_bytes: u64,
     /// A trim of records in the segment is pending.
     is_trimming: bool,
@@ -164,9 +167,9 @@ impl CommitMachine {
         self.segments.held_bytes()
     }
 
-    /// Total file size of the segments that hold at least one commit group. Scans the whole segment table.
+    /// Total file size of the segments that hold at least one commit group.
     pub fn segment_bytes(&self) -> u64 {
-        self.segments.iter().map(|(_, it)| it.file_bytes).sum()
+        self.segments.file_bytes()
     }
 
     /// Bytes of the segments that wait to be freed, and that pending rewrites would free.
@@ -174,7 +177,13 @@ impl CommitMachine {
     pub(crate) fn owed_bytes(&self) -> u64 {
         let unneeded = self.reclaim.unneeded.iter().chain(&self.reclaim.leaving);
         let files = unneeded.filter_map(|seq| Some(self.segments.get(*seq)?.file_bytes));
-        files.sum::<u64>() + self.reclaim.rewriting.owed_bytes()
+        files.sum::<u64>() + self.owed_by_rewrites()
+    }
+
+    /// An upper bound on `owed_bytes` that takes constant time.
+    #[cfg(any(test, feature = "runtime"))]
+    pub(crate) fn debt_bytes(&self) -> u64 {
+        self.reclaim.unneeded.len() as u64 * self.config.segment_bytes + self.owed_by_rewrites()
     }
 
     /// Number of segments that hold at least one commit group.
@@ -200,11 +209,11 @@ impl CommitMachine {
         self.restate_owed(wall_us, now_us);
         // Segments wait for the end of the round, so that one examination sees the trims of all logs.
         if !self.trim_logs(wall_us, now_us, STEP_ENTRIES.max(entries / 4)) {
-            return self.is_too_busy_to_reclaim();
+            return self.is_ending();
         }
         let mut examined = 0;
         while examined < entries.max(1) {
-            if self.is_too_busy_to_reclaim() || !self.begin_examination(sweeps) {
+            if self.is_ending() || !self.begin_examination(sweeps) {
                 break;
             }
             examined += STEP_COST + self.examine_entries(wall_us, now_us);
@@ -222,12 +231,11 @@ impl CommitMachine {
             || reclaim.cursor.segment != 0
             || !reclaim.due.is_empty()
             || (is_freeing && !reclaim.unneeded.is_empty());
-        has_work && self.failure.is_none() && !self.close_requested
+        has_work && !self.is_ending()
     }
 
-    pub(super) fn is_too_busy_to_reclaim(&self) -> bool {
-        let busy = self.queued_bytes > self.config.max_queued_bytes / 2;
-        self.failure.is_some() || self.close_requested || busy
+    pub(super) fn is_ending(&self) -> bool {
+        self.failure.is_some() || self.close_requested
     }
 
     /// Points the cursor at the next segment, unless it is within one. Returns false if there is none.
@@ -303,7 +311,7 @@ impl CommitMachine {
 
     /// Whether disk space may soon be freed: a segment is being freed or rewritten, or the sweep may still find work.
     pub fn may_give_back(&self) -> bool {
-        let is_rewriting = self.reclaim.rewriting.frees_space();
+        let is_rewriting = self.rewrites_free_space();
         self.reclaim.leaving.is_some() || is_rewriting || !self.reclaim.is_fruitless
     }
 
@@ -350,13 +358,15 @@ impl CommitMachine {
                     if restated < STEP_RESTATEMENTS && self.restate(log, wall_us, now_us) {
                         restated += 1;
                     }
+                    let state = self.logs.get_mut(log);
+                    state.progress.owes_state = state.is_in_flux() && !state.restating;
                 }
                 Need::Nothing => {}
             }
         }
         self.reclaim.cursor.entry = until;
         if self.entry(segment, until).is_none() {
-            self.finish_segment(segment, self.is_regrouping_due(newest_us, wall_us));
+            self.finish_segment(segment, wall_us);
         }
         until.saturating_sub(from)
     }
@@ -391,7 +401,8 @@ impl CommitMachine {
             if entry.end <= state.queued_base {
                 return (entry.bytes, Need::Trimming);
             }
-            if state.retention.bytes > 0 || state.retention.age_us > 0 {
+            let is_compacted = state.name.kind != LogKind::Stream;
+            if is_compacted || state.retention.bytes > 0 || state.retention.age_us > 0 {
                 self.reclaim.cursor.limited_bytes += entry.kept_bytes(true, false);
             }
             self.clamp_time_in(log, segment, newest_us, wall_us);
@@ -441,14 +452,14 @@ impl CommitMachine {
         true
     }
 
-    fn finish_segment(&mut self, segment: u64, is_regrouping_due: bool) {
+    fn finish_segment(&mut self, segment: u64, wall_us: u64) {
         let seen = std::mem::take(&mut self.reclaim.cursor);
         let was_unneeded = self.reclaim.unneeded.remove(&segment);
         if !seen.is_needed || seen.is_unsure || seen.is_trimming {
             self.reclaim.rewriting.forget(segment);
         }
         if seen.is_needed {
-            self.keep_segment(segment, &seen, is_regrouping_due);
+            self.keep_segment(segment, &seen, wall_us);
         } else if self.is_being_rewritten(segment) {
             // The end of the rewrite makes the segment due.
         } else if seen.missing > 0
@@ -464,7 +475,7 @@ impl CommitMachine {
     }
 
     /// Considers rewriting a needed segment, and decides when it is due again.
-    fn keep_segment(&mut self, segment: u64, seen: &Cursor, is_regrouping_due: bool) {
+    fn keep_segment(&mut self, segment: u64, seen: &Cursor, wall_us: u64) {
         if seen.is_trimming {
             return;
         }
@@ -473,7 +484,7 @@ impl CommitMachine {
         if !seen.is_unsure {
             let regroups = self.gains_by_regrouping(segment, seen.read_cost);
             let kept = (seen.kept_bytes, seen.limited_bytes);
-            let excess = self.consider_rewriting(segment, kept, regroups, is_regrouping_due);
+            let excess = self.consider_rewriting(segment, kept, regroups, wall_us);
             slack_bytes = slack_bytes.min(excess.unwrap_or(u64::MAX));
         }
         if let Some(found) = self.segments.get_mut(segment) {

@@ -196,7 +196,7 @@ impl CommitMachine {
     pub(super) fn restate_owed(&mut self, wall_us: u64, now_us: u64) {
         let owed = self.repairs.to_restate.iter().take(self.step_entries);
         for log in Vec::from_iter(owed.copied()) {
-            let may_queue = !self.is_too_busy_to_reclaim();
+            let may_queue = !self.is_ending();
             if self.damage(log).is_some() || (may_queue && self.restate(log, wall_us, now_us)) {
                 self.repairs.to_restate.remove(&log);
             }

@@ -4,6 +4,9 @@
 //! one at a time, the emptiest first. A segment whose rewrite would free too little space is left alone until less of
 //! it is needed.
 //!
+//! A candidate is *expiring* if retention or compaction will trim most of what it keeps, and so free it without a copy. Those are
+//! rewritten only while the files are in excess of their bound, the newest first, since it would stay longest.
+//!
 //! Invariants:
 //! - INV-S8: a rewrite drops only records below their log's durable base, records of a log that a *place* event has
 //!   emptied since, and events that a durable state extent in a later segment makes unnecessary;
@@ -14,6 +17,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Action, CommitMachine};
+use crate::disk_share::{upkeep_weight, FOREGROUND_WEIGHT};
 use crate::format::rewritten::{FRAME_BYTES, FRAME_HEADER_BYTES, PIECE_HEADER_BYTES};
 use crate::format::segment::SEGMENT_HEADER_BYTES;
 use crate::format::ALIGN;
@@ -28,10 +32,12 @@ const KEPT_SHARE: (u64, u64) = (1, 2);
 /// that even a small deletion frees space.
 const KEPT_SHARE_AFTER_DELETION: (u64, u64) = (2, 3);
 const KEPT_SHARE_IN_NEED: (u64, u64) = (7, 8);
-/// Rewriting is *lagging* once the candidates would free this many whole segments.
-const LAGGING_SEGMENTS: u64 = 2;
-/// How long a candidate waits if retention may trim most of what it keeps. Logs with the same limits leave a segment at
-/// about the same time, and then it is freed without a copy.
+/// Expiring candidates are left alone while the files take at most this many eighths of the size of their records.
+const FILE_EIGHTHS: u64 = 13;
+/// A candidate counts as not expiring if it keeps less than one part in this many, and has not shrunk for that part of
+/// its age: a few slow logs hold it.
+const STRAGGLER_PARTS: u64 = 8;
+/// How long an expiring candidate waits while the excess is small. Logs with the same limits leave a segment at about the same time.
 const SETTLE_US: u64 = 1_000_000;
 /// The number of periodic `reclaim` calls for which rewriting pauses after a failure, whose cause may take a while to
 /// clear.
@@ -46,8 +52,11 @@ struct Candidate {
     /// The largest new file for which the rewrite is worthwhile.
     max_bytes: u64,
     regroups: bool,
-    /// The monotonic time before which the rewrite starts only if rewriting lags or space is low.
-    settled_us: u64,
+    is_expiring: bool,
+    /// The segment is to be regrouped now, whether or not it is expiring.
+    is_regrouping_due: bool,
+    /// The monotonic time at which `kept_bytes` last fell.
+    since_us: u64,
 }
 
 impl Candidate {
@@ -76,24 +85,28 @@ pub(super) struct Rewriting {
     in_progress: Option<Candidate>,
     /// The candidates by segment.
     waiting: BTreeMap<u64, Candidate>,
-    /// The share and segment of each of `waiting`, the emptiest first.
+    /// The share and segment of the candidates that are rewritten without an excess, the emptiest first.
     order: BTreeSet<(u64, u64)>,
-    /// The disk space that rewriting all of `waiting` would free.
-    waiting_bytes: u64,
+    expiring: BTreeSet<u64>,
+    /// The disk space that rewriting `waiting` would free, indexed by `Candidate::is_expiring`.
+    waiting_bytes: [u64; 2],
     paused_ticks: u32,
     /// The monotonic time of the last `reclaim` call.
     now_us: u64,
 }
 
 impl Rewriting {
-    /// The disk space that the running and the queued rewrites would free.
-    pub(super) fn owed_bytes(&self) -> u64 {
-        self.waiting_bytes + self.in_progress.map_or(0, |it| it.owed_bytes())
+    /// The disk space that the running and the queued rewrites are to free.
+    fn owed_bytes(&self, excess_bytes: u64) -> u64 {
+        let mut bytes = self.waiting_bytes;
+        if let Some(running) = &self.in_progress {
+            bytes[usize::from(running.is_expiring)] += running.owed_bytes();
+        }
+        bytes[0] + bytes[1].min(excess_bytes)
     }
 
-    /// Whether a rewrite that frees disk space, rather than only regrouping, is running or about to.
-    pub(super) fn frees_space(&self) -> bool {
-        self.paused_ticks == 0 && self.owed_bytes() > 0
+    pub(super) fn is_running(&self) -> bool {
+        self.in_progress.is_some()
     }
 
     pub(super) fn on_time(&mut self, now_us: u64, is_tick: bool) {
@@ -101,14 +114,22 @@ impl Rewriting {
         self.paused_ticks = self.paused_ticks.saturating_sub(is_tick.into());
     }
 
-    /// Adds or updates a candidate. An update does not prolong its wait.
-    fn note(&mut self, mut new: Candidate) {
-        if let Some(old) = self.remove(new.segment) {
-            new.settled_us = new.settled_us.min(old.settled_us);
+    /// Adds or updates a candidate, whose newest record is `age_us` old.
+    fn note(&mut self, mut new: Candidate, age_us: u64) {
+        let old = self.remove(new.segment);
+        if let Some(old) = old.filter(|old| old.kept_bytes <= new.kept_bytes) {
+            new.since_us = old.since_us;
         }
+        let is_stuck = self.now_us >= new.since_us + SETTLE_US.max(age_us / STRAGGLER_PARTS);
+        new.is_expiring &= !(is_stuck && new.kept_bytes < new.file_bytes / STRAGGLER_PARTS);
         self.waiting.insert(new.segment, new);
-        self.order.insert((new.share(), new.segment));
-        self.waiting_bytes += new.owed_bytes();
+        if new.is_expiring && new.frees_space() {
+            self.expiring.insert(new.segment);
+        }
+        if !new.is_expiring || new.is_regrouping_due {
+            self.order.insert((new.share(), new.segment));
+        }
+        self.waiting_bytes[usize::from(new.is_expiring)] += new.owed_bytes();
     }
 
     pub(super) fn forget(&mut self, segment: u64) {
@@ -118,14 +139,25 @@ impl Rewriting {
     fn remove(&mut self, segment: u64) -> Option<Candidate> {
         let gone = self.waiting.remove(&segment)?;
         self.order.remove(&(gone.share(), segment));
-        self.waiting_bytes -= gone.owed_bytes();
+        self.expiring.remove(&segment);
+        self.waiting_bytes[usize::from(gone.is_expiring)] -= gone.owed_bytes();
         Some(gone)
     }
 
-    /// Takes the emptiest candidate that may start now.
-    fn pop(&mut self, is_urgent: bool) -> Option<Candidate> {
-        let mut candidates = self.order.iter().map(|(_, segment)| self.waiting[segment]);
-        let next = candidates.find(|it| is_urgent || it.settled_us <= self.now_us)?;
+    /// Takes the next candidate that may start now: one that is owed before one that only regroups.
+    fn pop(&mut self, has_excess: bool, is_urgent: bool) -> Option<Candidate> {
+        let is_settled = |it: &&Candidate| {
+            is_urgent || !it.is_expiring || it.since_us + SETTLE_US <= self.now_us
+        };
+        let emptiest = self
+            .order
+            .iter()
+            .map(|it| &self.waiting[&it.1])
+            .find(is_settled);
+        let newest = self.expiring.iter().rev().take_while(|_| has_excess);
+        let next = (emptiest.filter(|it| it.frees_space() && !it.is_expiring))
+            .or_else(|| newest.map(|it| &self.waiting[it]).find(is_settled))
+            .or(emptiest)?;
         self.remove(next.segment)
     }
 }
@@ -186,9 +218,10 @@ impl CommitMachine {
             }
             // Drop the waiting candidates: they only regroup, so each needs room for a whole segment and would fail
             // too.
-            Some(RewriteFault::NoRoom) if !self.reclaim.rewriting.frees_space() => {
-                self.reclaim.rewriting.waiting.clear();
-                self.reclaim.rewriting.order.clear();
+            Some(RewriteFault::NoRoom) if !self.rewrites_free_space() => {
+                while let Some((_, segment)) = self.reclaim.rewriting.order.pop_first() {
+                    self.reclaim.rewriting.forget(segment);
+                }
             }
             // Go on to the next candidate, which may need less free space.
             Some(RewriteFault::NoRoom) => {}
@@ -227,27 +260,52 @@ impl CommitMachine {
         }
     }
 
-    /// Records whether the disk is nearly full.
-    #[cfg(feature = "runtime")]
-    pub(crate) fn on_low_space(&mut self, is_low: bool) {
+    /// Records whether the disk is nearly full, and this core's part of its free space.
+    #[cfg(any(test, feature = "runtime"))]
+    pub(crate) fn on_space(&mut self, is_low: bool, free_bytes: u64) {
+        self.reclaim.free_bytes = Some(free_bytes);
         if !std::mem::replace(&mut self.reclaim.is_low_on_space, is_low) && is_low {
             self.reclaim.note_change();
         }
     }
 
-    /// Whether so much space waits for rewrites that they should hurry.
-    pub(crate) fn is_rewriting_lagging(&self) -> bool {
-        self.reclaim.rewriting.owed_bytes() >= LAGGING_SEGMENTS * self.config.segment_bytes
+    /// The space that obsolete data may take before it endangers the disk.
+    pub(super) fn room_bytes(&self) -> u64 {
+        self.reclaim.free_bytes.unwrap_or(u64::MAX) / 2
+    }
+
+    fn is_short_of_space(&self) -> bool {
+        self.reclaim.is_low_on_space || self.space.is_exhausted
+    }
+
+    /// By how much the files exceed their bound. The bound falls to the size of the records as the disk fills.
+    pub(super) fn excess_bytes(&self) -> u64 {
+        let held = self.held_bytes();
+        let bound = match self.is_short_of_space() {
+            true => held,
+            false => (held / 8 * FILE_EIGHTHS).min(held.saturating_add(self.room_bytes())),
+        };
+        let unwritten = self.config.segment_bytes.saturating_sub(self.durable_end);
+        self.segment_bytes().saturating_sub(bound + unwritten)
+    }
+
+    pub(super) fn owed_by_rewrites(&self) -> u64 {
+        self.reclaim.rewriting.owed_bytes(self.excess_bytes())
+    }
+
+    /// Whether a rewrite that frees disk space, rather than only regrouping, is running or about to.
+    pub(super) fn rewrites_free_space(&self) -> bool {
+        self.reclaim.rewriting.paused_ticks == 0 && self.owed_by_rewrites() > 0
     }
 
     /// Makes an examined segment a candidate, if rewriting it is worthwhile. If it keeps too much for a rewrite to free
-    /// space, returns by how many bytes. `limited_bytes` of `kept_bytes` belong to logs with a retention limit.
+    /// space, returns by how many bytes. `limited_bytes` of `kept_bytes` belong to logs that get trimmed.
     pub(super) fn consider_rewriting(
         &mut self,
         segment: u64,
         (kept_bytes, limited_bytes): (u64, u64),
         regroups: bool,
-        is_regrouping_due: bool,
+        wall_us: u64,
     ) -> Option<u64> {
         if self.is_being_rewritten(segment) {
             return None;
@@ -264,16 +322,17 @@ impl CommitMachine {
             file_bytes: found.file_bytes,
             max_bytes: found.file_bytes / of * kept,
             regroups,
-            settled_us: match limited_bytes > kept_bytes / 2 {
-                true => self.reclaim.rewriting.now_us + SETTLE_US,
-                false => 0,
-            },
+            is_expiring: limited_bytes > kept_bytes / 2 && !found.has_deleted_log,
+            is_regrouping_due: self.is_regrouping_due(found.newest_time_us, wall_us),
+            since_us: self.reclaim.rewriting.now_us,
         };
         // Do not regroup while freeing a deleted log's space: a regrouped file is larger, and may not fit the disk.
         noted.regroups &= !(found.has_deleted_log && noted.frees_space());
+        noted.is_regrouping_due &= noted.regroups;
         let is_new = found.tried_at == 0 || kept_bytes / 3 < found.tried_at / 4;
-        if is_new && (noted.frees_space() || noted.regroups && is_regrouping_due) {
-            self.reclaim.rewriting.note(noted);
+        if is_new && (noted.frees_space() || noted.is_regrouping_due) {
+            let age_us = wall_us.saturating_sub(found.newest_time_us);
+            self.reclaim.rewriting.note(noted, age_us);
         } else {
             self.reclaim.rewriting.forget(segment);
         }
@@ -282,11 +341,13 @@ impl CommitMachine {
 
     /// Starts rewriting the next candidate, unless a rewrite is running.
     pub(super) fn rewrite_next(&mut self) {
-        let is_ending = self.failure.is_some() || self.close_requested;
-        let may_start = !is_ending && self.reclaim.rewriting.paused_ticks == 0;
-        while self.reclaim.rewriting.in_progress.is_none() && may_start {
-            let is_urgent = self.reclaim.is_low_on_space || self.is_rewriting_lagging();
-            let Some(noted) = self.reclaim.rewriting.pop(is_urgent) else {
+        let may_start = !self.is_ending() && self.reclaim.rewriting.paused_ticks == 0;
+        while !self.reclaim.rewriting.is_running() && may_start {
+            let excess_bytes = self.excess_bytes();
+            // Commits would run ahead while candidates settle, and then be slowed all the more.
+            let is_urgent = self.is_short_of_space()
+                || upkeep_weight(excess_bytes, self.config.segment_bytes) >= FOREGROUND_WEIGHT;
+            let Some(noted) = self.reclaim.rewriting.pop(excess_bytes > 0, is_urgent) else {
                 return;
             };
             // A due segment may no longer be needed at all. If it is, its examination makes it a candidate again.
@@ -348,27 +409,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_emptiest_settled_candidate_comes_first() {
+    fn the_emptiest_candidate_comes_first_and_then_the_newest_expiring_one() {
         let mut rewriting = Rewriting::default();
-        for (segment, kept_bytes, settled_us) in [
-            (1, 900, 0),
-            (2, 500, 0),
-            (3, 100, 5),
-            (4, 700, 0),
-            (1, 600, 5),
+        for (segment, kept_bytes, is_expiring, since_us) in [
+            (1, 900, false, 0),
+            (2, 500, false, 0),
+            (3, 100, true, 0),
+            (4, 700, false, 0),
+            (5, 200, true, 0),
+            (6, 200, true, 5),
+            (1, 600, false, 5),
         ] {
-            rewriting.note(Candidate {
+            let candidate = Candidate {
                 segment,
                 kept_bytes,
                 file_bytes: 1 << 20,
                 max_bytes: 1 << 19,
                 regroups: false,
-                settled_us,
-            });
+                is_expiring,
+                is_regrouping_due: false,
+                since_us,
+            };
+            rewriting.note(candidate, 0);
         }
-        let settled = std::iter::from_fn(|| Some(rewriting.pop(false)?.segment));
-        assert_eq!(Vec::from_iter(settled), [2, 1, 4]);
-        assert_eq!(rewriting.pop(true).map(|it| it.segment), Some(3));
-        assert_eq!(rewriting.owed_bytes(), 0);
+        rewriting.on_time(SETTLE_US, false);
+        let mut take = |has_excess, is_urgent| {
+            let next = || Some(rewriting.pop(has_excess, is_urgent)?.segment);
+            Vec::from_iter(std::iter::from_fn(next))
+        };
+        assert_eq!(take(false, false), [2, 1, 4]);
+        assert_eq!(take(true, false), [5, 3]);
+        assert_eq!(take(true, true), [6]);
+        assert_eq!(rewriting.owed_bytes(u64::MAX), 0);
     }
 }

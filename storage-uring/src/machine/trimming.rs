@@ -22,6 +22,8 @@ pub(crate) struct TrimProgress {
     /// The log's key in `TrimQueue::timers`; 0 if it has none.
     wake_at_us: u64,
     is_queued: bool,
+    /// A segment waits for a state extent of the log, which a pending event has prevented.
+    pub(super) owes_state: bool,
 }
 
 /// A log's parts up to and including a segment.
@@ -118,7 +120,7 @@ impl CommitMachine {
             self.trims.left_in_round = self.trims.logs.len();
         }
         let mut visited = 0;
-        while self.trims.left_in_round > 0 && visited < entries && !self.is_too_busy_to_reclaim() {
+        while self.trims.left_in_round > 0 && visited < entries && !self.is_ending() {
             self.trims.left_in_round -= 1;
             if let Some(log) = self.trims.logs.pop_front() {
                 visited += 1 + self.visit(log, wall_us, now_us);
@@ -137,6 +139,10 @@ impl CommitMachine {
         }
         // A log with a pending event is queued again when that event is durable or undone.
         let may_trim = !state.is_in_flux();
+        // Behind a long append queue one trim follows another, and only here is none pending.
+        if may_trim && std::mem::take(&mut state.progress.owes_state) {
+            self.restate(log, wall_us, now_us);
+        }
         let mut visited = self.release_trimmed(log);
         if may_trim && visited < STEP_ENTRIES {
             visited += self.trim_expired(log, wall_us, now_us);

@@ -20,6 +20,7 @@ mod repair;
 mod reset;
 mod rewriting;
 mod rewritten_damage;
+mod saturation;
 mod scattered;
 mod torn_tail;
 mod unreadable;

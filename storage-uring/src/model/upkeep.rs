@@ -191,17 +191,42 @@ fn a_rewrite_starts_after_the_same_work_however_much_is_stored() {
 }
 
 #[test]
-fn a_rewrite_waits_briefly_for_retention_to_trim_the_rest_unless_rewrites_lag() {
-    for (expired, now_us, starts) in [(1, 0, false), (1, 1_000_000, true), (5, 0, true)] {
+fn records_that_will_expire_are_copied_only_for_an_excess_or_for_stragglers() {
+    // Of 40 segments, `expired` keep only the logs with the longer limit. From 12 on, the files are in excess.
+    for (long_lived, expired, now_us, is_low, starts) in [
+        (300, 5, 10 * AGE_US, false, false),
+        (300, 5, 0, true, true),
+        (300, 12, 0, false, false),
+        (300, 12, AGE_US, false, true),
+        (300, 30, 0, false, true),
+        (100, 5, AGE_US / 2, false, false),
+        (100, 5, AGE_US, false, true),
+    ] {
         let mut sim = stored(40);
-        limit(&mut sim, 0..900, 0, AGE_US);
-        limit(&mut sim, 900..1000, 0, 2 * AGE_US);
+        limit(&mut sim, 0..long_lived, 0, 2 * AGE_US);
+        limit(&mut sim, long_lived..1000, 0, AGE_US);
+        sim.machine.on_space(is_low, u64::MAX);
         for now_us in [0, 0, now_us] {
             sim.machine.reclaim(AGE_US + expired, now_us, usize::MAX);
             sim.settle();
         }
-        assert_eq!(!sim.rewriting.is_empty(), starts, "{expired} at {now_us}");
+        let case = (long_lived, expired, now_us, is_low);
+        assert_eq!(!sim.rewriting.is_empty(), starts, "{case:?}");
     }
+}
+
+#[test]
+fn retention_goes_on_while_the_append_queue_is_full() {
+    let mut sim = stored(60);
+    limit(&mut sim, 1..2, RECORD_BYTES, 0);
+    let record = || [&[7; RECORD_BYTES as usize][..]].into_iter();
+    while sim
+        .machine
+        .append(sim.logs[&2], 1, 0, 0, record(), 0)
+        .is_ok()
+    {}
+    sim.machine.reclaim(0, 0, 64);
+    assert_eq!(sim.machine.stats().retention_raises, 1);
 }
 
 #[test]

@@ -16,10 +16,18 @@ impl RecoveredSet {
         &self,
         config: &StorageConfig,
         gauges: Arc<ScrubGauges>,
+        pool: &SegmentPool,
     ) -> Result<Scrubber, StorageError> {
         let mut segments = self.segments.lock().unwrap_or_else(PoisonError::into_inner);
         let sealed = std::mem::take(&mut segments.entry(config.core_index).or_default().sealed);
-        Scrubber::start(Arc::clone(&self.data_dir), config, sealed, gauges)
+        let foreground = Arc::clone(&pool.gauges.foreground);
+        Scrubber::start(
+            Arc::clone(&self.data_dir),
+            config,
+            sealed,
+            gauges,
+            foreground,
+        )
     }
 
     /// Creates a core directory's commit machine and segment thread. Call it once per directory. The thread calls

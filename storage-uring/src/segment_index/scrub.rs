@@ -19,24 +19,23 @@ use super::verify::{verify, Unverified};
 use super::SegmentIndex;
 use crate::config::StorageConfig;
 use crate::datadir::DataDir;
+use crate::disk_share::{DiskShare, Foreground, FOREGROUND_WEIGHT};
 use crate::error::StorageError;
+use crate::fair_queue::{Rate, LATENCY_GOAL};
 use crate::machine::CommitMachine;
 use crate::recovery::{read_freed, FileSource, Window};
 use crate::rewrite::RewriteFault;
 use crate::segment_pool::{free_bytes, PoolEvent};
 use crate::stats::ScrubStatus;
 
-/// The scrub's read rate over all cores, and its minimum for one core, in bytes per second.
-const BYTES_PER_S: u64 = 8 << 20;
-const CORE_BYTES_PER_S_MIN: u64 = 1 << 20;
+/// The routine scrub reads at least this many bytes a second over all cores, and more if a `PERIOD` needs more.
+const MIN_BYTES_PER_S: u64 = 8 << 20;
 /// Size of one scrub read. A write to the core log may have to wait at the disk behind one such read.
 const READ_BYTES: usize = 256 << 10;
 /// Delay before the scrub reads a segment that was just sealed, or could not be opened.
 const SOON: Duration = Duration::from_secs(60);
 /// Interval between two scrubs of a segment.
 const PERIOD: Duration = Duration::from_secs(24 * 3600);
-/// While any segment is urgent (see `ScrubWorker::urgent`), the pause after a read is that read's duration times this.
-const PAUSES_PER_READ: u32 = 3;
 /// An index is written only if this much disk space stays free, for the writes that reclaim space.
 const FREE_BYTES_LEFT: u64 = 4 << 20;
 const QUEUE: usize = 256;
@@ -86,13 +85,16 @@ impl Scrubber {
         config: &StorageConfig,
         sealed: Vec<SealedSegment>,
         gauges: Arc<ScrubGauges>,
+        foreground: Arc<Foreground>,
     ) -> Result<Self, StorageError> {
         let (notices, inbox) = bounded(QUEUE);
-        let share = BYTES_PER_S.checked_div(u64::from(config.core_count));
+        // The directory of a former core has no core count.
+        let cores = config.core_count.max(config.core_index + 1);
         let worker = ScrubWorker {
             data_dir,
             core: config.core_index,
-            bytes_per_s: share.unwrap_or(0).max(CORE_BYTES_PER_S_MIN),
+            min_bytes_per_s: MIN_BYTES_PER_S / u64::from(cores),
+            foreground,
             inbox,
             gauges,
             segments: BTreeMap::new(),
@@ -154,7 +156,8 @@ struct Entry {
 struct ScrubWorker {
     data_dir: Arc<DataDir>,
     core: u16,
-    bytes_per_s: u64,
+    min_bytes_per_s: u64,
+    foreground: Arc<Foreground>,
     inbox: Receiver<Notice>,
     gauges: Arc<ScrubGauges>,
     /// Sealed segments that are not known to be damaged.
@@ -336,7 +339,7 @@ impl ScrubWorker {
         Ok(())
     }
 
-    /// Verifies a segment's checksums at the scrub's read rate, and handles notices in the pauses.
+    /// Verifies a segment's checksums within the scrub's share of the disk, and handles notices in the pauses.
     fn read(
         &mut self,
         seq: u64,
@@ -349,7 +352,12 @@ impl ScrubWorker {
         );
         let mut window = Window::new(Box::new(FileSource::new(&path)?));
         window.read_ahead = READ_BYTES;
-        let (mut since, mut counted, mut paced) = (Instant::now(), 0, 0);
+        let stored: u64 = self.segments.values().map(|it| it.end).sum();
+        let bytes_per_s = self.min_bytes_per_s.max(stored / PERIOD.as_secs());
+        let mut share = DiskShare::new(self.foreground.usage());
+        share.set_weights(1, FOREGROUND_WEIGHT);
+        share.set_rate(Some(Rate::new(bytes_per_s, LATENCY_GOAL, Duration::ZERO)));
+        let (began, mut counted, mut paced) = (Instant::now(), 0, 0);
         let found = verify(&uuid, self.core, seq, entry.end, &mut window, |bytes| {
             self.gauges
                 .bytes
@@ -359,13 +367,19 @@ impl ScrubWorker {
             if std::mem::replace(&mut counted, bytes) > 0 && bytes - paced < READ_BYTES as u64 {
                 return true;
             }
-            let step = (bytes - paced).max(READ_BYTES as u64);
-            let until = match is_urgent || !self.urgent.is_empty() {
-                true => Instant::now() + since.elapsed() * PAUSES_PER_READ,
-                false => since + Duration::from_micros(step * 1_000_000 / self.bytes_per_s),
-            };
-            while self.take_notice(until) {}
-            (since, paced) = (Instant::now(), bytes);
+            if is_urgent || !self.urgent.is_empty() {
+                share.set_rate(None);
+                share.set_weights(FOREGROUND_WEIGHT / 4, FOREGROUND_WEIGHT);
+            }
+            share.charge((bytes - paced).max(READ_BYTES as u64), began.elapsed());
+            paced = bytes;
+            while self.take_notice(Instant::now()) {}
+            while let Some(wait) = share.poll_wait(self.foreground.usage(), began.elapsed()) {
+                self.take_notice(Instant::now() + wait);
+                if self.stopped {
+                    break;
+                }
+            }
             !self.stopped && self.segments.get(&seq) == Some(&entry)
         });
         window.check(&path).map_err(io::Error::other)?;

@@ -14,10 +14,9 @@ use std::sync::atomic::Ordering;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::RecvTimeoutError;
-
 use super::Worker;
 use crate::config::SegmentZeros;
+use crate::disk_share::{FOREGROUND_WEIGHT, MAX_WEIGHT, OPERATION_BYTES};
 use crate::faults::FaultOp;
 use crate::slab::{Region, SlabWriter};
 
@@ -41,16 +40,10 @@ const COST_WINDOW_BYTES: f64 = (32 << 20) as f64;
 const COST_DECAY: f64 = 0.99;
 /// Cap on the measured time of a journal commit: a slower sync has waited for other writes.
 const LONGEST_JOURNAL_COMMIT: Duration = Duration::from_millis(1);
-/// Bytes zeroed for each byte committed. Above 1, so that zeroing stays ahead.
-const ZEROS_PER_BYTE: f64 = 1.5;
 /// The time over which the commit rate is measured.
 const WINDOW: Duration = Duration::from_millis(100);
-/// While the core commits nothing, the pause after a write of zeros is this multiple of the write's duration.
-const IDLE_PAUSES: u32 = 3;
 /// The number of ready segments that a core keeps beside the one it writes.
 const READY_SEGMENTS: u64 = 2;
-/// Upper bound on a pause between two writes of zeros.
-const LONGEST_PAUSE: Duration = Duration::from_millis(20);
 
 /// The zeros that all segment threads write. They lie on one huge page, so the kernel pins one page per write instead
 /// of 256. That saves CPU time, and the threads may all share a single CPU.
@@ -152,18 +145,13 @@ impl FillInputs {
         }
     }
 
-    /// How long to pause after writing `bytes` zeros, which took `taken`.
-    fn pause(&self, bytes: usize, taken: Duration) -> Duration {
+    /// The weight at which two bytes are zeroed for each byte committed, so that zeroing stays ahead.
+    fn weight(&self) -> u32 {
         if !self.is_paced() {
-            return Duration::ZERO;
+            return MAX_WEIGHT;
         }
-        if self.load.bytes_per_s == 0.0 {
-            // Pause although this core is idle: other cores and processes may be writing to the same device.
-            return (taken * IDLE_PAUSES).min(LONGEST_PAUSE);
-        }
-        let due_s = bytes as f64 / (self.load.bytes_per_s * ZEROS_PER_BYTE);
-        let due = Duration::try_from_secs_f64(due_s).unwrap_or(LONGEST_PAUSE);
-        due.saturating_sub(taken).min(LONGEST_PAUSE)
+        let bytes = self.load.commit_bytes;
+        (2 * u64::from(FOREGROUND_WEIGHT) * bytes).div_ceil(bytes + OPERATION_BYTES) as u32
     }
 
     /// Whether the core has enough segments that zeroing can take its time.
@@ -230,7 +218,7 @@ impl Worker {
     /// Zeroes a whole file, by writes or by `fallocate`, and syncs it. Fails with `Interrupted` if the thread is
     /// stopped.
     pub(super) fn fill(&mut self, file: &File) -> io::Result<()> {
-        let mut at = 0;
+        let (mut at, mut share) = (0, self.begin_job());
         while at < self.config.segment_bytes {
             let started = Instant::now();
             let situation = self.situation(started);
@@ -253,11 +241,7 @@ impl Worker {
             file.write_all_at(&ZEROS.as_ref()[..len], at)?;
             self.device.on_zeros(len, started.elapsed());
             at += len as u64;
-            self.serve();
-            // Paced zeroing takes two thirds of the thread's time, which lagging rewrites need.
-            if !self.gauges.rewrites_lag.load(Ordering::Relaxed) {
-                self.pause(situation.pause(len, started.elapsed()));
-            }
+            self.end_step(&mut share, len as u64, situation.weight());
             if self.stopped {
                 return Err(io::Error::from(io::ErrorKind::Interrupted));
             }
@@ -278,7 +262,7 @@ impl Worker {
         Ok(())
     }
 
-    pub(super) fn load(&mut self, now: Instant) -> Load {
+    fn load(&mut self, now: Instant) -> Load {
         let commits = self.gauges.commits.load(Ordering::Relaxed);
         let bytes = self.gauges.committed_bytes.load(Ordering::Relaxed);
         self.meter.look(now, commits, bytes)
@@ -295,30 +279,11 @@ impl Worker {
             bulk_segments: committed_bytes.saturating_sub(self.bytes_before_bulk)
                 / self.config.segment_bytes,
             is_waited_for: self.gauges.is_waited_for.load(Ordering::Relaxed),
-            asked_for: if self.is_hurried {
-                READY_SEGMENTS as usize
-            } else {
-                self.pending
-            },
+            asked_for: self.pending,
             device: self.device,
             made: self.gauges.segments_made.load(Ordering::Relaxed),
             zeros: self.config.zeros,
             can_allocate: self.can_allocate,
-        }
-    }
-
-    /// Sleeps for `pause`, or until the core sends the segment thread a request, which is then served.
-    pub(super) fn pause(&mut self, pause: Duration) {
-        if pause.is_zero() {
-            return;
-        }
-        match self.inbox.recv_timeout(pause) {
-            Ok(request) => {
-                self.take(request);
-                self.serve();
-            }
-            Err(RecvTimeoutError::Timeout) => {}
-            Err(RecvTimeoutError::Disconnected) => self.stopped = true,
         }
     }
 }
@@ -406,26 +371,20 @@ mod tests {
     }
 
     #[test]
-    fn zeroing_pauses_once_there_are_enough_segments() {
-        let taken = Duration::from_micros(400);
-        let slow = situation(1e6, 4096);
-        assert_eq!(slow.pause(SHORT_STEP_BYTES, taken), LONGEST_PAUSE);
+    fn zeroing_keeps_ahead_of_commits_and_hurries_when_segments_run_short() {
+        for bytes in [4096, 64 << 10, 400 << 10] {
+            let weight = u64::from(situation(50e6, bytes).weight());
+            let zeros = (bytes + OPERATION_BYTES) * weight / u64::from(FOREGROUND_WEIGHT);
+            assert!((2 * bytes..3 * bytes).contains(&zeros), "{zeros}");
+        }
         let busy = situation(50e6, 4096);
-        let pause = busy.pause(SHORT_STEP_BYTES, taken);
-        let wanted_s = SHORT_STEP_BYTES as f64 / (50e6 * ZEROS_PER_BYTE);
-        let off_s = (pause + taken).as_secs_f64() - wanted_s;
-        assert!(off_s.abs() < 1e-6, "{pause:?}");
-        let faster = situation(5e9, 4096);
-        assert_eq!(faster.pause(SHORT_STEP_BYTES, taken), Duration::ZERO);
-        let idle = situation(0.0, 0);
-        assert_eq!(idle.pause(SHORT_STEP_BYTES, taken), taken * IDLE_PAUSES);
         for (made, asked_for) in [(0, 2), (1, 1), (9, 2)] {
             let short = FillInputs {
                 made,
                 asked_for,
                 ..busy
             };
-            assert_eq!(short.pause(SHORT_STEP_BYTES, taken), Duration::ZERO);
+            assert_eq!(short.weight(), MAX_WEIGHT);
             assert_eq!(short.step(), FillStep::Zeros(LONG_STEP_BYTES));
         }
     }

@@ -24,6 +24,8 @@ impl Worker {
             self.gauges.free_failures.fetch_add(1, Ordering::Relaxed);
             tracing::error!(core = self.config.core, segment = request.seq, %error, "the file of a freed segment stays until the next start");
         }
+        let bytes = self.config.segment_bytes;
+        self.gauges.upkeep_cost.fetch_add(bytes, Ordering::Relaxed);
         self.notify(PoolEvent::Freed { seq: request.seq });
     }
 

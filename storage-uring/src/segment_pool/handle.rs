@@ -10,6 +10,7 @@ use crossbeam_channel::{Receiver, Sender};
 use super::{marking, FreeRequest, Request, Worker};
 use crate::config::SegmentZeros;
 use crate::datadir::{sync_dir, DataDir};
+use crate::disk_share::Foreground;
 use crate::error::StorageError;
 use crate::faults::FaultPlan;
 use crate::rewrite::{RewriteFault, RewritePlan, RewriteTotals, RewrittenMap};
@@ -110,7 +111,7 @@ pub struct PoolGauges {
     pub sync_failures: AtomicU64,
     /// Segments that the thread has given to the core.
     pub segments_made: AtomicU64,
-    /// Commit groups written so far, set by the core. The thread paces its own writes by how fast this count rises.
+    /// Commit groups written so far, set by the core.
     pub commits: AtomicU64,
     /// Bytes committed so far, set by the core.
     pub committed_bytes: AtomicU64,
@@ -122,8 +123,11 @@ pub struct PoolGauges {
     pub is_waited_for: AtomicBool,
     /// Whether the core needs a reserve segment.
     pub(crate) needs_reserve: AtomicBool,
-    /// Whether so much space waits for rewrites that the thread should hurry.
-    pub(crate) rewrites_lag: AtomicBool,
+    /// Disk space that waits to be freed or rewritten, set by the core.
+    pub(crate) debt_bytes: AtomicU64,
+    pub(crate) foreground: Arc<Foreground>,
+    /// The running total of the bytes that the thread has read, written and freed.
+    pub(crate) upkeep_cost: AtomicU64,
     /// Spares that were zeroed wholly or partly with `fallocate` instead of by writing zeros.
     pub segments_allocated: AtomicU64,
     /// Freed segments whose file became a spare again.
@@ -189,12 +193,6 @@ impl SegmentPool {
     pub fn close_replaced(&self) {
         // If the queue is full, the next rewrite or the end of the thread closes the file.
         drop(self.requests.try_send(Request::Replaced));
-    }
-
-    /// With `is_hurried`, spares are zeroed at the device's full speed; without, with pauses for other writers.
-    #[cfg(feature = "runtime")]
-    pub(crate) fn hurry(&self, is_hurried: bool) {
-        drop(self.requests.send(Request::Hurry(is_hurried)));
     }
 
     /// Blocks until the next event.

@@ -31,6 +31,7 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{bounded, Receiver, RecvTimeoutError, Sender};
 
 use crate::datadir::sync_dir;
+use crate::disk_share::{upkeep_weight, DiskShare, FOREGROUND_WEIGHT};
 use crate::end_marker::EndMarker;
 use crate::faults::{FaultOp, FaultState};
 use crate::rewrite::RewritePlan;
@@ -54,9 +55,6 @@ enum Request {
     Rewrite(Box<RewritePlan>),
     /// The core no longer uses the file that the last rewrite replaced.
     Replaced,
-    /// Sets whether spares are zeroed at full speed, without the pauses that leave the device to commits.
-    #[cfg(feature = "runtime")]
-    Hurry(bool),
     Stop,
 }
 
@@ -86,7 +84,8 @@ struct Worker {
     rewrite: Option<Box<RewritePlan>>,
     /// The file that the last rewrite replaced, and when it may be closed.
     replaced: (Option<File>, Option<Instant>),
-    is_hurried: bool,
+    /// The origin of the times of a `DiskShare`.
+    started: Instant,
     pending: usize,
     refill: Refill,
     meter: Meter,
@@ -123,7 +122,7 @@ impl Worker {
             to_free: VecDeque::new(),
             rewrite: None,
             replaced: (None, None),
-            is_hurried: false,
+            started: Instant::now(),
             pending: 0,
             refill: Refill::new(config.refill_below, config.spares),
             meter: Meter::new(Instant::now()),
@@ -176,8 +175,6 @@ impl Worker {
             Request::Free(request) => self.to_free.push_back(request),
             Request::Rewrite(plan) => self.rewrite = Some(plan),
             Request::Replaced => self.replaced.1 = Some(Instant::now() + CLOSE_AFTER),
-            #[cfg(feature = "runtime")]
-            Request::Hurry(is_hurried) => self.is_hurried = is_hurried,
             Request::Stop => self.stopped = true,
         }
     }
@@ -193,6 +190,32 @@ impl Worker {
         }
         while self.pending > 0 && !self.spares.is_empty() && !self.stopped {
             self.hand_over();
+        }
+    }
+
+    fn begin_job(&self) -> DiskShare {
+        DiskShare::new(self.gauges.foreground.usage())
+    }
+
+    /// Charges a job's step of `bytes`, and serves the core until the next step is due. The job has at least the weight
+    /// `least`, and more while space is owed: that work waits behind it.
+    fn end_step(&mut self, share: &mut DiskShare, bytes: u64, least: u32) {
+        self.gauges.upkeep_cost.fetch_add(bytes, Ordering::Relaxed);
+        let debt_bytes = self.gauges.debt_bytes.load(Ordering::Relaxed);
+        let weight = upkeep_weight(debt_bytes, self.config.segment_bytes);
+        share.set_weights(weight.max(least), FOREGROUND_WEIGHT);
+        share.charge(bytes, self.started.elapsed());
+        loop {
+            self.serve();
+            let wait = share.poll_wait(self.gauges.foreground.usage(), self.started.elapsed());
+            let Some(wait) = wait.filter(|_| !self.stopped) else {
+                return;
+            };
+            match self.inbox.recv_timeout(wait) {
+                Ok(request) => self.take(request),
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => self.stopped = true,
+            }
         }
     }
 

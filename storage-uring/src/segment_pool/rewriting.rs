@@ -1,7 +1,7 @@
 //! Rewriting a segment: the new file is written beside the old one, synced, read back, and renamed over it.
 //!
 //! The segment thread works in steps, and between them serves the core's requests for new segments and for freeing old
-//! ones. It pauses to leave the device to commits, unless it would then free space more slowly than they use it.
+//! ones. It takes the share of the disk that its debt gives it (`disk_share`).
 //! The file of a failed attempt is removed, by the next start at the latest.
 
 use std::fs::File;
@@ -9,9 +9,10 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use super::{PoolEvent, RewrittenSegment, Worker, TICK};
+use crate::disk_share::{DiskShare, MAX_WEIGHT};
 use crate::error::StorageError;
 use crate::faults::FaultOp;
 use crate::format::segment::SEGMENT_HEADER_BYTES;
@@ -24,42 +25,6 @@ use crate::slab::SlabWriter;
 /// Free space that a rewrite must leave. It may use the reserve, because it frees more than it takes, but must not
 /// fill the file system.
 const FREE_BYTES_LEFT: u64 = 256 << 10;
-
-/// The longest pause after a step, as a multiple of the step's duration.
-const MAX_PAUSES: u32 = 7;
-/// Bytes that rewrites may read and write for each byte committed. Freeing a byte takes up to four: two are read, and
-/// one is written and read back. Twice that catches up with a backlog.
-const IO_BYTES_PER_BYTE: f64 = 8.0;
-
-/// How soon a rewrite has to finish.
-#[derive(Clone, Copy)]
-enum Urgency {
-    /// It frees no space, and only sorts extents by log.
-    Regrouping,
-    /// It has to free space as fast as commits use it.
-    Routine,
-    /// As `Routine`, but with a backlog, so it may take all of the thread's time.
-    Lagging,
-    LowSpace,
-    NoSpace,
-}
-
-impl Urgency {
-    /// The pause after a step that read and wrote `bytes` in the time `took`.
-    fn pause(self, bytes: u64, took: Duration, committed_bytes_per_s: f64) -> Duration {
-        let due_s = bytes as f64 / (committed_bytes_per_s * IO_BYTES_PER_BYTE);
-        let due = Duration::try_from_secs_f64(due_s).unwrap_or(Duration::MAX);
-        let (least, most) = match self {
-            _ if committed_bytes_per_s == 0.0 => (0, 0),
-            Self::NoSpace => (0, 0),
-            Self::LowSpace => (0, 1),
-            Self::Lagging => (0, MAX_PAUSES),
-            Self::Routine => (1, MAX_PAUSES),
-            Self::Regrouping => (MAX_PAUSES, MAX_PAUSES),
-        };
-        due.saturating_sub(took).clamp(took * least, took * most)
-    }
-}
 
 /// Why a rewrite failed.
 enum Fault {
@@ -207,8 +172,8 @@ impl Worker {
         // When `notify_no_space` last checked the free space. Starts as `None`, so that a core that waits for a segment
         // can get `NoSpace` right after the first step.
         let mut told = None;
+        let mut share = self.begin_job();
         loop {
-            let started = Instant::now();
             let io_bytes = rewriter.io_bytes();
             let frames = rewriter.step(&mut source);
             opened(&mut source, old)?;
@@ -220,45 +185,24 @@ impl Worker {
                 write_aligned(file, position, &frames)?;
                 position += frames.len() as u64;
             }
-            let took = started.elapsed();
-            self.serve_between_steps();
+            self.end_rewrite_step(&mut share, plan, rewriter.io_bytes() - io_bytes);
             self.notify_no_space(&mut told);
             let is_urgent = self.gauges.no_space.load(Ordering::Relaxed);
             if self.stopped || is_urgent && !plan.frees_space() {
                 return Err(Fault::Interrupted);
             }
-            self.pause_after_step(plan, rewriter.io_bytes() - io_bytes, took);
         }
     }
 
     /// Serves the core's requests, and creates a segment if no spare is left. A rewrite that was abandoned for each new
     /// segment would never finish under load.
-    fn serve_between_steps(&mut self) {
-        self.serve();
+    fn end_rewrite_step(&mut self, share: &mut DiskShare, plan: &RewritePlan, bytes: u64) {
+        let is_urgent = self.gauges.no_space.load(Ordering::Relaxed)
+            || plan.frees_space() && self.gauges.low_space.load(Ordering::Relaxed);
+        self.end_step(share, bytes, if is_urgent { MAX_WEIGHT } else { 1 });
         if self.is_waited_for() && !self.stopped {
             self.add_spare();
             self.serve();
-        }
-    }
-
-    /// Goes by the recent commit rate, not by the commits during the step: a step is often shorter than the gap
-    /// between two commits, and itself delays them.
-    fn pause_after_step(&mut self, plan: &RewritePlan, bytes: u64, took: Duration) {
-        let urgency = if self.gauges.no_space.load(Ordering::Relaxed) {
-            Urgency::NoSpace
-        } else if plan.frees_space() && self.gauges.low_space.load(Ordering::Relaxed) {
-            Urgency::LowSpace
-        } else if self.gauges.rewrites_lag.load(Ordering::Relaxed) {
-            // Regrouping hurries too, because the backlog waits behind it.
-            Urgency::Lagging
-        } else if !plan.frees_space() {
-            Urgency::Regrouping
-        } else {
-            Urgency::Routine
-        };
-        if !self.stopped && !self.is_waited_for() {
-            let load = self.load(Instant::now());
-            self.pause(urgency.pause(bytes, took, load.bytes_per_s));
         }
     }
 
@@ -282,11 +226,9 @@ impl Worker {
         plan: &RewritePlan,
         new: &Path,
     ) -> Result<(RewrittenMap, RewriteTotals), Fault> {
-        let (mut window, mut started) = (open_window(new)?, Instant::now());
+        let (mut window, mut share) = (open_window(new)?, self.begin_job());
         let found = read_back(self.config.data_dir.meta.uuid, plan, &mut window, |bytes| {
-            self.pause_after_step(plan, bytes, started.elapsed());
-            self.serve_between_steps();
-            started = Instant::now();
+            self.end_rewrite_step(&mut share, plan, bytes);
         });
         opened(&mut window, new)?;
         found.ok_or_else(not_the_same)
@@ -449,51 +391,19 @@ mod tests {
     }
 
     #[test]
-    fn a_rewrite_is_only_as_fast_as_the_commits_and_the_free_space_require() {
-        for (urgency, committed_bytes_per_s, pause_ms) in [
-            (Urgency::Routine, 0.0, 0),
-            (Urgency::Routine, 1e6, 7),
-            (Urgency::Routine, 25e6, 4),
-            (Urgency::Routine, 1e9, 1),
-            (Urgency::Lagging, 1e6, 7),
-            (Urgency::Lagging, 1e9, 0),
-            (Urgency::LowSpace, 1e9, 0),
-            (Urgency::Regrouping, 1e9, 7),
-            (Urgency::LowSpace, 1e6, 1),
-            (Urgency::NoSpace, 1e6, 0),
-        ] {
-            let pause = urgency.pause(1_000_000, Duration::from_millis(1), committed_bytes_per_s);
-            assert_eq!(pause, Duration::from_millis(pause_ms));
-        }
-    }
-
-    #[test]
-    fn a_rewrite_pauses_although_no_commit_falls_into_its_step() {
-        for (committed_bytes, pauses) in [(0, false), (4096, true)] {
-            let mut bench = bench();
-            let gauges = &bench.worker.gauges;
-            gauges
-                .committed_bytes
-                .store(committed_bytes, Ordering::Relaxed);
-            bench
-                .worker
-                .load(Instant::now() + Duration::from_secs(3600));
-            bench.worker.rewrite(&bench.plan);
-            // The bench has closed the request queue. Only a pause notices that, and then stops the worker.
-            assert_eq!(bench.worker.stopped, pauses);
-        }
-    }
-
-    #[test]
-    fn zeroing_does_not_pause_while_rewrites_lag() {
-        for is_lagging in [false, true] {
+    fn rewriting_and_zeroing_wait_only_for_a_busy_core() {
+        for (is_busy, zeroes) in [(false, false), (false, true), (true, false), (true, true)] {
             let mut bench = bench();
             let gauges = &bench.worker.gauges;
             gauges.segments_made.store(2, Ordering::Relaxed);
-            gauges.rewrites_lag.store(is_lagging, Ordering::Relaxed);
-            bench.worker.add_spare();
-            // A pause finds the request queue closed, and stops the worker.
-            assert_eq!(bench.worker.stopped, !is_lagging);
+            gauges.foreground.is_busy.store(is_busy, Ordering::Relaxed);
+            match zeroes {
+                true => bench.worker.add_spare(),
+                false => bench.worker.rewrite(&bench.plan),
+            }
+            // The bench has closed the request queue. Only a wait notices that, and then stops the worker.
+            assert_eq!(bench.worker.stopped, is_busy);
+            assert!(bench.worker.gauges.upkeep_cost.load(Ordering::Relaxed) > 0);
         }
     }
 

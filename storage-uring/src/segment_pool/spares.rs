@@ -111,6 +111,8 @@ impl Worker {
             return;
         };
         self.update_spares_gauge();
+        // A busy thread never waits a whole `TICK`.
+        self.check_free_space();
         let seq = self.next_seq;
         match self.name_segment(&spare, seq) {
             Ok(file) => {

@@ -1,0 +1,76 @@
+//! Slows commits while they use disk space faster than upkeep returns it.
+//!
+//! Only a debt that commits have added to counts. One that arises at once, as when a stream is deleted, is paid beside
+//! them for as long as the files do not grow.
+
+use std::time::Duration;
+
+use super::CommitMachine;
+use crate::disk_share::{upkeep_weight, DiskShare, Usage, FOREGROUND_WEIGHT};
+
+/// A commit waits no longer for upkeep, which may be stuck.
+const MAX_HOLD_US: u64 = 100_000;
+
+#[derive(Debug, Default)]
+pub(super) struct Backpressure {
+    /// The smallest size of the files since upkeep last kept up.
+    low_file_bytes: u64,
+    /// Set while upkeep outweighs commits.
+    share: Option<DiskShare>,
+    charged_bytes: u64,
+    last_commit_us: u64,
+    pub is_holding: bool,
+    holds: u64,
+}
+
+impl CommitMachine {
+    /// Decides whether the next commits wait. `upkeep_cost` is the running total of the segment thread's work. Call it
+    /// before `poll_action`, and again soon while `is_held_for_upkeep`.
+    pub(crate) fn share_disk(&mut self, upkeep_cost: u64, now_us: u64) {
+        let weight = self.weight_against_commits();
+        let upkeep = Usage {
+            total_cost: upkeep_cost,
+            is_busy: self.reclaim.leaving.is_some() || self.reclaim.rewriting.is_running(),
+        };
+        let (state, total) = (&mut self.backpressure, self.stats.committed_bytes);
+        let committed = total - std::mem::replace(&mut state.charged_bytes, total);
+        if committed > 0 {
+            state.last_commit_us = now_us;
+        }
+        if weight <= FOREGROUND_WEIGHT || self.close_requested || self.space.is_exhausted {
+            (state.share, state.is_holding) = (None, false);
+            return;
+        }
+        let now = Duration::from_micros(now_us);
+        let share = state.share.get_or_insert_with(|| DiskShare::new(upkeep));
+        share.set_weights(FOREGROUND_WEIGHT, weight);
+        share.charge(committed, now);
+        let is_holding =
+            share.poll_wait(upkeep, now).is_some() && now_us < state.last_commit_us + MAX_HOLD_US;
+        state.holds += u64::from(is_holding && !state.is_holding);
+        state.is_holding = is_holding;
+    }
+
+    pub(crate) fn upkeep_holds(&self) -> u64 {
+        self.backpressure.holds
+    }
+
+    pub(crate) fn is_held_for_upkeep(&self) -> bool {
+        self.backpressure.is_holding && !self.is_idle()
+    }
+
+    fn weight_against_commits(&mut self) -> u32 {
+        let (debt, files) = (
+            self.debt_bytes().min(self.excess_bytes()),
+            self.segment_bytes(),
+        );
+        // A burst that the append queue can hold is not slowed.
+        let burst = (self.config.max_queued_bytes as u64).min(self.room_bytes());
+        let low = &mut self.backpressure.low_file_bytes;
+        *low = (*low).clamp(files.saturating_sub(debt), files);
+        upkeep_weight(
+            (files - *low).saturating_sub(burst),
+            self.config.segment_bytes,
+        )
+    }
+}
