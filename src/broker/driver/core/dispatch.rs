@@ -142,7 +142,7 @@ impl<H: Host> EventLoop<H> {
             Work::Read(read) => logs.handle_read(cx, ticket, &shard, read),
             Work::Cache(request, room) => {
                 let key = (shard, request.log());
-                caches.handle_request(cx, &key, admitted(request, room))
+                caches.submit(cx, &key, admitted(request, room))
             }
             Work::GroupWrite(log, request) => {
                 caches.handle_request(cx, &(shard, log), admitted(request, usize::MAX))

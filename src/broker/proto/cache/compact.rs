@@ -84,20 +84,10 @@ impl LogUse {
         self.live_bytes
     }
 
-    /// The bytes that a pass would free.
-    pub(crate) fn dead_bytes(&self) -> u64 {
-        self.log_bytes.saturating_sub(self.live_bytes)
-    }
-
-    /// `limits` with a read rate that rises with the log's excess over its bound, so that writers cannot outrun the passes.
-    pub(crate) fn limits_of_pass(&self, mut limits: CompactionLimits) -> CompactionLimits {
-        let bound = limits
-            .floor_bytes
-            .max(limits.ratio * self.live_bytes)
-            .max(1);
-        let excess = (self.log_bytes as f64 / bound as f64).max(1.0);
-        limits.bytes_per_s = (limits.bytes_per_s as f64 * excess) as u64;
-        limits
+    /// By how much the log exceeds the size at which it is compacted.
+    pub(crate) fn excess_bytes(&self, limits: &CompactionLimits) -> u64 {
+        let bound = limits.floor_bytes.max(limits.ratio * self.live_bytes);
+        self.log_bytes.saturating_sub(bound)
     }
 
     /// How many keys have their live record below the cut. `None` if no pass is running, or if the in-memory state was
@@ -108,9 +98,7 @@ impl LogUse {
 
     /// Whether the log has enough dead records to start a compaction pass.
     pub fn wants_compaction(&self, limits: &CompactionLimits) -> bool {
-        self.cut.is_none()
-            && self.log_bytes > limits.floor_bytes
-            && self.log_bytes > limits.ratio * self.live_bytes
+        self.cut.is_none() && self.excess_bytes(limits) > 0
     }
 
     pub(super) fn is_below_cut(&self, offset: u64) -> bool {
@@ -186,7 +174,7 @@ impl CompactionLimits {
         floor_bytes: 1 << 20,
         batch: 64,
         read_bytes: 256 << 10,
-        bytes_per_s: 64 << 20,
+        bytes_per_s: u64::MAX,
         rounds: 3,
         failures: 100,
     };
@@ -231,6 +219,8 @@ pub struct Compaction {
     phase: Phase,
     /// The next record to read.
     scan: u64,
+    /// The offsets of the records that were live when the pass began, ascending; empty if they are not known.
+    live: Vec<u64>,
     /// Records that have been read but not examined yet.
     pending: VecDeque<(u64, Bytes)>,
     in_flight: usize,
@@ -254,6 +244,7 @@ impl Compaction {
             cut,
             phase: Phase::Copying,
             scan: base,
+            live: Vec::new(),
             pending: VecDeque::new(),
             in_flight: 0,
             batch_from: base,
@@ -264,6 +255,12 @@ impl Compaction {
             held: None,
             resume_at: MonoTime::ZERO,
         }
+    }
+
+    /// Lets each read begin at one of the offsets `live`, so that runs of dead records are skipped.
+    pub(crate) fn read_only(&mut self, mut live: Vec<u64>) {
+        live.sort_unstable();
+        self.live = live;
     }
 
     /// Where the log will start.
@@ -333,6 +330,10 @@ impl Compaction {
                 held,
             };
         }
+        if !self.live.is_empty() {
+            let next = self.live.partition_point(|offset| *offset < self.scan);
+            self.scan = self.live.get(next).copied().unwrap_or(self.cut);
+        }
         if self.scan < self.cut {
             self.phase = Phase::Reading;
             let (from, max_bytes) = (self.scan, self.limits.read_bytes);
@@ -395,7 +396,7 @@ impl Compaction {
     }
 
     /// The trim is not allowed yet, or has failed. This counts towards [`CompactionLimits::failures`], so that a stuck
-    /// pass ends: a core compacts one log at a time.
+    /// pass ends: a core compacts only a few logs at a time.
     pub fn on_raise_refused(&mut self, now: MonoTime) {
         self.phase = Phase::Copying;
         self.resume_at = now + RETRY_DELAY;
@@ -420,19 +421,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_levels_off_under_writes_far_above_the_read_rate() {
-        let (limits, live_bytes) = (CompactionLimits::VALUES, 100 << 20);
-        let bound = limits.ratio * live_bytes;
-        let mut usage = LogUse {
-            log_bytes: bound,
-            live_bytes,
-            cut: None,
-        };
-        for _ in 0..100 {
-            let seconds = usage.log_bytes as f64 / usage.limits_of_pass(limits).bytes_per_s as f64;
-            let written = (seconds * 4.0 * limits.bytes_per_s as f64) as u64;
-            usage.log_bytes = bound.max(live_bytes + written);
-            assert!(usage.log_bytes < 5 * bound);
+    fn a_pass_skips_runs_of_dead_records() {
+        let mut pass = Compaction::new(CompactionLimits::VALUES, 0, 100_000);
+        pass.read_only(vec![99_000, 7, 8, 50_000]);
+        let mut reads = Vec::new();
+        let stage = |_, _: &Bytes| Ok::<_, ()>(Copy::<()>::Dead);
+        while let Ok(CompactionStep::Read { from, .. }) =
+            pass.poll(MonoTime::ZERO, Some(1), 0, stage)
+        {
+            reads.push(from);
+            pass.on_records(MonoTime::ZERO, from, vec![Bytes::new(); 10]);
         }
+        assert_eq!(reads, [7, 50_000, 99_000]);
     }
 }

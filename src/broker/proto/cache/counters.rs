@@ -151,6 +151,10 @@ impl CounterIndex {
         self.next_offset
     }
 
+    pub(super) fn offsets(&self) -> impl Iterator<Item = u64> + '_ {
+        self.sums.iter().map(|(_, counter)| counter.anchor)
+    }
+
     /// Ends a compaction pass. `raised` says that the log was trimmed to the cut.
     pub fn end_compaction(&mut self, raised: bool) {
         self.log_use.end(raised);

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::compact::{Copy, LogUse};
+use super::key_map::UNDIVIDED_KEYS;
 use super::watch::{WatchFilter, WatchOpened, WatchStart};
 use super::{
     Applied, CacheFailure, CacheIndex, CacheLog, CacheRequest, CounterIndex, Lookup, Operation,
@@ -244,6 +245,14 @@ impl LogIndex {
     /// Starts a compaction pass and returns the offset to which it will trim: that of the next record to apply.
     pub fn begin_compaction(&mut self) -> u64 {
         either!(self, index => index.begin_compaction())
+    }
+
+    /// The offsets of the records that compaction has to read, or none if there are too many to list in one turn.
+    pub(crate) fn live_offsets(&self) -> Vec<u64> {
+        match self.keys() <= UNDIVIDED_KEYS {
+            true => either!(self, index => index.offsets().collect()),
+            false => Vec::new(),
+        }
     }
 
     /// Ends a compaction pass. `raised` says that the log was trimmed to the offset from `begin_compaction`.

@@ -21,7 +21,7 @@ const INLINE_KEY_BYTES: usize = 22;
 /// The allocator's overhead for a key on the heap.
 const HEAP_KEY_BYTES: usize = 16;
 /// A map is divided into parts once it has this many keys.
-const UNDIVIDED_KEYS: usize = 1 << 13;
+pub(super) const UNDIVIDED_KEYS: usize = 1 << 13;
 const PARTS: usize = 256;
 
 /// An owned key, stored inline if it is short.

@@ -160,6 +160,10 @@ impl CacheIndex {
         self.next_offset
     }
 
+    pub(super) fn offsets(&self) -> impl Iterator<Item = u64> + '_ {
+        self.entries.iter().map(|(_, entry)| entry.offset)
+    }
+
     /// Ends a compaction pass. `raised` says that the log was trimmed to the offset at which the pass began.
     pub fn end_compaction(&mut self, raised: bool) {
         self.log_use.end(raised);

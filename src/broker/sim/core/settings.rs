@@ -37,7 +37,7 @@ const COMPACTION: CompactionLimits = CompactionLimits {
     floor_bytes: 100,
     batch: 3,
     read_bytes: 128,
-    bytes_per_s: 1 << 20,
+    bytes_per_s: u64::MAX,
     rounds: 3,
     failures: 40,
 };

@@ -1,6 +1,7 @@
 //! Corner cases of replication, with a catalog file.
 
 use super::script::{key, Setup, Tamper, CACHE, STREAM};
+use crate::proto::cache::Operation;
 use crate::proto::group::GroupOp;
 use crate::proto::outcome::PeerCode;
 use crate::proto::replication::leader::FollowerIdx;
@@ -23,6 +24,7 @@ scenarios! {
     a_leader_that_trimmed_alone: Setup::quorum(3),
     compaction_with_a_full_follower: Setup::quorum(3),
     one_compaction_follows_another: Setup { replicas: 1, ..Setup::leader(3) },
+    writers_cannot_outrun_compaction: Setup { replicas: 1, ..Setup::leader(3) },
     a_follower_that_refuses_empty_batches: Setup::quorum(3),
     an_abandoned_read_of_trimmed_records: Setup::quorum(3),
     a_trim_of_unsynced_records: Setup::quorum(3),
@@ -264,6 +266,27 @@ fn one_compaction_follows_another(w: &mut World) {
         w.within(100, |w| trimmed(w) == [true; 2]),
         "I40: a compaction waits on an idle core"
     );
+}
+
+fn writers_cannot_outrun_compaction(w: &mut World) {
+    const KEYS: usize = 200;
+    let put = |w: &mut World, key: String| {
+        let (value, ttl_ms) = (key.clone().into(), None);
+        w.cache_op(0, &key, Operation::Put { value, ttl_ms });
+    };
+    let puts = |w: &World| w.log(0, Cache).tail().saturating_sub(w.counted("copies"));
+    w.pass(500);
+    // These keys are never written again, so every pass has to copy them, three at a time.
+    (0..KEYS).for_each(|key| put(w, format!("c{key:03}")));
+    w.pass(500);
+    let mut longest = 0;
+    for _ in 0..100 {
+        let before = puts(w);
+        (0..30).for_each(|key| put(w, format!("h{key:03}")));
+        w.until(|w| puts(w) >= before + 30);
+        longest = longest.max(w.log(0, Cache).records.len());
+    }
+    assert!(longest < 7 * KEYS, "I40: the log grew to {longest} records");
 }
 
 fn a_follower_that_refuses_empty_batches(w: &mut World) {

@@ -89,6 +89,7 @@ impl Caches {
             return;
         };
         totals.recount(cache);
+        self.compactions.on_log_changed(cx, log, cache);
         let max = cx.limits.cache_value_bytes;
         if totals.value_bytes.total() <= max {
             return;

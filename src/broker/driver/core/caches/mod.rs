@@ -9,6 +9,7 @@
 //! Bounds: memory of keys and of values for the whole core, which tenants share. At the first, new keys are
 //! refused as overload; at the second, old values leave memory and are read from the log.
 
+mod backpressure;
 mod clock;
 mod compact;
 mod conditional;
@@ -16,7 +17,6 @@ mod load;
 mod memory;
 mod scans;
 
-use std::collections::BinaryHeap;
 use std::sync::Arc;
 
 use storage_uring::{Completion, LogRef};
@@ -48,11 +48,8 @@ pub(crate) struct Caches {
     reads: Slots<(LogRef, load::Purpose)>,
     /// Shards of which a load has ended.
     loaded: Vec<(Arc<ShardId>, Result<(), Failure>)>,
-    compaction: Option<compact::Pass>,
-    /// The logs that wait for a pass, by their dead bytes.
-    to_compact: BinaryHeap<(u64, LogRef)>,
-    /// The serial number of the latest pass. Results for an earlier one are dropped.
-    pass_serial: u64,
+    compactions: compact::Compactions,
+    held: backpressure::HeldWrites,
 }
 
 struct Cache {
@@ -336,6 +333,7 @@ impl Caches {
             self.start_expiry(cx);
             self.plan_compactions(cx);
         }
+        self.release_writes(cx, true);
     }
 
     /// Drops the caches of shards that are led elsewhere, unless they have I/O in flight.
