@@ -55,6 +55,10 @@ pub(crate) fn own_problems(status: &Value) -> Vec<String> {
         ),
         (gauge("data_dir_lost"), "lost data directories"),
         (
+            gauge("upkeep_lagging_cores"),
+            "cores that free disk space more slowly than it expires",
+        ),
+        (
             gauge("replicas_halted"),
             "halted replicas (see /replication/halted)",
         ),
@@ -101,4 +105,19 @@ pub(crate) fn own_problems(status: &Value) -> Vec<String> {
             .map(|(_, what)| what.to_string()),
     );
     problems
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_growing_debt_of_disk_space_is_a_problem() {
+        let found = |cores: u64| {
+            let metrics =
+                serde_json::json!({"shards_without_quorum": 0, "upkeep_lagging_cores": cores});
+            own_problems(&serde_json::json!({"state": "ready", "metrics": metrics})).len()
+        };
+        assert_eq!([found(0), found(2)], [0, 1]);
+    }
 }

@@ -275,6 +275,9 @@ metrics! {
         gauge_per_core group_lag_records "group_lag_records" "The largest lag of a consumer group led here, updated every 5 s; /lag names the groups.";
         counter storage_scrubbed_bytes "storage_scrubbed_bytes_total" "Bytes that the scrub has verified.";
         gauge storage_owed_bytes "storage_owed_bytes" "Disk space that waits for segments to be freed or rewritten. If it keeps growing, the disk will fill.";
+        gauge upkeep_lagging_cores "upkeep_lagging_cores" "Cores whose owed disk space has grown by 256 MiB and not fallen for 30 s.";
+        counter storage_upkeep_holds "storage_upkeep_holds_total" "Times that commits were held back because disk space was freed too slowly.";
+        gauge cache_owed_bytes "cache_owed_bytes" "Bytes by which logs exceed the size at which they are compacted.";
         gauge storage_unindexed_segments "storage_unindexed_segments" "Sealed segments without an index; a start reads them.";
         gauge storage_damaged_segments "storage_damaged_segments" "Segments that the scrub found damaged.";
         counter repaired_records "repaired_records_total" "Damaged records that were replaced by another replica's copy.";

@@ -26,6 +26,7 @@ pub mod client_code;
 pub mod client_session;
 pub mod convert;
 pub mod correlation;
+pub(crate) mod debt;
 pub mod digest;
 pub mod forward;
 pub mod forward_order;

@@ -322,6 +322,9 @@ pub(crate) trait Storage {
     fn owed_bytes(&self) -> u64 {
         0
     }
+    fn upkeep_holds(&self) -> u64 {
+        0
+    }
     fn scrub_status(&self) -> ScrubStatus {
         ScrubStatus::default()
     }

@@ -79,6 +79,7 @@ pub(crate) struct EventLoop<H: Host> {
     completions: Vec<Completion>,
     moved_logs: Vec<LogRef>,
     report_at: Instant,
+    debt: crate::proto::debt::DebtWatch,
     handshake_lines: events::HandshakeLines,
 }
 
@@ -108,6 +109,7 @@ impl<H: Host> EventLoop<H> {
             completions: Vec::new(),
             moved_logs: Vec::new(),
             report_at: cx.now,
+            debt: Default::default(),
             handshake_lines: events::HandshakeLines::default(),
             cx,
         }

@@ -81,7 +81,14 @@ impl<H: Host> EventLoop<H> {
         if !scrub.damaged_segments.is_empty() {
             storage.verify_damaged_segments();
         }
-        health.storage_owed_bytes.set(storage.owed_bytes());
+        let owed_bytes = storage.owed_bytes();
+        health.storage_owed_bytes.set(owed_bytes);
+        let is_lagging = self.debt.is_growing(self.cx.mono, owed_bytes);
+        health.upkeep_lagging_cores.set(is_lagging.into());
+        health
+            .storage_upkeep_holds
+            .set_total(storage.upkeep_holds());
+        health.cache_owed_bytes.set(self.caches.owed_bytes());
         health.storage_scrubbed_bytes.set_total(scrub.bytes);
         health
             .storage_unindexed_segments
