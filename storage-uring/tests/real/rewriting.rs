@@ -1,8 +1,10 @@
 //! Tests segment rewrites on real files. The *busy* shard writes and trims a lot; the *slow* one keeps its few records.
 
 use std::cell::Cell;
+use std::future::Future;
 use std::path::Path;
 use std::rc::Rc;
+use std::task::{Context, Waker};
 use std::time::Duration;
 
 use shard_executor::rt::{sleep, spawn_local};
@@ -286,4 +288,29 @@ fn a_failed_sync_throws_the_new_file_away() {
         .expect("opens")
         .verify()
         .is_clean());
+}
+
+#[test]
+fn commits_wait_for_upkeep_that_is_stuck_but_do_not_starve() {
+    let dir = disk_dir();
+    let config = StorageConfig {
+        max_queued_bytes: 1 << 20,
+        ..config(dir.path())
+    };
+    on_core(config, |storage| async move {
+        rounds(&storage, 20).await;
+        // No file is replaced while a read that began earlier is unfinished.
+        let slow = storage.open_log(&name(SLOW)).expect("opens");
+        let mut read = Box::pin(storage.read(slow, 0, 1));
+        let mut context = Context::from_waker(Waker::noop());
+        assert!(read.as_mut().poll(&mut context).is_pending());
+        keep_little_of_the_busy_one(&storage);
+        while storage.upkeep_holds() < 3 {
+            assert!(storage.stats().segment_bytes < 500 << 20, "nothing waits");
+            rounds(&storage, 1).await;
+        }
+        drop(read);
+        until("the debt is paid", || storage.owed_bytes() == 0).await;
+        storage.close().await.expect("closes");
+    });
 }
