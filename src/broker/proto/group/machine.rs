@@ -254,11 +254,15 @@ impl Group {
         !self.polls.is_empty()
     }
 
-    /// Whether a trim to `base` skips records of a group that has members but no stored position. If so, call
-    /// `on_bounds` at once: it stores the position and the number of skipped records, which the next leader could not
-    /// work out.
-    pub(crate) fn awaits_trim(&self, base: u64) -> bool {
-        self.has_members && self.cursor.committed.is_none() && base > self.position
+    /// From which log start offset on `on_bounds` must be called at once when the log changes. That is always while a
+    /// poll waits. Otherwise it is when a trim skips records of a group that has members but no stored position: the
+    /// group then stores the position and the number of skipped records, which the next leader could not work out.
+    pub(crate) fn wakes_at_base(&self) -> Option<u64> {
+        let is_unstored = self.has_members && self.cursor.committed.is_none();
+        match self.is_awaited() {
+            true => Some(0),
+            false => is_unstored.then_some(self.position.saturating_add(1)),
+        }
     }
 
     /// Fails every waiting request with `why`. Afterwards, only `poll_action` may be called, to get those answers.

@@ -12,6 +12,7 @@
 
 mod report;
 mod run;
+mod wakeups;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,6 +44,7 @@ pub(crate) struct Groups {
     /// When the gauge of the largest lag is updated next.
     lag_due: crate::proto::MonoTime,
     shards: NameMap<Arc<ShardId>, BTreeMap<Arc<str>, Running>>,
+    wakeups: wakeups::Wakeups,
     running: Pool,
     last_serial: u64,
     /// Writes in flight of ended groups, which are not restored before their logs show them.
@@ -66,6 +68,8 @@ struct Running {
     writes_in_flight: usize,
     generation: Generation,
     timer_at: Option<MonoTime>,
+    /// Its entry in `wakeups`.
+    wakes_at_base: Option<u64>,
 }
 
 pub(crate) struct GroupRequest {
@@ -161,6 +165,7 @@ impl Groups {
             writes_in_flight: 0,
             generation,
             timer_at: None,
+            wakes_at_base: None,
         };
         let groups = self.shards.entry(Arc::clone(shard)).or_default();
         groups.insert(Arc::clone(group), running);
@@ -223,10 +228,12 @@ impl Groups {
     pub(super) fn housekeep(&mut self, cx: &mut Context<impl Host>) {
         let now = cx.now;
         self.refuse_waiting(cx, Failure::NotReady, |it| now >= it.since + MAX_WAIT);
-        self.shards.retain(|_, groups| {
-            groups.retain(|_, running| {
+        self.shards.retain(|shard, groups| {
+            groups.retain(|group, running| {
                 let is_idle = running.machine.is_idle(cx.mono);
                 if is_idle {
+                    self.wakeups
+                        .update((shard, group), &mut running.wakes_at_base, None);
                     self.running.release(running.tenant, 1);
                     self.held.release(running.tenant, running.held);
                 }
@@ -283,6 +290,8 @@ impl Groups {
         };
         self.running.release(running.tenant, 1);
         self.held.release(running.tenant, running.held);
+        self.wakeups
+            .update((shard, group), &mut running.wakes_at_base, None);
         if running.writes_in_flight > 0 {
             self.ending.insert(key.clone(), running.writes_in_flight);
         }

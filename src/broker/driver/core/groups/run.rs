@@ -30,11 +30,14 @@ impl Groups {
         if let Some(running) = self.get_mut(key) {
             input(&mut running.machine, cx.mono);
         }
-        while let Some(running) = self.get_mut(key) {
+        while let Some(running) = self.shards.get_mut(shard).and_then(|it| it.get_mut(group)) {
             let (machine, generation) = (&mut running.machine, running.generation);
             let Some(action) = machine.poll_action() else {
                 let (at, timer) = (machine.next_deadline(), || Timer::Group(key.clone()));
                 cx.timers.arm(&mut running.timer_at, at, timer);
+                let wanted = machine.wakes_at_base();
+                self.wakeups
+                    .update((shard, group), &mut running.wakes_at_base, wanted);
                 let (tenant, held) = (running.tenant, running.machine.held());
                 let counted = std::mem::replace(&mut running.held, held);
                 return self.held.replace(tenant, counted, held);
@@ -143,15 +146,11 @@ impl Groups {
 
     /// More of a log may be readable, or less of it kept: polls that wait for records go on.
     pub(crate) fn handle_readable(&mut self, cx: &mut Leading<impl Host>, log: LogRef) {
-        let shard = cx.shard_of(log);
-        let Some((shard, groups)) = shard.and_then(|it| self.shards.get_key_value(it)) else {
+        let Some(shard) = cx.shard_of(log).filter(|it| self.shards.contains_key(*it)) else {
             return;
         };
         let (base, end) = (cx.storage.base(log), cx.readable(log).end());
-        let is_due = |it: &Group| it.is_awaited() || it.awaits_trim(base);
-        let due = groups.iter().filter(|(_, it)| is_due(&it.machine));
-        let keys = due.map(|(group, _)| (Arc::clone(shard), Arc::clone(group)));
-        for key in keys.collect::<Vec<_>>() {
+        for key in self.wakeups.due(shard, base) {
             self.drive(cx, &key, |group, now| group.on_bounds(now, base, end));
         }
     }
