@@ -24,6 +24,7 @@ impl<H: Host> EventLoop<H> {
             }
         }
         self.cx.storage.on_known_logs_opened();
+        self.caches.plan_preloads(&self.cx);
         self.links.ping(&mut self.cx, &mut self.leader);
     }
 
@@ -70,6 +71,7 @@ impl<H: Host> EventLoop<H> {
         self.clients.subscriptions_mut().run(&mut self.cx);
         self.caches.run_chores(&mut self.leader.with(&mut self.cx));
         self.replicate();
+        self.caches.preload(&mut self.leader.with(&mut self.cx));
         if self.caches.is_compaction_due() {
             self.caches.compact(&mut self.leader.with(&mut self.cx));
         }

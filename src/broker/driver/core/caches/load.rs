@@ -1,4 +1,4 @@
-//! Reading caches back from their logs: the index at first use, single values that were evicted.
+//! Reading caches back from their logs: the index, and single values that were evicted.
 //!
 //! An index is loaded one chunk at a time. Requests wait for it within bounds of number, bytes and
 //! time; past any of them they are refused as not ready, and a client may retry at once.
@@ -188,6 +188,18 @@ impl Caches {
                 memory: Memory::default(),
             }
         });
+        if let Some(loading) = &mut cache.loading {
+            // The first request for a preloading cache waits as long as one that starts the load.
+            if self
+                .preloads
+                .running
+                .extract_if(.., |it| *it == log)
+                .count()
+                > 0
+            {
+                loading.since = cx.now;
+            }
+        }
         match (&cache.loading, cache.index.staged(), cache.is_stale) {
             // The log may be ahead by exactly the writes in flight.
             (Some(_), ..) | (None, 1.., false) => return Ok((log, cache)),
@@ -225,12 +237,19 @@ impl Caches {
             return;
         };
         let replayed = cache.replay(cx, log, read);
+        let (tenant, is_stale) = (cache.tenant, cache.is_stale);
         self.account(cx, log);
+        let is_unwanted = self.preloads.running.contains(&log)
+            && (is_stale || !self.has_room_to_preload(cx, tenant));
         let Some(cache) = self.caches.get_mut(&log) else {
             return;
         };
-        if replayed == Ok(false) {
+        if replayed == Ok(false) && !is_unwanted {
             return cache.read_chunk(cx, log, self.reads.insert((log, Purpose::Load)));
+        }
+        self.preloads.running.retain(|it| *it != log);
+        if replayed == Ok(false) {
+            return self.remove(cx, log);
         }
         let Some(loading) = cache.loading.take() else {
             return;
@@ -314,7 +333,7 @@ impl Caches {
     }
 }
 
-fn log_kind(log: CacheLog) -> LogKind {
+pub(super) fn log_kind(log: CacheLog) -> LogKind {
     match log {
         CacheLog::Values => LogKind::Cache,
         CacheLog::Counters => LogKind::Counters,

@@ -15,6 +15,7 @@ mod compact;
 mod conditional;
 mod load;
 mod memory;
+mod preload;
 mod scans;
 
 use std::sync::Arc;
@@ -46,6 +47,7 @@ pub(crate) struct Caches {
     /// Writes in flight. Nobody waits for the delete of an expired key.
     writes: Slots<(Staged, Option<Asker>)>,
     reads: Slots<(LogRef, load::Purpose)>,
+    preloads: preload::Preloads,
     /// Shards of which a load has ended.
     loaded: Vec<(Arc<ShardId>, Result<(), Failure>)>,
     compactions: compact::Compactions,
@@ -325,6 +327,7 @@ impl Caches {
         for loading in caches.filter_map(|cache| cache.loading.as_mut()) {
             loading.refuse_if_late(cx);
         }
+        self.preloads.openings = None;
         let (m, total) = (&cx.metrics, &self.memory);
         m.cache_keys.set(total.keys as u64);
         m.cache_index_bytes.set(total.index_bytes.total() as u64);
@@ -350,6 +353,7 @@ impl Caches {
             }
         }
         self.fail_lost_reads(cx);
+        self.plan_preloads(cx);
         for log in moved {
             self.remove(cx, log);
         }

@@ -73,6 +73,11 @@ impl<H: Host> Leading<'_, H> {
         (route.is_local && self.leader.is_open(route)).then_some(route.generation)
     }
 
+    /// A number that changes whenever a replicated shard opens.
+    pub(crate) fn openings(&self) -> u64 {
+        self.leader.openings
+    }
+
     /// Queues records at a generation that one of the two calls above has confirmed.
     pub(crate) fn append<'a>(
         &mut self,

@@ -83,6 +83,8 @@ pub(crate) struct Leader {
     fault: Option<String>,
     /// Shards opened, and given up, since the last log line about that.
     changes: (u64, u64),
+    /// How often a shard has opened.
+    openings: u64,
 }
 
 /// A replicated shard.
@@ -317,6 +319,7 @@ impl Leader {
                     self.refused.remove(&led.shard);
                     led.was_open_at = Some(led.assignment.generation);
                     self.changes.0 += 1;
+                    self.openings += 1;
                 }
                 ShardEvent::Marked { mark: commit } => {
                     let (log, shown) = (led.main_log(), led.shown.raise(commit));
