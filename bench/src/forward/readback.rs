@@ -15,6 +15,8 @@ use crate::verify::{Ledger, ShardCheck, VerifyCounts};
 
 /// Bytes of payload read at once.
 pub(super) const READ_BYTES: usize = 4 << 20;
+/// The label of the copy records in which a broker checkpoints idempotent producers; see `docs/storage-format.md`.
+const COPY_LABEL: &[u8] = b"\x84\x05\xFFcopy";
 /// How many shards are read back concurrently by subscribing. Shards share disk blocks, so one disk read by the broker
 /// then serves several subscribers.
 const SUBSCRIBERS: usize = 16;
@@ -84,8 +86,11 @@ fn check_log(
                     log.tail
                 );
             }
-            for (offset, payload) in (batch.first_offset..).zip(&batch.records) {
-                check.on_record(offset, payload);
+            let events = batch
+                .runs()
+                .filter(|(_, it)| !it.label.starts_with(COPY_LABEL));
+            for at in events.flat_map(|(records, _)| records) {
+                check.on_record(batch.first_offset + at as u64, &batch.records[at]);
             }
             next = batch.next_offset;
         }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -23,6 +23,8 @@ pub struct SharedAgreement {
     pub(crate) start: OnceLock<(Instant, u64)>,
     pub(crate) version: AtomicU64,
     latest: Mutex<Agreement>,
+    /// Some core has a checkpoint to write, and needs the survey to learn whether the followers can store it.
+    pub(crate) surveys_all_replicas: AtomicBool,
     /// Written by core 0, and read by each core when it does its housekeeping.
     pub(crate) isolation: Mutex<Option<Isolation>>,
     /// The clients that the isolation has disconnected. One that dials again may reach another core.

@@ -203,6 +203,8 @@ pub struct Env {
     pub(super) habits: super::habits::Habits,
     pub(super) tenancy: super::tenancy::Tenancy,
     pub(super) wiretap: super::scenarios::Wiretap,
+    /// Whether brokers start with limits at which a short stream gets checkpoints.
+    pub(super) has_checkpoints: bool,
     pub plan: Plan,
     pub faults: BTreeMap<Fault, u64>,
     /// The current incarnation of each broker; `None` while it is down.

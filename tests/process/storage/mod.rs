@@ -1,5 +1,6 @@
 //! Tests of a broker's storage: damage, full disks, retention, changed settings and upgrades.
 
+mod checkpoints;
 mod damage;
 mod data_dir;
 mod full_disk;

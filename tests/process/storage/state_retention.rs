@@ -15,7 +15,7 @@ use crate::support::follower::ScriptedFollower;
 use crate::support::group_client::GroupClient;
 use crate::support::replica_set::{assign, client, replicated, wait_level, wait_open, Log, LATER};
 
-const KEPT: &str = "kept";
+pub(super) const KEPT: &str = "kept";
 const LOG: Log = Log::of(LogKind::Stream, KEPT);
 const COPIED: &str = "felix_stream_copied_bytes_total";
 
@@ -27,20 +27,20 @@ fn prepare() -> Brokers {
     })
 }
 
-async fn start(brokers: &mut Brokers, nodes: usize) -> (Client, Stream) {
+pub(super) async fn start(brokers: &mut Brokers, nodes: usize) -> (Client, Stream) {
     (0..nodes).for_each(|node| brokers.start_node(node));
     wait_open(brokers, 0, LOG).await;
     client(brokers, 0).await
 }
 
-async fn ask(stream: &mut Stream, mut request: Value) -> Value {
+pub(super) async fn ask(stream: &mut Stream, mut request: Value) -> Value {
     request["request_id"] = 1.into();
     stream.send(json_request(KEPT, request)).await;
     stream.answers.json().await
 }
 
 /// Repeats `request` until its answer `is_wanted`. Each try uses a new QUIC stream, since a refusal may end one.
-async fn ask_until(
+pub(super) async fn ask_until(
     brokers: &Brokers,
     node: usize,
     request: Value,
@@ -65,17 +65,17 @@ async fn wait_trimmed(brokers: &Brokers, node: usize, offset: u64) {
     ask_until(brokers, node, read(offset), |it| it["reason"] == "too_old").await;
 }
 
-async fn get(brokers: &Brokers, node: usize, key: &str) -> (Value, Value) {
+pub(super) async fn get(brokers: &Brokers, node: usize, key: &str) -> (Value, Value) {
     let request = json!({"type": "state_get", "entity_key": "", "key": key});
     let found = ask_until(brokers, node, request, |it| it["type"] == "state_value").await;
     (found["value"].clone(), found["version"].clone())
 }
 
-fn blob(text: &str) -> Value {
+pub(super) fn blob(text: &str) -> Value {
     json!(Blob(text.to_owned().into()))
 }
 
-fn commit(key: &str, value: Option<&str>) -> Value {
+pub(super) fn commit(key: &str, value: Option<&str>) -> Value {
     let change = match value {
         Some(value) => json!({"op": "put", "key": key, "value": blob(value)}),
         None => json!({"op": "delete", "key": key}),
@@ -84,7 +84,7 @@ fn commit(key: &str, value: Option<&str>) -> Value {
 }
 
 /// Kills the leader and promotes node 1, which has to restore the state and the producers from its own log.
-async fn fail_over(brokers: &mut Brokers) {
+pub(super) async fn fail_over(brokers: &mut Brokers) {
     wait_level(brokers, 0, LOG, 0).await;
     brokers.kill(0);
     assign(brokers, "stream", KEPT, 5, &[1, 0, 2]);

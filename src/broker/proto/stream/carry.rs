@@ -5,9 +5,11 @@
 //! producer's state. When records beyond the hold are *due* for trimming, a *round* appends *copy records*, which
 //! repeat that state, and raises the hold once they are replicated.
 //!
+//! A [checkpoint](super::checkpoint) is a round that copies everything, and leaves the hold alone.
+//!
 //! Costs:
-//! * A log without commits and producers has no hold. To establish that, records from an earlier leader or process are
-//!   read once, as they become due.
+//! * A log without commits and producers has no hold. Skip hints establish that in a few reads. Records without hints
+//!   are read once, as they become due.
 //! * Copy records are copied again only if that lets a client's record be trimmed, so an idle log stops growing.
 //! * Copying is rate-limited: a round copies only after clients have written as many bytes as the previous round
 //!   copied, or enough time has passed.
@@ -16,6 +18,8 @@ use std::time::Duration;
 
 use storage_uring::ReadBatch;
 
+use super::checkpoint::Backlog;
+use super::hint::RECORD_OVERHEAD_BYTES;
 use super::index::StreamIndex;
 use super::label::Label;
 use crate::proto::MonoTime;
@@ -27,6 +31,11 @@ const FREE_BYTES_PER_S: u64 = 1 << 20;
 const IDLE_PERIOD: Duration = Duration::from_secs(60);
 /// A wait for replication that lasts longer than this is reported as an [`Obstacle`].
 const REPLICATION_PATIENCE: Duration = Duration::from_secs(30);
+/// How many intervals between skip hints the scan may read before retention reads the log forwards instead.
+const PROBED_HINTS: u64 = 16;
+/// The scan is completed in the background at this fraction of a checkpoint's least backlog: only then is the inherited
+/// backlog known.
+const SCAN_FRACTION: u64 = 8;
 
 /// The log's offsets and the current time, as input to [`Carry`].
 #[derive(Debug, Clone, Copy)]
@@ -46,7 +55,7 @@ pub(crate) struct CarryView {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum CarryStep {
     Wait,
-    /// First read the log back to its base, to complete the `StreamIndex`, the leader's in-memory index of keys and
+    /// Do the next read of the scan that completes the `StreamIndex`, the leader's in-memory index of keys and
     /// producers.
     Scan,
     /// Read the log at this offset and pass the records to [`Carry::on_records`].
@@ -78,9 +87,25 @@ enum Phase {
         next: u64,
         below: u64,
         producers: Vec<u64>,
+        is_checkpoint: bool,
     },
-    /// Copying is done. The hold moves to `hold` once the records below `end`, copies included, are replicated.
-    Releasing { hold: u64, end: u64 },
+}
+
+/// A round has ended. The hold moves to `hold` once the records below `end`, copies included, are replicated.
+#[derive(Debug, Clone, Copy)]
+struct Release {
+    hold: u64,
+    end: u64,
+    since: MonoTime,
+}
+
+/// A checkpoint that has begun. It outlasts a refused append, so that nothing is copied twice.
+#[derive(Debug, Clone, Copy)]
+struct PendingCheckpoint {
+    /// The log's tail and the backlog when it began.
+    below: u64,
+    backlog: u64,
+    copied: u64,
 }
 
 /// The retention hold and the copying of one stream shard. Lives as long as its [`StreamIndex`].
@@ -90,6 +115,12 @@ pub(crate) struct Carry {
     /// The record at the hold carries key-value or producer state, and the `StreamIndex` has not read it yet.
     must_scan: bool,
     phase: Phase,
+    release: Option<Release>,
+    checkpoint: Option<PendingCheckpoint>,
+    /// The backlog had reached its limit when a client's write arrived.
+    is_checkpoint_wanted: bool,
+    /// A read or an append for a checkpoint has failed since the last tick.
+    is_checkpoint_paused: bool,
     /// Records read for copying, kept until appending is allowed.
     read: Option<ReadBatch>,
     /// The end offset of the latest copy records. No more are appended until readers can see up to this offset.
@@ -119,6 +150,44 @@ impl Carry {
         matches!(self.phase, Phase::Copying { .. })
     }
 
+    pub(crate) fn is_checkpointing(&self) -> bool {
+        matches!(
+            self.phase,
+            Phase::Copying {
+                is_checkpoint: true,
+                ..
+            }
+        )
+    }
+
+    /// A client's write has arrived. True if [`Self::poll`] should be called first.
+    ///
+    /// A checkpoint begins before a write, so that a log seldom ends with one: a subscriber cannot tell that the last
+    /// offsets hold no event.
+    pub(crate) fn before_write(&mut self, index: &StreamIndex, base: u64) -> bool {
+        self.is_checkpoint_wanted |= index.backlog.bytes >= index.backlog_limit();
+        self.is_checkpoint_due(index, base)
+    }
+
+    /// Whether [`Self::poll`] would begin a checkpoint, or scan for one, in a log that starts at `base`.
+    pub(crate) fn is_checkpoint_due(&self, index: &StreamIndex, base: u64) -> bool {
+        let min_bytes = index.limits.checkpoint_bytes;
+        let is_due = match index.knows_all(base) {
+            true if self.is_checkpoint_wanted || self.checkpoint.is_some() => true,
+            true => index.backlog.bytes >= 2 * index.backlog_limit(),
+            false => !index.is_plain() && index.backlog.bytes >= min_bytes / SCAN_FRACTION,
+        };
+        is_due && !self.is_checkpoint_paused && !self.is_copying() && !index.lacks_keys()
+    }
+
+    /// Work for a checkpoint has failed, and waits for the next tick.
+    pub(crate) fn pause_checkpoint(&mut self) {
+        self.is_checkpoint_paused = true;
+        if self.is_checkpointing() {
+            (self.phase, self.read) = (Phase::Resting, None);
+        }
+    }
+
     /// A commit or a producer's batch was appended at `at`. True if that lowers the hold.
     pub(crate) fn on_needed(&mut self, at: u64) -> bool {
         let is_lower = at < self.hold;
@@ -131,7 +200,7 @@ impl Carry {
         let passed = now.since(std::mem::replace(&mut self.ticked_at, now));
         let free = passed.as_millis() as u64 * FREE_BYTES_PER_S / 1000;
         self.debt = self.debt.saturating_sub(written + free);
-        self.may_begin = true;
+        (self.may_begin, self.is_checkpoint_paused) = (true, false);
     }
 
     pub(crate) fn poll(
@@ -143,7 +212,9 @@ impl Carry {
         let held = self.hold.max(log.base);
         if !index.knows_all(log.base) {
             if held < index.unread_end() {
-                return match (held < log.due, self.must_scan) {
+                let is_cheap = index.backlog.bytes < PROBED_HINTS * index.limits.hint_bytes;
+                return match (held < log.due, self.must_scan || is_cheap) {
+                    _ if self.is_checkpoint_due(index, log.base) => CarryStep::Scan,
                     (false, _) => CarryStep::Wait,
                     (true, false) => CarryStep::Read(held),
                     (true, true) => CarryStep::Scan,
@@ -153,7 +224,6 @@ impl Carry {
         }
         if index.is_plain() {
             self.hold = u64::MAX;
-            return CarryStep::Wait;
         }
         let may_replay = index.lacks_keys() && held < log.due;
         if may_replay && !index.begin_replay(log.base) {
@@ -166,8 +236,11 @@ impl Carry {
             return CarryStep::Wait;
         }
         self.release(index, log);
-        if matches!(self.phase, Phase::Resting) && std::mem::take(&mut self.may_begin) {
+        if !self.is_copying() && self.release.is_none() && std::mem::take(&mut self.may_begin) {
             self.begin(index, log);
+        }
+        if self.is_checkpoint_due(index, log.base) {
+            self.begin_checkpoint(index, log);
         }
         match may_append {
             true => self.copy(index, log),
@@ -191,6 +264,22 @@ impl Carry {
             next: log.base,
             below,
             producers: index.producers_below(below, log.wall_us),
+            is_checkpoint: false,
+        };
+    }
+
+    fn begin_checkpoint(&mut self, index: &StreamIndex, log: &CarryView) {
+        let PendingCheckpoint { below, .. } = *self.checkpoint.get_or_insert(PendingCheckpoint {
+            below: log.tail,
+            backlog: index.backlog.bytes,
+            copied: 0,
+        });
+        self.waits_since = log.now;
+        self.phase = Phase::Copying {
+            next: log.base,
+            below,
+            producers: index.producers_below(below, log.wall_us),
+            is_checkpoint: true,
         };
     }
 
@@ -199,12 +288,24 @@ impl Carry {
             next,
             below,
             producers,
+            is_checkpoint,
         } = &mut self.phase
         else {
             return CarryStep::Wait;
         };
-        if log.readable < self.copied_end {
-            self.note_wait(log);
+        let value = index
+            .first_value(log.base.max(*next))
+            .filter(|it| it < below);
+        if *is_checkpoint && value.is_none() && producers.is_empty() {
+            self.read = None;
+            return CarryStep::Append(vec![index.checkpoint(log.base, log.tail, log.wall_us)]);
+        }
+        // Values are read from the disk, so a checkpoint also waits for those that were in flight when it began.
+        let is_in_flight = *is_checkpoint && value.is_some() && log.readable < *below;
+        if log.readable < self.copied_end || is_in_flight {
+            if !*is_checkpoint || log.due > self.hold.max(log.base) {
+                self.note_wait(self.waits_since, log);
+            }
             return CarryStep::Wait;
         }
         let mut copies = Vec::new();
@@ -224,6 +325,9 @@ impl Carry {
         {
             return CarryStep::Read(from);
         }
+        if *is_checkpoint {
+            return self.copy(index, log);
+        }
         self.obstacle = None;
         self.end_round(index, log);
         CarryStep::Wait
@@ -236,17 +340,17 @@ impl Carry {
             _ => index.first_producer(log.wall_us),
         };
         let needed = index.first_value(log.base).into_iter().chain(producer);
-        self.read = None;
-        self.phase = Phase::Releasing {
+        (self.phase, self.read) = (Phase::Resting, None);
+        self.release = Some(Release {
             hold: needed.fold(log.tail, u64::min),
             end: index.end(),
-        };
-        self.waits_since = log.now;
+            since: log.now,
+        });
         self.release(index, log);
     }
 
     fn release(&mut self, index: &StreamIndex, log: &CarryView) {
-        let Phase::Releasing { hold, end } = self.phase else {
+        let Some(Release { hold, end, since }) = self.release else {
             return;
         };
         // Copied values must be replicated before the trim even with `leader` consistency: a failover may lose only the
@@ -256,14 +360,14 @@ impl Carry {
             false => log.readable,
         };
         if safe < end {
-            return self.note_wait(log);
+            return self.note_wait(since, log);
         }
-        (self.hold, self.phase) = (hold, Phase::Resting);
+        (self.hold, self.release) = (hold, None);
         self.obstacle.take_if(|it| *it == Obstacle::Replication);
     }
 
-    fn note_wait(&mut self, log: &CarryView) {
-        if log.now.since(self.waits_since) >= REPLICATION_PATIENCE {
+    fn note_wait(&mut self, since: MonoTime, log: &CarryView) {
+        if log.now.since(since) >= REPLICATION_PATIENCE {
             self.obstacle = Some(Obstacle::Replication);
         }
     }
@@ -295,8 +399,18 @@ impl Carry {
         copies: &[Vec<u8>],
     ) {
         for (offset, copy) in (log.tail..).zip(copies) {
-            index.on_copy(offset, copy);
+            let is_last = index.on_copy(offset, copy);
             self.debt += copy.len() as u64;
+            if let Some(checkpoint) = &mut self.checkpoint {
+                checkpoint.copied += RECORD_OVERHEAD_BYTES + copy.len() as u64;
+            }
+            if let Some(done) = self.checkpoint.take_if(|_| is_last) {
+                index.backlog = Backlog {
+                    bytes: index.backlog.bytes - done.backlog,
+                    checkpoint_bytes: done.copied,
+                };
+                (self.phase, self.is_checkpoint_wanted) = (Phase::Resting, false);
+            }
         }
         (self.copied_end, self.waits_since) = (index.end(), log.now);
     }
@@ -309,6 +423,9 @@ impl Carry {
         log: &CarryView,
         why: Option<Obstacle>,
     ) {
+        if self.is_checkpointing() {
+            return self.pause_checkpoint();
+        }
         (self.obstacle, self.rested) = (why.or(self.obstacle), None);
         self.end_round(index, log);
     }

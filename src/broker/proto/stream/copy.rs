@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! a commit with an empty event and a put for each key | 2 | events end u64 | last commit + 1, or 0: u64 |
-//! the version of each key: u64 | producers
+//! the version of each key: u64 | producers | perhaps a checkpoint
 //! ```
 //!
 //! Numbers are little-endian. The record is labelled as a commit, and the label names a publisher that no client can
@@ -11,6 +11,7 @@
 
 use bytes::{Buf, BufMut};
 
+use super::checkpoint::Checkpoint;
 use super::commit::CommitRecord;
 use super::producers::Snapshot;
 use crate::wire::internal::{Mark, RecordRole};
@@ -33,6 +34,14 @@ pub(super) struct CopyRecord<K> {
     /// Each key with its version: the offset of the commit that wrote its value.
     pub keys: Vec<(K, u64)>,
     pub producers: Vec<Snapshot>,
+    pub checkpoint: Option<Checkpoint>,
+}
+
+impl<K> CopyRecord<K> {
+    /// Whether this is an [`empty_copy`], which stands for a lost record.
+    pub(super) fn is_placeholder(&self) -> bool {
+        self.keys.is_empty() && self.producers.is_empty() && self.checkpoint.is_none()
+    }
 }
 
 impl CopyRecord<&str> {
@@ -47,6 +56,9 @@ impl CopyRecord<&str> {
         out.put_u64_le(self.last_commit.map_or(0, |it| it + 1));
         self.keys.iter().for_each(|it| out.put_u64_le(it.1));
         self.producers.iter().for_each(|it| it.put(&mut out));
+        if let Some(checkpoint) = &self.checkpoint {
+            Snapshot::of_checkpoint(checkpoint).put(&mut out);
+        }
         out
     }
 }
@@ -64,12 +76,17 @@ impl<'a, K: From<&'a str>> CopyRecord<K> {
             last_commit: number()?.checked_sub(1),
             keys: Vec::with_capacity(keys.len()),
             producers: Vec::new(),
+            checkpoint: None,
         };
         for key in keys {
             copy.keys.push((key.into(), number()?));
         }
         while !rest.is_empty() {
-            copy.producers.push(Snapshot::take(&mut rest)?);
+            let snapshot = Snapshot::take(&mut rest)?;
+            match snapshot.as_checkpoint() {
+                None => copy.producers.push(snapshot),
+                checkpoint => copy.checkpoint = checkpoint,
+            }
         }
         Some(copy)
     }
@@ -105,7 +122,7 @@ pub(crate) fn copy_of_trimmed_state(record: &[u8], kept: std::ops::Range<u64>) -
         events_end: kept.end,
         last_commit: copy.last_commit.filter(|it| *it < kept.end),
         keys,
-        producers: Vec::new(),
+        ..CopyRecord::default()
     };
     (!values.is_empty()).then(|| reduced.encode(&values))
 }

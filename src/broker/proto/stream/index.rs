@@ -1,7 +1,8 @@
 //! A leader's in-memory index of one stream shard's idempotent producers and key-value state.
 //!
 //! The index covers everything that this leader appended. Older records are read backwards (the *scan*), and only as
-//! far as a lookup needs, because the first record found for a producer or key is its newest.
+//! far as a lookup needs, because the first record found for a producer or key is its newest. Checkpoints and skip hints
+//! bound the scan.
 //!
 //! The scan keeps tombstones, to ignore the older values of deleted keys. If memory for keys runs out, the log is
 //! *replayed* forwards instead, which needs no tombstones.
@@ -12,75 +13,20 @@ use std::time::Duration;
 
 use storage_uring::ReadBatch;
 
+use super::checkpoint::{Backlog, Copies};
 use super::commit::CommitRecord;
 use super::copy::CopyRecord;
-use super::keys::{Keys, Place};
+use super::keys::{copy_size, Keys, Place};
 use super::label::{Label, Labels};
+use super::limits::IndexLimits;
+use super::plan::{Plan, Sequenced};
 use super::producers::{Producers, Unread, Verdict};
 use super::scan::{Found, Scan};
 use crate::proto::cache::CacheFailure;
-use crate::wire::client::messages::RefusedReason;
-use crate::wire::internal::{Mark, Payloads, RecordRole};
+use crate::wire::internal::{Mark, RecordRole};
 
 /// The most producers in one copy record, which keeps it below 700 KiB.
 const PRODUCERS_PER_COPY: usize = 512;
-/// The approximate storage overhead of a copy record, beyond its payload.
-const COPY_OVERHEAD_BYTES: u64 = 128;
-
-/// Limits for the stream indexes of one core.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct IndexLimits {
-    /// The most producers remembered; a producer counts once for each shard that it writes to.
-    pub producers: usize,
-    /// The most memory, in bytes, for the keys of the streams' state.
-    pub state_bytes: usize,
-    /// How far back the log is searched for a duplicate of a producer's first batch: `recent_bytes` or
-    /// `recent`, whichever reaches further.
-    pub recent_bytes: u64,
-    pub recent: Duration,
-    /// How long after its last batch a producer's state is still preserved in copy records.
-    pub producer_life: Duration,
-    /// The most bytes of keys and values in one copy record, unless it has only one key.
-    pub copy_bytes: usize,
-    /// How many records the backward scan reads in its first step.
-    pub first_range: u64,
-}
-
-impl Default for IndexLimits {
-    fn default() -> Self {
-        Self {
-            producers: crate::limits::MAX_PRODUCERS_PER_CORE,
-            state_bytes: crate::limits::STATE_INDEX_BYTES_PER_CORE,
-            recent_bytes: crate::limits::FIRST_BATCH_SEARCH_BYTES,
-            recent: crate::limits::FIRST_BATCH_SEARCH_TIME,
-            producer_life: crate::limits::PRODUCER_LIFE,
-            copy_bytes: 256 << 10,
-            first_range: 256,
-        }
-    }
-}
-
-/// Non-empty batches of one producer, with consecutive sequence numbers.
-#[derive(Debug)]
-pub struct Sequenced {
-    pub producer: u64,
-    pub first_sequence: u64,
-    pub batches: Vec<Payloads>,
-}
-
-/// The first offset of a producer's batch, or why it was refused. The offset is `None` if a resend completed a partly
-/// stored batch and other records lie between the parts.
-pub(crate) type Produced = Result<Option<u64>, RefusedReason>;
-
-/// For each of the [`Sequenced`] batches, whether to append it; and the labels of the records to append.
-pub(crate) struct Plan {
-    verdicts: Vec<Verdict>,
-    pub labels: Labels,
-    /// The number of records to append.
-    pub records: usize,
-    /// The stored originals of duplicate batches lie below this offset.
-    pub duplicates_end: u64,
-}
 
 /// The result of looking up a key in a stream's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -93,22 +39,14 @@ pub struct StateAt {
     pub as_of: Option<u64>,
 }
 
-/// A run of consecutive copy records. It counts only those that the index has seen so far.
-#[derive(Debug, Default)]
-struct CopyRun {
-    end: u64,
-    records: u64,
-    bytes: u64,
-}
-
 #[derive(Debug, Default)]
 pub(crate) struct StreamIndex {
-    limits: IndexLimits,
+    pub(super) limits: IndexLimits,
     scan: Scan,
     producers: Producers,
     keys: Keys,
-    /// Runs of consecutive copy records, by their first offset.
-    copies: BTreeMap<u64, CopyRun>,
+    copies: Copies,
+    pub(super) backlog: Backlog,
     /// Only plain records have been seen: no commit, producer batch or copy record.
     is_plain: bool,
     last_commit: Option<u64>,
@@ -119,52 +57,12 @@ pub(crate) struct StreamIndex {
     end: u64,
 }
 
-impl Sequenced {
-    fn numbered(&self) -> impl Iterator<Item = (u64, &Payloads)> {
-        let sequences = (0..).map(|later| self.first_sequence.saturating_add(later));
-        sequences.zip(&self.batches)
-    }
-}
-
-impl Plan {
-    pub(crate) fn payloads<'a>(&self, of: &'a Sequenced) -> Vec<&'a [u8]> {
-        let mut payloads = Vec::with_capacity(self.records);
-        for (verdict, batch) in self.verdicts.iter().zip(&of.batches) {
-            if let Verdict::Append { skip, .. } = verdict {
-                payloads.extend(batch.iter().skip(*skip));
-            }
-        }
-        payloads
-    }
-
-    /// The outcome of each batch if the records are appended at offset `at`.
-    pub(crate) fn outcomes(&self, of: &Sequenced, mut at: u64) -> Vec<Produced> {
-        let outcome = |(verdict, batch): (&Verdict, &Payloads)| match *verdict {
-            Verdict::Append { skip, begun_at } => {
-                let first = at - skip as u64;
-                at += (batch.len() - skip) as u64;
-                Ok((skip == 0 || begun_at == Some(first)).then_some(first))
-            }
-            Verdict::Duplicate { offset, .. } => Ok(offset),
-            Verdict::Refuse(ref reason) => Err(reason.clone()),
-        };
-        self.verdicts.iter().zip(&of.batches).map(outcome).collect()
-    }
-
-    pub(crate) fn duplicates(&self) -> usize {
-        let verdicts = self.verdicts.iter();
-        verdicts
-            .filter(|it| matches!(it, Verdict::Duplicate { .. }))
-            .count()
-    }
-}
-
 impl StreamIndex {
     /// An empty index of a log that has no commit, producer batch or copy record from `end` on.
     pub(crate) fn new(end: u64, limits: IndexLimits) -> Self {
         Self {
             limits,
-            scan: Scan::new(end, limits.first_range),
+            scan: Scan::new(end, limits),
             is_plain: true,
             end,
             ..Self::default()
@@ -300,7 +198,10 @@ impl StreamIndex {
             let (version, at) = (offset, offset);
             match value {
                 None if knows_all => self.keys.remove(key),
-                _ => self.keys.set(key, value.map(|_| Place { version, at })),
+                _ => self.keys.set(
+                    key,
+                    value.map(|it| (Place { version, at }, copy_size(key, it))),
+                ),
             };
         }
         (self.last_commit, self.end, self.is_plain) = (Some(offset), offset + 1, false);
@@ -332,10 +233,24 @@ impl StreamIndex {
         (self.scan.below > base).then(|| self.scan.next_read(base))
     }
 
+    /// How many bytes to read at [`Self::next_read`], at most `max`.
+    pub(crate) fn read_bytes(&self, max: usize) -> usize {
+        self.scan.read_bytes().clamp(1, max as u64) as usize
+    }
+
+    /// Appends have added `bytes` to what a new leader would read.
+    pub(crate) fn add_backlog(&mut self, bytes: u64) {
+        self.backlog.bytes += bytes;
+    }
+
     /// Indexes the records read at [`Self::next_read`]. If `is_full` (no memory is left for keys), no further keys are
     /// added, now or later.
     pub(crate) fn on_records(&mut self, batch: &ReadBatch, is_full: bool) {
-        for found in self.scan.on_records(batch) {
+        let Some((findings, backlog)) = self.scan.on_records(batch) else {
+            return;
+        };
+        self.add_backlog(backlog);
+        for found in findings {
             self.is_plain = false;
             match found {
                 Found::Batch(Some((id, sequence, len)), run) => {
@@ -344,16 +259,17 @@ impl StreamIndex {
                 Found::Batch(None, _) => {}
                 Found::Commit(at, keys) => {
                     self.last_commit.get_or_insert(at);
-                    for (key, is_deleted) in keys.iter().rev() {
-                        let place = (!is_deleted).then_some(Place { version: at, at });
+                    for (key, size) in keys.iter().rev() {
+                        let place = size.map(|size| (Place { version: at, at }, size));
                         self.on_found_key(key, place, is_full);
                     }
                 }
                 Found::Copy(at, bytes, copy) => {
-                    self.note_copy(copy.events_end, at, bytes);
+                    self.on_found_copy(at, bytes, &copy);
                     self.last_commit = self.last_commit.or(copy.last_commit);
                     for &(ref key, version) in &copy.keys {
-                        self.on_found_key(key, Some(Place { version, at }), is_full);
+                        let value = (Place { version, at }, bytes / copy.keys.len());
+                        self.on_found_key(key, Some(value), is_full);
                     }
                     for producer in &copy.producers {
                         self.producers.on_found_copy(at, producer);
@@ -361,9 +277,25 @@ impl StreamIndex {
                 }
             }
         }
+        self.scan.end_at_floor();
     }
 
-    fn on_found_key(&mut self, key: &str, place: Option<Place>, is_full: bool) {
+    fn on_found_copy(&mut self, at: u64, bytes: usize, copy: &CopyRecord<Box<str>>) {
+        if self.scan.floor.is_some_and(|floor| at < floor) {
+            return;
+        }
+        self.copies.note(copy.events_end, at, bytes);
+        self.backlog.checkpoint_bytes += bytes as u64;
+        if copy.is_placeholder() {
+            // The lost record may have been one of the checkpoint's copies, whose originals lie below its floor.
+            (self.scan.floor, self.copies.older) = (None, Vec::new());
+        } else if let (None, Some(checkpoint)) = (self.scan.floor, &copy.checkpoint) {
+            self.scan.floor = Some(checkpoint.floor.min(at));
+            self.copies.older.clone_from(&checkpoint.older_copies);
+        }
+    }
+
+    fn on_found_key(&mut self, key: &str, place: Option<(Place, usize)>, is_full: bool) {
         if self.keys.get(key).is_none() {
             self.lacks_keys |= is_full;
             if !self.lacks_keys {
@@ -377,7 +309,7 @@ impl StreamIndex {
 impl StreamIndex {
     /// Ends the scan, because the caller knows that the unread records are plain.
     pub(super) fn skip_unread(&mut self) {
-        self.scan = Scan::new(0, self.limits.first_range);
+        self.scan = Scan::new(0, self.limits);
     }
 
     /// Clears the keys to rebuild them by a forward replay, which needs no entries for deleted keys.
@@ -408,22 +340,29 @@ impl StreamIndex {
             if label.mark.role != RecordRole::Commit {
                 continue;
             }
-            let changes: Vec<(&str, Option<u64>)> = match CopyRecord::decode(record) {
-                Some(copy) => copy.keys.into_iter().map(|it| (it.0, Some(it.1))).collect(),
-                None => CommitRecord::read(record)
-                    .map(|it| (it.0, it.1.and(Some(at))))
-                    .collect(),
-            };
-            for (key, version) in changes {
+            let copied = CopyRecord::<&str>::decode(record).map_or(Vec::new(), |it| it.keys);
+            let versions = copied
+                .into_iter()
+                .map(|it| it.1)
+                .chain(std::iter::repeat(at));
+            for ((key, value), version) in CommitRecord::read(record).zip(versions) {
                 let known = self.keys.get(key);
-                match version {
+                match value {
                     _ if known.is_some_and(|it| it.is_none_or(|it| it.at >= left.end)) => {}
-                    Some(version) => self.keys.set(key, Some(Place { version, at })),
+                    Some(value) => self
+                        .keys
+                        .set(key, Some((Place { version, at }, copy_size(key, value)))),
                     None => self.keys.remove(key),
                 }
             }
         }
         left.start = batch.next_offset;
+    }
+
+    /// The backlog at which the next checkpoint is due.
+    pub(super) fn backlog_limit(&self) -> u64 {
+        self.backlog
+            .limit(self.limits.checkpoint_bytes, self.keys.live_bytes())
     }
 
     pub(super) fn has_commits(&self) -> bool {
@@ -452,27 +391,16 @@ impl StreamIndex {
 
     /// One past the last record below `end` that is not a copy record.
     pub(super) fn events_end(&self, end: u64) -> u64 {
-        let run = self.copies.range(..end).next_back();
-        run.filter(|(_, it)| it.end >= end)
-            .map_or(end, |(start, _)| *start)
+        self.copies.events_end(end)
     }
 
     /// The approximate bytes of copy records in a log that starts at `base`.
     pub(crate) fn copied_bytes(&self, base: u64) -> u64 {
-        let kept = |run: &CopyRun| {
-            run.bytes.div_ceil(run.records) * run.records.min(run.end.saturating_sub(base))
-        };
-        self.copies.values().map(kept).sum()
+        self.copies.bytes(base)
     }
 
     pub(super) fn on_trimmed(&mut self, base: u64) {
-        // Keep the last run of copy records even if it was trimmed: `events_end` may still need its first offset.
-        while self.copies.len() > 1 {
-            match self.copies.first_entry().filter(|it| it.get().end <= base) {
-                Some(run) => run.remove(),
-                None => return,
-            };
-        }
+        self.copies.on_trimmed(base);
     }
 
     fn empty_copy<'a>(&self, tail: u64) -> CopyRecord<&'a str> {
@@ -499,8 +427,7 @@ impl StreamIndex {
                 let Some((place, value)) = place.zip(value) else {
                     continue;
                 };
-                // 17 bytes encode the lengths of the key and the value, the code for a put, and the key's version.
-                let size = key.len() + value.len() + 17;
+                let size = copy_size(key, value);
                 if bytes > 0 && bytes + size > self.limits.copy_bytes {
                     copies.push(copy.encode(&values));
                     (copy, values, bytes) = (self.empty_copy(tail), Vec::new(), 0);
@@ -523,25 +450,36 @@ impl StreamIndex {
         (!copy.producers.is_empty()).then(|| copy.encode(&[]))
     }
 
-    /// Indexes a copy record that was appended at offset `at`.
-    pub(super) fn on_copy(&mut self, at: u64, record: &[u8]) {
+    /// Encodes the copy record that ends a checkpoint, to be appended at `tail`. The index must be complete.
+    pub(super) fn checkpoint(&self, base: u64, tail: u64, now_us: u64) -> Vec<u8> {
+        let needed = self
+            .first_value(base)
+            .into_iter()
+            .chain(self.first_producer(now_us));
+        let mut copy = self.empty_copy(tail);
+        copy.checkpoint = Some(self.copies.checkpoint(base, needed.fold(tail, u64::min)));
+        copy.encode(&[])
+    }
+
+    /// Indexes a copy record that was appended at offset `at`. True if it ends a checkpoint.
+    pub(super) fn on_copy(&mut self, at: u64, record: &[u8]) -> bool {
         let Some(copy) = CopyRecord::<&str>::decode(record) else {
-            return;
+            return false;
         };
         for &(key, version) in &copy.keys {
-            self.keys.set(key, Some(Place { version, at }));
+            let value = (Place { version, at }, record.len() / copy.keys.len());
+            self.keys.set(key, Some(value));
         }
         for producer in &copy.producers {
             self.producers.on_copied(at, producer);
         }
-        self.note_copy(copy.events_end, at, record.len());
+        let is_checkpoint = copy.checkpoint.is_some();
+        if let Some(checkpoint) = copy.checkpoint {
+            self.copies.on_checkpoint(checkpoint);
+        }
+        self.copies.note(copy.events_end, at, record.len());
         self.end = at + 1;
-    }
-
-    fn note_copy(&mut self, events_end: u64, at: u64, bytes: usize) {
-        let run = self.copies.entry(events_end.min(at)).or_default();
-        (run.end, run.records) = (run.end.max(at + 1), run.records + 1);
-        run.bytes += bytes as u64 + COPY_OVERHEAD_BYTES;
+        is_checkpoint
     }
 }
 

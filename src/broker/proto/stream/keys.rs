@@ -23,11 +23,18 @@ const DELETED: Place = Place {
     at: u64::MAX,
 };
 
+/// The bytes of a key and its value in a copy record. 17 of them encode the two lengths, the code for a put, and the
+/// key's version.
+pub(super) fn copy_size(key: &str, value: &[u8]) -> usize {
+    key.len() + value.len() + 17
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Keys {
     places: KeyMap<Place>,
-    /// How many current values each record holds.
-    records: BTreeMap<u64, u32>,
+    /// How many current values each record holds, and their bytes.
+    records: BTreeMap<u64, (u32, u32)>,
+    live_bytes: u64,
     live: usize,
     most: usize,
 }
@@ -35,6 +42,11 @@ pub(super) struct Keys {
 impl Keys {
     pub(super) fn bytes(&self) -> usize {
         self.places.bytes() + self.records.len() * RECORD_BYTES
+    }
+
+    /// The approximate bytes of a copy of all current values.
+    pub(super) fn live_bytes(&self) -> u64 {
+        self.live_bytes
     }
 
     /// Whether the live keys are fewer than half of the map's peak size, so that rebuilding the map may save much
@@ -49,12 +61,16 @@ impl Keys {
         Some((place != DELETED).then_some(place))
     }
 
-    pub(super) fn set(&mut self, key: &str, place: Option<Place>) {
-        let old = self.places.insert(key, place.unwrap_or(DELETED));
+    /// `value` is the place and the [`copy_size`] of the key's value, or `None` for a tombstone.
+    pub(super) fn set(&mut self, key: &str, value: Option<(Place, usize)>) {
+        let old = self.places.insert(key, value.map_or(DELETED, |it| it.0));
         self.most = self.most.max(self.places.len());
         self.release(old);
-        if let Some(place) = place {
-            *self.records.entry(place.at).or_default() += 1;
+        if let Some((place, size)) = value {
+            let (count, bytes) = self.records.entry(place.at).or_default();
+            let added = size.min((u32::MAX - *bytes) as usize) as u32;
+            (*count, *bytes) = (*count + 1, *bytes + added);
+            self.live_bytes += u64::from(added);
             self.live += 1;
         }
     }
@@ -67,8 +83,12 @@ impl Keys {
     fn release(&mut self, old: Option<Place>) {
         if let Some(Entry::Occupied(mut values)) = old.map(|it| self.records.entry(it.at)) {
             self.live -= 1;
-            *values.get_mut() -= 1;
-            if *values.get() == 0 {
+            // The size of each value would cost memory for each key, so the record's mean stands for it.
+            let (count, bytes) = values.get_mut();
+            let mean = *bytes / *count;
+            (*count, *bytes) = (*count - 1, *bytes - mean);
+            self.live_bytes -= u64::from(mean);
+            if *count == 0 {
                 values.remove();
             }
         }

@@ -1,5 +1,5 @@
 //! The label stored with a stream's record: its metadata ([`Mark`]) in wire encoding, to which a follower appends the
-//! leader's timestamp.
+//! leader's timestamp. A replica may append a [skip hint](super::hint) to that.
 //!
 //! A leader stores no timestamp in the label, because its storage already records the append time.
 
@@ -15,6 +15,30 @@ use crate::wire::internal::{Mark, Marks, RecordRole};
 /// The largest label, in bytes, of a record from an ordinary publish (not a client's commit or an idempotent publish).
 pub(crate) const PLAIN_LABEL_BYTES: usize = 2 + u8::MAX as usize;
 
+/// A skip hint is this byte and an offset. Its length tells it from a timestamp.
+const HINT_TAG: u8 = 1;
+const HINT_BYTES: usize = 9;
+
+/// Splits what follows a label's mark into the timestamp's bytes and the skip hint.
+fn split_hint(rest: &[u8]) -> (&[u8], Option<u64>) {
+    match rest.split_last_chunk::<HINT_BYTES>() {
+        Some((time, [HINT_TAG, from @ ..])) => (time, Some(u64::from_be_bytes(*from))),
+        Some(_) | None => (rest, None),
+    }
+}
+
+/// `label` with the hint that all records from offset `from` up to the labelled one are plain.
+pub(super) fn with_hint(label: &[u8], from: u64) -> Vec<u8> {
+    let mark = if label.is_empty() { &[0] } else { label };
+    [mark, &[HINT_TAG], &from.to_be_bytes()].concat()
+}
+
+/// The offset that a label's skip hint names, if it has one.
+pub(super) fn hint_of(mut label: &[u8]) -> Option<u64> {
+    Mark::take(&mut label).ok()?;
+    split_hint(label).1
+}
+
 /// The decoded metadata and timestamp of stored records.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Label<'a> {
@@ -29,12 +53,18 @@ impl<'a> Label<'a> {
     pub(crate) fn of(stamp: &'a Stamp) -> Self {
         let mut rest = &stamp.label[..];
         let mark = Mark::take(&mut rest).unwrap_or_default();
+        let (rest, _) = split_hint(rest);
         let time_us = rest.try_into().map_or(stamp.time_us, u64::from_be_bytes);
         Self {
             mark,
             time_us,
             is_replicated: !rest.is_empty(),
         }
+    }
+
+    #[inline]
+    pub(super) fn role_of(mut label: &[u8]) -> RecordRole {
+        Mark::take(&mut label).unwrap_or_default().role
     }
 
     /// The label of each record of a batch.

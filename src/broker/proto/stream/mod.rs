@@ -7,13 +7,18 @@
 //! * STREAM-2: each record of a producer's batch is appended once.
 //! * STREAM-3: retention trims a key's current value, or the state of a producer that the leader still tracks, only
 //!   after the copy record that preserves it is replicated.
+//! * STREAM-4: a checkpoint or a skip hint describes only records below its own, so no truncation makes it false.
 
 mod carry;
+mod checkpoint;
 mod commit;
 mod copy;
+mod hint;
 mod index;
 mod keys;
 mod label;
+mod limits;
+mod plan;
 mod producers;
 mod scan;
 mod time_search;
@@ -24,6 +29,9 @@ mod tests;
 pub(crate) use carry::{Carry, CarryStep, CarryView, Obstacle};
 pub(crate) use commit::{CommitRecord, COMMIT_VERSION};
 pub(crate) use copy::{copy_of_trimmed_state, empty_copy, is_valid_commit, COPY_MARK};
-pub(crate) use index::{IndexLimits, Produced, Sequenced, StateAt, StreamIndex};
+pub(crate) use hint::PlainRun;
+pub(crate) use index::{StateAt, StreamIndex};
 pub(crate) use label::{into_events, marks_of, plain_label, Label, Labels, PLAIN_LABEL_BYTES};
+pub(crate) use limits::IndexLimits;
+pub(crate) use plan::{Produced, Sequenced};
 pub(crate) use time_search::TimeSearch;

@@ -10,6 +10,7 @@ use std::collections::{HashMap, VecDeque};
 use bytes::{Buf, BufMut};
 use crc32fast::Hasher;
 
+use super::checkpoint::Checkpoint;
 use super::scan::Run;
 use crate::wire::client::messages::RefusedReason;
 use crate::wire::internal::Payloads;
@@ -90,6 +91,33 @@ pub(super) struct Snapshot {
 }
 
 impl Snapshot {
+    /// A checkpoint is stored as the snapshot of a producer that has written nothing. Older releases replicate that, and
+    /// take no batch from it.
+    pub(super) fn of_checkpoint(checkpoint: &Checkpoint) -> Self {
+        let group = |&(end, bytes): &(u64, u64)| Batch {
+            first: end,
+            len: (bytes >> 32) as u32,
+            stored: 0,
+            crc: bytes as u32,
+            is_split: false,
+        };
+        Self {
+            id: u64::MAX,
+            next: 0,
+            end: checkpoint.floor,
+            time_us: 0,
+            batches: checkpoint.older_copies.iter().map(group).collect(),
+        }
+    }
+
+    pub(super) fn as_checkpoint(&self) -> Option<Checkpoint> {
+        let group = |it: &Batch| (it.first, u64::from(it.len) << 32 | u64::from(it.crc));
+        (self.id == u64::MAX && self.next == 0).then(|| Checkpoint {
+            floor: self.end,
+            older_copies: self.batches.iter().map(group).collect(),
+        })
+    }
+
     pub(super) fn put(&self, out: &mut Vec<u8>) {
         for number in [self.id, self.next, self.end, self.time_us] {
             out.put_u64_le(number);

@@ -101,7 +101,7 @@ pub struct Applications {
     /// Bytes added to each cached value, so that the cache's log grows enough to be compacted.
     padding: usize,
     is_ending: bool,
-    /// Whether retention is on, so that the log has copy records, whose offsets readers do not see.
+    /// Whether retention or checkpoints are on, so that the log has copy records, whose offsets readers do not see.
     pub(super) has_copies: bool,
     faults: Vec<String>,
 }

@@ -280,6 +280,7 @@ impl Core {
                 &mut choices,
                 env.etcd.is_hurried,
                 env.plan.legacy_nodes.contains(&true),
+                env.has_checkpoints,
             ),
             choices,
         };

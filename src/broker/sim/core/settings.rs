@@ -42,14 +42,23 @@ const COMPACTION: CompactionLimits = CompactionLimits {
     failures: 40,
 };
 
-pub(super) fn limits(choices: &mut Choices, is_hurried: bool, has_old_nodes: bool) -> Limits {
+pub(super) fn limits(
+    choices: &mut Choices,
+    is_hurried: bool,
+    has_old_nodes: bool,
+    has_checkpoints: bool,
+) -> Limits {
+    let mut stream_index = IndexLimits {
+        first_range: 2,
+        ..IndexLimits::default()
+    };
+    if has_checkpoints {
+        (stream_index.hint_bytes, stream_index.checkpoint_bytes) = (1, 100);
+    }
     Limits {
         // Brokers of an old release cannot read a compaction copy that carries the cache key's original version.
         copies_keep_versions: !has_old_nodes,
-        stream_index: IndexLimits {
-            first_range: 2,
-            ..IndexLimits::default()
-        },
+        stream_index,
         lease: Limits::default().lease / if is_hurried { 2 } else { 1 },
         housekeeping_period: Duration::from_millis(choices.between(200, 600)),
         subscriptions: SubscriptionLimits {

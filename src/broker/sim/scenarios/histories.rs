@@ -23,6 +23,9 @@ scenarios! {
     histories_on_a_file: Setup::quorum(3) => |w| histories(w, false),
     trimmed_histories_on_etcd: Setup::etcd(4) => |w| histories(w, true),
     trimmed_histories_on_a_file: Setup::quorum(3) => |w| histories(w, true),
+    checkpointed_histories_on_etcd: Setup::etcd(4) => |w| checkpointed(w, false),
+    checkpointed_histories_on_a_file: Setup::quorum(3) => |w| checkpointed(w, false),
+    checkpointed_trimmed_histories: Setup::etcd(4) => |w| checkpointed(w, true),
     conditions_on_leader_shards: Setup { replicas: 3, is_on_etcd: true, ..Setup::leader(4) } => |w| histories(w, false),
     conditions_on_two_replicas: Setup { replicas: 2, is_on_etcd: true, ..Setup::leader(4) } => |w| histories(w, false),
 }
@@ -208,6 +211,12 @@ impl Reader {
     }
 }
 
+/// Brokers that start from now on write a skip hint with every plain record, and a checkpoint after every few others.
+fn checkpointed(w: &mut World, has_retention: bool) {
+    w.env.has_checkpoints = true;
+    histories(w, has_retention);
+}
+
 fn histories(w: &mut World, has_retention: bool) {
     if w.env.etcd.is_on {
         w.env.draw_clock_rates();
@@ -233,7 +242,7 @@ fn histories(w: &mut World, has_retention: bool) {
         is_quiet: false,
         reader: Reader::default(),
     };
-    run.programs.has_copies = has_retention;
+    run.programs.has_copies = has_retention || run.w.env.has_checkpoints;
     for _ in 0..ROUNDS {
         // Enable random faults only in some rounds. Some make followers refuse valid batches, which soon makes the
         // leader halt its followers, so that nothing more is committed.

@@ -137,6 +137,7 @@ impl World {
         let nodes = plan.nodes;
         let env = Env {
             wiretap: Default::default(),
+            has_checkpoints: false,
             habits: Default::default(),
             tenancy: Tenancy::new(seed),
             ageing: super::ageing::Ageing::new(seed),

@@ -17,7 +17,7 @@ use crate::ids::{Generation, Offset, ShardId, ShardKind};
 use crate::proto::digest::Digester;
 use crate::proto::replication::ReplicaLogKey;
 use crate::proto::shares::{Pool, Tenant};
-use crate::proto::stream::Labels;
+use crate::proto::stream::{Labels, PlainRun};
 use crate::shared::ShardFailure;
 use crate::wire::internal::FetchAnswer;
 
@@ -148,6 +148,8 @@ pub(super) struct LogIo {
     queued_bytes: Pool,
     /// The part of `queued_bytes` that other leaders have sent.
     replicated_bytes: Pool,
+    /// By the index of the log.
+    plain_runs: Vec<PlainRun>,
 }
 
 impl LogIo {
@@ -250,18 +252,41 @@ impl<H: Host> Context<H> {
         }
         let token = self.io.writes.insert((writer, log, tenant, bytes));
         self.write_counts.begin();
-        let append = |reserve| {
-            let records = records.clone();
-            self.storage
-                .append((log, reserve), generation, now_us, records, labels, token)
-        };
-        let queued = match append(reserve) {
-            Err(AppendError::Overloaded) if self.tenant_of_log(log).is_none() => {
-                append(Some(ReserveUse::Essential))
+        let mut run = (!labels.is_empty()).then(|| std::mem::take(self.plain_run(log)));
+        let append = |labels: &[(usize, &[u8])]| {
+            let append = |reserve| {
+                let records = records.clone();
+                self.storage
+                    .append((log, reserve), generation, now_us, records, labels, token)
+            };
+            match append(reserve) {
+                Err(AppendError::Overloaded) if self.tenant_of_log(log).is_none() => {
+                    append(Some(ReserveUse::Essential))
+                }
+                queued => queued,
             }
-            queued => queued,
         };
+        // Only the records of streams have labels.
+        let queued = match &mut run {
+            Some(run) => {
+                let end = (self.storage.tail(log), self.storage.undos());
+                let hint_bytes = self.limits.stream_index.hint_bytes;
+                run.append(end, hint_bytes, records.clone(), labels, append)
+            }
+            None => append(labels),
+        };
+        if let Some(run) = run {
+            *self.plain_run(log) = run;
+        }
         queued.inspect_err(|_| self.cancel_write(token))
+    }
+
+    pub(crate) fn plain_run(&mut self, log: LogRef) -> &mut PlainRun {
+        let runs = &mut self.io.plain_runs;
+        if runs.len() <= log.index() {
+            runs.resize(log.index() + 1, PlainRun::default());
+        }
+        &mut runs[log.index()]
     }
 
     /// What records take of their tenant's share of the append queue.

@@ -1,6 +1,7 @@
 //! Core 0 asks the other brokers for their clocks and retention limits, and says where they differ.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 use std::sync::Arc;
 
 use super::{Links, Requester};
@@ -21,6 +22,7 @@ pub(super) struct Surveyor {
     routes: Option<Arc<RouteTable>>,
     concerns: Vec<Concern>,
     is_delayed: bool,
+    surveys_all: bool,
 }
 
 impl Links {
@@ -34,13 +36,22 @@ impl Links {
             routes: None,
             concerns: Vec::new(),
             is_delayed: false,
+            surveys_all: false,
         });
         let before = surveyor.routes.replace(Arc::clone(&cx.routes));
-        if !before.is_some_and(|it| Arc::ptr_eq(&it, &cx.routes)) {
+        let all = cx
+            .state
+            .agreement
+            .surveys_all_replicas
+            .load(Ordering::Relaxed);
+        let is_widened = std::mem::replace(&mut surveyor.surveys_all, all) != all;
+        if is_widened || !before.is_some_and(|it| Arc::ptr_eq(&it, &cx.routes)) {
             let streams = cx.routes.catalog().streams();
             let streams = streams.map(|it| (key_of_stream(&it.shard_id(0)), it.retention.into()));
             let own = LimitTable::new(cx.default_limits(), streams.collect());
-            surveyor.machine.on_catalog(own, peers(cx), cx.agreed.now);
+            surveyor
+                .machine
+                .on_catalog(own, peers(cx, all), cx.agreed.now);
         }
         surveyor.conclude(cx);
         if cx.is_draining {
@@ -61,8 +72,9 @@ pub(super) fn question(token: Requester) -> Request<Requester> {
     super::own_request(token, QUESTION_BYTES, StreamSlot(0))
 }
 
-/// With etcd all other brokers. With a file those that share a shard in which something can expire.
-fn peers(cx: &Context<impl Host>) -> Vec<NodeId> {
+/// With etcd all other brokers. With a file those that share a shard in which something can expire, or with `all` any
+/// shard.
+fn peers(cx: &Context<impl Host>, all: bool) -> Vec<NodeId> {
     let routes = &cx.routes;
     let mut peers = BTreeSet::new();
     match routes.catalog().view() {
@@ -71,7 +83,7 @@ fn peers(cx: &Context<impl Host>) -> Vec<NodeId> {
             for route in routes.shards().filter(|it| it.is_local || it.is_follower) {
                 let shard = &route.shard_id;
                 let limits = cx.declared_limits(shard).or(cx.default_limits());
-                if shard.kind == ShardKind::Cache || limits.deletes() {
+                if all || shard.kind == ShardKind::Cache || limits.deletes() {
                     peers.extend(route.replicas.iter().map(|it| &routes.node(*it).node_id));
                 }
             }

@@ -1,9 +1,11 @@
-//! Keeps state and producers from being trimmed: holds retention, and appends copies. [`Carry`] decides.
+//! Keeps state and producers from being trimmed: holds retention, and appends copies and checkpoints.
+//! [`Carry`] decides.
 //!
 //! A stream's log is held whole from the moment this broker leads it, until its [`Carry`] allows more.
 //!
 //! Bound: each shard has one read or one append of copies in flight.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use storage_uring::{LogRef, ReadError};
@@ -70,7 +72,14 @@ fn copy_generation(
 ) -> Result<Generation, Option<Obstacle>> {
     let generation = cx.open_generation(shard).filter(|_| !cx.is_draining);
     match generation {
-        Some(_) if !followers_keep_copies(cx, shard, log) => Err(Some(Obstacle::OldFollower)),
+        Some(_) if !followers_keep_copies(cx, shard, log) => {
+            // With a catalog file, the followers of a stream without retention have not been asked so far.
+            cx.state
+                .agreement
+                .surveys_all_replicas
+                .store(true, Ordering::Relaxed);
+            Err(Some(Obstacle::OldFollower))
+        }
         generation => generation.ok_or(None),
     }
 }
@@ -122,8 +131,11 @@ impl Logs {
         let mut held = Vec::new();
         for (log, indexed) in &mut self.indexes.by_log {
             indexed.carry.on_tick(cx.mono, self.written.take(*log));
+            let base = cx.storage.base(*log);
             match indexed.carry.hold() {
-                u64::MAX => cx.storage.hold_retention(*log, u64::MAX),
+                u64::MAX if !indexed.carry.is_checkpoint_due(&indexed.index, base) => {
+                    cx.storage.hold_retention(*log, u64::MAX)
+                }
                 _ => held.push(*log),
             }
         }
@@ -160,10 +172,17 @@ impl Logs {
         let mut must_scan = false;
         loop {
             let log_view = view(cx, log);
+            index.add_backlog(cx.plain_run(log).take_backlog());
             match carry.poll(index, &log_view, may_append) {
+                // A checkpoint frees nothing, so it must not use the reserve of a full disk.
+                CarryStep::Read(_) | CarryStep::Append(_)
+                    if carry.is_checkpointing() && cx.storage.is_out_of_segments() =>
+                {
+                    carry.pause_checkpoint()
+                }
                 CarryStep::Wait => break,
                 CarryStep::Scan => {
-                    (must_scan, indexed.reads_to_start) = (true, true);
+                    must_scan = true;
                     break;
                 }
                 CarryStep::Read(from) => match copy_generation(cx, &shard, log) {
@@ -211,7 +230,7 @@ impl Logs {
             }
             Err(ReadError::Trimmed { .. }) => {}
             // Housekeeping tries again.
-            Ok(_) | Err(_) => return,
+            Ok(_) | Err(_) => return indexed.carry.pause_checkpoint(),
         }
         self.carry(cx, log);
     }

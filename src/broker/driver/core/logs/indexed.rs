@@ -90,8 +90,8 @@ pub(super) struct Indexed {
     /// The serial number of the read in flight for the index, and of that for `carry`.
     read: Option<u64>,
     pub carry_read: Option<u64>,
-    /// Retention waits, or a request gave up and will come again: the log is read on without a request.
-    pub reads_to_start: bool,
+    /// A request gave up and will come again: the log is read on without a request.
+    reads_to_start: bool,
     waiting: Vec<StreamRequest>,
     waiting_bytes: usize,
 }
@@ -115,7 +115,8 @@ impl Indexed {
     }
 
     /// A commit or a producer's batch was appended at `at`.
-    fn keep_from(&mut self, cx: &Context<impl Host>, log: LogRef, at: u64) {
+    fn keep_from(&mut self, cx: &mut Context<impl Host>, log: LogRef, at: u64) {
+        self.index.add_backlog(cx.plain_run(log).take_backlog());
         if self.carry.on_needed(at) {
             cx.storage.hold_retention(log, at);
         }
@@ -331,9 +332,18 @@ impl Logs {
         let log = cx.main_log(&request.shard)?;
         cx.check_settled(log)?;
         let is_full = self.indexes.memory.is_full(cx, log);
-        let indexed = self.indexes.open(cx, log, request.generation);
+        let mut indexed = self.indexes.open(cx, log, request.generation);
         indexed.forget_undone(cx, log);
         let is_write = !matches!(request.op, StreamOp::State { .. });
+        if is_write
+            && indexed.read.is_none()
+            && indexed
+                .carry
+                .before_write(&indexed.index, cx.storage.base(log))
+        {
+            self.carry(cx, log);
+            indexed = self.indexes.open(cx, log, request.generation);
+        }
         let is_blocked = is_write && self.bulk.is_partly_appended(&request.shard)
             || indexed.is_behind_another(&request.op);
         let is_served = !is_blocked && indexed.serve(cx, log, &request, is_full)?;
@@ -399,6 +409,7 @@ impl Logs {
             Err(ReadError::Trimmed { .. }) => {}
             Ok(_) | Err(_) => {
                 indexed.reads_to_start = false;
+                indexed.carry.pause_checkpoint();
                 return indexed.refuse_waiting(cx, Failure::NotReady);
             }
         }
@@ -407,6 +418,7 @@ impl Logs {
         }
         self.indexes.account(cx, log);
         self.retry_stream_requests(cx, log);
+        self.carry(cx, log);
     }
 
     pub(crate) fn waiting_stream_requests(&self) -> usize {
@@ -458,18 +470,22 @@ impl Indexes {
         generation: Generation,
     ) -> &mut Indexed {
         let limits = cx.limits.stream_index;
-        self.by_log.entry(log).or_insert_with(|| Indexed {
-            index: StreamIndex::new(cx.take_inherited_end(log, generation), limits),
-            carry: Carry::default(),
-            tenant: cx.tenant_of_log(log).unwrap_or_default(),
-            counted: Memory::default(),
-            undos: cx.storage.undos(),
-            base: cx.storage.base(log),
-            read: None,
-            carry_read: None,
-            reads_to_start: false,
-            waiting: Vec::new(),
-            waiting_bytes: 0,
+        self.by_log.entry(log).or_insert_with(|| {
+            // The scan counts what this broker has appended as a follower.
+            cx.plain_run(log).take_backlog();
+            Indexed {
+                index: StreamIndex::new(cx.take_inherited_end(log, generation), limits),
+                carry: Carry::default(),
+                tenant: cx.tenant_of_log(log).unwrap_or_default(),
+                counted: Memory::default(),
+                undos: cx.storage.undos(),
+                base: cx.storage.base(log),
+                read: None,
+                carry_read: None,
+                reads_to_start: false,
+                waiting: Vec::new(),
+                waiting_bytes: 0,
+            }
         })
     }
 
@@ -489,7 +505,7 @@ impl Indexes {
                 &shard,
                 log,
                 from,
-                CHUNK_BYTES,
+                indexed.index.read_bytes(CHUNK_BYTES),
                 Reader::Index { log, serial },
             );
         }

@@ -8,6 +8,7 @@ use crate::wire::client::messages::{RefusedReason, StateChange};
 use crate::wire::client::Blob;
 use crate::wire::internal::{Mark, Payloads, RecordRole};
 
+mod checkpoints;
 mod retention;
 
 const HOUR_US: u64 = 3_600_000_000;

@@ -20,7 +20,7 @@ impl Shard {
 
     /// Advances time by 1 ms, appends the needed copy records, and trims as far as is safe, at most to offset `due`.
     /// With `refusal`, the appends fail for that reason.
-    fn tick(&mut self, due: u64, replicated: u64, refusal: Option<Obstacle>) {
+    pub(super) fn tick(&mut self, due: u64, replicated: u64, refusal: Option<Obstacle>) {
         self.ticks += 1;
         self.carry.on_tick(self.view(due, replicated).now, 0);
         loop {
@@ -171,8 +171,9 @@ fn a_trickle_of_events_does_not_have_a_large_state_copied_all_the_time() {
 }
 
 #[test]
-fn of_a_plain_log_only_what_is_inherited_and_due_is_read() {
+fn of_a_plain_log_without_hints_only_what_is_inherited_and_due_is_read() {
     let mut shard = Shard::new();
+    shard.limits.hint_bytes = 0;
     shard.publish(300);
     shard.fail_over(0);
     shard.tick(30, 0, None);
