@@ -69,7 +69,7 @@ pub const SHIP_WINDOW_BYTES: u64 = 4 << 20;
 pub const SHIP_LANE_REQUESTS: usize = 256;
 /// The most replication bytes in flight from one core to one broker. A single request may be larger.
 pub const SHIP_LANE_BYTES: u64 = 8 << 20;
-/// No longer used: the reads for followers follow `queue-depth`.
+/// Reads from the disk for the followers of one broker at once, unless `queue-depth` allows more.
 pub const SHIP_LANE_DISK_READS: usize = 4;
 /// Largest `retention-bytes` of a shard.
 pub const MAX_RETENTION_BYTES: u64 = 1 << 50;

@@ -17,6 +17,7 @@ use crate::catalog::NameMap;
 use crate::driver::core::context::{Context, ReadResult, Reader, Slots, Timer};
 use crate::driver::core::host::{Decision, Host, Storage};
 use crate::ids::{CorrelationId, NodeId, Offset};
+use crate::limits::SHIP_LANE_DISK_READS;
 use crate::proto::convert::PeerReply;
 use crate::proto::correlation::Family;
 use crate::proto::outcome::SendResult;
@@ -184,7 +185,7 @@ impl Leader {
         loop {
             let queue = &mut self.shipping.brokers.get_mut(node)?.queue;
             // The other half is for other followers and for clients.
-            let max_reads = cx.max_disk_reads().div_ceil(2);
+            let max_reads = SHIP_LANE_DISK_READS.max(cx.max_disk_reads() / 2);
             while let Some(id) = queue.pop_read(cx.has_several_tenants(), max_reads) {
                 let fetch = self.shipping.fetches.get(id)?;
                 if let Some(led) = self.shards.get(fetch.origin.led) {
