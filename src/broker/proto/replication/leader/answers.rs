@@ -370,6 +370,11 @@ impl Cursor {
             // The replica was halted again during its rebuild: this attempt ends, so that another rebuild can start.
             at.effects.rebuild = Some(RebuildStep::Refused);
         }
+        if reason == HaltReason::NeedsBootstrap {
+            // A rebuild starts at the records that retention trims next, so on a busy stream it may lose that race by
+            // chance. This says nothing about the next attempt.
+            self.refused_rebuilds.reset();
+        }
         let wait = match self.holds_slot {
             true => self
                 .refused_rebuilds

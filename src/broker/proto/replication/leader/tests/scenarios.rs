@@ -80,6 +80,23 @@ fn a_follower_below_the_base_that_holds_records_is_halted_and_rebuilt() {
 }
 
 #[test]
+fn a_rebuild_that_retention_overtakes_is_repeated_without_a_growing_wait() {
+    let mut lead = Lead::with(spec(2, false), &[main_log(100, 100, 120)]);
+    lead.answer_probe(C, ok(120));
+    lead.answer_probe(B, gap(49));
+    for wait_s in [0, 5, 5, 5] {
+        let asked = lead.ask_main(B).unwrap();
+        assert_eq!(asked.ask, Ask::Bootstrap { base: Offset(100) });
+        lead.answer(B, asked.id, refused(PeerCode::LogConflict));
+        lead.pass(Duration::from_secs(wait_s));
+        let asked = lead.ask_main(B).expect("a rebuild");
+        lead.answer(B, asked.id, ok(100));
+        let id = lead.send(B, 110);
+        lead.answer(B, id, gap(49));
+    }
+}
+
+#[test]
 fn a_bootstrap_whose_answer_was_lost_is_offered_again() {
     let mut lead = Lead::with(spec(2, false), &[main_log(100, 100, 120)]);
     lead.answer_probe(C, ok(120));
