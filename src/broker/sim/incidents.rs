@@ -219,6 +219,22 @@ impl World {
                     self.name_leader(shard, current.leader);
                     continue;
                 }
+                // A replica that was placed beyond all others and never got a record neither leads nor lets them lead.
+                // Deleting it, as the remedy says, discards nothing.
+                let is_bare = |node: &&usize| {
+                    let images = self.images(shard, **node);
+                    images[0].base > 0
+                        && images[0].history.is_empty()
+                        && images.iter().all(|it| it.records.is_empty())
+                };
+                let mut followers = current.replicas.iter().filter(|it| **it != current.leader);
+                if let Some(&node) = followers.find(is_bare) {
+                    if self.incidents.refusals > 20 {
+                        self.delete_replica(shard, node);
+                        self.name_leader(shard, current.leader);
+                        continue;
+                    }
+                }
                 let rank = |node: &&usize| {
                     let main = &self.images(shard, **node)[0];
                     let led_it = main

@@ -150,11 +150,16 @@ impl World {
             record,
             good: Vec::new(),
         }));
+        // An earlier leader's surplus record may have the same payload by chance, and is no copy.
+        let writer = |node, offset| {
+            let history = &self.disk_of(node, key).on_disk(key)?.history;
+            Some(history.iter().rfind(|it| it.start <= offset)?.generation)
+        };
         shared.retain(|it| {
-            current
-                .replicas
-                .iter()
-                .all(|node| self.is_holder(*node, it))
+            current.replicas.iter().all(|node| {
+                self.is_holder(*node, it)
+                    && writer(*node, it.offset) >= writer(current.leader, it.offset)
+            })
         });
         if shared.is_empty() {
             return;

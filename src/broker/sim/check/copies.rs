@@ -226,7 +226,8 @@ impl Judge {
             self.fail(16, seen);
         }
         let base = on_disk.map_or(0, |image| image.base);
-        if durable_offset < base && !is_rebuild {
+        // An answer of 0 vouches for no record. It may have waited behind a trim that was not yet durable.
+        if (1..base).contains(&durable_offset) && !is_rebuild {
             let seen = format!("n{node} {key:?} answers {durable_offset} and begins at {base}");
             self.fail(16, seen);
         }
