@@ -310,10 +310,13 @@ async fn prefix_watches_of_a_large_cache_hold_up_no_other_tenant() {
             session.stream.answers.answer().await;
         }
     }
+    let long = json!({"type": "cache_put", "key": "z".repeat(60), "value": "eA=="});
+    session.must(CACHE, long).await;
+    // Prefixes that contain each other cannot share a scan.
     let watch = |n| {
         session.frame(
             CACHE,
-            json!({"type": "cache_watch", "prefix": format!("key-{n:05}"), "retained": true}),
+            json!({"type": "cache_watch", "prefix": "z".repeat(n + 1), "retained": true}),
         )
     };
     let watches: Vec<u8> = (0..60).flat_map(watch).collect();
@@ -324,7 +327,7 @@ async fn prefix_watches_of_a_large_cache_hold_up_no_other_tenant() {
     session.stream.send(watches).await;
     let watching = tokio::spawn(async move {
         for _ in 0..60 {
-            assert_eq!(session.stream.answers.json().await["retained_count"], 10);
+            assert_eq!(session.stream.answers.json().await["retained_count"], 1);
         }
     });
     // Each watch scans the cache for its prefix. If the scans ran in one turn, hardly any request of the other tenant
