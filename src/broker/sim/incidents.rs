@@ -220,12 +220,16 @@ impl World {
                     continue;
                 }
                 // A replica that was placed beyond all others and never got a record neither leads nor lets them lead.
-                // Deleting it, as the remedy says, discards nothing.
+                // Deleting it, as the remedy says, discards nothing that the leader lacks.
                 let is_bare = |node: &&usize| {
                     let images = self.images(shard, **node);
+                    let mut pairs = images.iter().zip(self.images(shard, current.leader));
                     images[0].base > 0
                         && images[0].history.is_empty()
-                        && images.iter().all(|it| it.records.is_empty())
+                        && images[0].records.is_empty()
+                        && pairs.all(|(own, leaders)| {
+                            own.records.is_empty() || own.tail() <= leaders.tail()
+                        })
                 };
                 let mut followers = current.replicas.iter().filter(|it| **it != current.leader);
                 if let Some(&node) = followers.find(is_bare) {
