@@ -313,7 +313,7 @@ async fn prefix_watches_of_a_large_cache_hold_up_no_other_tenant() {
     let long = json!({"type": "cache_put", "key": "z".repeat(60), "value": "eA=="});
     session.must(CACHE, long).await;
     // Prefixes that contain each other cannot share a scan.
-    let watch = |n| {
+    let watch = |n: usize| {
         session.frame(
             CACHE,
             json!({"type": "cache_watch", "prefix": "z".repeat(n + 1), "retained": true}),
