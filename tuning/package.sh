@@ -3,7 +3,7 @@
 #
 #   package.sh [--programs DIR] [--out DIR]
 #
-#   --programs DIR   take felix-uring and felix-bench from DIR instead of making a release build
+#   --programs DIR   take felix-uring and felix-bench from DIR instead of building them with link-time optimisation
 #   --out DIR        where the two files go (default: target/dist)
 #
 # Needs cargo, python3, binutils and dpkg-dev, and no privilege. DEB_MAINTAINER sets the package's maintainer.
@@ -28,8 +28,9 @@ for tool in cargo python3 strip dpkg-deb dpkg-shlibdeps; do
     command -v "$tool" >/dev/null || { echo "package.sh: no $tool; see --help for what is needed" >&2; exit 1; }
 done
 if [ -z "$programs" ]; then
-    (cd "$project" && cargo build --release --locked --workspace --bins --target-dir target)
-    programs=$project/target/release
+    (cd "$project" && cargo build --profile lto --locked --target-dir target \
+        -p felix-uring -p felix-bench --bin felix-uring --bin felix-bench)
+    programs=$project/target/lto
 fi
 
 work=$(mktemp -d)

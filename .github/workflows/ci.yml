@@ -24,6 +24,7 @@ jobs:
           - { name: all steps, steps: "" }
           - { name: oldest Rust, steps: oldest }
           - { name: released code, steps: released }
+          - { name: release packages, steps: packages lto }
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
