@@ -16,7 +16,8 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).resolve().parents[1]
-LIBRARIES = {"felix-uring", "felix-uring-broker", "shard-executor", "storage-uring"}
+INNER = {f"felix-uring-{name}" for name in ("broker", "protocol", "engine", "sim", "server")}
+LIBRARIES = {"felix-uring", "shard-executor", "storage-uring", *INNER}
 # Code that runs on a core has to use the executor's own glommio.
 FOLLOWS_TODAY = "glommio"
 SECTIONS = {None: "dependencies", "dev": "dev-dependencies", "build": "build-dependencies"}

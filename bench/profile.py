@@ -15,15 +15,15 @@ import sys
 # The first that matches the path of the source file, or the name of the function where there is no file.
 PARTS = [
     ("encryption", r"/ring-|aes|gcm|ghash|chacha|poly1305|ring_core"),
-    ("QUIC", r"/quinn-proto-|/quinn-udp-|/rustls-|src/broker/driver/quic/"),
-    ("decode and encode", r"src/broker/wire/|/crc32fast-"),
-    ("route and permission", r"src/broker/catalog/|src/broker/auth/|src/broker/ids\.rs|src/broker/proto/ownership|src/broker/driver/core/client/|"
-     r"src/broker/proto/client_session|src/broker/driver/core/peer_(server|forwards|bounds|admission)"),
-    ("slots and retries", r"src/broker/proto/(forward|forward_order|correlation|convert|outcome|backoff|peer)|"
-     r"src/broker/driver/core/(forward|link|slots|timers)"),
-    ("append", r"storage-uring/|src/broker/driver/core/append|/crc32c-|crc32c"),
-    ("event loop", r"/glommio-|shard-executor/|src/broker/driver/core/(turn|mod|reads|report)|src/broker/metrics|/io-uring-|"
-     r"src/broker/driver/core/"),
+    ("QUIC", r"/quinn-proto-|/quinn-udp-|/rustls-|src/server/quic/"),
+    ("decode and encode", r"src/protocol/wire/|/crc32fast-"),
+    ("route and permission", r"src/protocol/catalog/|src/protocol/auth/|src/protocol/ids\.rs|src/protocol/proto/ownership|src/engine/event_loop/client/|"
+     r"src/protocol/proto/client_session|src/engine/event_loop/peer_(server|forwards|bounds|admission)"),
+    ("slots and retries", r"src/protocol/proto/(forward|forward_order|correlation|convert|outcome|backoff|peer)|"
+     r"src/engine/event_loop/(forward|link|slots|timers)"),
+    ("append", r"storage-uring/|src/engine/event_loop/append|/crc32c-|crc32c"),
+    ("event loop", r"/glommio-|shard-executor/|src/engine/event_loop/(turn|mod|reads|report)|src/engine/metrics|/io-uring-|"
+     r"src/engine/event_loop/|src/server/host/"),
     ("memory", r"malloc|calloc|realloc|cfree|_int_free|memcpy|memmove|memset|memcmp|/libc\.so|ld-linux"),
 ]
 KERNEL_PARTS = [

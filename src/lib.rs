@@ -7,11 +7,7 @@
 //! * [`auth`] and [`tls`] create and verify tokens and certificates.
 //! * [`ids`] and [`limits`] have the validated names and the bounds that those modules share.
 //!
-//! The broker's internals are public only for its own programs and tests, and are hidden here.
-//! `docs/architecture.md` describes them.
-//!
-//! Whatever needs glommio or a socket is behind the default feature `runtime`; the event loop is not.
-//! The feature `broker-only`, in place of the default ones, leaves the simulator out.
+//! The broker's internals are in packages of their own, which `docs/architecture.md` describes.
 //!
 //! # Example
 //!
@@ -36,30 +32,39 @@
 
 #![warn(missing_docs, unreachable_pub)]
 
-#[cfg(any(feature = "sim", not(feature = "broker-only")))]
-#[doc(hidden)]
-pub use felix_uring_broker::sim;
+mod compat;
+
 #[doc(inline)]
-pub use felix_uring_broker::{auth, ids, limits, tls, units, version, wire};
-#[doc(hidden)]
-pub use felix_uring_broker::{metrics, proto};
+pub use felix_uring_protocol::{auth, ids, limits, units, version, wire};
+#[doc(inline)]
+pub use felix_uring_server::tls;
 
 #[doc(hidden)]
-pub mod admin;
-pub mod catalog;
-#[cfg(feature = "runtime")]
-#[doc(hidden)]
-pub mod cli;
-#[cfg(feature = "runtime")]
-#[doc(hidden)]
-pub mod cluster;
-#[doc(hidden)]
-pub mod config;
-#[doc(hidden)]
-pub mod driver;
-#[cfg(feature = "runtime")]
-#[doc(hidden)]
-pub mod preflight;
+pub use compat::*;
 
-#[cfg(feature = "runtime")]
-use felix_uring_broker::logging;
+pub mod catalog {
+    //! The cluster's metadata: nodes, tenants, streams, caches, and each shard's leader and replicas.
+    //!
+    //! The catalog is a TOML file or a set of keys in etcd. This module parses and reloads the file,
+    //! reports all its mistakes at once, and builds the [`RouteTable`] in which the data path looks up
+    //! names.
+    //!
+    //! It decides where replicas belong; replication copies their records.
+    //!
+    //! Invariants:
+    //! * A `Catalog` is immutable; a new file or etcd revision makes a new one.
+    //! * With a file, its text alone decides every placement: two brokers that read the same file agree
+    //!   on every leader without talking to each other.
+    //! * From one accepted file to the next a shard's generation never goes down, its leader and replicas change only with
+    //!   a higher generation, and a stream keeps its shard count and its mapping of keys to shards.
+    //! * A file is refused if it gives a shard a generation below this broker's accepted generation for that shard.
+
+    #[doc(inline)]
+    pub use felix_uring_protocol::catalog::{
+        check_accepted, check_transition, core_of, nearest, parse_catalog, parse_jwks, rank_nodes,
+        Assignment, Catalog, CatalogDraft, CatalogError, CatalogErrors, CatalogFile, CatalogWatch,
+        Consistency, DraftAssignment, DraftKey, DraftNode, DraftSharded, DraftTenant, Faults,
+        HostPort, HostPortError, JwksError, Located, NameMap, NodeIdx, NodeInfo, RouteTable,
+        Section, ShardRoute, ShardedSpec, StreamRetention, StreamRoute, Tenant, TenantKey,
+    };
+}

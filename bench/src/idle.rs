@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{bail, Context, Result};
 use clap::Args;
-use felix_uring::cli::{CommandError, Exit};
-use felix_uring::cluster::{Cluster, ShardedSpec};
+use felix_uring_server::cli::{CommandError, Exit};
+use felix_uring_server::cluster::{Cluster, ShardedSpec};
 use serde::Serialize;
 
 use crate::cpu::{plan_cpus, process_cpu_seconds_of, resident_bytes_of, usable_cpus};
@@ -151,7 +151,7 @@ fn measure(args: &IdleArgs, dir: &WorkDir) -> Result<IdleReport> {
     })
 }
 
-fn account(node: &felix_uring::cluster::BrokerNode) -> Result<BrokerIdle> {
+fn account(node: &felix_uring_server::cluster::BrokerNode) -> Result<BrokerIdle> {
     let pid = node.pid().context("a broker has ended")?;
     let metrics = node.metrics()?;
     let sum = |name| metric(&metrics, name) as u64;

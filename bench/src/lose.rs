@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{bail, Context, Result};
 use clap::Args;
-use felix_uring::cli::{CommandError, Exit};
-use felix_uring::cluster::Cluster;
+use felix_uring_server::cli::{CommandError, Exit};
+use felix_uring_server::cluster::Cluster;
 use serde::{Deserialize, Serialize};
 
 use crate::client::{run_load, LoadSpec, Progress};

@@ -2,7 +2,7 @@
 
 fn main() -> std::process::ExitCode {
     shard_executor::install_panic_exit();
-    felix_uring::version::set_commit(git_version::git_version!(
+    felix_uring_protocol::version::set_commit(git_version::git_version!(
         args = ["--always", "--abbrev=10", "--dirty=+", "--exclude=*"],
         fallback = ""
     ));

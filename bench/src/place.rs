@@ -6,8 +6,8 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use felix_uring::cli::{CommandError, Exit};
-use felix_uring::preflight::{self, PreflightInput, Status};
+use felix_uring_server::cli::{CommandError, Exit};
+use felix_uring_server::preflight::{self, PreflightInput, Status};
 use shard_executor::topology::CoreRequest;
 
 const PREFIX: &str = "felix-bench-";

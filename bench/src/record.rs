@@ -177,7 +177,8 @@ mod tests {
     fn a_section_is_one_the_protocol_takes() {
         let maker = RecordMaker::new(9, 100);
         let section = maker.section(1, 0, 10, 3).freeze();
-        let payloads = felix_uring::wire::client::Payloads::from_wire_section(section).unwrap();
+        let payloads =
+            felix_uring_protocol::wire::client::Payloads::from_wire_section(section).unwrap();
         let sequences: Vec<u64> = payloads
             .iter()
             .map(|p| parse_record(p).unwrap().sequence)

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use felix_uring::admin;
-use felix_uring::wire::client::messages::OwnedKind;
+use felix_uring_protocol::wire::client::messages::OwnedKind;
+use felix_uring_server::admin;
 use serde_json::Value;
 
 use crate::client::{fetch_layout, trust, FelixNames, LoadError, ReadPlan, Target};
@@ -125,7 +125,7 @@ impl Remote {
         else {
             return Err(LoadError::setup("--addr needs --ca and --token"));
         };
-        felix_uring::preflight::raise_soft_limits();
+        felix_uring_server::preflight::raise_soft_limits();
         let setup = |error| LoadError::Setup(format!("{error:#}"));
         let mut plan = ReadPlan {
             addr,

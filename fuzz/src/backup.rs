@@ -1,10 +1,10 @@
 //! The readers of a backup's manifests, data files and blocks.
 
-use felix_uring::ids::Generation;
-use felix_uring::wire::internal::ReplicaLog;
-use felix_uring_broker::backup::{
+use felix_uring_protocol::backup::{
     rebase_groups, Block, DataFile, FileReader, FileWriter, Manifest, SavedLog, TimeLimit,
 };
+use felix_uring_protocol::ids::Generation;
+use felix_uring_protocol::wire::internal::ReplicaLog;
 
 /// Reads `data` as each part of the format. It is also given valid checksums, so that it reaches the parsers.
 pub fn read_backup(data: &[u8]) {

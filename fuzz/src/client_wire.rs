@@ -1,7 +1,7 @@
 //! The body of the fuzz target for the client protocol. The integration test `wire_client` runs it on seeded inputs.
 
 use bytes::Bytes;
-use felix_uring::wire::client::{
+use felix_uring_protocol::wire::client::{
     Answer, Frame, FrameReader, ReadEvent, ReadLimits, Request, ToBroker, ToClient,
 };
 

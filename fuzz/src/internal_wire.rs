@@ -2,7 +2,7 @@
 //! seeded inputs.
 
 use bytes::Bytes;
-use felix_uring::wire::internal::{
+use felix_uring_protocol::wire::internal::{
     decode_body, decode_frame, encode, hex, json, on_answer_event, on_request_event, DecodeError,
     Extension, ExtensionKind, Frame, FrameReader, Handling, Header, Inbound, Kind, Message,
     ReadEvent, HEADER_BYTES,
@@ -168,7 +168,8 @@ pub fn plain_frames(mut stream: &[u8], limit_bytes: u32) -> (Vec<Frame>, bool) {
             return (events, false);
         };
         let (kind, body) = (header.kind, Bytes::copy_from_slice(body));
-        let correlation = felix_uring::wire::internal::correlation_of(&body).unwrap_or_default();
+        let correlation =
+            felix_uring_protocol::wire::internal::correlation_of(&body).unwrap_or_default();
         events.push(
             match (Kind::from_code(kind), ExtensionKind::from_code(kind)) {
                 (Some(kind), _) => Frame::Base(ReadEvent::Frame { kind, body }),

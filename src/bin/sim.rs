@@ -12,8 +12,8 @@ use std::time::Instant;
 
 use clap::builder::PossibleValue;
 use clap::Parser;
-use felix_uring::sim::seeds::kept_seeds;
-use felix_uring::sim::{
+use felix_uring_sim::seeds::kept_seeds;
+use felix_uring_sim::{
     keep_panics_for_reports, run_etcd_seed, run_scenario, run_seed, run_seed_with_unsafe_promotion,
     scenario_aliases, scenario_names, search_successions, SeedReport,
 };

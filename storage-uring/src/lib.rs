@@ -72,8 +72,6 @@
 //! ```
 
 #![warn(unreachable_pub, missing_docs)]
-// Some items are used only by the `sim` module, which this combination of features leaves out.
-#![cfg_attr(all(feature = "broker-only", not(feature = "sim")), allow(dead_code))]
 
 #[cfg(feature = "runtime")]
 #[doc(hidden)]
@@ -107,7 +105,6 @@ pub mod rewrite;
 mod segment_index;
 #[doc(hidden)]
 pub mod segment_pool;
-#[cfg(any(feature = "sim", not(feature = "broker-only")))]
 #[doc(hidden)]
 pub mod sim;
 #[doc(hidden)]

@@ -1,5 +1,4 @@
 //! Tests of the `felix-uring` subcommands, its configuration checks and its manual.
-#![cfg(feature = "runtime")]
 
 mod cli_certs_token;
 mod cli_cluster;

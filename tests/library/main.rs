@@ -18,13 +18,10 @@ mod proto_group;
 mod proto_handshake;
 mod proto_peer;
 mod proto_subscription;
-#[cfg(feature = "runtime")]
 mod quic_loopback;
-#[cfg(feature = "runtime")]
 mod quic_pump;
 mod simulation;
 mod structure;
-#[cfg(feature = "runtime")]
 mod tls_handshake;
 mod tls_material;
 mod wire_client;

@@ -1,4 +1,4 @@
-//! Checks that modules, and the submodules (*parts*) of `driver::core`, respect the layers in `docs/architecture.md`:
+//! Checks that modules, and the submodules (*parts*) of `event_loop`, respect the layers in `docs/architecture.md`:
 //! none imports from a layer that is listed later.
 //!
 //! The order is total, so any dependency cycle contains an import that violates the order.
@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
-const CORE: [&str; 3] = ["crate", "driver", "core"];
+const CORE: [&str; 2] = ["crate", "event_loop"];
 
 /// Maps each module to its row in the first table under `heading`. A module may import only from earlier rows.
 fn documented_order(heading: &str) -> BTreeMap<String, usize> {
@@ -62,12 +62,13 @@ fn paths(text: &str) -> Vec<Vec<String>> {
     paths
 }
 
-/// The absolute form of a path written in `module`. `felix_uring` and `felix_uring_broker` count as `crate`.
+/// The absolute form of a path written in `module`. The packages' modules have distinct names, so every
+/// package counts as `crate`.
 fn resolve<'a>(module: &[&'a str], path: &'a [String]) -> Vec<&'a str> {
     let mut full = module.to_vec();
     for segment in path {
         match segment.as_str() {
-            "crate" | "felix_uring" | "felix_uring_broker" => full.truncate(1),
+            "crate" | "felix_uring_protocol" | "felix_uring_engine" => full.truncate(1),
             "super" => drop(full.pop()),
             "self" => {}
             name => full.push(name),
@@ -76,11 +77,9 @@ fn resolve<'a>(module: &[&'a str], path: &'a [String]) -> Vec<&'a str> {
     full
 }
 
-/// The innermost module of `map` that contains `path`, and its row in the documented table.
+/// The top-level module that contains `path`, and its row in the documented table.
 fn place<'a>(map: &'a BTreeMap<String, usize>, path: &[&str]) -> Option<(&'a String, &'a usize)> {
-    (2..=path.len())
-        .rev()
-        .find_map(|len| map.get_key_value(&path[1..len].join("::")))
+    map.get_key_value(*path.get(1)?)
 }
 
 /// The paths in `text` that break the order: those into another module of the same or a later row of `map`. Submodules
@@ -102,7 +101,7 @@ fn map_violations(map: &BTreeMap<String, usize>, module: &str, text: &str) -> Ve
     found
 }
 
-/// The imports of `module` from later rows of `order`. Items of `driver/core/mod.rs` count as the last row.
+/// The imports of `module` from later rows of `order`. Items of `event_loop/mod.rs` count as the last row.
 fn violations(order: &BTreeMap<String, usize>, module: &str, text: &str) -> Vec<String> {
     let rank = |path: &[&str]| {
         let name = path.strip_prefix(&CORE)?.first()?;
@@ -123,7 +122,7 @@ fn violations(order: &BTreeMap<String, usize>, module: &str, text: &str) -> Vec<
 fn every_part_is_documented_and_uses_only_those_below_it() {
     let order = documented_order("## The parts of a core");
     let files = sources(
-        &Path::new(ROOT).join("src/broker/driver/core"),
+        &Path::new(ROOT).join("src/engine/event_loop"),
         &CORE.join("::"),
     );
     let (mut modules, mut found) = (BTreeSet::new(), Vec::new());
@@ -139,9 +138,9 @@ fn every_part_is_documented_and_uses_only_those_below_it() {
 fn an_import_against_the_order_is_found_in_every_spelling() {
     let order = documented_order("## The parts of a core");
     for (text, count) in [
-        ("use crate::driver::core::clients::Clients;", 1),
+        ("use crate::event_loop::clients::Clients;", 1),
         (
-            "use crate::driver::{core::{host::Host, peers::*}, quic};",
+            "use crate::{event_loop::{host::Host, peers::*}, transport};",
             1,
         ),
         (
@@ -151,26 +150,23 @@ fn an_import_against_the_order_is_found_in_every_spelling() {
         ("use super::super::*;", 1),
         ("fn f() { super::super::peers::Peers::new(1); }", 1),
         ("use super::{report, Links}; // super::super::clients", 0),
-        (
-            "pub(in crate::driver::core) use super::super::logs::Logs;",
-            0,
-        ),
+        ("pub(in crate::event_loop) use super::super::logs::Logs;", 0),
     ] {
-        let found = violations(&order, "crate::driver::core::links::link", text);
+        let found = violations(&order, "crate::event_loop::links::link", text);
         assert_eq!(found.len(), count, "{text}: {found:?}");
     }
 }
 
 #[test]
 fn every_module_is_on_the_map_and_uses_only_those_below_it() {
-    let map = documented_order("## The map");
+    let map = documented_order("## Modules");
     let (mut unseen, mut found) = (map.clone(), Vec::new());
-    for (module, text) in sources(&Path::new(ROOT).join("src"), "crate") {
-        let module = module.replace("crate::broker::", "crate::");
-        if module != "crate::lib" && !module.contains("tests") {
-            unseen.remove(&module["crate::".len()..]);
-            unseen.remove(module.split("::").nth(1).unwrap());
-            found.extend(map_violations(&map, &module, &text));
+    for package in ["src/protocol", "src/engine", "src/server"] {
+        for (module, text) in sources(&Path::new(ROOT).join(package), "crate") {
+            if module != "crate::lib" && !module.contains("tests") {
+                unseen.remove(module.split("::").nth(1).unwrap());
+                found.extend(map_violations(&map, &module, &text));
+            }
         }
     }
     assert!(unseen.is_empty(), "not in the tree: {unseen:?}");
@@ -179,14 +175,14 @@ fn every_module_is_on_the_map_and_uses_only_those_below_it() {
 
 #[test]
 fn an_import_against_the_map_is_found() {
-    let map = documented_order("## The map");
+    let map = documented_order("## Modules");
     for (module, path, count) in [
         ("catalog::guard", "crate::proto::MonoTime", 1),
         ("proto::quota", "crate::catalog::Quotas", 0),
         ("proto::quota", "crate::auth::Grant", 1),
-        ("driver::core::turn", "crate::admin::SharedState", 1),
-        ("driver::core::turn", "super::super::quic::ConnId", 1),
-        ("driver::core::runtime", "crate::driver::quic::Pump", 0),
+        ("event_loop::turn", "crate::admin::SharedState", 1),
+        ("event_loop::turn", "super::super::quic::ConnId", 1),
+        ("host", "crate::quic::Pump", 0),
     ] {
         let found = map_violations(&map, &format!("crate::{module}"), &format!("use {path};"));
         assert_eq!(found.len(), count, "{module}: {path}");

@@ -130,7 +130,7 @@ def main() -> int:
     rejected = copy_tree(every)
     if not all(case.test for case in cases):
         level = os.environ.get("CARGO_PROFILE_DEV_OPT_LEVEL", "1")
-        cargo("build", "--no-default-features", "--bin=sim", f"--config=profile.dev.opt-level={level}")
+        cargo("build", "--bin=sim", f"--config=profile.dev.opt-level={level}")
         shutil.copy(TARGET / "debug/sim", WORK / "sim")
     for case in cases:
         if case.test and case.name not in rejected:

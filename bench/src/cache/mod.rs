@@ -23,9 +23,9 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use felix_uring::cli::{CommandError, Exit};
-use felix_uring::cluster::{Cluster, ShardedSpec};
-use felix_uring::wire::client::messages::OwnedKind;
+use felix_uring_protocol::wire::client::messages::OwnedKind;
+use felix_uring_server::cli::{CommandError, Exit};
+use felix_uring_server::cluster::{Cluster, ShardedSpec};
 
 use crate::client::{ReadPlan, Target};
 use crate::cpu::{plan_cpus, resident_bytes, thread_cpu_seconds, usable_cpus, CpuPlan};

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use felix_uring::admin;
+use felix_uring_server::admin;
 use serde::{Deserialize, Serialize};
 
 use crate::forward::metric;

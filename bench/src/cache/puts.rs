@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{bail, ensure, Result};
-use felix_uring::cluster::Cluster;
+use felix_uring_server::cluster::Cluster;
 use serde::{Deserialize, Serialize};
 
 use super::args::CacheArgs;

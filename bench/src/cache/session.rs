@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use anyhow::{bail, Context, Result};
 use bytes::Bytes;
-use felix_uring::cluster::Cluster;
-use felix_uring::wire::client::messages::{
+use felix_uring_protocol::wire::client::messages::{
     Answer, CacheDelete, CacheGet, CachePut, CacheWatch, CounterAdd, CounterGet, Message,
 };
-use felix_uring::wire::client::{
+use felix_uring_protocol::wire::client::{
     encode_message, Blob, Features, FrameReader, ReadLimits, ToClient,
 };
+use felix_uring_server::cluster::Cluster;
 use quinn::crypto::rustls::QuicClientConfig;
 
 use crate::client::{any_local, auth_message, next_frame, ReadPlan};

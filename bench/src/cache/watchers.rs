@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{bail, Context, Result};
-use felix_uring::wire::client::Answer;
+use felix_uring_protocol::wire::client::Answer;
 use serde::Serialize;
 use tokio::task::JoinSet;
 

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use felix_uring::driver::quic::{ConnId, EndpointId, Pump, StreamId};
+use felix_uring_server::quic::{ConnId, EndpointId, Pump, StreamId};
 
 use super::protocol::ResponseDecoder;
 

@@ -11,9 +11,11 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{anyhow, bail, ensure, Context, Result};
-use felix_uring::driver::quic::{ConnId, Pump, PumpEvent};
-use felix_uring::wire::client::messages::{Answer, StartAt, Subscribe};
-use felix_uring::wire::client::{encode_message, Features, FrameReader, ReadLimits, ToClient};
+use felix_uring_protocol::wire::client::messages::{Answer, StartAt, Subscribe};
+use felix_uring_protocol::wire::client::{
+    encode_message, Features, FrameReader, ReadLimits, ToClient,
+};
+use felix_uring_server::quic::{ConnId, Pump, PumpEvent};
 use shard_executor::rt;
 
 use super::load::{load_pump, wait};

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use bytes::{Bytes, BytesMut};
-use felix_uring::wire::client::HEADER_BYTES;
+use felix_uring_protocol::wire::client::HEADER_BYTES;
 
 use super::protocol::{key_of_put, put_if, Protocol, KEYS_OF_A_WRITER};
 use super::spec::LoadSpec;

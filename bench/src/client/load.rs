@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use felix_uring::driver::quic::{
+use felix_uring_server::quic::{
     bind_udp, client_config, ConnId, EndpointId, Pump, TransportSettings, UdpIo,
 };
 use shard_executor::rt;

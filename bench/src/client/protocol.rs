@@ -3,10 +3,10 @@
 //! Sans-IO. The load loop does not know which protocol it uses, so its own overhead is the same for both.
 
 use bytes::{Buf, Bytes, BytesMut};
-use felix_uring::wire::client::messages::{
+use felix_uring_protocol::wire::client::messages::{
     Answer, Auth, CacheCondition, CachePut, CachePutIf, StartAt, Subscribe,
 };
-use felix_uring::wire::client::{
+use felix_uring_protocol::wire::client::{
     encode_message, AckGranularity, AckRequest, Blob, Features, Flags, FrameReader, Payloads,
     ProducerSequence, PublishBatch, PublishOutcome, ReadEvent, ReadLimits, Refusal, RetryClass,
     ToClient,
@@ -378,7 +378,7 @@ pub type Speaker = ResponseDecoder;
 mod tests {
     use super::*;
     use bytes::BufMut;
-    use felix_uring::wire::client::{ErrorCode, PublishAck, Request, ToBroker};
+    use felix_uring_protocol::wire::client::{ErrorCode, PublishAck, Request, ToBroker};
 
     fn names() -> FelixNames {
         FelixNames {
@@ -433,7 +433,7 @@ mod tests {
     fn answers_are_decoded_however_they_are_split() {
         let (mut decoder, hello) = Protocol::Felix(names()).open().unwrap();
         assert!(hello.is_some() && !decoder.is_ready_at_once());
-        let mut bytes = encode_message(&felix_uring::wire::client::messages::AuthOk {
+        let mut bytes = encode_message(&felix_uring_protocol::wire::client::messages::AuthOk {
             server_flags: 0x127D,
             server_features: None,
             server_features_hi: None,

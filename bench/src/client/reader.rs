@@ -8,12 +8,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use felix_uring::driver::quic::{ConnId, Pump, PumpEvent, ReadEnd, StreamId};
-use felix_uring::wire::client::messages::{
+use felix_uring_protocol::wire::client::messages::{
     Answer, Message, OwnedKind, ShardOwners, StartAt, StreamShards, Topology,
 };
-use felix_uring::wire::client::{encode_message, Features, FrameReader, ReadLimits, ToClient};
-use felix_uring::wire::routing::Routing;
+use felix_uring_protocol::wire::client::{
+    encode_message, Features, FrameReader, ReadLimits, ToClient,
+};
+use felix_uring_protocol::wire::routing::Routing;
+use felix_uring_server::quic::{ConnId, Pump, PumpEvent, ReadEnd, StreamId};
 use shard_executor::rt;
 
 use super::gaps::Gaps;

@@ -2,8 +2,8 @@
 
 use std::time::Instant;
 
-use felix_uring::driver::quic::{ConnId, PumpEvent, StreamId};
-use felix_uring::wire::client::{ErrorCode, Refusal, WireCode};
+use felix_uring_protocol::wire::client::{ErrorCode, Refusal, WireCode};
+use felix_uring_server::quic::{ConnId, PumpEvent, StreamId};
 
 use super::connection::{Pending, Phase, PublishStream};
 use super::load::{Load, Retry};

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{bail, Context, Result};
-use felix_uring::tls::{crypto_provider, CLIENT_ALPN};
+use felix_uring_server::tls::{crypto_provider, CLIENT_ALPN};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::CertificateDer;
 

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use felix_uring::cluster::{Cluster, ShardedSpec, NAMESPACE, TENANT};
-use felix_uring::wire::client::messages::{Answer, CacheCondition};
-use felix_uring::wire::client::Features;
+use felix_uring_protocol::wire::client::messages::{Answer, CacheCondition};
+use felix_uring_protocol::wire::client::Features;
+use felix_uring_server::cluster::{Cluster, ShardedSpec, NAMESPACE, TENANT};
 use serde::Serialize;
 use serde_json::{json, Value};
 use tokio::time::{sleep, timeout};

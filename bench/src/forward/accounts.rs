@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{bail, Context, Result};
-use felix_uring::admin;
+use felix_uring_server::admin;
 use serde_json::Value;
 
 use crate::report::BrokerAccount;
@@ -104,8 +104,8 @@ impl Usage {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use felix_uring::admin::{NodeInfo, SharedState};
-    use felix_uring::metrics::MetricsHub;
+    use felix_uring_engine::metrics::MetricsHub;
+    use felix_uring_server::admin::{NodeInfo, SharedState};
 
     #[test]
     fn metrics_are_summed_over_cores_and_told_apart_by_label() {

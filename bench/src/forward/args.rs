@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Parser, ValueEnum};
-use felix_uring::cli::CommandError;
-use felix_uring::driver::quic::SPIN_BUDGET;
-use felix_uring::limits::{MAX_CLIENT_FRAME_BYTES, MAX_PAYLOADS, MAX_RECORD_BYTES};
+use felix_uring_protocol::limits::{MAX_CLIENT_FRAME_BYTES, MAX_PAYLOADS, MAX_RECORD_BYTES};
+use felix_uring_server::cli::CommandError;
+use felix_uring_server::quic::SPIN_BUDGET;
 
 use crate::record::RECORD_HEADER_BYTES;
 use crate::remote::{resolve, RemoteArgs};

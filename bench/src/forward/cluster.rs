@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use anyhow::{ensure, Context, Result};
 use bytes::Bytes;
-use felix_uring::cluster::{
+use felix_uring_protocol::wire::client::messages::OwnedKind;
+use felix_uring_protocol::wire::routing::{shard_for_key, Routing};
+use felix_uring_server::cluster::{
     BrokerNode, BrokerProgram, Cluster, ClusterSpec, EtcdSpec, ShardedSpec, NAMESPACE, TENANT,
 };
-use felix_uring::wire::client::messages::OwnedKind;
-use felix_uring::wire::routing::{shard_for_key, Routing};
 
 use super::args::ForwardArgs;
 use super::placement::Placement;

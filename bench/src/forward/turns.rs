@@ -4,7 +4,7 @@
 use std::io::Write;
 use std::path::Path;
 
-use felix_uring::cli::{CommandError, Exit};
+use felix_uring_server::cli::{CommandError, Exit};
 use serde::Serialize;
 
 use super::{files, measure, ForwardArgs, Launch};

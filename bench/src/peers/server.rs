@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{bail, ensure, Context, Result};
-use felix_uring::cluster::{free_ports, ChildProcess, ChildSpec};
+use felix_uring_server::cluster::{free_ports, ChildProcess, ChildSpec};
 
 use super::load::stored;
 use super::protocol::Peer;

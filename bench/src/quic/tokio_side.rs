@@ -1,5 +1,5 @@
 //! QUIC bulk, echo and handshake benchmarks over tokio and quinn, for comparison with
-//! `felix_uring::driver::quic::probe`.
+//! `felix_uring_server::quic::probe`.
 //!
 //! That module runs them over the broker's own QUIC driver, with the same certificate, cipher order, transport settings
 //! and messages. That module uses one core, so the runtime here has one thread.
@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
-use felix_uring::driver::quic::probe::{
+use felix_uring_server::quic::probe::{
     client_tls, Latencies, ProbeIdentity, ProbeReport, Span, BULK_PART_BYTES,
 };
-use felix_uring::driver::quic::{ConnStats, TransportSettings};
+use felix_uring_server::quic::{ConnStats, TransportSettings};
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 
 /// Runs `future`, which may call `spawn_local`, on a new current-thread tokio runtime.

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{bail, Result};
 use clap::Args;
-use felix_uring::driver::quic::{ConnId, Pump, PumpEvent};
+use felix_uring_server::quic::{ConnId, Pump, PumpEvent};
 use shard_executor::rt;
 
 use super::net::{self, End, ListenerArgs, INGRESS_ID};

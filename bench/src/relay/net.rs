@@ -7,12 +7,12 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use anyhow::{anyhow, bail, ensure, Context as _, Result};
-use felix_uring::driver::quic::{
+use felix_uring_protocol::ids::NodeId;
+use felix_uring_server::quic::{
     bind_reuseport, client_config, ConnId, EndpointId, EndpointSpec, Pump, PumpConfig, PumpEvent,
     ReadEnd, ServerSetup, ServerTls, SharedKeys, TransportSettings, UdpIo,
 };
-use felix_uring::ids::NodeId;
-use felix_uring::tls::{ClientCertSource, ClientTls, PeerTls, PeerTlsPaths};
+use felix_uring_server::tls::{ClientCertSource, ClientTls, PeerTls, PeerTlsPaths};
 use shard_executor::rt;
 
 /// The node id of the relay's owner, which its certificate carries.

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::{bail, Context, Result};
 use bytes::{Bytes, BytesMut};
 use clap::Args;
-use felix_uring::driver::quic::{
+use felix_uring_server::quic::{
     ConnId, Pump, PumpEvent, ServerSetup, ServerTls, StreamId, TransportSettings,
 };
 use shard_executor::rt;

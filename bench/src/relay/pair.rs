@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{bail, Context, Result};
-use felix_uring::cluster::{Authority, ChildProcess, ChildSpec};
-use felix_uring::ids::NodeId;
+use felix_uring_protocol::ids::NodeId;
+use felix_uring_server::cluster::{Authority, ChildProcess, ChildSpec};
 
 use super::net::{INGRESS_ID, OWNER_ID};
 use crate::cpu::process_cpu_seconds_of;

@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use felix_uring::admin;
-use felix_uring::cluster::Cluster;
+use felix_uring_server::admin;
+use felix_uring_server::cluster::Cluster;
 use serde::Serialize;
 use serde_json::Value;
 

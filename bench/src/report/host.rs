@@ -47,7 +47,7 @@ pub fn utc_now() -> String {
 
 /// The git commit of the build, with `+` for uncommitted changes; empty when built outside a checkout.
 pub fn commit() -> String {
-    felix_uring::version::commit().to_owned()
+    felix_uring_protocol::version::commit().to_owned()
 }
 
 fn file_system(dir: &Path) -> String {

@@ -4,8 +4,8 @@
 
 use anyhow::{bail, Result};
 use bytes::{Buf, Bytes, BytesMut};
-use felix_uring::wire::client::messages::Answer;
-use felix_uring::wire::client::{FrameReader, Payloads, ReadLimits, ToClient};
+use felix_uring_protocol::wire::client::messages::Answer;
+use felix_uring_protocol::wire::client::{FrameReader, Payloads, ReadLimits, ToClient};
 
 use crate::client::next_frame;
 use crate::relay::frames::HEADER_BYTES;
@@ -81,8 +81,8 @@ mod tests {
     use super::*;
     use crate::record::RecordMaker;
     use bytes::BufMut;
-    use felix_uring::wire::client::messages::EventStreamHello;
-    use felix_uring::wire::client::{encode_message, EventBatch};
+    use felix_uring_protocol::wire::client::messages::EventStreamHello;
+    use felix_uring_protocol::wire::client::{encode_message, EventBatch};
 
     fn decoded(mut listener: EventDecoder, bytes: &[u8]) -> Vec<(Option<u64>, usize)> {
         let mut decoded = Vec::new();

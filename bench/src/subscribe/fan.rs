@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{bail, Context, Result};
 use bytes::{Bytes, BytesMut};
-use felix_uring::driver::quic::{ConnId, EndpointId, Pump, PumpEvent};
-use felix_uring::wire::client::messages::StartAt;
-use felix_uring::wire::client::{encode_message, Features, FrameReader, ReadLimits};
+use felix_uring_protocol::wire::client::messages::StartAt;
+use felix_uring_protocol::wire::client::{encode_message, Features, FrameReader, ReadLimits};
+use felix_uring_server::quic::{ConnId, EndpointId, Pump, PumpEvent};
 use quinn_proto::ClientConfig;
 use shard_executor::rt;
 

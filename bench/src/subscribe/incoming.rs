@@ -4,8 +4,8 @@ use std::time::Instant;
 
 use anyhow::{bail, ensure, Result};
 use bytes::Bytes;
-use felix_uring::wire::client::messages::Answer;
-use felix_uring::wire::client::ToClient;
+use felix_uring_protocol::wire::client::messages::Answer;
+use felix_uring_protocol::wire::client::ToClient;
 
 use super::decode::Delivery;
 use super::fan::{Fan, Stage};

@@ -22,9 +22,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Result;
-use felix_uring::cli::{CommandError, Exit};
-use felix_uring::cluster::{Cluster, ShardedSpec};
-use felix_uring::wire::client::messages::OwnedKind;
+use felix_uring_protocol::wire::client::messages::OwnedKind;
+use felix_uring_server::cli::{CommandError, Exit};
+use felix_uring_server::cluster::{Cluster, ShardedSpec};
 
 use crate::client::{trust, Protocol, ReadPlan};
 use crate::cpu::{plan_cpus, usable_cpus, CpuPlan};

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{bail, Result};
 use bytes::{Buf, Bytes, BytesMut};
-use felix_uring::cluster::{Authority, ChildProcess};
-use felix_uring::driver::quic::{Pump, PumpEvent};
+use felix_uring_server::cluster::{Authority, ChildProcess};
+use felix_uring_server::quic::{Pump, PumpEvent};
 use shard_executor::rt;
 
 use crate::client::wait;

@@ -2,9 +2,9 @@
 
 use base64::prelude::{Engine, BASE64_STANDARD};
 use bytes::Bytes;
-use felix_uring::cluster::{NAMESPACE, TENANT};
-use felix_uring::wire::client::{AckGranularity, AckRequest, PublishBatch};
-use felix_uring::wire::internal::Payloads;
+use felix_uring_protocol::wire::client::{AckGranularity, AckRequest, PublishBatch};
+use felix_uring_protocol::wire::internal::Payloads;
+use felix_uring_server::cluster::{NAMESPACE, TENANT};
 use serde_json::{json, Value};
 
 /// The stream and the cache named `STORED` are filled before the run; those named `FLOODED` are written during it.

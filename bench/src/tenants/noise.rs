@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{ensure, Result};
 use bytes::Bytes;
-use felix_uring::wire::client::{FrameReader, ReadEvent, ReadLimits};
+use felix_uring_protocol::wire::client::{FrameReader, ReadEvent, ReadLimits};
 use serde::Serialize;
 use serde_json::json;
 use tokio::task::spawn_local;

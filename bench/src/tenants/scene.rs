@@ -6,8 +6,8 @@ use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
-use felix_uring::auth::{mint, MintRequest};
-use felix_uring::cluster::{
+use felix_uring_protocol::auth::{mint, MintRequest};
+use felix_uring_server::cluster::{
     open_or_create_signing_key, Cluster, EtcdSpec, ShardedSpec, KEY_ID, NAMESPACE,
 };
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Args;
-use felix_uring::driver::quic::probe::ProbeReport;
+use felix_uring_server::quic::probe::ProbeReport;
 use serde::{Deserialize, Serialize};
 
 use super::measure::{measure, Shape};

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use felix_uring::driver::quic::probe::{self, ProbeReport};
-use felix_uring::driver::quic::{bind_udp, TransportSettings};
+use felix_uring_server::quic::probe::{self, ProbeReport};
+use felix_uring_server::quic::{bind_udp, TransportSettings};
 
 use super::server::{ServerProcess, Side};
 use crate::client::any_local;

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{bail, Context, Result};
 use clap::{Args, ValueEnum};
-use felix_uring::cluster::ChildProcess;
-use felix_uring::driver::quic::probe::{self, ProbeIdentity, ProbeReport};
-use felix_uring::driver::quic::{TransportSettings, UdpIo};
+use felix_uring_server::cluster::ChildProcess;
+use felix_uring_server::quic::probe::{self, ProbeIdentity, ProbeReport};
+use felix_uring_server::quic::{TransportSettings, UdpIo};
 use serde::{Deserialize, Serialize};
 
 use crate::cpu::on_executor;

@@ -5,7 +5,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{anyhow, Context, Result};
-use felix_uring::cluster::Cluster;
+use felix_uring_server::cluster::Cluster;
 
 use super::gauges::Gauges;
 use super::report::{CacheOutcome, CatchUp};

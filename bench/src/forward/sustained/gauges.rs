@@ -4,7 +4,7 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
 use anyhow::Result;
-use felix_uring::cluster::Cluster;
+use felix_uring_server::cluster::Cluster;
 use procfs::process::Process;
 
 use crate::cpu::resident_bytes;

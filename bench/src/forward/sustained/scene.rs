@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use clap::Args;
-use felix_uring::cli::CommandError;
-use felix_uring::cluster::ShardedSpec;
+use felix_uring_server::cli::CommandError;
+use felix_uring_server::cluster::ShardedSpec;
 
 use crate::client::StreamShard;
 use crate::forward::{ForwardArgs, OWN_STREAM};

@@ -1,0 +1,237 @@
+//! The end of a publish: its answer and its counters.
+
+use bytes::BytesMut;
+
+use super::requests::forwarded;
+use super::stream::{client_code, Stream};
+use super::Clients;
+use crate::catalog::RouteTable;
+use crate::event_loop::context::{ClientBatch, Context, Failure, StreamReply};
+use crate::event_loop::host::{Host, Network};
+use crate::ids::Offset;
+use crate::metrics::{AckOutcome, ClientCode, CoreMetrics, UnackedDrop};
+use crate::proto::client_code::of_refused_batch;
+use crate::proto::client_session::{OwedId, RefusedFrame};
+use crate::proto::convert::PeerReply;
+use crate::proto::forward::ForwardOp;
+use crate::proto::outcome::{Appended, Outcome, Target};
+use crate::wire::client::messages::RefusedReason;
+use crate::wire::client::{ErrorCode, Refusal, RetryClass, ShardOwner};
+
+/// Buffers that all acks of a core are made in.
+#[derive(Default)]
+pub(super) struct AckScratch {
+    frames: BytesMut,
+    owner: OwnerText,
+}
+
+/// The owner that the last forwarded ack named; the next one mostly names the same.
+#[derive(Default)]
+struct OwnerText(Option<ShardOwner>);
+
+impl OwnerText {
+    fn of(&mut self, routes: &RouteTable, target: &Target) -> &ShardOwner {
+        let node = target.node.as_str();
+        let addr = routes
+            .node_by_id(node)
+            .map(|it| &*routes.node(it).client_addr);
+        self.0
+            .take_if(|it| it.node_id != node || it.addr.as_deref() != addr);
+        let owner = self.0.get_or_insert_with(|| ShardOwner {
+            node_id: node.to_owned(),
+            addr: addr.map(str::to_owned),
+            generation: 0,
+        });
+        owner.generation = target.generation.0;
+        owner
+    }
+}
+
+impl Clients {
+    /// The reply of this broker's own log.
+    pub(crate) fn handle_appended(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        batch: ClientBatch,
+        result: Result<Appended, Failure>,
+    ) {
+        let result = result.map_err(|failure| failure.to_client(true));
+        self.settle_batch(cx, batch, result.map(|at| (at.first_written(), None)));
+    }
+
+    /// The reply to batches of a producer, each of which has an outcome of its own.
+    pub(crate) fn handle_produced(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        batch: ClientBatch,
+        result: Result<StreamReply, Failure>,
+    ) {
+        let outcomes = match result {
+            Ok(StreamReply::Produced(outcomes)) => outcomes,
+            Ok(_) => return self.handle_appended(cx, batch, Err(Failure::StorageFailed)),
+            Err(failure) => return self.handle_appended(cx, batch, Err(failure)),
+        };
+        count_settled(cx, &batch);
+        let stored = batch
+            .publishes()
+            .zip(&outcomes)
+            .filter(|(_, it)| it.is_ok());
+        let (count, records) = stored.fold((0, 0), |(count, sum), (it, _)| {
+            (count + 1, sum + u64::from(it.records))
+        });
+        cx.metrics.publishes_acked.add(AckOutcome::Local, count);
+        cx.metrics.published_records.add(records);
+        cx.metrics
+            .published_bytes
+            .add(batch.bytes as u64 * count / outcomes.len().max(1) as u64);
+        self.respond(cx, batch.origin, batch.bytes, |stream| {
+            let mut frames = 0;
+            for (publish, outcome) in batch.publishes().zip(outcomes) {
+                match outcome {
+                    Ok(offset) => {
+                        let at = (offset.map(Offset), None);
+                        frames += u64::from(stream.state.session.settle_into(
+                            publish.owed,
+                            at,
+                            &mut stream.shared.acks.frames,
+                        ));
+                    }
+                    Err(reason) => stream.refuse_batch(publish.owed, reason),
+                }
+            }
+            stream.send_acks(frames);
+        });
+    }
+
+    pub(super) fn publish_forwarded(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        batch: ClientBatch,
+        outcome: Outcome<PeerReply>,
+    ) {
+        let result = forwarded(ForwardOp::Publish, outcome, |reply, owner| match reply {
+            PeerReply::Appended(at) => Some((at.first_written(), Some(owner))),
+            _ => None,
+        });
+        self.settle_batch(cx, batch, result);
+    }
+
+    /// A stored batch has its first offset, and the broker that stored it if it was forwarded.
+    fn settle_batch(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        batch: ClientBatch,
+        result: Result<(Option<Offset>, Option<Target>), Refusal>,
+    ) {
+        let (m, publishes) = (&cx.metrics, 1 + batch.rest.len() as u64);
+        count_settled(cx, &batch);
+        match &result {
+            Ok((_, owner)) => {
+                let path = owner
+                    .as_ref()
+                    .map_or(AckOutcome::Local, |_| AckOutcome::Forwarded);
+                let records = batch.publishes().map(|it| u64::from(it.records));
+                m.publishes_acked.add(path, publishes);
+                m.published_records.add(records.sum());
+                m.published_bytes.add(batch.bytes as u64);
+            }
+            Err(refusal) => batch
+                .publishes()
+                .for_each(|it| count_failed(m, it.is_acked, refusal)),
+        }
+        self.respond(cx, batch.origin, batch.bytes, |stream| match result {
+            Ok((first, owner)) => stream.acknowledge(&batch, first, owner),
+            Err(refusal) => batch
+                .publishes()
+                .for_each(|it| stream.state.session.settle(it.owed, Err(refusal.clone()))),
+        });
+    }
+}
+
+impl<H: Host> Stream<'_, H> {
+    /// Tells each publish of a stored batch its own offset.
+    fn acknowledge(
+        &mut self,
+        batch: &ClientBatch,
+        mut next: Option<Offset>,
+        owner: Option<Target>,
+    ) {
+        let AckScratch {
+            frames,
+            owner: text,
+        } = &mut self.shared.acks;
+        let owner = owner.map(|it| text.of(&self.cx.routes, &it));
+        let mut count = 0;
+        for publish in batch.publishes() {
+            let at = (next.filter(|_| publish.records > 0), owner);
+            next = next.map(|it| Offset(it.0.saturating_add(publish.records.into())));
+            count += u64::from(self.state.session.settle_into(publish.owed, at, frames));
+        }
+        self.send_acks(count);
+    }
+
+    fn send_acks(&mut self, count: u64) {
+        let (frames, m) = (&mut self.shared.acks.frames, &self.cx.metrics);
+        if count > 0 {
+            m.client_frames_out.add(count);
+            m.client_bytes_out.add(frames.len() as u64);
+            // A stream or connection that is gone takes its answers with it.
+            let _ = self.cx.pump.send_copy(self.id.0, self.id.1, frames);
+            frames.clear();
+        }
+    }
+
+    pub(super) fn refuse_batch(&mut self, owed: OwedId, reason: RefusedReason) {
+        count_failed(&self.cx.metrics, true, &of_refused_batch(&reason));
+        self.state.session.settle_refused(owed, reason);
+    }
+}
+
+fn count_settled(cx: &Context<impl Host>, batch: &ClientBatch) {
+    let (m, publishes) = (&cx.metrics, 1 + batch.rest.len() as u64);
+    m.publishes_in_flight.sub(publishes);
+    m.publish_in_flight_bytes.sub(batch.bytes as u64);
+    m.publish_ack_us
+        .record_many_us(cx.elapsed_us(batch.taken_at), publishes);
+}
+
+pub(super) fn count_failed(m: &CoreMetrics, is_acked: bool, refusal: &Refusal) {
+    let is_unknown = refusal.class() == Some(RetryClass::OutcomeUnknown);
+    match (is_acked, is_unknown, client_code(refusal)) {
+        (false, true, _) => m.publishes_dropped.inc(UnackedDrop::OutcomeUnknown),
+        (false, false, code) => m.publishes_dropped.inc(drop_reason_of(code)),
+        (true, true, _) => m.publishes_unknown.inc(),
+        (true, false, Some(code)) => m.publishes_refused.inc(code),
+        (true, false, None) => {}
+    }
+}
+
+/// Counts what a stream's machine refused by itself.
+pub(super) fn count_refused_frame(m: &CoreMetrics, what: RefusedFrame, code: ErrorCode) {
+    let code = ClientCode::from_number(code.number());
+    match (what, code) {
+        (RefusedFrame::SilentPublish, code) => {
+            m.publishes_unacked.inc();
+            m.publishes_dropped.inc(drop_reason_of(code));
+        }
+        (RefusedFrame::Publish, Some(code)) => m.publishes_refused.inc(code),
+        (RefusedFrame::Request, Some(code)) => m.requests_refused.inc(code),
+        (RefusedFrame::Publish | RefusedFrame::Request, None) => {
+            m.internal_faults.inc();
+        }
+    }
+}
+
+/// Why a publish that wanted no answer came to nothing.
+fn drop_reason_of(code: Option<ClientCode>) -> UnackedDrop {
+    match code {
+        Some(ClientCode::NotFound) => UnackedDrop::NotFound,
+        Some(ClientCode::Forbidden | ClientCode::Unauthenticated) => UnackedDrop::Forbidden,
+        Some(ClientCode::InvalidRequest) => UnackedDrop::Malformed,
+        Some(ClientCode::LimitExceeded) => UnackedDrop::TooLarge,
+        Some(ClientCode::Overloaded) => UnackedDrop::Overloaded,
+        Some(ClientCode::Draining) => UnackedDrop::Draining,
+        Some(ClientCode::Storage) => UnackedDrop::Storage,
+        Some(_) | None => UnackedDrop::ShardUnavailable,
+    }
+}

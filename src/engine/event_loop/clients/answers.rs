@@ -1,0 +1,383 @@
+//! Requests whose answers carry stored data: each reserves room, waits if there is none, and is answered in a slice.
+//!
+//! A request first goes to its shard with the usual room. If its answer is larger, the shard changes nothing and names
+//! the size. The request is then parked at its connection until that much can be reserved, and sent again.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::stream::{send_frames, Stream};
+use super::{Clients, Router};
+use crate::event_loop::context::{
+    ClientCache, ClientGroup, ClientQuery, Context, Failure, Room, Throttled,
+};
+use crate::event_loop::host::Host;
+use crate::limits::{Limit, MAX_CLIENT_FRAME_BYTES, USUAL_ANSWER_BYTES};
+use crate::proto::client_session::{LargeAnswer, Requested};
+use crate::proto::quota::Direction;
+use crate::proto::scheduler::Activity;
+use crate::proto::shares::{Queues, Tenant};
+use crate::transport::{ConnId, StreamId};
+use crate::wire::client::{Answer, ErrorCode, Refusal};
+
+/// Parked requests are refused when none of their connection has found room for this long.
+const MAX_WAIT: Duration = Duration::from_secs(10);
+/// Of one connection. Streams that are reset leave theirs behind, so the limits of streams do not bound them.
+const MAX_PARKED: usize = 16_384;
+
+pub(super) enum Parked {
+    Cache(Box<ClientCache>),
+    Query(Box<ClientQuery>),
+    Group(Box<ClientGroup>),
+}
+
+/// The end of a request: its stream, its class, the bytes it has in flight, and its reservation.
+pub(super) struct Ending {
+    pub origin: (ConnId, StreamId),
+    pub class: Requested,
+    pub bytes: usize,
+    pub room: Room,
+}
+
+impl Parked {
+    fn origin(&self) -> (ConnId, StreamId) {
+        match self {
+            Self::Cache(it) => it.origin,
+            Self::Query(it) => it.origin,
+            Self::Group(it) => it.origin,
+        }
+    }
+
+    fn room(&mut self) -> &mut Room {
+        match self {
+            Self::Cache(it) => &mut it.room,
+            Self::Query(it) => &mut it.room,
+            Self::Group(it) => &mut it.room,
+        }
+    }
+
+    pub(super) fn ending(mut self) -> Ending {
+        let (class, bytes) = match &self {
+            Self::Cache(it) => (it.class, it.bytes),
+            Self::Query(it) => (Requested::OneShotAtLeader, it.bytes),
+            Self::Group(it) => (it.class, 0),
+        };
+        let (origin, room) = (self.origin(), std::mem::take(self.room()));
+        Ending {
+            origin,
+            class,
+            bytes,
+            room,
+        }
+    }
+}
+
+/// What of one connection waits for room.
+#[derive(Default)]
+pub(super) struct Waiting {
+    /// With the bytes that each needs.
+    parked: VecDeque<(Parked, usize)>,
+    moved_at: Option<Instant>,
+    credit: Credit,
+    /// Streams that are not read meanwhile.
+    streams: Vec<StreamId>,
+}
+
+/// Where the first parked request of a connection stands with its tenant's rate out.
+#[derive(Default, Clone, Copy, PartialEq, Eq)]
+enum Credit {
+    #[default]
+    NotRequested,
+    Awaited,
+    Granted,
+}
+
+impl Waiting {
+    /// The rate allows the first parked request.
+    pub(super) fn release(&mut self, now: Instant) {
+        (self.credit, self.moved_at) = (Credit::Granted, Some(now));
+    }
+
+    fn is_empty(&self) -> bool {
+        self.parked.is_empty() && self.streams.is_empty()
+    }
+}
+
+enum Unsent {
+    Whole(Result<Answer, Refusal>),
+    Begun(LargeAnswer),
+}
+
+#[derive(Default)]
+pub(super) struct Answers {
+    /// The connections of which something waits.
+    waiting: VecDeque<ConnId>,
+    unsent: Queues<(Tenant, Ending, Unsent)>,
+}
+
+impl<H: Host> Stream<'_, H> {
+    /// Reserves `likely` bytes if there is room for them now, and the usual room otherwise.
+    pub(super) fn reserve(&mut self, likely: usize) -> Room {
+        let (conn, tenant) = (self.id.0, self.conn.usage.tenant);
+        let meter = self.state.quota.meter.as_ref();
+        let is_granted = likely > USUAL_ANSWER_BYTES
+            && self.conn.waiting.parked.is_empty()
+            && self.cx.has_room_for_large_answer(conn, tenant)
+            && meter.is_none_or(|it| self.cx.is_within_rate(it, tenant, likely));
+        let bytes = if is_granted {
+            likely
+        } else {
+            USUAL_ANSWER_BYTES
+        };
+        self.cx.reserve_room(conn, tenant, bytes)
+    }
+
+    fn answer_with(&mut self, frame: bytes::Bytes) {
+        if self.state.session.can_answer() {
+            self.cx
+                .count_unread(self.id, self.conn.usage.tenant, frame.len());
+            send_frames(self.cx, self.id, frame, 1);
+        }
+        self.state.session.on_answered();
+    }
+
+    /// The stream is read again when its connection has room.
+    pub(super) fn wait_for_room(&mut self) {
+        let stream = self.id.1;
+        if !self.conn.waiting.streams.contains(&stream) {
+            self.list_waiting().streams.push(stream);
+        }
+    }
+
+    fn list_waiting(&mut self) -> &mut Waiting {
+        if self.conn.waiting.is_empty() {
+            self.shared.answers.waiting.push_back(self.id.0);
+        }
+        &mut self.conn.waiting
+    }
+
+    pub(super) fn park(&mut self, mut request: Parked, bytes: usize) {
+        self.cx.release_room(std::mem::take(request.room()));
+        let (now, bytes) = (self.cx.now, bytes.min(MAX_CLIENT_FRAME_BYTES as usize));
+        let waiting = self.list_waiting();
+        if waiting.parked.is_empty() {
+            waiting.moved_at = Some(now);
+        }
+        waiting.parked.push_back((request, bytes));
+    }
+
+    /// Returns the request if it cannot be sent.
+    fn send_again(
+        &mut self,
+        router: &mut Router<'_>,
+        request: Parked,
+    ) -> Option<(Parked, Refusal)> {
+        let routes = Arc::clone(&self.cx.routes);
+        match request {
+            Parked::Cache(it) => return self.send_cache_again(router, &routes, it),
+            Parked::Query(it) => super::at_leader::ask_again(self.cx, it),
+            Parked::Group(it) => self.send_group(it),
+        }
+        None
+    }
+}
+
+impl Clients {
+    /// The answer of a request needs `bytes`, which is more than it has reserved.
+    pub(super) fn park(&mut self, cx: &mut Context<impl Host>, request: Parked, bytes: usize) {
+        let origin = request.origin();
+        let conn = self.conns.get(&origin.0);
+        if conn.is_some_and(|(it, streams)| {
+            it.waiting.parked.len() < MAX_PARKED && streams.contains_key(&origin.1)
+        }) {
+            self.with_stream(cx, origin, |stream| stream.park(request, bytes));
+        } else {
+            self.refuse_parked(cx, request);
+        }
+    }
+
+    fn refuse_parked(&mut self, cx: &mut Context<impl Host>, request: Parked) {
+        let refusal = Failure::Full(Limit::QueuedBytes).to_client(false);
+        self.end_request(cx, request.ending(), Err(refusal));
+    }
+
+    /// Answers now if the tenant has time left, and in a later turn otherwise.
+    pub(super) fn end_request(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        ending: Ending,
+        result: Result<Answer, Refusal>,
+    ) {
+        let Some(tenant) = self.conns.get(&ending.origin.0).map(|it| it.0.usage.tenant) else {
+            return cx.release_room(ending.room);
+        };
+        let unsent = &mut self.shared.answers.unsent;
+        match !unsent.holds(tenant) && cx.start_slice(tenant, Activity::Answering) {
+            true => self.send_answer(cx, tenant, ending, Unsent::Whole(result)),
+            false => unsent.push(tenant, (tenant, ending, Unsent::Whole(result))),
+        }
+    }
+
+    /// Sends an answer, or takes one step in encoding a large one.
+    fn send_answer(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        tenant: Tenant,
+        ending: Ending,
+        mut unsent: Unsent,
+    ) {
+        let (origin, bytes) = (ending.origin, ending.bytes);
+        if let Unsent::Whole(Ok(answer)) = &mut unsent {
+            let streams = self.conns.get_mut(&origin.0).map(|it| &mut it.1);
+            if let (Answer::CacheValue(it), Some(state)) =
+                (&answer, streams.and_then(|it| it.get_mut(&origin.1)))
+            {
+                state.usage.value_bytes = it.value.as_ref().map_or(0, |it| it.0.len());
+            }
+            match LargeAnswer::take_from(answer) {
+                Some(Ok(large)) => unsent = Unsent::Begun(large),
+                Some(Err(error)) => {
+                    unsent = Unsent::Whole(Err(Refusal::new(
+                        ErrorCode::LimitExceeded,
+                        error.to_string(),
+                    )))
+                }
+                None => {}
+            }
+        }
+        match unsent {
+            Unsent::Whole(Ok(answer)) => self.respond(cx, origin, bytes, |it| it.answer(answer)),
+            Unsent::Whole(Err(refusal)) => {
+                self.respond(cx, origin, bytes, |it| it.refuse(ending.class, refusal))
+            }
+            Unsent::Begun(mut large) => match large.step() {
+                Some(frame) => self.respond(cx, origin, bytes, |it| it.answer_with(frame)),
+                // It keeps its place, so that the answers of a stream keep their order.
+                None => {
+                    return self
+                        .shared
+                        .answers
+                        .unsent
+                        .push_front(tenant, (tenant, ending, Unsent::Begun(large)))
+                }
+            },
+        }
+        cx.release_room(ending.room);
+    }
+
+    /// Once a turn: sends the answers that have waited for a slice.
+    pub(crate) fn send_answers(&mut self, cx: &mut Context<impl Host>) {
+        while let Some((tenant, ending, unsent)) = self
+            .shared
+            .answers
+            .unsent
+            .pop(|it| cx.start_slice(it, Activity::Answering))
+        {
+            self.send_answer(cx, tenant, ending, unsent);
+        }
+        cx.end_slice();
+    }
+
+    pub(super) fn has_answers_to_send(&self, cx: &Context<impl Host>) -> bool {
+        cx.has_runnable(&self.shared.answers.unsent)
+    }
+
+    pub(crate) fn unsent_answers(&self) -> usize {
+        self.shared.answers.unsent.len()
+    }
+
+    /// Call after the flush: what has waited for room goes on, a request of each connection in turn. True if one did.
+    pub(crate) fn use_room<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        mut router: Router<'_>,
+    ) -> bool {
+        let mut served = Vec::new();
+        for _ in 0..self.shared.answers.waiting.len() {
+            let conn = self.shared.answers.waiting.pop_front();
+            let Some((conn, (client, streams))) =
+                conn.and_then(|it| Some((it, self.conns.get_mut(&it)?)))
+            else {
+                continue;
+            };
+            let (tenant, waiting) = (client.usage.tenant, &mut client.waiting);
+            if !waiting.streams.is_empty() && self.shared.usage.has_room(cx, conn, tenant) {
+                cx.read_again
+                    .extend(waiting.streams.drain(..).map(|it| (conn, it)));
+            }
+            let has_room = !waiting.parked.is_empty() && cx.has_room_for_large_answer(conn, tenant);
+            if let (true, Credit::NotRequested, Some((request, bytes))) =
+                (has_room, waiting.credit, waiting.parked.front())
+            {
+                let stream = streams.get(&request.origin().1);
+                let meter = stream.and_then(|it| it.quota.meter.as_ref());
+                if let Some(meter) = meter.filter(|it| !cx.is_within_rate(it, tenant, *bytes)) {
+                    waiting.credit = Credit::Awaited;
+                    let waiter = Throttled::Answer(conn, *bytes as u64);
+                    cx.throttle(meter, Direction::Out, waiter);
+                }
+            }
+            let is_late = waiting.moved_at.is_some_and(|at| cx.now >= at + MAX_WAIT);
+            if has_room {
+                waiting.moved_at = Some(cx.now);
+            }
+            // A rate only slows requests down, so none is refused for the time that it waits for credit.
+            let next = ((has_room || is_late) && waiting.credit != Credit::Awaited)
+                .then(|| waiting.parked.pop_front())
+                .flatten();
+            if next.is_some() {
+                waiting.credit = Credit::NotRequested;
+            }
+            let stays = !waiting.is_empty();
+            match next {
+                Some((request, bytes)) => served.push((
+                    request,
+                    has_room.then(|| cx.reserve_room(conn, tenant, bytes)),
+                    stays,
+                )),
+                None if stays => self.shared.answers.waiting.push_back(conn),
+                None => {}
+            }
+        }
+        let has_served = !served.is_empty();
+        for (request, room, stays) in served {
+            // Behind those that got nothing.
+            self.shared
+                .answers
+                .waiting
+                .extend(stays.then_some(request.origin().0));
+            match room {
+                Some(room) => self.send_parked(cx, &mut router, request, room),
+                None => self.refuse_parked(cx, request),
+            }
+        }
+        has_served
+    }
+
+    fn send_parked<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        router: &mut Router<'_>,
+        mut request: Parked,
+        room: Room,
+    ) {
+        *request.room() = room;
+        let (origin, mut refused) = (request.origin(), None);
+        let mut request = Some(request);
+        self.with_stream(cx, origin, |stream| {
+            // A poll must not claim records for a client that no longer listens.
+            let is_poll = |it: &mut Parked| matches!(it, Parked::Group(_));
+            if let Some(request) =
+                request.take_if(|it| stream.state.session.can_answer() || !is_poll(it))
+            {
+                refused = stream.send_again(router, request);
+            }
+        });
+        if let Some((request, refusal)) = refused {
+            self.end_request(cx, request.ending(), Err(refusal));
+        } else if let Some(request) = request {
+            self.refuse_parked(cx, request);
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! The authentication of one stream.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use super::stream::Stream;
+use crate::auth::{Action, AuthError, Denial, Grant, Issue, Refused, Resource, Verified};
+use crate::event_loop::host::Host;
+use crate::metrics::ClientCode;
+use crate::proto::client_code::of_route_refusal;
+use crate::proto::ownership::RouteRefusal;
+use crate::wire::client::{ErrorCode, Features, Flags, Refusal, Request, ServerOffer};
+use crate::wire::internal::Credential;
+
+/// Who a stream authenticated as.
+pub(super) struct Identity {
+    pub grant: Arc<Grant>,
+    pub issue: Issue,
+    /// Goes along with everything forwarded; the owner verifies it again.
+    pub credential: Credential,
+}
+
+impl Identity {
+    /// Comes before any lookup, so that a token learns nothing of what it may not use.
+    pub(super) fn authorize(&self, action: Action, resource: Resource<'_>) -> Result<(), Refusal> {
+        match self.grant.allows(action, &resource) {
+            true => Ok(()),
+            false => Err(of_route_refusal(RouteRefusal::Forbidden)),
+        }
+    }
+
+    /// The same for one key of a cache, or with `is_prefix` for all that begin with `key`.
+    pub(super) fn authorize_key(
+        &self,
+        action: Action,
+        cache: [&str; 3],
+        key: &str,
+        is_prefix: bool,
+    ) -> Result<(), Refusal> {
+        match self.grant.allows_key(action, cache, key, is_prefix) {
+            true => Ok(()),
+            false => Err(of_route_refusal(RouteRefusal::Forbidden)),
+        }
+    }
+}
+
+/// What this broker serves. A bit may stand here only if all it promises works.
+fn server_offer(publish_window: usize) -> ServerOffer {
+    ServerOffer {
+        // It sends neither event batches that name their subscription, nor offsets without an event.
+        flags: Flags::ALL.bits() & !(Flags::EVENT_BATCH | Flags::EVENT_SKIPPED).bits(),
+        features: Features::ALL,
+        listener_ports: Vec::new(),
+        publish_window: u32::try_from(publish_window).ok(),
+    }
+}
+
+impl<H: Host> Stream<'_, H> {
+    pub(super) fn authenticate(&mut self, request: &Request) {
+        let Request::Auth(auth) = request else {
+            return self.cx.metrics.internal_faults.inc();
+        };
+        if let Err(refusal) = self.check_takes_clients() {
+            self.cx.metrics.requests_refused.inc(ClientCode::Draining);
+            let offer = server_offer(self.cx.settings.stream_limits.publishes);
+            return self.state.session.on_verified(&offer, Err(refusal));
+        }
+        let (cx, last) = (&mut *self.cx, self.conn.last_identity.clone());
+        let now_s = cx.wall_us / 1_000_000;
+        // A token that was read from a file ends in a newline.
+        let token = auth.token.trim_ascii();
+        let verdict = cx
+            .verifier
+            .verify_stream(token, &auth.tenant_id, now_s)
+            .and_then(|verified| identity_of(verified, token, last));
+        let outcome = match verdict {
+            Ok(identity) => self.join_tenant(&identity.grant.tenant).map(|()| {
+                self.cx.metrics.auth_accepted.inc();
+                self.conn.session.on_authenticated();
+                let expiry_s = self.cx.verifier.stream_expiry_s(&identity.grant);
+                self.shared
+                    .access
+                    .note_expiry(self.id.0, &mut self.conn.access, expiry_s);
+                self.conn.last_identity = Some(Rc::clone(&identity));
+                self.state.identity = Some(identity);
+            }),
+            Err(denial) => {
+                let who = Refused {
+                    remote: self.conn.remote,
+                    tenant: &auth.tenant_id,
+                    subject: None,
+                };
+                cx.verifier
+                    .refusals
+                    .log(cx.now, "a token was refused", who, denial);
+                cx.metrics.auth_refused.inc();
+                // Also for a revoked token: only after this code does a client ask its provider for another.
+                Err(Refusal::new(
+                    ErrorCode::Unauthenticated,
+                    denial.client_text(),
+                ))
+            }
+        };
+        self.state.session.on_verified(
+            &server_offer(self.cx.settings.stream_limits.publishes),
+            outcome,
+        );
+    }
+}
+
+/// The identity of a verified token: that of the stream before when it is the same.
+fn identity_of(
+    Verified { grant, issue }: Verified,
+    token: &str,
+    last: Option<Rc<Identity>>,
+) -> Result<Rc<Identity>, Denial> {
+    let is_same =
+        |last: &Rc<Identity>| Arc::ptr_eq(&last.grant, &grant) && last.credential.as_str() == token;
+    if let Some(last) = last.filter(is_same) {
+        return Ok(last);
+    }
+    match Credential::new(token) {
+        Ok(credential) => Ok(Rc::new(Identity {
+            grant,
+            issue,
+            credential,
+        })),
+        Err(_) => Err(AuthError::Malformed.into()),
+    }
+}

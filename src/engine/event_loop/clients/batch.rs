@@ -1,0 +1,167 @@
+//! Joins the small publishes that one read of a client stream holds for one shard, so that they share
+//! a forward, a message to another core and an append. Nothing waits for more to arrive.
+//!
+//! Invariant: the publishes of a stream to a shard leave in the order they came.
+
+use std::sync::Arc;
+
+use super::stream::Stream;
+use super::Router;
+use crate::catalog::{RouteTable, ShardRoute, StreamRoute};
+use crate::event_loop::context::{ClientBatch, ClientPublish, StreamOp, Waiter, Work};
+use crate::event_loop::forwarding::ForwardWork;
+use crate::event_loop::host::Host;
+use crate::proto::client_session::Written;
+use crate::proto::outcome::Target;
+use crate::proto::stream::Sequenced;
+use crate::wire::client::{ProducerSequence, Refusal};
+use crate::wire::internal::Payloads;
+
+/// Past this size, copying the records costs more than the requests that it saves.
+const MAX_JOINED_BYTES: usize = 32 << 10;
+/// Shards with an open batch; they are searched one by one.
+const MAX_OPEN: usize = 32;
+
+/// The batches of one read that can still grow.
+pub(super) struct OpenBatches<'r> {
+    pub routes: &'r RouteTable,
+    /// The stream of the last publish, which its client is allowed to publish to.
+    pub allowed: Option<&'r StreamRoute>,
+    open: Vec<Batch<'r>>,
+}
+
+struct Batch<'r> {
+    shard: &'r ShardRoute,
+    /// `None` if this broker serves the shard.
+    owner: Option<Target>,
+    /// Of its first publish; the others follow in sequence.
+    producer: Option<ProducerSequence>,
+    first: Payloads,
+    rest: Vec<Payloads>,
+    waiter: ClientBatch,
+}
+
+impl Batch<'_> {
+    fn next_producer(&self) -> Option<ProducerSequence> {
+        self.producer.map(|first| ProducerSequence {
+            sequence: first.sequence.saturating_add(1 + self.rest.len() as u64),
+            ..first
+        })
+    }
+}
+
+impl<'r> OpenBatches<'r> {
+    pub(super) fn new(routes: &'r RouteTable) -> Self {
+        Self {
+            routes,
+            allowed: None,
+            open: Vec::new(),
+        }
+    }
+}
+
+impl<H: Host> Stream<'_, H> {
+    /// Takes a publish that has passed its checks. Returns its result if that is known at once.
+    pub(super) fn add_to_batch<'r>(
+        &mut self,
+        router: &mut Router<'_>,
+        batches: &mut OpenBatches<'r>,
+        (shard, payloads, producer): (&'r ShardRoute, Payloads, Option<ProducerSequence>),
+        publish: ClientPublish,
+    ) -> Option<Result<Written, Refusal>> {
+        let bytes = payloads.as_wire().len();
+        let open = &mut batches.open;
+        match open.iter().position(|it| std::ptr::eq(it.shard, shard)) {
+            Some(at)
+                if open[at].waiter.bytes + bytes <= MAX_JOINED_BYTES
+                    && open[at].next_producer() == producer =>
+            {
+                let batch = &mut open[at];
+                if batch.rest.is_empty() {
+                    let likely = (MAX_JOINED_BYTES / bytes).min(64);
+                    batch.rest.reserve(likely);
+                    batch.waiter.rest.reserve(likely);
+                }
+                batch.rest.push(payloads);
+                batch.waiter.rest.push(publish);
+                batch.waiter.bytes += bytes;
+                self.conn.in_flight_bytes += bytes;
+                return None;
+            }
+            Some(at) => self.submit_batch(router, open.swap_remove(at)),
+            None if open.len() == MAX_OPEN => self.submit_batches(router, batches),
+            None => {}
+        }
+        let owner = match self.remote_owner(router, shard) {
+            Ok(_) if producer.is_some() => None,
+            // An empty batch is never forwarded: there is nothing to write anywhere.
+            Ok(Some(_)) if payloads.is_empty() => return Some(Ok(Written::default())),
+            Ok(owner) => owner,
+            Err(refusal) => return Some(Err(refusal)),
+        };
+        self.conn.in_flight_bytes += bytes;
+        batches.open.push(Batch {
+            shard,
+            owner,
+            producer,
+            first: payloads,
+            rest: Vec::new(),
+            waiter: ClientBatch {
+                origin: self.id,
+                taken_at: self.cx.now,
+                bytes,
+                first: publish,
+                rest: Vec::new(),
+            },
+        });
+        None
+    }
+
+    pub(super) fn submit_batches(
+        &mut self,
+        router: &mut Router<'_>,
+        batches: &mut OpenBatches<'_>,
+    ) {
+        for batch in batches.open.drain(..) {
+            self.submit_batch(router, batch);
+        }
+    }
+
+    fn submit_batch(&mut self, router: &mut Router<'_>, batch: Batch<'_>) {
+        let (shard, waiter, m) = (batch.shard, batch.waiter, &self.cx.metrics);
+        m.publishes_in_flight.add(1 + waiter.rest.len() as u64);
+        m.publish_in_flight_bytes.add(waiter.bytes as u64);
+        m.publishes_joined.add(waiter.rest.len() as u64);
+        let identity = self.state.identity.clone();
+        let identity = identity.expect("only an authenticated stream publishes");
+        let grant = || Arc::clone(&identity.grant);
+        if let Some(first) = batch.producer {
+            let batches = Sequenced {
+                producer: first.producer_id,
+                first_sequence: first.sequence,
+                batches: std::iter::once(batch.first).chain(batch.rest).collect(),
+            };
+            self.submit(
+                shard,
+                Work::Stream(StreamOp::Produce(batches), grant()),
+                Waiter::Produce(waiter),
+            );
+            return;
+        }
+        let payloads = batch.first.followed_by(&batch.rest);
+        let behind_forwards = || router.forwards.local_target(&self.cx.me, self.id, shard);
+        match batch.owner.or_else(behind_forwards) {
+            Some(owner) => {
+                let work = ForwardWork::Publish(payloads, waiter);
+                self.forward(router, &identity, shard, owner, work);
+            }
+            None => {
+                _ = self.submit(
+                    shard,
+                    Work::Append(payloads, grant()),
+                    Waiter::Publish(waiter),
+                )
+            }
+        }
+    }
+}

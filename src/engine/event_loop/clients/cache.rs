@@ -1,0 +1,305 @@
+//! Cache and counter requests of clients: checked, done here or at the owner, answered.
+//!
+//! Permission before existence, as for everything else. The answer repeats the request's id and
+//! scope, and a miss is told apart from an empty value.
+
+use std::num::NonZeroU64;
+use std::sync::Arc;
+
+use super::answers::{Ending, Parked};
+use super::auth::Identity;
+use super::requests::{forwarded, found, shard_at};
+use super::stream::Stream;
+use super::{Clients, Router};
+use crate::auth::Action;
+use crate::catalog::{RouteTable, ShardRoute};
+use crate::event_loop::context::{ClientCache, Context, Failure, Room, Waiter, Work};
+use crate::event_loop::forwarding::ForwardWork;
+use crate::event_loop::host::Host;
+use crate::limits::{MAX_CACHE_KEY_BYTES, MAX_RECORD_BYTES};
+use crate::proto::cache::{CacheReply, CacheRequest, Operation};
+use crate::proto::client_code::invalid;
+use crate::proto::client_session::Requested;
+use crate::proto::convert::PeerReply;
+use crate::proto::forward::ForwardOp;
+use crate::proto::outcome::{Outcome, PeerCode, Refused, Target};
+use crate::wire::client::messages::{
+    CacheConditionResult, CacheOk, CacheValue, CounterValue, PlainOk,
+};
+use crate::wire::client::{Answer, Blob, ErrorCode, Features, Refusal, Request};
+use crate::wire::routing::{shard_for_key, Routing};
+
+const TTL_OF_ZERO: &str = "ttl_ms 0 would expire at once; leave it out for no expiry";
+
+impl<H: Host> Stream<'_, H> {
+    pub(super) fn cache(
+        &mut self,
+        router: &mut Router<'_>,
+        routes: &RouteTable,
+        identity: &Identity,
+        class: Requested,
+        request: Request,
+    ) -> Result<(), Refusal> {
+        let ((tenant_id, namespace, cache), request_id, request) =
+            parse(request, self.state.session.offer().features())?;
+        let (op, bytes) = (request.forward_op(), request.held_bytes());
+        let action = match op.is_write() {
+            true => Action::CacheWrite,
+            false => Action::CacheRead,
+        };
+        identity.authorize_key(
+            action,
+            [&tenant_id, &namespace, &cache],
+            &request.key,
+            false,
+        )?;
+        let route = found(routes.cache(&tenant_id, &namespace, &cache))?;
+        check_sizes(request.key.len(), bytes)?;
+        let (key, shards) = (request.key.as_bytes(), route.shards.len() as u32);
+        let shard = shard_at(route, shard_for_key(Some(key), shards, Routing::Modulo))?;
+        let owner = self.remote_owner(router, shard)?;
+        if !shard.is_local && self.is_stopping() {
+            let cache = &route.shards[0].shard_id;
+            self.conn.cache_routes.on_misrouted(cache)?;
+        }
+        self.conn.in_flight_bytes += bytes;
+        let (room, again) = match request.returns_value() {
+            true => {
+                let last = self.state.usage.value_bytes;
+                let again = (Arc::clone(&shard.shard_id), request.clone());
+                (self.reserve(last + last / 4), Some(again))
+            }
+            false => (Room::default(), None),
+        };
+        let taken = Box::new(ClientCache {
+            origin: self.id,
+            class,
+            op,
+            tenant_id,
+            namespace,
+            cache,
+            key: Arc::clone(&request.key),
+            request_id,
+            bytes,
+            room,
+            again,
+        });
+        self.send_cache(router, (shard, owner), request, taken);
+        Ok(())
+    }
+
+    fn send_cache(
+        &mut self,
+        router: &mut Router<'_>,
+        (shard, owner): (&ShardRoute, Option<Target>),
+        request: CacheRequest,
+        taken: Box<ClientCache>,
+    ) {
+        if let Some((owner, identity)) = owner.zip(self.state.identity.clone()) {
+            let work = ForwardWork::Cache(request, taken);
+            self.forward(router, &identity, shard, owner, work);
+        } else {
+            self.submit(
+                shard,
+                Work::Cache(request, taken.room.bytes),
+                Waiter::Cache(taken),
+            );
+        }
+    }
+
+    /// Sends a get or a delete that has more room now. Returns it if that is not possible.
+    pub(super) fn send_cache_again(
+        &mut self,
+        router: &mut Router<'_>,
+        routes: &RouteTable,
+        taken: Box<ClientCache>,
+    ) -> Option<(Parked, Refusal)> {
+        let again = taken.again.as_ref();
+        let found =
+            again.and_then(|(shard, request)| Some((routes.shard(shard)?, request.clone())));
+        let routed = found
+            .ok_or_else(|| Failure::Moved.to_client(false))
+            .and_then(|(shard, request)| Ok(((shard, self.remote_owner(router, shard)?), request)));
+        match routed {
+            Ok((to, request)) => self.send_cache(router, to, request, taken),
+            Err(refusal) => return Some((Parked::Cache(taken), refusal)),
+        }
+        None
+    }
+}
+
+impl Clients {
+    pub(crate) fn handle_cache_reply(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        request: ClientCache,
+        result: Result<CacheReply, Failure>,
+    ) {
+        if let Err(Failure::NeedsRoom(bytes)) = result {
+            return self.park(cx, Parked::Cache(Box::new(request)), bytes as usize);
+        }
+        let result = result.map_err(|failure| failure.to_client(request.op.is_write()));
+        self.settle_cache(cx, request, result);
+    }
+
+    pub(super) fn cache_forwarded(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        request: ClientCache,
+        outcome: Outcome<PeerReply>,
+    ) {
+        if let Outcome::Refused(Refused::Peer(error)) = &outcome {
+            if let Some(failure) = Failure::of_room_detail(&error.detail) {
+                return self.handle_cache_reply(cx, request, Err(failure));
+            }
+        }
+        let result = match outcome {
+            // The delta was well formed: what is left is its sum.
+            Outcome::Refused(Refused::Peer(error))
+                if error.code == PeerCode::Malformed && request.op == ForwardOp::CounterAdd =>
+            {
+                Err(Failure::Overflow.to_client(true))
+            }
+            outcome => forwarded(request.op, outcome, |reply, _| match reply {
+                PeerReply::Versioned(it) => Some(CacheReply::Versioned(it)),
+                PeerReply::Cached(value) => CacheReply::of_wire(request.op, value),
+                _ => None,
+            }),
+        };
+        self.settle_cache(cx, request, result);
+    }
+
+    fn settle_cache(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        mut request: ClientCache,
+        result: Result<CacheReply, Refusal>,
+    ) {
+        cx.metrics.cache_requests.add(result.is_ok().into());
+        let ending = Ending {
+            origin: request.origin,
+            class: request.class,
+            bytes: request.bytes,
+            room: std::mem::take(&mut request.room),
+        };
+        self.end_request(cx, ending, result.map(|reply| answer_of(request, reply)));
+    }
+}
+
+/// Tenant, namespace and cache.
+type Scope = (String, String, String);
+
+fn parse(
+    request: Request,
+    features: Features,
+) -> Result<(Scope, Option<u64>, CacheRequest), Refusal> {
+    let (scope, key, request_id, operation) = match request {
+        Request::CachePut(m) => {
+            let (value, ttl_ms) = (m.value.0, time_to_live(m.ttl_ms)?);
+            let operation = Operation::Put { value, ttl_ms };
+            let scope = (m.tenant_id, m.namespace, m.cache);
+            (scope, m.key, m.request_id, operation)
+        }
+        Request::CacheGet(m) => {
+            let scope = (m.tenant_id, m.namespace, m.cache);
+            let operation = match features.contains(Features::CACHE_CONDITIONAL) {
+                true => Operation::GetVersioned,
+                false => Operation::Get,
+            };
+            (scope, m.key, m.request_id, operation)
+        }
+        Request::CachePutIf(m) => {
+            let (value, ttl_ms, condition) = (m.value.0, time_to_live(m.ttl_ms)?, m.condition);
+            let scope = (m.tenant_id, m.namespace, m.cache);
+            (
+                scope,
+                m.key,
+                Some(m.request_id),
+                Operation::PutIf {
+                    value,
+                    ttl_ms,
+                    condition,
+                },
+            )
+        }
+        Request::CacheDeleteIf(m) => {
+            let (scope, version) = ((m.tenant_id, m.namespace, m.cache), m.version);
+            (
+                scope,
+                m.key,
+                Some(m.request_id),
+                Operation::DeleteIf { version },
+            )
+        }
+        Request::CacheDelete(m) => {
+            let scope = (m.tenant_id, m.namespace, m.cache);
+            (scope, m.key, m.request_id, Operation::Delete)
+        }
+        Request::CounterAdd(m) => {
+            let scope = (m.tenant_id, m.namespace, m.cache);
+            let operation = Operation::CounterAdd { delta: m.delta };
+            (scope, m.key, Some(m.request_id), operation)
+        }
+        Request::CounterGet(m) => {
+            let scope = (m.tenant_id, m.namespace, m.cache);
+            (scope, m.key, Some(m.request_id), Operation::CounterGet)
+        }
+        _ => return Err(invalid("not a cache request")),
+    };
+    let key = Arc::from(key);
+    Ok((scope, request_id, CacheRequest { key, operation }))
+}
+
+/// The internal wire has no "expired at once": its zero is "never".
+fn time_to_live(ttl_ms: Option<u64>) -> Result<Option<NonZeroU64>, Refusal> {
+    ttl_ms
+        .map(|it| NonZeroU64::new(it).ok_or_else(|| invalid(TTL_OF_ZERO)))
+        .transpose()
+}
+
+pub(super) fn check_sizes(key: usize, held: usize) -> Result<(), Refusal> {
+    if key > MAX_CACHE_KEY_BYTES {
+        let why = format!("a key may have at most {MAX_CACHE_KEY_BYTES} bytes");
+        return Err(Refusal::new(ErrorCode::LimitExceeded, why));
+    }
+    if held > MAX_RECORD_BYTES as usize {
+        let why = format!("key and value may have at most {MAX_RECORD_BYTES} bytes");
+        return Err(Refusal::new(ErrorCode::LimitExceeded, why));
+    }
+    Ok(())
+}
+
+fn answer_of(client: ClientCache, reply: CacheReply) -> Answer {
+    let (reply, version) = match reply {
+        CacheReply::Versioned(it) if !client.op.is_write() => {
+            (CacheReply::Value(it.value), it.version)
+        }
+        reply => (reply, None),
+    };
+    match (reply, client.request_id) {
+        (CacheReply::Versioned(it), request_id) => CacheConditionResult {
+            applied: it.applied,
+            version: it.version,
+            request_id: request_id.unwrap_or_default(),
+        }
+        .into(),
+        (CacheReply::Stored, Some(request_id)) => CacheOk { request_id }.into(),
+        (CacheReply::Stored, None) | (CacheReply::Watch(_), _) => PlainOk {}.into(),
+        (CacheReply::Value(value), request_id) => CacheValue {
+            tenant_id: client.tenant_id,
+            namespace: client.namespace,
+            cache: client.cache,
+            key: client.key.as_ref().to_owned(),
+            value: value.map(Blob),
+            request_id,
+            version,
+        }
+        .into(),
+        (CacheReply::Sum(value), request_id) => CounterValue {
+            value,
+            // Always there on a counter request.
+            request_id: request_id.unwrap_or_default(),
+        }
+        .into(),
+    }
+}

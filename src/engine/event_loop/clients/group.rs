@@ -1,0 +1,299 @@
+//! Consumer group requests of clients: checked, done by the core that owns the shard, answered.
+//!
+//! Permission before existence, as for everything else. A broker that does not lead the shard
+//! names the one that does; nothing is forwarded.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::answers::Parked;
+use super::auth::Identity;
+use super::requests::{found, shard_at};
+use super::stream::Stream;
+use super::Clients;
+use crate::auth::{Action, Resource};
+use crate::catalog::RouteTable;
+use crate::event_loop::context::{self, ClientGroup, Context, Failure, Room, Waiter, Work};
+use crate::event_loop::host::Host;
+use crate::limits::{MAX_GROUP_MEMBER_BYTES, MAX_GROUP_NAME_BYTES, USUAL_ANSWER_BYTES};
+use crate::proto::client_code::invalid;
+use crate::proto::client_session::Requested;
+use crate::proto::group::{Delivered, GroupOp, GroupRefusal, GroupReply, Member, Poll, SeekTo};
+use crate::wire::client::messages::{
+    CacheOk, GroupDeadLetterList, GroupDeleted, GroupExtended, GroupInfo, GroupPosition,
+    GroupRecord, GroupRecords, StartAt,
+};
+use crate::wire::client::{Answer, Blob, Features, Refusal, Request};
+
+/// A request whichever message it came in.
+struct Parsed {
+    tenant_id: String,
+    namespace: String,
+    stream: String,
+    shard: u32,
+    group: String,
+    request_id: u64,
+    action: Action,
+    op: GroupOp,
+}
+
+/// Splits a message into what all of them have and its operation.
+macro_rules! parsed {
+    ($m:ident, $action:ident, $op:expr) => {
+        Ok(Parsed {
+            tenant_id: $m.tenant_id,
+            namespace: $m.namespace,
+            stream: $m.stream,
+            shard: $m.shard,
+            group: $m.group,
+            request_id: $m.request_id,
+            action: Action::$action,
+            op: $op,
+        })
+    };
+}
+
+impl Parsed {
+    fn of(request: Request, principal: &str, session: u64) -> Result<Self, Refusal> {
+        match request {
+            Request::GroupPoll(m) => {
+                let member = match m.consumer {
+                    Some(consumer) => Some(member(principal, &consumer, session)?),
+                    None => None,
+                };
+                let poll = Poll {
+                    max_records: m.max_records as usize,
+                    wait: Duration::from_millis(m.wait_ms),
+                    visibility: Some(Duration::from_millis(m.visibility_ms)),
+                    member,
+                    reclaim: m.reclaim,
+                };
+                parsed!(m, GroupConsume, GroupOp::Poll(poll))
+            }
+            Request::GroupAck(m) => {
+                parsed!(m, GroupConsume, GroupOp::Ack { offset: m.offset })
+            }
+            Request::GroupNack(m) => {
+                let op = GroupOp::Nack {
+                    offset: m.offset,
+                    delay: Duration::from_millis(m.delay_ms),
+                    attempts: m.attempts,
+                };
+                parsed!(m, GroupConsume, op)
+            }
+            Request::GroupExtend(m) => {
+                let op = GroupOp::Extend {
+                    offset: m.offset,
+                    attempts: m.attempts,
+                    by: Duration::from_millis(m.extend_ms),
+                };
+                parsed!(m, GroupConsume, op)
+            }
+            Request::GroupDeadLetter(m) => {
+                parsed!(m, GroupConsume, GroupOp::DeadLetter { offset: m.offset })
+            }
+            Request::GroupDeadLetters(m) => parsed!(m, GroupConsume, GroupOp::ListDead),
+            Request::GroupDescribe(m) => parsed!(m, GroupConsume, GroupOp::Describe),
+            Request::GroupDiscard(m) => {
+                parsed!(m, GroupManage, GroupOp::Discard { offset: m.offset })
+            }
+            Request::GroupRedrive(m) => {
+                parsed!(m, GroupManage, GroupOp::Redrive { offset: m.offset })
+            }
+            Request::GroupSeek(m) => {
+                let to = match m.start {
+                    StartAt::Latest => SeekTo::Latest,
+                    StartAt::Earliest => SeekTo::Earliest,
+                    StartAt::Offset(offset) => SeekTo::Offset(offset),
+                };
+                let if_new = m.if_new;
+                parsed!(m, GroupManage, GroupOp::Seek { to, if_new })
+            }
+            Request::GroupDelete(m) => parsed!(m, GroupManage, GroupOp::Delete),
+            _ => Err(invalid("not a group request")),
+        }
+    }
+}
+
+fn member(principal: &str, consumer: &str, session: u64) -> Result<Member, Refusal> {
+    if consumer.is_empty() || consumer.len() > MAX_GROUP_MEMBER_BYTES {
+        let why = format!("consumer must have 1 to {MAX_GROUP_MEMBER_BYTES} bytes");
+        return Err(invalid(why));
+    }
+    Ok(Member {
+        // A name belongs to its principal: no one takes another's claims back.
+        name: Arc::from(format!("{principal}\n{consumer}")),
+        session,
+    })
+}
+
+impl<H: Host> Stream<'_, H> {
+    pub(super) fn group(
+        &mut self,
+        routes: &RouteTable,
+        identity: &Identity,
+        class: Requested,
+        request: Request,
+    ) -> Result<(), Refusal> {
+        let m = Parsed::of(request, &identity.grant.sub, self.conn.serial)?;
+        let resource = Resource::Group {
+            tenant: &m.tenant_id,
+            namespace: &m.namespace,
+            stream: &m.stream,
+            group: &m.group,
+        };
+        identity.authorize(m.action, resource)?;
+        let route = found(routes.stream(&m.tenant_id, &m.namespace, &m.stream))?;
+        let shard = shard_at(route, m.shard)?;
+        if m.group.is_empty() || m.group.len() > MAX_GROUP_NAME_BYTES {
+            let why = format!("a group's name has 1 to {MAX_GROUP_NAME_BYTES} bytes");
+            return Err(invalid(why));
+        }
+        if self.redirect(class, shard) {
+            return Ok(());
+        }
+        let features = self.state.session.offer().features();
+        let room = match m.op {
+            GroupOp::Poll(_) if self.state.poll.is_none() => Room::unreserved(),
+            GroupOp::Poll(_) | GroupOp::ListDead => self.reserve(USUAL_ANSWER_BYTES),
+            _ => Room::default(),
+        };
+        self.send_group(Box::new(ClientGroup {
+            origin: self.id,
+            class,
+            request_id: m.request_id,
+            core: shard.core.0,
+            shard: Arc::clone(&shard.shard_id),
+            features,
+            room,
+            group: Arc::from(m.group),
+            op: m.op,
+            taken_at: self.cx.now,
+        }));
+        Ok(())
+    }
+
+    pub(super) fn send_group(&mut self, taken: Box<ClientGroup>) {
+        let (mut op, route) = (taken.op.clone(), self.cx.routes.shard(&taken.shard));
+        let is_poll = matches!(op, GroupOp::Poll(_));
+        if let GroupOp::Poll(poll) = &mut op {
+            // A poll does not hold on to much room while it waits.
+            poll.wait = if taken.room.is_large() {
+                Duration::ZERO
+            } else {
+                wait_left(self.cx, &taken)
+            };
+        }
+        let work = Work::Group {
+            group: Arc::clone(&taken.group),
+            op,
+            room: taken.room.bytes,
+        };
+        let generation = route.map(|it| it.generation).unwrap_or_default();
+        let request = context::Request::new(Arc::clone(&taken.shard), generation, work);
+        let id = self.cx.request(taken.core, request, Waiter::Group(taken));
+        if is_poll {
+            self.state.poll = Some(id);
+        }
+    }
+}
+
+fn wait_left(cx: &Context<impl Host>, request: &ClientGroup) -> Duration {
+    let GroupOp::Poll(poll) = &request.op else {
+        return Duration::ZERO;
+    };
+    let wait = poll.wait.min(cx.limits.groups.longest_wait);
+    wait.saturating_sub(cx.now - request.taken_at)
+}
+
+impl Clients {
+    pub(crate) fn handle_group_reply(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        id: u64,
+        request: Box<ClientGroup>,
+        result: Result<GroupReply, GroupRefusal>,
+    ) {
+        let streams = self.conns.get_mut(&request.origin.0).map(|it| &mut it.1);
+        if let Some(state) = streams.and_then(|it| it.get_mut(&request.origin.1)) {
+            state.poll.take_if(|poll| *poll == id);
+        }
+        match result {
+            Err(GroupRefusal::Log(Failure::NeedsRoom(bytes))) => {
+                self.park(cx, Parked::Group(request), bytes as usize)
+            }
+            // Another member took the records that this one had made room for.
+            Ok(GroupReply::Records(records))
+                if records.is_empty()
+                    && request.room.is_large()
+                    && !wait_left(cx, &request).is_zero() =>
+            {
+                self.park(cx, Parked::Group(request), USUAL_ANSWER_BYTES)
+            }
+            result => {
+                let result = result.map(|reply| answer_of(&request, reply));
+                let ending = Parked::Group(request).ending();
+                self.end_request(cx, ending, result.map_err(GroupRefusal::to_client));
+            }
+        }
+    }
+}
+
+fn answer_of(client: &ClientGroup, reply: GroupReply) -> Answer {
+    let request_id = client.request_id;
+    match reply {
+        GroupReply::Records(records) => {
+            let records = records.into_iter();
+            Answer::from(GroupRecords {
+                records: records
+                    .map(|record| record_of(record, client.features))
+                    .collect(),
+                request_id,
+            })
+        }
+        GroupReply::Settled => CacheOk { request_id }.into(),
+        GroupReply::Extended { visible } => Answer::from(GroupExtended {
+            visible_ms: visible.as_millis() as u64,
+            request_id,
+        }),
+        GroupReply::DeadLetters(offsets) => Answer::from(GroupDeadLetterList {
+            offsets,
+            request_id,
+        }),
+        GroupReply::Position { offset, moved } => Answer::from(GroupPosition {
+            offset,
+            moved,
+            request_id,
+        }),
+        GroupReply::Info(info) => Answer::from(GroupInfo {
+            committed: info.committed,
+            tail: info.tail,
+            in_flight: info.in_flight,
+            owed: info.owed,
+            dead_letters: info.dead_letters,
+            request_id,
+        }),
+        GroupReply::Deleted { existed } => Answer::from(GroupDeleted {
+            existed,
+            request_id,
+        }),
+    }
+}
+
+fn record_of(record: Delivered, features: Features) -> GroupRecord {
+    GroupRecord {
+        offset: record.offset,
+        payload: Blob(record.payload),
+        attempts: record.attempts,
+        skipped_before: match features.contains(Features::GROUP_SKIPPED) {
+            true => record.skipped_before,
+            false => 0,
+        },
+        publisher: record
+            .publisher
+            .filter(|_| features.contains(Features::GROUP_PUBLISHER)),
+        timestamp_micros: record
+            .time_us
+            .filter(|_| features.contains(Features::RECORD_TIMESTAMPS)),
+    }
+}

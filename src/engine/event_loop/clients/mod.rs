@@ -1,0 +1,337 @@
+//! Client connections: their streams, requests and subscriptions.
+//!
+//! Bounds: frames of 64 KiB before a stream has authenticated and 16 MiB after; unanswered requests
+//! and unsent answers of a stream; request bytes in flight of a connection. Past the last three the
+//! stream is not read, and flow control holds the client back. Bytes of incomplete frames are bounded
+//! by connection and by core: a stream that exceeds that is refused.
+
+mod access;
+mod acks;
+mod answers;
+mod at_leader;
+mod auth;
+mod batch;
+mod cache;
+mod events;
+mod group;
+mod inspect;
+mod isolation;
+mod publish;
+mod quota;
+mod requests;
+mod stream;
+mod subscribe;
+mod subscriptions;
+mod usage;
+mod watch;
+
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::time::Duration;
+
+use super::context::{Admission, Context, Timer, Waiter};
+use super::forwarding::{ForwardWork, Forwards};
+use super::host::{Host, Network};
+use super::links::Links;
+use super::replication::Leader;
+use crate::catalog::{NameMap, NameSet};
+use crate::metrics::{CloseReason as ClosedBy, ConnectionRole};
+use crate::proto::client_session::{CacheRoutes, ConnectionClose, ConnectionSession, WatchResumes};
+use crate::proto::convert::PeerReply;
+use crate::proto::outcome::Outcome;
+use crate::proto::quota::Direction;
+use crate::proto::scheduler::Activity;
+use crate::transport::{ConnId, StreamId, StreamMap};
+use crate::wire::client::messages::GroupRecords;
+use auth::Identity;
+use stream::{Stream, StreamState};
+use subscriptions::Subscriptions;
+
+#[derive(Default)]
+pub(super) struct Clients {
+    /// Streams are boxed: the table of a client's dozens of streams is half empty.
+    conns: NameMap<ConnId, (Connection, StreamMap<Box<StreamState>>)>,
+    shared: Shared,
+    accepted: u64,
+}
+
+/// What the streams of all connections share.
+#[derive(Default)]
+struct Shared {
+    access: access::Schedule,
+    acks: acks::AckScratch,
+    subscriptions: Subscriptions,
+    answers: answers::Answers,
+    usage: usage::Usage,
+    /// Streams that are not read until their answers have left.
+    backlogged: NameSet<(ConnId, StreamId)>,
+    isolated: Option<isolation::Isolated>,
+}
+
+struct Connection {
+    remote: SocketAddr,
+    session: ConnectionSession,
+    /// Unique among the connections of all cores.
+    serial: u64,
+    /// Of the stream that authenticated last: the others mostly show the same token.
+    last_identity: Option<Rc<Identity>>,
+    access: access::ConnectionAccess,
+    /// One for each tenant that has authenticated on it.
+    admissions: Vec<Admission>,
+    /// Bytes of publishes and cache operations that are not answered.
+    in_flight_bytes: usize,
+    /// Bytes of incomplete frames.
+    buffered_bytes: usize,
+    /// Streams that are not read until something is answered.
+    paused: Vec<StreamId>,
+    waiting: answers::Waiting,
+    usage: usage::ConnectionUsage,
+    last_subscription_id: u64,
+    cache_routes: CacheRoutes,
+    watch_resumes: WatchResumes,
+}
+
+impl Connection {
+    fn resume_paused(&mut self, cx: &mut Context<impl Host>, id: ConnId) {
+        if self.in_flight_bytes < cx.settings.client_in_flight_bytes {
+            cx.read_again
+                .extend(self.paused.drain(..).map(|it| (id, it)));
+        }
+    }
+}
+
+/// The parts that a request needs to reach the owner of its shard.
+pub(super) struct Router<'a> {
+    pub leader: &'a mut Leader,
+    pub links: &'a mut Links,
+    pub forwards: &'a mut Forwards,
+}
+
+impl Clients {
+    pub(super) fn handle_connected(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        conn: ConnId,
+        remote: SocketAddr,
+    ) {
+        cx.metrics.connections_opened.inc(ConnectionRole::Client);
+        let mut session = ConnectionSession::new(cx.mono, cx.settings.auth_timeout);
+        if cx.is_draining {
+            session.begin_drain(cx.mono, cx.settings.drain_patience);
+        }
+        if let Some(at) = session.deadline() {
+            cx.timers.push(at, Timer::ClientConn { conn });
+        }
+        let client = Connection {
+            remote,
+            session,
+            serial: u64::from(cx.index) << 48 | self.accepted,
+            last_identity: None,
+            access: access::ConnectionAccess::default(),
+            admissions: Vec::new(),
+            in_flight_bytes: 0,
+            buffered_bytes: 0,
+            paused: Vec::new(),
+            waiting: Default::default(),
+            usage: Default::default(),
+            last_subscription_id: 0,
+            cache_routes: CacheRoutes::default(),
+            watch_resumes: WatchResumes::default(),
+        };
+        self.accepted += 1;
+        self.conns.insert(conn, (client, StreamMap::default()));
+        cx.metrics.client_connections.set(self.conns.len() as u64);
+    }
+
+    pub(super) fn handle_stream_opened(
+        &mut self,
+        cx: &Context<impl Host>,
+        conn: ConnId,
+        stream: StreamId,
+        bi: bool,
+    ) {
+        if let Some((_, streams)) = self.conns.get_mut(&conn) {
+            streams.insert(stream, Box::new(StreamState::new(cx, bi)));
+        }
+    }
+
+    pub(super) fn handle_readable<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        mut router: Router<'_>,
+        id: (ConnId, StreamId),
+    ) {
+        self.with_stream(cx, id, |stream| stream.read(&mut router));
+    }
+
+    pub(super) fn handle_outcome(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        work: ForwardWork,
+        outcome: Outcome<PeerReply>,
+    ) {
+        match work {
+            ForwardWork::Publish(_, publish) => self.publish_forwarded(cx, publish, outcome),
+            ForwardWork::Cache(_, request) => self.cache_forwarded(cx, *request, outcome),
+        }
+    }
+
+    /// The client reads no more of a stream.
+    pub(super) fn handle_stream_stopped(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        id: (ConnId, StreamId),
+    ) {
+        self.shared.subscriptions.handle_stream_stopped(cx, id);
+        cx.recount_unread(id);
+        self.respond(cx, id, 0, |stream| {
+            stream.state.session.on_client_deaf();
+            if let Some(poll) = stream.state.poll.take() {
+                cancel_poll(stream.cx, poll);
+                // Goes nowhere, but the stream is owed nothing afterwards.
+                stream.answer(GroupRecords {
+                    records: Vec::new(),
+                    request_id: 0,
+                });
+            }
+        });
+    }
+
+    pub(super) fn handle_stream_timer(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        id: (ConnId, StreamId),
+    ) {
+        self.respond(cx, id, 0, |stream| {
+            stream.state.has_timer = false;
+            stream.state.session.on_time(stream.cx.mono);
+        });
+    }
+
+    pub(super) fn handle_timer(&mut self, cx: &mut Context<impl Host>, conn: ConnId) {
+        self.handle_access_timer(cx, conn);
+        let Some((client, streams)) = self.conns.get_mut(&conn) else {
+            return;
+        };
+        let owed = streams.values().map(|it| it.session.owed()).sum();
+        let Some(close) = client.session.poll_close(cx.mono, owed) else {
+            return;
+        };
+        tracing::debug!(remote = %client.remote, why = close.reason(), "closing a client connection");
+        cx.metrics.connections_closed.inc(match close {
+            ConnectionClose::AuthenticationTimeout => ClosedBy::ClientAuthTimeout,
+            ConnectionClose::ShuttingDown => ClosedBy::ClientDraining,
+        });
+        self.handle_closed(cx, conn);
+        let reason = match close {
+            ConnectionClose::ShuttingDown if !cx.is_draining => "cut off from the cluster",
+            _ => close.reason(),
+        };
+        cx.pump.close(conn, close.code(), reason.as_bytes(), cx.now);
+    }
+
+    pub(super) fn handle_closed(&mut self, cx: &mut Context<impl Host>, conn: ConnId) {
+        if let Some((mut client, streams)) = self.conns.remove(&conn) {
+            self.shared.access.forget(conn, &mut client.access);
+            cx.metrics.client_connections.set(self.conns.len() as u64);
+            self.shared.usage.release(&mut client.usage);
+            cx.forget_unread(conn);
+            self.shared.subscriptions.handle_closed(cx, conn);
+            for poll in streams.values().filter_map(|it| it.poll) {
+                cancel_poll(cx, poll);
+            }
+        }
+    }
+
+    /// From now on no new work is taken; what is owed is answered.
+    pub(super) fn drain(&mut self, cx: &mut Context<impl Host>, patience: Duration) {
+        self.shared.subscriptions.end_watches(cx);
+        for (client, streams) in self.conns.values_mut() {
+            client.session.begin_drain(cx.mono, patience);
+            streams.values_mut().for_each(|it| it.session.begin_drain());
+        }
+    }
+
+    pub(super) fn subscriptions(&self) -> &Subscriptions {
+        &self.shared.subscriptions
+    }
+
+    pub(super) fn subscriptions_mut(&mut self) -> &mut Subscriptions {
+        &mut self.shared.subscriptions
+    }
+
+    pub(super) fn owns(&self, conn: ConnId) -> bool {
+        self.conns.contains_key(&conn)
+    }
+
+    pub(super) fn connections(&self) -> usize {
+        self.conns.len()
+    }
+
+    pub(super) fn buffered_bytes(&self) -> usize {
+        self.shared.usage.buffered.total()
+    }
+
+    /// Answers on a stream, releases the request's bytes and resumes the connection's paused streams.
+    fn respond<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        id: (ConnId, StreamId),
+        bytes: usize,
+        answer: impl FnOnce(&mut Stream<'_, H>),
+    ) {
+        if let Some((conn, usage)) = self.with_stream(cx, id, answer) {
+            conn.in_flight_bytes -= bytes;
+            usage.recount(conn);
+            conn.resume_paused(cx, id.0);
+        }
+    }
+
+    /// Gives a stream an input, if it still exists, and carries out what its session decides.
+    fn with_stream<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        id: (ConnId, StreamId),
+        input: impl FnOnce(&mut Stream<'_, H>),
+    ) -> Option<(&mut Connection, &mut usage::Usage)> {
+        let (conn, streams) = self.conns.get_mut(&id.0)?;
+        let Some(state) = streams.get_mut(&id.1) else {
+            return Some((conn, &mut self.shared.usage));
+        };
+        let mut stream = Stream {
+            cx,
+            id,
+            conn,
+            state,
+            shared: &mut self.shared,
+        };
+        let sent_before = stream.cx.metrics.client_bytes_out.get();
+        input(&mut stream);
+        stream.run_actions();
+        let sent = stream.cx.metrics.client_bytes_out.get() - sent_before;
+        stream.charge(Direction::Out, sent);
+        let tenant = stream.conn.usage.tenant;
+        stream.cx.charge_bytes(tenant, Activity::Answering, sent);
+        if stream.state.session.is_ended() {
+            stream.drop_held();
+            stream.count_buffered(0);
+            stream.count_unserved(0);
+            if let Some(poll) = streams.remove(&id.1).and_then(|it| it.poll) {
+                cancel_poll(cx, poll);
+            }
+        } else if let (false, Some(at)) = (state.has_timer, state.session.next_deadline()) {
+            state.has_timer = true;
+            let (conn, stream) = id;
+            cx.timers.push(at, Timer::ClientStream { conn, stream });
+        }
+        self.shared.usage.recount(conn);
+        Some((conn, &mut self.shared.usage))
+    }
+}
+
+/// A poll that nobody waits for must not claim records.
+fn cancel_poll(cx: &mut Context<impl Host>, id: u64) {
+    if let Some(Waiter::Group(poll)) = cx.waiter(id) {
+        cx.cancel(poll.core, &poll.shard.clone(), id);
+    }
+}

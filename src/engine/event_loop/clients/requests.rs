@@ -1,0 +1,240 @@
+//! Which request goes where, questions about the cluster, and the way to a shard's owner.
+
+use std::sync::Arc;
+
+use super::auth::Identity;
+use super::stream::Stream;
+use super::Router;
+use crate::catalog::{RouteTable, ShardRoute, StreamRoute};
+use crate::event_loop::context::{self, Waiter, Work};
+use crate::event_loop::forwarding::{ForwardBody, ForwardWork};
+use crate::event_loop::host::Host;
+use crate::proto::client_code::{invalid, of_indeterminate, of_refused, of_route_refusal};
+use crate::proto::client_session::{Requested, Width};
+use crate::proto::convert::PeerReply;
+use crate::proto::forward::ForwardOp;
+use crate::proto::outcome::{IndeterminateCause, Outcome, Target, UnknownCause};
+use crate::proto::ownership::{route_local, Load, LocalRoute, RouteRefusal};
+use crate::wire::client::messages::{
+    BrokerAddress, CacheShardsView, OwnedKind, ProducerInitOk, RoutingMode, ShardOwnerView,
+    ShardOwnersView, StreamShardsView, TopologyView,
+};
+use crate::wire::client::{ErrorCode, Refusal, Request, ShardOwner};
+use crate::wire::routing::Routing;
+
+impl<H: Host> Stream<'_, H> {
+    /// Any request but a publish.
+    pub(super) fn serve(
+        &mut self,
+        router: &mut Router<'_>,
+        identity: &Identity,
+        class: Requested,
+        request: Request,
+    ) -> Result<(), Refusal> {
+        let tenant = identity.grant.tenant.as_str();
+        if request.scope_tenant().is_some_and(|it| it != tenant) {
+            return Err(of_route_refusal(RouteRefusal::Forbidden));
+        }
+        let routes = &*Arc::clone(&self.cx.routes);
+        match request {
+            Request::Topology(_) => {
+                self.conn.cache_routes.on_topology();
+                let (view, nodes) = (routes.catalog().view(), routes.catalog().nodes().iter());
+                // Clients take seconds to give up on a dead address.
+                let present = nodes.filter(|node| {
+                    node.node_id == self.cx.me
+                        || view.is_none_or(|view| !view.is_absent(&node.node_id))
+                });
+                let brokers = present.map(|node| BrokerAddress {
+                    node_id: node.node_id.to_string(),
+                    addr: node.client_addr.to_string(),
+                });
+                let brokers = brokers.collect();
+                self.answer(TopologyView { brokers });
+            }
+            Request::StreamShards(m) => {
+                let route = routes.stream(&m.tenant_id, &m.namespace, &m.stream);
+                self.answer(StreamShardsView {
+                    shards: route.map_or(0, |route| route.shards.len() as u32),
+                    request_id: m.request_id,
+                    routing: route.and_then(route_mode),
+                });
+            }
+            Request::CacheShards(m) => {
+                let route = routes.cache(&m.tenant_id, &m.namespace, &m.cache);
+                self.answer(CacheShardsView {
+                    shards: route.map_or(0, |route| route.shards.len() as u32),
+                    request_id: m.request_id,
+                });
+            }
+            Request::ShardOwners(m) => {
+                let route = match m.kind {
+                    OwnedKind::Stream => routes.stream(&m.tenant_id, &m.namespace, &m.name),
+                    OwnedKind::Cache => routes.cache(&m.tenant_id, &m.namespace, &m.name),
+                };
+                let shards = route.map_or(&[][..], |route| &route.shards);
+                if let (OwnedKind::Cache, Some(first)) = (m.kind, shards.first()) {
+                    let has_left = self.is_stopping() && !shards.iter().any(|it| it.is_local);
+                    self.conn.cache_routes.on_owners(&first.shard_id, has_left);
+                }
+                self.answer(ShardOwnersView {
+                    owners: shards.iter().map(|it| owner_view(routes, it)).collect(),
+                    request_id: m.request_id,
+                });
+            }
+            Request::Subscribe(m) => self.subscribe(routes, identity, class, &m)?,
+            Request::CacheWatch(m) => self.watch(routes, identity, class, &m)?,
+            Request::ProducerInit(m) => {
+                let (request_id, producer_id) = (m.request_id, self.cx.host.random_u64());
+                self.answer(ProducerInitOk {
+                    request_id,
+                    producer_id,
+                });
+            }
+            Request::ShardInspect(m) => self.inspect_shard(routes, identity, &m)?,
+            Request::SubscriptionsList(m) => self.list_subscriptions(routes, identity, m)?,
+            Request::PublishIf(_)
+            | Request::Commit(_)
+            | Request::StateGet(_)
+            | Request::StreamRead(_)
+            | Request::OffsetForTime(_) => self.at_leader(routes, identity, &request)?,
+            m if class == Requested::OneShotAtLeader => self.group(routes, identity, class, m)?,
+            m => self.cache(router, routes, identity, class, m)?,
+        }
+        Ok(())
+    }
+
+    /// Notes the shard count a client routes keys by. There is no answer; a wrong one fails its publishes.
+    pub(super) fn declare(&mut self, identity: &Identity, request: Request) {
+        let Request::PublishWidth(m) = request else {
+            return self.cx.metrics.internal_faults.inc();
+        };
+        if m.tenant_id != identity.grant.tenant.as_str() {
+            return;
+        }
+        let width = Width {
+            shards: m.shards,
+            routing: m.routing.map_or(Routing::Modulo, Routing::from),
+        };
+        let widths = self.state.widths.get_or_insert_with(Box::default);
+        if let Err(error) = widths.declare(&m.namespace, &m.stream, width) {
+            let refusal = Refusal::new(ErrorCode::LimitExceeded, error.to_string());
+            self.state.session.give_up(refusal);
+        }
+    }
+
+    /// Whether the catalog shows that this broker hands its shards over in order to stop.
+    pub(super) fn is_stopping(&self) -> bool {
+        let view = self.cx.routes.catalog().view();
+        view.and_then(|view| view.live.get(&self.cx.me))
+            .is_some_and(|live| live.stopping)
+    }
+
+    /// The broker to forward to; `None` if this one serves the shard.
+    pub(super) fn remote_owner(
+        &self,
+        router: &Router<'_>,
+        shard: &ShardRoute,
+    ) -> Result<Option<Target>, Refusal> {
+        self.check_reachable(shard)?;
+        if shard.is_local && router.forwards.is_unsettled(&shard.shard_id) {
+            let (node, generation) = (self.cx.me.clone(), shard.generation);
+            return Ok(Some(Target { node, generation }));
+        }
+        let view = router.leader.view(self.cx, &self.cx.routes, shard);
+        match route_local(Some(view), Load::Normal, true) {
+            LocalRoute::Serve { .. } => Ok(None),
+            LocalRoute::Remote(target) => Ok(Some(target)),
+            LocalRoute::Refuse(refusal) => Err(of_route_refusal(refusal)),
+        }
+    }
+
+    /// Sends work to the core of this broker that owns the shard.
+    pub(super) fn submit(&mut self, shard: &ShardRoute, work: Work, waiter: Waiter) -> u64 {
+        let request = context::Request::new(Arc::clone(&shard.shard_id), shard.generation, work);
+        self.cx.request(shard.core.0, request, waiter)
+    }
+
+    pub(super) fn forward(
+        &mut self,
+        router: &mut Router<'_>,
+        identity: &Identity,
+        shard: &ShardRoute,
+        owner: Target,
+        work: ForwardWork,
+    ) {
+        let body = ForwardBody {
+            shard_id: Arc::clone(&shard.shard_id),
+            credential: identity.credential.clone(),
+            grant: Arc::clone(&identity.grant),
+            origin: self.id,
+            work,
+        };
+        router
+            .forwards
+            .start(self.cx, router.links, router.leader, owner, body);
+    }
+
+    /// Names the owner, for requests that are never forwarded. False if the request is to be served here.
+    pub(super) fn redirect(&mut self, class: Requested, shard: &ShardRoute) -> bool {
+        let owner = match self.replica_beyond(shard) {
+            Some(replica) => replica,
+            None if shard.is_local => return false,
+            None => owner_of(&self.cx.routes, shard),
+        };
+        self.state.session.redirect(class, owner);
+        true
+    }
+}
+
+pub(super) fn found(route: Option<&StreamRoute>) -> Result<&StreamRoute, Refusal> {
+    route.ok_or_else(|| of_route_refusal(RouteRefusal::NotFound))
+}
+
+pub(super) fn shard_at(route: &StreamRoute, shard: u32) -> Result<&ShardRoute, Refusal> {
+    let shard = route.shards.get(shard as usize);
+    shard.ok_or_else(|| invalid("the shard is out of range"))
+}
+
+/// A forward's outcome as its client is told. A reply that `read` rejects proves nothing.
+pub(super) fn forwarded<R>(
+    op: ForwardOp,
+    outcome: Outcome<PeerReply>,
+    read: impl FnOnce(PeerReply, Target) -> Option<R>,
+) -> Result<R, Refusal> {
+    let nonsense = IndeterminateCause::Unknown(UnknownCause::ProtocolViolation);
+    match outcome {
+        Outcome::Done { reply, owner } => {
+            read(reply, owner).ok_or_else(|| of_indeterminate(op, nonsense))
+        }
+        Outcome::Refused(refused) => Err(of_refused(&refused)),
+        Outcome::Indeterminate(cause) => Err(of_indeterminate(op, cause)),
+    }
+}
+
+pub(super) fn owner_of(routes: &RouteTable, shard: &ShardRoute) -> ShardOwner {
+    let node = routes.node(shard.leader);
+    ShardOwner {
+        node_id: node.node_id.to_string(),
+        addr: Some(node.client_addr.to_string()),
+        generation: shard.generation.0,
+    }
+}
+
+fn owner_view(routes: &RouteTable, shard: &ShardRoute) -> ShardOwnerView {
+    let owner = owner_of(routes, shard);
+    ShardOwnerView {
+        shard: shard.shard_id.shard,
+        node_id: Some(owner.node_id),
+        addr: owner.addr,
+        generation: owner.generation,
+        unavailable: None,
+    }
+}
+
+fn route_mode(route: &StreamRoute) -> Option<RoutingMode> {
+    match route.routing {
+        Routing::Modulo => None,
+        Routing::JumpHash => Some(RoutingMode::JumpHash),
+    }
+}

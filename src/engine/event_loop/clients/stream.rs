@@ -1,0 +1,358 @@
+//! One client stream: frames in, answers out. [`StreamSession`] decides what it is owed and how it ends.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::acks::count_refused_frame;
+use super::auth::Identity;
+use super::batch::OpenBatches;
+use super::quota::{stores_more, StreamQuota};
+use super::usage::StreamUsage;
+use super::{Connection, Router, Shared};
+use crate::event_loop::context::Context;
+use crate::event_loop::host::{Host, Network};
+use crate::limits::Limit;
+use crate::metrics::{ClientCode, FrameFault};
+use crate::proto::client_session::{
+    classify, classify_error, classify_oversize, DeclaredWidths, Incoming, Reply, Requested,
+    StreamAction, StreamDirection, StreamSession, Verdict,
+};
+use crate::proto::quota::Direction;
+use crate::proto::scheduler::Activity;
+use crate::transport::{ConnId, ReadEnd, StreamId};
+use crate::wire::client::{
+    Answer, EncodeError, ErrorCode, FatalReason, FrameError, FrameReader, HeaderError, ReadEvent,
+    ReadLimits, Refusal, ToBroker, WireCode, HEADER_BYTES,
+};
+
+/// Bytes of incomplete frames that a connection may hold whatever others hold.
+const ALWAYS_HELD_BYTES: usize = 128 << 10;
+/// Bytes of incomplete frames that a connection may hold before it has authenticated.
+const STRANGER_HELD_BYTES: usize = 1 << 20;
+/// Binary publishes taken between two looks at the clock.
+const PUBLISHES_PER_CHECK: u32 = 64;
+
+pub(super) struct StreamState {
+    pub session: StreamSession,
+    pub identity: Option<Rc<Identity>>,
+    /// The shard counts that the client routes its keys by.
+    pub widths: Option<Box<DeclaredWidths>>,
+    /// The request id of a group poll that may be waiting.
+    pub poll: Option<u64>,
+    pub has_timer: bool,
+    pub usage: StreamUsage,
+    pub quota: StreamQuota,
+    reader: FrameReader,
+    /// Bytes of an incomplete frame, as last counted.
+    buffered_bytes: usize,
+    /// The client's end was read; frames before it may still wait.
+    end_seen: bool,
+}
+
+impl StreamState {
+    pub(super) fn new(cx: &Context<impl Host>, bi: bool) -> Self {
+        let direction = match bi {
+            true => StreamDirection::Bidirectional,
+            false => StreamDirection::FromClient,
+        };
+        let mut session = StreamSession::new(direction, cx.settings.stream_limits);
+        if cx.is_draining {
+            session.begin_drain();
+        }
+        Self {
+            session,
+            identity: None,
+            widths: None,
+            poll: None,
+            has_timer: false,
+            usage: StreamUsage::default(),
+            quota: StreamQuota::default(),
+            reader: FrameReader::new(ReadLimits::UNAUTHENTICATED),
+            buffered_bytes: 0,
+            end_seen: false,
+        }
+    }
+
+    /// Bytes that were read from the transport and not yet taken as frames.
+    pub(super) fn unread_bytes(&self) -> usize {
+        self.reader.buffered_bytes()
+    }
+}
+
+/// A stream with everything around it, looked up once for each input.
+pub(super) struct Stream<'a, H: Host> {
+    pub cx: &'a mut Context<H>,
+    pub id: (ConnId, StreamId),
+    pub conn: &'a mut Connection,
+    pub state: &'a mut StreamState,
+    pub shared: &'a mut Shared,
+}
+
+impl<H: Host> Stream<'_, H> {
+    pub(super) fn read(&mut self, router: &mut Router<'_>) {
+        if self.conn.access.is_closing() || self.state.session.is_withdrawn() {
+            return;
+        }
+        if !self.may_start_reading() {
+            return;
+        }
+        // Buffered frames first, or more would be read than is worked on.
+        if !self.take_frames(router) {
+            return;
+        }
+        if !self.state.end_seen {
+            let (quantum, reader) = (self.quantum_bytes(), &mut self.state.reader);
+            let (bytes, end) = self
+                .cx
+                .read_stream_up_to(self.id, quantum, |it| reader.push(it));
+            self.cx.metrics.client_bytes_in.add(bytes);
+            let tenant = self.conn.usage.tenant;
+            self.cx.charge_bytes(tenant, Activity::Receiving, bytes);
+            match end {
+                ReadEnd::Blocked | ReadEnd::Limit => {}
+                ReadEnd::Finished => self.state.end_seen = true,
+                ReadEnd::Reset(_) | ReadEnd::Closed => self.state.session.on_lost(),
+            }
+            if !self.take_frames(router) {
+                return;
+            }
+        }
+        if self.state.end_seen {
+            if self.state.reader.finish().is_err() {
+                self.count_fault(FrameFault::ClientTruncated);
+            }
+            self.state.session.on_client_finished();
+        }
+        self.limit_buffered();
+    }
+
+    /// True when no whole frame is left and there is room for more.
+    fn take_frames(&mut self, router: &mut Router<'_>) -> bool {
+        let limit = self.cx.settings.client_in_flight_bytes;
+        let routes = Arc::clone(&self.cx.routes);
+        let mut batches = OpenBatches::new(&routes);
+        if self.is_throttled() {
+            let Some(message) = self.take_released() else {
+                return false;
+            };
+            self.handle_message(router, &mut batches, classify(&message), Some(message));
+            self.run_actions();
+        }
+        let mut frames = 0;
+        while self.conn.in_flight_bytes < limit && self.state.session.may_read() {
+            let Some(event) = self.state.reader.next() else {
+                self.submit_batches(router, &mut batches);
+                self.count_unserved(0);
+                return true;
+            };
+            let is_json = matches!(&event, ReadEvent::Frame(it) if it.flags.bits() == 0);
+            self.handle_frame(router, &mut batches, event);
+            self.run_actions();
+            frames += 1;
+            let must_check = is_json || frames % PUBLISHES_PER_CHECK == 0;
+            if self.is_throttled() || must_check && !self.may_read_on() {
+                self.submit_batches(router, &mut batches);
+                self.count_unserved(self.state.reader.buffered_bytes());
+                return false;
+            }
+        }
+        self.submit_batches(router, &mut batches);
+        self.count_unserved(self.state.reader.buffered_bytes());
+        if !self.state.session.is_ended() && !self.conn.paused.contains(&self.id.1) {
+            self.conn.paused.push(self.id.1);
+        }
+        false
+    }
+
+    #[inline(always)]
+    fn handle_frame(
+        &mut self,
+        router: &mut Router<'_>,
+        batches: &mut OpenBatches<'_>,
+        event: ReadEvent,
+    ) {
+        let mut frame_bytes = HEADER_BYTES;
+        let decoded = match event {
+            ReadEvent::Frame(frame) => {
+                frame_bytes += frame.body.len();
+                self.cx.metrics.client_frames_in.inc();
+                ToBroker::decode(frame).map_err(|it| (frame_fault(&it), classify_error(&it)))
+            }
+            ReadEvent::Oversize(it) => Err((FrameFault::ClientTooLarge, classify_oversize(&it))),
+            ReadEvent::Fatal(reason) => {
+                let why = reason.to_string();
+                Err((fatal_fault(&reason), Incoming::Unreadable { why }))
+            }
+        };
+        let decoded = match decoded {
+            Ok(message) if self.is_metered_closely() => match self.pass_quota(message, frame_bytes)
+            {
+                Some(message) => Ok(message),
+                None => return,
+            },
+            decoded => {
+                self.charge(Direction::In, frame_bytes as u64);
+                decoded
+            }
+        };
+        let (incoming, message) = match decoded {
+            Ok(message) => (classify(&message), Some(message)),
+            Err((fault, incoming)) => {
+                self.count_fault(fault);
+                (incoming, None)
+            }
+        };
+        self.handle_message(router, batches, incoming, message);
+    }
+
+    // A call would copy the message once more for each publish.
+    #[inline(always)]
+    fn handle_message(
+        &mut self,
+        router: &mut Router<'_>,
+        batches: &mut OpenBatches<'_>,
+        incoming: Incoming,
+        message: Option<ToBroker>,
+    ) {
+        let class = match incoming {
+            Incoming::Request(class) => class,
+            _ => Requested::Repeated,
+        };
+        let verdict = self.state.session.on_frame(self.cx.mono, incoming);
+        match (verdict, message, self.state.identity.clone()) {
+            (Verdict::Dropped, ..) => {}
+            (Verdict::Refused(what, code), ..) => count_refused_frame(&self.cx.metrics, what, code),
+            (Verdict::Authenticate, Some(ToBroker::Request(it)), _) => self.authenticate(&it),
+            (Verdict::Publish(owed), Some(it), Some(who)) => {
+                self.publish(router, batches, &who, owed, it)
+            }
+            (Verdict::Serve, Some(ToBroker::Request(it)), Some(who)) => {
+                // A request must not overtake the publishes before it.
+                self.submit_batches(router, batches);
+                let room = self.check_room(|| stores_more(&it));
+                if let Err(refusal) = room.and_then(|()| self.serve(router, &who, class, it)) {
+                    self.refuse(class, refusal);
+                }
+            }
+            (Verdict::Declare, Some(ToBroker::Request(it)), Some(who)) => self.declare(&who, it),
+            _ => self.cx.metrics.internal_faults.inc(),
+        }
+    }
+
+    /// Ends a stream whose incomplete frame takes its connection or the core past a bound. Waiting
+    /// would make no room: the others may be waiting too.
+    fn limit_buffered(&mut self) {
+        let has_grown = self.state.reader.buffered_bytes() > self.state.buffered_bytes;
+        self.count_buffered(self.state.reader.buffered_bytes());
+        let limit = match self.conn.session.is_stranger() {
+            true => STRANGER_HELD_BYTES,
+            false => self.cx.settings.client_in_flight_bytes,
+        };
+        let is_core_full = self.has_filled_buffers(self.state.buffered_bytes);
+        let held = self.conn.buffered_bytes;
+        if has_grown && (held > limit || is_core_full && held > ALWAYS_HELD_BYTES) {
+            self.cx.metrics.requests_refused.inc(ClientCode::Overloaded);
+            let refusal = Refusal::new(ErrorCode::Overloaded, Limit::BufferedBytes.text());
+            self.state.session.give_up(refusal);
+        }
+    }
+
+    pub(super) fn count_buffered(&mut self, bytes: usize) {
+        let before = std::mem::replace(&mut self.state.buffered_bytes, bytes);
+        self.conn.buffered_bytes = self.conn.buffered_bytes - before + bytes;
+        self.shared.usage.recount(self.conn);
+    }
+
+    fn count_fault(&self, fault: FrameFault) {
+        self.cx.metrics.frames_refused.inc(fault);
+    }
+
+    pub(super) fn run_actions(&mut self) {
+        let (cx, (conn, stream)) = (&mut *self.cx, self.id);
+        while let Some(action) = self.state.session.poll_action() {
+            match action {
+                StreamAction::Write(Reply::Answer(answer)) => {
+                    let frame = match &answer {
+                        Answer::CacheValue(value) => value.encode(),
+                        other => other.encode(),
+                    };
+                    let bytes = frame.as_ref().map_or(0, Bytes::len);
+                    cx.count_unread(self.id, self.conn.usage.tenant, bytes);
+                    send(cx, self.id, frame)
+                }
+                StreamAction::Write(Reply::Ack(ack)) => send(cx, self.id, ack.encode()),
+                StreamAction::RaiseFrameLimit => self.state.reader.set_limits(ReadLimits {
+                    frame_bytes: cx.settings.max_client_frame_bytes,
+                    ..ReadLimits::AUTHENTICATED
+                }),
+                // An error means the stream or its connection is gone, which ends it as well.
+                StreamAction::Finish => drop(cx.pump.finish(conn, stream)),
+                StreamAction::StopReading => drop(cx.pump.stop_sending(conn, stream, 0)),
+            }
+        }
+    }
+
+    pub(super) fn answer(&mut self, answer: impl Into<Answer>) {
+        self.state.session.answer(answer.into());
+    }
+
+    pub(super) fn refuse(&mut self, class: Requested, refusal: Refusal) {
+        if let Some(code) = client_code(&refusal) {
+            self.cx.metrics.requests_refused.inc(code);
+        }
+        self.state.session.refuse(class, refusal);
+    }
+}
+
+pub(super) fn send(
+    cx: &mut Context<impl Host>,
+    id: (ConnId, StreamId),
+    frame: Result<Bytes, EncodeError>,
+) {
+    match frame {
+        Ok(frame) => send_frames(cx, id, frame, 1),
+        Err(error) => {
+            cx.metrics.internal_faults.inc();
+            tracing::error!(%error, "an answer to a client cannot be encoded");
+        }
+    }
+}
+
+pub(super) fn send_frames(
+    cx: &mut Context<impl Host>,
+    (conn, stream): (ConnId, StreamId),
+    frames: Bytes,
+    count: u64,
+) {
+    cx.metrics.client_frames_out.add(count);
+    cx.metrics.client_bytes_out.add(frames.len() as u64);
+    // A stream or connection that is gone takes its answers with it.
+    let _ = cx.pump.send(conn, stream, frames);
+}
+
+/// The label a refusal is counted under.
+pub(super) fn client_code(refusal: &Refusal) -> Option<ClientCode> {
+    match refusal.code.as_ref()? {
+        WireCode::Known(code) => ClientCode::from_number(code.number()),
+        WireCode::Other(_) => None,
+    }
+}
+
+fn frame_fault(error: &FrameError) -> FrameFault {
+    match error {
+        FrameError::Flags(_) | FrameError::Direction(_) => FrameFault::ClientFlags,
+        FrameError::Publish(_) | FrameError::Body(_) => FrameFault::ClientBody,
+        FrameError::Json(_) => FrameFault::ClientJson,
+    }
+}
+
+fn fatal_fault(reason: &FatalReason) -> FrameFault {
+    match reason {
+        FatalReason::Header(HeaderError::Magic { .. }) => FrameFault::ClientMagic,
+        FatalReason::Header(HeaderError::Version { .. }) => FrameFault::ClientVersion,
+        FatalReason::Header(HeaderError::Flags(_)) => FrameFault::ClientFlags,
+        FatalReason::TooLarge { .. } => FrameFault::ClientTooLarge,
+    }
+}

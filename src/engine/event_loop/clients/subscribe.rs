@@ -1,0 +1,192 @@
+//! The subscribe request: checked, placed within the bounds of the log, and given an event stream.
+
+use std::sync::Arc;
+
+use super::auth::Identity;
+use super::events::Share;
+use super::requests::{found, shard_at};
+use super::stream::{send, Stream};
+use super::subscriptions::{Subscriber, Watch};
+use super::Clients;
+use crate::auth::{Action, Resource};
+use crate::catalog::{RouteTable, ShardRoute};
+use crate::event_loop::context::{
+    ClientSubscribe, Context, Failure, Read, ReadRequest, Waiter, Work,
+};
+use crate::event_loop::host::{Host, Network};
+use crate::ids::Offset;
+use crate::limits::Limit;
+use crate::proto::client_session::{cursor_error, subscribed, Requested};
+use crate::proto::subscription::{Opened, Readable, StartPosition, Subscription};
+use crate::wire::client::messages::{EventStreamHello, StartAt, Subscribe};
+use crate::wire::client::{encode_message, Answer, ErrorCode, Refusal, RetryClass};
+
+impl Clients {
+    pub(crate) fn handle_bounds(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        request: ClientSubscribe,
+        bounds: Result<Read, Failure>,
+    ) {
+        self.end_starting(cx, &request, |stream| {
+            stream.open_subscription(&request, bounds)
+        });
+    }
+
+    /// The shard's core has replied about a subscription or a watch.
+    pub(super) fn end_starting<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        request: &ClientSubscribe,
+        open: impl FnOnce(&mut Stream<'_, H>) -> Result<(), Refusal>,
+    ) {
+        self.shared.subscriptions.end_starting(request);
+        cx.metrics.subscriptions.sub(1);
+        self.respond(cx, request.origin, 0, |stream| {
+            if let Err(refusal) = open(stream) {
+                stream.refuse(request.class, refusal);
+            }
+        });
+    }
+}
+
+impl<H: Host> Stream<'_, H> {
+    pub(super) fn subscribe(
+        &mut self,
+        routes: &RouteTable,
+        identity: &Identity,
+        class: Requested,
+        m: &Subscribe,
+    ) -> Result<(), Refusal> {
+        let resource = Resource::stream(&m.tenant_id, &m.namespace, &m.stream);
+        identity.authorize(Action::StreamSubscribe, resource)?;
+        let route = found(routes.stream(&m.tenant_id, &m.namespace, &m.stream))?;
+        let shard = shard_at(route, m.shard.unwrap_or(0))?;
+        let (start, read) = match m.start {
+            None | Some(StartAt::Latest) => (StartPosition::Latest, ReadRequest::Latest),
+            Some(StartAt::Earliest) => (StartPosition::Earliest, ReadRequest::Bounds),
+            Some(StartAt::Offset(at)) => (StartPosition::At(Offset(at)), ReadRequest::Bounds),
+        };
+        if let Some(waiter) = self.begin_subscription(class, shard, (start, 1), m.queue_capacity)? {
+            self.submit(shard, Work::Read(read), Waiter::Subscribe(waiter));
+        }
+        Ok(())
+    }
+
+    /// Counts a subscription or a watch that starts. `None` if it was redirected instead.
+    pub(super) fn begin_subscription(
+        &mut self,
+        class: Requested,
+        shard: &ShardRoute,
+        (start, weight): (StartPosition, usize),
+        capacity: Option<u32>,
+    ) -> Result<Option<ClientSubscribe>, Refusal> {
+        if self.redirect(class, shard) {
+            return Ok(None);
+        }
+        let tenant = self.cx.tenant(&shard.shard_id.tenant);
+        if !self.shared.subscriptions.try_start(self.cx, tenant, weight) {
+            return Err(Refusal::new(
+                ErrorCode::LimitExceeded,
+                Limit::Subscriptions.text(),
+            ));
+        }
+        self.cx.metrics.subscriptions.add(1);
+        Ok(Some(ClientSubscribe {
+            origin: self.id,
+            class,
+            core: shard.core.0,
+            shard: Arc::clone(&shard.shard_id),
+            start,
+            capacity,
+            tenant,
+            weight,
+        }))
+    }
+
+    fn open_subscription(
+        &mut self,
+        request: &ClientSubscribe,
+        bounds: Result<Read, Failure>,
+    ) -> Result<(), Refusal> {
+        let log = match bounds {
+            Ok(Read::Bounds {
+                base,
+                readable_end,
+                durable_tail,
+            }) => Readable {
+                oldest: Offset(base),
+                end: Offset(readable_end),
+                held_end: Offset(durable_tail),
+            },
+            Err(why @ (Failure::Moved | Failure::NotReady)) => return Err(why.to_client(false)),
+            Ok(_) | Err(_) => {
+                let refusal = Refusal::new(ErrorCode::Storage, "the log cannot be read");
+                return Err(refusal.with_class(RetryClass::Retry));
+            }
+        };
+        let offer = *self.state.session.offer();
+        self.start_subscriber(request, (request.start, log), None, |id, opened| {
+            subscribed(id, opened, &offer)
+        })
+    }
+
+    /// Opens the event stream, and answers with what `started` makes of the subscription's id.
+    pub(super) fn start_subscriber(
+        &mut self,
+        request: &ClientSubscribe,
+        (start, log): (StartPosition, Readable),
+        watch: Option<Watch>,
+        started: impl FnOnce(u64, Opened) -> Answer,
+    ) -> Result<(), Refusal> {
+        let limits = self.cx.limits.subscriptions;
+        let limits = request
+            .capacity
+            .map_or(limits, |asked| limits.with_capacity(asked));
+        let opened = Subscription::open(start, log, limits);
+        let (cursor, opened) = match opened.map_err(cursor_error) {
+            Ok(opened) => opened,
+            Err(None) => return Err(Failure::NotReady.to_client(false)),
+            Err(Some(answer)) => {
+                self.answer(answer);
+                return Ok(());
+            }
+        };
+        let Ok(events) = self.cx.pump.open_uni(self.id.0).map(|it| (self.id.0, it)) else {
+            let why = "the client grants no more event streams";
+            return Err(Refusal::new(ErrorCode::LimitExceeded, why));
+        };
+        self.conn.last_subscription_id += 1;
+        let (id, offer) = (self.conn.last_subscription_id, *self.state.session.offer());
+        // The hello goes first: a client that has read the answer waits for it without a limit.
+        let hello = EventStreamHello {
+            subscription_id: id,
+        };
+        send(self.cx, events, encode_message(&hello));
+        let mut answer = started(id, opened);
+        if let Answer::Subscribed(it) = &mut answer {
+            it.queue_capacity = request.capacity.map(|_| limits.capacity() as u32);
+        }
+        self.answer(answer);
+        let subscriber = Subscriber {
+            id,
+            events,
+            offer,
+            shard: Arc::clone(&request.shard),
+            core: request.core,
+            grant: self.state.identity.as_ref().map(|it| Arc::clone(&it.grant)),
+            identity: self.state.identity.clone(),
+            remote: self.conn.remote,
+            cursor,
+            watch: watch.map(Box::new),
+            serial: 0,
+            connection: self.conn.serial,
+            since: self.cx.mono,
+            read: None,
+            waits_for_room: false,
+            share: Share::new(request.tenant, request.weight),
+        };
+        self.shared.subscriptions.insert(self.cx, subscriber);
+        Ok(())
+    }
+}

@@ -1,0 +1,148 @@
+//! The request for a cache watch: checked, placed in the cache's log, and given an event stream. From
+//! then on it is a subscription with a filter.
+
+use std::sync::Arc;
+
+use super::auth::Identity;
+use super::cache::check_sizes;
+use super::requests::{found, shard_at};
+use super::stream::Stream;
+use super::subscriptions::Watch;
+use super::Clients;
+use crate::auth::Action;
+use crate::catalog::RouteTable;
+use crate::event_loop::context::{ClientSubscribe, Context, Failure, Waiter, Work};
+use crate::event_loop::host::Host;
+use crate::ids::Offset;
+use crate::limits::Limit;
+use crate::proto::cache::watch::WatchFilter;
+use crate::proto::cache::{CacheReply, CacheRequest, Operation, WatchStart};
+use crate::proto::client_code::invalid;
+use crate::proto::client_session::Requested;
+use crate::proto::subscription::{Readable, StartPosition};
+use crate::wire::client::messages::{CacheWatch, CacheWatchStarted, WatchTarget};
+use crate::wire::client::Refusal;
+use crate::wire::routing::{shard_for_key, Routing};
+
+impl<H: Host> Stream<'_, H> {
+    pub(super) fn watch(
+        &mut self,
+        routes: &RouteTable,
+        identity: &Identity,
+        class: Requested,
+        m: &CacheWatch,
+    ) -> Result<(), Refusal> {
+        let (watched, is_prefix) = match m.target() {
+            Some(WatchTarget::Key(key)) => (key, false),
+            Some(WatchTarget::Prefix(prefix)) => (prefix, true),
+            None => ("", true),
+        };
+        let cache = [&*m.tenant_id, &m.namespace, &m.cache];
+        identity.authorize_key(Action::CacheRead, cache, watched, is_prefix)?;
+        let route = found(routes.cache(&m.tenant_id, &m.namespace, &m.cache))?;
+        let shards = route.shards.len() as u32;
+        let (key, is_prefix, shard) = match (m.target(), m.shard) {
+            (Some(WatchTarget::Key(key)), _) => (
+                key,
+                false,
+                shard_for_key(Some(key.as_bytes()), shards, Routing::Modulo),
+            ),
+            (Some(WatchTarget::Prefix(_)), None) if shards > 1 => {
+                return Err(invalid(
+                    "a watch of a prefix must name one of the cache's shards",
+                ))
+            }
+            (Some(WatchTarget::Prefix(prefix)), shard) => (prefix, true, shard.unwrap_or(0)),
+            (None, _) => return Err(invalid("a watch has either a key or a prefix")),
+        };
+        let (start, position) = match (m.from_offset, m.retained) {
+            (Some(_), true) => return Err(invalid("a watch is either retained or from an offset")),
+            (Some(offset), false) => (WatchStart::At(offset), StartPosition::At(Offset(offset))),
+            (None, true) => (WatchStart::Retained, StartPosition::Earliest),
+            (None, false) => (WatchStart::Latest, StartPosition::Latest),
+        };
+        check_sizes(key.len(), 0)?;
+        let shard = shard_at(route, shard)?;
+        // A watch keeps its key in memory, so one with a long key counts as several.
+        let weight = 1 + key.len() / 1024;
+        if let Some(waiter) = self.begin_subscription(class, shard, (position, weight), None)? {
+            let (key, operation) = (Arc::<str>::from(key), Operation::Watch { is_prefix, start });
+            let filter = WatchFilter {
+                key: Arc::clone(&key),
+                is_prefix,
+            };
+            self.submit(
+                shard,
+                Work::Cache(CacheRequest { key, operation }, 0),
+                Waiter::Watch(Box::new((waiter, filter))),
+            );
+        }
+        Ok(())
+    }
+
+    fn must_lag(&mut self, request: &ClientSubscribe, filter: &WatchFilter) -> bool {
+        let (StartPosition::At(from), Some(route)) =
+            (request.start, self.cx.routes.shard(&request.shard))
+        else {
+            return false;
+        };
+        let (stream, shard) = (self.id.1.index(), (&*request.shard, route.generation));
+        self.conn
+            .watch_resumes
+            .must_lag(stream, shard, filter, from.0)
+    }
+
+    fn open_watch(
+        &mut self,
+        request: &ClientSubscribe,
+        filter: WatchFilter,
+        reply: Result<CacheReply, Failure>,
+    ) -> Result<(), Refusal> {
+        let CacheReply::Watch(mut opened) = reply.map_err(|failure| failure.to_client(false))?
+        else {
+            return Err(Failure::NotReady.to_client(false));
+        };
+        let mut start = request.start;
+        if opened.snapshot.is_some() && self.must_lag(request, &filter) {
+            // Its first read finds offset 0 trimmed.
+            (start, opened.snapshot) = (StartPosition::At(Offset(0)), None);
+        }
+        let values = opened.snapshot.as_ref().map(|it| it.len());
+        let subscriptions = &self.shared.subscriptions;
+        if values
+            .is_some_and(|keys| !subscriptions.has_room_for_snapshot(self.cx, request.tenant, keys))
+        {
+            return Err(Failure::Full(Limit::Snapshots).to_client(false));
+        }
+        let (end, is_retained) = (Offset(opened.end), request.start == StartPosition::Earliest);
+        let log = Readable {
+            oldest: Offset(0),
+            end,
+            held_end: end,
+        };
+        let start = values.map_or(start, |_| StartPosition::Latest);
+        let watch = Watch::new(filter, opened.snapshot);
+        self.start_subscriber(request, (start, log), Some(watch), |subscription_id, _| {
+            CacheWatchStarted {
+                subscription_id,
+                resume_offset: end.0,
+                resnapshot: values.is_some() && !is_retained,
+                retained_count: values.filter(|_| is_retained).map(|count| count as u64),
+            }
+            .into()
+        })
+    }
+}
+
+impl Clients {
+    pub(crate) fn handle_watch_opened(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        (request, filter): (ClientSubscribe, WatchFilter),
+        reply: Result<CacheReply, Failure>,
+    ) {
+        self.end_starting(cx, &request, |stream| {
+            stream.open_watch(&request, filter, reply)
+        });
+    }
+}

@@ -1,0 +1,179 @@
+//! Reads from the disk, which tenants take in turns. Replication has a queue of its own.
+//!
+//! Bound: reads take a quarter of the queue depth at most.
+
+use std::sync::Arc;
+
+use storage_uring::{LogRef, ReadError};
+
+use super::{clip, Context, ReadResult, Reader, Slots};
+use crate::event_loop::host::{Host, Storage};
+use crate::ids::ShardId;
+use crate::proto::scheduler::{Activity, IN_FLIGHT_BYTES};
+use crate::proto::shares::{Pool, Queues, Tenant};
+
+/// Disk reads of one core in flight at once, however deep the queue: each holds a buffer.
+const MAX_DISK_READS: usize = 192;
+
+struct DiskRead {
+    shard: Arc<ShardId>,
+    log: LogRef,
+    from: u64,
+    max_bytes: usize,
+    reader: Reader,
+    tenant: Tenant,
+    /// What [`ReadBytes`] has counted for it.
+    charged: usize,
+}
+
+/// The bytes that each tenant is reading. A read returns at least one record, however little it asks for, so it counts
+/// for as much as the tenant's recent reads have returned beyond their request.
+#[derive(Default)]
+struct ReadBytes {
+    in_flight: Pool,
+    excess: Pool,
+}
+
+impl ReadBytes {
+    fn is_full(&self, tenant: Tenant) -> bool {
+        self.in_flight.held_by(tenant) >= IN_FLIGHT_BYTES
+    }
+
+    /// Returns the bytes charged.
+    fn on_start(&mut self, tenant: Tenant, max_bytes: usize) -> usize {
+        let charged = max_bytes + self.excess.held_by(tenant);
+        self.in_flight.take(tenant, charged);
+        charged
+    }
+
+    fn on_end(&mut self, tenant: Tenant, charged: usize, excess: usize) {
+        self.in_flight.release(tenant, charged);
+        let old = self.excess.held_by(tenant);
+        self.excess.replace(tenant, old, excess.max(old / 8 * 7));
+    }
+}
+
+#[derive(Default)]
+pub(super) struct DiskReads {
+    queued: Queues<DiskRead>,
+    started: Slots<DiskRead>,
+    /// Reads for clients that wait for a slice. They keep their places meanwhile.
+    finished: Queues<(DiskRead, ReadResult)>,
+    places: Pool,
+    bytes: ReadBytes,
+}
+
+impl<H: Host> Context<H> {
+    /// Reads durable records, committed or not.
+    pub(crate) fn read_disk(
+        &mut self,
+        shard: &Arc<ShardId>,
+        log: LogRef,
+        from: u64,
+        max_bytes: usize,
+        reader: Reader,
+    ) {
+        let tenant = match reader {
+            Reader::Replica { .. } | Reader::Leader { .. } | Reader::BeforeStart { .. } => {
+                Tenant::NONE
+            }
+            _ => self.tenant(&shard.tenant),
+        };
+        let shard = Arc::clone(shard);
+        let read = DiskRead {
+            shard,
+            log,
+            from,
+            max_bytes,
+            reader,
+            tenant,
+            charged: 0,
+        };
+        self.disk_reads.queued.push(tenant, read);
+        self.start_disk_reads();
+    }
+
+    /// How many reads may be in flight. The rest of the ring is for commits and for reading ahead.
+    pub(crate) fn max_disk_reads(&self) -> usize {
+        (self.storage.queue_depth() / 4).clamp(1, MAX_DISK_READS)
+    }
+
+    fn start_disk_reads(&mut self) {
+        let (cap, reads) = (self.cap(self.max_disk_reads()), &mut self.disk_reads);
+        while let Some(mut read) = reads.queued.pop(|tenant| {
+            // The reads for each follower have a bound of their own.
+            reads.places.has_room(tenant, cap)
+                && (tenant == Tenant::NONE || !reads.bytes.is_full(tenant))
+        }) {
+            let (log, from, max_bytes) = (read.log, read.from, read.max_bytes);
+            reads.places.take(read.tenant, 1);
+            read.charged = reads.bytes.on_start(read.tenant, max_bytes);
+            let token = reads.started.insert(read);
+            self.storage.start_read(log, from, max_bytes, token);
+        }
+    }
+
+    pub(crate) fn has_finished_reads(&self) -> bool {
+        self.has_runnable(&self.disk_reads.finished)
+    }
+
+    fn poll_finished_read(&mut self) -> Option<(DiskRead, ReadResult)> {
+        while let Some((token, result)) = self.storage.poll_read() {
+            let read = self.disk_reads.started.remove(token)?;
+            if !matches!(read.reader, Reader::Request { .. } | Reader::Watcher { .. }) {
+                return Some((read, result));
+            }
+            self.disk_reads.finished.push(read.tenant, (read, result));
+        }
+        if !self.has_finished_reads() {
+            return None;
+        }
+        let mut finished = std::mem::take(&mut self.disk_reads.finished);
+        let next = finished.pop(|tenant| self.start_slice(tenant, Activity::Reading));
+        self.disk_reads.finished = finished;
+        next
+    }
+
+    pub(crate) fn poll_disk_read(&mut self) -> Option<(Reader, ReadResult)> {
+        let (read, result) = self.poll_finished_read()?;
+        self.disk_reads.places.release(read.tenant, 1);
+        let first = result.as_ref().ok().and_then(|it| it.records.first());
+        let excess = first.map_or(0, |it| it.len().saturating_sub(read.max_bytes));
+        self.disk_reads
+            .bytes
+            .on_end(read.tenant, read.charged, excess);
+        self.start_disk_reads();
+        match &result {
+            Ok(_) | Err(ReadError::Trimmed { .. }) => {}
+            // Repairs try damaged records again and again, and report them in ranges.
+            Err(_) if matches!(read.reader, Reader::Repair(_) | Reader::Fetch(_)) => {}
+            Err(error) => {
+                tracing::error!(shard = %read.shard, from = read.from, %error, "a read failed")
+            }
+        }
+        let end = self.storage.durable_tail(read.log);
+        Some((read.reader, result.map(|batch| clip(batch, end))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_of_one_record_count_for_what_recent_ones_returned() {
+        let (mut bytes, tenant, other) = (ReadBytes::default(), Tenant(1), Tenant(2));
+        // Returns whether the read kept the tenant's further reads waiting.
+        let mut read = |tenant, excess| {
+            let charged = bytes.on_start(tenant, 1);
+            let is_full = bytes.is_full(tenant);
+            bytes.on_end(tenant, charged, excess);
+            is_full
+        };
+        assert!(!read(tenant, 11 << 20));
+        assert!(!read(other, 0));
+        assert!(read(tenant, 0));
+        assert!(read(tenant, 0), "one small record ended the limit");
+        assert!((0..20).any(|_| !read(tenant, 0)));
+    }
+}

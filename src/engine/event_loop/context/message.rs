@@ -1,0 +1,306 @@
+//! What cores, and the control threads, say to each other.
+
+use std::sync::Arc;
+
+use storage_uring::ReadBatch;
+
+use super::event_run::EventRun;
+use super::former;
+use crate::auth::Grant;
+use crate::catalog::engine::notice::ProposalId;
+use crate::catalog::Catalog;
+use crate::ids::{Generation, NodeId, ShardId};
+use crate::proto::cache::watch::{Held, WatchFilter};
+use crate::proto::cache::{CacheFailure, CacheLog, CacheReply, CacheRequest};
+use crate::proto::group::{GroupOp, GroupRefusal, GroupReply};
+use crate::proto::outcome::Appended;
+use crate::proto::replication::{ReplicateAnswer, ReplicateBody};
+use crate::proto::stream::{Produced, Sequenced, StateAt};
+use crate::transport::{EndpointId, StrayDatagram};
+use crate::wire::client::messages::{
+    InspectedSubscription, ShardInspection, SubscriptionCursor, SubscriptionFilter,
+};
+use crate::wire::internal::{
+    BackupAnswer, BackupRequest, FetchAnswer, FetchRequest, Payloads, RecordRole, ReplicaLog,
+};
+
+/// Core to core. A core counts a deprecated variant as an internal fault and drops it.
+pub enum CoreMessage {
+    /// A datagram whose connection lives on the receiving core.
+    Stray {
+        endpoint: EndpointId,
+        datagram: StrayDatagram,
+    },
+    /// Work on a shard of the receiving core, under the sender's request id.
+    Request { id: u64, request: Box<Request> },
+    /// The reply to the receiving core's request.
+    Reply { id: u64, reply: Reply },
+    #[deprecated(since = "0.2.0", note = "cores send `Request`")]
+    Append(Box<former::LaneAppend>),
+    #[deprecated(since = "0.2.0", note = "cores send `Reply`")]
+    AppendDone {
+        ticket: u64,
+        result: former::AppendResult,
+    },
+    #[deprecated(since = "0.2.0", note = "cores send `Request`")]
+    Cache(Box<former::LaneCache>),
+    #[deprecated(since = "0.2.0", note = "cores send `Reply`")]
+    CacheDone {
+        ticket: u64,
+        result: Result<CacheReply, CacheFailure>,
+    },
+    #[deprecated(since = "0.2.0", note = "cores send `Request`")]
+    Group(Box<former::LaneGroup>),
+    #[deprecated(since = "0.2.0", note = "cores send `Reply`")]
+    GroupDone {
+        ask: u64,
+        result: Result<GroupReply, GroupRefusal>,
+    },
+    #[deprecated(since = "0.2.0", note = "cores send `Request`")]
+    CancelPoll { ask: u64 },
+    #[deprecated(since = "0.2.0", note = "cores send `Request`")]
+    Read(Box<former::LaneRead>),
+    #[deprecated(since = "0.2.0", note = "cores send `Reply`")]
+    ReadDone {
+        ticket: u64,
+        result: former::EventRead,
+    },
+    #[deprecated(since = "0.2.0", note = "cores send `Request`")]
+    Replicate(Box<former::LaneReplicate>),
+    #[deprecated(since = "0.2.0", note = "cores send `Reply`")]
+    Replicated {
+        ticket: u64,
+        answer: ReplicateAnswer,
+    },
+    #[deprecated(since = "0.2.0", note = "cores send `Request`")]
+    CancelRead { shard: Arc<ShardId>, ticket: u64 },
+}
+
+/// Work for the core that owns a shard.
+pub struct Request {
+    pub shard: Arc<ShardId>,
+    /// The generation it was admitted at. Reads and cancellations ignore it.
+    pub generation: Generation,
+    pub work: Work,
+}
+
+impl Request {
+    pub(crate) fn new(shard: Arc<ShardId>, generation: Generation, work: Work) -> Self {
+        Self {
+            shard,
+            generation,
+            work,
+        }
+    }
+}
+
+pub enum Work {
+    /// With who has published it.
+    Append(Payloads, Arc<Grant>),
+    Stream(StreamOp, Arc<Grant>),
+    Read(ReadRequest),
+    Watch(WatchRead),
+    Inspect(Inspection),
+    /// With the bytes of a value that its answer has room for.
+    Cache(CacheRequest, usize),
+    Group {
+        group: Arc<str>,
+        op: GroupOp,
+        /// Bytes that its answer has room for.
+        room: usize,
+    },
+    /// A consumer group's write to one of its two logs.
+    GroupWrite(CacheLog, CacheRequest),
+    /// A leader's request to this broker's replica.
+    Replicate {
+        log: ReplicaLog,
+        /// The name the leader greeted with.
+        sender: Arc<str>,
+        /// The connection it came on, numbered over all cores and the life of the process.
+        connection: u64,
+        body: ReplicateBody,
+    },
+    /// A peer says that the stream or cache was removed, up to the request's generation.
+    Fence,
+    /// A read for a backup, or a write of a restore.
+    Backup(Box<BackupRequest>),
+    /// A read of this broker's replica, whatever its role.
+    Fetch(Box<FetchRequest>),
+    /// Nobody waits for the read or poll with this request id any more. Has no reply.
+    Cancel,
+}
+
+impl Work {
+    /// Bytes of a client that it holds while it waits.
+    pub(crate) fn held_bytes(&self) -> usize {
+        match self {
+            Self::Append(payloads, _) => payloads.as_wire().len(),
+            Self::Stream(op, _) => op.held_bytes(),
+            Self::Cache(op, _) | Self::GroupWrite(_, op) => op.held_bytes(),
+            Self::Read(_)
+            | Self::Watch(_)
+            | Self::Inspect(_)
+            | Self::Group { .. }
+            | Self::Replicate { .. }
+            | Self::Fence
+            | Self::Backup(_)
+            | Self::Fetch(_)
+            | Self::Cancel => 0,
+        }
+    }
+}
+
+/// What depends on the records that a stream's log holds.
+pub enum StreamOp {
+    Produce(Sequenced),
+    /// Plain records or one commit; with `expected` only if that is the log's next offset.
+    Append {
+        payloads: Payloads,
+        role: RecordRole,
+        expected: Option<u64>,
+    },
+    State {
+        key: Arc<str>,
+    },
+}
+
+impl StreamOp {
+    pub(crate) fn held_bytes(&self) -> usize {
+        match self {
+            Self::Produce(it) => it.batches.iter().map(|it| it.as_wire().len()).sum(),
+            Self::Append { payloads, .. } => payloads.as_wire().len(),
+            Self::State { key } => key.len(),
+        }
+    }
+}
+
+pub enum StreamReply {
+    /// For each batch.
+    Produced(Vec<Produced>),
+    Appended {
+        offset: u64,
+    },
+    Mismatch {
+        tail: u64,
+    },
+    State(StateAt),
+}
+
+impl StreamReply {
+    /// Whether it says that something is stored.
+    pub(crate) fn is_write(&self) -> bool {
+        matches!(self, Self::Produced(_) | Self::Appended { .. })
+    }
+}
+
+/// A read of a cache's watcher, answered with a [`Read::Run`].
+pub enum WatchRead {
+    /// As soon as one of them passes the filter. The run may have none, and then only moves the watcher on.
+    Changes {
+        filter: WatchFilter,
+        from: u64,
+        max_bytes: usize,
+    },
+    /// The current values from this one on. The run's offsets are places in the snapshot.
+    Values { snapshot: Arc<[Held]>, at: usize },
+}
+
+/// An answer to an operator, which cores fill in and hand back.
+pub enum Inspection {
+    Shard(Box<ShardInspection>),
+    Subscriptions(Box<Listing>),
+}
+
+/// Goes round all cores twice: for their subscribers, then for the ends of their logs.
+pub struct Listing {
+    pub filter: SubscriptionFilter,
+    pub after: Option<SubscriptionCursor>,
+    pub limit: usize,
+    /// In order; one more than the limit, if there are as many.
+    pub rows: Vec<(Arc<ShardId>, InspectedSubscription)>,
+    pub visits: usize,
+}
+
+impl Listing {
+    pub(crate) fn is_collecting(&self, cores: u16) -> bool {
+        self.visits < cores.into()
+    }
+
+    pub(crate) fn is_complete(&self, cores: u16) -> bool {
+        self.visits >= 2 * usize::from(cores)
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReadRequest {
+    /// Answered at once with [`Read::Bounds`].
+    Bounds,
+    /// The same for a subscriber that starts at the end, which a deposed leader must not answer.
+    Latest,
+    /// A [`Read::Run`], as soon as there is a record.
+    Records { from: u64, max_bytes: usize },
+    /// The same as a [`Read::Batch`].
+    Batch { from: u64, max_bytes: usize },
+    /// The same without waiting: [`Read::Bounds`] if there is no record.
+    Range { from: u64, max_bytes: usize },
+}
+
+pub(crate) type Reply = Result<Response, Failure>;
+
+/// Why work of any kind was not done, or why its outcome is unknown. `to_client` and `to_peer` translate it.
+pub(crate) type Failure = CacheFailure;
+
+pub enum Response {
+    Appended(Appended),
+    Read(Read),
+    Cache(CacheReply),
+    Group(Result<GroupReply, GroupRefusal>),
+    Replicated(ReplicateAnswer),
+    Stream(StreamReply),
+    Inspected(Inspection),
+    Backup(BackupAnswer),
+    Fetched(Box<FetchAnswer>),
+}
+
+#[derive(Debug)]
+pub enum Read {
+    Bounds {
+        base: u64,
+        /// One past the last record readers may see.
+        readable_end: u64,
+        durable_tail: u64,
+    },
+    /// Records shared by the subscribers at the same offset.
+    Run {
+        run: Arc<EventRun>,
+        readable_end: u64,
+    },
+    /// As stored: a commit is not reduced to its event yet.
+    Batch(ReadBatch),
+    /// The offset lies below the start of the log.
+    Trimmed { base: u64 },
+}
+
+/// Control thread to core.
+pub enum Control {
+    /// A new catalog was taken over.
+    Catalog(Arc<Catalog>),
+    /// A leader's proposal is stored in etcd.
+    Stored(ProposalId),
+    /// A peer's name was resolved.
+    Resolved {
+        node: NodeId,
+        addr: std::net::SocketAddr,
+    },
+    /// All addresses of a peer's name, in the order they are tried.
+    ResolvedAll {
+        node: NodeId,
+        addrs: Vec<std::net::SocketAddr>,
+    },
+    /// The log takes no writes any more, for this reason.
+    EndLog(String),
+    /// Take no new work, finish what was taken, then stop.
+    Drain,
+    /// Stop now; what is unfinished is cut and counted.
+    Cut,
+}

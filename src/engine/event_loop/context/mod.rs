@@ -1,0 +1,174 @@
+//! What all parts of a core share: the host, the time of the turn, the routes, and the tables that
+//! bring a reply, a storage completion or a timer back to whoever waits for it.
+//!
+//! The context never calls a part. It queues, and the loop delivers.
+
+mod agreement;
+mod answers;
+mod disk_reads;
+mod event_run;
+mod exchange;
+mod former;
+mod held;
+mod message;
+mod meters;
+mod retention;
+mod slots;
+mod storage;
+mod streams;
+mod tenants;
+mod timers;
+mod waiter;
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use super::host::{Host, Limits};
+use super::settings::{Settings, Setup};
+use crate::auth::Verifier;
+use crate::catalog::{Catalog, Consistency, RouteTable};
+use crate::ids::{NodeId, ShardId};
+use crate::metrics::CoreMetrics;
+use crate::proto::MonoTime;
+use crate::shared::{SharedState, WriteCounts};
+use crate::transport::{ConnId, StreamId};
+
+pub(super) use answers::Room;
+pub(super) use event_run::{EventFields, EventRun, EventRuns};
+pub(super) use exchange::Ticket;
+pub use message::{Control, CoreMessage};
+pub(super) use message::{
+    Failure, Inspection, Listing, Read, ReadRequest, Reply, Request, Response, StreamOp,
+    StreamReply, WatchRead, Work,
+};
+pub(super) use meters::{Admission, Meter, Throttled};
+pub use retention::shard_of;
+pub(super) use retention::{follower_bound, key_of_stream};
+pub(super) use slots::Slots;
+pub(super) use storage::{
+    clip, log_name, BackupRead, Fetch, ReadResult, Reader, StreamWrite, Writer,
+};
+pub(super) use timers::Timer;
+pub(super) use waiter::*;
+
+pub struct Context<H: Host> {
+    pub host: H,
+    pub pump: H::Network,
+    pub storage: H::Storage,
+    pub port: H::Mesh,
+
+    pub index: u16,
+    pub me: NodeId,
+    pub settings: Arc<Settings>,
+    pub limits: Limits,
+    pub routes: Arc<RouteTable>,
+    pub verifier: Verifier,
+    pub metrics: Arc<CoreMetrics>,
+    pub state: Arc<SharedState>,
+    pub write_counts: Arc<WriteCounts>,
+    pub is_draining: bool,
+
+    pub started: Instant,
+    /// The time of this turn, in the three forms it is needed in.
+    pub now: Instant,
+    pub mono: MonoTime,
+    pub wall_us: u64,
+    pub agreed: agreement::Agreed,
+    pub timers: timers::Timers,
+    pub meters: meters::Meters,
+    /// Streams with bytes left unread by a quantum or a bound.
+    pub read_again: Vec<(ConnId, StreamId)>,
+
+    answers: answers::Answers,
+    disk_reads: disk_reads::DiskReads,
+    tenants: tenants::Tenants,
+    exchange: exchange::Exchange,
+    held: held::Held,
+    io: storage::LogIo,
+    retention: retention::State,
+}
+
+impl<H: Host> Context<H> {
+    pub(super) fn new(
+        setup: Setup,
+        host: H,
+        pump: H::Network,
+        storage: H::Storage,
+        port: H::Mesh,
+    ) -> Self {
+        let (settings, now) = (setup.settings, host.now());
+        let outlive = setup.agreement.streams_outlive_tokens.get() == Some(&true);
+        let busy_percent = setup.agreement.busy_tenant_percent.get().copied();
+        let routes = RouteTable::build(&setup.catalog, &settings.node_id, settings.cores);
+        let pace = setup.state.paces().get(usize::from(setup.index));
+        Self {
+            index: setup.index,
+            me: settings.node_id.clone(),
+            limits: host.limits(),
+            routes: Arc::new(routes),
+            verifier: Verifier::new(&setup.catalog, settings.token_cache_entries)
+                .with_streams_outliving_tokens(outlive),
+            metrics: setup.metrics,
+            write_counts: pace.map(|it| Arc::clone(&it.writes)).unwrap_or_default(),
+            state: setup.state,
+            is_draining: false,
+            started: now,
+            now,
+            mono: MonoTime::ZERO,
+            wall_us: host.wall_us(),
+            agreed: agreement::Agreed::new(setup.agreement, now, host.wall_us()),
+            retention: retention::State::default(),
+            timers: timers::Timers::default(),
+            meters: meters::Meters::default(),
+            read_again: Vec::new(),
+            answers: answers::Answers::default(),
+            disk_reads: disk_reads::DiskReads::default(),
+            tenants: tenants::Tenants::of(&setup.catalog, busy_percent),
+            exchange: exchange::Exchange::new(settings.cores),
+            held: held::Held::default(),
+            io: storage::LogIo::default(),
+            settings,
+            host,
+            pump,
+            storage,
+            port,
+        }
+    }
+
+    /// Reads the clocks for this turn.
+    pub fn tick(&mut self) {
+        self.now = self.host.now();
+        self.mono = MonoTime::from_micros(self.elapsed_us(self.started));
+        self.wall_us = self.host.wall_us();
+        self.tick_agreement();
+    }
+
+    pub(super) fn handle_catalog(&mut self, catalog: &Arc<Catalog>) {
+        self.routes = Arc::new(RouteTable::build(catalog, &self.me, self.settings.cores));
+        self.verifier.replace_keys(catalog);
+        self.tenants.add(catalog);
+        self.reset_retention();
+    }
+
+    /// Whether the catalog names this broker as the shard's leader.
+    pub(super) fn is_leader(&self, shard: &ShardId) -> bool {
+        self.routes.shard(shard).is_some_and(|route| route.is_local)
+    }
+
+    /// Whether the shard has followers and its writes wait for a majority.
+    pub(super) fn is_quorum(&self, shard: &ShardId) -> bool {
+        let route = self.routes.shard(shard);
+        route.is_some_and(|route| route.replicas.len() > 1)
+            && self.routes.consistency(shard) == Some(Consistency::Quorum)
+    }
+
+    pub(super) fn elapsed_us(&self, since: Instant) -> u64 {
+        self.now.saturating_duration_since(since).as_micros() as u64
+    }
+}
+
+/// The label a refusal of the internal protocol is counted under.
+pub(super) fn peer_code(code: crate::proto::outcome::PeerCode) -> crate::metrics::PeerCode {
+    crate::metrics::PeerCode::from_number(code.code())
+        .unwrap_or(crate::metrics::PeerCode::Unavailable)
+}

@@ -1,0 +1,223 @@
+//! How long the streams of this core keep their records: tells the storage, and logs what it trimmed.
+//!
+//! The limits are the cluster's ([`Agreement::limits`](crate::proto::agreement::Agreement::limits)). Beside them each
+//! log has a bound, which starts at 0.
+//!
+//! Invariant INV-10: the leader of a `Quorum` stream raises its bound to the commit offset, and a follower to the base
+//! that its leader has told it. So a follower deletes only what both its leader and its own limits have let go.
+//!
+//! A leader of an older release tells no base. Its follower goes up to what matches the leader's log, but only if the
+//! two are a majority: a leader chosen from the others may rewrite those offsets, and a replica that starts above them
+//! could not tell.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use storage_uring::{LogKind, LogName, LogRef, Retention, Trim};
+
+use crate::catalog::core_of;
+use crate::event_loop::host::{Host, Storage};
+use crate::ids::{Namespace, ShardId, ShardKind, StreamName, TenantId};
+use crate::proto::agreement::{stream_key, Limits};
+
+use super::storage::log_name;
+use super::Context;
+
+/// Log lines about trims in one round of housekeeping. The others wait, and a log's trims are joined meanwhile.
+const TRIM_LINES: usize = 20;
+/// Most replicas of which a leader and one follower are a majority.
+const REPLICAS_OF_TWO_MAX: usize = 3;
+
+/// Where what a follower must keep begins.
+pub(crate) fn follower_bound(replicas: usize, matched: Option<u64>) -> u64 {
+    match replicas <= REPLICAS_OF_TWO_MAX {
+        true => matched.unwrap_or(0),
+        false => 0,
+    }
+}
+
+/// A name that no catalog can declare belongs to no shard.
+pub fn shard_of(log: &LogName) -> Option<ShardId> {
+    Some(ShardId {
+        kind: match log.kind {
+            LogKind::Stream | LogKind::Cursors | LogKind::DeadLetters => ShardKind::Stream,
+            LogKind::Cache | LogKind::Counters => ShardKind::Cache,
+        },
+        tenant: TenantId::new(&log.tenant).ok()?,
+        namespace: Namespace::new(&log.namespace).ok()?,
+        name: StreamName::new(&log.name).ok()?,
+        shard: log.shard,
+    })
+}
+
+pub(crate) fn key_of_stream(shard: &ShardId) -> u64 {
+    let (tenant, namespace) = (shard.tenant.as_str(), shard.namespace.as_str());
+    stream_key([tenant, namespace, shard.name.as_str()])
+}
+
+#[derive(Default)]
+pub(super) struct State {
+    /// The limits that the storage has change with time alone.
+    pub is_transient: bool,
+    /// Trims that wait for their log line, and their order.
+    unlogged: BTreeMap<LogRef, Trim>,
+    order: VecDeque<LogRef>,
+}
+
+impl<H: Host> Context<H> {
+    pub(crate) fn default_limits(&self) -> Limits {
+        Limits {
+            bytes: Some(self.settings.retention.bytes),
+            age_us: Some(self.settings.retention.age_us),
+        }
+    }
+
+    pub(crate) fn declared_limits(&self, shard: &ShardId) -> Limits {
+        let stream = self.routes.stream_of(shard);
+        stream.map(|it| it.retention.into()).unwrap_or_default()
+    }
+
+    /// The limits of a stream in this cluster, whatever the clocks do.
+    pub(crate) fn cluster_limits(&self, shard: &ShardId) -> Limits {
+        let (own, defaults) = (self.declared_limits(shard), self.default_limits());
+        let policy = &self.agreed.latest.policy;
+        policy.limits(key_of_stream(shard), own, defaults)
+    }
+
+    /// Tells the storage how long a stream's log is kept. Caches and counters are states: theirs keep all.
+    pub(crate) fn apply_retention(&self, shard: &ShardId, log: LogRef) {
+        let is_unbounded = self.is_leader(shard) && !self.is_quorum(shard);
+        self.set_limits(shard, log, if is_unbounded { u64::MAX } else { 0 });
+        // Until `logs/carry.rs` knows which records hold state or producers.
+        let is_held = shard.kind == ShardKind::Stream && self.is_leader(shard);
+        let held_from = if is_held { 0 } else { u64::MAX };
+        self.storage.hold_retention(log, held_from);
+    }
+
+    fn set_limits(&self, shard: &ShardId, log: LogRef, below: u64) {
+        if shard.kind != ShardKind::Stream {
+            return;
+        }
+        let (own, defaults) = (self.declared_limits(shard), self.default_limits());
+        let (agreement, now) = (&self.agreed.latest, self.agreed.now);
+        let limits = agreement.limits(key_of_stream(shard), own, defaults, now);
+        let retention = Retention {
+            bytes: limits.bytes.unwrap_or(0),
+            age_us: limits.age_us.unwrap_or(0),
+            below,
+        };
+        self.storage.set_retention(log, retention);
+    }
+
+    /// The agreement has changed; the bounds stay.
+    pub(super) fn update_limits(&self) {
+        for (shard, log) in self.main_logs() {
+            self.set_limits(shard, log, self.storage.retention(log).below);
+        }
+    }
+
+    /// Adds the logs whose base has risen.
+    pub(crate) fn poll_raised(&mut self, logs: &mut Vec<LogRef>) {
+        let before = logs.len();
+        self.storage.poll_raised(logs);
+        for &log in &logs[before..] {
+            let Some(mut trim) = self.storage.take_trim(log) else {
+                continue;
+            };
+            match self.retention.unlogged.get(&log) {
+                Some(earlier) => trim.offsets.start = earlier.offsets.start,
+                None => self.retention.order.push_back(log),
+            }
+            self.retention.unlogged.insert(log, trim);
+        }
+    }
+
+    /// Call it in each round of housekeeping.
+    pub(crate) fn log_trims(&mut self) {
+        for _ in 0..TRIM_LINES {
+            let next = self.retention.order.pop_front();
+            let Some((log, trim)) = next.and_then(|it| self.retention.unlogged.remove_entry(&it))
+            else {
+                return;
+            };
+            let Some(shard) = self.shard_of(log) else {
+                continue;
+            };
+            let limits = self.storage.retention(log);
+            let (reason, limit) = match trim.is_by_age {
+                true => ("age", limits.age_us / 1_000_000),
+                false => ("bytes", limits.bytes),
+            };
+            let role = if self.is_leader(shard) {
+                "leader"
+            } else {
+                "follower"
+            };
+            let (from, below) = (trim.offsets.start, trim.offsets.end);
+            tracing::info!(%shard, from, below, reason, limit, role, "retention has deleted records");
+        }
+    }
+
+    /// The catalog changed roles or limits. Replication raises its bounds again afterwards.
+    pub(super) fn reset_retention(&mut self) {
+        self.open_routed_streams();
+        for (shard, log) in self.main_logs() {
+            self.apply_retention(shard, log);
+        }
+    }
+
+    /// At the start: opens the logs of this core, so that retention looks at them before they are used.
+    pub(crate) fn open_kept_streams(&mut self) {
+        let index = self.index;
+        // A log that no core has open keeps its segments, and the number of cores may have changed.
+        for name in self.storage.recovered_logs() {
+            let is_here = |shard: &ShardId| core_of(shard, self.settings.cores).0 == index;
+            let Some(shard) = shard_of(&name).filter(is_here) else {
+                continue;
+            };
+            // Whoever uses it hears why it cannot be opened.
+            if let Ok(log) = self.storage.open_log(&name) {
+                if name.kind == LogKind::Stream {
+                    // Also where the catalog no longer assigns the replica, and nothing else sets its bound.
+                    self.storage.set_retention_bound(log, 0);
+                }
+                self.note_held(&Arc::new(shard), name.kind, log);
+            }
+        }
+        self.open_routed_streams();
+    }
+
+    fn open_routed_streams(&mut self) {
+        let routes = Arc::clone(&self.routes);
+        let index = self.index;
+        let held = routes.shards().filter(|route| {
+            let is_here = route.core.0 == index;
+            // Also what this broker may not lead yet, so that every held log has its bound.
+            is_here && routes.me().is_some_and(|me| route.replicas.contains(&me))
+        });
+        for route in held {
+            let shard = &route.shard_id;
+            let is_stream = shard.kind == ShardKind::Stream;
+            if is_stream && self.storage.holds(&log_name(shard, LogKind::Stream)) {
+                // A shard that cannot be opened is reported by this and refuses its requests.
+                let _ = self.main_log(shard);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_follower_trims_only_what_it_and_its_leader_are_a_majority_for() {
+        for replicas in [2, 3] {
+            assert_eq!(follower_bound(replicas, Some(30)), 30);
+            assert_eq!(follower_bound(replicas, None), 0);
+        }
+        for replicas in [4, 5, 7] {
+            assert_eq!(follower_bound(replicas, Some(30)), 0);
+        }
+    }
+}

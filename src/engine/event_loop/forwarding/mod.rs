@@ -1,0 +1,488 @@
+//! Requests for shards of other brokers: one [`Forward`] machine each, from start to outcome.
+//!
+//! The machine picks the target and decides about retries; [`order`] keeps the publishes of one
+//! client stream to one shard in order.
+//!
+//! Invariant INV-4: a forwarded request is answered from the owner's answer and from nothing else.
+
+mod body;
+mod order;
+
+use std::collections::VecDeque;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::BytesMut;
+
+use super::context::{
+    peer_code, Context, Failure, Reply, Request, Response, Slots, Timer, Waiter, Work,
+};
+use super::host::Host;
+use super::links::{ForwardEvent, LinkPlace, Links, Publish, Requester};
+use super::replication::Leader;
+use crate::catalog::{NameMap, NameSet, ShardRoute};
+use crate::ids::{NodeId, ShardId};
+use crate::metrics::{self, CoreMetrics};
+use crate::proto::cache::CacheReply;
+use crate::proto::convert::{family_of_op, PeerReply};
+use crate::proto::forward::{Forward, Step};
+use crate::proto::forward_order::Turn;
+use crate::proto::outcome::{
+    ForwardKind, IndeterminateCause, NotSentCause, Outcome, PeerCode, PeerError, Refused,
+    SendResult, Target, UnknownCause,
+};
+use crate::proto::peer::{self, Streams};
+use crate::transport::{ConnId, StreamId};
+use order::{ChainId, ForwardOrders};
+
+pub(super) use body::{ForwardBody, ForwardWork};
+
+struct Pending {
+    machine: Forward,
+    body: ForwardBody,
+    /// Of the current attempt.
+    target: Target,
+    sent_at: Instant,
+    /// The attempt waits for others of its chain.
+    held: Option<ForwardKind>,
+    /// Cache operations have none.
+    chain: Option<ChainId>,
+    /// What the current attempt takes of its link.
+    place: Option<LinkPlace>,
+}
+
+#[derive(Default)]
+pub(super) struct Forwards {
+    pending: Slots<Pending>,
+    orders: ForwardOrders,
+    finished: VecDeque<(ForwardWork, Outcome<PeerReply>)>,
+    /// Shards of this broker that are opening or moving, with the rounds of housekeeping left until
+    /// they count as settled; `None` while a move lasts.
+    unsettled: NameMap<ShardId, Option<u8>>,
+    /// Owners that have refused kind 34 since the last housekeeping.
+    unversioned: NameSet<NodeId>,
+    /// One allocation serves the frame heads of many forwards.
+    scratch: BytesMut,
+}
+
+impl Forwards {
+    pub(super) fn new() -> Self {
+        Self {
+            scratch: BytesMut::with_capacity(64 << 10),
+            ..Self::default()
+        }
+    }
+
+    /// Forwards whose outcome has not been polled.
+    pub(super) fn len(&self) -> usize {
+        self.pending.len() + self.finished.len()
+    }
+
+    pub(super) fn start<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        links: &mut Links,
+        leader: &mut Leader,
+        target: Target,
+        body: ForwardBody,
+    ) {
+        let limits = cx.settings.forward_limits;
+        let (mut machine, step) = Forward::start(body.op(), target.clone(), cx.mono, limits);
+        if cx.routes.catalog().view().is_some() {
+            machine.expect_failover();
+        }
+        let (conn, stream) = body.origin;
+        let is_ordered = matches!(body.work, ForwardWork::Publish(..));
+        let chain = is_ordered.then(|| self.orders.chain((conn, stream, body.shard_id.clone())));
+        cx.metrics.forwards_in_flight.add(body.requests());
+        let id = self.pending.insert(Pending {
+            machine,
+            body,
+            target,
+            sent_at: cx.now,
+            held: None,
+            chain,
+            place: None,
+        });
+        self.step(cx, links, id, step);
+        // At once: the next publish of the chain must see which stream this one took.
+        self.run(cx, links, leader);
+    }
+
+    /// This broker as the target of a publish to its own shard, if the publish must queue behind
+    /// forwards from before the shard moved here.
+    pub(super) fn local_target(
+        &mut self,
+        me: &NodeId,
+        (conn, stream): (ConnId, StreamId),
+        shard: &ShardRoute,
+    ) -> Option<Target> {
+        let key = || (conn, stream, Arc::clone(&shard.shard_id));
+        let must_queue = self.pending.len() > 0 && !self.orders.try_bypass(&key(), me);
+        must_queue.then(|| Target {
+            node: me.clone(),
+            generation: shard.generation,
+        })
+    }
+
+    /// Whether requests for this broker's own shard should be forwards too, which are tried again.
+    pub(super) fn is_unsettled(&self, shard: &ShardId) -> bool {
+        !self.unsettled.is_empty() && self.unsettled.contains_key(shard)
+    }
+
+    /// Serves the links, and sends or ends the forwards that need not be held any longer.
+    pub(super) fn run<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        links: &mut Links,
+        leader: &mut Leader,
+    ) {
+        loop {
+            while let Some((id, event)) = links.poll_forward(cx, leader) {
+                self.handle_link_event(cx, links, id, event);
+            }
+            let Some((id, turn)) = self.orders.next_release() else {
+                return;
+            };
+            if let Some(kind) = self.pending.get_mut(id).and_then(|it| it.held.take()) {
+                self.attempt(cx, links, id, kind, turn);
+            }
+        }
+    }
+
+    pub(super) fn poll_outcome(&mut self) -> Option<(ForwardWork, Outcome<PeerReply>)> {
+        self.finished.pop_front()
+    }
+
+    fn step(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        links: &mut Links,
+        id: u64,
+        step: Step<PeerReply>,
+    ) {
+        match (step, self.pending.get_mut(id)) {
+            (Step::Nothing, _) | (_, None) => {}
+            (Step::WaitUntil(at), _) => cx.timers.push(at, Timer::Forward { token: id }),
+            (Step::Finish(outcome), _) => self.finish(&cx.metrics, id, outcome),
+            (Step::Send { target, kind }, Some(pending)) => {
+                let turn = match (pending.chain, pending.machine.attempts()) {
+                    (None, _) => Turn::Send,
+                    (Some(chain), 1) => self.orders.begin(chain, id, &target.node),
+                    (Some(chain), _) => self.orders.on_retry(chain, id, &target.node),
+                };
+                pending.target = target;
+                self.attempt(cx, links, id, kind, turn);
+            }
+        }
+    }
+
+    fn attempt(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        links: &mut Links,
+        id: u64,
+        kind: ForwardKind,
+        turn: Turn,
+    ) {
+        let Some(pending) = self.pending.get_mut(id) else {
+            return;
+        };
+        if !self.unversioned.is_empty() && self.unversioned.contains(&pending.target.node) {
+            pending.body.drop_version();
+        }
+        match turn {
+            Turn::Send if pending.target.node == cx.me => pending.send_here(cx, id),
+            Turn::Send => {
+                if let Err(cause) = pending.send(cx, links, &mut self.orders, id, kind) {
+                    self.handle_result(cx, links, id, kind, SendResult::NotSent(cause));
+                }
+            }
+            Turn::Hold => {
+                cx.metrics.forwards_held.add(pending.body.requests());
+                pending.held = Some(kind);
+            }
+            Turn::GiveUp => {
+                let step = pending.machine.on_overtaken();
+                self.step(cx, links, id, step);
+            }
+        }
+    }
+
+    fn handle_link_event(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        links: &mut Links,
+        id: u64,
+        event: ForwardEvent,
+    ) {
+        match event {
+            ForwardEvent::Done(kind, result) => self.handle_result(cx, links, id, kind, result),
+            ForwardEvent::Transmit {
+                link,
+                stream,
+                correlation,
+                kind,
+            } => {
+                let Some(pending) = self.pending.get(id) else {
+                    return;
+                };
+                if let Some(chain) = pending.chain {
+                    self.orders.note_slot(chain, stream);
+                }
+                let Pending { body, target, .. } = pending;
+                if let (ForwardWork::Publish(payloads, _), ForwardKind::Authorized) =
+                    (&body.work, kind)
+                {
+                    let publish = Publish {
+                        correlation,
+                        shard: &body.shard_id,
+                        generation: target.generation,
+                        credential: &body.credential,
+                        payloads,
+                    };
+                    if links.write_shared(cx, link, stream, &publish) {
+                        cx.metrics.forwards_shared.add(body.requests());
+                        return cx.metrics.forwards_sent.add(body.requests());
+                    }
+                }
+                let frame = body.frame(&mut self.scratch, correlation, target, kind);
+                match &frame {
+                    Ok(_) => cx.metrics.forwards_sent.add(body.requests()),
+                    Err(error) => {
+                        tracing::warn!(peer = %target.node, %error, "a forward does not fit a frame")
+                    }
+                }
+                links.write(cx, link, stream, correlation, frame.ok());
+            }
+        }
+    }
+
+    /// The reply to an attempt at this broker, which is treated like a peer's.
+    pub(super) fn handle_reply(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        links: &mut Links,
+        id: u64,
+        reply: Reply,
+    ) {
+        let result = match reply {
+            Ok(Response::Appended(at)) => SendResult::Ok(PeerReply::Appended(at)),
+            Ok(Response::Cache(CacheReply::Versioned(it))) => {
+                SendResult::Ok(PeerReply::Versioned(it))
+            }
+            Ok(Response::Cache(reply)) => SendResult::Ok(PeerReply::Cached(reply.to_wire())),
+            Ok(_) => SendResult::Unknown(UnknownCause::ProtocolViolation),
+            Err(Failure::QuorumTimeout) => SendResult::Unknown(UnknownCause::Timeout),
+            Err(Failure::LeadershipLost) => SendResult::Unknown(UnknownCause::Disconnect),
+            // The route is looked up again.
+            Err(Failure::Moved) => SendResult::Error(PeerError::bare(PeerCode::StaleRoute)),
+            Err(failure) => SendResult::Error(PeerError {
+                detail: match failure {
+                    Failure::NeedsRoom(bytes) => Failure::room_detail(bytes).into(),
+                    _ => failure.to_peer().1.into(),
+                },
+                ..PeerError::bare(failure.to_peer().0)
+            }),
+        };
+        self.handle_result(cx, links, id, ForwardKind::Authorized, result);
+    }
+
+    fn handle_result(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        links: &mut Links,
+        id: u64,
+        sent_as: ForwardKind,
+        mut result: SendResult<PeerReply>,
+    ) {
+        let Some(pending) = self.pending.get_mut(id) else {
+            return;
+        };
+        if let Some(place) = pending.place.take() {
+            links.release_place(place);
+        }
+        if let SendResult::Error(error) = &mut result {
+            // This code ends the forward: the client's side has to reserve more before it is sent again.
+            if Failure::of_room_detail(&error.detail).is_some() {
+                error.code = PeerCode::Malformed;
+            }
+        }
+        let is_unsupported =
+            matches!(&result, SendResult::Error(it) if it.code == PeerCode::UnsupportedKind);
+        if is_unsupported && pending.body.drop_version() {
+            self.unversioned.insert(pending.target.node.clone());
+            return self.attempt(cx, links, id, ForwardKind::Authorized, Turn::Send);
+        }
+        let may_be_applied = matches!(result, SendResult::Ok(_) | SendResult::Unknown(_));
+        if let Some(chain) = pending.chain.filter(|_| !may_be_applied) {
+            self.orders.on_refused(chain, id);
+        }
+        let (m, n) = (&cx.metrics, pending.body.requests());
+        match &result {
+            SendResult::Ok(_) => m.forward_round_trip_us.record(cx.now - pending.sent_at),
+            SendResult::NotLeader(_) => m.forwards_redirected.add(n),
+            SendResult::Error(error) if error.code == PeerCode::UnsupportedKind => {
+                m.forwards_fell_back.add(n)
+            }
+            SendResult::NotSent(NotSentCause::InFlightFull) => m.forwards_shed.add(n),
+            SendResult::NotSent(_) => m.forwards_unreachable.add(n),
+            SendResult::Error(_) | SendResult::Unknown(_) => {}
+        }
+        let step = pending.machine.on_result(cx.mono, sent_as, result);
+        self.step(cx, links, id, step);
+    }
+
+    fn finish(&mut self, m: &CoreMetrics, id: u64, outcome: Outcome<PeerReply>) {
+        let Some(pending) = self.pending.remove(id) else {
+            return;
+        };
+        let n = pending.body.requests();
+        m.forwards_in_flight.sub(n);
+        if let Some(chain) = pending.chain {
+            let may_be_applied = !matches!(outcome, Outcome::Refused(_));
+            self.orders.on_finished(chain, id, may_be_applied);
+        }
+        match &outcome {
+            Outcome::Done { .. } => m.forwards_acked.add(n),
+            Outcome::Refused(Refused::Peer(error))
+                if Failure::of_room_detail(&error.detail).is_some() => {}
+            Outcome::Refused(Refused::Peer(error)) => {
+                m.forwards_refused.add(peer_code(error.code), n)
+            }
+            Outcome::Refused(Refused::RedirectLoop(_) | Refused::RedirectsExhausted(_)) => {
+                m.forwards_refused.add(metrics::PeerCode::NotLeader, n)
+            }
+            Outcome::Refused(Refused::NotSent(_)) => {}
+            Outcome::Indeterminate(cause) => m.forwards_unknown.add(unknown_label(*cause), n),
+        }
+        self.finished.push_back((pending.body.work, outcome));
+    }
+
+    pub(super) fn handle_timer(&mut self, cx: &mut Context<impl Host>, links: &mut Links, id: u64) {
+        if let Some(pending) = self.pending.get_mut(id) {
+            let owner = pending.current_owner(cx);
+            let step = pending.machine.on_time(cx.mono, owner.as_ref());
+            self.step(cx, links, id, step);
+        }
+    }
+
+    /// Forwards that wait learn of a newer owner at once.
+    pub(super) fn handle_catalog(&mut self, cx: &mut Context<impl Host>, links: &mut Links) {
+        if let Some(view) = cx.routes.catalog().view() {
+            self.unsettled.clear();
+            for (id, state) in view
+                .shards
+                .iter()
+                .filter(|(_, state)| state.leader.node == cx.me)
+            {
+                let is_moving = state.goal.is_some() || state.successor.is_some();
+                if is_moving || !state.is_open() {
+                    self.unsettled.insert(id.clone(), (!is_moving).then_some(3));
+                }
+            }
+        }
+        for id in self.pending.tokens() {
+            let step = self.pending.get_mut(id).and_then(|pending| {
+                let owner = pending.current_owner(cx)?;
+                Some(pending.machine.on_route_changed(cx.mono, &owner))
+            });
+            self.step(cx, links, id, step.unwrap_or(Step::Nothing));
+        }
+    }
+
+    pub(super) fn housekeep(&mut self) {
+        self.unversioned.clear();
+        self.unsettled.retain(|_, rounds| {
+            *rounds = rounds.map(|left| left - 1);
+            *rounds != Some(0)
+        });
+    }
+}
+
+impl Pending {
+    fn send(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        links: &mut Links,
+        orders: &mut ForwardOrders,
+        id: u64,
+        kind: ForwardKind,
+    ) -> Result<(), NotSentCause> {
+        let link = links.open(cx, &self.target.node);
+        let link = link.ok_or(NotSentCause::UnknownPeer)?;
+        if links.is_silent(link) {
+            return Err(NotSentCause::Unreachable);
+        }
+        let bytes = self.body.frame_bytes().ok_or(NotSentCause::Unencodable)?;
+        let place = links.take_place(cx, link, cx.tenant(&self.body.shard_id.tenant), bytes);
+        self.place = Some(place.ok_or(NotSentCause::InFlightFull)?);
+        let is_retry = self.machine.attempts() > 1;
+        if is_retry {
+            cx.metrics.forwards_retried.add(self.body.requests());
+        }
+        self.sent_at = cx.now;
+        let mut pin = self.chain.and_then(|chain| orders.pin(chain, id));
+        // The next of the chain may come before this one is written, so the stream is chosen now.
+        // A large answer must not hold up the answers on a stream for small requests either.
+        let answer_bytes = self.body.large_answer_bytes();
+        if pin.is_none() && (is_retry || !links.is_up(link) || answer_bytes.is_some()) {
+            let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(self.body.origin);
+            let limits = &cx.settings.link_limits;
+            let streams = Streams::new(limits.streams, limits.large_request_bytes);
+            pin = Some(streams.by_key(answer_bytes.unwrap_or(bytes), hash));
+        }
+        if let (Some(chain), Some(slot)) = (self.chain, pin) {
+            orders.note_slot(chain, slot);
+        }
+        let request = peer::Request {
+            token: Requester::Forward(id),
+            family: family_of_op(self.body.op()),
+            // A refusal of kind 34 must not make the link take its peer for one from before credentials.
+            kind: if self.body.is_versioned() {
+                ForwardKind::Legacy
+            } else {
+                kind
+            },
+            bytes,
+            pin,
+        };
+        links.request(cx, link, request);
+        Ok(())
+    }
+
+    /// A redirect named this broker: the request goes through its own ownership check.
+    fn send_here(&self, cx: &mut Context<impl Host>, id: u64) {
+        let work = match &self.body.work {
+            ForwardWork::Publish(payloads, _) => {
+                Work::Append(payloads.clone(), Arc::clone(&self.body.grant))
+            }
+            ForwardWork::Cache(request, client) => Work::Cache(request.clone(), client.room.bytes),
+        };
+        let shard = Arc::clone(&self.body.shard_id);
+        let core = cx.routes.shard(&shard).map_or(cx.index, |it| it.core.0);
+        let request = Request::new(shard, self.target.generation, work);
+        cx.request(core, request, Waiter::Forward { token: id });
+    }
+
+    fn current_owner(&self, cx: &Context<impl Host>) -> Option<Target> {
+        let route = cx.routes.shard(&self.body.shard_id)?;
+        Some(Target {
+            node: cx.routes.node(route.leader).node_id.clone(),
+            generation: route.generation,
+        })
+    }
+}
+
+fn unknown_label(cause: IndeterminateCause) -> metrics::UnknownCause {
+    match cause {
+        IndeterminateCause::Unknown(UnknownCause::Disconnect) => {
+            metrics::UnknownCause::ConnectionLost
+        }
+        IndeterminateCause::Unknown(UnknownCause::Timeout) => metrics::UnknownCause::Timeout,
+        IndeterminateCause::Unknown(UnknownCause::ProtocolViolation)
+        | IndeterminateCause::UnexpectedCode(_)
+        | IndeterminateCause::StorageFailed => metrics::UnknownCause::BadAnswer,
+    }
+}

@@ -1,0 +1,100 @@
+//! The lag of every consumer group, also of those whose consumers have gone.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use storage_uring::LogKind;
+
+use super::{Caches, Groups, Host, Leading, Storage};
+use crate::event_loop::context::log_name;
+use crate::ids::{ShardId, ShardKind};
+use crate::proto::cache::CacheLog;
+use crate::proto::group::entry::of_position_value;
+use crate::shared::lag::{CoreLag, GroupLag};
+
+/// Logs of positions that one listing starts to read.
+const MAX_LOADS: usize = 256;
+
+/// Between two updates of the gauge of the largest lag.
+const LAG_PERIOD: Duration = Duration::from_secs(5);
+
+impl Groups {
+    /// Keeps the gauge of the largest lag current. Call it for each report.
+    pub(crate) fn measure_lag(&mut self, cx: &mut Leading<impl Host>, caches: &mut Caches) {
+        if cx.mono < self.lag_due {
+            return;
+        }
+        self.lag_due = cx.mono + LAG_PERIOD;
+        let mut largest = 0;
+        self.each_lag(cx, caches, &mut CoreLag::default(), |_, _, _, records| {
+            largest = records.max(largest)
+        });
+        let health = cx.state.metrics().health(cx.index.into());
+        health.group_lag_records.set(largest);
+    }
+
+    /// Adds the groups and the ends of the streams that this core serves.
+    pub(crate) fn list_lag(
+        &self,
+        cx: &mut Leading<impl Host>,
+        caches: &mut Caches,
+        lag: &mut CoreLag,
+    ) {
+        let mut groups = Vec::new();
+        self.each_lag(cx, caches, lag, |shard, group, offset, lag_records| {
+            groups.push(GroupLag {
+                shard: Arc::clone(shard),
+                group: group.to_owned(),
+                offset,
+                lag_records,
+            })
+        });
+        groups.sort_unstable_by(|a, b| (&a.shard, &a.group).cmp(&(&b.shard, &b.group)));
+        lag.groups.append(&mut groups);
+    }
+
+    /// Gives `each` the shard, name, position and lag of every group, and `lag` the ends of the streams.
+    fn each_lag(
+        &self,
+        cx: &mut Leading<impl Host>,
+        caches: &mut Caches,
+        lag: &mut CoreLag,
+        mut each: impl FnMut(&Arc<ShardId>, &str, Option<u64>, u64),
+    ) {
+        for route in Arc::clone(&cx.routes).shards() {
+            let shard = &route.shard_id;
+            if !route.is_local || route.core.0 != cx.index || shard.kind != ShardKind::Stream {
+                continue;
+            }
+            let Some(log) = cx.find_main_log(shard) else {
+                continue;
+            };
+            if cx.check_leads(shard, route.generation).is_err() {
+                continue;
+            }
+            let (base, end) = (cx.storage.base(log), cx.readable(log).end());
+            lag.ends.push((Arc::clone(shard), end));
+            let key = (Arc::clone(shard), CacheLog::Cursors);
+            if cx.storage.holds(&log_name(shard, LogKind::Cursors))
+                && (lag.shards_loading >= MAX_LOADS || caches.load(cx, &key) == Ok(false))
+            {
+                lag.shards_loading += 1;
+                continue;
+            }
+            let running = self.shards.get(shard).into_iter().flat_map(BTreeMap::keys);
+            let stored = caches.index(&key).and_then(|index| index.values());
+            let new = running.filter(|group| stored.is_none_or(|it| !it.contains(group)));
+            let stored = stored.into_iter().flat_map(|index| index.iter());
+            for (group, value) in stored.chain(new.map(|group| (&**group, None))) {
+                let offset = value.and_then(|value| Some(of_position_value(value).ok()?.0));
+                each(
+                    shard,
+                    group,
+                    offset,
+                    end.saturating_sub(offset.unwrap_or(0).max(base)),
+                );
+            }
+        }
+    }
+}

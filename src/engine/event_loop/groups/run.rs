@@ -1,0 +1,171 @@
+//! What a group's machine wants: reads of the stream, writes to the group's two logs, answers, a timer.
+//!
+//! Reads and writes are requests to this very core.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use storage_uring::LogRef;
+
+use super::{Caches, Groups};
+use crate::event_loop::context::{
+    Context, GroupKey, GroupWrite, Read, ReadRequest, Reply, Request, Response, Timer, Waiter, Work,
+};
+use crate::event_loop::host::{Decision, Host, Storage};
+use crate::event_loop::replication::Leading;
+use crate::proto::cache::{CacheLog, CacheRequest, Operation};
+use crate::proto::group::entry::{dead_key, DeadEntry};
+use crate::proto::group::{Group, GroupAction, GroupRefusal, GroupReply};
+use crate::proto::stream::{into_events, Label};
+use crate::proto::MonoTime;
+
+impl Groups {
+    /// Gives a machine an input and does what it wants.
+    pub(super) fn drive(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        key @ (shard, group): &GroupKey,
+        input: impl FnOnce(&mut Group, MonoTime),
+    ) {
+        if let Some(running) = self.get_mut(key) {
+            input(&mut running.machine, cx.mono);
+        }
+        while let Some(running) = self.shards.get_mut(shard).and_then(|it| it.get_mut(group)) {
+            let (machine, generation) = (&mut running.machine, running.generation);
+            let Some(action) = machine.poll_action() else {
+                let (at, timer) = (machine.next_deadline(), || Timer::Group(key.clone()));
+                cx.timers.arm(&mut running.timer_at, at, timer);
+                let wanted = machine.wakes_at_base();
+                self.wakeups
+                    .update((shard, group), &mut running.wakes_at_base, wanted);
+                let (tenant, held) = (running.tenant, running.machine.held());
+                let counted = std::mem::replace(&mut running.held, held);
+                return self.held.replace(tenant, counted, held);
+            };
+            cx.host.observe(Decision::Group {
+                shard,
+                group,
+                generation,
+                action: &action,
+            });
+            let (work, waiter) = match action {
+                GroupAction::Answer { ticket, result } => {
+                    self.answer(cx, ticket, result);
+                    continue;
+                }
+                GroupAction::Read { from, max_bytes } => {
+                    let work = Work::Read(ReadRequest::Batch { from, max_bytes });
+                    (work, Waiter::GroupRead(key.clone(), running.serial))
+                }
+                GroupAction::WriteCursor { position } => {
+                    let value = position.map(|position| machine.cursor_value(position, generation));
+                    let work = write(CacheLog::Cursors, Arc::clone(group), value);
+                    (work, Waiter::GroupWrite(key.clone(), GroupWrite::Cursor))
+                }
+                GroupAction::WriteEntry { offset, entry } => {
+                    let value = entry.map(|entry| entry.value(generation));
+                    let work = write(CacheLog::DeadLetters, dead_key(group, offset), value);
+                    let is_dead = entry == Some(DeadEntry::Dead);
+                    let written = GroupWrite::Entry { offset, is_dead };
+                    (work, Waiter::GroupWrite(key.clone(), written))
+                }
+            };
+            running.writes_in_flight += usize::from(matches!(work, Work::GroupWrite(..)));
+            let request = Request::new(Arc::clone(shard), generation, work);
+            cx.request(cx.index, request, waiter);
+        }
+    }
+
+    pub(super) fn answer(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        number: u64,
+        result: Result<GroupReply, GroupRefusal>,
+    ) {
+        if let Ok(GroupReply::Records(records)) = &result {
+            cx.metrics.group_delivered.add(records.len() as u64);
+            let again = records.iter().filter(|record| record.attempts > 1).count();
+            cx.metrics.group_redelivered.add(again as u64);
+        }
+        if let Some(ticket) = self.requests.remove(number) {
+            self.polls.remove(&ticket);
+            cx.reply(ticket, Ok(Response::Group(result)));
+        }
+    }
+
+    pub(crate) fn handle_read(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        key: &GroupKey,
+        serial: u64,
+        reply: Reply,
+    ) {
+        if self.get_mut(key).is_none_or(|it| it.serial != serial) {
+            return;
+        }
+        self.drive(cx, key, |group, now| match reply {
+            Ok(Response::Read(Read::Batch(batch))) => {
+                let batch = into_events(batch);
+                group.on_labelled(
+                    now,
+                    batch.first_offset,
+                    batch.records.clone(),
+                    Label::of_each(&batch),
+                )
+            }
+            Ok(Response::Read(Read::Trimmed { base })) => group.on_trimmed(now, base),
+            Ok(_) | Err(_) => group.on_read_failed(now),
+        });
+    }
+
+    pub(crate) fn handle_written(
+        &mut self,
+        cx: &mut Leading<impl Host>,
+        caches: &mut Caches,
+        key: &GroupKey,
+        write: GroupWrite,
+        reply: Reply,
+    ) {
+        let result = reply.map(drop);
+        if let (GroupWrite::Entry { is_dead: true, .. }, Ok(())) = (write, result) {
+            cx.metrics.group_dead_letters.inc();
+        }
+        let Some(running) = self.get_mut(key) else {
+            match self.ending.remove(key) {
+                Some(writes @ 2..) => _ = self.ending.insert(key.clone(), writes - 1),
+                _ => self.retry_waiting(cx, caches),
+            }
+            return;
+        };
+        running.writes_in_flight -= 1;
+        self.drive(cx, key, |group, now| match write {
+            GroupWrite::Cursor => group.on_cursor_written(now, result),
+            GroupWrite::Entry { offset, .. } => group.on_entry_written(now, offset, result),
+        });
+    }
+
+    /// More of a log may be readable, or less of it kept: polls that wait for records go on.
+    pub(crate) fn handle_readable(&mut self, cx: &mut Leading<impl Host>, log: LogRef) {
+        let Some(shard) = cx.shard_of(log).filter(|it| self.shards.contains_key(*it)) else {
+            return;
+        };
+        let (base, end) = (cx.storage.base(log), cx.readable(log).end());
+        for key in self.wakeups.due(shard, base) {
+            self.drive(cx, &key, |group, now| group.on_bounds(now, base, end));
+        }
+    }
+
+    pub(crate) fn handle_timer(&mut self, cx: &mut Context<impl Host>, key: &GroupKey) {
+        // A timer that an earlier one replaced finds a later one armed, or none.
+        let running = self.get_mut(key);
+        if running.is_some_and(|it| it.timer_at.take_if(|at| *at <= cx.mono).is_some()) {
+            self.drive(cx, key, Group::on_time);
+        }
+    }
+}
+
+fn write(log: CacheLog, key: Arc<str>, value: Option<Bytes>) -> Work {
+    let ttl_ms = None;
+    let operation = value.map_or(Operation::Delete, |value| Operation::Put { value, ttl_ms });
+    Work::GroupWrite(log, CacheRequest { key, operation })
+}

@@ -1,0 +1,343 @@
+//! What the event loop needs of its surroundings. The broker and the simulator each provide it.
+//!
+//! The loop reaches time, randomness and I/O only through these traits, so the same inputs give the
+//! same run. No call blocks.
+
+use std::net::SocketAddr;
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use rustls::pki_types::CertificateDer;
+use storage_uring::{
+    AppendError, Completion, ControlEvent, LogError, LogName, LogRef, LogView, Loss, MachineStats,
+    ReadBatch, ReadError, ReserveUse, Retention, ScrubStatus, StorageStats, Trim,
+};
+
+use super::context::{Control, CoreMessage};
+use crate::catalog::engine::notice::Notice;
+use crate::ids::{Generation, NodeId, ShardId};
+use crate::metrics::CoreMetrics;
+use crate::proto::cache::{CacheLog, CompactionLimits, CompactionStep, Served, Staged};
+use crate::proto::group::{GroupAction, GroupLimits, Restored};
+use crate::proto::replication::follower::{FollowerAction, FollowerLog, FollowerRequest};
+use crate::proto::replication::leader::{Answered, ShardEvent, ShardLeader, ShardSpec};
+use crate::proto::replication::ReplicaLogKey;
+use crate::proto::stream::IndexLimits;
+use crate::proto::subscription::SubscriptionLimits;
+use crate::transport::{
+    ConnId, ConnStats, EndpointId, PumpEvent, ReadEnd, StrayDatagram, StreamError, StreamId,
+};
+
+/// The endpoint clients connect to. Whoever is accepted on another one is a peer.
+pub const CLIENT_ENDPOINT: EndpointId = EndpointId(0);
+
+/// The surroundings of one core.
+pub trait Host {
+    type Network: Network;
+    type Storage: Storage;
+    type Mesh: Mesh;
+    /// Whether housekeeping publishes the status snapshot and copies totals into the metrics.
+    const PUBLISHES_STATUS: bool;
+
+    /// Monotonic time. Only differences are used.
+    fn now(&self) -> Instant;
+    /// How long the host has been suspended in all, which [`Self::now`] does not count.
+    fn suspended(&self) -> Duration {
+        Duration::ZERO
+    }
+    /// Microseconds since the epoch.
+    fn wall_us(&self) -> u64;
+    fn random_u64(&mut self) -> u64;
+    /// Numbers accepted peer connections, rising from 1 over all cores of the process.
+    fn next_connection_serial(&mut self) -> u64;
+    fn poll_control(&mut self) -> Option<Control>;
+    /// Tells the broker's member of a cluster on etcd. Only a notice that a newer one replaces may be lost.
+    fn notify(&mut self, notice: Notice);
+    /// Constant for the life of the core.
+    fn limits(&self) -> Limits;
+    /// Sees a decision before it is carried out.
+    #[inline]
+    fn observe(&mut self, _decision: Decision<'_>) {}
+}
+
+/// What a state machine decided or was told, for the simulator's checkers.
+pub enum Decision<'a> {
+    /// A state machine has halted rather than break the invariant whose code begins this text.
+    Violated(&'static str),
+    /// A request waits for its tenant's turn.
+    Deferred {
+        is_write: bool,
+    },
+    /// A leader's state machine is about to be created.
+    LeaderStarting {
+        shard: &'a ShardId,
+        spec: &'a ShardSpec,
+    },
+    Leader {
+        shard: &'a ShardId,
+        machine: &'a ShardLeader,
+        event: &'a ShardEvent,
+    },
+    FollowerAnswered {
+        shard: &'a ShardId,
+        generation: Generation,
+        answer: Answered,
+    },
+    ReplicaRequest {
+        key: &'a ReplicaLogKey,
+        machine: &'a FollowerLog,
+        request: &'a FollowerRequest,
+    },
+    Replica {
+        key: &'a ReplicaLogKey,
+        action: &'a FollowerAction,
+    },
+    CacheServed {
+        shard: &'a ShardId,
+        log: CacheLog,
+        key: &'a str,
+        served: &'a Served,
+        now_ms: u64,
+    },
+    CacheExpiry {
+        shard: &'a ShardId,
+        record: &'a Bytes,
+        now_ms: u64,
+    },
+    Compaction(&'a CompactionStep<Staged>),
+    GroupRestored {
+        shard: &'a ShardId,
+        group: &'a str,
+        restored: &'a Restored,
+    },
+    Group {
+        shard: &'a ShardId,
+        group: &'a str,
+        generation: Generation,
+        action: &'a GroupAction,
+    },
+}
+
+/// Limits that operators cannot set. The simulator lowers them so that short runs reach them.
+#[derive(Debug, Clone, Copy)]
+pub struct Limits {
+    /// How often slow deadlines are checked.
+    pub housekeeping_period: Duration,
+    /// How long a follower's answer lets its leader serve alone. A new leader waits a third longer.
+    pub lease: Duration,
+    /// With a catalog file: how long a replica is kept after the catalog has taken it away; `None` is for ever.
+    pub delete_unassigned_after: Option<Duration>,
+    pub subscriptions: SubscriptionLimits,
+    /// Bytes of cache values that one core keeps in memory.
+    pub cache_value_bytes: usize,
+    pub groups: GroupLimits,
+    pub stream_index: IndexLimits,
+    /// Whether compaction may keep the versions of cache keys, which older brokers cannot read.
+    pub copies_keep_versions: bool,
+    pub value_compaction: CompactionLimits,
+    /// Also for cursors and dead letters.
+    pub counter_compaction: CompactionLimits,
+    /// Expired keys deleted from one cache in one sweep.
+    pub expire_quantum: usize,
+    /// A larger batch is appended in pieces of this size.
+    pub bulk_piece_bytes: usize,
+    /// Unanswered replication bytes of one leader's connection.
+    pub peer_replication_bytes: usize,
+    /// With so many requests in flight, a link asks its peer whether publishes may share frames.
+    pub multi_publish_from: usize,
+}
+
+impl Limits {
+    pub(crate) fn compaction(&self, log: CacheLog) -> CompactionLimits {
+        match log {
+            CacheLog::Values => self.value_compaction,
+            CacheLog::Counters | CacheLog::Cursors | CacheLog::DeadLetters => {
+                self.counter_compaction
+            }
+        }
+    }
+}
+
+impl Default for Limits {
+    #[inline]
+    fn default() -> Self {
+        Self {
+            housekeeping_period: Duration::from_secs(1),
+            lease: Duration::from_millis(1500),
+            delete_unassigned_after: None,
+            subscriptions: SubscriptionLimits::default(),
+            cache_value_bytes: crate::limits::CACHE_VALUE_BYTES_PER_CORE,
+            groups: GroupLimits::default(),
+            stream_index: IndexLimits::default(),
+            copies_keep_versions: true,
+            value_compaction: CompactionLimits::VALUES,
+            counter_compaction: CompactionLimits::COUNTERS,
+            expire_quantum: 1024,
+            bulk_piece_bytes: 1 << 20,
+            peer_replication_bytes: crate::limits::PEER_REPLICATION_BYTES,
+            multi_publish_from: 8,
+        }
+    }
+}
+
+/// Connections and streams. Undocumented calls behave like those of `quic::Pump`.
+pub trait Network {
+    fn poll_io(&mut self, now: Instant) -> bool;
+    fn next_event(&mut self) -> Option<PumpEvent>;
+    fn flush(&mut self, now: Instant) -> bool;
+    fn inject(&mut self, endpoint: EndpointId, datagram: StrayDatagram, now: Instant);
+    /// `Connected` or `HandshakeFailed` follows. The error is a reason for the operator.
+    fn dial(&mut self, addr: SocketAddr, node: &NodeId, now: Instant) -> Result<ConnId, String>;
+    /// The names an accepted peer has proven; `None` when peers are not authenticated.
+    fn peer_names(&self, certificates: &[CertificateDer<'static>]) -> Option<Vec<String>>;
+    fn ping(&mut self, conn: ConnId) -> Option<u64>;
+    fn close(&mut self, conn: ConnId, code: u32, reason: &[u8], now: Instant);
+
+    fn open_bi(&mut self, conn: ConnId) -> Result<StreamId, StreamError>;
+    fn open_uni(&mut self, conn: ConnId) -> Result<StreamId, StreamError>;
+    fn read_each(
+        &mut self,
+        conn: ConnId,
+        stream: StreamId,
+        max_bytes: usize,
+        each: impl FnMut(Bytes),
+    ) -> ReadEnd;
+    fn send_parts(
+        &mut self,
+        conn: ConnId,
+        stream: StreamId,
+        parts: impl IntoIterator<Item = Bytes>,
+    ) -> Result<(), StreamError>;
+    fn send(&mut self, conn: ConnId, stream: StreamId, bytes: Bytes) -> Result<(), StreamError> {
+        self.send_parts(conn, stream, [bytes])
+    }
+    fn send_copy(
+        &mut self,
+        conn: ConnId,
+        stream: StreamId,
+        bytes: &[u8],
+    ) -> Result<(), StreamError> {
+        self.send(conn, stream, Bytes::copy_from_slice(bytes))
+    }
+    fn finish(&mut self, conn: ConnId, stream: StreamId) -> Result<(), StreamError>;
+    fn reset(&mut self, conn: ConnId, stream: StreamId, code: u32) -> Result<(), StreamError>;
+    fn stop_sending(
+        &mut self,
+        conn: ConnId,
+        stream: StreamId,
+        code: u32,
+    ) -> Result<(), StreamError>;
+
+    fn queued_bytes(&self, conn: ConnId, stream: StreamId) -> usize;
+    fn conn_queued_bytes(&self, conn: ConnId) -> usize;
+    fn all_queued_bytes(&self) -> usize;
+    fn open_connections(&self) -> usize;
+    fn conn_stats(&self, conn: ConnId) -> Option<ConnStats>;
+    /// Copies the transport's own counters into the metrics.
+    fn copy_totals(&self, metrics: &CoreMetrics);
+}
+
+/// The logs of one core. Undocumented calls behave like those of `storage_uring::Storage`.
+pub trait Storage {
+    fn open_log(&self, name: &LogName) -> Result<LogRef, LogError>;
+    fn holds(&self, name: &LogName) -> bool;
+    fn recovered_logs(&self) -> Vec<LogName>;
+
+    fn append<'a>(
+        &self,
+        log: (LogRef, Option<ReserveUse>),
+        generation: u64,
+        now_us: u64,
+        payloads: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
+        labels: &[(usize, &[u8])],
+        token: u64,
+    ) -> Result<Range<u64>, AppendError>;
+    fn control(
+        &self,
+        log: LogRef,
+        event: ControlEvent<'_>,
+        now_us: u64,
+        token: u64,
+    ) -> Result<(), AppendError>;
+    fn note_commit(&self, log: LogRef, offset: u64);
+    fn kick(&self);
+    fn poll_completions(&self, out: &mut Vec<Completion>);
+
+    fn read_recent(&self, log: LogRef, from: u64, max_bytes: usize) -> Option<ReadBatch>;
+    /// Starts a read from disk; [`poll_read`](Self::poll_read) returns its ticket exactly once.
+    fn start_read(&self, log: LogRef, from: u64, max_bytes: usize, ticket: u64);
+    fn poll_read(&self) -> Option<(u64, Result<ReadBatch, ReadError>)>;
+
+    fn set_retention(&self, log: LogRef, retention: Retention);
+    fn set_retention_bound(&self, log: LogRef, below: u64);
+    fn retention(&self, log: LogRef) -> Retention;
+    fn set_retention_time(&self, time_us: u64);
+    fn retention_due(&self, log: LogRef) -> u64;
+    fn hold_retention(&self, log: LogRef, from: u64);
+    fn exempt_from_limit(&self, log: LogRef, bytes: u64);
+    fn bytes_from(&self, log: LogRef, offset: u64) -> u64;
+    fn stored_bytes(&self, log: LogRef) -> u64 {
+        self.bytes_from(log, self.base(log))
+    }
+    fn take_trim(&self, log: LogRef) -> Option<Trim>;
+    fn poll_raised(&self, out: &mut Vec<LogRef>);
+
+    fn base(&self, log: LogRef) -> u64;
+    fn tail(&self, log: LogRef) -> u64;
+    fn durable_tail(&self, log: LogRef) -> u64;
+    fn is_settled(&self, log: LogRef) -> bool;
+    fn state(&self, log: LogRef) -> LogView;
+    fn queue_depth(&self) -> usize;
+    fn queued_bytes(&self) -> usize;
+    fn max_queued_bytes(&self) -> usize {
+        usize::MAX
+    }
+    fn undos(&self) -> u64;
+    fn machine_stats(&self) -> MachineStats;
+    fn stats(&self) -> StorageStats;
+
+    fn is_out_of_segments(&self) -> bool {
+        false
+    }
+    fn is_full(&self) -> bool;
+
+    fn patch<'a>(
+        &self,
+        at: (LogRef, u64),
+        time_us: u64,
+        payloads: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
+        labels: &[(usize, &[u8])],
+        token: u64,
+    ) -> Result<(), AppendError>;
+    fn loss(&self, log: LogRef) -> Option<Loss>;
+    fn reopen(&self, log: LogRef, tail: u64) -> bool;
+    fn unreadable(&self, log: LogRef) -> Vec<Range<u64>>;
+    fn on_known_logs_opened(&self) {}
+    /// Starts to find out whose records the scrub has found damaged, unless that was done lately.
+    fn verify_damaged_segments(&self) {}
+    fn damage(&self, log: LogRef) -> Option<String>;
+    fn damaged_logs(&self) -> Vec<(LogName, String)>;
+    fn unattributed_loss(&self) -> Option<String>;
+    fn owed_bytes(&self) -> u64 {
+        0
+    }
+    fn upkeep_holds(&self) -> u64 {
+        0
+    }
+    fn scrub_status(&self) -> ScrubStatus {
+        ScrubStatus::default()
+    }
+    fn failure(&self) -> Option<String>;
+    fn fail(&self, reason: String);
+}
+
+/// The bounded, ordered queues to and from the other cores.
+pub trait Mesh {
+    /// Returns the message when the queue to that core is full.
+    fn try_send(&mut self, to: usize, message: CoreMessage) -> Result<(), CoreMessage>;
+    /// Passes on at most `max` messages, each with its sender, and counts them.
+    fn drain(&mut self, max: usize, each: impl FnMut(usize, CoreMessage)) -> usize;
+    /// Wakes the cores that were sent something.
+    fn flush_wakes(&mut self);
+}

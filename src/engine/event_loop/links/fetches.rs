@@ -1,0 +1,87 @@
+//! Requests for the offsets and records of other replicas. Their number is bounded by the repairs that run at once.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+
+use super::{own_request, Links, Requester};
+use crate::event_loop::context::{Context, Slots};
+use crate::event_loop::host::Host;
+use crate::ids::{CorrelationId, NodeId};
+use crate::proto::convert::PeerReply;
+use crate::proto::outcome::{PeerCode, SendResult};
+use crate::proto::peer::REPLICATION_SLOT;
+use crate::proto::replication::leader::Answered;
+use crate::wire::internal::{Extension, ExtensionKind, FetchAnswer, FetchRequest};
+
+/// About the size of a request, for the link's bound on bytes.
+const REQUEST_BYTES: u32 = 256;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum NoAnswer {
+    /// The peer runs an older release.
+    Unsupported,
+    Failed,
+}
+
+pub(crate) type FetchResult = Result<FetchAnswer, NoAnswer>;
+
+#[derive(Default)]
+pub(super) struct Fetches {
+    in_flight: Slots<(u64, FetchRequest)>,
+    ended: VecDeque<(u64, FetchResult)>,
+}
+
+impl Fetches {
+    pub(super) fn encode(&self, id: u64, correlation: CorrelationId) -> Option<[Bytes; 3]> {
+        let request = self.in_flight.get(id)?.1.clone();
+        Extension::Fetch(FetchRequest {
+            correlation,
+            ..request
+        })
+        .parts()
+        .ok()
+    }
+
+    pub(super) fn handle_answer(&mut self, id: u64, result: SendResult<PeerReply>) {
+        let result = match result {
+            SendResult::Ok(PeerReply::Cached(Some(body))) => {
+                match Extension::decode(ExtensionKind::FetchOk, body) {
+                    Ok(Extension::FetchOk(_, answer)) => Ok(answer),
+                    _ => Err(NoAnswer::Failed),
+                }
+            }
+            other => match Answered::of(&other).code() {
+                Some(PeerCode::UnsupportedKind | PeerCode::Malformed) => Err(NoAnswer::Unsupported),
+                _ => Err(NoAnswer::Failed),
+            },
+        };
+        self.ended
+            .extend(self.in_flight.remove(id).map(|it| (it.0, result)));
+    }
+}
+
+impl Links {
+    /// [`Self::poll_fetched`] returns `token` once.
+    pub(crate) fn fetch(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        node: &NodeId,
+        token: u64,
+        request: FetchRequest,
+    ) {
+        let Some(link) = self.open(cx, node) else {
+            return self.fetches.ended.push_back((token, Err(NoAnswer::Failed)));
+        };
+        let requester = Requester::Fetch(self.fetches.in_flight.insert((token, request)));
+        self.request(
+            cx,
+            link,
+            own_request(requester, REQUEST_BYTES, REPLICATION_SLOT),
+        );
+    }
+
+    pub(crate) fn poll_fetched(&mut self) -> Option<(u64, FetchResult)> {
+        self.fetches.ended.pop_front()
+    }
+}

@@ -1,0 +1,268 @@
+//! One link: its address, its connection, and the bytes on its streams.
+
+use std::net::SocketAddr;
+
+use bytes::Bytes;
+
+use super::liveness::Liveness;
+use super::multi_publish::{OpenFrame, Support};
+use super::places::{with_own_requests, Places};
+use super::report::{close_cause, closed_by_us, LinkErrors};
+use super::Requester;
+use crate::event_loop::context::{Context, Timer};
+use crate::event_loop::host::{Host, Network};
+use crate::ids::{CorrelationId, NodeId};
+use crate::metrics::{ConnectionRole, FrameFault};
+use crate::proto::convert::{decode_answer, PeerReply};
+use crate::proto::handshake::CloseCause;
+use crate::proto::peer::{
+    ConnectionEpoch, LinkClose, LinkPhase, PeerLink, StreamSlot, ALL_STREAMS, MAX_STREAMS,
+};
+use crate::proto::MonoTime;
+use crate::transport::{CloseReason, ConnId, ReadEnd, StreamId};
+use crate::wire::internal::{encode, FrameReader, Hello, Message, Text};
+
+pub(super) struct Link {
+    pub machine: PeerLink<Requester, PeerReply>,
+    pub addr: Option<SocketAddr>,
+    pub errors: LinkErrors,
+    pub timer_at: Option<MonoTime>,
+    pub liveness: Liveness,
+    pub places: Places,
+    pub conn: Option<Connection>,
+}
+
+pub(super) struct Connection {
+    id: ConnId,
+    pub epoch: ConnectionEpoch,
+    /// The handshake is complete.
+    is_open: bool,
+    streams: [Option<(StreamId, FrameReader)>; ALL_STREAMS],
+    pub multi_publish: Support,
+    pub open_frames: [OpenFrame; ALL_STREAMS],
+}
+
+impl Link {
+    pub(super) fn new(
+        cx: &mut Context<impl Host>,
+        node: &NodeId,
+        addr: Option<SocketAddr>,
+    ) -> Self {
+        Self {
+            machine: PeerLink::new(
+                node.clone(),
+                with_own_requests(cx.settings.link_limits),
+                cx.host.random_u64(),
+            ),
+            addr,
+            errors: LinkErrors::default(),
+            timer_at: None,
+            liveness: Liveness::default(),
+            places: Places::default(),
+            conn: None,
+        }
+    }
+
+    pub(super) fn conn_id(&self) -> Option<ConnId> {
+        self.conn.as_ref().map(|conn| conn.id)
+    }
+
+    pub(super) fn streams(&self) -> usize {
+        self.conn
+            .iter()
+            .flat_map(|it| &it.streams)
+            .flatten()
+            .count()
+    }
+
+    /// Keeps the address in use if it is still one of these.
+    pub(super) fn set_addresses(&mut self, addrs: &[SocketAddr]) {
+        let first = addrs.first().copied();
+        if self.addr != first && !self.addr.is_some_and(|in_use| addrs.contains(&in_use)) {
+            self.addr = first;
+            self.machine.on_address_changed();
+        }
+    }
+
+    /// After a failed dial of a peer given by name: its next address, and a new lookup.
+    pub(super) fn try_next_address(&mut self, cx: &Context<impl Host>, addrs: &[SocketAddr]) {
+        let node = cx.routes.node_by_id(self.machine.peer().as_str());
+        if node.is_some_and(|it| cx.routes.node(it).internal_addr.as_socket_addr().is_none()) {
+            cx.state.request_lookup();
+            if let Some(at) = addrs.iter().position(|addr| Some(*addr) == self.addr) {
+                self.addr = Some(addrs[(at + 1) % addrs.len()]);
+            }
+        }
+    }
+
+    pub(super) fn dial(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        epoch: ConnectionEpoch,
+    ) -> Option<ConnId> {
+        let dialled = match self.addr {
+            Some(addr) => cx.pump.dial(addr, self.machine.peer(), cx.now),
+            None => Err("its address has not been resolved yet".to_owned()),
+        };
+        self.errors.of_transport = dialled.as_ref().err().cloned();
+        let Ok(id) = dialled else {
+            self.machine
+                .on_closed(epoch, cx.mono, CloseCause::Transport);
+            return None;
+        };
+        self.conn = Some(Connection {
+            id,
+            epoch,
+            is_open: false,
+            streams: Default::default(),
+            multi_publish: Support::Unknown,
+            open_frames: Default::default(),
+        });
+        Some(id)
+    }
+
+    pub(super) fn handle_connected(&mut self, cx: &Context<impl Host>) {
+        if let Some(conn) = &mut self.conn {
+            cx.metrics
+                .connections_opened
+                .inc(ConnectionRole::PeerDialler);
+            conn.is_open = true;
+            self.machine.on_connected(conn.epoch, cx.mono);
+        }
+    }
+
+    pub(super) fn greet(&mut self, cx: &mut Context<impl Host>, correlation: CorrelationId) {
+        let hello = Hello {
+            correlation,
+            node_id: Text::shortened(cx.me.as_str()),
+        };
+        match encode(&Message::Hello(hello)) {
+            Ok(frame) => self.write(cx, StreamSlot(0), [frame]),
+            Err(_) => cx.metrics.internal_faults.inc(),
+        }
+    }
+
+    /// Writes a frame behind the publishes that wait for company on its stream.
+    pub(super) fn write(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        slot: StreamSlot,
+        parts: impl IntoIterator<Item = Bytes>,
+    ) {
+        self.end_shared_frame(cx, slot);
+        self.send(cx, slot, parts);
+    }
+
+    pub(super) fn end_shared_frames(&mut self, cx: &mut Context<impl Host>) {
+        (0..MAX_STREAMS as u8).for_each(|slot| self.end_shared_frame(cx, StreamSlot(slot)));
+    }
+
+    fn end_shared_frame(&mut self, cx: &mut Context<impl Host>, slot: StreamSlot) {
+        let conn = self.conn.as_mut();
+        if let Some(frame) = conn.and_then(|it| it.open_frames[usize::from(slot.0)].end()) {
+            self.send(cx, slot, [frame]);
+        }
+    }
+
+    pub(super) fn send(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        slot: StreamSlot,
+        parts: impl IntoIterator<Item = Bytes>,
+    ) {
+        let Some(conn) = &mut self.conn else {
+            return;
+        };
+        let stream = match &mut conn.streams[usize::from(slot.0)] {
+            Some((id, _)) => *id,
+            unopened => match cx.pump.open_bi(conn.id) {
+                Ok(id) => unopened.insert((id, FrameReader::new())).0,
+                Err(error) => {
+                    // The request times out; peers grant far more streams than a link uses.
+                    return tracing::warn!(peer = %self.machine.peer(), %error, "cannot open a stream to a peer");
+                }
+            },
+        };
+        let mut bytes = 0;
+        let parts = parts.into_iter().inspect(|part| bytes += part.len() as u64);
+        let _ = cx.pump.send_parts(conn.id, stream, parts);
+        cx.metrics.peer_bytes_out.add(bytes);
+    }
+
+    pub(super) fn handle_unwritten(&mut self, cx: &Context<impl Host>, correlation: CorrelationId) {
+        if let Some(conn) = &self.conn {
+            self.machine.on_unwritten(conn.epoch, cx.mono, correlation);
+        }
+    }
+
+    pub(super) fn read(&mut self, cx: &mut Context<impl Host>, stream: StreamId) {
+        let Some(conn) = &mut self.conn else {
+            return;
+        };
+        let Some((_, reader)) = conn.streams.iter_mut().flatten().find(|it| it.0 == stream) else {
+            return;
+        };
+        let (bytes, end) = cx.read_stream(conn.id, stream, |chunk| reader.push(chunk));
+        cx.metrics.peer_bytes_in.add(bytes);
+        // A peer never ends a stream of a link in use; what it answered before that counts.
+        let mut is_broken = !matches!(end, ReadEnd::Limit | ReadEnd::Blocked);
+        let (machine, refused) = (&mut self.machine, &cx.metrics.frames_refused);
+        let late = machine.late_answers();
+        while let Some(frame) = reader.next_frame() {
+            match decode_answer(frame) {
+                Ok((id, answer)) => machine.on_answer(conn.epoch, cx.mono, id, answer),
+                Err(fault) => {
+                    tracing::warn!(peer = %machine.peer(), %fault, "unreadable answer");
+                    refused.inc(FrameFault::PeerBody);
+                    is_broken = true;
+                    break;
+                }
+            }
+        }
+        refused.add(FrameFault::PeerLateAnswer, machine.late_answers() - late);
+        if is_broken {
+            self.handle_broken(cx);
+        }
+    }
+
+    pub(super) fn handle_broken(&mut self, cx: &Context<impl Host>) {
+        if let Some(conn) = &self.conn {
+            self.machine.on_unreadable(conn.epoch, cx.mono);
+        }
+    }
+
+    pub(super) fn close(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        epoch: ConnectionEpoch,
+        reason: LinkClose,
+    ) -> Option<ConnId> {
+        let conn = self.conn.take_if(|conn| conn.epoch == epoch)?;
+        cx.pump.close(conn.id, 0, reason.name().as_bytes(), cx.now);
+        if conn.is_open {
+            cx.metrics.connections_closed.inc(closed_by_us(reason));
+        }
+        Some(conn.id)
+    }
+
+    /// Returns whether the connection had been established.
+    pub(super) fn handle_closed(&mut self, cx: &Context<impl Host>, reason: &CloseReason) -> bool {
+        let Some(conn) = self.conn.take() else {
+            return false;
+        };
+        let was_up = matches!(self.machine.phase(), LinkPhase::Up | LinkPhase::Draining);
+        self.errors.lost_at = was_up.then(|| cx.host.now());
+        self.errors.of_transport = Some(reason.to_string());
+        self.machine
+            .on_closed(conn.epoch, cx.mono, close_cause(reason));
+        conn.is_open
+    }
+
+    pub(super) fn arm_timer(&mut self, cx: &mut Context<impl Host>) {
+        let timer = || Timer::Link {
+            node: self.machine.peer().clone(),
+        };
+        cx.timers
+            .arm(&mut self.timer_at, self.machine.next_deadline(), timer);
+    }
+}

@@ -1,0 +1,396 @@
+//! Connections this core dials to other brokers: one link for each, with several streams.
+//!
+//! [`PeerLink`] decides. Requests of the leader are served here; those of forwards come out of
+//! [`Links::poll_forward`]. A frame is encoded only when its link can send it.
+
+mod fences;
+mod fetches;
+mod link;
+mod liveness;
+mod multi_publish;
+mod places;
+mod report;
+mod survey;
+mod usage;
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::context::{Context, Slots};
+use super::host::Host;
+use super::replication::{Leader, LinkState, Outgoing};
+use crate::catalog::NameMap;
+use crate::ids::{CorrelationId, NodeId};
+use crate::proto::convert::PeerReply;
+use crate::proto::correlation::Family;
+use crate::proto::outcome::{ForwardKind, NotSentCause, SendResult};
+use crate::proto::peer::{ConnectionEpoch, LinkAction, LinkPhase, LinkReport, Request, StreamSlot};
+use crate::shared::PeerSnapshot;
+use crate::transport::{CloseReason, ConnId, StreamId};
+use crate::wire::internal::Extension;
+use link::Link;
+use multi_publish::Support;
+
+pub(super) use fetches::{FetchResult, NoAnswer};
+pub(super) use multi_publish::Publish;
+pub(super) use places::LinkPlace;
+
+/// How long replication leaves a link alone that is being closed.
+const DRAINING_RETRY: Duration = Duration::from_millis(200);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Requester {
+    Forward(u64),
+    Leader(u64),
+    Survey,
+    Usage,
+    Fence(u64),
+    Fetch(u64),
+    MultiPublishProbe(ConnectionEpoch),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct LinkId(u64);
+
+/// What a link has for a forward.
+pub(super) enum ForwardEvent {
+    /// Pass the frame to [`Links::write`] before polling again.
+    Transmit {
+        link: LinkId,
+        stream: StreamSlot,
+        correlation: CorrelationId,
+        kind: ForwardKind,
+    },
+    Done(ForwardKind, SendResult<PeerReply>),
+}
+
+#[derive(Default)]
+pub(super) struct Links {
+    links: Slots<Link>,
+    by_node: NameMap<NodeId, LinkId>,
+    by_conn: NameMap<ConnId, LinkId>,
+    /// The addresses of peers that the catalog gives by name.
+    resolved: NameMap<NodeId, Vec<SocketAddr>>,
+    /// Links that had input since they were last polled.
+    woken: Vec<LinkId>,
+    /// Links with a shared frame that has not been written to its stream.
+    with_open_frames: Vec<LinkId>,
+    /// On core 0.
+    surveyor: Option<survey::Surveyor>,
+    usage: usage::UsageQuestions,
+    fences: fences::Fences,
+    fetches: fetches::Fetches,
+}
+
+/// A request that is not a forward.
+fn own_request(token: Requester, bytes: u32, slot: StreamSlot) -> Request<Requester> {
+    Request {
+        token,
+        // `Malformed`, which some peers say of every unknown kind, leaves the link open in this family.
+        family: Family::ReplicateRecords,
+        kind: ForwardKind::Authorized,
+        bytes,
+        pin: Some(slot),
+    }
+}
+
+impl Links {
+    /// The link to a broker of the catalog, at its current address.
+    pub(super) fn open(&mut self, cx: &mut Context<impl Host>, node: &NodeId) -> Option<LinkId> {
+        let literal = cx
+            .routes
+            .node(cx.routes.node_by_id(node.as_str())?)
+            .internal_addr
+            .as_socket_addr();
+        let addrs = match literal {
+            Some(_) => literal.as_slice(),
+            None => self.resolved.get(node).map_or(&[][..], Vec::as_slice),
+        };
+        if let Some(&id) = self.by_node.get(node) {
+            self.links.get_mut(id.0)?.set_addresses(addrs);
+            return Some(id);
+        }
+        let id = LinkId(
+            self.links
+                .insert(Link::new(cx, node, addrs.first().copied())),
+        );
+        self.by_node.insert(node.clone(), id);
+        Some(id)
+    }
+
+    pub(super) fn is_up(&self, id: LinkId) -> bool {
+        self.links
+            .get(id.0)
+            .is_some_and(|link| link.machine.phase() == LinkPhase::Up)
+    }
+
+    /// Queues a request. A refusal comes back as its result.
+    pub(super) fn request(
+        &mut self,
+        cx: &Context<impl Host>,
+        id: LinkId,
+        request: Request<Requester>,
+    ) {
+        if let Some(link) = self.wake(id) {
+            link.machine.request(cx.mono, request);
+        }
+    }
+
+    /// The state of the link to a follower, which is dialled if that is due.
+    pub(super) fn connect(&mut self, cx: &mut Context<impl Host>, node: &NodeId) -> LinkState {
+        let Some(Link { machine, .. }) = self.open(cx, node).and_then(|id| self.wake(id)) else {
+            return LinkState::Pending;
+        };
+        match (machine.phase(), machine.retry_at()) {
+            (LinkPhase::Up, _) => return LinkState::Up,
+            (LinkPhase::Draining, _) => return LinkState::RetryAt(cx.mono + DRAINING_RETRY),
+            (LinkPhase::Backoff, Some(at)) if at > cx.mono => return LinkState::RetryAt(at),
+            (LinkPhase::Idle | LinkPhase::Backoff, _) => machine.connect(cx.mono),
+            (LinkPhase::Connecting | LinkPhase::Greeting | LinkPhase::Retired, _) => {}
+        }
+        LinkState::Pending
+    }
+
+    /// Replication has streams of its own, so that neither forwards nor other tenants' batches delay it.
+    pub(super) fn replicate<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        leader: &mut Leader,
+        node: &NodeId,
+        request: Outgoing,
+    ) {
+        let Some(&id) = self.by_node.get(node) else {
+            // The broker left the catalog during a read.
+            let never = SendResult::NotSent(NotSentCause::UnknownPeer);
+            return leader.handle_response(cx, request.id, never);
+        };
+        let slot = StreamSlot::of_replication(request.tenant);
+        let mut sent = own_request(Requester::Leader(request.id), request.bytes, slot);
+        sent.family = request.family;
+        self.request(cx, id, sent);
+    }
+
+    /// Writes the frame of a request; `None` says that there is none.
+    pub(super) fn write(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        id: LinkId,
+        stream: StreamSlot,
+        correlation: CorrelationId,
+        frame: Option<[Bytes; 3]>,
+    ) {
+        match (self.links.get_mut(id.0), frame) {
+            (Some(link), Some(frame)) => link.write(cx, stream, frame),
+            (Some(link), None) => link.handle_unwritten(cx, correlation),
+            (None, _) => {}
+        }
+    }
+
+    /// Carries out what the links have decided, up to the next event for a forward.
+    pub(super) fn poll_forward<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        leader: &mut Leader,
+    ) -> Option<(u64, ForwardEvent)> {
+        loop {
+            let id = *self.woken.last()?;
+            let Some(link) = self.links.get_mut(id.0) else {
+                self.woken.pop();
+                continue;
+            };
+            match link.machine.poll_action() {
+                Some(LinkAction::Transmit {
+                    token,
+                    stream,
+                    correlation,
+                    kind,
+                }) => {
+                    let survey = |known| Extension::Survey { correlation, known }.parts().ok();
+                    let frame = match token {
+                        Requester::Forward(token) => {
+                            let event = ForwardEvent::Transmit {
+                                link: id,
+                                stream,
+                                correlation,
+                                kind,
+                            };
+                            return Some((token, event));
+                        }
+                        Requester::Leader(token) => leader.encode(cx, token, correlation),
+                        Requester::Survey => self.surveyor.as_mut().and_then(|it| {
+                            survey(it.machine.on_sent(link.machine.peer(), cx.agreed.now))
+                        }),
+                        // A peer with the same retention limits leaves them out of its answer.
+                        Requester::Usage => survey(cx.agreed.latest.policy.own.digest),
+                        Requester::MultiPublishProbe(_) => {
+                            Extension::MultiPublishProbe(correlation).parts().ok()
+                        }
+                        Requester::Fetch(token) => self.fetches.encode(token, correlation),
+                        Requester::Fence(token) => self.fences.encode(token, correlation),
+                    };
+                    self.write(cx, id, stream, correlation, frame);
+                }
+                Some(LinkAction::Done {
+                    token,
+                    sent_as,
+                    result,
+                }) => match token {
+                    Requester::Forward(token) => {
+                        return Some((token, ForwardEvent::Done(sent_as, result)))
+                    }
+                    Requester::Leader(token) => leader.handle_response(cx, token, result),
+                    Requester::Survey => {
+                        if let Some(surveyor) = &mut self.surveyor {
+                            surveyor.handle_answer(cx, link.machine.peer(), result);
+                        }
+                    }
+                    Requester::Usage => self.usage.handle_answer(cx, link.machine.peer(), result),
+                    Requester::MultiPublishProbe(epoch) => {
+                        let conn = link.conn.as_mut().filter(|it| it.epoch == epoch);
+                        if let (Some(conn), SendResult::Ok(_)) = (conn, result) {
+                            conn.multi_publish = Support::Confirmed;
+                        }
+                    }
+                    Requester::Fetch(token) => self.fetches.handle_answer(token, result),
+                    Requester::Fence(token) => self.handle_fenced(cx, token, &result),
+                },
+                Some(LinkAction::Dial { epoch }) => self
+                    .by_conn
+                    .extend(link.dial(cx, epoch).map(|conn| (conn, id))),
+                Some(LinkAction::SendHello { correlation }) => link.greet(cx, correlation),
+                Some(LinkAction::Close { epoch, reason }) => {
+                    if let Some(conn) = link.close(cx, epoch, reason) {
+                        self.by_conn.remove(&conn);
+                    }
+                }
+                Some(LinkAction::Report(report)) => {
+                    link.report(cx, &report);
+                    let node = link.machine.peer();
+                    match report {
+                        LinkReport::Up => leader.handle_link_up(cx, node),
+                        LinkReport::Lost { .. } => {
+                            leader.wake_queue(node);
+                            if let Some(surveyor) = &mut self.surveyor {
+                                surveyor.machine.on_disconnected(node, cx.agreed.now);
+                            }
+                        }
+                        LinkReport::NeverUp(_) => {
+                            leader.wake_queue(node);
+                            let addrs = self.resolved.get(node).map_or(&[][..], Vec::as_slice);
+                            link.try_next_address(cx, addrs);
+                        }
+                    }
+                }
+                None if link.machine.phase() == LinkPhase::Retired => {
+                    self.by_node.remove(link.machine.peer());
+                    self.links.remove(id.0);
+                }
+                None => {
+                    link.arm_timer(cx);
+                    self.woken.pop();
+                }
+            }
+        }
+    }
+
+    pub(super) fn handle_connected(&mut self, cx: &Context<impl Host>, conn: ConnId) {
+        if let Some(link) = self.wake_conn(conn) {
+            link.handle_connected(cx);
+        }
+    }
+
+    pub(super) fn handle_readable(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        conn: ConnId,
+        stream: StreamId,
+    ) {
+        if let Some(link) = self.wake_conn(conn) {
+            link.read(cx, stream);
+        }
+    }
+
+    /// The peer refuses to read a request stream.
+    pub(super) fn handle_stream_stopped(&mut self, cx: &Context<impl Host>, conn: ConnId) {
+        if let Some(link) = self.wake_conn(conn) {
+            link.handle_broken(cx);
+        }
+    }
+
+    /// A connection or a dial has ended. Returns whether it had been established.
+    pub(super) fn handle_closed(
+        &mut self,
+        cx: &Context<impl Host>,
+        conn: ConnId,
+        reason: &CloseReason,
+    ) -> bool {
+        let link = self.wake_conn(conn);
+        let was_open = link.is_some_and(|link| link.handle_closed(cx, reason));
+        self.by_conn.remove(&conn);
+        was_open
+    }
+
+    pub(super) fn handle_timer(&mut self, cx: &Context<impl Host>, node: &NodeId) {
+        if let Some(link) = self.by_node.get(node).copied().and_then(|id| self.wake(id)) {
+            link.timer_at = None;
+            link.machine.on_time(cx.mono);
+        }
+    }
+
+    pub(super) fn handle_resolved(&mut self, node: NodeId, addrs: Vec<SocketAddr>) {
+        self.resolved.insert(node, addrs);
+    }
+
+    /// Links to brokers that left the catalog close once their requests in flight have ended.
+    pub(super) fn handle_catalog(&mut self, cx: &mut Context<impl Host>) {
+        for (node, &id) in &self.by_node {
+            let Some(link) = self.links.get_mut(id.0) else {
+                continue;
+            };
+            match (
+                cx.routes.node_by_id(node.as_str()),
+                cx.routes.catalog().view(),
+            ) {
+                (None, _) => link.machine.shut_down(cx.mono),
+                (Some(_), Some(view)) => link.follow_registration(cx, view),
+                (Some(_), None) => continue,
+            }
+            self.woken.push(id);
+        }
+        self.survey(cx);
+    }
+
+    pub(super) fn has_work(&self) -> bool {
+        !self.woken.is_empty()
+    }
+
+    pub(super) fn connections(&self) -> usize {
+        self.by_conn.len()
+    }
+
+    pub(super) fn streams(&self) -> usize {
+        self.iter().map(Link::streams).sum()
+    }
+
+    pub(super) fn snapshot(&self, cx: &Context<impl Host>) -> Vec<PeerSnapshot> {
+        self.iter().map(|link| link.snapshot(cx)).collect()
+    }
+
+    fn iter(&self) -> impl Iterator<Item = &Link> {
+        self.by_node.values().filter_map(|id| self.links.get(id.0))
+    }
+
+    fn wake(&mut self, id: LinkId) -> Option<&mut Link> {
+        if self.woken.last() != Some(&id) {
+            self.woken.push(id);
+        }
+        self.links.get_mut(id.0)
+    }
+
+    fn wake_conn(&mut self, conn: ConnId) -> Option<&mut Link> {
+        self.wake(*self.by_conn.get(&conn)?)
+            .filter(|link| link.conn_id() == Some(conn))
+    }
+}

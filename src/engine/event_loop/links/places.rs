@@ -1,0 +1,71 @@
+//! The places for forwards on a link, which tenants share. Replication and the broker's own requests have others.
+
+use super::{LinkId, Links};
+use crate::event_loop::context::Context;
+use crate::event_loop::host::Host;
+use crate::limits::{MAX_INTERNAL_BODY_BYTES, SHIP_LANE_BYTES, SHIP_LANE_REQUESTS};
+use crate::proto::peer::LinkLimits;
+use crate::proto::shares::{Pool, Tenant};
+
+#[derive(Default)]
+pub(super) struct Places {
+    requests: Pool,
+    bytes: Pool,
+}
+
+/// What one forward takes until [`Links::release_place`].
+pub(crate) struct LinkPlace {
+    link: LinkId,
+    tenant: Tenant,
+    bytes: usize,
+}
+
+/// The limits of a link for requests of all kinds, given those for forwards.
+pub(super) fn with_own_requests(limits: LinkLimits) -> LinkLimits {
+    LinkLimits {
+        // Surveys, fences and probes are far fewer than batches.
+        in_flight: limits.in_flight + 2 * SHIP_LANE_REQUESTS,
+        in_flight_bytes: limits.in_flight_bytes
+            + SHIP_LANE_BYTES
+            + u64::from(MAX_INTERNAL_BODY_BYTES),
+        ..limits
+    }
+}
+
+impl Links {
+    /// `None` if the tenant holds its share. Its first forward may have any size.
+    pub(crate) fn take_place(
+        &mut self,
+        cx: &Context<impl Host>,
+        link: LinkId,
+        tenant: Tenant,
+        bytes: u32,
+    ) -> Option<LinkPlace> {
+        let (limits, bytes) = (&cx.settings.link_limits, bytes as usize);
+        let places = &mut self.links.get_mut(link.0)?.places;
+        let (max_requests, max_bytes) = (
+            cx.cap(limits.in_flight),
+            cx.cap(limits.in_flight_bytes as usize),
+        );
+        let fits = match places.requests.held_by(tenant) {
+            0 => places.bytes.has_room(tenant, max_bytes),
+            _ => places.bytes.fits(tenant, bytes, max_bytes),
+        };
+        (fits && places.requests.has_room(tenant, max_requests)).then(|| {
+            places.requests.take(tenant, 1);
+            places.bytes.take(tenant, bytes);
+            LinkPlace {
+                link,
+                tenant,
+                bytes,
+            }
+        })
+    }
+
+    pub(crate) fn release_place(&mut self, place: LinkPlace) {
+        if let Some(link) = self.links.get_mut(place.link.0) {
+            link.places.requests.release(place.tenant, 1);
+            link.places.bytes.release(place.tenant, place.bytes);
+        }
+    }
+}

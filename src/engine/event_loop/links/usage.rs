@@ -1,0 +1,54 @@
+//! While a tenant has a quota, core 0 asks the other brokers what they give it.
+//!
+//! The answer to a survey carries that. These questions are apart from those about retention, which go only to the
+//! brokers that have a say in it.
+
+use std::collections::BTreeSet;
+
+use super::{survey, Links, Requester};
+use crate::event_loop::context::Context;
+use crate::event_loop::host::Host;
+use crate::ids::NodeId;
+use crate::proto::agreement::Report;
+use crate::proto::convert::PeerReply;
+use crate::proto::outcome::SendResult;
+use crate::proto::quota::decode_report;
+
+/// The brokers with a question in flight.
+#[derive(Default)]
+pub(super) struct UsageQuestions(BTreeSet<NodeId>);
+
+impl Links {
+    pub(crate) fn ask_for_usage(&mut self, cx: &mut Context<impl Host>) {
+        if cx.is_draining || cx.routes.tenants_with_quotas().next().is_none() {
+            return;
+        }
+        let nodes = cx.routes.catalog().nodes().iter().map(|it| &it.node_id);
+        let due = nodes.filter(|node| **node != cx.me && !self.usage.0.contains(*node));
+        for node in Vec::from_iter(due.cloned()) {
+            if let Some(link) = self.open(cx, &node) {
+                self.usage.0.insert(node);
+                self.request(cx, link, survey::question(Requester::Usage));
+            }
+        }
+    }
+}
+
+impl UsageQuestions {
+    pub(super) fn handle_answer(
+        &mut self,
+        cx: &Context<impl Host>,
+        node: &NodeId,
+        result: SendResult<PeerReply>,
+    ) {
+        self.0.remove(node);
+        let SendResult::Ok(PeerReply::Cached(Some(body))) = result else {
+            return;
+        };
+        if let Some(mut rows) = Report::rest(&body).and_then(decode_report) {
+            rows.retain(|(tenant, _)| cx.routes.tenant_exists(tenant.as_str()));
+            let mut ledger = cx.state.usage.ledger();
+            ledger.on_report(node, rows, cx.agreed.now);
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! The logs of the streams this core leads: publishes here, reads in [`read`], producers and state in
+//! [`indexed`] and [`carry`]. The watchers of caches read their logs in [`watch`].
+//!
+//! Invariant INV-1: a publish is acknowledged only from a storage completion, which exists only
+//! after the flush that covers its records.
+
+mod bulk;
+mod carry;
+mod indexed;
+mod read;
+mod watch;
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use storage_uring::{Completion, LogRef};
+
+use super::context::{Context, EventRuns, Failure, ReadRequest, Response, Ticket, Writer};
+use super::host::Host;
+use super::replication::Leading;
+use crate::auth::Grant;
+use crate::catalog::NameMap;
+use crate::ids::{Generation, Offset, ShardId};
+use crate::proto::cache::watch::WatchFilter;
+use crate::proto::outcome::Appended;
+use crate::proto::stream::{plain_label, PLAIN_LABEL_BYTES};
+use crate::throttle::Throttle;
+use crate::wire::internal::Payloads;
+
+pub use bulk::bulk_queued_bytes;
+pub(super) use indexed::{handle_stream_write, StreamRequest};
+pub(super) use read::disk_reply;
+pub(super) use watch::watch_reply;
+
+pub(crate) struct Logs {
+    bulk: bulk::BulkQueue<(Ticket, Arc<Grant>)>,
+    /// Reads that wait for the next record.
+    waiting: NameMap<LogRef, NameMap<Ticket, ReadRequest>>,
+    runs: EventRuns<LogRef>,
+    indexes: indexed::Indexes,
+    written: carry::Written,
+    held_warning: Throttle,
+    watchers: NameMap<LogRef, watch::Watchers>,
+    changes: EventRuns<(LogRef, WatchFilter)>,
+}
+
+impl Logs {
+    pub(super) fn new(cx: &Context<impl Host>) -> Self {
+        Self {
+            bulk: bulk::BulkQueue::new(cx.limits.bulk_piece_bytes),
+            waiting: NameMap::default(),
+            runs: EventRuns::default(),
+            indexes: indexed::Indexes::default(),
+            written: carry::Written::default(),
+            held_warning: Throttle::default(),
+            watchers: NameMap::default(),
+            changes: EventRuns::default(),
+        }
+    }
+
+    pub(super) fn handle_append(
+        &mut self,
+        cx: &mut Leading<impl Host>,
+        ticket: Ticket,
+        shard: &Arc<ShardId>,
+        generation: Generation,
+        payloads: Payloads,
+        grant: Arc<Grant>,
+    ) -> Result<(), Failure> {
+        cx.check_leads(shard, generation)?;
+        if payloads.is_empty() {
+            cx.reply(ticket, Ok(Response::Appended(Appended::NOTHING)));
+            return Ok(());
+        }
+        let log = cx.main_log(shard)?;
+        self.written.add(log, payloads.as_wire().len());
+        if self.bulk.must_wait(shard, &payloads) {
+            self.bulk.push(shard, generation, payloads, (ticket, grant));
+            return Ok(());
+        }
+        let writer = Writer::Publish(ticket, None);
+        append_plain(cx, log, generation, payloads.iter(), &grant, writer).map(drop)
+    }
+}
+
+fn append_plain<'a>(
+    cx: &mut Leading<impl Host>,
+    log: LogRef,
+    generation: Generation,
+    records: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
+    publisher: &Grant,
+    writer: Writer,
+) -> Result<Range<u64>, Failure> {
+    let mut room = [0; PLAIN_LABEL_BYTES];
+    let label = plain_label(&publisher.sub, &mut room);
+    cx.append(log, generation, records, &[(0, label)], writer)
+}
+
+/// The completion of a batch, or of the last piece of one that starts at `first`.
+pub(super) fn handle_appended(
+    cx: &mut Leading<impl Host>,
+    ticket: Ticket,
+    first: Option<Offset>,
+    done: &Completion,
+) {
+    if let Err(failure) = cx.check_stored(done) {
+        return cx.reply(ticket, Err(bulk::batch_failure(first, failure)));
+    }
+    let response = Response::Appended(Appended {
+        first: first.unwrap_or(Offset(done.range.start)),
+        last: Offset(done.range.end.saturating_sub(1)),
+    });
+    cx.acknowledge(done.log, done.range.end, ticket, response, true);
+}

@@ -1,0 +1,65 @@
+//! The requests of peers that a core works on. Replication has a count of its own, so forwards never hold it up.
+//!
+//! With one tenant, streams are not read past `peer-inbound-in-flight`. Several tenants share the streams, so pausing
+//! one would stop them all: each may take its share of a larger limit instead, and is refused past that.
+
+use super::stream::StreamState;
+use crate::catalog::NameSet;
+use crate::event_loop::context::Context;
+use crate::event_loop::host::Host;
+use crate::proto::shares::{Pool, Tenant};
+use crate::transport::{ConnId, StreamId};
+
+/// How much larger the limit is that several tenants share. A refusal costs more than a pause.
+const SHARED_FACTOR: usize = 16;
+
+/// Of all peers together.
+#[derive(Default)]
+pub(super) struct Load {
+    forwards: Pool,
+    replication: usize,
+    pub paused: NameSet<(ConnId, StreamId)>,
+}
+
+impl Load {
+    pub(super) fn in_flight(&self) -> usize {
+        self.forwards.total() + self.replication
+    }
+
+    /// Whether a stream that carries replication, or one that does not, must not be read.
+    pub(super) fn is_full(&self, cx: &Context<impl Host>, is_replication: bool) -> bool {
+        let max = cx.settings.peer_inbound_in_flight;
+        match (is_replication, cx.has_several_tenants()) {
+            (true, _) => self.replication >= max,
+            (false, false) => self.forwards.total() >= max,
+            (false, true) => false,
+        }
+    }
+
+    /// Counts a forward of a tenant, or replication as that of none. False if it must be refused.
+    pub(super) fn take(
+        &mut self,
+        cx: &Context<impl Host>,
+        stream: &mut StreamState,
+        tenant: Tenant,
+    ) -> bool {
+        let cap = cx.cap(SHARED_FACTOR * cx.settings.peer_inbound_in_flight);
+        stream.is_replication = tenant == Tenant::NONE;
+        if stream.is_replication {
+            self.replication += 1;
+        } else if self.forwards.has_room(tenant, cap) {
+            self.forwards.take(tenant, 1);
+        } else {
+            return false;
+        }
+        stream.in_flight += 1;
+        true
+    }
+
+    pub(super) fn release(&mut self, tenant: Tenant) {
+        match tenant {
+            Tenant::NONE => self.replication -= 1,
+            tenant => self.forwards.release(tenant, 1),
+        }
+    }
+}

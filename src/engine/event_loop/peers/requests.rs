@@ -1,0 +1,517 @@
+//! Requests of peers: admitted, sent to the core that owns the shard, and answered.
+//!
+//! A forward is checked for ownership first and for its credential last ([`admit_forward`]). Of a
+//! leader's request only the names are checked here; the replica judges the rest in order of arrival.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use super::stream::{PeerRefusal, PeerStream};
+use super::unrouted::shard_id;
+use crate::auth::{Action, Grant, Refused, Resource, Verifier};
+use crate::catalog::{RouteTable, ShardRoute, StreamRoute};
+use crate::event_loop::context::{Failure, PeerRequest, Reply, Request, Response, Waiter, Work};
+use crate::event_loop::host::Host;
+use crate::event_loop::replication::Leader;
+use crate::ids::{CorrelationId, Generation, Offset, ShardKind};
+use crate::limits::Limit;
+use crate::metrics::{self, FrameFault, InternalKind};
+use crate::proto::cache::{CacheReply, CacheRequest};
+use crate::proto::convert::forward_op_of;
+use crate::proto::outcome::{PeerCode, Target};
+use crate::proto::ownership::{
+    admit_forward, names_are_complete, CredentialVerdict, ForwardAdmission, Load,
+};
+use crate::proto::replication::frames::RequestFrame;
+use crate::proto::replication::types::kind_of;
+use crate::proto::replication::ReplicateAnswer;
+use crate::proto::shares::Tenant;
+use crate::proto::stream::is_valid_commit;
+use crate::wire::internal::{
+    correlation_of, publish_ok_frame, refusal, replicate_ok_frame, CacheOk, CacheOp, ConditionalOk,
+    Credential, Extension, ExtensionKind, Kind, Message, MultiPublish, NotLeader, RecordRole,
+    Records, ReplicaLog, ShardRef, Text,
+};
+
+/// What a credential stands for, if it allows the request.
+type Verified = Result<Arc<Grant>, CredentialVerdict>;
+/// The kind it is refused like, its id, and whether it is a conditional cache operation.
+type RequestId = (Kind, CorrelationId, bool);
+
+/// What a forward's credential must allow.
+#[derive(Clone, Copy)]
+enum Needed<'a> {
+    Publish,
+    Key(Action, &'a str),
+}
+
+#[derive(Clone, Copy)]
+struct Arrival {
+    from: SocketAddr,
+    now: Instant,
+    wall_s: u64,
+}
+
+impl<H: Host> PeerStream<'_, H> {
+    pub(super) fn handle_request(&mut self, leader: &Leader, message: Message) {
+        let kind = message.kind();
+        self.count_request(kind);
+        match message {
+            Message::ForwardPublish(m) => {
+                let work = |grant| Ok(Work::Append(m.payloads, grant));
+                let id = (kind, m.correlation, false);
+                self.serve_forward(leader, id, &m.shard, m.credential, Needed::Publish, work)
+            }
+            Message::CacheOp(m) => {
+                let id = (kind, m.correlation, false);
+                self.serve_cache_op(leader, id, CacheRequest::of_forward(&m), m)
+            }
+            Message::Records(m) => self.replicate(RequestFrame::of_records(m, None)),
+            Message::Bootstrap(m) => self.replicate(RequestFrame::of_bootstrap(m)),
+            Message::Rebuild(m) => self.replicate(RequestFrame::of_rebuild(m)),
+            // The handshake delivers neither greetings nor answers.
+            _ => self.cx.metrics.internal_faults.inc(),
+        }
+    }
+
+    fn serve_cache_op(
+        &mut self,
+        leader: &Leader,
+        id: RequestId,
+        request: Result<CacheRequest, Failure>,
+        m: CacheOp,
+    ) {
+        let action = match forward_op_of(m.op).is_write() {
+            true => Action::CacheWrite,
+            false => Action::CacheRead,
+        };
+        // Of a get or a delete, `ttl_ms` is the room that the sender has reserved for the answer, if any.
+        let room = usize::try_from(m.ttl_ms)
+            .ok()
+            .filter(|it| *it > 0)
+            .unwrap_or(usize::MAX);
+        let work = |_| request.map(|request| Work::Cache(request, room));
+        let needed = Needed::Key(action, m.key.as_str());
+        self.serve_forward(leader, id, &m.shard, m.credential, needed, work);
+    }
+
+    fn serve_forward(
+        &mut self,
+        leader: &Leader,
+        request @ (kind, id, _): RequestId,
+        shard: &ShardRef,
+        credential: Option<Credential>,
+        needed: Needed<'_>,
+        work: impl FnOnce(Arc<Grant>) -> Result<Work, Failure>,
+    ) {
+        let routes = Arc::clone(&self.cx.routes);
+        let shard_kind = match needed {
+            Needed::Publish => ShardKind::Stream,
+            Needed::Key(..) => ShardKind::Cache,
+        };
+        let route = match find_route(&routes, shard_kind, shard) {
+            Ok(route) => route,
+            Err(refusal) => return self.refuse(kind, id, refusal),
+        };
+        let verify = |verifier: &mut Verifier, arrival| {
+            verify(verifier, arrival, credential.as_ref(), names(shard), needed)
+        };
+        self.admit(leader, request, route, shard.generation, verify, work);
+    }
+
+    /// Serves the publishes of a shared frame as long as the stream may be read.
+    pub(super) fn serve_multi_publish(&mut self, leader: &Leader, frame: &mut MultiPublish) {
+        let (kind, routes) = (Kind::AuthorizedForwardPublish, Arc::clone(&self.cx.routes));
+        let names = frame.names.each_ref().map(Text::as_str);
+        let stream = find_stream(&routes, ShardKind::Stream, names);
+        let mut verdict = None;
+        while !self.is_full() {
+            let Some(it) = frame.publishes.pop_front() else {
+                return;
+            };
+            self.count_request(kind);
+            let route = match stream {
+                Ok(stream) => stream.and_then(|stream| stream.shards.get(it.shard as usize)),
+                Err(refusal) => {
+                    self.refuse(kind, it.correlation, refusal);
+                    continue;
+                }
+            };
+            let verify = |verifier: &mut Verifier, arrival| {
+                let check = || {
+                    verify(
+                        verifier,
+                        arrival,
+                        Some(&frame.credential),
+                        names,
+                        Needed::Publish,
+                    )
+                };
+                verdict.get_or_insert_with(check).clone()
+            };
+            let work = |grant| Ok(Work::Append(it.payloads, grant));
+            let request = (kind, it.correlation, false);
+            self.admit(leader, request, route, it.generation, verify, work);
+        }
+    }
+
+    /// Submits a forward, or answers why not.
+    fn admit(
+        &mut self,
+        leader: &Leader,
+        request @ (kind, id, _): RequestId,
+        route: Option<&ShardRoute>,
+        generation: Generation,
+        verify: impl FnOnce(&mut Verifier, Arrival) -> Verified,
+        work: impl FnOnce(Arc<Grant>) -> Result<Work, Failure>,
+    ) {
+        let cx = &mut *self.cx;
+        let load = match cx.is_draining {
+            true => Load::Shedding,
+            false => Load::Normal,
+        };
+        let routes = &cx.routes;
+        let view = route.map(|route| leader.view(cx, routes, route));
+        let arrival = Arrival {
+            from: self.conn.remote,
+            now: cx.now,
+            wall_s: cx.wall_us / 1_000_000,
+        };
+        let mut allowed = None;
+        let admission = admit_forward(&cx.me, view, generation, load, || {
+            match verify(&mut cx.verifier, arrival).map(|it| allowed = Some(it)) {
+                Ok(()) => CredentialVerdict::Allowed,
+                Err(verdict) => verdict,
+            }
+        });
+        match admission {
+            ForwardAdmission::NotLeader(owner) => self.redirect(id, &owner),
+            ForwardAdmission::Refuse { code, detail } => self.refuse(kind, id, (code, detail)),
+            ForwardAdmission::Serve => match route.zip(allowed.map(work)) {
+                Some((route, Ok(work))) => {
+                    let asked = Request::new(Arc::clone(&route.shard_id), generation, work);
+                    self.submit(request, route.core.0, asked, 0)
+                }
+                Some((_, Err(failure))) => self.refuse(kind, id, failure.to_peer()),
+                None => self.cx.metrics.internal_faults.inc(),
+            },
+        }
+    }
+
+    fn redirect(&mut self, correlation: CorrelationId, owner: &Target) {
+        let (routes, m) = (&self.cx.routes, &self.cx.metrics);
+        let node = routes.node_by_id(owner.node.as_str());
+        let addr = node.map(|node| routes.node(node).internal_addr.to_string());
+        m.peer_requests_refused.inc(metrics::PeerCode::NotLeader);
+        self.answer(&Message::NotLeader(NotLeader {
+            correlation,
+            node_id: Text::shortened(owner.node.as_str()),
+            advertise_addr: Text::shortened(&addr.unwrap_or_default()),
+            generation: owner.generation,
+        }));
+    }
+
+    /// A request of a kind above 24.
+    pub(super) fn handle_extension(
+        &mut self,
+        leader: &Leader,
+        kind: ExtensionKind,
+        body: bytes::Bytes,
+    ) {
+        let id = correlation_of(&body).unwrap_or_default();
+        let extension = Extension::decode(kind, body);
+        let kind = kind.base();
+        let detail = match extension {
+            Ok(Extension::ConditionalOp(m, condition)) => {
+                self.count_request(kind);
+                let request = CacheRequest::of_conditional(&m, condition);
+                return self.serve_cache_op(leader, (kind, m.correlation, true), request, m);
+            }
+            Ok(Extension::Survey { correlation, known }) => {
+                let agreed = &self.cx.agreed;
+                let report = agreed.latest.report(agreed.now, self.cx.wall_us);
+                let mut report = Vec::from(report.encode(known));
+                let usage = self.cx.state.usage.ledger().report();
+                crate::proto::quota::encode_report(&usage, &mut report);
+                let report = report.into();
+                let answer = Extension::SurveyOk {
+                    correlation,
+                    report,
+                };
+                return match answer.parts() {
+                    Ok([frame, ..]) => self.send(&frame),
+                    Err(_) => self.cx.metrics.internal_faults.inc(),
+                };
+            }
+            Ok(Extension::MultiPublishProbe(id)) => {
+                return self.send(&publish_ok_frame(id, Offset(1), Offset(0)));
+            }
+            Ok(Extension::MultiPublish(frame)) => return self.state.unserved = Some(frame),
+            Err(_) if kind == Kind::AuthorizedForwardPublish => {
+                // A refusal would answer only the first of its publishes.
+                self.cx.metrics.frames_refused.inc(FrameFault::PeerBody);
+                return self.conn.fault = Some("a frame of several publishes cannot be read");
+            }
+            Ok(Extension::Fence { shard, log, .. }) => {
+                return self.submit_unrouted(id, &shard, log, Work::Fence, 0)
+            }
+            Ok(Extension::Backup(request)) => return self.backup(request),
+            Ok(Extension::Fetch(request)) => return self.fetch(request),
+            Ok(Extension::Records(m)) if is_foreign(&m.records) => {
+                self.cx
+                    .metrics
+                    .frames_refused
+                    .inc(FrameFault::PeerUnknownKind);
+                let detail = "records of this kind cannot be stored here";
+                return self.refuse(Kind::Hello, id, (PeerCode::UnsupportedKind, detail));
+            }
+            Ok(extension) => match RequestFrame::of_extension(extension) {
+                Some(frame) => {
+                    self.count_request(Kind::records(frame.log));
+                    return self.replicate(frame);
+                }
+                // The handshake delivers no answers.
+                None => return self.cx.metrics.internal_faults.inc(),
+            },
+            Err(error) => error.to_string(),
+        };
+        self.cx.metrics.frames_refused.inc(FrameFault::PeerBody);
+        self.refuse(kind, id, (PeerCode::Malformed, &detail));
+    }
+
+    pub(super) fn check_replication_room(&self, bytes: usize) -> Result<(), PeerRefusal<'static>> {
+        // A leader that keeps shipping would keep a stopping broker alive.
+        if self.cx.is_draining {
+            return Err((PeerCode::Unavailable, "this broker is stopping"));
+        }
+        // One batch is taken whatever its size.
+        let held = self.conn.replication_bytes;
+        if held > 0 && held + bytes > self.cx.limits.peer_replication_bytes {
+            return Err((
+                PeerCode::Overload,
+                "too many batches of this connection wait",
+            ));
+        }
+        Ok(())
+    }
+
+    fn replicate(&mut self, frame: RequestFrame) {
+        let (kind, id) = (Kind::ReplicateRecords, frame.correlation);
+        let bytes = frame.body.wire_bytes();
+        if let Err(refusal) = self.check_replication_room(bytes) {
+            return self.refuse(kind, id, refusal);
+        }
+        let (routes, shard_kind) = (Arc::clone(&self.cx.routes), kind_of(frame.log));
+        let work = Work::Replicate {
+            log: frame.log,
+            sender: self.conn.peer_name(),
+            connection: self.conn.serial,
+            body: frame.body,
+        };
+        match find_route(&routes, shard_kind, &frame.shard) {
+            Ok(Some(route)) => {
+                let asked = Request::new(Arc::clone(&route.shard_id), frame.shard.generation, work);
+                self.submit((kind, id, false), route.core.0, asked, bytes)
+            }
+            Ok(None) => self.refuse(kind, id, self.refusal_of_unknown(&frame.shard, shard_kind)),
+            Err(refusal) => self.refuse(kind, id, refusal),
+        }
+    }
+
+    /// A shard the catalog does not name may have been here once: its former leader is told to stop.
+    fn refusal_of_unknown(&self, shard: &ShardRef, kind: ShardKind) -> PeerRefusal<'static> {
+        match shard_id(shard, kind).and_then(|shard| self.cx.state.accepted(&shard)) {
+            Some(accepted) if shard.generation < accepted => {
+                (PeerCode::FencedEpoch, "a newer generation is known here")
+            }
+            Some(_) | None => (PeerCode::StaleRoute, "that shard is not known here"),
+        }
+    }
+
+    pub(super) fn submit(
+        &mut self,
+        (kind, correlation, is_conditional): RequestId,
+        core: u16,
+        request: Request,
+        replication_bytes: usize,
+    ) {
+        let tenant = match request.work {
+            Work::Replicate { .. } | Work::Fence | Work::Backup(_) | Work::Fetch(_) => Tenant::NONE,
+            _ => self.cx.tenant(&request.shard.tenant),
+        };
+        if !self.load.take(self.cx, self.state, tenant) {
+            return self.refuse(
+                kind,
+                correlation,
+                Failure::Full(Limit::PeerRequests).to_peer(),
+            );
+        }
+        self.conn.replication_bytes += replication_bytes;
+        let waiter = PeerRequest {
+            origin: self.id,
+            kind,
+            correlation,
+            is_conditional,
+            replication_bytes,
+            tenant,
+            read_at: self.cx.now,
+        };
+        self.cx.request(core, request, Waiter::Peer(waiter));
+    }
+
+    pub(super) fn handle_reply(&mut self, request: &PeerRequest, reply: Reply) {
+        self.state.in_flight -= 1;
+        self.conn.replication_bytes -= request.replication_bytes;
+        let (kind, correlation) = (request.kind, request.correlation);
+        let is_publish = kind == Kind::AuthorizedForwardPublish;
+        if is_publish {
+            let took_us = self.cx.elapsed_us(request.read_at);
+            self.cx.metrics.peer_publish_us.record_us(took_us);
+        }
+        match reply {
+            Ok(Response::Appended(at)) => {
+                self.send(&publish_ok_frame(correlation, at.first, at.last));
+            }
+            Ok(Response::Cache(reply)) if request.is_conditional => {
+                let (applied, version) = match &reply {
+                    CacheReply::Versioned(it) => (it.applied, it.version),
+                    _ => (true, None),
+                };
+                let ok = ConditionalOk {
+                    correlation,
+                    applied,
+                    version,
+                    value: reply.to_wire(),
+                };
+                match Extension::ConditionalOk(ok).parts() {
+                    Ok([frame, ..]) => self.send(&frame),
+                    Err(_) => self.cx.metrics.internal_faults.inc(),
+                }
+            }
+            Ok(Response::Cache(reply)) => {
+                let value = reply.to_wire();
+                self.answer(&Message::CacheOk(CacheOk { correlation, value }));
+            }
+            Ok(Response::Replicated(ReplicateAnswer::Ok { durable_offset })) => {
+                self.send(&replicate_ok_frame(correlation, Offset(durable_offset)));
+            }
+            Ok(Response::Backup(answer)) => {
+                self.answer_with_data(correlation, &Extension::BackupOk(correlation, answer))
+            }
+            Ok(Response::Fetched(answer)) => {
+                self.answer_with_data(correlation, &Extension::FetchOk(correlation, *answer))
+            }
+            Ok(Response::Replicated(answer)) => {
+                if let Some(code) = answer.code() {
+                    self.count_refusal(code);
+                }
+                self.send(&answer.frame(correlation));
+            }
+            Ok(
+                Response::Read(_)
+                | Response::Group(_)
+                | Response::Stream(_)
+                | Response::Inspected(_),
+            ) => self.cx.metrics.internal_faults.inc(),
+            Err(Failure::NeedsRoom(bytes)) => {
+                let detail = Failure::room_detail(bytes);
+                self.answer(&refusal(
+                    kind,
+                    correlation,
+                    PeerCode::Overload,
+                    Offset(0),
+                    &detail,
+                ));
+            }
+            Err(Failure::NotReady) if is_publish || kind == Kind::ReplicateRecords => self.refuse(
+                kind,
+                correlation,
+                (PeerCode::Unavailable, "shard is opening"),
+            ),
+            Err(failure) => self.refuse(kind, correlation, failure.to_peer()),
+        }
+    }
+
+    fn count_request(&self, kind: Kind) {
+        let kind = InternalKind::from_number(kind.code());
+        self.cx.metrics.peer_requests.inc(kind);
+    }
+}
+
+/// Another implementation may have records that take an offset without being an event, or commits in a
+/// layout of its own. A batch that was damaged on its way only looks so, and is refused for its checksum.
+fn is_foreign(records: &Records) -> bool {
+    !can_store(records) && records.payloads.batch_checksum() == records.checksum
+}
+
+fn can_store(records: &Records) -> bool {
+    let marks = records
+        .payloads
+        .marks()
+        .into_iter()
+        .flat_map(|it| it.iter());
+    marks
+        .zip(&records.payloads)
+        .all(|((mark, _), payload)| match mark.role {
+            RecordRole::Plain => true,
+            _ if records.log != ReplicaLog::Stream => false,
+            RecordRole::Opens { .. } | RecordRole::Continues => true,
+            RecordRole::Commit => is_valid_commit(mark, payload),
+            RecordRole::GenerationStart => false,
+        })
+}
+
+fn names(shard: &ShardRef) -> [&str; 3] {
+    [&shard.tenant, &shard.namespace, &shard.stream].map(Text::as_str)
+}
+
+fn find_route<'r>(
+    routes: &'r RouteTable,
+    kind: ShardKind,
+    shard: &ShardRef,
+) -> Result<Option<&'r ShardRoute>, PeerRefusal<'static>> {
+    let stream = find_stream(routes, kind, names(shard))?;
+    Ok(stream.and_then(|stream| stream.shards.get(shard.shard as usize)))
+}
+
+fn find_stream<'r>(
+    routes: &'r RouteTable,
+    kind: ShardKind,
+    [tenant, namespace, name]: [&str; 3],
+) -> Result<Option<&'r StreamRoute>, PeerRefusal<'static>> {
+    names_are_complete(tenant, namespace, name).map_err(|detail| (PeerCode::Malformed, detail))?;
+    Ok(routes.find(kind, [tenant, namespace, name]))
+}
+
+fn verify(
+    verifier: &mut Verifier,
+    arrival: Arrival,
+    credential: Option<&Credential>,
+    names @ [tenant, namespace, stream]: [&str; 3],
+    needed: Needed<'_>,
+) -> Verified {
+    let token = credential.ok_or(CredentialVerdict::Missing)?;
+    let verified = verifier.verify_forward(token.as_str(), tenant, arrival.wall_s);
+    let grant = verified.map_err(|denial| {
+        let (remote, subject) = (arrival.from, None);
+        let who = Refused {
+            remote,
+            tenant,
+            subject,
+        };
+        let event = "the token of a forwarded request was refused";
+        verifier.refusals.log(arrival.now, event, who, denial);
+        CredentialVerdict::Invalid
+    })?;
+    let is_allowed = match needed {
+        Needed::Publish => grant.allows(
+            Action::StreamPublish,
+            &Resource::stream(tenant, namespace, stream),
+        ),
+        Needed::Key(action, key) => grant.allows_key(action, names, key, false),
+    };
+    is_allowed
+        .then_some(grant)
+        .ok_or(CredentialVerdict::NotAllowed)
+}

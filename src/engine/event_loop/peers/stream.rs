@@ -1,0 +1,246 @@
+//! One stream of a peer: frames in, the greeting, answers out.
+
+use std::time::Duration;
+
+use super::{Connection, Load};
+use crate::event_loop::context::{peer_code, Context, Timer};
+use crate::event_loop::host::{Host, Network};
+use crate::event_loop::replication::Leader;
+use crate::ids::{CorrelationId, Offset};
+use crate::metrics::{FrameFault, HandshakeFault, InternalKind};
+use crate::proto::convert::greeting_of;
+use crate::proto::handshake::{Incoming, ListenerAction, StreamPlace};
+use crate::proto::outcome::PeerCode;
+use crate::transport::{ConnId, ReadEnd, StreamId};
+use crate::wire::internal::{
+    correlation_of, encode, refusal, FatalReason, Frame, FrameReader, Hello, Inbound, Kind,
+    Message, MultiPublish, Text,
+};
+
+/// No DNS name is longer.
+const MAX_LOGGED_NAME_CHARS: usize = 253;
+/// How long a refused connection stays for its refusal to arrive.
+const REFUSAL_LINGER: Duration = Duration::from_millis(100);
+
+#[derive(Default)]
+pub(super) struct StreamState {
+    reader: FrameReader,
+    /// A frame that waits for the greeting on another stream.
+    held: Option<Frame<Inbound>>,
+    /// The publishes of a shared frame that have not been served yet.
+    pub unserved: Option<MultiPublish>,
+    peer_finished: bool,
+    /// The reader may hold whole frames.
+    has_unread: bool,
+    pub in_flight: usize,
+    /// Its last request was no forward.
+    pub is_replication: bool,
+}
+
+/// A stream with everything around it, looked up once for each input.
+pub(super) struct PeerStream<'a, H: Host> {
+    pub cx: &'a mut Context<H>,
+    pub id: (ConnId, StreamId),
+    pub conn: &'a mut Connection,
+    pub state: &'a mut StreamState,
+    pub load: &'a mut Load,
+}
+
+/// The code and the detail that a refused request is answered with.
+pub(super) type PeerRefusal<'a> = (PeerCode, &'a str);
+
+impl<H: Host> PeerStream<'_, H> {
+    pub(super) fn read(&mut self, leader: &Leader) {
+        let awaits_greeting = self.state.held.is_some() && self.conn.handshake.peer().is_none();
+        // Buffered frames first, or more would be read than is worked on.
+        if awaits_greeting || !self.take_frames(leader) {
+            return;
+        }
+        let ((conn, stream), reader) = (self.id, &mut self.state.reader);
+        let (bytes, end) = self.cx.read_stream(conn, stream, |it| reader.push(it));
+        self.cx.metrics.peer_bytes_in.add(bytes);
+        if matches!(end, ReadEnd::Reset(_) | ReadEnd::Closed) {
+            *reader = FrameReader::new();
+        }
+        self.state.peer_finished |= !matches!(end, ReadEnd::Limit | ReadEnd::Blocked);
+        self.state.has_unread = true;
+        self.take_frames(leader);
+    }
+
+    /// True when no whole frame is left and there is room for more.
+    fn take_frames(&mut self, leader: &Leader) -> bool {
+        loop {
+            if self.is_full() {
+                self.load.paused.insert(self.id);
+                return false;
+            }
+            if let Some(mut frame) = self.state.unserved.take() {
+                self.serve_multi_publish(leader, &mut frame);
+                self.state.unserved = Some(frame).filter(|it| !it.publishes.is_empty());
+                continue;
+            }
+            let StreamState { held, reader, .. } = self.state;
+            let Some(frame) = held
+                .take()
+                .or_else(|| reader.next_frame().map(Frame::into_inbound))
+            else {
+                self.state.has_unread = false;
+                return true;
+            };
+            if !self.handle_frame(leader, frame) || self.conn.fault.is_some() {
+                return false;
+            }
+        }
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.load.is_full(self.cx, self.state.is_replication) || self.cx.has_unsent_backlog(self.id)
+    }
+
+    /// False when the stream must not be read on now.
+    fn handle_frame(&mut self, leader: &Leader, frame: Frame<Inbound>) -> bool {
+        let m = &self.cx.metrics;
+        let incoming = match &frame {
+            Frame::Base(inbound) => greeting_of(inbound),
+            Frame::Extension { .. } if self.conn.handshake.is_greeted() => Some(Incoming::Request),
+            // Before the greeting it is refused, as by a broker that lacks the kind.
+            Frame::Extension { body, .. } => {
+                correlation_of(body).map(|correlation| Incoming::UnknownKind { correlation })
+            }
+        };
+        let Some(incoming) = incoming else {
+            if let Frame::Base(Inbound::Close(reason)) = frame {
+                m.frames_refused.inc(fatal_fault(reason));
+                self.conn.fault = Some(reason.name());
+            }
+            return false;
+        };
+        let (conn, stream) = self.id;
+        let place = match self.conn.first_stream == Some(stream) {
+            true => StreamPlace::First,
+            false => StreamPlace::Later,
+        };
+        match self.conn.handshake.on_frame(place, incoming) {
+            ListenerAction::Deliver => match frame {
+                Frame::Extension { kind, body } => self.handle_extension(leader, kind, body),
+                Frame::Base(Inbound::Request(message)) => self.handle_request(leader, message),
+                Frame::Base(Inbound::Refuse { answer, .. }) => {
+                    m.frames_refused.inc(FrameFault::PeerBody);
+                    self.count_refusal(PeerCode::Malformed);
+                    self.answer(&answer);
+                }
+                Frame::Base(Inbound::StrayAnswer { .. } | Inbound::Close(_)) => {}
+            },
+            ListenerAction::Greet {
+                correlation,
+                node_id,
+            } => {
+                m.peer_requests.inc(InternalKind::Hello);
+                self.answer(&Message::HelloOk(Hello {
+                    correlation,
+                    node_id: Text::shortened(node_id.as_str()),
+                }));
+                let early = self.conn.early_streams.drain(..);
+                self.cx.read_again.extend(early.map(|it| (conn, it)));
+            }
+            ListenerAction::Refuse {
+                correlation,
+                code,
+                detail,
+            } => {
+                m.frames_refused.inc(match code {
+                    PeerCode::UnsupportedKind => FrameFault::PeerUnknownKind,
+                    _ => FrameFault::PeerBody,
+                });
+                self.refuse(Kind::Hello, correlation, (code, detail));
+            }
+            ListenerAction::RefuseAndClose {
+                correlation,
+                code,
+                reason,
+            } => {
+                let reason = reason.name();
+                if let Incoming::Hello { node_id, .. } = incoming {
+                    let claimed: String = node_id.chars().take(MAX_LOGGED_NAME_CHARS).collect();
+                    let proven = self.conn.holder.as_deref().unwrap_or_default();
+                    tracing::warn!(remote = %self.conn.remote, claimed, proven, "refused a peer's name: {reason}");
+                }
+                m.handshakes_failed
+                    .inc(HandshakeFault::HelloNameNotInCertificate);
+                self.answer(&refusal(Kind::Hello, correlation, code, Offset(0), reason));
+                let at = self.cx.mono + REFUSAL_LINGER;
+                self.cx.timers.push(at, Timer::ClosePeer { conn, reason });
+                return false;
+            }
+            ListenerAction::Hold => {
+                self.state.held = Some(frame);
+                self.conn.early_streams.push(stream);
+                return false;
+            }
+            ListenerAction::Drop => m.frames_refused.inc(FrameFault::PeerUnexpectedAnswer),
+            ListenerAction::Close { reason } => {
+                m.frames_refused.inc(FrameFault::PeerBeforeHello);
+                self.conn.fault = Some(reason.name());
+            }
+            ListenerAction::Ignore => return false,
+        }
+        true
+    }
+
+    /// Answers with an error in the shape that requests of this kind expect.
+    pub(super) fn refuse(
+        &mut self,
+        kind: Kind,
+        id: CorrelationId,
+        (code, detail): PeerRefusal<'_>,
+    ) {
+        self.count_refusal(code);
+        self.answer(&refusal(kind, id, code, Offset(0), detail));
+    }
+
+    pub(super) fn count_refusal(&self, code: PeerCode) {
+        self.cx.metrics.peer_requests_refused.inc(peer_code(code));
+    }
+
+    pub(super) fn answer(&mut self, answer: &Message) {
+        match encode(answer) {
+            Ok(frame) => self.send(&frame),
+            Err(error) => {
+                self.cx.metrics.internal_faults.inc();
+                tracing::error!(%error, "an answer to a peer cannot be encoded");
+                self.conn.fault = Some("answer cannot be encoded");
+            }
+        }
+    }
+
+    pub(super) fn send(&mut self, frame: &[u8]) {
+        self.cx.metrics.peer_bytes_out.add(frame.len() as u64);
+        if self.cx.pump.send_copy(self.id.0, self.id.1, frame).is_err() {
+            self.cx.metrics.peer_answers_dropped.inc();
+        }
+    }
+
+    /// Finishes this side once the peer has finished and everything is answered.
+    pub(super) fn try_finish(&mut self) -> bool {
+        if !self.state.peer_finished || self.state.in_flight > 0 || self.state.has_unread {
+            return false;
+        }
+        if self.state.reader.finish().is_err() {
+            self.cx
+                .metrics
+                .frames_refused
+                .inc(FrameFault::PeerTruncated);
+        }
+        let _ = self.cx.pump.finish(self.id.0, self.id.1);
+        true
+    }
+}
+
+fn fatal_fault(reason: FatalReason) -> FrameFault {
+    match reason {
+        FatalReason::WrongMagic { .. } => FrameFault::PeerMagic,
+        FatalReason::WrongVersion { .. } => FrameFault::PeerVersion,
+        FatalReason::LengthOverLimit { .. } => FrameFault::PeerTooLarge,
+        FatalReason::NoCorrelationId { .. } => FrameFault::PeerNoCorrelation,
+    }
+}

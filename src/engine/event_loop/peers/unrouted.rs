@@ -1,0 +1,113 @@
+//! Requests for shards that this broker's catalog may not have yet, or any more. The shard's core answers them.
+
+use std::sync::Arc;
+
+use super::stream::PeerStream;
+use crate::backup::BLOCK_BYTES;
+use crate::catalog::core_of;
+use crate::event_loop::context::{Request, Work};
+use crate::event_loop::host::{Host, Network};
+use crate::ids::{CorrelationId, Namespace, ShardId, ShardKind, StreamName, TenantId};
+use crate::proto::outcome::PeerCode;
+use crate::proto::replication::types::kind_of;
+use crate::wire::internal::{
+    BackupOp, BackupRequest, Extension, FetchForm, FetchRequest, Kind, ReplicaLog, ShardRef,
+};
+
+/// The kind in whose shape these requests are refused.
+const KIND: Kind = Kind::ReplicateRecords;
+
+/// `None` if no catalog could have such a name.
+pub(super) fn shard_id(shard: &ShardRef, kind: ShardKind) -> Option<ShardId> {
+    Some(ShardId {
+        kind,
+        tenant: TenantId::new(shard.tenant.as_str()).ok()?,
+        namespace: Namespace::new(shard.namespace.as_str()).ok()?,
+        name: StreamName::new(shard.stream.as_str()).ok()?,
+        shard: shard.shard,
+    })
+}
+
+impl<H: Host> PeerStream<'_, H> {
+    pub(super) fn backup(&mut self, request: BackupRequest) {
+        let (id, shard, log) = (request.correlation, request.shard.clone(), request.log);
+        // These requests carry no token, and reach the records of every tenant.
+        if self.conn.holder.is_none() {
+            let detail = "backups need peer certificates; set internal-tls-cert on the brokers";
+            return self.refuse(KIND, id, (PeerCode::Unauthorized, detail));
+        }
+        let bytes = match request.op {
+            BackupOp::Read => BLOCK_BYTES,
+            _ => request.data.len(),
+        };
+        match self.check_replication_room(bytes) {
+            Ok(()) => self.submit_unrouted(id, &shard, log, Work::Backup(Box::new(request)), bytes),
+            Err(refusal) => self.refuse(KIND, id, refusal),
+        }
+    }
+
+    pub(super) fn fetch(&mut self, request: FetchRequest) {
+        let (id, shard, log) = (request.correlation, request.shard.clone(), request.log);
+        // Without certificates a peer is taken at its word, as for replication, and gets only its own shards.
+        if self.conn.holder.is_none()
+            && (request.form == FetchForm::AcceptLoss || !self.is_from_replica(&shard, log))
+        {
+            let detail = "only a replica or a certified peer may read a log; set internal-tls-cert on the brokers";
+            return self.refuse(KIND, id, (PeerCode::Unauthorized, detail));
+        }
+        match self.check_replication_room(BLOCK_BYTES) {
+            Ok(()) => {
+                self.submit_unrouted(id, &shard, log, Work::Fetch(Box::new(request)), BLOCK_BYTES)
+            }
+            Err(refusal) => self.refuse(KIND, id, refusal),
+        }
+    }
+
+    fn is_from_replica(&mut self, shard: &ShardRef, log: ReplicaLog) -> bool {
+        let routes = &self.cx.routes;
+        let route = shard_id(shard, kind_of(log)).and_then(|it| routes.shard(&it));
+        let sender = routes.node_by_id(&self.conn.peer_name());
+        route
+            .zip(sender)
+            .is_some_and(|(route, sender)| route.replicas.contains(&sender))
+    }
+
+    pub(super) fn answer_with_data(&mut self, correlation: CorrelationId, answer: &Extension) {
+        let Ok([head, data, _]) = answer.parts() else {
+            return self.refuse(
+                KIND,
+                correlation,
+                (PeerCode::Malformed, "a record does not fit a frame"),
+            );
+        };
+        self.cx
+            .metrics
+            .peer_bytes_out
+            .add((head.len() + data.len()) as u64);
+        if self
+            .cx
+            .pump
+            .send_parts(self.id.0, self.id.1, [head, data])
+            .is_err()
+        {
+            self.cx.metrics.peer_answers_dropped.inc();
+        }
+    }
+
+    pub(super) fn submit_unrouted(
+        &mut self,
+        correlation: CorrelationId,
+        shard: &ShardRef,
+        log: ReplicaLog,
+        work: Work,
+        replication_bytes: usize,
+    ) {
+        let Some(id) = shard_id(shard, kind_of(log)) else {
+            return self.refuse(KIND, correlation, (PeerCode::Malformed, "not a name"));
+        };
+
+        let core = core_of(&id, self.cx.settings.cores).0;
+        let request = Request::new(Arc::new(id), shard.generation, work);
+        self.submit((KIND, correlation, false), core, request, replication_bytes);
+    }
+}

@@ -1,0 +1,120 @@
+//! What operators are told of replicas: counted, logged, and listed in `/status`.
+
+use std::sync::Arc;
+
+use storage_uring::LogRef;
+
+use super::super::violation;
+use super::Follower;
+use crate::event_loop::context::Context;
+use crate::event_loop::host::{Host, Storage};
+use crate::ids::{Generation, ShardId};
+use crate::proto::replication::follower::FollowerNote;
+use crate::proto::replication::types::{logs_of, ReplicaLog};
+use crate::proto::replication::ReplicaLogKey;
+use crate::shared::{ShardFailure, ShardSnapshot};
+
+impl Follower {
+    /// Whether [`Self::snapshots`] has the shard's main log, as it does once the leader has asked for it.
+    pub(crate) fn lists(&self, shard: &Arc<ShardId>) -> bool {
+        let key = ReplicaLogKey {
+            shard: Arc::clone(shard),
+            log: logs_of(shard.kind)[0],
+        };
+        self.by_key
+            .get(&key)
+            .and_then(|id| self.replicas.get(*id))
+            .is_some_and(|replica| !replica.is_closing)
+    }
+
+    /// How far a replica is known to equal the log of that generation's leader.
+    pub(crate) fn matched_offset(
+        &self,
+        key: &ReplicaLogKey,
+        generation: Generation,
+    ) -> Option<u64> {
+        let state = self.replicas.get(*self.by_key.get(key)?)?.machine.state();
+        let matched = state.match_mark.filter(|_| state.accepted == generation)?;
+        Some(matched.min(state.durable_tail))
+    }
+
+    /// The replicas that have halted for a broken invariant.
+    pub(crate) fn failures(&self) -> impl Iterator<Item = ShardFailure> + '_ {
+        let replicas = self.replicas.values();
+        replicas.filter_map(|it| Some(violation::failure(&it.key.shard, it.machine.violation()?)))
+    }
+
+    pub(crate) fn streams(&self) -> impl Iterator<Item = (&Arc<ShardId>, LogRef)> {
+        let streams = self
+            .replicas
+            .values()
+            .filter(|it| it.key.log == ReplicaLog::Stream);
+        streams.filter_map(|it| Some((&it.key.shard, it.log?)))
+    }
+
+    pub(crate) fn snapshots<'a>(
+        &'a self,
+        storage: &'a impl Storage,
+    ) -> impl Iterator<Item = ShardSnapshot> + 'a {
+        let open = self.replicas.values().filter(|replica| !replica.is_closing);
+        open.map(|replica| {
+            let state = replica.machine.state();
+            ShardSnapshot {
+                shard: format!("{:#}", replica.key),
+                role: "follower".to_owned(),
+                generation: state.accepted.0,
+                // The machine hears of retention only with its next request.
+                base_offset: replica.log.map_or(state.base, |log| storage.base(log)),
+                next_offset: state.tail,
+                durable_offset: state.durable_tail,
+                matched_offset: state.match_mark,
+                ..ShardSnapshot::default()
+            }
+        })
+    }
+}
+
+pub(super) fn note(cx: &Context<impl Host>, key: &ReplicaLogKey, note: FollowerNote) {
+    match note {
+        FollowerNote::Accepted { generation } => {
+            cx.metrics.follower_accepted.inc();
+            // One line a log at every change of a leader: too many for anything but a search.
+            tracing::debug!(log = %key, %generation, "a leader is accepted");
+            cx.state.note_accepted(&key.shard, generation);
+        }
+        FollowerNote::Truncated {
+            generation,
+            tail,
+            records,
+        } => {
+            cx.metrics.follower_truncations.inc();
+            cx.metrics.follower_dropped_records.add(records);
+            tracing::warn!(log = %key, %generation, tail, records, "records that a former leader wrote and no later one has are dropped");
+        }
+        FollowerNote::Conflict {
+            generation,
+            at,
+            why,
+        } => {
+            cx.metrics.follower_conflicts.inc();
+            tracing::error!(log = %key, %generation, at, ?why, "the leader's records differ from the stored ones; the copy is left as it is until it is rebuilt");
+        }
+        FollowerNote::Bootstrapped { base } => {
+            cx.metrics.follower_bootstraps.inc();
+            tracing::info!(log = %key, base, "an empty copy starts where its leader's log starts");
+        }
+        FollowerNote::Rebuilt { base, records } => {
+            cx.metrics.follower_rebuilds.inc();
+            cx.metrics.follower_dropped_records.add(records);
+            tracing::warn!(log = %key, base, records, "the replica is discarded and rebuilt from its leader");
+        }
+        FollowerNote::Shortened { base, records } => {
+            cx.metrics.follower_shortened.inc();
+            tracing::debug!(log = %key, base, records, "the head that its leader has compacted is given up");
+        }
+        FollowerNote::Poisoned => {
+            cx.metrics.follower_poisoned.inc();
+            tracing::error!(log = %key, "a write or sync failed; the copy takes nothing more until the next start");
+        }
+    }
+}

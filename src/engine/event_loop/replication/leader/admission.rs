@@ -1,0 +1,410 @@
+//! With a catalog on etcd, requests wait briefly for a shard that is opening, is being handed over
+//! or lacks its lease, and writes for a `quorum` shard that is still on one disk. One that is refused
+//! here has not been applied.
+//!
+//! Bounds: [`MAX_HELD`] and [`MAX_HELD_BYTES`] for a core, which tenants share, and [`MAX_WAIT`].
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::shard_state::state_of;
+use super::{Leader, LedShard};
+use crate::catalog::engine::values::SHORT_LEASES;
+use crate::catalog::{Consistency, NameMap};
+use crate::event_loop::context::{Context, Failure, ReadRequest, Request, StreamOp, Ticket, Work};
+use crate::event_loop::host::Host;
+use crate::ids::{NodeId, ShardId};
+use crate::proto::cache::Operation;
+use crate::proto::replication::leader::{takeover_wait, OpeningPhase};
+use crate::proto::shares::{Pool, Tenant};
+use crate::proto::MonoTime;
+use crate::wire::internal::BackupOp;
+
+const MAX_HELD: usize = 65_536;
+const MAX_HELD_BYTES: usize = 64 << 20;
+/// Longer than a hand-over may take, and shorter than a peer waits for its answer.
+const MAX_WAIT: Duration = Duration::from_millis(2500);
+
+/// What a request needs of its shard. Each has a queue, in which requests keep their order.
+#[derive(Clone, Copy, PartialEq)]
+enum Need {
+    Open,
+    CommitOffset,
+    /// Also a commit offset. No other broker may be serving such requests.
+    Lease,
+    /// For the rest of a request in progress, which a hand-over waits for.
+    Writable,
+}
+
+pub(super) const NEEDS: usize = 4;
+
+impl Need {
+    const ALL: [Self; NEEDS] = [Self::Writable, Self::Open, Self::CommitOffset, Self::Lease];
+
+    fn of(work: &Work, is_quorum: bool) -> Option<Self> {
+        match work {
+            Work::Append(..) | Work::Stream(StreamOp::Produce(_), _) if is_quorum => {
+                Some(Self::Open)
+            }
+            Work::Read(ReadRequest::Bounds | ReadRequest::Range { .. }) => Some(Self::CommitOffset),
+            // Cache writes and commits too: an earlier leader may still answer with the old value.
+            Work::Append(..)
+            | Work::Stream(..)
+            | Work::Cache(..)
+            | Work::Group { .. }
+            | Work::Read(ReadRequest::Latest) => Some(Self::Lease),
+            Work::Backup(it) if it.op == BackupOp::Bounds => Some(Self::Lease),
+            Work::GroupWrite(..) => Some(Self::Writable),
+            Work::Read(_)
+            | Work::Watch(_)
+            | Work::Inspect(_)
+            | Work::Replicate { .. }
+            | Work::Fence
+            | Work::Backup(_)
+            | Work::Fetch(_)
+            | Work::Cancel => None,
+        }
+    }
+}
+
+/// Whether it may store something. A poll counts: its records could not be acknowledged.
+fn is_write(work: &Work) -> bool {
+    match work {
+        Work::Append(..) | Work::Group { .. } => true,
+        Work::Stream(op, _) => !matches!(op, StreamOp::State { .. }),
+        Work::Cache(op, _) => op.forward_op().is_write(),
+        _ => false,
+    }
+}
+
+/// Whether a full disk refuses it.
+fn takes_space(work: &Work) -> bool {
+    match work {
+        Work::Append(..) | Work::Stream(..) => is_write(work),
+        Work::Cache(op, _) => matches!(
+            op.operation,
+            Operation::Put { .. } | Operation::PutIf { .. } | Operation::CounterAdd { .. }
+        ),
+        _ => false,
+    }
+}
+
+fn is_conditional_write(work: &Work) -> bool {
+    match work {
+        Work::Stream(op, _) => matches!(op, StreamOp::Append { .. }),
+        Work::Cache(op, _) => op.condition().is_some(),
+        _ => false,
+    }
+}
+
+/// The brokers that may hold the long leases of an older release.
+#[derive(Default)]
+pub(super) struct OlderReleases {
+    nodes: Vec<NodeId>,
+    /// Until then one that has left the catalog may.
+    forgotten_until: MonoTime,
+}
+
+/// The requests of one shard with one [`Need`].
+#[derive(Default)]
+pub(super) struct HeldQueue {
+    requests: Vec<(Ticket, Request)>,
+    tenant: Tenant,
+    /// All are refused together then, so that none overtakes a refused one.
+    pub until: Option<MonoTime>,
+}
+
+/// The held requests of a core.
+#[derive(Default)]
+pub(super) struct Held {
+    count: Pool,
+    bytes: Pool,
+    released: VecDeque<(Ticket, Request)>,
+    /// The `quorum` shards led here that wait for their second replica, and their writes.
+    on_one_disk: NameMap<Arc<ShardId>, HeldQueue>,
+}
+
+impl HeldQueue {
+    /// Returns how many requests were removed.
+    fn cancel(&mut self, ticket: Ticket) -> usize {
+        let before = self.requests.len();
+        self.requests.retain(|(held, _)| *held != ticket);
+        before - self.requests.len()
+    }
+}
+
+impl Held {
+    fn push(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        queue: &mut HeldQueue,
+        ticket: Ticket,
+        request: Request,
+    ) {
+        let (tenant, bytes) = (cx.tenant(&request.shard.tenant), request.work.held_bytes());
+        if !self.count.has_room(tenant, cx.cap(MAX_HELD))
+            || !self.bytes.fits(tenant, bytes, cx.cap(MAX_HELD_BYTES))
+        {
+            return cx.reply(ticket, Err(Failure::NotReady));
+        }
+        self.count.take(tenant, 1);
+        self.bytes.take(tenant, bytes);
+        queue.tenant = tenant;
+        queue.requests.push((ticket, request));
+        queue.until.get_or_insert(cx.mono + MAX_WAIT);
+    }
+
+    fn refuse(&mut self, cx: &mut Context<impl Host>, queue: &mut HeldQueue) {
+        for (ticket, _) in self.take(queue) {
+            cx.reply(ticket, Err(Failure::NotReady));
+        }
+    }
+
+    /// Returns the request unless it is a write that one disk would acknowledge as `quorum`.
+    fn wait_for_replica(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        ticket: Ticket,
+        request: Request,
+    ) -> Option<Request> {
+        let Some((shard, mut queue)) = self.on_one_disk.remove_entry(&request.shard) else {
+            return Some(request);
+        };
+        let mut passed = None;
+        if is_write(&request.work) {
+            match cx.routes.shard(&shard).map(|route| route.generation) == Some(request.generation)
+            {
+                true => self.push(cx, &mut queue, ticket, request),
+                false => cx.reply(ticket, Err(Failure::Moved)),
+            }
+        } else {
+            if matches!(request.work, Work::Cancel) {
+                self.count.release(queue.tenant, queue.cancel(ticket));
+            }
+            passed = Some(request);
+        }
+        self.on_one_disk.insert(shard, queue);
+        passed
+    }
+
+    fn take(&mut self, queue: &mut HeldQueue) -> Vec<(Ticket, Request)> {
+        let HeldQueue {
+            requests, tenant, ..
+        } = std::mem::take(queue);
+        self.count.release(tenant, requests.len());
+        let bytes = requests.iter().map(|(_, it)| it.work.held_bytes());
+        self.bytes.release(tenant, bytes.sum());
+        requests
+    }
+
+    /// The requests start over, at the shard's present generation.
+    pub(super) fn release(&mut self, cx: &Context<impl Host>, queue: &mut HeldQueue) {
+        for (ticket, mut request) in self.take(queue) {
+            if let Some(route) = cx.routes.shard(&request.shard) {
+                request.generation = route.generation;
+            }
+            self.released.push_back((ticket, request));
+        }
+    }
+}
+
+impl LedShard {
+    fn meets<H: Host>(&self, cx: &Context<H>, need: Need) -> bool {
+        let Some(machine) = &self.machine else {
+            return false;
+        };
+        let is_readable = || !self.assignment.is_quorum || self.shown.get().is_some();
+        match need {
+            Need::Open => machine.takes_requests(),
+            Need::Writable => machine.takes_writes(),
+            Need::CommitOffset => is_readable(),
+            Need::Lease => {
+                machine.takes_requests()
+                    && is_readable()
+                    && cx.mono >= self.serves_from
+                    // With a margin, so that the lease outlasts a read from the disk.
+                    && machine.has_lease(cx.lease_time() + cx.limits.lease / 8)
+            }
+        }
+    }
+
+    /// Lets held requests go on, or refuses them.
+    pub(super) fn review_held<H: Host>(&mut self, cx: &mut Context<H>, held: &mut Held) {
+        for need in Need::ALL {
+            let Some(until) = self.held[need as usize].until else {
+                continue;
+            };
+            if self.meets(cx, need) {
+                held.release(cx, &mut self.held[need as usize]);
+            } else if cx.mono >= until
+                || self.dispute().is_some()
+                || self.is_in(OpeningPhase::Failed)
+            {
+                held.refuse(cx, &mut self.held[need as usize]);
+            } else if let (Need::Lease, Some(machine)) = (need, &mut self.machine) {
+                machine.renew_lease(cx.lease_time());
+            }
+        }
+    }
+}
+
+impl Leader {
+    /// Returns the request if it may be served now. Otherwise it is held, or has been refused.
+    pub(crate) fn admit<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        ticket: Ticket,
+        request: Request,
+    ) -> Option<Request> {
+        if matches!(
+            request.work,
+            Work::Replicate { .. } | Work::Watch(_) | Work::Read(ReadRequest::Records { .. })
+        ) {
+            return Some(request);
+        }
+        let request = match self.held.on_one_disk.is_empty() {
+            true => request,
+            false => self.held.wait_for_replica(cx, ticket, request)?,
+        };
+        let Some(&id) = self.by_shard.get(&request.shard) else {
+            // It may have become the sole holder right after its promotion.
+            let must_wait = self.followed_at.contains_key(&request.shard)
+                && Need::of(&request.work, false) == Some(Need::Lease)
+                && cx.is_leader(&request.shard)
+                && cx.mono < self.serves_from(cx, &request.shard);
+            if must_wait {
+                cx.reply(ticket, Err(Failure::NotReady));
+            }
+            return (!must_wait).then_some(request);
+        };
+        let led = self.shards.get_mut(id)?;
+        let Some(need) = Need::of(&request.work, led.assignment.is_quorum) else {
+            if matches!(request.work, Work::Cancel) {
+                for queue in &mut led.held {
+                    self.held.count.release(queue.tenant, queue.cancel(ticket));
+                }
+            }
+            return Some(request);
+        };
+        let is_current = request.generation == led.assignment.generation;
+        if is_current && led.held[need as usize].until.is_none() && led.meets(cx, need) {
+            // Written, it would end in a timeout and yet hold its key against everybody.
+            if is_conditional_write(&request.work)
+                && led.machine.as_ref().is_some_and(|it| it.lacks_majority())
+            {
+                cx.reply(ticket, Err(Failure::NotReady));
+                return None;
+            }
+            if led.machine.as_ref().is_some_and(|it| it.lacks_room()) && takes_space(&request.work)
+            {
+                cx.reply(ticket, Err(Failure::DiskFull));
+                return None;
+            }
+            let leased = led.machine.as_mut().filter(|_| need == Need::Lease);
+            if leased.is_some_and(|machine| machine.renew_lease(cx.lease_time())) {
+                self.run(cx, id);
+            }
+            return Some(request);
+        }
+        if !(led.since..=led.assignment.generation).contains(&request.generation) {
+            cx.reply(ticket, Err(Failure::Moved));
+        } else {
+            self.held
+                .push(cx, &mut led.held[need as usize], ticket, request);
+            self.run(cx, id);
+        }
+        None
+    }
+
+    /// Finds the shards whose writes wait for a second replica under a new catalog.
+    pub(super) fn find_shards_on_one_disk<H: Host>(&mut self, cx: &Context<H>) {
+        let Some(view) = cx.routes.catalog().view() else {
+            return;
+        };
+        let (mut before, mut new) = (std::mem::take(&mut self.held.on_one_disk), Vec::new());
+        for (stream, route) in cx.routes.sharded_routes() {
+            let (shard, is_here) = (&route.shard_id, route.is_local && route.core.0 == cx.index);
+            if is_here
+                && stream.consistency == Consistency::Quorum
+                && view.awaits_second_replica(shard)
+            {
+                let queue = before.remove(shard).unwrap_or_else(|| {
+                    new.push(shard);
+                    HeldQueue::default()
+                });
+                self.held.on_one_disk.insert(Arc::clone(shard), queue);
+            }
+        }
+        for queue in before.values_mut() {
+            self.held.release(cx, queue);
+        }
+        // What is held for another reason starts over, so that later writes do not overtake it.
+        for id in new.iter().filter_map(|shard| self.by_shard.get(*shard)) {
+            for queue in self
+                .shards
+                .get_mut(*id)
+                .into_iter()
+                .flat_map(|led| &mut led.held)
+            {
+                self.held.release(cx, queue);
+            }
+        }
+        if let Some(first) = new.first() {
+            tracing::warn!(shards = new.len(), %first, "writes wait until these `quorum` shards have a second replica; see `felix-uring cluster plan`, or set their consistency to `leader` meanwhile");
+        }
+    }
+
+    /// Refuses the writes that cannot wait for a second replica until the next round of housekeeping.
+    pub(super) fn expire_writes_to_one_disk<H: Host>(&mut self, cx: &mut Context<H>) {
+        let next_round = cx.mono + cx.limits.housekeeping_period;
+        let mut queues = std::mem::take(&mut self.held.on_one_disk);
+        for queue in queues.values_mut() {
+            if queue.until.is_some_and(|until| until <= next_round) {
+                self.held.refuse(cx, queue);
+            }
+        }
+        self.held.on_one_disk = queues;
+    }
+
+    /// The next request that was held and starts over.
+    pub(crate) fn poll_released(&mut self) -> Option<(Ticket, Request)> {
+        self.held.released.pop_front()
+    }
+
+    pub(crate) fn held_requests(&self) -> usize {
+        self.held.count.total()
+    }
+
+    /// Shards this broker no longer follows, and when it last heard from their leaders.
+    pub(crate) fn note_followed(&mut self, shards: impl Iterator<Item = (Arc<ShardId>, MonoTime)>) {
+        self.followed_at.extend(shards);
+    }
+
+    /// When all leases have ended that this process, or the one before it, may have granted.
+    pub(super) fn serves_from<H: Host>(&self, cx: &Context<H>, shard: &ShardId) -> MonoTime {
+        if state_of(&cx.routes, shard).is_none_or(|state| state.clean_start) {
+            return MonoTime::ZERO;
+        }
+        let may_be_older = !self.older.nodes.is_empty() || cx.mono < self.older.forgotten_until;
+        self.followed_at.get(shard).copied().unwrap_or_default()
+            + takeover_wait(cx.limits.lease, may_be_older)
+    }
+
+    /// Call it for each catalog, before a shard is led by it.
+    pub(super) fn note_older_releases<H: Host>(&mut self, cx: &Context<H>) {
+        let Some(view) = cx.routes.catalog().view() else {
+            return;
+        };
+        // A process has ended when another registers in its place, but perhaps not when its broker is forgotten.
+        if self
+            .older
+            .nodes
+            .iter()
+            .any(|id| !view.nodes.contains_key(id))
+        {
+            self.older.forgotten_until = cx.mono + takeover_wait(cx.limits.lease, true);
+        }
+        self.older.nodes = view.lacking(SHORT_LEASES).cloned().collect();
+    }
+}

@@ -1,0 +1,69 @@
+//! Followers whose log begins later than the leader's.
+//!
+//! That is normal after a change of leader, if the earlier one had trimmed further. But a broker of an older release
+//! trims by its own clock and settings. A follower that lacks a record which the limits still keep is rebuilt, and is
+//! not in sync meanwhile.
+
+use std::sync::Arc;
+
+use super::Leader;
+use crate::event_loop::context::{Context, ReadResult, Reader};
+use crate::event_loop::host::{Host, Storage};
+use crate::proto::stream::Label;
+
+/// Allows for the difference between clocks that agree.
+const AGE_MARGIN_US: u64 = 5_000_000;
+
+impl Leader {
+    /// Call it in each round of housekeeping.
+    pub(super) fn check_starts<H: Host>(&mut self, cx: &mut Context<H>, id: u64) {
+        let Some(led) = self.shards.get(id) else {
+            return;
+        };
+        let start = led.machine.as_ref().and_then(|it| it.start_to_judge());
+        let Some(start) = start.filter(|_| cx.agreed.latest.policy.is_informed) else {
+            return;
+        };
+        let (shard, log, epoch) = (Arc::clone(&led.shard), led.main_log(), led.epoch);
+        let limits = cx.cluster_limits(&shard);
+        // The same records take up to twice the bytes on another replica, and the limit is met there.
+        let is_surplus = |limit| limit > 0 && cx.storage.bytes_from(log, start) >= limit / 2;
+        match (
+            limits.bytes.is_some_and(is_surplus),
+            limits.age_us > Some(0),
+        ) {
+            (false, true) => {
+                let reader = Reader::BeforeStart { led: id, epoch };
+                cx.read_disk(&shard, log, start - 1, 1, reader);
+            }
+            (is_allowed, _) => {
+                let now = cx.mono;
+                self.drive(cx, id, |it| it.on_start_judged(start, is_allowed, now));
+            }
+        }
+    }
+
+    /// The leader has read the last record that a follower lacks.
+    pub(crate) fn handle_before_start<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        id: u64,
+        epoch: u64,
+        read: ReadResult,
+    ) {
+        let (Some(shard), Ok(read)) = (self.shards.get(id).map(|it| &it.shard), read) else {
+            return;
+        };
+        let (Some(label), Some(age_us)) = (
+            Label::of_each(&read).next(),
+            cx.cluster_limits(shard).age_us,
+        ) else {
+            return;
+        };
+        let is_old = label.time_us.saturating_add(age_us) <= cx.agreed.steady_us() + AGE_MARGIN_US;
+        if let Some(machine) = self.machine(id, epoch) {
+            machine.on_start_judged(read.first_offset + 1, is_old, cx.mono);
+            self.run(cx, id);
+        }
+    }
+}

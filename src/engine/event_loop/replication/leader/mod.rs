@@ -1,0 +1,346 @@
+//! The shards this broker leads: one [`ShardLeader`] for each that has followers.
+//!
+//! * [`assign`]: which shards are led, and the change from one assignment to the next;
+//! * this file: the inputs and events of a machine;
+//! * [`ship`]: records to the followers, and their responses;
+//! * [`commit`]: what the parts above may write, acknowledge and read;
+//! * [`shard_state`], [`admission`]: what a catalog on etcd adds;
+//! * [`report`]: what operators are told.
+//!
+//! A shard has a timer only while it waits for something.
+
+mod admission;
+mod assign;
+mod batch;
+mod commit;
+mod completeness;
+mod damage;
+mod generation;
+mod health;
+mod inspect;
+mod losses;
+mod queue;
+mod report;
+mod shard_state;
+mod ship;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use storage_uring::LogRef;
+
+use crate::catalog::engine::disks::CoreDisk;
+use crate::catalog::{NameMap, NameSet, RouteTable, ShardRoute};
+use crate::event_loop::context::{Context, Slots, Timer};
+use crate::event_loop::host::{Decision, Host, Storage};
+use crate::ids::{Generation, NodeId, ShardId};
+use crate::proto::ownership::{Owner, Serving, ShardView};
+use crate::proto::replication::leader::{
+    Dispute, FollowerIdx, OpeningPhase, QuorumWaits, ShardEvent, ShardLeader, ShownMark,
+};
+use crate::proto::shares::Tenant;
+use crate::proto::MonoTime;
+use crate::shared::ShardFailure;
+use crate::wire::internal::{ReplicaLog, ShardRef};
+
+pub(crate) use commit::{refusal, Leading};
+pub(crate) use shard_state::state_of;
+pub(crate) use ship::{LinkState, Outgoing};
+
+#[derive(Default)]
+pub(crate) struct Leader {
+    shards: Slots<LedShard>,
+    by_shard: NameMap<Arc<ShardId>, u64>,
+    by_log: NameMap<LogRef, (u64, ReplicaLog)>,
+    /// Shards whose machine starts once their logs have no write in flight.
+    settling: Vec<u64>,
+    /// Shards this broker may not lead at the generation the catalog names.
+    refused: NameMap<Arc<ShardId>, (Option<Generation>, ShardFailure)>,
+    lost: losses::Losses<LogRef>,
+    /// The generation each log was last written under, by the log's index, and where that began.
+    begun: Vec<Option<(Generation, u64)>>,
+    /// Whether the catalog gives this core any replicated `Quorum` shard, as leader or follower.
+    has_quorum_shards: bool,
+    /// Logs of which readers may see more.
+    readable: Vec<LogRef>,
+    shipping: ship::Shipping,
+
+    // The rest is used only with a catalog on etcd.
+    held: admission::Held,
+    /// When this broker last heard from the leaders of shards that it has just stopped following.
+    followed_at: NameMap<Arc<ShardId>, MonoTime>,
+    unreachable: NameSet<NodeId>,
+    /// Shards closed for a hand-over that had an input in this turn.
+    draining: NameSet<u64>,
+    numbers: shard_state::ProposalNumbers,
+    older: admission::OlderReleases,
+    /// What the member was last told of this core's storage.
+    disk: CoreDisk,
+    /// The led shards with damage that their followers cannot repair.
+    beyond_repair: BTreeSet<ShardId>,
+    /// The led shards that were given up for damage.
+    damaged: BTreeSet<ShardId>,
+    fault: Option<String>,
+    /// Shards opened, and given up, since the last log line about that.
+    changes: (u64, u64),
+    /// How often a shard has opened.
+    openings: u64,
+}
+
+/// A replicated shard.
+struct LedShard {
+    shard: Arc<ShardId>,
+    tenant: Tenant,
+    assignment: assign::Assignment,
+    /// The shard as requests name it.
+    shard_ref: ShardRef,
+    /// The main log comes first.
+    logs: Vec<(ReplicaLog, LogRef)>,
+    /// `None` while writes of an earlier role are in flight.
+    machine: Option<ShardLeader>,
+    is_settling: bool,
+    /// Counts the machines, so that a result meant for an earlier one finds nothing.
+    epoch: u64,
+    /// The first are in the order of `logs`.
+    waits: [QuorumWaits<commit::Uncommitted>; commit::QUEUES],
+    held: [admission::HeldQueue; admission::NEEDS],
+    /// The generation from which on this process has led it, and the last at which it was open.
+    since: Generation,
+    was_open_at: Option<Generation>,
+    /// Until then an earlier leader may hold a lease.
+    serves_from: MonoTime,
+    /// Until then nothing is sent to a joining replica that is being filled.
+    paced_until: MonoTime,
+    /// The commit offset readers have seen; it outlives a generation under this leader.
+    shown: ShownMark,
+    /// The durable tails at the last report, which a follower that keeps up holds at the next.
+    reported_tails: [std::cell::Cell<Option<u64>>; 3],
+    timer_at: Option<MonoTime>,
+}
+
+impl LedShard {
+    fn main_log(&self) -> LogRef {
+        self.logs[0].1
+    }
+
+    fn log(&self, kind: ReplicaLog) -> Option<LogRef> {
+        Some(self.logs.iter().find(|(of, _)| *of == kind)?.1)
+    }
+
+    fn dispute(&self) -> Option<&Dispute> {
+        self.machine.as_ref()?.dispute()
+    }
+
+    fn is_in(&self, phase: OpeningPhase) -> bool {
+        self.machine.as_ref().map(ShardLeader::opening) == Some(phase)
+    }
+
+    /// Whether a fenced machine's writes may yet be committed under this leader.
+    fn awaits_catalog<H: Host>(&self, cx: &Context<H>) -> bool {
+        cx.is_on_etcd() && self.dispute().is_none()
+    }
+
+    fn arm_timer<H: Host>(&mut self, cx: &mut Context<H>, id: u64) {
+        let of_machine = self.machine.as_ref().and_then(ShardLeader::next_deadline);
+        // What is due already waits for something other than time.
+        let of_machine = of_machine.filter(|deadline| *deadline > cx.mono);
+        let of_waits = self.waits.iter().filter_map(QuorumWaits::next_deadline);
+        let of_held = self.held.iter().filter_map(|queue| queue.until).min();
+        let takeover = of_held
+            .and(Some(self.serves_from))
+            .filter(|at| *at > cx.mono);
+        let paced = Some(self.paced_until).filter(|at| *at > cx.mono);
+        let review = self.machine.as_ref().and_then(ShardLeader::review_deadline);
+        let deadlines = [of_machine, of_held, takeover, paced, review]
+            .into_iter()
+            .flatten()
+            .chain(of_waits);
+        let timer = || Timer::Leader { led: id };
+        cx.timers.arm(&mut self.timer_at, deadlines.min(), timer);
+    }
+}
+
+impl Leader {
+    /// Who owns a shard and whether it can be served, for the admission of a request.
+    pub(crate) fn view<'r, H: Host>(
+        &self,
+        cx: &Context<H>,
+        routes: &'r RouteTable,
+        route: &ShardRoute,
+    ) -> ShardView<'r> {
+        let node = &routes.node(route.leader).node_id;
+        ShardView {
+            owner: match route.is_local {
+                true => Owner::Me,
+                false => Owner::Other { node },
+            },
+            generation: route.generation,
+            serving: self.serving(cx, route),
+        }
+    }
+
+    /// Whether a shard this broker leads can be served.
+    fn serving<H: Host>(&self, cx: &Context<H>, route: &ShardRoute) -> Serving {
+        if cx.has_failed(&route.shard_id) {
+            return Serving::StorageFailed;
+        }
+        // Another core's shard is judged there. On etcd, requests wait for the opening.
+        match !cx.is_on_etcd() && route.is_local && route.core.0 == cx.index && !self.is_open(route)
+        {
+            true => Serving::Opening,
+            false => Serving::Ready,
+        }
+    }
+
+    /// A shard without followers is open by its assignment.
+    fn is_open(&self, route: &ShardRoute) -> bool {
+        route.replicas.len() == 1 || self.takes_writes(&route.shard_id, route.generation)
+    }
+
+    fn takes_writes(&self, shard: &ShardId, generation: Generation) -> bool {
+        self.find(shard).is_some_and(|led| {
+            led.assignment.generation == generation
+                && led.machine.as_ref().is_some_and(ShardLeader::takes_writes)
+        })
+    }
+
+    fn find(&self, shard: &ShardId) -> Option<&LedShard> {
+        self.shards.get(*self.by_shard.get(shard)?)
+    }
+
+    pub(crate) fn machine_of(&self, shard: &ShardId) -> Option<&ShardLeader> {
+        self.find(shard)?.machine.as_ref()
+    }
+
+    fn machine(&mut self, id: u64, epoch: u64) -> Option<&mut ShardLeader> {
+        let led = self.shards.get_mut(id).filter(|led| led.epoch == epoch)?;
+        led.machine.as_mut()
+    }
+
+    /// Replies that wait for a majority.
+    pub(crate) fn uncommitted(&self) -> usize {
+        self.shards
+            .values()
+            .flat_map(|led| &led.waits)
+            .map(QuorumWaits::len)
+            .sum()
+    }
+
+    /// The next log of which readers may see more.
+    pub(crate) fn poll_readable(&mut self) -> Option<LogRef> {
+        self.readable.pop()
+    }
+
+    /// The start or the durable tail of a log moved.
+    pub(crate) fn handle_log_moved<H: Host>(&mut self, cx: &mut Context<H>, log: LogRef) {
+        if let Some(&(id, kind)) = self.by_log.get(&log) {
+            let (base, durable_tail) = (cx.storage.base(log), cx.storage.durable_tail(log));
+            self.drive(cx, id, |machine| machine.on_log(kind, base, durable_tail));
+        }
+        self.readable.push(log);
+    }
+
+    pub(crate) fn handle_timer<H: Host>(&mut self, cx: &mut Context<H>, id: u64) {
+        if let Some(led) = self.shards.get_mut(id) {
+            led.timer_at = None;
+            led.expire_waits(cx);
+            let now = cx.mono;
+            self.drive(cx, id, |machine| machine.on_time(now));
+        }
+    }
+
+    pub(crate) fn handle_link_up<H: Host>(&mut self, cx: &mut Context<H>, node: &NodeId) {
+        let place = |led: &LedShard| led.assignment.followers.iter().position(|it| it == node);
+        for id in self.shards.tokens() {
+            if let Some(at) = self.shards.get(id).and_then(place) {
+                self.drive(cx, id, |machine| machine.on_peer_up(FollowerIdx(at as u16)));
+            }
+        }
+        self.wake_queue(node);
+    }
+
+    fn drive<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        id: u64,
+        input: impl FnOnce(&mut ShardLeader),
+    ) {
+        if let Some(machine) = self.shards.get_mut(id).and_then(|led| led.machine.as_mut()) {
+            input(machine);
+        }
+        self.run(cx, id);
+    }
+
+    /// Carries out what a machine decided, and queues what it wants to send.
+    fn run<H: Host>(&mut self, cx: &mut Context<H>, id: u64) {
+        if cx.is_on_etcd() {
+            self.review(cx, id);
+        }
+        self.take_events(cx, id);
+        let Some(led) = self.shards.get_mut(id) else {
+            return;
+        };
+        if cx.is_on_etcd() {
+            led.review_waits(cx);
+            led.review_held(cx, &mut self.held);
+        }
+        if let Some(machine) = &led.machine {
+            for (follower, node) in (0..).map(FollowerIdx).zip(&led.assignment.followers) {
+                let wants = || machine.wants(follower, cx.mono);
+                self.shipping
+                    .enqueue(node, led.tenant, (id, follower), wants);
+            }
+        }
+        led.arm_timer(cx, id);
+    }
+
+    fn take_events<H: Host>(&mut self, cx: &mut Context<H>, id: u64) {
+        while let Some(led) = self.shards.get_mut(id) {
+            let Some(machine) = &mut led.machine else {
+                return;
+            };
+            let Some(event) = machine.poll_event() else {
+                return;
+            };
+            cx.host.observe(Decision::Leader {
+                shard: &led.shard,
+                machine,
+                event: &event,
+            });
+            if let (ShardEvent::Superseded, Some(violation)) = (event, machine.violation()) {
+                super::violation::report(cx, &led.shard, violation);
+                led.fail_waits(cx);
+                continue;
+            }
+            led.report_event(cx, &event);
+            match event {
+                ShardEvent::Record { log } => self.record_generation(cx, id, log),
+                ShardEvent::Opened => {
+                    self.refused.remove(&led.shard);
+                    led.was_open_at = Some(led.assignment.generation);
+                    self.changes.0 += 1;
+                    self.openings += 1;
+                }
+                ShardEvent::Marked { mark: commit } => {
+                    let (log, shown) = (led.main_log(), led.shown.raise(commit));
+                    cx.storage.note_commit(log, commit);
+                    if led.assignment.is_quorum {
+                        cx.storage.set_retention_bound(log, shown);
+                        self.readable.push(log);
+                    }
+                    led.release_waits(cx, 0, commit);
+                }
+                // The newer generation may be this broker's own, which the next catalog shows.
+                ShardEvent::Superseded if led.awaits_catalog(cx) => {}
+                ShardEvent::Superseded => led.fail_waits(cx),
+                ShardEvent::RebuildStarted { .. } => {
+                    led.machine.iter_mut().for_each(ShardLeader::guard_discards)
+                }
+                ShardEvent::Halted { .. }
+                | ShardEvent::Paused { .. }
+                | ShardEvent::RebuildRefused { .. }
+                | ShardEvent::RebuildCompleted { .. } => {}
+            }
+        }
+    }
+}

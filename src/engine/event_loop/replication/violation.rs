@@ -1,0 +1,22 @@
+//! Tells operators of a shard that has halted rather than break an invariant.
+
+use crate::event_loop::context::Context;
+use crate::event_loop::host::{Decision, Host};
+use crate::ids::ShardId;
+use crate::proto::replication::violation::Violation;
+use crate::shared::ShardFailure;
+
+pub(super) fn report(cx: &mut Context<impl Host>, shard: &ShardId, violation: Violation) {
+    cx.metrics.internal_faults.inc();
+    cx.host.observe(Decision::Violated(violation.0));
+    let ShardFailure { error, remedy, .. } = failure(shard, violation);
+    tracing::error!(%shard, remedy, "{error}");
+}
+
+pub(super) fn failure(shard: &ShardId, Violation(step): Violation) -> ShardFailure {
+    ShardFailure {
+        shard: format!("{shard:#}"),
+        error: format!("the shard is halted on this broker, before a step that would have broken invariant {step}"),
+        remedy: "this is a bug of the broker: report it with the log, restart this broker, and run `felix-uring cluster verify`".to_owned(),
+    }
+}

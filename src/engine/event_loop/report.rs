@@ -1,0 +1,327 @@
+//! What a core tells the control threads about itself, about once a second.
+
+use serde_json::{json, Value};
+
+use crate::catalog::core_of;
+use crate::event_loop::host::{Host, Network, Storage};
+use crate::ids::{ShardId, ShardKind};
+use crate::shared::lag::{CoreLag, FollowerLag};
+use crate::shared::{CoreSnapshot, HeldSnapshot, ShardFailure, ShardSnapshot, StorageSnapshot};
+
+use super::context::shard_of;
+use super::EventLoop;
+
+/// Shards listed in a status report; the rest is in the metrics.
+const MAX_LISTED_SHARDS: usize = 256;
+
+const DAMAGE_REMEDY: &str =
+    "it is repaired from the shard's other replicas, so start them all; if it stays closed on the leader, make \
+    a broker with a whole replica the leader. Without a replica, stop this broker and restore a backup, or give up \
+    what is lost: `felix-uring log accept-loss DIR --dry-run`";
+
+impl<H: Host> EventLoop<H> {
+    /// Publishes the snapshot and copies totals kept elsewhere into the metrics.
+    pub fn report(&mut self) {
+        self.copy_totals();
+        self.cx
+            .state
+            .inquiries()
+            .answer(|shard| self.describe_log(shard));
+        let mut followers = self
+            .leader
+            .check_followers(&self.cx, |node| self.links.reaches(node));
+        if self.cx.state.lag().awaits(self.cx.index, self.cx.now) {
+            self.list_lag(followers.clone());
+        }
+        self.groups
+            .measure_lag(&mut self.leader.with(&mut self.cx), &mut self.caches);
+        if self.cx.state.sizes().awaits(self.cx.index, self.cx.now) {
+            self.list_sizes();
+        }
+        if self.cx.state.logs().awaits(self.cx.index, self.cx.now) {
+            self.list_logs();
+        }
+        followers.sort_by_key(FollowerLag::rank);
+        followers.truncate(MAX_LISTED_SHARDS);
+        let snapshot = CoreSnapshot {
+            cpu: None,
+            phase: if self.cx.is_draining {
+                "draining"
+            } else {
+                "serving"
+            }
+            .to_owned(),
+            client_connections: self.clients.connections() as u64,
+            peer_connections: (self.peers.connections() + self.links.connections()) as u64,
+            accepted_peers: self.peers.snapshot(&self.cx),
+            subscriptions: self.clients.subscriptions().len() as u64,
+            publishes_in_flight: self.cx.metrics.publishes_in_flight.get(),
+            forwards_in_flight: self.forwards.len() as u64,
+            shards: self.shard_snapshots(),
+            replication: self.leader.snapshot(&self.cx),
+            storage: self.storage_snapshot(),
+            held: self.held(),
+            peers: self.links.snapshot(&self.cx),
+            failures: self.failures(),
+        };
+        let (state, storage, core) = (&self.cx.state, &self.cx.storage, usize::from(self.cx.index));
+        let streams = self
+            .cx
+            .main_logs()
+            .filter(|(shard, _)| shard.kind == ShardKind::Stream);
+        let unopened = self
+            .follower
+            .streams()
+            .filter(|(shard, _)| self.cx.find_main_log(shard).is_none());
+        let records = streams
+            .chain(unopened)
+            .map(|(_, log)| storage.durable_tail(log).saturating_sub(storage.base(log)));
+        let health = state.metrics().health(core);
+        let scrub = storage.scrub_status();
+        if !scrub.damaged_segments.is_empty() {
+            storage.verify_damaged_segments();
+        }
+        let owed_bytes = storage.owed_bytes();
+        health.storage_owed_bytes.set(owed_bytes);
+        let is_lagging = self.debt.is_growing(self.cx.mono, owed_bytes);
+        health.upkeep_lagging_cores.set(is_lagging.into());
+        health
+            .storage_upkeep_holds
+            .set_total(storage.upkeep_holds());
+        health.cache_owed_bytes.set(self.caches.owed_bytes());
+        health.storage_scrubbed_bytes.set_total(scrub.bytes);
+        health
+            .storage_unindexed_segments
+            .set(scrub.unindexed_segments);
+        health
+            .storage_damaged_segments
+            .set(scrub.damaged_segments.len() as u64);
+        health.stream_records.set(records.sum());
+        health.shard_failures.set(snapshot.failures.len() as u64);
+        let stats = storage.stats();
+        let headroom = state.headroom(stats.free_bytes);
+        health.storage_headroom_bytes.set(headroom);
+        // Freed space goes into prewritten segments first, so a disk without headroom may still take publishes.
+        let has_room = headroom > 0 || stats.ready_segments + stats.spare_segments > 0;
+        let is_full = storage.is_full() || !has_room;
+        state.is_full[core].store(is_full, std::sync::atomic::Ordering::Relaxed);
+        state.publish_with_followers(core, snapshot, followers);
+    }
+
+    fn list_lag(&mut self, followers: Vec<FollowerLag>) {
+        let mut lag = CoreLag {
+            followers,
+            subscribers: self.clients.subscriptions().cursors(&self.cx),
+            ..CoreLag::default()
+        };
+        self.groups.list_lag(
+            &mut self.leader.with(&mut self.cx),
+            &mut self.caches,
+            &mut lag,
+        );
+        self.cx.state.lag().answer(self.cx.index, lag);
+    }
+
+    fn list_logs(&self) {
+        let rows = self.cx.held_shards().filter_map(|(shard, logs)| {
+            let mut row = self.describe_log(shard).filter(Value::is_object)?;
+            let bytes = logs.iter().map(|log| self.cx.storage.stored_bytes(*log));
+            row["stored_bytes"] = bytes.sum::<u64>().into();
+            Some((shard.to_string(), row))
+        });
+        let rows = rows.collect();
+        self.cx.state.logs().answer(self.cx.index, rows);
+    }
+
+    fn list_sizes(&self) {
+        let storage = &self.cx.storage;
+        let sizes = self.cx.held_shards().map(|(shard, logs)| {
+            let bytes = logs.iter().map(|log| storage.stored_bytes(*log));
+            (std::sync::Arc::clone(shard), bytes.sum())
+        });
+        let sizes = sizes.filter(|(_, bytes)| *bytes > 0).collect();
+        self.cx.state.sizes().answer(self.cx.index, sizes);
+    }
+
+    /// Null if this broker has no log of the shard.
+    fn describe_log(&self, shard: &ShardId) -> Option<Value> {
+        (core_of(shard, self.cx.settings.cores).0 == self.cx.index).then(|| {
+            self.stored_state(shard).map_or(Value::Null, |log| {
+                json!({
+                    "generation": log.accepted,
+                    "base_offset": log.base,
+                    "durable_offset": log.durable_tail,
+                    "replicas": self.cx.routes.shard(shard).map(|route| route.replicas.len()),
+                    "consistency": self.cx.routes.consistency(shard).map(|level| level.as_str()),
+                })
+            })
+        })
+    }
+
+    /// Also called after every commit: people divide these totals by counters that are always current.
+    pub(super) fn copy_commit_totals(&self) {
+        let (m, commits) = (&self.cx.metrics, self.cx.storage.machine_stats());
+        m.storage_commits.set_total(commits.commits);
+        m.storage_records.set_total(commits.records);
+        m.storage_appended_bytes.set_total(commits.committed_bytes);
+        m.storage_payload_bytes.set_total(commits.payload_bytes);
+        m.storage_group_records_sum.set_total(commits.records);
+        m.storage_commit_us_sum.set_total(commits.commit_us_sum);
+    }
+
+    fn copy_totals(&self) {
+        let m = &self.cx.metrics;
+        m.client_connections.set(self.clients.connections() as u64);
+        m.peer_connections_accepted
+            .set(self.peers.connections() as u64);
+        m.peer_connections
+            .set((self.peers.connections() + self.links.connections()) as u64);
+        m.subscriptions_waiting
+            .set(self.clients.subscriptions().waiting_for_room() as u64);
+        m.client_queued_bytes
+            .set(self.cx.pump.all_queued_bytes() as u64);
+        m.client_buffered_bytes
+            .set(self.clients.buffered_bytes() as u64);
+        self.cx.pump.copy_totals(m);
+        let stats = self.cx.storage.stats();
+        let commits = &stats.machine;
+        self.copy_commit_totals();
+        m.storage_flush_failures.set_total(commits.flush_failures);
+        m.storage_refused_overload
+            .set_total(commits.refused_overloaded);
+        m.storage_refused_disk_full
+            .set_total(commits.refused_disk_full);
+        m.storage_segment_waits.set_total(commits.segment_waits);
+        m.storage_segments_freed.set_total(commits.segments_freed);
+        m.storage_segments_recycled
+            .set_total(stats.segments_recycled);
+        m.storage_segments_allocated
+            .set_total(stats.segments_allocated);
+        m.storage_free_failures.set_total(stats.free_failures);
+        m.storage_segments_rewritten
+            .set_total(commits.segments_rewritten);
+        m.storage_rewrite_copied_bytes
+            .set_total(commits.rewrite_copied_bytes);
+        m.storage_rewrite_returned_bytes
+            .set_total(commits.rewrite_returned_bytes);
+        m.storage_rewrite_failures.set_total(stats.rewrite_failures);
+        m.storage_restatements.set_total(commits.restatements);
+        m.storage_retention_raises
+            .set_total(commits.retention_raises);
+        m.storage_segments.set(stats.segments);
+        m.storage_segment_bytes.set(stats.segment_bytes);
+        m.storage_held_bytes.set(stats.held_bytes);
+        m.storage_commit_us_max.set(commits.commit_us_max);
+        m.storage_reads.set_total(stats.reads);
+        m.storage_read_failures.set_total(stats.read_failures);
+        let damaged = self.cx.storage.scrub_status().damaged_segments.len() as u64;
+        // Alerts on this gauge must fire before anybody knows which logs a damaged segment concerns.
+        m.storage_failed_logs
+            .set((stats.failed_logs.len() as u64).max(damaged.min(1)));
+        m.storage_queued_bytes.set(stats.queued_bytes);
+        m.storage_free_bytes.set(stats.free_bytes);
+    }
+
+    fn shard_snapshots(&self) -> Vec<ShardSnapshot> {
+        self.cx
+            .main_logs()
+            .filter(|(shard, _)| !self.follower.lists(shard))
+            .take(MAX_LISTED_SHARDS)
+            .map(|(shard, log)| {
+                let route = self.cx.routes.shard(shard);
+                let role = match route {
+                    Some(route) if route.is_local => "leader",
+                    Some(route) if route.is_follower => "follower",
+                    _ => "none",
+                };
+                let led = self.leader.status(shard);
+                let mark = led.and_then(|(mark, _)| mark);
+                let opening = led.map(|(_, opening)| opening.to_owned());
+                ShardSnapshot {
+                    shard: format!("{shard:#}"),
+                    role: role.to_owned(),
+                    generation: route.map_or(0, |route| route.generation.0),
+                    base_offset: self.cx.storage.base(log),
+                    next_offset: self.cx.storage.tail(log),
+                    durable_offset: self.cx.storage.durable_tail(log),
+                    matched_offset: None,
+                    mark,
+                    opening,
+                    in_sync: self.leader.in_sync(shard),
+                }
+            })
+            .chain(
+                self.follower
+                    .snapshots(&self.cx.storage)
+                    .take(MAX_LISTED_SHARDS),
+            )
+            .collect()
+    }
+
+    fn storage_snapshot(&self) -> StorageSnapshot {
+        let stats = self.cx.storage.stats();
+        StorageSnapshot {
+            commits: stats.machine.commits,
+            records: stats.machine.records,
+            appended_bytes: stats.machine.committed_bytes,
+            group_records_sum: stats.machine.records,
+            flush_failures: stats.machine.flush_failures,
+            queued_bytes: stats.queued_bytes,
+            free_bytes: stats.free_bytes,
+            segments: stats.segments_made,
+            unflushed_bytes: 0,
+            queue_depth: self.cx.storage.queue_depth() as u64,
+            failure: stats.failure,
+        }
+    }
+
+    fn held(&self) -> HeldSnapshot {
+        HeldSnapshot {
+            connections: self.cx.pump.open_connections() as u64,
+            peer_streams: (self.links.streams() + self.peers.streams()) as u64,
+            peer_requests: self.peers.in_flight() as u64,
+            timers: self.cx.timers.len() as u64,
+            forwards: self.forwards.len() as u64,
+            appends: self.cx.pending_writes() as u64,
+        }
+    }
+
+    fn damage_failures(&self) -> impl Iterator<Item = ShardFailure> {
+        let damaged = self.cx.storage.damaged_logs().into_iter();
+        let known = damaged
+            .take(MAX_LISTED_SHARDS)
+            .map(|(log, detail)| ShardFailure {
+                shard: shard_of(&log).map_or_else(|| log.to_string(), |it| format!("{it:#}")),
+                error: format!("its {} log is damaged: {detail}", log.kind.word()),
+                remedy: DAMAGE_REMEDY.to_owned(),
+            });
+        let segments = self.cx.storage.scrub_status().damaged_segments.into_iter();
+        let core = self.cx.index;
+        let segments = segments
+            .take(MAX_LISTED_SHARDS)
+            .map(move |error| ShardFailure {
+                shard: format!("older records of core {core}"),
+                error,
+                remedy: storage_uring::ScrubStatus::REMEDY.to_owned(),
+            });
+        known.chain(segments)
+    }
+
+    fn failures(&self) -> Vec<ShardFailure> {
+        let mut failures: Vec<ShardFailure> = self.cx.shard_failures().cloned().collect();
+        failures.extend(self.leader.failures());
+        failures.extend(self.report_losses().into_iter().take(MAX_LISTED_SHARDS));
+        failures.extend(self.follower.failures());
+        failures.extend(self.damage_failures());
+        if let Some(why) = self.cx.storage.failure() {
+            failures.push(ShardFailure {
+                shard: format!("all shards of core {}", self.cx.index),
+                error: format!("storage failed: {why}"),
+                remedy:
+                    "check the device, then restart the broker: it recovers what is whole on disk"
+                        .to_owned(),
+            });
+        }
+        failures
+    }
+}

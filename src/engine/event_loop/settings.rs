@@ -1,0 +1,151 @@
+//! What a core starts from.
+
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use storage_uring::Retention;
+
+use crate::catalog::Catalog;
+use crate::ids::NodeId;
+use crate::metrics::CoreMetrics;
+use crate::proto::client_session::StreamLimits;
+use crate::proto::forward::ForwardLimits;
+use crate::proto::peer::LinkLimits;
+use crate::proto::replication::leader::{RebuildSlots, ShipLimits};
+use crate::shared::{SharedAgreement, SharedState};
+use crate::transport::TransportSettings;
+
+/// What a core is told once, the same for all cores.
+#[derive(Debug, Clone)]
+pub struct Settings {
+    pub node_id: NodeId,
+    pub cores: u16,
+    pub client_transport: TransportSettings,
+    pub peer_transport: TransportSettings,
+    pub link_limits: LinkLimits,
+    pub forward_limits: ForwardLimits,
+    /// A client connection nothing of which authenticates for this long is closed.
+    pub auth_timeout: Duration,
+    /// A peer that does not greet for this long is closed.
+    pub peer_greeting_timeout: Duration,
+    /// Bytes queued for the disk past which a large batch waits with its next piece.
+    pub bulk_queued_bytes: usize,
+    /// Requests of all peers a core works on at once.
+    pub peer_inbound_in_flight: usize,
+    /// Connections of other brokers one core accepts.
+    pub max_peer_connections: usize,
+    /// Of these, connections under one certificate.
+    pub max_peer_connections_per_node: usize,
+    /// Publish bytes of one client connection in work before its streams are not read.
+    pub client_in_flight_bytes: usize,
+    /// Largest frame body accepted from an authenticated client.
+    pub max_client_frame_bytes: u32,
+    /// Subscriptions of one core.
+    pub max_subscriptions: usize,
+    /// Bytes of frames of all clients of one core that have not come whole.
+    pub client_buffered_bytes: usize,
+    /// Bytes queued for all clients of one core past which no further events are read for them.
+    pub client_queued_bytes: usize,
+    /// How long an idle core looks for work before it sleeps.
+    pub spin: Duration,
+    /// Client connections of one core.
+    pub max_client_connections: usize,
+    /// What one client stream may be owed, and for how long.
+    pub stream_limits: StreamLimits,
+    /// How long a client connection may take to collect its answers when the broker stops.
+    pub drain_patience: Duration,
+    /// Tokens a core remembers as verified.
+    pub token_cache_entries: usize,
+    /// How records are shipped to followers.
+    pub ship_limits: ShipLimits,
+    /// Replicas rebuilt at once, of all cores together.
+    pub rebuilds: Arc<RebuildBudget>,
+    /// How long a write waits for a majority.
+    pub quorum_timeout: Duration,
+    /// With etcd: how long a broker may be silent before it is suspected.
+    pub suspect_after: Duration,
+    /// With etcd: how long commits wait for an in-sync replica that another follower could replace.
+    pub in_sync_patience: Duration,
+    /// How long shards of streams keep their records.
+    pub retention: Retention,
+}
+
+/// What an event loop starts from, besides its host.
+pub struct Setup {
+    pub index: u16,
+    pub settings: Arc<Settings>,
+    pub catalog: Arc<Catalog>,
+    pub metrics: Arc<CoreMetrics>,
+    pub state: Arc<SharedState>,
+    pub agreement: Arc<SharedAgreement>,
+}
+
+/// Replicas rebuilt at once, and the pace of moves, over all cores of the broker.
+#[derive(Debug)]
+pub struct RebuildBudget {
+    free: AtomicUsize,
+    origin: OnceLock<Instant>,
+    /// Until when after `origin` the bandwidth for moves is spent, in microseconds.
+    spent_until: AtomicU64,
+}
+
+impl RebuildBudget {
+    /// `at_once` rebuilds; 0 leaves them to the operator.
+    pub fn new(at_once: usize) -> Self {
+        Self {
+            free: AtomicUsize::new(at_once),
+            origin: OnceLock::new(),
+            spent_until: AtomicU64::new(0),
+        }
+    }
+
+    /// Charges a batch sent to a joining replica, and returns how long the next one has to wait.
+    pub(super) fn pace(&self, now: Instant, bytes: u64, per_second: u64) -> Duration {
+        let Some(cost) = bytes.saturating_mul(1_000_000).checked_div(per_second) else {
+            return Duration::ZERO;
+        };
+        let now = now
+            .saturating_duration_since(*self.origin.get_or_init(|| now))
+            .as_micros() as u64;
+        self.spent_until.fetch_max(now, Ordering::Relaxed);
+        Duration::from_micros(self.spent_until.fetch_add(cost, Ordering::Relaxed) + cost - now)
+    }
+}
+
+impl RebuildSlots for RebuildBudget {
+    fn try_take(&self) -> bool {
+        let take = |free: usize| free.checked_sub(1);
+        self.free
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, take)
+            .is_ok()
+    }
+
+    fn give_back(&self) {
+        self.free.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn moves_share_one_rate_and_save_nothing_up() {
+        let (budget, start) = (RebuildBudget::new(1), Instant::now());
+        let wait_ms = |at_s, rate| {
+            budget
+                .pace(start + Duration::from_secs(at_s), 100, rate)
+                .as_millis()
+        };
+        assert_eq!(
+            [
+                wait_ms(0, 1000),
+                wait_ms(0, 1000),
+                wait_ms(0, 0),
+                wait_ms(9, 1000)
+            ],
+            [100, 200, 0, 100]
+        );
+    }
+}

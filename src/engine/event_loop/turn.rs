@@ -1,0 +1,230 @@
+//! The event loop of a core.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::context::{Control, CoreMessage, Ticket, Timer};
+use crate::event_loop::host::{Host, Mesh, Network, Storage};
+
+use super::EventLoop;
+
+/// Messages of other cores taken in one turn.
+const MESSAGE_QUANTUM: usize = 1024;
+
+impl<H: Host> EventLoop<H> {
+    /// Opens what the catalog assigns to this core. Call it once, before the first turn.
+    pub fn start(&mut self) {
+        self.cx.open_kept_streams();
+        self.cx.tick();
+        match self.cx.is_on_etcd() {
+            true => self.on_catalog(&Arc::clone(self.cx.routes.catalog())),
+            false => {
+                self.reopen_damaged();
+                self.leader.lead_assigned(&mut self.cx);
+            }
+        }
+        self.cx.storage.on_known_logs_opened();
+        self.caches.plan_preloads(&self.cx);
+        self.links.ping(&mut self.cx, &mut self.leader);
+    }
+
+    /// One turn. True when there is work left that waits for nothing.
+    pub fn turn(&mut self) -> bool {
+        self.cx.tick();
+        self.cx.tick_leases();
+        self.cx.renew_slices();
+        self.cx.metrics.loop_turns.inc();
+        self.run_deferred();
+        if self.clients.has_access_work(&self.cx) {
+            self.clients.check_access(&mut self.cx);
+            self.dispatch();
+        }
+        let mut is_busy = self.cx.pump.poll_io(self.cx.now);
+        while let Some(event) = self.cx.pump.next_event() {
+            self.on_pump_event(event);
+            self.dispatch();
+        }
+        for (conn, stream) in std::mem::take(&mut self.cx.read_again) {
+            self.on_readable(conn, stream);
+            self.dispatch();
+        }
+        is_busy |= self.take_messages();
+        while let Some(control) = self.cx.host.poll_control() {
+            self.on_control(control);
+            self.dispatch();
+        }
+        self.take_completions();
+        // Writes that have waited for these completions join this turn's commit.
+        self.serve_deferred();
+        self.take_disk_reads();
+        while let Some(timer) = self.cx.timers.pop_due(self.cx.mono) {
+            self.on_timer(timer);
+            self.dispatch();
+        }
+        let is_housekeeping = self.cx.now >= self.report_at;
+        if is_housekeeping || self.reused.has_news {
+            self.retry_catalog();
+        }
+        if is_housekeeping {
+            self.housekeep();
+        }
+        self.clients.subscriptions_mut().run(&mut self.cx);
+        self.caches.run_chores(&mut self.leader.with(&mut self.cx));
+        self.replicate();
+        self.caches.preload(&mut self.leader.with(&mut self.cx));
+        if self.caches.is_compaction_due() {
+            self.caches.compact(&mut self.leader.with(&mut self.cx));
+        }
+        self.forwards
+            .run(&mut self.cx, &mut self.links, &mut self.leader);
+        self.logs.append_piece(&mut self.leader.with(&mut self.cx));
+        self.dispatch();
+        if self
+            .groups
+            .save_for_hand_over(&mut self.leader.with(&mut self.cx))
+        {
+            self.dispatch();
+        }
+        self.leader
+            .hand_over(&mut self.cx, |shard| self.logs.has_batches(shard));
+        is_busy |= self.logs.is_piece_due(&self.cx);
+        self.logs.end_turn();
+        self.cx.storage.kick();
+        self.cx.send_backlog();
+        self.links.end_shared_frames(&mut self.cx);
+        is_busy |= self.cx.pump.flush(self.cx.now);
+        self.peers.resume(&mut self.cx);
+        is_busy |= self.resume_clients();
+        self.cx.port.flush_wakes();
+        if is_housekeeping && H::PUBLISHES_STATUS {
+            self.report();
+        }
+        let took = (self.cx.host.now() - self.cx.now).as_micros() as u64;
+        if took > self.cx.metrics.longest_turn_us.get() {
+            self.cx.metrics.longest_turn_us.set(took);
+        }
+        is_busy
+            || !self.cx.read_again.is_empty()
+            || self.clients.subscriptions().has_work(&self.cx)
+            || self.clients.has_access_work(&self.cx)
+            || self.cx.has_backlog()
+            || self.caches.is_compaction_due()
+            || self.links.has_work()
+            || self.leader.has_woken_queue()
+    }
+
+    /// Checks the slow deadlines.
+    fn housekeep(&mut self) {
+        self.report_at = self.cx.now + self.cx.limits.housekeeping_period;
+        self.links.survey(&mut self.cx);
+        self.account_for_tenants();
+        self.check_isolation();
+        self.cx.log_trims();
+        self.cx.prune_answers();
+        self.follower.housekeep(&self.cx);
+        self.housekeep_repairs();
+        self.delete_unassigned();
+        self.peers.housekeep(&mut self.cx);
+        self.clients.release_ended(&mut self.cx);
+        self.forwards.housekeep();
+        self.logs.housekeep(&mut self.leader.with(&mut self.cx));
+        self.caches.housekeep(&mut self.leader.with(&mut self.cx));
+        self.groups.housekeep(&mut self.cx);
+        for follower in self.leader.housekeep(&mut self.cx) {
+            self.links.connect(&mut self.cx, &follower);
+        }
+    }
+
+    /// When the next turn is due if nothing arrives.
+    pub fn next_deadline(&self) -> Instant {
+        let due = self.cx.timers.next();
+        let due = due.map(|at| self.cx.started + Duration::from_micros(at.as_micros()));
+        let deadlines = due.into_iter().chain(self.cx.next_resume());
+        deadlines.fold(self.report_at, Instant::min)
+    }
+
+    fn take_messages(&mut self) -> bool {
+        let mut messages = Vec::new();
+        let taken = self.cx.port.drain(MESSAGE_QUANTUM, |from, message| {
+            messages.push((from, message))
+        });
+        for (from, message) in messages {
+            self.on_message(from, message);
+            self.dispatch();
+        }
+        taken == MESSAGE_QUANTUM
+    }
+
+    fn on_message(&mut self, from: usize, message: CoreMessage) {
+        match message {
+            CoreMessage::Stray { endpoint, datagram } => {
+                self.cx.pump.inject(endpoint, datagram, self.cx.now);
+                while let Some(event) = self.cx.pump.next_event() {
+                    self.on_pump_event(event);
+                    self.dispatch();
+                }
+            }
+            CoreMessage::Request { id, request } => {
+                let core = from as u16;
+                self.serve(Ticket { core, id }, *request);
+            }
+            CoreMessage::Reply { id, reply } => self.deliver(id, reply),
+            #[allow(deprecated)]
+            CoreMessage::Append(_)
+            | CoreMessage::AppendDone { .. }
+            | CoreMessage::Cache(_)
+            | CoreMessage::CacheDone { .. }
+            | CoreMessage::Group(_)
+            | CoreMessage::GroupDone { .. }
+            | CoreMessage::CancelPoll { .. }
+            | CoreMessage::Read(_)
+            | CoreMessage::ReadDone { .. }
+            | CoreMessage::Replicate(_)
+            | CoreMessage::Replicated { .. }
+            | CoreMessage::CancelRead { .. } => self.cx.metrics.internal_faults.inc(),
+        }
+    }
+
+    fn on_timer(&mut self, timer: Timer) {
+        let cx = &mut self.cx;
+        match timer {
+            Timer::Forward { token } => self.forwards.handle_timer(cx, &mut self.links, token),
+            Timer::Link { node } => self.links.handle_timer(cx, &node),
+            Timer::Ping => self.links.ping(cx, &mut self.leader),
+            Timer::ClosePeer { conn, reason } => self.peers.handle_timer(cx, conn, reason),
+            Timer::ClientConn { conn } => self.clients.handle_timer(cx, conn),
+            Timer::ClientStream { conn, stream } => {
+                self.clients.handle_stream_timer(cx, (conn, stream))
+            }
+            Timer::Leader { led } => self.leader.handle_timer(cx, led),
+            Timer::ReplicationQueue { node } => self.leader.handle_queue_timer(&node),
+            Timer::Group(key) => self.groups.handle_timer(cx, &key),
+            Timer::Rate { tenant, direction } => {
+                for waiter in cx.release_throttled(&tenant, direction) {
+                    self.clients.release(cx, waiter);
+                }
+            }
+            Timer::Compaction => self.caches.compact(&mut self.leader.with(cx)),
+        }
+    }
+
+    fn on_control(&mut self, control: Control) {
+        match control {
+            Control::Catalog(catalog) => {
+                self.on_catalog(&catalog);
+                self.abandon_stalled_writes();
+            }
+            Control::Stored(proposal) => self.leader.handle_stored(&mut self.cx, &proposal),
+            Control::Resolved { node, addr } => self.links.handle_resolved(node, vec![addr]),
+            Control::ResolvedAll { node, addrs } => self.links.handle_resolved(node, addrs),
+            Control::EndLog(why) => self.cx.storage.fail(why),
+            Control::Drain => {
+                self.cx.is_draining = true;
+                let patience = self.cx.settings.drain_patience;
+                self.clients.drain(&mut self.cx, patience);
+                self.groups.drain(&mut self.cx);
+            }
+            Control::Cut => self.must_cut = true,
+        }
+    }
+}

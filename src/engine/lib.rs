@@ -1,0 +1,31 @@
+//! The event loop of a core. It carries out what the protocol's machines decide, on any host: the server gives it QUIC,
+//! io_uring and a clock, and the simulator gives it virtual ones.
+//!
+//! This package is internal to `felix-uring`, which exports what users need of it. It may change in any release.
+
+#![warn(missing_docs, unreachable_pub)]
+
+/// Implements methods by calling those of the same name on a field.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! delegate {
+    (to $field:ident; $(fn $name:ident(&self $(, $arg:ident: $ty:ty)*) $(-> $ret:ty)?;)+) => {
+        $(fn $name(&self $(, $arg: $ty)*) $(-> $ret)? { self.$field.$name($($arg),*) })+
+    };
+    (to $field:ident; $(fn $name:ident(&mut self $(, $arg:ident: $ty:ty)*) $(-> $ret:ty)?;)+) => {
+        $(fn $name(&mut self $(, $arg: $ty)*) $(-> $ret)? { self.$field.$name($($arg),*) })+
+    };
+}
+
+#[doc(hidden)]
+pub mod event_loop;
+#[doc(hidden)]
+pub mod metrics;
+#[doc(hidden)]
+pub mod shared;
+#[doc(hidden)]
+pub mod throttle;
+#[doc(hidden)]
+pub mod transport;
+
+use felix_uring_protocol::{auth, backup, catalog, ids, limits, proto, tls_refusal, version, wire};

@@ -1,0 +1,22 @@
+//! The state that a broker's threads share: readiness, status snapshots, tenants' usage, the agreed time and notices for
+//! etcd. The admin port reads it. No record passes through it.
+
+mod agreement;
+mod disk_pace;
+mod inquiries;
+pub mod lag;
+mod notices;
+mod process;
+mod snapshot;
+mod state;
+pub(crate) mod usage;
+
+pub use agreement::SharedAgreement;
+pub use disk_pace::{CorePace, WriteCounts};
+pub use process::ProcessUsage;
+pub use snapshot::{
+    AcceptedPeersSnapshot, BehindSnapshot, CatalogSnapshot, CertificateConnections, CoreSnapshot,
+    HaltedSnapshot, HeldSnapshot, MemberSnapshot, PathSnapshot, PeerSnapshot, ReplicationSnapshot,
+    ShardFailure, ShardSnapshot, StorageSnapshot,
+};
+pub use state::{DiskLayout, NodeInfo, Readiness, SharedState, LIVE_SILENCE};

@@ -1,0 +1,47 @@
+//! The catalog, without network I/O: parsing and reloading the file, refusing edits that endanger stored data (`guard`,
+//! `transition`), the state machines for etcd (`engine`), and the lookup of a shard's leader and core (`routes`).
+//! `felix_uring::catalog` states the invariants.
+
+mod assignments;
+mod changes;
+mod declared;
+mod document;
+mod draft;
+pub mod engine;
+mod fault;
+mod floor;
+pub mod guard;
+mod jwks;
+pub mod layout;
+mod model;
+mod names;
+mod parse;
+pub mod pin;
+mod placement;
+pub mod policy;
+mod routes;
+mod section;
+pub mod transition;
+mod watch;
+
+pub use changes::describe_changes;
+pub use draft::{CatalogDraft, DraftAssignment, DraftKey, DraftNode, DraftSharded, DraftTenant};
+pub use fault::{nearest, CatalogError, CatalogErrors, Faults, MAX_ERRORS, MORE_ERRORS};
+pub use floor::check_accepted;
+pub use jwks::{parse_jwks, JwksError};
+pub use model::{
+    Assignment, Catalog, Consistency, HostPort, HostPortError, NodeIdx, NodeInfo, ShardedSpec,
+    StreamRetention, Tenant, TenantKey,
+};
+pub use parse::parse_catalog;
+pub use placement::{core_of, rank_nodes};
+pub use policy::{Quotas, TenantPolicy};
+pub use routes::{NameHasher, NameMap, NameSet, RouteTable, ShardRoute, StreamRoute};
+pub use section::{Located, Section};
+pub use transition::check_transition;
+pub use watch::{CatalogFile, CatalogWatch};
+pub use {
+    declared::{MAX_REPLICAS, MAX_SHARDS},
+    names::{is_plain, padding_warning},
+    parse::MAX_KEYS_PER_TENANT,
+};

@@ -1,0 +1,352 @@
+//! The validated catalog as plain values.
+
+use std::collections::{HashMap, HashSet};
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::assignments::ByHandMap;
+use super::engine::view::View;
+use super::fault::CatalogError;
+use super::policy::TenantPolicy;
+use super::routes::NameMap;
+use crate::ids::{Generation, Namespace, NodeId, ShardId, ShardKind, StreamName, TenantId};
+use crate::wire::routing::Routing;
+
+/// A node's index in [`Catalog::nodes`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct NodeIdx(pub u16);
+
+/// A host, by name or address, and a port that is not 0.
+#[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct HostPort {
+    host: Arc<str>,
+    port: u16,
+}
+
+/// Why text is not a `host:port` somebody else can dial.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum HostPortError {
+    /// There is no colon, no host or no number after the colon.
+    #[error("is not host:port")]
+    Shape,
+    /// Port 0 means "pick one", which nobody can dial.
+    #[error("has port 0")]
+    PortZero,
+    /// 0.0.0.0 and `[::]` say where to listen, not where to dial.
+    #[error("names every interface instead of one address")]
+    Unspecified,
+    /// The host is neither an IP address nor a DNS name.
+    #[error("has a host that is neither an IP address nor a DNS name")]
+    Host,
+}
+
+impl HostPort {
+    /// Parses `name:port`, `1.2.3.4:port` or `[::1]:port`.
+    pub fn parse(text: &str) -> Result<Self, HostPortError> {
+        let (host, port) = text.rsplit_once(':').ok_or(HostPortError::Shape)?;
+        let port: u16 = port.parse().map_err(|_| HostPortError::Shape)?;
+        let bracketed = host.strip_prefix('[').and_then(|h| h.strip_suffix(']'));
+        let ip: Option<IpAddr> = match bracketed {
+            Some(inner) => Some(inner.parse().map_err(|_| HostPortError::Host)?),
+            None => host.parse().ok().filter(IpAddr::is_ipv4),
+        };
+        match ip {
+            Some(ip) if ip.is_unspecified() => return Err(HostPortError::Unspecified),
+            Some(_) => {}
+            None if host.is_empty() => return Err(HostPortError::Shape),
+            // `NodeId::new` is used only for its check that the text is a DNS name.
+            None => drop(NodeId::new(host).map_err(|_| HostPortError::Host)?),
+        }
+        if port == 0 {
+            return Err(HostPortError::PortZero);
+        }
+        Ok(Self {
+            host: Arc::from(bracketed.unwrap_or(host)),
+            port,
+        })
+    }
+
+    /// The host without brackets.
+    pub fn host(&self) -> &str {
+        &self.host
+    }
+
+    /// The port.
+    pub fn port(&self) -> u16 {
+        self.port
+    }
+
+    /// The socket address, if the host is an IP address. `None` for a DNS name: resolving it blocks, so the caller must
+    /// do that on a control thread.
+    pub fn as_socket_addr(&self) -> Option<SocketAddr> {
+        let ip: IpAddr = self.host.parse().ok()?;
+        Some(SocketAddr::new(ip, self.port))
+    }
+}
+
+impl fmt::Display for HostPort {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.host.contains(':') {
+            write!(f, "[{}]:{}", self.host, self.port)
+        } else {
+            write!(f, "{}:{}", self.host, self.port)
+        }
+    }
+}
+
+impl fmt::Debug for HostPort {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+/// One broker.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeInfo {
+    /// Its id, also the DNS name its certificate carries.
+    pub node_id: NodeId,
+    /// The address for clients, exactly as advertised to them.
+    pub client_addr: Arc<str>,
+    /// Where other brokers reach it.
+    pub internal_addr: HostPort,
+}
+
+/// A public key that verifies a tenant's tokens.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TenantKey {
+    /// The id by which a token's header may select this key.
+    pub kid: String,
+    /// The Ed25519 public key.
+    pub x: [u8; 32],
+}
+
+/// One tenant.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Tenant {
+    /// Its id.
+    pub id: TenantId,
+    /// The keys that verify its tokens; never empty.
+    pub keys: Vec<TenantKey>,
+}
+
+named_enum! {
+    /// Which replicas must have a write on disk before it is acknowledged.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum Consistency {
+        /// The leader alone.
+        Leader = "leader",
+        /// A majority of the replicas.
+        Quorum = "quorum",
+    }
+    /// The name used in the catalog file.
+    pub const fn as_str;
+}
+
+/// How long the shards of a stream keep records. A shard may exceed both limits, as it trims many records at a time.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct StreamRetention {
+    /// The size in bytes down to which a shard may be trimmed. 0 is no limit; `None` uses the broker's setting.
+    pub bytes: Option<u64>,
+    /// The age from which records may be trimmed. Zero is no limit; `None` uses the broker's setting.
+    pub age: Option<Duration>,
+}
+
+/// The replica set and generation of one shard.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Assignment {
+    /// Every node that holds the shard; the leader comes first.
+    pub replicas: Arc<[NodeIdx]>,
+    /// The generation of this assignment.
+    pub generation: Generation,
+}
+
+impl Assignment {
+    /// The node that takes writes.
+    pub fn leader(&self) -> NodeIdx {
+        self.replicas[0]
+    }
+}
+
+/// One stream or one cache and the placement of its shards.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ShardedSpec {
+    /// Stream or cache; the two may share a name.
+    pub kind: ShardKind,
+    /// The tenant that owns the stream or cache.
+    pub tenant: TenantId,
+    /// The namespace inside the tenant.
+    pub namespace: Namespace,
+    /// The name inside the namespace.
+    pub name: StreamName,
+    /// How a key's hash selects its shard. Caches always take the hash modulo the shard count.
+    pub routing: Routing,
+    /// The number of replicas of each shard, unless the shard's `[[assignment]]` lists its replicas.
+    pub replicas: u16,
+    /// When a write is acknowledged.
+    pub consistency: Consistency,
+    /// How long a stream keeps its records. It does not apply to caches.
+    pub retention: StreamRetention,
+    /// The assignment of each shard, indexed by shard number.
+    pub assignments: Box<[Assignment]>,
+    /// The line of the catalog file that declares the stream or cache; 0 with etcd.
+    pub line: u32,
+}
+
+impl ShardedSpec {
+    /// How many shards there are.
+    pub fn shards(&self) -> u32 {
+        self.assignments.len() as u32
+    }
+
+    /// The full name of one of its shards.
+    #[doc(hidden)]
+    pub fn shard_id(&self, shard: u32) -> ShardId {
+        ShardId {
+            kind: self.kind,
+            tenant: self.tenant.clone(),
+            namespace: self.namespace.clone(),
+            name: self.name.clone(),
+            shard,
+        }
+    }
+
+    /// The kind and full name for use in messages, such as `stream t1/ns/orders`.
+    pub fn title(&self) -> String {
+        let kind = self.kind.word();
+        format!("{kind} {}/{}/{}", self.tenant, self.namespace, self.name)
+    }
+}
+
+/// An immutable snapshot of the cluster's nodes, tenants, streams, caches and shard assignments.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Catalog {
+    pub(super) generation: Generation,
+    pub(super) source: PathBuf,
+    pub(super) nodes: Vec<NodeInfo>,
+    pub(super) node_index: HashMap<NodeId, NodeIdx>,
+    pub(super) tenants: Vec<Tenant>,
+    pub(super) tenant_index: HashMap<TenantId, usize>,
+    /// Each tenant's policy (such as quotas, suspension and revoked tokens), unless it is the default.
+    pub(super) policies: NameMap<TenantId, TenantPolicy>,
+    pub(super) sharded: Vec<ShardedSpec>,
+    pub(super) cluster: Option<String>,
+    pub(super) by_hand: ByHandMap,
+    /// Shards that their leader must not serve yet. The broker's own safety checks set this, never a catalog file.
+    pub(super) withheld: HashSet<ShardId>,
+    pub(super) view: Option<Arc<View>>,
+}
+
+impl Catalog {
+    /// The view of etcd that this catalog was built from. Its in-sync replicas may have changed since.
+    #[doc(hidden)]
+    pub fn view(&self) -> Option<&View> {
+        self.view.as_deref()
+    }
+
+    #[doc(hidden)]
+    pub fn shared_view(&self) -> Option<Arc<View>> {
+        self.view.clone()
+    }
+
+    /// The name of the cluster, if the file gives one.
+    pub fn cluster(&self) -> Option<&str> {
+        self.cluster.as_deref()
+    }
+
+    /// Builds an error that points into this catalog's file.
+    #[doc(hidden)]
+    pub fn error(&self, line: Option<u32>, cause: String, remedy: String) -> CatalogError {
+        CatalogError {
+            file: self.source.clone(),
+            line,
+            cause,
+            remedy,
+        }
+    }
+
+    /// The path of the catalog file; with etcd, the catalog's location as messages show it.
+    pub fn source(&self) -> &std::path::Path {
+        &self.source
+    }
+
+    /// The default generation that the catalog file sets for its shards; 0 with etcd.
+    pub fn generation(&self) -> Generation {
+        self.generation
+    }
+
+    /// All nodes, in the order of the file; [`NodeIdx`] points into this.
+    pub fn nodes(&self) -> &[NodeInfo] {
+        &self.nodes
+    }
+
+    /// One node. `index` must come from this catalog.
+    pub fn node(&self, index: NodeIdx) -> &NodeInfo {
+        &self.nodes[usize::from(index.0)]
+    }
+
+    /// The index of a node id.
+    pub fn node_by_id(&self, id: &str) -> Option<NodeIdx> {
+        self.node_index.get(id).copied()
+    }
+
+    /// All tenants, in the order of the file.
+    pub fn tenants(&self) -> &[Tenant] {
+        &self.tenants
+    }
+
+    /// One tenant.
+    pub fn tenant(&self, id: &str) -> Option<&Tenant> {
+        self.tenant_index.get(id).map(|at| &self.tenants[*at])
+    }
+
+    /// Streams and caches, in the order of the file (streams first).
+    pub fn sharded(&self) -> &[ShardedSpec] {
+        &self.sharded
+    }
+
+    /// The streams.
+    pub fn streams(&self) -> impl Iterator<Item = &ShardedSpec> {
+        self.sharded.iter().filter(|s| s.kind == ShardKind::Stream)
+    }
+
+    /// The caches.
+    pub fn caches(&self) -> impl Iterator<Item = &ShardedSpec> {
+        self.sharded.iter().filter(|s| s.kind == ShardKind::Cache)
+    }
+
+    /// The largest replica count of any shard; 1 when there are none.
+    pub fn max_replicas(&self) -> u16 {
+        let shards = self.sharded.iter().flat_map(|s| s.assignments.iter());
+        shards.map(|a| a.replicas.len() as u16).max().unwrap_or(1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn host_port_takes_only_what_can_be_dialled() {
+        for good in ["127.0.0.1:1", "[::1]:65535", "broker-1.felix:5000"] {
+            let parsed = HostPort::parse(good);
+            assert_eq!(parsed.map(|p| p.to_string()), Ok(good.to_string()));
+        }
+        let cases = [
+            ("127.0.0.1", HostPortError::Shape),
+            ("127.0.0.1:0", HostPortError::PortZero),
+            ("127.0.0.1:70000", HostPortError::Shape),
+            (":5000", HostPortError::Shape),
+            ("0.0.0.0:5000", HostPortError::Unspecified),
+            ("[::]:5000", HostPortError::Unspecified),
+            ("a_b:5000", HostPortError::Host),
+            ("::1:5000", HostPortError::Host),
+        ];
+        for (bad, why) in cases {
+            assert_eq!(HostPort::parse(bad), Err(why), "{bad}");
+        }
+    }
+}

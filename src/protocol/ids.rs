@@ -1,0 +1,241 @@
+//! Validated names and numeric ids.
+//!
+//! Text that arrives from a peer, a client or a file becomes one of these exactly once; code
+//! behind that point never checks it again.
+
+use std::fmt;
+use std::sync::Arc;
+
+use percent_encoding::{utf8_percent_encode, AsciiSet, NON_ALPHANUMERIC};
+
+use crate::limits::MAX_NAME_BYTES;
+
+/// Why a piece of text is not the name it should be.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum NameError {
+    /// The text is empty.
+    #[error("{what} is empty; give it a name")]
+    Empty {
+        /// The kind of name, such as `tenant id`.
+        what: &'static str,
+    },
+    /// The text is longer than [`MAX_NAME_BYTES`].
+    #[error("{what} has {len} bytes; at most {max} are allowed")]
+    TooLong {
+        /// The kind of name, such as `tenant id`.
+        what: &'static str,
+        /// The length of the text, in bytes.
+        len: usize,
+        /// The limit, in bytes.
+        max: usize,
+    },
+    /// A node id is not a DNS name.
+    #[error("node id {value:?} is not a DNS name: use letters, digits, '-' and '.', labels of 1 to 63 characters that neither start nor end with '-'")]
+    NotDns {
+        /// The first 80 characters of the text.
+        value: String,
+    },
+}
+
+macro_rules! text_id {
+    ($(#[$doc:meta])* $name:ident, $what:literal) => {
+        text_id!($(#[$doc])* $name);
+
+        impl $name {
+            /// 1 to [`MAX_NAME_BYTES`] bytes of UTF-8.
+            pub fn new(text: &str) -> Result<Self, NameError> {
+                if text.is_empty() {
+                    return Err(NameError::Empty { what: $what });
+                }
+                if text.len() > MAX_NAME_BYTES {
+                    return Err(NameError::TooLong { what: $what, len: text.len(), max: MAX_NAME_BYTES });
+                }
+                Ok(Self(Arc::from(text)))
+            }
+        }
+    };
+    ($(#[$doc:meta])* $name:ident) => {
+        $(#[$doc])*
+        #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
+        pub struct $name(Arc<str>);
+
+        impl $name {
+            /// The name as it was given.
+            pub fn as_str(&self) -> &str {
+                &self.0
+            }
+        }
+
+        impl fmt::Display for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str(&self.0)
+            }
+        }
+
+        impl fmt::Debug for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                write!(f, concat!(stringify!($name), "({:?})"), &self.0)
+            }
+        }
+
+        impl std::borrow::Borrow<str> for $name {
+            fn borrow(&self) -> &str {
+                &self.0
+            }
+        }
+    };
+}
+
+text_id!(/// A tenant.
+    TenantId, "tenant id");
+text_id!(/// A namespace inside a tenant.
+    Namespace, "namespace");
+text_id!(/// A stream's or a cache's name inside a namespace.
+    StreamName, "stream or cache name");
+
+text_id!(/// A broker. Always a valid DNS name, because its certificate must carry it.
+    NodeId);
+
+impl NodeId {
+    /// Accepts a DNS name of up to 253 bytes.
+    pub fn new(text: &str) -> Result<Self, NameError> {
+        if text.is_empty() {
+            return Err(NameError::Empty { what: "node id" });
+        }
+        let label_ok = |label: &str| {
+            (1..=63).contains(&label.len())
+                && label
+                    .bytes()
+                    .all(|b| b.is_ascii_alphanumeric() || b == b'-')
+                && !label.starts_with('-')
+                && !label.ends_with('-')
+        };
+        if text.len() > 253 || !text.split('.').all(label_ok) {
+            return Err(NameError::NotDns {
+                value: text.chars().take(80).collect(),
+            });
+        }
+        Ok(Self(Arc::from(text)))
+    }
+}
+
+impl serde::Serialize for NodeId {
+    fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_str(&self.0)
+    }
+}
+
+impl<'de> serde::Deserialize<'de> for NodeId {
+    fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        Self::new(&String::deserialize(from)?).map_err(serde::de::Error::custom)
+    }
+}
+
+named_enum! {
+    /// A stream and a cache may share a name, so every map keyed by a shard carries this.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+    pub enum ShardKind {
+        /// Records in the order in which they were published.
+        Stream = "stream",
+        /// Values and counters by key.
+        Cache = "cache",
+    }
+    #[doc(hidden)]
+    pub const fn word;
+}
+
+/// One shard of one stream or cache.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct ShardId {
+    /// Whether `name` is that of a stream or a cache.
+    pub kind: ShardKind,
+    /// The tenant that owns the stream or cache.
+    pub tenant: TenantId,
+    /// Its namespace within the tenant.
+    pub namespace: Namespace,
+    /// Its name within the namespace.
+    pub name: StreamName,
+    /// The index of the shard, counted from 0.
+    pub shard: u32,
+}
+
+impl ShardId {
+    #[inline]
+    #[doc(hidden)]
+    pub fn names(&self) -> [&str; 3] {
+        [&self.tenant.0, &self.namespace.0, &self.name.0]
+    }
+}
+
+/// What is percent-encoded in the parts of a name, in commands and in the keys of the catalog.
+#[doc(hidden)]
+pub const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
+
+/// `stream/t1/default/orders/17`, as commands take it. The alternate form `{:#}` is that of the admin port's JSON,
+/// `stream:t1/default/orders#17`.
+impl fmt::Display for ShardId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let kind = self.kind.word();
+        let parts = self.names();
+        if f.alternate() {
+            return write!(f, "{kind}:{}#{}", parts.join("/"), self.shard);
+        }
+        let [tenant, namespace, name] = parts.map(|part| utf8_percent_encode(part, ESCAPED));
+        write!(f, "{kind}/{tenant}/{namespace}/{name}/{}", self.shard)
+    }
+}
+
+macro_rules! number_id {
+    ($(#[$doc:meta])* $name:ident, $repr:ty) => {
+        $(#[$doc])*
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default, serde::Serialize, serde::Deserialize)]
+        pub struct $name(pub $repr);
+
+        impl fmt::Display for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                write!(f, "{}", self.0)
+            }
+        }
+    };
+}
+
+number_id!(/// The assignment generation of a shard; the same number as a leader's epoch.
+    Generation, u64);
+number_id!(/// A record's place in its shard's log.
+    Offset, u64);
+number_id!(/// Index of a data core, counted from 0 in the order of `--cores`.
+    CoreId, u16);
+number_id!(/// Matches an answer to its request within one connection.
+    CorrelationId, u64);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_ids_are_dns_names() {
+        for good in ["a", "node-1", "node-1.felix.example", "9"] {
+            assert!(NodeId::new(good).is_ok(), "{good}");
+        }
+        for bad in [
+            "",
+            "-a",
+            "a-",
+            "a..b",
+            "a_b",
+            "ä",
+            "a b",
+            &"x".repeat(64),
+            &"a.".repeat(130),
+        ] {
+            assert!(NodeId::new(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn names_are_bounded_and_not_empty() {
+        assert!(TenantId::new("").is_err());
+        assert!(TenantId::new(&"x".repeat(MAX_NAME_BYTES)).is_ok());
+        assert!(TenantId::new(&"x".repeat(MAX_NAME_BYTES + 1)).is_err());
+    }
+}

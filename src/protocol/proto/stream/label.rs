@@ -1,0 +1,188 @@
+//! The label stored with a stream's record: its metadata ([`Mark`]) in wire encoding, to which a follower appends the
+//! leader's timestamp. A replica may append a [skip hint](super::hint) to that.
+//!
+//! A leader stores no timestamp in the label, because its storage already records the append time.
+
+use std::ops::Range;
+
+use bytes::{BufMut, Bytes};
+use storage_uring::{ReadBatch, Stamp};
+
+use super::commit::CommitRecord;
+use super::copy::COPY_MARK;
+use crate::wire::internal::{Mark, Marks, RecordRole};
+
+/// The largest label, in bytes, of a record from an ordinary publish (not a client's commit or an idempotent publish).
+pub const PLAIN_LABEL_BYTES: usize = 2 + u8::MAX as usize;
+
+/// A skip hint is this byte and an offset. Its length tells it from a timestamp.
+const HINT_TAG: u8 = 1;
+const HINT_BYTES: usize = 9;
+
+/// Splits what follows a label's mark into the timestamp's bytes and the skip hint.
+fn split_hint(rest: &[u8]) -> (&[u8], Option<u64>) {
+    match rest.split_last_chunk::<HINT_BYTES>() {
+        Some((time, [HINT_TAG, from @ ..])) => (time, Some(u64::from_be_bytes(*from))),
+        Some(_) | None => (rest, None),
+    }
+}
+
+/// `label` with the hint that all records from offset `from` up to the labelled one are plain.
+pub(super) fn with_hint(label: &[u8], from: u64) -> Vec<u8> {
+    let mark = if label.is_empty() { &[0] } else { label };
+    [mark, &[HINT_TAG], &from.to_be_bytes()].concat()
+}
+
+/// The offset that a label's skip hint names, if it has one.
+pub(super) fn hint_of(mut label: &[u8]) -> Option<u64> {
+    Mark::take(&mut label).ok()?;
+    split_hint(label).1
+}
+
+/// The decoded metadata and timestamp of stored records.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Label<'a> {
+    pub mark: Mark<'a>,
+    /// When the leader appended the records, in microseconds since 1970.
+    pub time_us: u64,
+    /// The time came from another broker, not from this one's storage.
+    pub is_replicated: bool,
+}
+
+impl<'a> Label<'a> {
+    pub fn of(stamp: &'a Stamp) -> Self {
+        let mut rest = &stamp.label[..];
+        let mark = Mark::take(&mut rest).unwrap_or_default();
+        let (rest, _) = split_hint(rest);
+        let time_us = rest.try_into().map_or(stamp.time_us, u64::from_be_bytes);
+        Self {
+            mark,
+            time_us,
+            is_replicated: !rest.is_empty(),
+        }
+    }
+
+    #[inline]
+    pub(super) fn role_of(mut label: &[u8]) -> RecordRole {
+        Mark::take(&mut label).unwrap_or_default().role
+    }
+
+    /// The label of each record of a batch.
+    pub fn of_each(batch: &'a ReadBatch) -> impl Iterator<Item = Self> {
+        let runs = batch.runs();
+        runs.flat_map(|(records, stamp)| std::iter::repeat_n(Self::of(stamp), records.len()))
+    }
+
+    /// Whether the records are copy records of state and producers, which readers never see.
+    pub fn is_copy(&self) -> bool {
+        self.mark == COPY_MARK
+    }
+
+    pub fn publisher_name(&self) -> Option<String> {
+        let publisher = self.mark.publisher?;
+        Some(String::from_utf8_lossy(publisher).into_owned())
+    }
+}
+
+/// Encodes into `room` the label of records published without an idempotent producer.
+pub fn plain_label<'a>(publisher: &str, room: &'a mut [u8; PLAIN_LABEL_BYTES]) -> &'a [u8] {
+    let mut rest = &mut room[..];
+    let (role, publisher) = (RecordRole::Plain, Some(publisher.as_bytes()));
+    Mark { role, publisher }.put(&mut rest);
+    let used = PLAIN_LABEL_BYTES - rest.len();
+    &room[..used]
+}
+
+/// Labels for one append.
+#[derive(Debug, Default)]
+pub struct Labels {
+    bytes: Vec<u8>,
+    runs: Vec<(usize, Range<usize>)>,
+    latest_time_us: Option<u64>,
+}
+
+impl Labels {
+    /// Empty labels, with room for one label for each of `batches` batches from an idempotent producer.
+    pub(super) fn with_capacity(batches: usize, publisher_bytes: usize) -> Self {
+        const OPENS_BYTES: usize = 22;
+        Self {
+            bytes: Vec::with_capacity(batches * (OPENS_BYTES + publisher_bytes)),
+            runs: Vec::with_capacity(batches),
+            latest_time_us: None,
+        }
+    }
+
+    /// The labels of a replicated batch, without its first `skip` records.
+    pub fn of_marks(marks: &Marks, skip: usize) -> Self {
+        let (mut labels, mut last) = (Self::default(), (Mark::default(), None));
+        for (index, label) in marks.iter().skip(skip).enumerate() {
+            if label != last {
+                labels.push(index, label.0, label.1);
+                last = label;
+            }
+        }
+        labels
+    }
+
+    /// Sets the label of the records from `index` on.
+    pub fn push(&mut self, index: usize, mark: Mark<'_>, time_us: Option<u64>) {
+        let start = self.bytes.len();
+        mark.put(&mut self.bytes);
+        if let Some(time_us) = time_us {
+            self.bytes.put_u64(time_us);
+        }
+        self.latest_time_us = self.latest_time_us.max(time_us);
+        self.runs.push((index, start..self.bytes.len()));
+    }
+
+    /// The latest timestamp in these labels.
+    pub fn latest_time_us(&self) -> Option<u64> {
+        self.latest_time_us
+    }
+
+    /// The labels in the form that storage takes: each label with the index of the first record that it applies to.
+    pub fn runs(&self) -> Vec<(usize, &[u8])> {
+        let runs = self.runs.iter();
+        runs.map(|(index, at)| (*index, &self.bytes[at.clone()]))
+            .collect()
+    }
+}
+
+/// Encodes the metadata and timestamps of stored records for replication.
+pub fn marks_of(batch: &ReadBatch) -> Marks {
+    // One buffer holds all timestamps (8 bytes per record), then all metadata (estimated at 32 bytes per record).
+    let times_bytes = 8 * batch.records.len();
+    let mut bytes = Vec::with_capacity(5 * times_bytes);
+    bytes.resize(times_bytes, 0);
+    for (records, stamp) in batch.runs() {
+        let (label, at) = (Label::of(stamp), bytes.len());
+        let mut mark = at..at;
+        for record in records {
+            bytes[8 * record..][..8].copy_from_slice(&label.time_us.to_be_bytes());
+            if mark.is_empty() {
+                label.mark.put(&mut bytes);
+                mark.end = bytes.len();
+            } else {
+                bytes.extend_from_within(mark.clone());
+            }
+        }
+    }
+    let mut section = Bytes::from(bytes);
+    let times = Some(section.split_to(times_bytes));
+    Marks {
+        is_hashed: section.iter().any(|byte| *byte != 0),
+        section,
+        times,
+    }
+}
+
+/// Replaces each commit record by its event, which is what readers see of it.
+pub fn into_events(mut batch: ReadBatch) -> ReadBatch {
+    let is_commit = |stamp: &Stamp| Label::of(stamp).mark.role == RecordRole::Commit;
+    let commits = batch.runs().filter(|(_, stamp)| is_commit(stamp));
+    for index in commits.flat_map(|(records, _)| records).collect::<Vec<_>>() {
+        let record: &mut Bytes = &mut batch.records[index];
+        *record = record.slice_ref(CommitRecord::read(record).event);
+    }
+    batch
+}

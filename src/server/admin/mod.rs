@@ -1,0 +1,30 @@
+//! Control-thread HTTP: `/live`, `/ready`, `/status`, `/lag`, `/catalog`, `/replication/halted` and `/metrics`.
+//!
+//! The admin listener runs on threads of its own and never touches a data core: cores publish a
+//! [`CoreSnapshot`] about once a second into [`SharedState`], control threads publish the
+//! catalog, and a request only reads what is there.
+//!
+//! A broker protects it with TLS and a bearer token if it is set to; otherwise bind it to loopback or
+//! to an operator network. It does not change anything: every endpoint is a read.
+//!
+//! Invariants: not ready before every hold is released; never ready again once draining; a slow
+//! or hostile client costs at most one connection for [`REQUEST_DEADLINE`] and [`MAX_HEAD_BYTES`].
+
+mod client;
+mod guard;
+pub(crate) mod health;
+mod routes;
+mod server;
+
+pub use client::{get, HttpError, HttpResponse};
+pub use server::{AdminServer, MAX_HEAD_BYTES, REQUEST_DEADLINE};
+pub(crate) use {client::AdminClient, guard::Guard};
+
+#[doc(inline)]
+pub use crate::shared::{
+    AcceptedPeersSnapshot, BehindSnapshot, CatalogSnapshot, CertificateConnections, CoreSnapshot,
+    HaltedSnapshot, HeldSnapshot, NodeInfo, PathSnapshot, PeerSnapshot, ProcessUsage, Readiness,
+    ReplicationSnapshot, ShardFailure, ShardSnapshot, SharedState, StorageSnapshot, LIVE_SILENCE,
+};
+// The rest is for this crate alone.
+pub(crate) use crate::shared::*;

@@ -1,0 +1,49 @@
+//! Turns flags, environment and file into one validated configuration.
+//!
+//! Finds the value of every setting (flag over environment over file over default), refuses invalid values and invalid
+//! combinations, and reports all mistakes in one run. One table, [`SETTINGS`], feeds the help, the names, the defaults
+//! and the ranges.
+//!
+//! Opens no sockets and writes no files. [`load`] reads the catalog and the certificates, because
+//! most mistakes are there.
+//!
+//! Invariants:
+//! * A setting is declared once; a setting nobody reads fails a test.
+//! * An unknown key or a misspelt variable is an error; any other `FELIX_` variable draws a
+//!   warning.
+//! * What [`Config::print`] writes is a valid configuration file and holds no secret.
+
+mod admin;
+mod args;
+mod cores;
+mod cross;
+pub(crate) mod dirs;
+mod error;
+mod etcd;
+mod gather;
+mod model;
+mod open;
+mod peer_command;
+mod print;
+mod read;
+mod settings;
+mod variables;
+
+pub(crate) use crate::home;
+
+pub(crate) use admin::AdminArgs;
+pub(crate) use args::HostArgs;
+pub use args::ServeArgs;
+pub use cores::{CoreSelection, CoreSelectionError};
+pub use error::{ConfigError, ConfigErrors};
+pub(crate) use etcd::EtcdArgs;
+pub use gather::{Origin, FAULTS_VARIABLE};
+pub(crate) use model::IfCopied;
+pub use model::{
+    ClientSettings, Config, ExecutorSettings, ForwardSettings, PeerSettings, StorageSettings,
+    SyncMethod,
+};
+pub use open::{load, Loaded};
+pub(crate) use peer_command::{CatalogSource, PeerArgs};
+pub use print::reference;
+pub use settings::{Kind, Setting, SETTINGS};

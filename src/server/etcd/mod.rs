@@ -1,0 +1,16 @@
+//! A client for etcd's v3 API that executes the catalog's reads, writes and watches.
+//!
+//! Every call has a deadline, and a write is never repeated unless etcd has said that it was not applied.
+
+mod blocking;
+mod client;
+mod connection;
+pub mod grpc;
+mod liveness;
+mod settings;
+
+pub(crate) use settings::{Settings, Url};
+pub(crate) use {blocking::BlockingClient, client::Client};
+
+#[cfg(test)]
+pub(crate) mod tests;

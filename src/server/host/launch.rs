@@ -1,0 +1,64 @@
+//! Starting the thread of a core.
+
+use std::sync::mpsc::Sender;
+use std::sync::Arc;
+use std::time::Duration;
+
+use shard_executor::rt::{spawn_core, CoreHandle, CoreSpec, StartError};
+use storage_uring::{RecoveredSet, Storage, StorageConfig};
+
+use super::{Core, CoreEnd, CoreParts};
+use crate::proto::group::GroupLimits;
+
+/// What the thread of a core needs besides its [`CoreParts`].
+pub struct Launch {
+    pub storage: StorageConfig,
+    pub recovered: Arc<RecoveredSet>,
+    pub groups: GroupLimits,
+    /// See [`Storage::regroup_after`].
+    pub regroup_after: Option<Duration>,
+    /// With a catalog file: how long a replica is kept after the catalog has taken it away; `None` is for ever.
+    pub delete_unassigned_after: Option<Duration>,
+    /// Told once whether the core has opened its storage and sockets.
+    pub ready: Sender<Result<(), String>>,
+    /// Told the core's index when it ends.
+    pub ended: Sender<usize>,
+}
+
+impl Launch {
+    /// Runs the core on an executor of its own.
+    pub fn spawn(
+        self,
+        spec: CoreSpec,
+        parts: CoreParts,
+    ) -> Result<CoreHandle<Result<CoreEnd, String>>, StartError> {
+        let (index, ended) = (usize::from(parts.index), self.ended.clone());
+        spawn_core(spec, move || async move {
+            let result = self.run(parts).await;
+            let _ = ended.send(index);
+            result
+        })
+    }
+
+    async fn run(self, parts: CoreParts) -> Result<CoreEnd, String> {
+        let index = parts.index;
+        let opened = match Storage::open(self.storage, self.recovered).await {
+            Ok(storage) => {
+                storage.regroup_after(self.regroup_after);
+                let metrics = parts.state.metrics().clone();
+                storage.observe_commits(Box::new(move |us| {
+                    metrics.health(index.into()).storage_commit_us.record_us(us)
+                }));
+                Core::new(parts, storage).map_err(|error| format!("core {index}: {error}"))
+            }
+            Err(error) => Err(format!("core {index}: {error}")),
+        };
+        let _ = self
+            .ready
+            .send(opened.as_ref().map(drop).map_err(String::clone));
+        let mut core = opened?;
+        core.inner.cx.limits.groups = self.groups;
+        core.inner.cx.limits.delete_unassigned_after = self.delete_unassigned_after;
+        Ok(core.run().await)
+    }
+}

@@ -1,0 +1,33 @@
+//! A broker on a real machine: QUIC and glommio under the event loop, etcd, configuration, the admin port, start and
+//! stop, and the commands.
+//!
+//! This package is internal to `felix-uring`, which exports what users need of it. It may change in any release.
+
+#![warn(missing_docs, unreachable_pub)]
+
+#[doc(hidden)]
+pub mod admin;
+#[doc(hidden)]
+pub mod cli;
+#[doc(hidden)]
+pub mod cluster;
+#[doc(hidden)]
+pub mod config;
+#[doc(hidden)]
+pub mod dump;
+#[doc(hidden)]
+pub mod etcd;
+#[doc(hidden)]
+pub mod host;
+#[doc(hidden)]
+pub mod lifecycle;
+#[doc(hidden)]
+pub mod logging;
+#[doc(hidden)]
+pub mod preflight;
+#[doc(hidden)]
+pub mod quic;
+pub mod tls;
+
+use felix_uring_engine::{event_loop, metrics, shared, throttle, transport};
+use felix_uring_protocol::{auth, backup, catalog, home, ids, limits, proto, units, version, wire};

@@ -1,0 +1,296 @@
+//! The catalog of a running broker: watches the file, has it judged, stores what was accepted, and says what
+//! the cores are to follow. Lives on the control thread.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use storage_uring::RecoveredSet;
+
+use super::join::{Answer, Survey};
+use super::membership;
+use super::{
+    files, is_overridden, judge, open_guard, refused, tick_retention, warn_lowered, warnings,
+};
+use crate::admin::SharedState;
+use crate::catalog::guard::{Guard, Identity};
+use crate::catalog::{Catalog, CatalogFile, CatalogWatch};
+use crate::config::Config;
+use crate::ids::NodeId;
+use crate::lifecycle::dir_writer::DirWriter;
+use crate::lifecycle::serve::{catalog_snapshot, start_error};
+use crate::lifecycle::ServeError;
+use crate::proto::MonoTime;
+use crate::tls::PeerTls;
+
+/// The hold on readiness of a broker that has not joined.
+const HOLD: &str = "join";
+/// How long silent peers keep a new broker from being ready. It is bounded because a supervisor may start
+/// the next broker only when this one is ready.
+const SILENCE_HOLD: Duration = Duration::from_secs(3);
+
+pub(in crate::lifecycle) struct CatalogKeeper {
+    node: NodeId,
+    dir: PathBuf,
+    writer: DirWriter,
+    grace: Duration,
+    state: Arc<SharedState>,
+    tls: Arc<rustls::ClientConfig>,
+    dial_from: IpAddr,
+    started: Instant,
+    watch: CatalogWatch,
+    guard: Guard,
+    version: u64,
+    /// What the identity file holds, and whether the last attempt to replace it failed.
+    saved: Option<Identity>,
+    is_save_owed: bool,
+    seen_override: Option<String>,
+    survey: Option<Survey>,
+    objections: BTreeMap<NodeId, String>,
+    /// Why the file on disk is refused, and why shards are withheld.
+    refusal: Option<String>,
+    waiting: Option<String>,
+}
+
+impl CatalogKeeper {
+    /// Judges the catalog of a start. `recovered` holds the lock of the directory.
+    pub(crate) fn open(
+        config: &Config,
+        file: CatalogFile,
+        recovered: &RecoveredSet,
+        tls: &PeerTls,
+        state: &Arc<SharedState>,
+    ) -> Result<Self, ServeError> {
+        let (dir, node) = (&config.data_dir, config.node_id.as_str());
+        let (guard, saved) = open_guard(config, recovered, state)?;
+        judge(&guard, dir, node, &file.catalog, &|shard| {
+            state.accepted(shard)
+        })
+        .map_err(refused)?;
+        // The directory has left etcd, if it was there, and may be imported into another cluster.
+        membership::forget(dir)
+            .map_err(|error| start_error("cannot remove catalog.json", &error))?;
+        let started = Instant::now();
+        let mut keeper = Self {
+            node: config.node_id.clone(),
+            dir: dir.clone(),
+            writer: DirWriter::start(dir.clone())?,
+            grace: config.retention_grace,
+            state: Arc::clone(state),
+            tls: Arc::clone(tls.client_config()),
+            dial_from: config.internal_listen.ip(),
+            started,
+            watch: file.watch(started),
+            guard,
+            version: 1,
+            saved,
+            is_save_owed: false,
+            seen_override: None,
+            survey: None,
+            objections: BTreeMap::new(),
+            refusal: None,
+            waiting: None,
+        };
+        keeper.accept(started);
+        keeper.save();
+        if keeper.saved.is_none() && !keeper.guard.has_joined() {
+            // With logs and no identity, the next start would take it for an old member.
+            return Err(start_error(
+                "cannot write the identity of the data directory",
+                &dir.display(),
+            ));
+        }
+        keeper.writer.timeout = config.disk_stall.min(config.shutdown_deadline / 2);
+        keeper.report_waiting(started);
+        Ok(keeper)
+    }
+
+    /// The last accepted file.
+    pub(crate) fn running(&self) -> &Arc<Catalog> {
+        self.watch.running()
+    }
+
+    /// What the cores are to follow.
+    pub(crate) fn in_force(&self) -> Arc<Catalog> {
+        Arc::new(self.guard.in_force(self.running()))
+    }
+
+    /// Returns what the cores are to follow, if that has changed.
+    pub(crate) fn poll(&mut self, now: Instant) -> Option<Arc<Catalog>> {
+        // First, so that readiness follows the cores and never precedes them.
+        self.report_waiting(now);
+        if self.state.take_catalog_request() {
+            self.watch.look_soon(now);
+        }
+        let is_due = now >= self.watch.due();
+        let is_reloaded = is_due && self.reload(now);
+        let mut is_changed = is_reloaded | self.hear_peers();
+        // A refused file may be the attempt to take a lower retention back.
+        if is_due && self.refusal.is_none() {
+            let now = self.mono(now);
+            is_changed |= tick_retention(&mut self.guard, now);
+        }
+        if is_changed || (is_due && self.is_save_owed) {
+            self.save();
+        }
+        let changed = is_changed.then(|| self.in_force());
+        if is_reloaded {
+            self.version += 1;
+            self.publish();
+            tracing::info!(version = self.version, "catalog reloaded");
+            self.state.metrics().control().catalog_reloads.add_shared(1);
+        }
+        changed
+    }
+
+    fn reload(&mut self, now: Instant) -> bool {
+        let found = files::read_override(&self.dir);
+        if found.is_some() && found != self.seen_override {
+            self.watch.forget_seen();
+        }
+        self.seen_override = found;
+        let verdict = self.watch.poll_with(now, &|_, next| {
+            let accepted = |shard: &_| self.state.accepted(shard);
+            judge(&self.guard, &self.dir, self.node.as_str(), next, &accepted)
+        });
+        match verdict {
+            None => false,
+            Some(Ok(catalog)) => {
+                for warning in catalog.name_warnings() {
+                    tracing::warn!("{warning}");
+                }
+                self.accept(now);
+                true
+            }
+            Some(Err(errors)) => {
+                tracing::error!(
+                    "the changed catalog is not taken, the running one stays:\n{errors}"
+                );
+                self.refusal = Some(errors.to_string());
+                self.publish();
+                self.state
+                    .metrics()
+                    .control()
+                    .catalog_reload_errors
+                    .add_shared(1);
+                false
+            }
+        }
+    }
+
+    fn accept(&mut self, now: Instant) {
+        let catalog = Arc::clone(self.running());
+        let is_overridden = is_overridden(&self.guard, &self.dir, self.node.as_str(), &catalog);
+        for warning in warnings(&self.guard, &catalog) {
+            tracing::warn!("{warning}");
+        }
+        if is_overridden {
+            for error in self.guard.judge(&catalog) {
+                tracing::warn!("accepted by an operator's override: {}", error.cause);
+            }
+        }
+        warn_lowered(self.guard.accept(&catalog, self.mono(now)), self.grace);
+        if is_overridden {
+            self.guard.join();
+            if let Err(error) = self.writer.run(files::remove_override) {
+                tracing::warn!(%error, "the used override cannot be removed from the data directory");
+            }
+        }
+        self.refusal = None;
+        self.objections.clear();
+        self.survey = (!self.guard.has_joined()).then(|| {
+            let (peers, shards) = (self.guard.awaited(&catalog), self.guard.withheld(&catalog));
+            Survey::start(&self.node, self.dial_from, &self.tls, &peers, shards)
+        });
+    }
+
+    /// A failure does not stop the catalog: on a full disk it may be the one that frees space.
+    fn save(&mut self) {
+        let changed = self
+            .guard
+            .identity()
+            .filter(|now| self.is_save_owed || Some(*now) != self.saved.as_ref());
+        let result = changed.cloned().map_or(Ok(()), |identity| {
+            self.writer
+                .run(move |dir| files::write_identity(dir, &identity))
+        });
+        match &result {
+            Ok(()) => self.saved = self.guard.identity().cloned(),
+            Err(_) if self.is_save_owed => {}
+            Err(error) => {
+                tracing::error!(%error, "the accepted catalog cannot be recorded in the data directory; trying again every second");
+            }
+        }
+        self.is_save_owed = result.is_err();
+    }
+
+    /// True when the last awaited peer has just agreed.
+    fn hear_peers(&mut self) -> bool {
+        let Some(survey) = &self.survey else {
+            return false;
+        };
+        for (peer, answer) in survey.answers() {
+            match answer {
+                Answer::Agrees => {
+                    self.objections.remove(&peer);
+                    self.guard.on_agreed(self.watch.running(), peer.as_str());
+                }
+                Answer::Objects(why) => drop(self.objections.insert(peer, why)),
+                Answer::Silent(why) => tracing::debug!(%peer, why, "no answer about the placement"),
+            }
+        }
+        if self.guard.has_joined() {
+            tracing::info!("every other broker has confirmed the placement");
+            self.survey = None;
+        }
+        self.guard.has_joined()
+    }
+
+    fn report_waiting(&mut self, now: Instant) {
+        let is_early = now < self.started + SILENCE_HOLD;
+        let why = self.survey.is_some().then(|| self.why_waiting());
+        match why
+            .as_ref()
+            .filter(|_| is_early || !self.objections.is_empty())
+        {
+            Some(why) => self.state.hold(HOLD, why),
+            None => self.state.release(HOLD),
+        }
+        if !is_early && why != self.waiting {
+            if let Some(why) = &why {
+                tracing::warn!("{why}");
+            }
+            self.waiting = why;
+            self.publish();
+        }
+    }
+
+    fn why_waiting(&self) -> String {
+        let peers = self.guard.awaited(self.running()).into_iter().map(|peer| {
+            let why = self.objections.get(&peer.node_id);
+            format!(
+                "{} {}",
+                peer.node_id,
+                why.map_or("has not answered", String::as_str)
+            )
+        });
+        format!(
+            "this data directory is new, so the shards that hashing gives it stay closed until every other \
+             broker confirms that it leads them: {}; start every broker with the same catalog (after adding a \
+             node, run `felix-uring catalog pin` on it), or open them empty with `felix-uring catalog accept`",
+            peers.collect::<Vec<_>>().join(", ")
+        )
+    }
+
+    fn publish(&self) {
+        let mut snapshot = catalog_snapshot(self.running(), &self.node, self.version);
+        snapshot.error = self.refusal.clone().or_else(|| self.waiting.clone());
+        self.state.publish_catalog(snapshot);
+    }
+
+    fn mono(&self, now: Instant) -> MonoTime {
+        MonoTime::ZERO + now.saturating_duration_since(self.started)
+    }
+}

@@ -1,0 +1,18 @@
+//! Starts and stops a broker, and runs its control threads: data directories, identity, catalog and signals.
+
+mod data_dir;
+mod dir_writer;
+mod disk_watch;
+pub(crate) mod disks;
+pub(crate) mod identity;
+mod member;
+pub(crate) mod recover;
+mod resolver;
+mod secret;
+mod serve;
+mod settings;
+mod signals;
+mod watch;
+
+pub(crate) use serve::{catalog_snapshot, preflight_report};
+pub use serve::{serve, ServeError, ServeSummary};

@@ -1,0 +1,477 @@
+//! Starting a broker.
+//!
+//! The main thread is the control thread: it starts the cores, hands them new catalogs and peer
+//! addresses, and turns signals into an orderly stop. It never touches the data path.
+
+use std::net::SocketAddr;
+use std::sync::mpsc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::host::catalog_outbox::INBOX_CAPACITY;
+use shard_executor::rt::{CoreHandle, CoreSpec};
+use shard_executor::topology::{
+    place, place_oversubscribed, usable_cpus, use_control_cpus, CoreRequest, Placement, Topology,
+};
+use shard_executor::{inbox, InboxSender, Mesh, StallMonitor};
+
+use super::data_dir::DataDirWatch;
+use super::disk_watch::DiskWatch;
+use super::disks::Disks;
+use super::identity::{origin, CatalogKeeper};
+use super::member::Membership;
+use super::recover::recover;
+use super::resolver::Resolver;
+use super::signals::Signals;
+use super::{data_dir, secret, settings};
+use crate::admin::{AdminServer, CatalogSnapshot, DiskLayout, Guard, NodeInfo, SharedState};
+use crate::catalog::Catalog;
+use crate::config::{Config, CoreSelection, Loaded};
+use crate::event_loop::Control;
+use crate::host::{CoreEnd, CoreParts, Launch};
+use crate::ids::NodeId;
+use crate::metrics::{CoreMetrics, MetricsHub};
+use crate::preflight::{self, Demand, PreflightInput};
+use crate::quic::{bind_reuseport, ServerTls};
+use crate::tls::{CertWatch, ClientTls, ExpiryWatch};
+
+/// Why a broker did not start or did not end in order.
+#[derive(Debug, thiserror::Error)]
+pub enum ServeError {
+    /// The host lacks something; the text says what and how to mend it.
+    #[error("{0}")]
+    HostUnfit(String),
+    /// The catalog or the node id contradicts what is on this broker's disk.
+    #[error("{0}")]
+    CatalogTooOld(String),
+    /// A part could not be started.
+    #[error("{0}")]
+    Start(String),
+    /// Data on disk is damaged in a way the broker must not work around.
+    #[error("{0}")]
+    Damaged(String),
+    /// The stop did not finish what was accepted; the parts that were cut.
+    #[error("stopped with unfinished work:\n  {}", .0.join("\n  "))]
+    Unfinished(Vec<String>),
+}
+
+/// How an orderly run ended.
+#[derive(Debug, Clone)]
+pub struct ServeSummary {
+    /// From the last core that came up to the first signal.
+    pub served_for: Duration,
+}
+
+/// Runs a broker until a signal stops it. Blocks the calling thread, which becomes the control
+/// thread.
+///
+/// # Errors
+/// When the host is unfit, a part cannot start, or the stop had to cut unfinished work.
+pub fn serve(mut loaded: Loaded) -> Result<ServeSummary, ServeError> {
+    shard_executor::install_panic_exit();
+    let signals = Signals::install()?;
+    crate::logging::start_writer()
+        .map_err(|error| start_error("cannot start the log writer", &error))?;
+    for warning in &loaded.warnings {
+        tracing::warn!("{warning}");
+    }
+    let config = &mut loaded.config;
+    Disks::find(&config.data_dirs())?.check_whole()?;
+    check_host(config)?;
+    let disks = Disks::open(&config.data_dirs(), config.executor.cores.count())?;
+    config.data_dir = disks.main().to_owned();
+    match Broker::start(loaded, &disks, &signals)? {
+        Some(broker) => {
+            keep_freed_memory();
+            broker.watch_until_stopped(&signals)
+        }
+        None => Ok(ServeSummary {
+            served_for: Duration::ZERO,
+        }),
+    }
+}
+
+/// glibc returns the memory of large frames to the kernel as they are freed, and the next ones fault
+/// it in again. With this a thread keeps up to 32 MiB.
+fn keep_freed_memory() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: sets two thresholds under the allocator's own lock.
+    unsafe {
+        libc::mallopt(libc::M_MMAP_THRESHOLD, 32 << 20);
+        libc::mallopt(libc::M_TRIM_THRESHOLD, 32 << 20);
+    }
+}
+
+pub(super) fn start_error(what: &str, error: &dyn std::fmt::Display) -> ServeError {
+    ServeError::Start(format!("{what}: {error}"))
+}
+
+fn core_request(selection: &CoreSelection) -> CoreRequest {
+    match selection {
+        CoreSelection::Count(count) => CoreRequest::Count(*count),
+        CoreSelection::List(cpus) => CoreRequest::List(cpus.clone()),
+    }
+}
+
+/// Whether the host has what a broker of this configuration needs.
+pub(crate) fn preflight_report(config: &Config) -> preflight::PreflightReport {
+    let (cores, storage) = (config.executor.cores.count(), &config.storage);
+    let share = settings::CoreShare::new(&config.client, cores);
+    let mut data_dirs = config.data_dirs();
+    // `check` may be given none.
+    data_dirs.retain(|dir| !dir.as_os_str().is_empty());
+    let input = PreflightInput::new(
+        data_dirs.first().cloned(),
+        core_request(&config.executor.cores),
+        config.executor.queue_depth as usize,
+    );
+    let demand = Demand {
+        cores: cores as u64,
+        oversubscribe: config.oversubscribe,
+        data_dirs,
+        log_bytes_per_core: (storage.recent_bytes + storage.max_queued_bytes) as u64,
+        client_bytes_per_core: (share.buffered_bytes + share.queued_bytes) as u64,
+        segment_bytes: storage.segment_bytes,
+        prewritten_segments: storage.prewritten_segments as u64,
+        reserve_bytes: storage.reserve_bytes,
+    };
+    preflight::run_for(&input, &demand)
+}
+
+fn check_host(config: &Config) -> Result<(), ServeError> {
+    preflight::raise_soft_limits();
+    for dir in config.data_dirs() {
+        data_dir::create(&dir).map_err(|error| {
+            start_error(
+                &format!("cannot create the data directory {}", dir.display()),
+                &error,
+            )
+        })?;
+        if let Some(warning) = data_dir::open_to_others(&dir) {
+            tracing::warn!("{warning}");
+        }
+    }
+    let report = preflight_report(config);
+    for check in report.with_status(preflight::Status::Warn) {
+        tracing::warn!(check = check.name, "{}", check.cause);
+    }
+    match report.failure_message() {
+        Some(message) => Err(ServeError::HostUnfit(message)),
+        None => Ok(()),
+    }
+}
+
+type CoreResult = Result<CoreEnd, String>;
+
+pub(super) enum CatalogSource {
+    File(Box<CatalogKeeper>),
+    Etcd(Membership),
+}
+
+pub(super) struct WatchedDir {
+    pub watch: DataDirWatch,
+    pub cores: Vec<usize>,
+    /// Why those cores take no more writes, once it is gone.
+    pub lost: Option<String>,
+}
+
+/// A broker whose cores run.
+pub(super) struct Broker {
+    pub(super) shutdown_deadline: Duration,
+    pub(super) state: Arc<SharedState>,
+    pub(super) admin: AdminServer,
+    pub(super) cores: Vec<CoreHandle<CoreResult>>,
+    pub(super) senders: Vec<InboxSender<Control>>,
+    pub(super) ended: mpsc::Receiver<usize>,
+    pub(super) cut: mpsc::Receiver<String>,
+    pub(super) stalls: StallMonitor,
+    pub(super) catalog: CatalogSource,
+    pub(super) certificates: Vec<CertWatch>,
+    pub(super) data_dirs: Vec<WatchedDir>,
+    _disk_watch: DiskWatch,
+    pub(super) resolver: Resolver,
+    pub(super) expiry: ExpiryWatch,
+    pub(super) ready_since: Instant,
+}
+
+impl Broker {
+    /// `None` if a stop signal came while it waited for etcd.
+    fn start(loaded: Loaded, disks: &Disks, signals: &Signals) -> Result<Option<Self>, ServeError> {
+        let Loaded {
+            config,
+            catalog,
+            peer_tls,
+            client_tls,
+            ..
+        } = loaded;
+        let core_count = config.executor.cores.count();
+        let now = Instant::now();
+        let metrics: Vec<Arc<CoreMetrics>> = (0..core_count).map(|_| Arc::default()).collect();
+        let state = SharedState::new(
+            node_info(&config, core_count),
+            MetricsHub::new(metrics.clone()),
+        );
+        state.publish_catalog(catalog_snapshot(&catalog.catalog, &config.node_id, 1));
+        let admin_tls = (config.admin)
+            .load_tls(Some(&peer_tls), crate::host::wall_us() / 1_000_000)
+            .map_err(|faults| ServeError::Start(format!("admin-cert: {}", faults[0])))?;
+        let guard = Guard::new(
+            admin_tls.as_ref().map(|it| Arc::clone(it.without_alpn())),
+            config.admin.token_file.clone(),
+        );
+        let admin = AdminServer::start_guarded(config.admin_listen, Arc::clone(&state), guard)
+            .map_err(|error| {
+                start_error(
+                    &format!("cannot listen on admin-listen {}", config.admin_listen),
+                    &error,
+                )
+            })?;
+        let placement = placement(&config)?;
+        let mut sockets = bind(&config)?;
+        let keys = secret::load_or_create(&config.data_dir).map_err(|error| {
+            start_error(
+                "cannot read or write the QUIC secret in the data directory",
+                &error,
+            )
+        })?;
+        let recovered = recover(&config, core_count, &state)?;
+        disks.copy_meta()?;
+        let origin = origin::admit(&config, &catalog.catalog)?;
+        let data_dirs = watch_dirs(&config, disks, &state)?;
+        // Not earlier: recovery may use every CPU.
+        if let Err(error) = use_control_cpus(&placement.control) {
+            tracing::warn!(%error, "control threads stay unpinned");
+        }
+        let (senders, inboxes): (Vec<_>, Vec<_>) =
+            (0..core_count).map(|_| inbox(INBOX_CAPACITY)).unzip();
+        let (catalog, in_force) = if let Some(etcd) = &config.etcd {
+            match Membership::join(&config, etcd, &recovered, &state, &senders, signals)? {
+                Some((membership, first)) => (CatalogSource::Etcd(membership), first),
+                None => return Ok(None),
+            }
+        } else {
+            let keeper = CatalogKeeper::open(&config, catalog, &recovered, &peer_tls, &state)?;
+            let first = keeper.in_force();
+            (CatalogSource::File(Box::new(keeper)), first)
+        };
+        origin.store(&config.data_dir);
+        (state.agreement.streams_outlive_tokens).get_or_init(|| config.streams_outlive_tokens);
+        (state.agreement.busy_tenant_percent).get_or_init(|| config.busy_tenant_percent);
+        let settings = Arc::new(settings::core_settings(&config));
+        let peer_tls = Arc::new(peer_tls);
+        let server_tls = match config.client.require_alpn {
+            true => ServerTls::Strict(Arc::clone(client_tls.with_alpn())),
+            false => ServerTls::AlpnOptional {
+                with_alpn: Arc::clone(client_tls.with_alpn()),
+                without_alpn: Arc::clone(client_tls.without_alpn()),
+            },
+        };
+        export_certificate(&config, &client_tls)?;
+        let (ended_tx, ended) = mpsc::channel();
+        let (cut_tx, cut) = mpsc::channel();
+        let (ready_tx, ready) = mpsc::channel();
+        let mut cores = Vec::with_capacity(core_count);
+        let dial_from = SocketAddr::new(config.internal_listen.ip(), 0);
+        for (index, (port, inbox)) in Mesh::new(core_count, config.executor.lane_capacity)
+            .into_iter()
+            .zip(inboxes)
+            .enumerate()
+        {
+            let (client_socket, internal_socket) = sockets.remove(0);
+            let parts = CoreParts {
+                index: index as u16,
+                settings: Arc::clone(&settings),
+                catalog: Arc::clone(&in_force),
+                client_tls: server_tls.clone(),
+                peer_tls: Arc::clone(&peer_tls),
+                keys: keys.clone(),
+                client_socket,
+                internal_socket,
+                dial_from,
+                port,
+                inbox,
+                metrics: Arc::clone(&metrics[index]),
+                state: Arc::clone(&state),
+                cut: cut_tx.clone(),
+            };
+            let spec = CoreSpec {
+                cpu: placement.data.get(index).copied(),
+                ring_depth: config.executor.queue_depth as usize,
+                preempt_ms: config.executor.preempt.as_millis() as u64,
+                ..CoreSpec::new(index)
+            };
+            let launch = Launch {
+                storage: settings::storage_config(&config, index as u16),
+                recovered: Arc::clone(&recovered),
+                groups: config.groups,
+                regroup_after: config.regroup_after,
+                delete_unassigned_after: config.delete_unassigned_after,
+                ready: ready_tx.clone(),
+                ended: ended_tx.clone(),
+            };
+            let core = launch
+                .spawn(spec, parts)
+                .map_err(|error| ServeError::Start(error.to_string()))?;
+            cores.push(core);
+        }
+        for _ in 0..core_count {
+            let ended = |_| Err("a core ended before it was ready".to_owned());
+            let outcome = ready.recv().unwrap_or_else(ended);
+            outcome.map_err(ServeError::Start)?;
+        }
+        // The cores have entered their directories in it.
+        disks.copy_meta()?;
+        if let CatalogSource::Etcd(membership) = &catalog {
+            membership.serve();
+        }
+        let watched = cores
+            .iter()
+            .map(|core| (core.core_index(), core.heartbeat()))
+            .collect();
+        let counted = metrics.clone();
+        let stalls = StallMonitor::start(config.executor.stall, watched, move |event| {
+            if let shard_executor::stall::StallEvent::Stalled { core, .. } = event {
+                counted[core].stalls.add_shared(1);
+            }
+        })
+        .map_err(|error| start_error("cannot start the stall monitor", &error))?;
+        let admin_watch = admin_tls.and_then(|it| it.watch(now));
+        let certificates = [peer_tls.watch(now), client_tls.watch(now), admin_watch]
+            .into_iter()
+            .flatten()
+            .collect();
+        let resolver = Resolver::start(config.node_id.clone())
+            .map_err(|error| start_error("cannot start the resolver", &error))?;
+        let disk_watch = DiskWatch::start(&state, config.disk_stall)
+            .map_err(|error| start_error("cannot start to watch the disks", &error))?;
+        state.release_start();
+        tracing::info!(node = %config.node_id, cores = core_count, client = %config.client_listen, internal = %config.internal_listen, admin = %config.admin_listen, "ready");
+        Ok(Some(Self {
+            shutdown_deadline: config.shutdown_deadline,
+            state,
+            admin,
+            cores,
+            senders,
+            ended,
+            cut,
+            stalls,
+            catalog,
+            certificates,
+            data_dirs,
+            _disk_watch: disk_watch,
+            resolver,
+            expiry: ExpiryWatch::new(client_tls, peer_tls),
+            ready_since: Instant::now(),
+        }))
+    }
+}
+
+fn watch_dirs(
+    config: &Config,
+    disks: &Disks,
+    state: &SharedState,
+) -> Result<Vec<WatchedDir>, ServeError> {
+    state.agreement.grace.get_or_init(|| config.retention_grace);
+    let layout = state.disks.get_or_init(|| DiskLayout {
+        dirs: disks.layout(config.executor.cores.count()),
+        min_free_bytes: config.storage.reserve_bytes + config.storage.segment_bytes,
+    });
+    let mut watched: Vec<WatchedDir> = Vec::new();
+    for (dir, cores) in &layout.dirs {
+        let watch = DataDirWatch::new(dir, Instant::now())
+            .map_err(|error| start_error("cannot look at the data directory", &error))?;
+        if cores.is_empty() {
+            tracing::warn!("no core writes to {}; raise cores", dir.display());
+        }
+        if watched
+            .iter()
+            .any(|other| other.watch.device() == watch.device())
+        {
+            tracing::warn!(
+                "{} is on the same file system as another data directory; is its disk mounted?",
+                dir.display()
+            );
+        }
+        watched.push(WatchedDir {
+            watch,
+            cores: cores.clone(),
+            lost: None,
+        });
+    }
+    Ok(watched)
+}
+
+/// Hands clients the certificate that was made at this start.
+fn export_certificate(config: &Config, tls: &ClientTls) -> Result<(), ServeError> {
+    match (tls.self_signed_pem(), &config.tls_cert_export) {
+        (Some(pem), Some(path)) => std::fs::write(path, pem).map_err(|error| {
+            let what = format!("cannot write tls-cert-export {}", path.display());
+            start_error(&what, &error)
+        })?,
+        (Some(_), None) => tracing::warn!(
+            "clients cannot verify this broker: set client-cert and client-key, or tls-cert-export"
+        ),
+        (None, Some(_)) => tracing::warn!("tls-cert-export is ignored because client-cert is set"),
+        (None, None) => {}
+    }
+    Ok(())
+}
+
+fn placement(config: &Config) -> Result<Placement, ServeError> {
+    let topology = Topology::read_host()
+        .map_err(|error| start_error("cannot read the CPU topology", &error))?;
+    let allowed =
+        usable_cpus(&topology).map_err(|error| start_error("cannot read the CPU set", &error))?;
+    let place = if config.oversubscribe {
+        place_oversubscribed
+    } else {
+        place
+    };
+    place(&core_request(&config.executor.cores), &topology, &allowed)
+        .map_err(|error| ServeError::HostUnfit(error.to_string()))
+}
+
+type CoreSockets = (std::net::UdpSocket, std::net::UdpSocket);
+
+fn bind(config: &Config) -> Result<Vec<CoreSockets>, ServeError> {
+    let cores = config.executor.cores.count() as u16;
+    let bind = |what: &str, addr: SocketAddr| {
+        bind_reuseport(addr, cores)
+            .map_err(|error| start_error(&format!("cannot listen on {what} {addr}"), &error))
+    };
+    let clients = bind("client-listen", config.client_listen)?;
+    let internal = bind("internal-listen", config.internal_listen)?;
+    Ok(clients.into_iter().zip(internal).collect())
+}
+
+fn node_info(config: &Config, cores: usize) -> NodeInfo {
+    NodeInfo {
+        node_id: config.node_id.to_string(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        cores,
+        client_addr: config.client_listen.to_string(),
+        internal_addr: config.internal_listen.to_string(),
+        data_dir: config.data_dir.display().to_string(),
+        config: serde_json::Value::String(config.print()),
+    }
+}
+
+pub(crate) fn catalog_snapshot(catalog: &Catalog, me: &NodeId, version: u64) -> CatalogSnapshot {
+    let me = catalog.node_by_id(me.as_str());
+    let assignments = || {
+        catalog
+            .sharded()
+            .iter()
+            .flat_map(|spec| spec.assignments.iter())
+    };
+    CatalogSnapshot {
+        path: catalog.source().display().to_string(),
+        version,
+        max_generation: assignments().map(|a| a.generation.0).max().unwrap_or(0),
+        nodes: catalog.nodes().len() as u64,
+        streams: catalog.streams().count() as u64,
+        caches: catalog.caches().count() as u64,
+        shards_led: assignments().filter(|a| Some(a.leader()) == me).count() as u64,
+        error: None,
+    }
+}

@@ -1,0 +1,42 @@
+//! All QUIC of one core: a [`Pump`] drives quinn-proto over UDP sockets.
+//!
+//! The pump owns sockets, connections, timers and send queues. It knows nothing of application frames, requests or
+//! shards: it reports events and takes commands. It is single-threaded, takes time as an argument and does I/O only
+//! through the [`DatagramIo`] trait, so that tests can run two pumps on virtual time.
+//!
+//! Invariants: a connection id names its core, and a datagram is processed only by the core that owns its connection;
+//! every send error is counted; work per turn, connections and handshakes are bounded.
+
+mod buffers;
+mod commands;
+mod conn;
+mod handshakes;
+mod hello;
+mod keys;
+mod outbox;
+pub mod probe;
+mod pump;
+mod receive;
+mod report;
+mod send_queue;
+mod settings;
+mod socket;
+mod wait;
+
+pub use crate::transport::{
+    CloseReason, ConnId, ConnStats, EndpointId, PumpEvent, Read, ReadEnd, Refuser, SetupError,
+    Side, StrayDatagram, StreamError, StreamId, StreamMap, TransportSettings,
+    LARGEST_PROBED_UDP_PAYLOAD_BYTES, MAX_HELLO_BYTES,
+};
+pub use keys::{SharedKeys, CID_BYTES};
+pub use outbox::SendCounters;
+pub use pump::{EndpointSpec, Pump, PumpCounters};
+pub use settings::{
+    client_config, PumpConfig, ServerSetup, ServerTls, ETHERNET_UDP_PAYLOAD_BYTES,
+    MAX_UDP_PAYLOAD_BYTES,
+};
+pub use socket::{bind_reuseport, bind_udp, DatagramIo, UdpIo};
+pub use wait::SPIN_BUDGET;
+
+#[cfg(test)]
+mod contention_tests;

@@ -1,0 +1,52 @@
+//! Converts the answers that clients get into the outcomes that the checkers know.
+
+use crate::check::Ended;
+use crate::proto::cache::{CacheFailure, CacheReply};
+use crate::proto::group::{Delivered, GroupInfo, GroupRefusal, GroupReply};
+use crate::wire::client::{Answer, Refusal, RetryClass};
+
+pub(super) fn failed(refusal: &Refusal) -> Ended {
+    match refusal.class() {
+        Some(RetryClass::OutcomeUnknown) => Ended::Indeterminate,
+        _ => Ended::Refused,
+    }
+}
+
+pub(super) fn cache_outcome(answer: Answer) -> Ended {
+    Ended::Cached(match answer {
+        Answer::CacheOk(_) => CacheReply::Stored,
+        Answer::CacheValue(it) => CacheReply::Value(it.value.map(|blob| blob.0)),
+        Answer::CounterValue(it) => CacheReply::Sum(it.value),
+        Answer::ErrorAnswer(error) => return failed(&error.into()),
+        other => panic!("I40: {other:?} answers a cache request"),
+    })
+}
+
+/// Converts the answer to a consumer group request. Records, dead-letter lists and group descriptions keep their
+/// content; any other success becomes `GroupReply::Settled`, which has none.
+pub(super) fn group_outcome(answer: Answer) -> Result<GroupReply, GroupRefusal> {
+    Ok(match answer {
+        Answer::GroupRecords(it) => {
+            let records = it.records.into_iter().map(|it| Delivered {
+                offset: it.offset,
+                payload: it.payload.0,
+                attempts: it.attempts,
+                skipped_before: it.skipped_before,
+                time_us: it.timestamp_micros,
+                publisher: it.publisher,
+            });
+            GroupReply::Records(records.collect())
+        }
+        Answer::GroupDeadLetterList(it) => GroupReply::DeadLetters(it.offsets),
+        Answer::GroupInfo(it) => GroupReply::Info(GroupInfo {
+            committed: it.committed,
+            tail: it.tail,
+            in_flight: it.in_flight,
+            owed: it.owed,
+            dead_letters: it.dead_letters,
+        }),
+        Answer::ErrorAnswer(_) => return Err(GroupRefusal::Busy),
+        Answer::NotLeader(_) => return Err(GroupRefusal::Log(CacheFailure::Moved)),
+        _ => GroupReply::Settled,
+    })
+}

@@ -1,0 +1,130 @@
+//! The configuration of a simulated broker. Its limits are so low that a few dozen short records reach them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::event_loop::host::Limits;
+use crate::event_loop::{RebuildBudget, Settings};
+use crate::ids::NodeId;
+use crate::proto::cache::CompactionLimits;
+use crate::proto::client_session::StreamLimits;
+use crate::proto::group::GroupLimits;
+use crate::proto::peer::LinkLimits;
+use crate::proto::replication::leader::ShipLimits;
+use crate::proto::stream::IndexLimits;
+use crate::proto::subscription::SubscriptionLimits;
+use crate::random::Choices;
+use crate::transport::TransportSettings;
+
+/// Consumer group limits and timeouts, small enough that a run reaches each of them within seconds.
+pub const GROUP_LIMITS: GroupLimits = GroupLimits {
+    claim: Duration::from_millis(400),
+    longest_claim: Duration::from_secs(5),
+    attempts: 3,
+    longest_wait: Duration::from_millis(500),
+    poll_records: 4,
+    poll_bytes: 64,
+    poll_reads: 3,
+    unsettled: 6,
+    dead_letters: 5,
+    waiting_polls: 4,
+    idle: Duration::from_secs(2),
+    write_retry: Duration::from_millis(100),
+};
+
+const COMPACTION: CompactionLimits = CompactionLimits {
+    ratio: 2,
+    floor_bytes: 100,
+    batch: 3,
+    read_bytes: 128,
+    bytes_per_s: u64::MAX,
+    rounds: 3,
+    failures: 40,
+};
+
+pub(super) fn limits(
+    choices: &mut Choices,
+    is_hurried: bool,
+    has_old_nodes: bool,
+    has_checkpoints: bool,
+) -> Limits {
+    let mut stream_index = IndexLimits {
+        first_range: 2,
+        ..IndexLimits::default()
+    };
+    if has_checkpoints {
+        (stream_index.hint_bytes, stream_index.checkpoint_bytes) = (1, 100);
+    }
+    Limits {
+        // Brokers of an old release cannot read a compaction copy that carries the cache key's original version.
+        copies_keep_versions: !has_old_nodes,
+        stream_index,
+        lease: Limits::default().lease / if is_hurried { 2 } else { 1 },
+        housekeeping_period: Duration::from_millis(choices.between(200, 600)),
+        subscriptions: SubscriptionLimits {
+            in_flight_bytes: 120,
+            batch_bytes: 60,
+            held_back_batch_bytes: 15,
+        },
+        cache_value_bytes: *choices.pick(&[12, 1 << 20]),
+        groups: GROUP_LIMITS,
+        value_compaction: COMPACTION,
+        counter_compaction: COMPACTION,
+        expire_quantum: 2,
+        multi_publish_from: 1,
+        bulk_piece_bytes: *choices.pick(&[40, 1 << 20]),
+        ..Limits::default()
+    }
+}
+
+/// Lifts the limits that would hold a flood back before it has used up a core's time.
+pub(super) fn widen(settings: &mut Settings) {
+    settings.link_limits = LinkLimits::default();
+    settings.ship_limits = ShipLimits::default();
+    settings.peer_inbound_in_flight = 1024;
+    settings.bulk_queued_bytes = 1 << 20;
+    settings.client_queued_bytes = 1 << 20;
+}
+
+pub(super) fn settings(node_id: NodeId, cores: usize, choices: &mut Choices) -> Settings {
+    Settings {
+        node_id,
+        cores: cores as u16,
+        client_transport: TransportSettings::client_facing(),
+        peer_transport: TransportSettings::peer_link(),
+        link_limits: LinkLimits {
+            in_flight: 24,
+            request_timeout: Duration::from_millis(*choices.pick(&[500, 5_000])),
+            ..LinkLimits::default()
+        },
+        forward_limits: Default::default(),
+        auth_timeout: Duration::from_secs(10),
+        peer_greeting_timeout: Duration::from_secs(2),
+        bulk_queued_bytes: *choices.pick(&[1, 1 << 20]),
+        peer_inbound_in_flight: *choices.pick(&[16, 1024]),
+        max_peer_connections: 256,
+        max_peer_connections_per_node: 64,
+        client_in_flight_bytes: 1 << 20,
+        max_client_frame_bytes: 1 << 20,
+        max_subscriptions: 64,
+        client_buffered_bytes: 1 << 20,
+        client_queued_bytes: *choices.pick(&[100, 1 << 20]),
+        spin: Duration::ZERO,
+        max_client_connections: 64,
+        stream_limits: StreamLimits {
+            answer_timeout: Duration::from_millis(9_500),
+            ..StreamLimits::default()
+        },
+        drain_patience: Duration::from_secs(10),
+        token_cache_entries: 4,
+        ship_limits: ShipLimits {
+            batch_records: choices.between(1, 6) as u32,
+            ..ShipLimits::default()
+        },
+        rebuilds: Arc::new(RebuildBudget::new(1)),
+        suspect_after: Duration::from_secs(1),
+        in_sync_patience: Duration::from_millis(100),
+        quorum_timeout: Duration::from_millis(*choices.pick(&[1_000, 5_000])),
+        retention: Default::default(),
+    }
+}

@@ -1,0 +1,188 @@
+//! Read-only queries of a simulated core's state, for the simulated operator, subscribers and checkers.
+
+use bytes::Bytes;
+
+use super::Core;
+use crate::disk::{LogKey, SimLog};
+use crate::env::Env;
+use crate::ids::Offset;
+use crate::proto::replication::leader::{
+    HaltedReplica, HeldBackBy, Readable, ShardLeader, ShownMark,
+};
+use crate::proto::subscription::Readable as Bounds;
+
+/// The outcome of a subscriber's read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReaderAnswer {
+    NotOwner,
+    /// The log has failed or is damaged.
+    Failed,
+    /// No record is readable at that offset yet.
+    Waits,
+    Trimmed {
+        base: u64,
+    },
+    /// Records may be read, all below `end`.
+    Reads {
+        end: u64,
+    },
+}
+
+impl Core {
+    pub(crate) fn leader(&self, shard: usize) -> Option<&ShardLeader> {
+        self.running
+            .as_ref()?
+            .event_loop
+            .leader(&self.shards[shard])
+    }
+
+    /// Whether this process leads the shard, at any generation.
+    pub fn leads_any(&self, env: &Env, shard: usize) -> bool {
+        let view = self.view;
+        view.is_some_and(|view| env.catalog.assignment(view, shard).leader == self.at.node)
+    }
+
+    /// The commit offset of a shard that this core leads.
+    pub fn mark(&self, shard: usize) -> Option<u64> {
+        self.leader(shard)?.mark()
+    }
+
+    /// The lag of the slowest follower, in records; `None` if a follower is halted or this core is not the leader.
+    pub fn lag(&self, shard: usize) -> Option<u64> {
+        let leader = self.leader(shard)?;
+        leader.halted().next().is_none().then(|| leader.lag())
+    }
+
+    /// Whether this core takes writes of a replicated shard at that generation.
+    pub fn leads_openly(&self, shard: usize, generation: u64) -> bool {
+        self.leader(shard)
+            .is_some_and(|it| it.generation().0 == generation && it.is_open())
+    }
+
+    /// The writes that the event loop has begun and ended.
+    pub(crate) fn write_counts(&self) -> (u64, u64) {
+        let running = self.running.as_ref();
+        running.map_or((0, 0), |it| it.event_loop.write_counts())
+    }
+
+    /// The offset below which the event loop lets retention trim a log.
+    pub fn may_forget_below(&self, key: LogKey) -> u64 {
+        self.journal.retention_bound(key)
+    }
+
+    /// A follower's current generation, and the offset below which its retention may trim. `None` on the leader, or if
+    /// nothing may be trimmed.
+    pub fn follower_may_forget_below(&self, env: &Env, key: LogKey) -> Option<(u64, u64)> {
+        let (assignment, bound) = (
+            env.catalog.assignment(self.view?, key.shard),
+            self.may_forget_below(key),
+        );
+        (assignment.leader != self.at.node && bound > 0).then_some((assignment.generation, bound))
+    }
+
+    /// The shard's halted replicas, as the admin endpoint `/replication/halted` lists them.
+    pub(crate) fn halts(&self, shard: usize) -> Vec<HaltedReplica> {
+        self.leader(shard)
+            .map_or(vec![], |it| it.halted().collect())
+    }
+
+    /// The halted replicas of a shard, as text.
+    pub fn halted_replicas(&self, shard: usize) -> Vec<String> {
+        self.halts(shard)
+            .iter()
+            .map(|it| format!("{it:?}"))
+            .collect()
+    }
+
+    /// The work that would keep this core from an orderly stop.
+    pub fn unsettled(&self) -> Option<String> {
+        let event_loop = &self.running.as_ref()?.event_loop;
+        (!event_loop.is_idle()).then(|| event_loop.unfinished().join(", "))
+    }
+
+    /// The part of a shard's stream that readers may see.
+    pub fn readable(&self, env: &Env, shard: usize) -> Readable {
+        let mut shown = ShownMark::default();
+        if let Some(commit) = self.mark(shard) {
+            shown.raise(commit);
+        }
+        let held_back = match env.catalog.needs_majority(shard) {
+            true => HeldBackBy::Mark(shown),
+            false => HeldBackBy::Durability,
+        };
+        Readable::of(held_back, self.journal.durable_tail(stream_of(shard)))
+    }
+
+    /// The range of a shard's stream that a new subscriber may read. `None` if it would be refused.
+    #[deprecated(since = "0.2.0", note = "the simulator does not call it")]
+    pub fn bounds_for_readers(&self, env: &Env, shard: usize) -> Option<Bounds> {
+        let key = stream_of(shard);
+        let is_served = self.leads_any(env, shard)
+            && !self.journal.has_failed()
+            && !self.journal.is_damaged(key);
+        match self.readable(env, shard) {
+            Readable::Below(end) if is_served => Some(Bounds {
+                oldest: Offset(self.journal.seen(key).base()),
+                end: Offset(end),
+                held_end: Offset(self.journal.durable_tail(key)),
+            }),
+            Readable::Below(_) | Readable::NoMark => None,
+        }
+    }
+
+    /// The outcome that a read at offset `from` would have now.
+    #[deprecated(since = "0.2.0", note = "the simulator does not call it")]
+    pub fn answer_reader(&self, env: &Env, shard: usize, from: u64) -> ReaderAnswer {
+        let key = stream_of(shard);
+        let end = self.readable(env, shard).end();
+        let base = self.journal.seen(key).base();
+        if !self.leads_any(env, shard) {
+            ReaderAnswer::NotOwner
+        } else if self.journal.has_failed() || self.journal.is_damaged(key) {
+            ReaderAnswer::Failed
+        } else if from >= end {
+            ReaderAnswer::Waits
+        } else if from < base {
+            ReaderAnswer::Trimmed { base }
+        } else {
+            ReaderAnswer::Reads { end }
+        }
+    }
+
+    /// The durable records in `from..end`, limited to `max_bytes` but at least one. `Err` has the log start offset
+    /// if `from` is trimmed.
+    pub fn read_stream(
+        &self,
+        shard: usize,
+        (from, end): (u64, u64),
+        max_bytes: usize,
+    ) -> Result<Vec<Bytes>, u64> {
+        let seen = self.journal.seen(stream_of(shard));
+        if from < seen.base() {
+            return Err(seen.base());
+        }
+        let end = end.min(self.journal.durable_tail(stream_of(shard)));
+        let mut bytes = 0;
+        let mut records: Vec<Bytes> = Vec::new();
+        for record in (from..end).map_while(|offset| seen.record(offset)) {
+            bytes += record.len();
+            if bytes > max_bytes && !records.is_empty() {
+                break;
+            }
+            records.push(record.clone());
+        }
+        Ok(records)
+    }
+}
+
+pub fn stream_of(shard: usize) -> LogKey {
+    LogKey::new(shard, SimLog::Stream)
+}
+
+/// The logs a shard has.
+pub fn logs_of_shard(env: &Env, shard: usize) -> Vec<LogKey> {
+    let logs = crate::proto::replication::types::logs_of(env.catalog.shards[shard].id.kind);
+    logs.iter()
+        .map(|log| LogKey::new(shard, SimLog::of(*log)))
+        .collect()
+}

@@ -1,0 +1,343 @@
+//! The event loop's `Storage` trait, implemented on the simulated disk.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use storage_uring::sim::violation::broken;
+use storage_uring::{
+    AppendError, Completion, ControlEvent, LogError, LogKind, LogName, LogRef, LogView, Loss,
+    MachineStats, ReadBatch, ReadError, Retention, StorageStats, Trim,
+};
+
+use super::machine::{key_of, number, Disk, Observed, SimStorage};
+use super::{Change, LogKey, Operation, SimLog};
+use crate::catalog::node_index;
+use crate::event_loop::host::Storage;
+use crate::ids::{ShardId, ShardKind};
+
+/// For each [`SimLog`], in declaration order: the storage's kind for that log, and the kind of shard that has it.
+pub(super) const KINDS: [(SimLog, LogKind, ShardKind); 5] = [
+    (SimLog::Stream, LogKind::Stream, ShardKind::Stream),
+    (SimLog::Cache, LogKind::Cache, ShardKind::Cache),
+    (SimLog::GroupCursors, LogKind::Cursors, ShardKind::Stream),
+    (
+        SimLog::GroupDeadLetters,
+        LogKind::DeadLetters,
+        ShardKind::Stream,
+    ),
+    (SimLog::Counters, LogKind::Counters, ShardKind::Cache),
+];
+
+impl Disk {
+    pub(super) fn key(&self, log: LogRef) -> LogKey {
+        key_of(self.sim.machine.log_name(log).shard)
+    }
+
+    fn number_of(&self, name: &LogName) -> Option<u32> {
+        let (log, _, kind) = KINDS.into_iter().find(|row| row.1 == name.kind)?;
+        let is_named = |id: &ShardId| {
+            (id.kind, id.shard, id.name.as_str()) == (kind, name.shard, &name.name)
+                && id.tenant.as_str() == name.tenant
+        };
+        let shard = self.shards.iter().position(is_named)?;
+        Some(number(LogKey { shard, log }))
+    }
+
+    fn name(&self, log: LogRef) -> LogName {
+        let key = self.key(log);
+        let id = &self.shards[key.shard];
+        LogName {
+            kind: KINDS[key.log as usize].1,
+            tenant: id.tenant.as_str().into(),
+            namespace: id.namespace.as_str().into(),
+            name: id.name.as_str().into(),
+            shard: id.shard,
+        }
+    }
+
+    fn count_read(&self, batch: &ReadBatch) {
+        self.steps.add(batch.records.iter().map(Bytes::len).sum());
+    }
+
+    pub(super) fn read(
+        &mut self,
+        log: LogRef,
+        offset: u64,
+        max_bytes: usize,
+    ) -> Result<ReadBatch, ReadError> {
+        let (key, base) = (self.key(log), self.sim.machine.base(log));
+        if self.sim.machine.damage(log).is_some() {
+            return Err(ReadError::LogDamaged);
+        }
+        if offset < base {
+            return Err(ReadError::Trimmed { offset, base });
+        }
+        let batch = self.sim.read(log, offset, max_bytes).inspect_err(|error| {
+            if !self.rotten.contains(&key) {
+                broken(5, format_args!("{key:?} at {offset}: {error}"));
+            }
+        })?;
+        self.observed.push_back(Observed::Read(key, batch.clone()));
+        Ok(batch)
+    }
+}
+
+impl Storage for SimStorage {
+    fn open_log(&self, name: &LogName) -> Result<LogRef, LogError> {
+        let mut disk = self.disk();
+        let number = disk.number_of(name).expect("a shard of the catalog");
+        Ok(disk.sim.log(number))
+    }
+
+    fn holds(&self, name: &LogName) -> bool {
+        let disk = self.disk();
+        disk.number_of(name)
+            .is_some_and(|number| disk.sim.logs.contains_key(&number))
+    }
+
+    fn recovered_logs(&self) -> Vec<LogName> {
+        let disk = self.disk();
+        disk.sim.logs.values().map(|log| disk.name(*log)).collect()
+    }
+
+    fn is_full(&self) -> bool {
+        self.disk().is_full
+    }
+
+    fn append<'a>(
+        &self,
+        (log, _): (LogRef, Option<storage_uring::ReserveUse>),
+        generation: u64,
+        time_us: u64,
+        payloads: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
+        labels: &[(usize, &[u8])],
+        token: u64,
+    ) -> Result<Range<u64>, AppendError> {
+        let (key, first) = (self.key(log), self.tail(log));
+        payloads
+            .clone()
+            .for_each(|it| self.disk().steps.add(it.len()));
+        let records = payloads.map(Bytes::copy_from_slice).collect();
+        let change = Change::Append {
+            generation,
+            first,
+            records,
+        };
+        let labels = labels.iter().map(|(at, it)| (*at, it.to_vec())).collect();
+        self.disk().submit(Operation {
+            key,
+            change,
+            token,
+            time_us: Some(time_us),
+            labels,
+        })?;
+        Ok(first..self.tail(log))
+    }
+
+    fn control(
+        &self,
+        log: LogRef,
+        event: ControlEvent<'_>,
+        _now_us: u64,
+        token: u64,
+    ) -> Result<(), AppendError> {
+        let change = match event {
+            ControlEvent::Truncate(to) => Change::Truncate { to },
+            ControlEvent::Place(base) => Change::Place { base },
+            ControlEvent::Base(base) => Change::RaiseBase { base },
+            ControlEvent::Accept(generation) => Change::Accept { generation },
+            ControlEvent::Begin { generation, leader } => Change::Begin {
+                generation,
+                leader: node_index(leader),
+            },
+        };
+        let key = self.key(log);
+        self.disk().submit(Operation::new(key, change, token))
+    }
+
+    fn note_commit(&self, log: LogRef, offset: u64) {
+        self.disk().sim.machine.note_commit(log, offset);
+    }
+
+    /// Does nothing: the simulator itself starts the queued writes after each turn.
+    fn kick(&self) {}
+
+    fn poll_completions(&self, out: &mut Vec<Completion>) {
+        let mut disk = self.disk();
+        disk.collect();
+        out.append(&mut disk.completions);
+    }
+
+    fn read_recent(&self, log: LogRef, from: u64, max_bytes: usize) -> Option<ReadBatch> {
+        let batch = self.disk().sim.machine.read_recent(log, from, max_bytes)?;
+        self.disk().count_read(&batch);
+        let read = Observed::Read(self.key(log), batch.clone());
+        self.disk().observed.push_back(read);
+        Some(batch)
+    }
+
+    fn start_read(&self, log: LogRef, from: u64, max_bytes: usize, ticket: u64) {
+        self.disk().reads.push((log, from, max_bytes, ticket));
+    }
+
+    fn poll_read(&self) -> Option<(u64, Result<ReadBatch, ReadError>)> {
+        let (ticket, read) = self.disk().finished_reads.pop_front()?;
+        read.iter().for_each(|batch| self.disk().count_read(batch));
+        Some((ticket, read))
+    }
+
+    fn set_retention(&self, log: LogRef, retention: Retention) {
+        self.disk().sim.machine.set_retention(log, retention);
+    }
+
+    fn set_retention_bound(&self, log: LogRef, below: u64) {
+        let retention = self.disk().sim.machine.retention(log);
+        self.set_retention(log, Retention { below, ..retention });
+    }
+
+    fn retention(&self, log: LogRef) -> Retention {
+        self.disk().sim.machine.retention(log)
+    }
+
+    fn set_retention_time(&self, time_us: u64) {
+        let mut disk = self.disk();
+        disk.retention_origin_us = time_us - disk.sim.now_us;
+    }
+
+    fn retention_due(&self, log: LogRef) -> u64 {
+        let due = self.disk().due.get(&log).copied();
+        due.map_or(0, |due| self.durable_tail(log).min(due))
+    }
+
+    fn hold_retention(&self, log: LogRef, from: u64) {
+        self.disk().sim.machine.hold_retention(log, from);
+    }
+
+    fn exempt_from_limit(&self, log: LogRef, bytes: u64) {
+        self.disk().sim.machine.exempt_from_limit(log, bytes);
+    }
+
+    fn bytes_from(&self, log: LogRef, offset: u64) -> u64 {
+        self.disk().sim.machine.bytes_from(log, offset)
+    }
+
+    fn take_trim(&self, log: LogRef) -> Option<Trim> {
+        self.disk().sim.machine.take_trim(log)
+    }
+
+    fn poll_raised(&self, out: &mut Vec<LogRef>) {
+        out.extend(std::iter::from_fn(|| self.disk().sim.machine.poll_raised()));
+    }
+
+    fn base(&self, log: LogRef) -> u64 {
+        self.disk().sim.machine.base(log)
+    }
+
+    fn tail(&self, log: LogRef) -> u64 {
+        self.disk().sim.machine.tail(log)
+    }
+
+    fn durable_tail(&self, log: LogRef) -> u64 {
+        self.disk().sim.machine.durable_tail(log)
+    }
+
+    fn is_settled(&self, log: LogRef) -> bool {
+        self.disk().sim.machine.is_settled(log)
+    }
+
+    fn state(&self, log: LogRef) -> LogView {
+        self.disk().sim.machine.view(log)
+    }
+
+    /// Small, so that reads have to queue.
+    fn queue_depth(&self) -> usize {
+        8
+    }
+
+    fn queued_bytes(&self) -> usize {
+        self.disk().sim.machine.queued_bytes()
+    }
+
+    fn machine_stats(&self) -> MachineStats {
+        self.disk().sim.machine.stats().clone()
+    }
+
+    fn undos(&self) -> u64 {
+        self.disk().sim.machine.stats().undos
+    }
+
+    fn stats(&self) -> StorageStats {
+        StorageStats {
+            machine: self.machine_stats(),
+            failure: self.failure(),
+            ..StorageStats::default()
+        }
+    }
+
+    fn damage(&self, log: LogRef) -> Option<String> {
+        self.disk().sim.machine.damage(log).map(str::to_owned)
+    }
+
+    fn damaged_logs(&self) -> Vec<(LogName, String)> {
+        let disk = self.disk();
+        let damaged = disk.sim.machine.damaged_logs();
+        damaged
+            .map(|(log, why)| (disk.name(log), why.to_owned()))
+            .collect()
+    }
+
+    fn patch<'a>(
+        &self,
+        at: (LogRef, u64),
+        time_us: u64,
+        payloads: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
+        labels: &[(usize, &[u8])],
+        token: u64,
+    ) -> Result<(), AppendError> {
+        let mut disk = self.disk();
+        if disk.is_full {
+            return Err(AppendError::DiskFull);
+        }
+        let times = (time_us, disk.sim.now_us);
+        disk.sim
+            .machine
+            .patch(at, times, payloads.clone(), labels, token)?;
+        disk.patches.insert(token);
+        // A patch must hold what a read would have returned.
+        let records = Vec::from_iter(payloads.map(Bytes::copy_from_slice));
+        let read = Observed::Read(
+            disk.key(at.0),
+            ReadBatch {
+                records,
+                ..ReadBatch::empty_at(at.1)
+            },
+        );
+        disk.observed.push_back(read);
+        Ok(())
+    }
+
+    fn loss(&self, log: LogRef) -> Option<Loss> {
+        self.disk().sim.machine.loss(log)
+    }
+
+    fn reopen(&self, log: LogRef, tail: u64) -> bool {
+        self.disk().sim.machine.reopen(log, tail)
+    }
+
+    fn unreadable(&self, log: LogRef) -> Vec<Range<u64>> {
+        self.disk().sim.machine.unreadable(log)
+    }
+
+    /// The simulator corrupts no header, so damage can always be attributed to a log.
+    fn unattributed_loss(&self) -> Option<String> {
+        None
+    }
+
+    fn failure(&self) -> Option<String> {
+        self.disk().sim.machine.failure().map(str::to_owned)
+    }
+
+    fn fail(&self, reason: String) {
+        self.disk().sim.machine.fail(reason);
+    }
+}

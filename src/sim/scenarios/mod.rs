@@ -1,0 +1,59 @@
+//! *Scenarios*: scripted simulator runs, for situations that random runs reach too rarely. They use the same invariant
+//! checkers, and a seed varies only timing and limits. Each also runs as a unit test with the same name.
+
+use super::world::World;
+
+pub(super) struct Scenario {
+    pub name: &'static str,
+    pub aliases: &'static [&'static str],
+    /// Builds the simulated cluster from a seed. The `bool` says whether to print the run's events.
+    pub world: fn(u64, bool) -> World,
+    pub script: fn(&mut World),
+}
+
+/// Declares scenarios as `name: setup`, where `setup` describes the simulated cluster, and adds a unit test for each.
+/// An optional second name is an alias. The script is the function `name`, unless a closure follows `=>`.
+macro_rules! scenarios {
+    (@script $name:ident) => { $name };
+    (@script $name:ident $script:expr) => { $script };
+    ($($name:ident $(| $alias:ident)?: $setup:expr $(=> $script:expr)?,)*) => {
+        pub(super) const ALL: &[super::Scenario] = &[$(super::Scenario {
+            name: stringify!($name),
+            aliases: &[$(stringify!($alias))?],
+            world: |seed, is_shown| $setup.world(seed, is_shown),
+            script: scenarios!(@script $name $($script)?),
+        }),*];
+
+        #[cfg(test)]
+        mod tests {
+            $(#[test]
+            fn $name() {
+                let report = crate::run_scenario(stringify!($name), 0, false);
+                assert_eq!(report.expect("it is listed").failure, None);
+            })*
+        }
+    };
+}
+
+mod failover;
+mod fairness;
+mod histories;
+mod promises;
+mod replication;
+mod reuse;
+mod script;
+mod stalls;
+mod traffic;
+
+pub(super) use script::{Tamper, Wiretap};
+
+pub(super) fn all() -> impl Iterator<Item = &'static Scenario> {
+    replication::ALL
+        .iter()
+        .chain(failover::ALL)
+        .chain(fairness::ALL)
+        .chain(histories::ALL)
+        .chain(promises::ALL)
+        .chain(reuse::ALL)
+        .chain(stalls::ALL)
+}

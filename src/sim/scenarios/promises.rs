@@ -1,0 +1,112 @@
+//! Scenarios for `quorum`, conditional writes and consumer groups while a shard on etcd changes replicas or leader.
+
+use serde_json::json;
+
+use super::script::{Setup, CACHE, STREAM};
+use crate::disk::SimLog::{Cache, Stream};
+use crate::proto::group::GroupOp;
+use crate::wire::client::{Answer, ToClient};
+use crate::world::World;
+
+scenarios! {
+    quorum_waits_for_a_second_replica: Setup { replicas: 1, ..Setup::etcd(3) },
+    a_follower_returns_while_locks_are_granted: Setup { replicas: 2, is_on_etcd: true, ..Setup::leader(2) },
+    acks_are_stored_before_a_hand_over: Setup::etcd(3),
+    a_group_goes_on_while_replicas_change: Setup::etcd(4),
+}
+
+fn begin(w: &mut World, records: usize) {
+    w.boot_all();
+    assert_eq!(w.publish(0, records), records as u64);
+}
+
+fn quorum_waits_for_a_second_replica(w: &mut World) {
+    begin(w, 3);
+    (1..3).for_each(|node| w.starve(node, Stream));
+    w.env.set_replicas(STREAM, 3);
+    w.pass(20);
+    for _ in 0..12 {
+        w.publish(0, 1);
+        w.pass(500);
+    }
+    let stored = (w.env.judge.acked_records, w.log(0, Stream).tail());
+    assert_eq!(stored, (3, 3), "I26: one disk takes `quorum` writes");
+    w.stop_tampering();
+    w.until(|w| w.env.state(STREAM).replicas.len() == 3 && w.env.is_redundant(STREAM));
+    w.pass(3_000);
+    assert_eq!(w.publish(0, 1), 1);
+}
+
+/// The leader grants locks (conditional puts) without an in-sync replica. Its follower returns on a slow link, so it
+/// always lags a little.
+fn a_follower_returns_while_locks_are_granted(w: &mut World) {
+    begin(w, 1);
+    let is_in_sync = |w: &World| !w.env.state(CACHE).in_sync.is_empty();
+    w.kill(1);
+    w.until(|w| !is_in_sync(w));
+    w.env.slow_factor[1] = 100;
+    w.boot(1);
+    let (_, conn) = w.connect(0).expect("the leader is up");
+    let mut granted = None;
+    for key in 0..2_000 {
+        let lock = json!({"type": "cache_put_if", "key": key.to_string(), "value": "", "condition": "absent",
+            "request_id": key});
+        w.nodes[0][0].send_json(&mut w.env, conn, CACHE, lock);
+        w.pass(10);
+        for (_, frame) in w.take_unclaimed_frames() {
+            if let ToClient::Answer(Answer::CacheConditionResult(it)) = frame {
+                granted = granted.max(it.version);
+            }
+        }
+        if is_in_sync(w) {
+            break;
+        }
+    }
+    assert!(is_in_sync(w), "I40: the follower stays out of sync");
+    let (granted, held) = (granted.expect("a lock"), w.log(1, Cache).tail());
+    assert!(
+        granted < held,
+        "I53: a follower that holds {held} records is in sync, and lock {granted} is granted"
+    );
+}
+
+fn acks_are_stored_before_a_hand_over(w: &mut World) {
+    begin(w, 3);
+    assert_eq!((0..3).map(|_| w.poll(1)).sum::<u64>(), 3);
+    let next = crate::catalog::node_index(&w.env.state(STREAM).in_sync[0].node);
+    w.env.set_goal(STREAM, &[next, 0, 3 - next], true);
+    w.until(|w| w.env.state(STREAM).successor.is_some());
+    // The leader's core learns of the hand-over from a catalog update, which it gets at most every 50 ms. Wait less, so
+    // that the ack arrives just before that update.
+    w.pass(35);
+    // Send the ack without advancing time, so that the timer that stores the group's acks has not yet run.
+    w.send_to_group(0, 1, GroupOp::Ack { offset: 1 });
+    w.until(|w| w.leader(STREAM) == next && w.leads_openly(STREAM));
+    w.pass(200);
+    let acked = w.counted("group_requests_settled");
+    let again: u64 = (0..3).map(|_| w.poll(1)).sum();
+    assert_eq!(again, 3 - acked, "I45: an acked record is delivered again");
+}
+
+fn a_group_goes_on_while_replicas_change(w: &mut World) {
+    begin(w, 5);
+    assert_eq!((0..5).map(|_| w.poll(1)).sum::<u64>(), 5);
+    let generation = w.env.state(STREAM).generation;
+    w.env.set_replicas(STREAM, 4);
+    w.until(|w| w.env.state(STREAM).generation > generation);
+    // Each ack causes a write of the group's position. Some of those writes are still pending when the leader reopens
+    // the shard at the new generation.
+    for offset in 0..5 {
+        w.send_to_group(0, offset, GroupOp::Ack { offset });
+        w.pass(1);
+    }
+    w.until(|w| w.env.state(STREAM).replicas.len() == 4 && w.leads_openly(STREAM));
+    w.pass(200);
+    assert_eq!(w.poll(1), 0);
+    let facts = ["group_requests_settled", "groups_made"].map(|it| w.counted(it));
+    assert_eq!(
+        facts,
+        [5, 1],
+        "I45: the group has ended with its generation"
+    );
+}

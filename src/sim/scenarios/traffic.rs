@@ -1,0 +1,188 @@
+//! Clients for scenarios about load. Each has a connection, keeps a number of requests in flight, and times them.
+//!
+//! Their records are too short to name a request, so the checkers of single requests, whose work grows with the square
+//! of the requests, pass them over. Those of logs and replicas apply.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use serde_json::json;
+
+use crate::wire::client::ack::PublishOutcome;
+use crate::wire::client::blob::Blob;
+use crate::wire::client::{Answer, ToClient};
+use crate::wire::internal::Payloads;
+use crate::workload::Subject;
+use crate::world::World;
+
+/// The keys that puts and gets go round.
+const KEYS: u64 = 4;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Ask {
+    Publish,
+    Put,
+    Get,
+    /// From the stream's start. Each event counts as served.
+    Subscribe,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Tally {
+    pub served: u64,
+    /// The bytes of the frames of the publishes among them.
+    pub served_bytes: u64,
+    pub refused: u64,
+    /// The longest wait for an answer, also for one that has not come yet.
+    pub longest_us: u64,
+}
+
+struct Client {
+    node: usize,
+    conn: u32,
+    shard: usize,
+    ask: Ask,
+    window: usize,
+    /// The least time between two requests.
+    gap_us: u64,
+    next_us: u64,
+    /// By request id: when it was sent, and the size of a publish's frame.
+    pending: BTreeMap<u64, (u64, u64)>,
+    tally: Tally,
+}
+
+pub(super) struct Traffic<'a> {
+    pub world: &'a mut World,
+    /// Whose token further clients use.
+    pub subject: Subject,
+    clients: Vec<Client>,
+    requests: u64,
+}
+
+impl<'a> Traffic<'a> {
+    pub(super) fn new(world: &'a mut World) -> Self {
+        Self {
+            world,
+            subject: Subject::Allowed,
+            clients: Vec::new(),
+            requests: 0,
+        }
+    }
+
+    /// Adds a client of broker `node` that keeps `window` requests in flight. Returns its number.
+    pub(super) fn add(&mut self, node: usize, shard: usize, ask: Ask, window: usize) -> usize {
+        let conn = self.world.new_connection();
+        self.world.nodes[node][0].authenticate(conn, 0, shard, self.subject);
+        self.clients.push(Client {
+            node,
+            conn,
+            shard,
+            ask,
+            window,
+            gap_us: 0,
+            next_us: 0,
+            pending: BTreeMap::new(),
+            tally: Tally::default(),
+        });
+        self.clients.len() - 1
+    }
+
+    /// Adds a client that sends one request at a time, at least `gap_us` apart.
+    pub(super) fn add_paced(&mut self, node: usize, shard: usize, ask: Ask, gap_us: u64) -> usize {
+        let number = self.add(node, shard, ask, 1);
+        self.clients[number].gap_us = gap_us;
+        number
+    }
+
+    pub(super) fn run(&mut self, ms: u64) {
+        let end_us = self.world.env.now_us + ms * 1000;
+        while self.world.env.now_us < end_us {
+            (0..self.clients.len()).for_each(|number| self.send(number));
+            self.world.within(1, World::has_unclaimed_frames);
+            for (conn, frame) in self.world.take_unclaimed_frames() {
+                let client = self.clients.iter_mut().find(|it| it.conn == conn);
+                client.expect("ours").on_frame(frame, self.world.env.now_us);
+            }
+        }
+    }
+
+    /// Adds a figure to the run's report, which keeps the highest of each name.
+    pub(super) fn note(&mut self, name: &'static str, value: u64) {
+        let more = value.saturating_sub(self.world.counted(name));
+        self.world.env.judge.count(name, more);
+    }
+
+    /// Forgets the answers so far.
+    pub(super) fn reset(&mut self) {
+        for client in &mut self.clients {
+            client.tally = Tally::default();
+        }
+    }
+
+    pub(super) fn tally(&self, clients: &[usize]) -> Tally {
+        let mut sum = Tally::default();
+        for client in clients.iter().map(|number| &self.clients[*number]) {
+            let oldest = client.pending.values().next();
+            let waited_us = oldest.map_or(0, |it| self.world.env.now_us - it.0);
+            sum.served += client.tally.served;
+            sum.served_bytes += client.tally.served_bytes;
+            sum.refused += client.tally.refused;
+            sum.longest_us = sum.longest_us.max(client.tally.longest_us).max(waited_us);
+        }
+        sum
+    }
+
+    fn send(&mut self, number: usize) {
+        let (client, env) = (&mut self.clients[number], &mut self.world.env);
+        let core = &mut self.world.nodes[client.node][0];
+        while client.pending.len() < client.window && client.next_us <= env.now_us {
+            self.requests += 1;
+            let (id, conn, shard) = (self.requests, client.conn, client.shard);
+            let (value, key) = (
+                Bytes::from(id.to_string()),
+                format!("k{}", client.tally.served % KEYS),
+            );
+            let mut frame_bytes = 0;
+            let mut json = |request| core.send_json(env, conn, shard, request);
+            match client.ask {
+                Ask::Put => json(
+                    json!({"type": "cache_put", "key": key, "value": Blob(value), "request_id": id}),
+                ),
+                Ask::Get => json(json!({"type": "cache_get", "key": key, "request_id": id})),
+                Ask::Subscribe => json(json!({"type": "subscribe", "start": "earliest"})),
+                Ask::Publish => {
+                    let payloads = Payloads::from_slices([value]).expect("it fits");
+                    frame_bytes = core.send_publish(env, conn, shard, id, payloads);
+                }
+            }
+            client.pending.insert(id, (env.now_us, frame_bytes));
+            client.next_us = env.now_us + client.gap_us;
+        }
+    }
+}
+
+impl Client {
+    fn on_frame(&mut self, frame: ToClient, now_us: u64) {
+        let (id, is_served) = match frame {
+            ToClient::Ack(it) => {
+                let is_accepted = matches!(it.outcome, PublishOutcome::Accepted { .. });
+                (Some(it.request_id), is_accepted)
+            }
+            ToClient::Events(it) => return self.tally.served += it.payloads.len() as u64,
+            ToClient::Answer(Answer::Subscribed(_) | Answer::EventStreamHello(_)) => return,
+            ToClient::Answer(Answer::CacheOk(it)) => (Some(it.request_id), true),
+            ToClient::Answer(Answer::CacheValue(it)) => (it.request_id, true),
+            // An error names no request, so that request keeps its place in the window.
+            ToClient::Answer(_) => (None, false),
+        };
+        let sent = id.and_then(|id| self.pending.remove(&id));
+        match sent.filter(|_| is_served) {
+            Some((sent_us, bytes)) => {
+                self.tally.served += 1;
+                self.tally.served_bytes += bytes;
+                self.tally.longest_us = self.tally.longest_us.max(now_us - sent_us);
+            }
+            None => self.tally.refused += 1,
+        }
+    }
+}
