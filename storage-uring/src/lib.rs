@@ -72,6 +72,8 @@
 //! ```
 
 #![warn(unreachable_pub, missing_docs)]
+// Some parts of the machine and of recovery are used only by the driver.
+#![cfg_attr(not(feature = "runtime"), allow(dead_code))]
 
 #[cfg(feature = "runtime")]
 #[doc(hidden)]

@@ -21,7 +21,6 @@ use crate::format::ALIGN;
 const HUGE_PAGE: usize = 2 << 20;
 
 /// How many new slabs a pool keeps ready, with their pages already faulted in, while it finds none to reuse.
-#[cfg(feature = "runtime")]
 const PREPARED_SLABS: usize = 2;
 
 /// A pool prepares new slabs in advance only once it holds this many filled ones. That saves memory on an idle broker.
@@ -247,10 +246,8 @@ impl Draft {
 
 /// A slab whose pages the kernel has not provided yet. The first write to a huge page waits while the kernel finds and
 /// zeroes it, which takes milliseconds on a virtual machine.
-#[cfg(feature = "runtime")]
 pub(crate) struct Unfaulted(Arc<Slab>);
 
-#[cfg(feature = "runtime")]
 impl Unfaulted {
     /// Faults the pages in, which blocks. A kernel before 5.14 refuses; the first write then faults them in.
     pub(crate) fn fault_in(self) {
@@ -315,7 +312,6 @@ impl SlabPool {
     }
 
     /// While the pool grows: a slab that it will hand out soon, for another thread to fault in.
-    #[cfg(feature = "runtime")]
     pub(crate) fn poll_unfaulted(&mut self) -> Option<Unfaulted> {
         let is_wanted = self.is_growing && self.prepared.len() < PREPARED_SLABS;
         (is_wanted && Slab::is_huge(self.slab_bytes)).then(|| {

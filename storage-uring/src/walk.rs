@@ -150,14 +150,12 @@ impl ReadWalk {
         (!self.forward && self.cursor.is_some()).then_some(self.cursor)
     }
 
-    #[cfg(feature = "runtime")]
     pub(crate) fn log(&self) -> LogId {
         self.log
     }
 
     /// The part of `wanted`, the read just requested, that walks of other logs will not read: the inside of a single
     /// extent, beyond the reach of its neighbours' `header_window`. It is empty for other reads.
-    #[cfg(feature = "runtime")]
     pub(crate) fn unshared(&self, wanted: WantedRead) -> std::ops::Range<u64> {
         if !self.forward {
             return 0..0;

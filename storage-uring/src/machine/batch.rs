@@ -51,7 +51,6 @@ impl ReadBatch {
             .filter(|(records, _)| !records.is_empty())
     }
 
-    #[cfg(feature = "runtime")]
     pub(crate) fn stamps_from(&self, offset: u64) -> Vec<Stamp> {
         let later = self.stamps.partition_point(|it| it.first_offset <= offset);
         let mut stamps = self.stamps[later.saturating_sub(1)..].to_vec();

@@ -225,7 +225,6 @@ impl CommitMachine {
 
     /// Applies the age limit to the newest segment, which `trimming` skips and an idle broker never seals. Examines a
     /// bounded number of logs per call.
-    #[cfg(any(test, feature = "runtime"))]
     pub(crate) fn expire_newest_segment(&mut self, wall_us: u64, now_us: u64) {
         let seq = self.durable_segment;
         let Some(segment) = self.segments.get_mut(seq) else {

@@ -337,7 +337,6 @@ impl LogTable {
         &mut self.logs[log.0 as usize]
     }
 
-    #[cfg(feature = "runtime")]
     pub(crate) fn iter(&self) -> impl Iterator<Item = &LogState> {
         self.logs.iter()
     }

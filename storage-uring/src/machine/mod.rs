@@ -11,7 +11,6 @@
 //! - INV-S4: bytes queued and in flight never exceed `max_queued_bytes` by more than one append.
 
 mod append;
-#[cfg(any(test, feature = "runtime"))]
 mod backpressure;
 mod batch;
 mod commit;
@@ -268,13 +267,11 @@ pub struct CommitMachine {
     /// Indexes of recently sealed segments, until the driver takes them.
     sealed: VecDeque<(u64, SegmentIndex)>,
     reclaim: reclaim::Reclaim,
-    #[cfg(any(test, feature = "runtime"))]
     backpressure: backpressure::Backpressure,
     trims: trimming::TrimQueue,
     repairs: repair::Repairs,
     moved: moved::MovedLogs,
     /// Where `expire_newest_segment` resumes checking age limits: an index into the newest segment's list of logs.
-    #[cfg(any(test, feature = "runtime"))]
     newest_entry: usize,
     commit_offsets: commit_offsets::CommitOffsets,
     /// The most logs in one segment that the sweep examines before it yields to other work.
@@ -326,12 +323,10 @@ impl CommitMachine {
             index: SegmentIndex::default(),
             sealed: VecDeque::new(),
             reclaim: reclaim::Reclaim::default(),
-            #[cfg(any(test, feature = "runtime"))]
             backpressure: backpressure::Backpressure::default(),
             trims: trimming::TrimQueue::default(),
             repairs: repair::Repairs::default(),
             moved: moved::MovedLogs::default(),
-            #[cfg(any(test, feature = "runtime"))]
             newest_entry: 0,
             commit_offsets: commit_offsets::CommitOffsets::default(),
             step_entries: reclaim::STEP_ENTRIES,
@@ -358,7 +353,6 @@ impl CommitMachine {
 
     /// Marks the log as damaged, so that its reads and appends fail. Does nothing and returns false if the log has
     /// writes pending.
-    #[cfg(feature = "runtime")]
     pub(crate) fn refuse(&mut self, log: LogRef, damage: std::sync::Arc<str>) -> bool {
         let is_settled = self.is_settled(log) && !self.logs.get(log).restating;
         if is_settled {
@@ -368,7 +362,6 @@ impl CommitMachine {
     }
 
     /// For each open log, the untrimmed offsets that `segment` holds.
-    #[cfg(feature = "runtime")]
     pub(crate) fn records_in(&self, segment: u64) -> Vec<(LogRef, std::ops::Range<u64>)> {
         let found = self.segments.iter().find(|(seq, _)| *seq == segment);
         let offsets = |entry: &crate::usage::LogUse| {
@@ -435,7 +428,6 @@ impl CommitMachine {
         self.logs.get(log)
     }
 
-    #[cfg(feature = "runtime")]
     pub(crate) fn each_log(&self) -> impl Iterator<Item = &logs::LogState> {
         self.logs.iter()
     }
@@ -485,7 +477,6 @@ impl CommitMachine {
     }
 
     /// The byte position below which `segment`, one of this core's, no longer changes.
-    #[cfg(feature = "runtime")]
     pub(crate) fn written_end(&self, segment: u64) -> u64 {
         match segment.cmp(&self.durable_segment) {
             std::cmp::Ordering::Less => u64::MAX,
@@ -499,7 +490,6 @@ impl CommitMachine {
         self.failure.as_deref()
     }
 
-    #[cfg(feature = "runtime")]
     pub(crate) fn oldest_segment_in_flight(&self) -> Option<u64> {
         self.flights.front().map(|flight| flight.segment)
     }
@@ -527,7 +517,6 @@ impl CommitMachine {
 
     /// Whether another group may be handed to the device.
     pub fn has_free_slot(&self) -> bool {
-        #[cfg(any(test, feature = "runtime"))]
         if self.backpressure.is_holding {
             return false;
         }
@@ -551,7 +540,6 @@ impl CommitMachine {
     }
 
     /// Moves all completions to the end of `out`.
-    #[cfg(feature = "runtime")]
     pub fn take_completions(&mut self, out: &mut Vec<Completion>) {
         out.extend(self.completions.drain(..));
     }
@@ -569,7 +557,6 @@ impl CommitMachine {
     }
 
     /// The next slab whose pages should be faulted in before groups are built in it.
-    #[cfg(feature = "runtime")]
     pub(crate) fn poll_unfaulted(&mut self) -> Option<crate::slab::Unfaulted> {
         self.pool.poll_unfaulted()
     }

@@ -6,7 +6,6 @@
 //! Invariant: a release is published only once the log has written a state extent in this run, so that recovery no
 //! longer needs the log's events in those segments. A release covers only durably trimmed records. A release never
 //! falls, since the log writes nothing new to those segments.
-#![cfg_attr(not(feature = "runtime"), allow(dead_code))]
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Mutex;

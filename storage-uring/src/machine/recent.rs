@@ -52,7 +52,6 @@ impl RecentExtents {
     }
 
     /// The first offset in memory, if any. Earlier records must be read from disk.
-    #[cfg(any(test, feature = "runtime"))]
     pub(crate) fn oldest_offset(&self) -> Option<u64> {
         self.0.front().map(|oldest| oldest.first_offset)
     }

@@ -173,7 +173,6 @@ impl CommitMachine {
     }
 
     /// Bytes of the segments that wait to be freed, and that pending rewrites would free.
-    #[cfg(any(test, feature = "runtime"))]
     pub(crate) fn owed_bytes(&self) -> u64 {
         let unneeded = self.reclaim.unneeded.iter().chain(&self.reclaim.leaving);
         let files = unneeded.filter_map(|seq| Some(self.segments.get(*seq)?.file_bytes));
@@ -181,7 +180,6 @@ impl CommitMachine {
     }
 
     /// An upper bound on `owed_bytes` that takes constant time.
-    #[cfg(any(test, feature = "runtime"))]
     pub(crate) fn debt_bytes(&self) -> u64 {
         self.reclaim.unneeded.len() as u64 * self.config.segment_bytes + self.owed_by_rewrites()
     }
@@ -223,7 +221,6 @@ impl CommitMachine {
     }
 
     /// Whether logs or segments are due, or will be as soon as the segment that is being freed is gone.
-    #[cfg(feature = "runtime")]
     pub(crate) fn has_reclaim_backlog(&self) -> bool {
         let reclaim = &self.reclaim;
         let is_freeing = reclaim.may_free || reclaim.leaving.is_some();

@@ -42,7 +42,6 @@ impl ReadCost {
 
 impl CommitMachine {
     /// Regroups segments once their newest record is `delay_us` old. `None`, the default, turns regrouping off.
-    #[cfg(any(test, feature = "runtime"))]
     pub(crate) fn regroup_after(&mut self, delay_us: Option<u64>) {
         self.reclaim.regroup_after_us = delay_us;
     }

@@ -187,7 +187,6 @@ impl CommitMachine {
 
     /// Has the sweep write a state extent for every log. Damage may hide whose extents it destroyed, and the next
     /// recovery would then doubt the end of each log that has written nothing since.
-    #[cfg(feature = "runtime")]
     pub(crate) fn restate_all(&mut self) {
         self.repairs.to_restate.extend(self.logs.refs());
     }
@@ -204,7 +203,6 @@ impl CommitMachine {
     }
 
     /// Whether every log is whole, and the state extents that say so are durable.
-    #[cfg(feature = "runtime")]
     pub(crate) fn is_repaired(&self) -> bool {
         self.repairs.to_restate.is_empty()
             && self.damaged_logs().next().is_none()

@@ -74,7 +74,6 @@ impl CommitMachine {
         self.space.is_exhausted = true;
     }
 
-    #[cfg(feature = "runtime")]
     pub(crate) fn on_free_bytes(&mut self, free_bytes: u64) {
         self.space.free_bytes = Some(free_bytes);
     }

@@ -261,7 +261,6 @@ impl CommitMachine {
     }
 
     /// Records whether the disk is nearly full, and this core's part of its free space.
-    #[cfg(any(test, feature = "runtime"))]
     pub(crate) fn on_space(&mut self, is_low: bool, free_bytes: u64) {
         self.reclaim.free_bytes = Some(free_bytes);
         if !std::mem::replace(&mut self.reclaim.is_low_on_space, is_low) && is_low {

@@ -58,7 +58,6 @@ impl SegmentFile {
     }
 
     /// The open file and, if it was rewritten, its map from original to new positions.
-    #[cfg(feature = "runtime")]
     pub(crate) fn into_parts(self) -> std::io::Result<(std::fs::File, Option<Arc<RewrittenMap>>)> {
         Ok((self.source.into_file()?, self.map))
     }

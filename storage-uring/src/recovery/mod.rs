@@ -131,18 +131,15 @@ pub struct RecoveredSet {
     report: RecoveryReport,
     ends: HashMap<u16, CoreEnd>,
     /// For each log that no core has taken yet, the size and end offset of its records in each segment.
-    #[cfg(feature = "runtime")]
     remnants: Mutex<moved::Remnants>,
     /// For each log that moved to another core, the offset below which its former core directories may drop its
     /// records.
-    #[cfg(feature = "runtime")]
     pub(crate) releases: Mutex<crate::machine::moved::Releases>,
     blind_spots: Vec<BlindSpot>,
     logs: Mutex<HashMap<LogId, RecoveredLog>>,
     segments: Mutex<HashMap<u16, CoreSegments>>,
     /// For logs that span several core directories, the bytes in each.
     held: Held,
-    #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
     pub(crate) maps: RewrittenMaps,
 }
 
@@ -158,7 +155,6 @@ pub(crate) struct CoreSegments {
     restated: HashMap<LogId, u64>,
     sealed: Vec<SealedSegment>,
     /// The locations of all damage; empty if all of it is accepted already.
-    #[cfg_attr(not(feature = "runtime"), allow(dead_code))]
     damaged: accepted::Places,
 }
 
@@ -258,9 +254,7 @@ pub(crate) fn recover_locked(
     let logs = merged.logs.into_iter();
     let logs = logs.map(|(id, (name, seed))| (id, RecoveredLog::new(name, seed)));
     Ok(Arc::new(RecoveredSet {
-        #[cfg(feature = "runtime")]
         remnants: Mutex::new(moved::remnants(&merged.segments)),
-        #[cfg(feature = "runtime")]
         releases: Mutex::default(),
         data_dir,
         report: merged.report,

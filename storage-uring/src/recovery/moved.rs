@@ -9,7 +9,6 @@ use std::collections::{HashMap, HashSet};
 
 use super::events::Chapters;
 use super::Logs;
-#[cfg(feature = "runtime")]
 use crate::machine::moved::Remnant;
 use crate::name::LogId;
 use crate::usage::SegmentTable;
@@ -107,12 +106,10 @@ impl Moved {
 /// For each log that spans several core directories, its bytes in each.
 pub(crate) type Held = HashMap<LogId, HashMap<u16, u64>>;
 
-#[cfg(feature = "runtime")]
 pub(super) type Remnants = HashMap<LogId, Vec<Remnant>>;
 
 /// For each log, its end offset and bytes in each segment. Covers all core directories, since it is not yet known which
 /// core will own the log.
-#[cfg(feature = "runtime")]
 pub(super) fn remnants(cores: &HashMap<u16, super::CoreSegments>) -> Remnants {
     let mut all = Remnants::new();
     for (core, of_core) in cores {

@@ -94,7 +94,6 @@ impl RecoveredSet {
     }
 
     /// Whether recovery found the log, or a core has opened it since.
-    #[cfg(feature = "runtime")]
     pub(crate) fn knows(&self, name: &LogName) -> bool {
         let logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
         logs.contains_key(&name.id())
@@ -102,7 +101,6 @@ impl RecoveredSet {
 
     /// Takes the locations of the damage in the directory of `core`, unless it may concern a log of another core or one
     /// that is not open.
-    #[cfg(feature = "runtime")]
     pub(crate) fn take_own_damage(
         &self,
         core: u16,
@@ -167,7 +165,6 @@ impl RecoveredSet {
 
     /// Takes a log's `Remnant`s: one summary for each segment outside the directory of `core` that holds records or
     /// events of the log.
-    #[cfg(feature = "runtime")]
     pub(crate) fn take_elsewhere(
         &self,
         log: crate::LogId,
@@ -180,7 +177,6 @@ impl RecoveredSet {
     }
 
     /// Core directories numbered `core_count` or higher, which no core serves, that still hold extents of a log.
-    #[cfg(feature = "runtime")]
     pub(crate) fn retired_cores(&self, core_count: u16) -> Vec<u16> {
         let segments = self.segments.lock().unwrap_or_else(PoisonError::into_inner);
         let in_use = segments

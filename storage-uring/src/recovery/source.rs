@@ -42,7 +42,6 @@ pub struct FileSource {
 }
 
 impl FileSource {
-    #[cfg(feature = "runtime")]
     pub(crate) fn into_file(self) -> io::Result<File> {
         self.file
             .into_inner()

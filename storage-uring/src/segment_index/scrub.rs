@@ -47,7 +47,6 @@ pub(crate) enum Notice {
     /// A read of a segment failed, so it may be damaged. Holds its core directory's number and its sequence.
     Suspect(u16, u64),
     /// No log suffers from the damage at these locations any more.
-    #[cfg(feature = "runtime")]
     Repaired(crate::recovery::accepted::Places),
     Stop,
 }
@@ -241,7 +240,6 @@ impl ScrubWorker {
                     None => self.unsealed_suspect = self.unsealed_suspect.max(Some(seq)),
                 }
             }
-            #[cfg(feature = "runtime")]
             Ok(Notice::Repaired(places)) => {
                 if let Err(error) =
                     crate::recovery::accepted::store(&self.data_dir.layout, self.core, &places)
