@@ -18,15 +18,11 @@ pub struct Remembered {
     pub snapshot: Snapshot,
 }
 
-// These methods handle megabytes of JSON. `inline(never)` keeps their code in this optimised crate, and out of the
-// calling `felix-uring` crate, which is compiled without optimisation to save build time.
 impl Remembered {
-    #[inline(never)]
     pub fn encode(&self) -> Arc<str> {
         encode(self)
     }
 
-    #[inline(never)]
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
         decode(&String::from_utf8_lossy(bytes))
     }

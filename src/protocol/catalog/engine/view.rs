@@ -107,9 +107,7 @@ impl View {
         view
     }
 
-    /// Clones the view into an `Arc`. `inline(never)` keeps this costly clone in this optimised crate, and out of the
-    /// calling `felix-uring` crate, which is compiled without optimisation to save build time.
-    #[inline(never)]
+    /// Clones the view into an `Arc`.
     pub fn shared(&self) -> Arc<Self> {
         Arc::new(self.clone())
     }
