@@ -51,6 +51,10 @@ pub mod home;
 pub mod ids;
 pub mod limits;
 #[doc(hidden)]
+#[allow(
+    rustdoc::private_intra_doc_links,
+    reason = "read with `--document-private-items`"
+)]
 pub mod proto;
 mod time;
 pub mod tls_refusal;

@@ -60,7 +60,7 @@ impl EndpointId {
 }
 
 /// A datagram that belongs to a connection of another core. Hand it to that core's
-/// [`Pump::inject`](super::quic::Pump::inject).
+/// `Pump::inject`.
 #[derive(Debug)]
 pub struct StrayDatagram {
     pub data: BytesMut,
@@ -104,7 +104,7 @@ pub enum CloseReason {
         /// Text the peer gave; not trusted.
         reason: Bytes,
     },
-    /// [`Pump::close`](super::quic::Pump::close) was called.
+    /// `Pump::close` was called.
     LocallyClosed,
     /// A TLS alert. On a dialled connection it may follow `Connected`: in TLS 1.3 the client finishes
     /// before the server has judged the client's certificate.
@@ -281,7 +281,7 @@ pub enum PumpEvent {
         /// Application code.
         code: u64,
     },
-    /// The peer granted more streams after [`Pump::open_bi`](super::quic::Pump::open_bi) or `open_uni` had failed.
+    /// The peer granted more streams after `Pump::open_bi` or `open_uni` had failed.
     StreamsAvailable {
         conn: ConnId,
         /// Bidirectional or unidirectional.
@@ -300,7 +300,7 @@ pub enum PumpEvent {
     },
 }
 
-/// The result of [`Pump::read`](super::quic::Pump::read).
+/// The result of `Pump::read`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Read {
     /// The next bytes, in order, not copied.
@@ -315,7 +315,7 @@ pub enum Read {
     Closed,
 }
 
-/// Why [`Pump::read_each`](super::quic::Pump::read_each) stopped.
+/// Why `Pump::read_each` stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadEnd {
     /// Nothing more now; a `Readable` will follow.
