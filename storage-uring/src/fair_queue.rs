@@ -12,6 +12,10 @@ use std::time::Duration;
 /// How long one class may keep a resource from the others.
 pub const LATENCY_GOAL: Duration = Duration::from_millis(1);
 
+/// The longest that one decision holds a class back, whether for a rate, for an overrun or for upkeep. It bounds the harm
+/// of a stale rate, of a suspended process and of upkeep that is stuck.
+pub const LONGEST_WAIT: Duration = Duration::from_millis(100);
+
 /// Virtual time has this many fraction bits, so that a small cost at a large weight still counts.
 const FRACTION_BITS: u32 = 16;
 

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use storage_uring::fair_queue::{FairQueue, Rate, LATENCY_GOAL};
+use storage_uring::fair_queue::{FairQueue, Rate, LATENCY_GOAL, LONGEST_WAIT};
 
 use super::shares::{entry, Tenant};
 
@@ -19,12 +19,8 @@ pub const IN_FLIGHT_BYTES: usize = 8 << 20;
 /// The weights of a tenant's two classes. The activities of a class that have to wait divide its weight.
 const REQUESTS_WEIGHT: u32 = 6;
 const READS_WEIGHT: u32 = 12;
-/// The most that one piece of work is charged. Longer work probably means that the process was suspended.
-const MAX_CHARGE: Duration = Duration::from_millis(50);
 /// The time charged per byte from or to a client, for encryption and system calls, which are not timed per tenant.
 const NANOS_PER_BYTE: u64 = 2;
-/// A tenant is busy once it has used up its share of this period.
-const PACING_PERIOD: Duration = Duration::from_millis(100);
 /// How long pacing lasts after a light tenant's request. Rare requests therefore cost busy tenants little.
 const PACED_FOR: Duration = Duration::from_millis(20);
 
@@ -132,7 +128,7 @@ impl Scheduler {
 
     pub fn stop(&mut self, now: Duration) {
         if let Some((tenant, activity, since)) = self.running.take() {
-            let nanos = now.saturating_sub(since).min(MAX_CHARGE).as_nanos() as u64;
+            let nanos = now.saturating_sub(since).min(LONGEST_WAIT).as_nanos() as u64;
             self.charge(tenant, activity, nanos, now);
         }
     }
@@ -172,7 +168,8 @@ impl Scheduler {
     }
 }
 
-/// Holds each busy tenant to a rate of the core's time while a light tenant sends requests.
+/// Holds each busy tenant to a rate of the core's time while a light tenant sends requests. A tenant is busy once it has
+/// emptied its bucket, and light while the bucket is more than half full.
 #[derive(Debug, Default)]
 struct Pacing {
     nanos_per_s: u64,
@@ -187,7 +184,7 @@ struct Pacing {
 
 impl Pacing {
     fn rate(&mut self, tenant: Tenant, now: Duration) -> &mut Rate {
-        let new = || Rate::new(self.nanos_per_s, PACING_PERIOD, now);
+        let new = || Rate::new(self.nanos_per_s, LONGEST_WAIT, now);
         entry(&mut self.rates, tenant).get_or_insert_with(new)
     }
 
@@ -197,7 +194,7 @@ impl Pacing {
         self.paused.retain(|(_, until)| now < *until);
         let before = self.paused.len();
         while let Some(tenant) = self.overdrawn.pop() {
-            let wait = self.rate(tenant, now).wait_for(0, now).min(PACING_PERIOD);
+            let wait = self.rate(tenant, now).wait_for(0, now).min(LONGEST_WAIT);
             if !wait.is_zero() && self.paused.iter().all(|it| it.0 != tenant) {
                 self.paused.push((tenant, now + wait));
             }
@@ -206,7 +203,7 @@ impl Pacing {
     }
 
     fn on_request(&mut self, tenant: Tenant, now: Duration) {
-        let half = self.nanos_per_s as f64 * PACING_PERIOD.as_secs_f64() / 2.0;
+        let half = self.nanos_per_s as f64 * LONGEST_WAIT.as_secs_f64() / 2.0;
         if tenant != Tenant::NONE && self.rate(tenant, now).credit(now) > half {
             self.light = Some((tenant, now + PACED_FOR));
         }

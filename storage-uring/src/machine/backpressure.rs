@@ -7,9 +7,7 @@ use std::time::Duration;
 
 use super::CommitMachine;
 use crate::disk_share::{upkeep_weight, DiskShare, Usage, FOREGROUND_WEIGHT};
-
-/// A commit waits no longer for upkeep, which may be stuck.
-const MAX_HOLD_US: u64 = 100_000;
+use crate::fair_queue::LONGEST_WAIT;
 
 #[derive(Debug, Default)]
 pub(super) struct Backpressure {
@@ -18,7 +16,7 @@ pub(super) struct Backpressure {
     /// Set while upkeep outweighs commits.
     share: Option<DiskShare>,
     charged_bytes: u64,
-    last_commit_us: u64,
+    last_commit: Duration,
     pub is_holding: bool,
     holds: u64,
 }
@@ -34,19 +32,19 @@ impl CommitMachine {
         };
         let (state, total) = (&mut self.backpressure, self.stats.committed_bytes);
         let committed = total - std::mem::replace(&mut state.charged_bytes, total);
+        let now = Duration::from_micros(now_us);
         if committed > 0 {
-            state.last_commit_us = now_us;
+            state.last_commit = now;
         }
         if weight <= FOREGROUND_WEIGHT || self.close_requested || self.space.is_exhausted {
             (state.share, state.is_holding) = (None, false);
             return;
         }
-        let now = Duration::from_micros(now_us);
         let share = state.share.get_or_insert_with(|| DiskShare::new(upkeep));
         share.set_weights(FOREGROUND_WEIGHT, weight);
         share.charge(committed, now);
         let is_holding =
-            share.poll_wait(upkeep, now).is_some() && now_us < state.last_commit_us + MAX_HOLD_US;
+            share.poll_wait(upkeep, now).is_some() && now < state.last_commit + LONGEST_WAIT;
         state.holds += u64::from(is_holding && !state.is_holding);
         state.is_holding = is_holding;
     }

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use storage_uring::fair_queue::{FairQueue, Rate, LATENCY_GOAL};
+use storage_uring::fair_queue::{FairQueue, Rate, LATENCY_GOAL, LONGEST_WAIT};
 
 use super::Demand;
 use crate::proto::MonoTime;
@@ -12,8 +12,6 @@ use crate::proto::MonoTime;
 const BURST: Duration = Duration::from_millis(250);
 /// What a waiter counts for whose bytes are not known yet.
 const ESTIMATED_BYTES: u64 = 64 << 10;
-/// Waiters are checked at least this often, because the rate may have been raised.
-const LONGEST_WAIT: Duration = Duration::from_millis(100);
 
 /// Limits the byte rate of one tenant's traffic on one core. While credit is positive, a message of any size may pass.
 ///
