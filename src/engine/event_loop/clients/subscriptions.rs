@@ -35,9 +35,6 @@ use crate::transport::{ConnId, StreamId, StreamMap};
 use crate::wire::client::answers::ErrorAnswer;
 use crate::wire::client::{Answer, ClientOffer, Features, Flags, Refusal};
 
-/// Reads handed to subscriptions in one turn; a stream may have a hundred thousand subscribers, and the
-/// rest of the broker's work is not to wait for all of them.
-const READS_PER_TURN: usize = 1024;
 /// Subscribers without room that are looked at again in one turn.
 const RECHECKS_PER_TURN: usize = 256;
 /// Encoding this many changes for a watcher takes about the scheduler's latency goal.
@@ -360,13 +357,10 @@ impl Subscriptions {
     /// Once a turn: sends what was read and starts the next reads.
     pub(crate) fn run(&mut self, cx: &mut Context<impl Host>) {
         self.recheck_waiting(cx);
-        for _ in 0..READS_PER_TURN {
-            let Some((token, read)) = self
-                .reads
-                .pop(|it| cx.start_slice(it, Activity::Delivering))
-            else {
-                break;
-            };
+        while let Some((token, read)) = self
+            .reads
+            .pop(|it| cx.start_slice(it, Activity::Delivering))
+        {
             self.replays -= u64::from(is_replay(&read));
             self.send_read(cx, token, read);
         }
