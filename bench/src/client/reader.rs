@@ -22,7 +22,6 @@ use super::gaps::Gaps;
 use super::load::{load_pump, on_core, wait};
 use super::protocol::{auth_message, next_frame, FelixNames};
 use super::spec::{LoadError, Progress};
-use crate::cpu::CpuShare;
 use crate::remote::{resolve, Layout};
 
 /// The read fails if the broker is silent for this long.
@@ -147,20 +146,18 @@ pub fn read_shard<S: Send + 'static>(
     })
 }
 
-/// Reads a shard from offset 0 to its current tail, again and again, until `is_over`. Returns the bytes of payload. The
-/// thread drops to idle priority only after the first record, so it reads something even on a saturated host.
+/// Reads a shard from offset 0 to its current tail, again and again, until `is_over`. Returns the bytes of payload,
+/// which are those of one record at least.
 pub(crate) fn replay_shard(
     plan: ReadPlan,
     shard: u32,
     is_over: Arc<AtomicBool>,
 ) -> Result<u64, LoadError> {
     on_core("replay", None, async move || {
-        let unfair = |error| LoadError::Setup(format!("cannot lower a reader's priority: {error}"));
         let mut bytes = 0;
         let (mut session, end) = subscribe(&plan, shard, 0, PATIENCE).await?;
         let mut count = |_, payload: &[u8]| bytes += payload.len() as u64;
         session.read_events(0, end.min(1), &mut count).await?;
-        CpuShare::GivesWay.apply().map_err(unfair)?;
         while !is_over.load(Ordering::Relaxed) {
             let (mut session, end) = subscribe(&plan, shard, 0, PATIENCE).await?;
             session.is_cancelled = Some(Arc::clone(&is_over));
