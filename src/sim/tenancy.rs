@@ -26,6 +26,8 @@ pub(super) struct Tenancy {
     pub step_ns: u64,
     /// Brokers have their default windows and batch sizes, so that only a core's time limits a flood.
     pub has_wide_limits: bool,
+    /// One write in flight fills a tenant's room on the disk, so that its further writes wait for a commit.
+    pub holds_writes: bool,
     /// How many more of the workload's requests come before the revocation.
     until_revocation: Option<u64>,
     next_id: u64,
@@ -39,6 +41,7 @@ impl Tenancy {
             tenants: 1,
             step_ns: 0,
             has_wide_limits: false,
+            holds_writes: false,
             until_revocation: None,
             next_id: FIRST_ID,
         }

@@ -254,6 +254,9 @@ impl Core {
         if env.tenancy.has_wide_limits {
             settings::widen(&mut settings);
         }
+        if env.tenancy.holds_writes {
+            settings.bulk_queued_bytes = 1;
+        }
         let setup = Setup {
             index: self.at.core as u16,
             settings: settings.into(),

@@ -1,8 +1,10 @@
 //! Disks that hang, on etcd and with the default timeouts. Broker 0 leads at first.
 
 use super::script::{Setup, CACHE, STREAM};
+use super::traffic::{Ask, Traffic};
 use crate::catalog::{node_index, Acknowledge};
 use crate::disk::SimLog::Stream;
+use crate::ids::ShardKind;
 use crate::world::World;
 use felix_uring_protocol::catalog::engine::values::Intent;
 
@@ -15,6 +17,25 @@ scenarios! {
     the_successor_of_a_drained_leader_hangs: Setup::etcd(3),
     a_promoted_replica_hangs: Setup { replicas: 5, ..Setup::etcd(5) },
     all_disks_stall_again_and_again: Setup::etcd(3),
+    writes_that_wait_for_a_hung_disk_are_answered: TwoTenants,
+    a_subscriber_passes_the_writes_that_wait_for_the_disk: TwoTenants,
+}
+
+/// Three brokers, and a second tenant for whose sake the writes of the first wait outside the append queue.
+struct TwoTenants;
+
+impl TwoTenants {
+    fn world(self, seed: u64, is_shown: bool) -> World {
+        let shards = [
+            (ShardKind::Stream, 0),
+            (ShardKind::Cache, 0),
+            (ShardKind::Stream, 1),
+        ];
+        let mut world = Setup::etcd(3).stopped(seed, is_shown, &shards);
+        world.env.tenancy.holds_writes = true;
+        world.env.start_etcd();
+        world
+    }
 }
 
 fn pair() -> Setup {
@@ -77,4 +98,32 @@ fn all_disks_stall_again_and_again(world: &mut World) {
     begin(world);
     (0..3).for_each(|_| world.check_common_stall(STREAM));
     assert!(world.write_for(STREAM, 5_000));
+}
+
+/// Hangs the leader's disk and publishes three records. The first goes to the disk, and the others wait behind it.
+fn hold_writes(world: &mut World) -> (Traffic<'_>, [usize; 3]) {
+    begin(world);
+    world.hang(0, STREAM);
+    let mut traffic = Traffic::new(world);
+    let publishers = [(); 3].map(|()| traffic.add_paced(0, STREAM, Ask::Publish, 60_000_000));
+    traffic.run(100);
+    assert!(traffic.world.counted("deferred_writes") >= 2);
+    (traffic, publishers)
+}
+
+fn writes_that_wait_for_a_hung_disk_are_answered(world: &mut World) {
+    let (mut traffic, publishers) = hold_writes(world);
+    traffic.run(7_500);
+    let it = traffic.tally(&publishers);
+    assert_eq!(it.served + it.refused, 3, "I73: writes still wait");
+    traffic.world.thaw(0);
+}
+
+fn a_subscriber_passes_the_writes_that_wait_for_the_disk(world: &mut World) {
+    let (mut traffic, _) = hold_writes(world);
+    let subscriber = [traffic.add(0, STREAM, Ask::Subscribe, 1)];
+    traffic.run(500);
+    let served = traffic.tally(&subscriber).served;
+    assert_eq!(served, 3, "I80: a subscriber waits behind writes");
+    traffic.world.thaw(0);
 }
