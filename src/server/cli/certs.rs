@@ -19,7 +19,7 @@ use crate::ids::NodeId;
     # A signing key for tokens, and the public half for the catalog\n  \
     felix-uring certs --dir pki --signing-key k1 --json\n\n\
     Keys are written with mode 0600. What exists in the directory (authority, signing key) is\n\
-    used again; broker certificates are made anew. For development, not for production.")]
+    used again; broker certificates are made anew. Keep ca-key.pem and signing keys off the brokers.")]
 pub(super) struct CertsArgs {
     /// Directory for everything; made if it does not exist
     #[arg(long, value_name = "DIR")]

@@ -68,7 +68,7 @@ enum Command {
     Catalog(catalog::CatalogArgs),
     /// Back up a running cluster, and restore streams and caches
     Backup(Box<backup::BackupArgs>),
-    /// Make development certificates and a token signing key
+    /// Make a certificate authority, certificates and a token signing key
     Certs(certs::CertsArgs),
     /// Make a signed token for a client
     Token(token::TokenArgs),
