@@ -2,6 +2,8 @@
 
 use std::process::{Command, Output};
 
+use felix_uring::config::SETTINGS;
+
 fn felix(args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_felix-uring"))
         .args(args)
@@ -42,6 +44,39 @@ fn help_is_on_standard_output_with_examples_and_exit_statuses() {
         let help = text(&out.stdout);
         assert!(help.contains("Examples:"), "{args:?}: {help}");
     }
+}
+
+/// The settings that `serve` lists for `help_flag`, in their order.
+fn listed_settings(help_flag: &str) -> Vec<String> {
+    let help = text(&felix(&["serve", help_flag]).stdout);
+    let flags = help.lines().filter_map(|it| it.strip_prefix("      --"));
+    flags
+        .filter_map(|flag| flag.split([' ', '[']).next())
+        .filter(|name| SETTINGS.iter().any(|it| it.name == *name))
+        .map(String::from)
+        .collect()
+}
+
+#[test]
+fn the_short_help_and_the_manual_begin_with_the_same_few_settings() {
+    let short = listed_settings("-h");
+    assert_eq!(short[..2], ["cores", "queue-depth"]);
+    assert!(short.len() < 20, "{short:?}");
+
+    let manual = include_str!("../../docs/configuration.md");
+    let head = manual.split("\n## ").nth(1).expect("a first section");
+    let first_cells = head.lines().filter_map(|row| row.split('|').nth(1));
+    let keys = first_cells.flat_map(|cell| cell.split('`').skip(1).step_by(2));
+    assert_eq!(keys.collect::<Vec<_>>(), short);
+}
+
+#[test]
+fn the_long_help_lists_every_setting_once() {
+    let mut listed = listed_settings("--help");
+    let mut all: Vec<_> = SETTINGS.iter().map(|it| it.name).collect();
+    listed.sort();
+    all.sort_unstable();
+    assert_eq!(listed, all);
 }
 
 #[test]

@@ -8,6 +8,26 @@ use clap::{value_parser, Arg, ArgAction, ArgMatches, Args, Command, Error, FromA
 use super::dirs::{join, DATA_DIR};
 use super::settings::{Absent, Kind, Setting, Unit, SETTINGS};
 
+/// The settings that `serve -h` shows, in this order. `--help` shows the others after them.
+const COMMON: [&str; 16] = [
+    "cores",
+    "queue-depth",
+    "node-id",
+    DATA_DIR,
+    "catalog",
+    "client-listen",
+    "internal-listen",
+    "admin-listen",
+    "client-cert",
+    "client-key",
+    "internal-tls-cert",
+    "internal-tls-key",
+    "internal-tls-ca",
+    "zone",
+    "retention-bytes",
+    "retention-age-s",
+];
+
 /// The command line of `serve`. Values are kept as text, and validated together with those from the
 /// environment and the file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -117,9 +137,12 @@ impl Args for ServeArgs {
             .long("print-config")
             .help("Print the effective configuration as TOML, then exit")
             .action(ArgAction::SetTrue);
+        let common = COMMON.into_iter().filter_map(Setting::find);
+        let others = SETTINGS.iter().filter(|it| !COMMON.contains(&it.name));
         command
             .args([config_flag(), check, print])
-            .args(SETTINGS.iter().map(flag))
+            .args(common.map(|it| flag(it).help_heading("Common settings (--help lists all)")))
+            .args(others.map(|it| flag(it).hide_short_help(true)))
     }
 
     fn augment_args_for_update(command: Command) -> Command {
