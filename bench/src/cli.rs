@@ -25,6 +25,7 @@ use crate::relay::{run_ingress, run_owner, IngressArgs, ListenerArgs, OwnerArgs}
 use crate::remote::RemoteArgs;
 use crate::replicate::{run_replicate, ReplicateArgs};
 use crate::run_args::failed;
+use crate::short_help;
 use crate::subscribe::{run_fanout, run_subscribe, run_subscribe_on, SubscribeArgs};
 use crate::sweep::{run_sweep, SweepArgs};
 use crate::tenants::{run_tenants, TenantsArgs};
@@ -47,7 +48,7 @@ use crate::transport::{run_quic, run_server, QuicArgs, ServerArgs};
         # What did a change do?\n  \
         felix-bench compare before.json after.json",
     after_long_help = EXIT_HELP,
-    mut_subcommands = loopback::add_flag
+    mut_subcommands = |command| short_help::hide_flags(loopback::add_flag(command))
 )]
 struct Cli {
     #[command(subcommand)]
@@ -188,7 +189,11 @@ fn set_mtu(mtu: Option<u16>, has_no_arguments: bool) -> Result<(), CommandError>
 }
 
 fn parse_and_record(args: Vec<OsString>) -> Result<Cli, clap::Error> {
-    let matches = Cli::command().try_get_matches_from(args)?;
+    let program = match args.get(1) {
+        Some(first) if first == "-h" => short_help::hide_commands(Cli::command()),
+        _ => Cli::command(),
+    };
+    let matches = program.try_get_matches_from(args)?;
     let mut cli = Cli::from_arg_matches(&matches)?;
     if let Some((name, matches)) = matches.subcommand() {
         cli.mtu = loopback::mtu_of(matches);
@@ -325,6 +330,39 @@ mod tests {
                 );
             }
         }
+    }
+
+    /// The commands or flags that the help for `line` lists, without clap's own and the examples.
+    fn listed(line: &str) -> Vec<String> {
+        let args = line.split(' ').map(OsString::from).collect();
+        let help = parse_and_record(args).unwrap_err().to_string();
+        let entries = help.split("Examples:").next().unwrap().lines();
+        entries
+            .filter_map(|line| line.strip_prefix("      --").or(line.strip_prefix("  ")))
+            .filter(|entry| entry.starts_with(char::is_lowercase) && !entry.starts_with("help "))
+            .map(|entry| entry.split(' ').next().unwrap().to_owned())
+            .collect()
+    }
+
+    #[test]
+    fn the_short_help_has_what_is_common_and_the_long_help_everything() {
+        let program = Cli::command();
+        let shown = || program.get_subcommands().filter(|it| !it.is_hide_set());
+        let names: Vec<_> = shown().map(clap::Command::get_name).collect();
+        assert_eq!(listed("felix-bench --help"), names);
+        assert_eq!(listed("felix-bench -h").len(), 8);
+        for command in shown() {
+            let name = command.get_name();
+            let short = listed(&format!("felix-bench {name} -h"));
+            assert!(short.len() < 20, "{name}: {short:?}");
+            let long = listed(&format!("felix-bench {name} --help"));
+            for flag in command.get_arguments().filter_map(clap::Arg::get_long) {
+                assert!(long.iter().any(|it| it == flag), "{name} --{flag}");
+            }
+        }
+        let forward = listed("felix-bench forward -h");
+        assert_eq!(forward[..2], ["cores-per-broker", "queue-depth"]);
+        assert_eq!(forward.len(), 17);
     }
 
     #[test]

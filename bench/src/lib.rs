@@ -69,6 +69,7 @@ pub mod report;
 #[doc(hidden)]
 pub mod run_args;
 pub mod schedule;
+mod short_help;
 #[doc(hidden)]
 pub mod subscribe;
 mod sweep;
