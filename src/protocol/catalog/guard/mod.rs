@@ -177,8 +177,8 @@ impl Guard {
         {
             let cause =
                 format!("the data directory holds {title}, which this cluster does not know");
-            let remedy =
-                "correct data-dir or catalog; `felix-uring cluster import` moves a cluster to etcd";
+            let remedy = "correct data-dir or catalog; to move a cluster from a file to etcd, start its brokers with \
+                the file again, and run `felix-uring cluster import` on an unused prefix, without `cluster init`";
             errors.push(next.error(None, cause, remedy.into()));
         }
         before.names.retain(|title, _| declared.contains_key(title));
