@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
-"""Runs the code blocks of README.md and docs/setup.md, taken from the pages.
+"""Runs the code blocks of README.md and docs/setup.md, and those that set a cluster up on a file and move it to etcd.
 
-    tests/acceptance/manual.py [DIRECTORY OF THE BUILT PROGRAMS]
+    tests/acceptance/manual.py [DIRECTORY OF THE BUILT PROGRAMS] [setup] [readme] [file]
 
 The manual's three hosts are namespaces with their own network, /etc and /var/lib, inside one that has no way out and
-ends with this script. Two commands have stand-ins: `cargo` uses the programs already built, and `systemctl` runs the
-unit's command lines as its user. The README's failover is run by failover.py.
+ends with this script. Two commands have stand-ins: `cargo` uses the programs already built, and `systemctl` runs etcd,
+or the unit's command lines as its user. It needs etcd on the PATH. The README's failover is run by failover.py.
 """
 
 import os
@@ -20,6 +20,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 PATIENCE_S = 120
+CONFIG = "/etc/felix-uring/broker.toml"
 STAND_INS = {
     "cargo": """
         case "$*" in
@@ -29,7 +30,14 @@ STAND_INS = {
             *) echo "manual.py does not know: cargo $*" >&2; exit 1 ;;
         esac""",
     "systemctl": """
-        [ "$*" = "enable --now felix-uring" ]
+        case "$*" in
+            "enable --now felix-uring") ;;
+            "kill --signal="*" felix-uring") kill -s "${2#*=}" $(cat pid); exit ;;
+            "restart etcd")
+                set -a; . /etc/default/etcd; : >etcd.log; etcd >>etcd.log 2>&1 &
+                until grep -q 'ready to serve client' etcd.log; do kill -0 $!; sleep 0.1; done; exit ;;
+            *) echo "manual.py does not know: systemctl $*" >&2; exit 1 ;;
+        esac
         unit() { sed -n "s|/usr/local/bin/||; s/^$1=-*//p" ../tuning/felix-uring.service; }
         ulimit -l unlimited 2>/dev/null || true
         as="setpriv --reuid $(unit User) --keep-groups"
@@ -84,25 +92,98 @@ def make_host(number):
         ["unshare", "--net", "--mount"],
     )
     assert holder.stdout.readline() == "up\n"
-    host = ["nsenter", f"--target={holder.pid}", "--net", "--mount", "--wd"]
+    host = ["nsenter", f"--target={holder.pid}", "--net", "--mount", "--wd", "env", "-u", "FELIX_CATALOG"]
     shell(f"ip link add h{number} up master switch type veth peer name eth0 netns {holder.pid}")
     shell(f"ip link set lo up; ip address add 10.0.0.{number}/24 dev eth0; ip link set eth0 up", host)
     return host
 
 
-def set_up_cluster():
-    certificates, settings, install, (enable,), (token, publish) = blocks("docs/setup.md").values()
+def on_each(hosts, script):
+    """Runs a block on all hosts at once, with `n` set to the host's number."""
+    for running in [start(script.replace("n=1\n", f"n={n}\n"), host) for n, host in enumerate(hosts, 1)]:
+        finish(running)
+
+
+def install_hosts(install):
     shell("ip link add switch up type bridge; ip address add 10.0.0.100/24 dev switch")
-    shell("".join(certificates + settings))
     hosts = [make_host(number) for number in (1, 2, 3)]
-    for number, host in enumerate(hosts, 1):
-        shell(f"cp -r pki/broker-{number} host-{number}")
-        shell("".join(install), host)
-    for starting in [start(enable, host) for host in hosts]:
-        finish(starting)
-    shell(token)
-    assert python(publish) == "0\nb'hello'\n"
+    shell("for n in 1 2 3; do cp -r pki/broker-$n host-$n; mkdir host-$n/etc/default; done")
+    on_each(hosts, install)
     return hosts
+
+
+def in_own_shell(script):
+    """Runs a block on the reader's machine, where `FELIX_CATALOG` lasts from block to block."""
+    shell(f'{script}\necho "$FELIX_CATALOG" >catalog-url')
+    os.environ["FELIX_CATALOG"] = Path("catalog-url").read_text().strip()
+
+
+def setup_blocks():
+    return [block for section in blocks("docs/setup.md").values() for block in section]
+
+
+def leader():
+    """The number of the host that leads the shard to which the manual's program publishes."""
+    status = shell("felix-uring cluster status --shard stream/t1/default/events/0")
+    return int(re.search(r"leader broker-(\d)", status)[1])
+
+
+def stop_broker(host):
+    pid = int(shell("cat pid", host))
+    os.kill(pid, signal.SIGTERM)
+    assert os.waitpid(pid, 0)[1] == 0
+
+
+def run_setup():
+    """From three empty hosts to a failover."""
+    certificates, settings, install, etcd, init, enable, create, token, publish, freeze, thaw = setup_blocks()
+    in_own_shell(certificates + settings)
+    hosts = install_hosts(install)
+    on_each(hosts, etcd)
+    in_own_shell(init)
+    on_each(hosts, enable)
+    in_own_shell(create + token)
+    assert python(publish) == "0\nb'hello'\n"
+
+    frozen = leader()
+    shell(freeze, hosts[frozen - 1])
+    deadline = time.monotonic() + PATIENCE_S
+    while leader() == frozen:
+        assert time.monotonic() < deadline, "no failover"
+        time.sleep(0.5)
+    assert python(publish) == "1\nb'hello'\n"
+    shell(thaw, hosts[frozen - 1])
+    in_own_shell("felix-uring cluster status --wait")
+
+
+def run_with_file():
+    """A cluster on a catalog file, whose operator runs `cluster init` by mistake and follows the broker's advice."""
+    certificates, _, install, etcd, init, enable, _, token, publish, _, _ = setup_blocks()
+    settings, enable_and_wait = blocks("docs/catalog.md")["Setting up without etcd"]
+    begin_import, finish_import = blocks("docs/cluster.md")["From a file to etcd, and back"]
+    in_own_shell(certificates + settings + token + "sed -i s/127.0.0.1:5002/0.0.0.0:5002/ pki/*/broker.toml")
+    hosts = install_hosts(install)
+    on_each(hosts, enable_and_wait)
+    assert python(publish) == "0\nb'hello'\n"
+
+    on_each(hosts, etcd)
+    used = "etcd://10.0.0.1:2379/felix-uring/prod"
+    shell(f"export FELIX_CATALOG={used}; " + init.replace("prod", "production"))
+    stop_broker(hosts[0])
+    serve = f"setpriv --reuid felix-uring --keep-groups felix-uring serve --config {CONFIG} --catalog {used}"
+    advice = shell(f"ulimit -l unlimited || true; {serve} 2>&1 || [ $? = 2 ]", hosts[0])
+    assert "with the file again, and run `felix-uring cluster import` on an unused prefix" in advice, advice
+    run_by_hand(*blocks("README.md")["Install and run"], hosts[0])
+    shell(enable, hosts[0])
+    shell("felix-uring status --wait 10.0.0.1:5002 10.0.0.2:5002 10.0.0.3:5002")
+
+    in_own_shell(begin_import)
+    for number, host in enumerate(hosts, 1):
+        stop_broker(host)
+        shell(f"sed -i 's|^catalog =.*|catalog = \"{os.environ['FELIX_CATALOG']}\"|' {CONFIG}; {enable}", host)
+        shell(f"felix-uring status --ready --wait 10.0.0.{number}:5002")
+    in_own_shell(finish_import + "felix-uring cluster status --wait")
+    assert python(publish) == "1\nb'hello'\n"
 
 
 def first_publish(commands, program):
@@ -120,9 +201,6 @@ def first_publish(commands, program):
 
 def run_by_hand(commands, host):
     """On an installed host, in place of its service; `status` is typed in a second terminal."""
-    pid = int(shell("cat pid", host))
-    os.kill(pid, signal.SIGTERM)
-    assert os.waitpid(pid, 0)[1] == 0
     check, serve, status = commands.splitlines()
     shell(check, host)
     broker = start(serve, host)
@@ -132,18 +210,18 @@ def run_by_hand(commands, host):
     interrupt(broker)
 
 
-def run_pages():
-    shell("ip link set lo up")
+def run_readme():
     readme = blocks("README.md")
     assert " 0 missing" in shell(*readme.pop("Two commands"))
     first_publish(*readme.pop("First publish"))
-    run_by_hand(*readme.pop("Install and run"), set_up_cluster()[0])
-    assert list(readme) == ["A failover"], f"code blocks that nothing runs: {readme}"
-    print("ok: README.md and docs/setup.md")
+    assert list(readme) == ["A failover", "Install and run"], f"code blocks that nothing runs: {readme}"
 
 
-def main():
-    programs = Path(sys.argv[1] if len(sys.argv) > 1 else ROOT / "target/release")
+PARTS = {"setup": run_setup, "readme": run_readme, "file": run_with_file}
+
+
+def run_isolated(part, programs):
+    """Returns the standard error of a part that failed."""
     # Not /tmp, which may be in memory.
     with tempfile.TemporaryDirectory(dir="/var/tmp") as work:
         os.umask(0o022)
@@ -159,10 +237,23 @@ def main():
         isolate = ["unshare", "--net", "--pid", "--kill-child", "--mount-proc"]
         isolate += ["--map-root-user"] if os.getuid() else []
         path = f"{release}:{os.environ['PATH']}:/usr/sbin"
-        inner = [*isolate, sys.executable, Path(__file__).resolve(), "--isolated"]
+        inner = [*isolate, sys.executable, Path(__file__).resolve(), "--isolated", part]
         ran = subprocess.run(inner, cwd=work, env={"PATH": path}, stderr=subprocess.PIPE, timeout=600, check=False)
     return ran.returncode and ran.stderr.decode()
 
 
+def main(args):
+    if args[:1] == ["--isolated"] and os.getpid() == 1:
+        shell("ip link set lo up")
+        return PARTS[args[1]]()
+    if not shutil.which("etcd"):
+        return "etcd is not on the PATH"
+    for part in args[1:] or PARTS:
+        if failure := run_isolated(part, Path(args[0] if args else ROOT / "target/release")):
+            return failure
+        print(f"ok: {part}", flush=True)
+    return 0
+
+
 if __name__ == "__main__":
-    sys.exit(run_pages() if sys.argv[1:] == ["--isolated"] and os.getpid() == 1 else main())
+    sys.exit(main(sys.argv[1:]))

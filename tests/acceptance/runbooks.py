@@ -66,7 +66,7 @@ def run_step(block):
 
 
 def install_host(number, disk):
-    """As docs/setup.md and docs/cluster.md do, with small segments and a short grace period."""
+    """As docs/setup.md does, with small segments and a short grace period."""
     host, node, ip = make_host(number), f"broker-{number}", f"10.0.0.{number}"
     Path(f"{node}.enter").write_text(" ".join(host))
     sample = (ROOT / "tuning/broker.toml").read_text().replace("broker-1", node)
@@ -83,8 +83,7 @@ def install_host(number, disk):
             retention-grace-s = 1
             """)
     )
-    etcd = re.search(r"```ini\n(.*?)```", (ROOT / "docs/cluster.md").read_text(), re.DOTALL)[1]
-    etcd = re.sub(r"(?m)(URLS=http://)10.0.0.1", rf"\g<1>{ip}", etcd).replace("NAME=e1", f"NAME=e{number}")
+    etcd = re.search(r"(?ms)^ETCD_NAME=.*?(?=^END)", (ROOT / "docs/setup.md").read_text())[0].replace("$n", str(number))
     shell(
         f"""echo etcd:x:0:0::/: >>/etc/passwd
         mkdir -m 700 /etc/default /etc/felix-uring /var/lib/felix-uring /var/lib/etcd
