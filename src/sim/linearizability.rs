@@ -1,6 +1,5 @@
 //! The search for a sequential order of a history's operations that respects real time. The caller supplies the
-//! sequential specification of the object under test: a lock in the simulator, caches and counters in the tests with
-//! real brokers.
+//! sequential specification of the object under test, such as a lock.
 //!
 //! It is the search of Wing and Gong with Lowe's memoization: extend the order by each operation whose predecessors in
 //! time are all in it, and never visit the same set of operations in the same state twice.

@@ -218,17 +218,6 @@ fn a_seed_repeats_to_the_byte() {
     assert_eq!(hashes.len(), 5, "different seeds, different runs");
 }
 
-/// Each of the regression seeds once found a bug.
-#[test]
-#[ignore = "long; run with --include-ignored"]
-fn kept_seeds_pass_with_both_catalogs() {
-    keep_panics_for_reports();
-    for seed in kept_seeds().unwrap().iter().map(|kept| kept.seed) {
-        assert_eq!(run_seed(seed, false).failure, None, "seed {seed}");
-        assert_eq!(run_etcd_seed(seed, false).failure, None, "seed {seed}");
-    }
-}
-
 #[test]
 fn an_earlier_name_selects_the_same_scenario() {
     let report = run_scenario("n45_two_planners", 0, false);

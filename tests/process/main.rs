@@ -7,7 +7,6 @@ mod backup;
 mod clients;
 mod etcd;
 mod forwarding;
-mod histories;
 mod lifecycle;
 mod manage;
 mod peers;

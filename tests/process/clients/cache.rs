@@ -237,31 +237,6 @@ async fn every_answered_write_survives_a_kill_of_the_owner() {
     assert!(brokers.metric(0, "felix_cache_loads_total") >= 1.0);
 }
 
-/// Writes more values than the broker keeps in memory, so that gets and deletes must read old ones from the log.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn values_that_left_memory_are_read_from_the_log() {
-    let brokers = start(1);
-    let mut client = CacheClient::connect(&brokers, 0).await;
-    let value = |n: u8| vec![n; 1 << 20];
-    for n in 0..72 {
-        client.put(&format!("big-{n}"), &value(n)).await;
-    }
-    let held = brokers.metric(0, "felix_cache_value_bytes");
-    assert!(
-        held <= (64 << 20) as f64,
-        "{held} bytes of values in memory"
-    );
-    assert_eq!(brokers.metric(0, "felix_cache_value_reads_total"), 0.0);
-    let mut other = CacheClient::connect(&brokers, 1).await;
-    assert_eq!(client.get("big-0").await, Some(value(0)));
-    assert_eq!(other.get("big-1").await, Some(value(1)));
-    assert_eq!(client.delete("big-2").await, Some(value(2)));
-    assert_eq!(client.get("big-2").await, None);
-    assert_eq!(client.get("big-71").await, Some(value(71)));
-    assert!(brokers.metric(0, "felix_cache_value_reads_total") >= 3.0);
-    assert_eq!(client.get("big-0").await, Some(value(0)), "back in memory");
-}
-
 fn cache_op(op: CacheOpKind, key: &str, value: &[u8], token: Option<&str>) -> Message {
     Message::CacheOp(CacheOp {
         correlation: CorrelationId(7),

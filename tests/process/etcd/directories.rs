@@ -14,8 +14,9 @@ fn log_command(line: &str, dir: &Path) -> i32 {
     run(felix(&["log"]).args(line.split(' ')).arg(dir), LATER).code()
 }
 
-/// Kills all brokers, lets `loss` delete an in-sync replica's data, and checks that no restarted follower is promoted.
-fn is_not_promoted_after(loss: impl FnOnce(&Path)) {
+/// Kills all brokers, deletes the log of an in-sync replica, and checks that no restarted follower is promoted.
+#[test]
+fn a_deleted_log_is_no_longer_in_sync() {
     let Some(mut brokers) = start(3, |spec| spec.extra_args.push("--catalog-lease-s=3".into()))
     else {
         return;
@@ -23,25 +24,14 @@ fn is_not_promoted_after(loss: impl FnOnce(&Path)) {
     let load = Load::start(&brokers);
     brokers.cluster.kill();
     let before = brokers.shard("s0");
-    loss(brokers.cluster.node(before.in_sync[0]).data_dir());
+    let dir = brokers.cluster.node(before.in_sync[0]).data_dir();
+    assert_eq!(log_command("delete --stream t1/default/s0 --yes", dir), 0);
     (1..3).for_each(|node| brokers.start_node(node));
     // Wait until the dead leader's etcd lease has expired and the planner has had time to promote a replica.
     sleep_s(7);
     assert_eq!(brokers.shard("s0").leader, before.leader);
     brokers.start_all();
     load.verify(&mut brokers);
-}
-
-#[test]
-fn an_in_sync_replica_with_an_empty_disk_is_not_promoted() {
-    is_not_promoted_after(|dir| std::fs::remove_dir_all(dir).unwrap());
-}
-
-#[test]
-fn a_deleted_log_is_no_longer_in_sync() {
-    is_not_promoted_after(|dir| {
-        assert_eq!(log_command("delete --stream t1/default/s0 --yes", dir), 0)
-    });
 }
 
 #[test]

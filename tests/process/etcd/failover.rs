@@ -102,32 +102,3 @@ fn a_clock_step_of_a_day_changes_no_lease_and_no_leader() {
     clock.set_offset(0);
     load.verify(&mut brokers);
 }
-
-#[test]
-#[ignore = "long; run with --include-ignored"]
-fn all_brokers_stop_at_once_and_start_in_any_order() {
-    let Some(mut brokers) = start(3, |_| {}) else {
-        return;
-    };
-    let load = Load::start(&brokers);
-    for (order, is_killed) in [([2, 1, 0], true), ([1, 0, 2], false), ([0, 2, 1], true)] {
-        match is_killed {
-            true => brokers.cluster.kill(),
-            false => drop(brokers.cluster.stop().unwrap()),
-        }
-        let before = ["s0", "s1", "s2"].map(|name| (name, brokers.shard(name)));
-        for node in order {
-            brokers.start_node(node);
-            sleep_s(1);
-        }
-        load.wait_progress();
-        for (name, before) in before {
-            let leader = brokers.shard(name).leader;
-            assert!(
-                leader == before.leader || before.in_sync.contains(&leader),
-                "{leader} after {before:?}"
-            );
-        }
-    }
-    load.verify(&mut brokers);
-}

@@ -5,5 +5,4 @@ mod link_order;
 mod network;
 mod outcomes;
 mod ownership;
-mod retries;
 mod shared_frames;

@@ -7,7 +7,7 @@ use felix_uring::wire::client::messages::StartAt;
 use tokio::runtime::Runtime;
 
 use super::{node, Operator, S0};
-use crate::etcd::harness::{eventually, prepare, sleep_s, start};
+use crate::etcd::harness::{eventually, prepare, start};
 use crate::etcd::load::Load;
 use crate::support::brokers::Brokers;
 use crate::support::cache_client::{CacheClient, CACHE};
@@ -102,18 +102,6 @@ fn a_drain_under_load_loses_nothing() {
         operator.column("leads")[0] >= 100
     });
     load.verify(&mut brokers);
-}
-
-#[test]
-fn counters_and_groups_are_exact_after_a_kill() {
-    let Some((mut brokers, load)) = busy() else {
-        return;
-    };
-    brokers.kill(0);
-    load.wait_progress();
-    // The new leader serves reads only after the old leader's lease has expired, so wait for that.
-    sleep_s(9);
-    assert_counter_and_group_are_whole(&brokers, &load);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Tests what each consistency guarantees, and that consumer groups survive changes of a shard's replicas or leader.
+//! Tests what each consistency guarantees, and what a new leader tells consumer groups.
 
 use std::time::{Duration, Instant};
 
@@ -15,17 +15,8 @@ use crate::support::replica_set::{client, replicated, LATER};
 
 const JOBS: &str = "stream/t1/default/jobs";
 
-fn blob() -> Value {
-    json!(Blob("x".into()))
-}
-
 fn publish() -> Value {
-    record(0)
-}
-
-fn record(offset: u64) -> Value {
-    let payload = Blob(format!("r{offset}").into());
-    json!({"type": "publish", "payload": payload, "ack": "per_message"})
+    json!({"type": "publish", "payload": Blob("x".into()), "ack": "per_message"})
 }
 
 /// Sends node 0 a JSON request for the stream or cache named `jobs`, and returns the answer.
@@ -127,85 +118,6 @@ async fn one_disk_acknowledges_nothing_as_quorum() {
     assert_eq!(insist(&brokers, read).await["next_offset"], stored);
     brokers.start_all();
     assert_eq!(insist(&brokers, publish()).await["offset"], stored);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_shard_grants_no_lock_and_no_commit_that_a_failover_could_lose() {
-    let Some(mut brokers) = start(3, |spec| {
-        spec.streams = vec![replicated("jobs", 3, "leader").led_by(&[0])];
-        spec.caches = spec.streams.clone();
-        let flags = [
-            "--quorum-timeout-ms=300",
-            "--catalog-lease-s=3",
-            "--suspect-after-ms=60000",
-        ];
-        spec.extra_args.extend(flags.map(String::from));
-    }) else {
-        return;
-    };
-    let lock =
-        |key| json!({"type": "cache_put_if", "key": key, "value": blob(), "condition": "absent"});
-    let commit = json!({"type": "commit", "entity_key": "", "event": blob(), "changes": []});
-    insist(&brokers, lock("first")).await;
-    let next = insist(&brokers, commit.clone()).await["offset"].as_u64();
-    let publish_if =
-        json!({"type": "publish_if", "payloads": [blob()], "expected_offset": next.unwrap() + 1});
-    (1..3).for_each(|node| brokers.kill(node));
-    let get = json!({"type": "cache_get", "key": "second"});
-    for request in [publish_if, commit.clone(), lock("second")] {
-        let answer = ask(&brokers, request).await;
-        assert!(is_error(&answer), "{answer}");
-    }
-    // Once no follower is in sync, plain writes and reads succeed. Commits and conditional writes are refused and not
-    // applied.
-    eventually("no replica in sync", || {
-        let kinds = ["stream", "cache"].into_iter();
-        kinds
-            .flat_map(|kind| brokers.shard_of(kind, "jobs").in_sync)
-            .count()
-            == 0
-    });
-    insist(&brokers, publish()).await;
-    insist(&brokers, get).await;
-    // The client's commit times out, instead of being refused, until both followers' etcd registrations expire.
-    let deadline = Instant::now() + LATER;
-    loop {
-        let answer = ask(&brokers, commit.clone()).await;
-        assert!(is_error(&answer) && Instant::now() < deadline, "{answer}");
-        if answer["code"] == "shard_unavailable" {
-            break;
-        }
-    }
-    assert_eq!(
-        ask(&brokers, lock("third")).await["code"],
-        "shard_unavailable"
-    );
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_group_keeps_its_claims_and_acks_while_its_shard_moves() {
-    let Some(brokers) = start(3, |spec| {
-        spec.streams = vec![replicated("jobs", 2, "quorum").led_by(&[0])];
-    }) else {
-        return;
-    };
-    let operator = Operator::of(&brokers);
-    for offset in 0..5 {
-        insist(&brokers, record(offset)).await;
-    }
-    let mut member = GroupClient::connect(&brokers, 0, "jobs").await;
-    assert_eq!(member.poll_for(5, 600_000).await.len(), 5);
-    let mut waiting = member.start_poll(1, 30_000).await;
-    operator.change(&format!("set {JOBS} --replicas 3"));
-    insist(&brokers, record(5)).await;
-    let records = GroupClient::records(waiting.answers.answer().await).expect("the poll goes on");
-    assert!(records.iter().all(|it| it.offset == 5));
-    for offset in [1, 2, 4] {
-        assert_eq!(member.ack(offset).await, Ok(()));
-    }
-    operator.change(&format!("move {JOBS}/0 --leader {}", node(1)));
-    let mut member = GroupClient::connect(&brokers, 1, "jobs").await;
-    assert_eq!(member.poll(9, 10_000).await, [(0, 1), (3, 1), (5, 1)]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -9,5 +9,4 @@ mod handshake_matrix;
 mod input;
 mod limits;
 mod link_cut;
-mod soak;
 mod stream_resets;

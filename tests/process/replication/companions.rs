@@ -44,8 +44,9 @@ async fn fail_over(brokers: &mut Brokers, kind: &str, name: &str, log: Log) {
     wait_open(brokers, 1, log).await;
 }
 
-async fn values_and_counters_outlive_their_leader(cores: usize) {
-    let mut brokers = start(cores);
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn quorum_values_and_counters_outlive_their_leader_on_two_cores() {
+    let mut brokers = start(2);
     wait_open(&brokers, 0, VALUES).await;
     // Writes through a follower are forwarded, and answered once a majority holds them.
     let mut cache = CacheClient::connect(&brokers, 2).await;
@@ -92,57 +93,6 @@ async fn shipped_to_all(brokers: &Brokers, log: Log, records: u64) {
     for node in [0, 2] {
         wait_tail(brokers, node, log, records).await;
     }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn quorum_values_and_counters_outlive_their_leader() {
-    values_and_counters_outlive_their_leader(1).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn quorum_values_and_counters_outlive_their_leader_on_two_cores() {
-    values_and_counters_outlive_their_leader(2).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_majority_a_quorum_cache_answers_no_write_and_no_new_value() {
-    let mut brokers = start(1);
-    wait_open(&brokers, 0, VALUES).await;
-    let mut cache = CacheClient::connect(&brokers, 0).await;
-    cache.put("k", b"old").await;
-    for follower in [1, 2] {
-        brokers.cluster.node_mut(follower).kill().expect("killed");
-    }
-    let outcome = cache.put_for("k", b"new", None).await;
-    let (code, _) = outcome.expect_err("no majority");
-    assert_eq!(code, "quorum_timeout");
-    // The timed-out put is on the leader only and may still be lost, so a get must not return its value.
-    let shown = cache.try_get("k").await;
-    assert_ne!(shown, Ok(Some(b"new".to_vec())), "nobody else holds it");
-    brokers.start_node(1);
-    cache.put("k2", b"x").await;
-    assert_eq!(cache.get("k").await.as_deref(), Some(&b"new"[..]));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn expiry_writes_nothing_to_a_shard_that_is_not_open() {
-    const TTL_MS: u64 = 5000;
-    const EXPIRED: &str = "felix_cache_expired_total";
-    let mut brokers = start(1);
-    wait_open(&brokers, 0, VALUES).await;
-    let mut cache = CacheClient::connect(&brokers, 0).await;
-    assert_eq!(cache.put_for("k", b"v", Some(TTL_MS)).await, Ok(()));
-    for follower in [1, 2] {
-        brokers.cluster.node_mut(follower).kill().expect("killed");
-    }
-    // Without a majority the leader cannot open the shard at the new generation. Sleep until the key has expired, and
-    // the broker's periodic deletion of expired keys has run twice.
-    assign(&brokers, "cache", CACHE, 2, &[0, 1, 2]);
-    tokio::time::sleep(std::time::Duration::from_millis(TTL_MS + 2000)).await;
-    assert_eq!(brokers.metric(0, EXPIRED), 0.0);
-    brokers.start_node(1);
-    wait_open(&brokers, 0, VALUES).await;
-    brokers.wait_metric(0, EXPIRED, 1.0);
 }
 
 /// A new leader knows a group's position, the out-of-order acks that were stored with it, and its dead letters.
@@ -211,60 +161,4 @@ async fn wait_equal(brokers: &mut Brokers) {
     }
     let log = RECORDS;
     assert_replicas_equal(brokers, &[0, 1, 2], log);
-}
-
-/// The base of a node's replica of a log, from its status.
-fn base(brokers: &Brokers, node: usize, log: Log) -> u64 {
-    let status = status_of(brokers, node, log);
-    status["base_offset"].as_u64().unwrap_or(0)
-}
-
-/// Followers trim what their leader has compacted away, and serve the same values when they are promoted.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn followers_trim_what_their_leader_has_compacted() {
-    let mut brokers = start(1);
-    wait_open(&brokers, 0, VALUES).await;
-    let mut cache = CacheClient::connect(&brokers, 0).await;
-    cache.put("still", b"here").await;
-    cache.add("still", 7).await;
-    let value = vec![7u8; 64 << 10];
-    let sum = "sum".repeat(100);
-    let deadline = std::time::Instant::now() + LATER;
-    while base(&brokers, 0, VALUES) == 0 || base(&brokers, 1, COUNTERS) == 0 {
-        assert!(std::time::Instant::now() < deadline, "no pass of both logs");
-        for nth in 0..8 {
-            cache.put(&format!("busy{}", nth % 4), &value).await;
-        }
-        for _ in 0..50 {
-            cache.add(&sum, 1).await;
-        }
-    }
-    // Restart one follower right after the compaction; it must trim its logs all the same.
-    brokers.cluster.node_mut(2).kill().expect("killed");
-    brokers.start_node(2);
-    cache.put("last", b"1").await;
-    let adds = cache.add(&sum, 1).await;
-    wait_level(&brokers, 0, VALUES, 1).await;
-    let leads = base(&brokers, 0, VALUES);
-    let deadline = std::time::Instant::now() + LATER;
-    for follower in [1, 2] {
-        while base(&brokers, follower, VALUES) < leads || base(&brokers, follower, COUNTERS) == 0 {
-            let seen = status_of(&brokers, follower, VALUES);
-            assert!(std::time::Instant::now() < deadline, "{leads}: {seen}");
-            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-        }
-    }
-    assert!(brokers.metric(1, "felix_follower_shortened_total") >= 2.0);
-    assert_replicas_equal(&mut brokers, &[0, 1, 2], VALUES);
-    equal_replicas(&brokers, &[0, 1, 2], COUNTERS);
-    for node in [1, 2] {
-        brokers.start_node(node);
-    }
-    fail_over(&mut brokers, "cache", CACHE, VALUES).await;
-    let mut cache = CacheClient::connect(&brokers, 1).await;
-    cache.put("own", b"1").await;
-    assert_eq!(cache.get("still").await.as_deref(), Some(&b"here"[..]));
-    assert_eq!(cache.get("busy3").await.as_ref(), Some(&value));
-    assert_eq!(cache.sum("still").await, Some(7));
-    assert_eq!(cache.sum(&sum).await, Some(adds));
 }

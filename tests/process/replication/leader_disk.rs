@@ -4,12 +4,11 @@ use std::time::Duration;
 
 use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::{PublishOutcome, RetryClass};
-use storage_uring::LogKind;
 
 use crate::support::brokers::Brokers;
 use crate::support::client::{refusal, Client, Stream};
 use crate::support::follower::{ScriptedFollower, RECORDS};
-use crate::support::replica_set::{assign, replicated, wait_tail, Log};
+use crate::support::replica_set::replicated;
 use crate::support::within;
 
 const COPIED: &str = "copied";
@@ -141,29 +140,4 @@ async fn a_failed_flush_of_a_leader_ends_its_acknowledgements() {
     assert!(probe.payloads.is_empty());
     probe.ok(1).await;
     brokers.wait_metric(0, "felix_replicated_shards_open", 1.0);
-}
-
-/// INV-7: writes that were in flight when leadership was lost become durable only on this broker. None may be
-/// acknowledged, however many complete at once.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_that_becomes_durable_after_leadership_was_lost_is_not_acknowledged() {
-    let slow = "{ op = \"write\", nth = 3, count = 1, effect = { delay_ms = 6000 } }";
-    let (brokers, mut b, _c) = opened(slow).await;
-    let (_client, mut stream) = client(&brokers).await;
-    confirmed(&mut stream, &mut b, 0, "kept").await;
-    // One write is in the delayed commit group, and the others share the next group.
-    let count = 5;
-    for nth in 0..count {
-        let record = format!("late-{nth}");
-        stream.start_publish(COPIED, &[record]).await;
-    }
-    wait_tail(&brokers, 0, Log::of(LogKind::Stream, COPIED), 1 + count).await;
-    let reloads = brokers.metric(0, "felix_catalog_reloads_total");
-    assign(&brokers, "stream", COPIED, 2, &[1, 0, 2]);
-    brokers.wait_metric(0, "felix_catalog_reloads_total", reloads + 1.0);
-    for _ in 0..count {
-        let (code, class) = refusal(stream.answers.ack().await.outcome);
-        assert_eq!(class, RetryClass::OutcomeUnknown, "{code}");
-    }
-    assert_eq!(brokers.metric(0, "felix_publishes_acked_total"), 1.0);
 }

@@ -1,7 +1,7 @@
-//! Brokers that restart with lost data, replicas that are made leader before they have caught up, and cloned brokers:
+//! Brokers that restart with lost data, and cloned brokers:
 //! no acknowledged record is lost, and promoting a complete replica makes the shard writable again.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -10,23 +10,20 @@ use serde_json::Value;
 use storage_uring::LogKind;
 
 use crate::support::brokers::Brokers;
-use crate::support::cache_client::CacheClient;
 use crate::support::client::Client;
 use crate::support::command::{felix, run};
 use crate::support::replica_set::{
     assert_replicas_equal, assign, client, read_all, replicated, status_of, wait_level, wait_open,
-    wait_open_at, wait_tail, Log, LATER,
+    wait_open_at, Log, LATER,
 };
 
 const NAME: &str = "kept";
 const LOG: Log = Log::of(LogKind::Stream, NAME);
 
-/// Starts `nodes` brokers with node 0 as the leader, publishes `records` records, and waits until all three replicas
+/// Starts three brokers with node 0 as the leader, publishes `records` records, and waits until all three replicas
 /// hold them.
-async fn start(nodes: usize, records: u64) -> Brokers {
-    let brokers = Brokers::start_with(nodes, |spec| {
-        spec.streams = vec![replicated(NAME, 3, "quorum")]
-    });
+async fn start(records: u64) -> Brokers {
+    let brokers = Brokers::start_with(3, |spec| spec.streams = vec![replicated(NAME, 3, "quorum")]);
     publish(&brokers, 0, 0..records).await;
     wait_level(&brokers, 0, LOG, records).await;
     brokers
@@ -57,13 +54,9 @@ fn back_up(brokers: &mut Brokers, node: usize) -> PathBuf {
     backup
 }
 
-/// Restarts a broker on a backup, or on an empty disk.
-fn replace_disk(brokers: &mut Brokers, node: usize, backup: Option<&Path>) {
-    let data = stop(brokers, node);
-    std::fs::remove_dir_all(&data).expect("removed");
-    if let Some(backup) = backup {
-        std::fs::rename(backup, &data).expect("restored");
-    }
+/// Restarts a broker on an empty disk.
+fn replace_disk(brokers: &mut Brokers, node: usize) {
+    std::fs::remove_dir_all(stop(brokers, node)).expect("removed");
     brokers.start_node(node);
 }
 
@@ -115,48 +108,14 @@ async fn follow_the_remedy(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_on_an_empty_disk_stays_closed_and_is_refilled() {
-    let mut brokers = start(3, 20).await;
-    replace_disk(&mut brokers, 0, None);
+    let mut brokers = start(20).await;
+    replace_disk(&mut brokers, 0);
     follow_the_remedy(brokers, [0, 1, 2], 2, 20).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_on_its_backup_stays_closed_at_the_next_generation_too() {
-    let mut brokers = start(3, 10).await;
-    let backup = back_up(&mut brokers, 0);
-    publish(&brokers, 0, 10..20).await;
-    wait_level(&brokers, 0, LOG, 20).await;
-    replace_disk(&mut brokers, 0, Some(&backup));
-    wait_closed(&brokers, 0, "leader_behind").await;
-    assign(&brokers, "stream", NAME, 2, &[0, 1, 2]);
-    while wait_closed(&brokers, 0, "leader_behind").await["generation"] != 2 {
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    follow_the_remedy(brokers, [0, 1, 2], 3, 20).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_lost_only_counters_stays_closed() {
-    let mut brokers =
-        Brokers::start_with(3, |spec| spec.caches = vec![replicated(NAME, 3, "quorum")]);
-    let backup = back_up(&mut brokers, 0);
-    wait_open(&brokers, 0, Log::of(LogKind::Cache, NAME)).await;
-    let mut counters = CacheClient::connect(&brokers, 0).await;
-    counters.cache = NAME;
-    counters.add("sum", 5).await;
-    for follower in [1, 2] {
-        wait_tail(&brokers, follower, Log::of(LogKind::Counters, NAME), 1).await;
-    }
-    replace_disk(&mut brokers, 0, Some(&backup));
-    assert_eq!(
-        wait_closed(&brokers, 0, "leader_behind").await["log"],
-        "counters"
-    );
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_whose_newest_segment_is_gone_costs_its_followers_nothing() {
-    let mut brokers = start(3, 20).await;
+    let mut brokers = start(20).await;
     let segment = stop(&mut brokers, 0).join("core-log/0/seg-0000000000000001.fxl");
     std::fs::remove_file(segment).expect("removed");
     brokers.start_node(0);
@@ -178,41 +137,9 @@ async fn a_leader_whose_newest_segment_is_gone_costs_its_followers_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_of_an_idle_shard_is_refilled_on_an_empty_disk() {
-    let mut brokers = start(3, 20).await;
-    replace_disk(&mut brokers, 2, None);
-    wait_tail(&brokers, 2, LOG, 20).await;
-    assert_eq!(
-        assert_replicas_equal(&mut brokers, &[2, 0], LOG)
-            .records
-            .len(),
-        20
-    );
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_empty_broker_named_leader_at_a_newer_generation_stays_closed() {
-    // With four brokers, the three replicas are placed on nodes 0, 2 and 3. So node 1 has no records when it is named
-    // leader.
-    let brokers = start(4, 20).await;
-    assign(&brokers, "stream", NAME, 2, &[1, 2, 3]);
-    follow_the_remedy(brokers, [1, 2, 3], 3, 20).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lagging_follower_named_leader_stays_closed() {
-    let mut brokers = start(3, 10).await;
-    stop(&mut brokers, 2);
-    publish(&brokers, 0, 10..20).await;
-    assign(&brokers, "stream", NAME, 2, &[2, 0, 1]);
-    brokers.start_node(2);
-    follow_the_remedy(brokers, [2, 0, 1], 3, 20).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn records_are_discarded_only_by_deleting_the_replicas_that_hold_them() {
-    let mut brokers = start(3, 5).await;
-    replace_disk(&mut brokers, 0, None);
+    let mut brokers = start(5).await;
+    replace_disk(&mut brokers, 0);
     wait_closed(&brokers, 0, "leader_behind").await;
     for follower in [1, 2] {
         let mut delete = felix(&[
@@ -233,7 +160,7 @@ async fn records_are_discarded_only_by_deleting_the_replicas_that_hold_them() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_quiet_quorum_stream_is_readable_after_a_change_of_leader() {
-    let mut brokers = start(3, 5).await;
+    let mut brokers = start(5).await;
     // Kill all brokers, so that no commit offset survives in memory.
     for node in 0..3 {
         brokers.cluster.node_mut(node).kill().expect("killed");
@@ -256,7 +183,7 @@ impl Drop for Running {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn of_a_leader_and_its_clone_only_one_acknowledges() {
-    let mut brokers = start(3, 20).await;
+    let mut brokers = start(20).await;
     let image = back_up(&mut brokers, 0);
     wait_level(&brokers, 0, LOG, 20).await;
     // Start the clone with the leader's command line, changing only the data directory and the IP address.

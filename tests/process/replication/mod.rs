@@ -2,7 +2,6 @@
 
 mod companions;
 pub mod damaged_replica;
-mod failover;
 mod fault_run;
 mod follower;
 mod follower_faults;

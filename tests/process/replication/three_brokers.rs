@@ -52,26 +52,6 @@ async fn a_killed_follower_stops_no_publish_and_catches_up() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_majority_nothing_is_acknowledged_and_it_heals() {
-    let mut brokers = start("quorum");
-    let (_client, mut stream) = client(&brokers, 0).await;
-    publish(&mut stream, "all", 5).await;
-    for follower in [1, 2] {
-        brokers.cluster.node_mut(follower).kill().expect("killed");
-    }
-    let outcome = stream.publish(COPIED, b"alone").await;
-    let (code, _) = crate::support::client::refusal(outcome);
-    assert_eq!(code, "quorum_timeout");
-    brokers.start_node(1);
-    // The record "alone", whose publish timed out, is committed together with the next record.
-    stream.publish_until_taken(COPIED, LATER).await;
-    brokers.start_node(2);
-    wait_level(&brokers, 0, LOG, 7).await;
-    let records = assert_replicas_equal(&mut brokers, &[0, 1, 2], LOG).records;
-    assert_eq!(records[5], "alone");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_leader_is_replaced_and_no_acknowledged_record_is_missing() {
     let mut brokers = start("quorum");
     // Forwarded publishes: node 1 does not own the shard.

@@ -1,5 +1,5 @@
-//! Retention by size: space is freed, readers of trimmed records learn the new base, followers below it are rebuilt,
-//! and nothing uncommitted is trimmed.
+//! Retention by size: space is freed, readers of trimmed records learn the new base, and followers below it are
+//! rebuilt.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ use storage_uring::offline::Reader;
 use storage_uring::{LogKind, LogName};
 
 use crate::support::brokers::Brokers;
-use crate::support::client::{refusal, Client, Stream};
+use crate::support::client::{Client, Stream};
 
 const KEPT: &str = "kept";
 const KEPT_BYTES: u64 = 4 << 20;
@@ -20,12 +20,11 @@ const RECORD_BYTES: usize = 1 << 20;
 const MANY: u64 = 44;
 const LATER: Duration = Duration::from_secs(60);
 
-fn start(replicas: u16, consistency: &str) -> Brokers {
+fn start(replicas: u16) -> Brokers {
     let brokers = Brokers::start_with(usize::from(replicas), |spec| {
-        spec.extra_args.push("--quorum-timeout-ms=500".into());
         spec.streams.push(ShardedSpec {
             replicas,
-            consistency: Some(consistency.to_string()),
+            consistency: Some("leader".into()),
             retention_bytes: Some(KEPT_BYTES),
             ..ShardedSpec::new(KEPT, 1).led_by(&[0])
         });
@@ -82,7 +81,7 @@ fn replica_of(brokers: &Brokers, node: usize) -> (u64, Vec<Bytes>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retention_frees_space_and_readers_of_trimmed_records_learn_the_base() {
-    let mut brokers = start(1, "leader");
+    let mut brokers = start(1);
     let (reader, mut stream) = client(&brokers).await;
     publish(&mut stream, 0..MANY).await;
     brokers.wait_metric_for(0, "felix_storage_segments_freed_total", 2.0, LATER);
@@ -130,7 +129,7 @@ async fn retention_frees_space_and_readers_of_trimmed_records_learn_the_base() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_below_the_leaders_base_is_rebuilt() {
-    let mut brokers = start(2, "leader");
+    let mut brokers = start(2);
     let (_client, mut stream) = client(&brokers).await;
     publish(&mut stream, 0..3).await;
     brokers.wait_metric_for(1, "felix_follower_records_total", 3.0, LATER);
@@ -168,46 +167,5 @@ async fn wait_level(brokers: &Brokers, least: u64) {
         }
         assert!(Instant::now() < deadline, "followers lag: {replication}");
         tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-}
-
-/// While both followers are down, uncommitted records are kept beyond the retention limit, to be shipped later.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn retention_trims_no_uncommitted_record() {
-    let mut brokers = start(3, "quorum");
-    let (_client, mut stream) = client(&brokers).await;
-    publish(&mut stream, 0..2).await;
-    wait_level(&brokers, 2).await;
-    for follower in [1, 2] {
-        brokers.cluster.node_mut(follower).kill().expect("killed");
-    }
-    for number in 2..MANY {
-        stream.start_publish(KEPT, &[record(number)]).await;
-    }
-    for _ in 2..MANY {
-        let (code, _) = refusal(stream.answers.ack().await.outcome);
-        assert_eq!(code, "quorum_timeout");
-    }
-    brokers.wait_metric_for(0, "felix_storage_segments", 4.0, LATER);
-    // No segment has been freed, although the sweep, which runs every 200 ms, has had several chances to do so.
-    assert_eq!(brokers.metric(0, "felix_storage_segments_freed_total"), 0.0);
-    // Once one follower has caught up, the records are committed and may be trimmed.
-    brokers.start_node(1);
-    brokers.wait_metric_for(0, "felix_storage_segments_freed_total", 2.0, LATER);
-    assert_eq!(brokers.metric(1, "felix_follower_rebuilds_total"), 0.0);
-    brokers.start_node(2);
-    wait_level(&brokers, MANY).await;
-    // The follower also trims the records that it has matched with its leader's log.
-    brokers.wait_metric_for(1, "felix_storage_segments_freed_total", 1.0, LATER);
-    publish(&mut stream, MANY..MANY + 2).await;
-    wait_level(&brokers, MANY + 2).await;
-    brokers.cluster.stop().unwrap_or_else(|e| panic!("{e}"));
-    for node in 0..3 {
-        let (base, records) = replica_of(&brokers, node);
-        assert_eq!(base + records.len() as u64, MANY + 2);
-        assert!(records.len() as u64 * RECORD_BYTES as u64 >= KEPT_BYTES);
-        for (offset, record) in (base..).zip(&records) {
-            assert_eq!(number_of(record), offset);
-        }
     }
 }

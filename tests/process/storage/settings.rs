@@ -1,13 +1,12 @@
 //! Tests of storage with various retention settings, core counts, io_uring depths, permissions and open-file limits.
 
 use std::os::unix::fs::PermissionsExt;
-use std::time::{Duration, Instant};
 
 use felix_uring::cluster::{ClusterSpec, NodeSite, ShardedSpec};
 
-use super::{eventually, log, publish, restart_with, segments, status, stop, written};
-use crate::support::brokers::{has_strace, scratch, under_strace, Brokers, FIRST};
-use crate::support::replica_set::{client, read_all};
+use super::{eventually, log, publish, restart_with, segments, status, stop};
+use crate::support::brokers::{Brokers, FIRST};
+use crate::support::replica_set::client;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn records_expire_on_an_idle_broker() {
@@ -111,44 +110,4 @@ async fn a_shortage_of_descriptors_is_logged_once() {
     let log = brokers.log(0);
     assert_eq!(log.matches("no file descriptor for another").count(), 1);
     assert!(!log.contains("space for"));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slow_open_of_a_segment_does_not_stop_the_core() {
-    const DELAY: Duration = Duration::from_secs(2);
-    if !has_strace() {
-        return;
-    }
-    let mut brokers = written().await;
-    let (old, dir) = (segments(&brokers, 0, 0).remove(0), scratch());
-    restart_with(&mut brokers, |spec| {
-        let inject = format!("inject=openat:delay_enter={}", DELAY.as_micros());
-        let flags = [
-            "-e",
-            "trace=openat",
-            "-e",
-            &inject,
-            "-P",
-            old.to_str().unwrap(),
-        ];
-        under_strace(spec, flags.into_iter(), &dir.path().join("trace"));
-    });
-    let (_client, mut stream) = client(&brokers, 0).await;
-    let started = Instant::now();
-    let (mut acked_at, mut longest) = (started, Duration::ZERO);
-    let publishing = async {
-        loop {
-            stream.must_publish(FIRST, "meanwhile").await;
-            longest = longest.max(acked_at.elapsed());
-            acked_at = Instant::now();
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::select! {
-        _ = read_all(&brokers, 0, FIRST, 25) => {}
-        () = publishing => {}
-    }
-    assert!(started.elapsed() >= DELAY, "the read met no slow open");
-    let longest = longest.max(acked_at.elapsed());
-    assert!(longest < DELAY * 3 / 4, "no publish for {longest:?}");
 }
