@@ -2,6 +2,7 @@
 //! planner. `b` is the stream's in-sync replica at first and `c` its other follower.
 
 use super::script::{key, Setup, CACHE, STREAM};
+use super::traffic::{Ask, Traffic};
 use crate::catalog::node_index;
 use crate::core::{CoreInput, MemberMsg};
 use crate::disk::SimLog::{Cache, Stream};
@@ -47,6 +48,8 @@ scenarios! {
     unknown_fields_survive_a_failover | n73_mixed_builds: Setup::etcd(4),
     all_brokers_stop_at_once | n75_all_brokers_stop_at_once: Setup::etcd(4),
     the_disks_of_two_leaders_fail: Setup::etcd(4),
+    reads_resume_soon_after_a_kill: Setup::etcd(4),
+    a_drain_fails_no_request: Setup::etcd(4),
     a_cache_is_emptied_while_its_old_leader_is_away: Setup::etcd(4),
 }
 
@@ -573,5 +576,42 @@ fn a_cache_is_emptied_while_its_old_leader_is_away(w: &mut World) {
     assert!(
         w.log(0, Cache).records.is_empty(),
         "I44: old records are back"
+    );
+}
+
+/// The new leader serves reads once the dead leader's lease has ended.
+fn reads_resume_soon_after_a_kill(w: &mut World) {
+    w.begin();
+    w.update(0, "k0");
+    w.kill(0);
+    let mut traffic = Traffic::new(w);
+    traffic.run(1_500);
+    let reader = traffic.add_paced(PLANNER, CACHE, Ask::Get, 100_000);
+    traffic.run(1_500);
+    let tally = traffic.tally(&[reader]);
+    assert!(tally.served > 0 && tally.refused == 0, "I61: {tally:?}");
+}
+
+fn a_drain_fails_no_request(w: &mut World) {
+    w.begin();
+    let (mut traffic, mut clients) = (Traffic::new(w), Vec::new());
+    for node in 0..4 {
+        for (shard, ask) in [(STREAM, Ask::Publish), (CACHE, Ask::Put), (CACHE, Ask::Get)] {
+            clients.push(traffic.add_paced(node, shard, ask, 10_000));
+        }
+    }
+    traffic.run(200);
+    traffic.world.env.set_intent(0, Intent::Draining);
+    traffic.run(3_000);
+    assert!(
+        [STREAM, CACHE]
+            .iter()
+            .all(|it| traffic.world.leader(*it) != 0),
+        "I62: the drain does not end"
+    );
+    let tally = traffic.tally(&clients);
+    assert!(
+        tally.refused == 0 && tally.longest_us < 500_000,
+        "I40: {tally:?}"
     );
 }
