@@ -12,7 +12,8 @@ use serde_json::Value;
 
 use crate::support::brokers::Brokers;
 use crate::support::command::run;
-use crate::support::replica_set::{replicated, LATER};
+use crate::support::replica_set::replicated;
+use crate::support::PATIENCE;
 
 /// The rest of each line of `interfaces.txt` that starts with `prefix`.
 fn released(prefix: &str) -> BTreeSet<String> {
@@ -51,7 +52,11 @@ fn released_flags_exist() {
     let mut command = Cli::command();
     command.build();
     assert_none_gone(released("flag felix-uring "), flags(&command));
-    let help = run(Command::new(env!("CARGO_BIN_EXE_sim")).arg("--help"), LATER).stdout;
+    let help = run(
+        Command::new(env!("CARGO_BIN_EXE_sim")).arg("--help"),
+        PATIENCE,
+    )
+    .stdout;
     let words = help.split_whitespace().map(String::from);
     assert_none_gone(released("flag sim "), words);
 }
@@ -66,7 +71,7 @@ fn released_variables_exist() {
     let mut today: Vec<String> = of_flags.map(|it| it.to_string_lossy().into()).collect();
     today.extend(SETTINGS.iter().map(|setting| setting.variable()));
     let mut serve = crate::support::command::felix(&["serve", "--check-config"]);
-    let ran = run(serve.env("FELIX_CONFIG", "/no/such/broker.toml"), LATER);
+    let ran = run(serve.env("FELIX_CONFIG", "/no/such/broker.toml"), PATIENCE);
     if ran.text().contains("/no/such/broker.toml") {
         today.push("FELIX_CONFIG".into());
     }
@@ -98,7 +103,7 @@ fn released_metrics_and_status_fields_exist() {
 
     // Some fields appear only once the brokers are connected and the shard is open.
     let (wanted, mut fields) = (released("status "), BTreeSet::new());
-    let deadline = Instant::now() + LATER;
+    let deadline = Instant::now() + PATIENCE;
     while !wanted.is_subset(&fields) && Instant::now() < deadline {
         for node in brokers.cluster.nodes() {
             add_fields("", &node.status().unwrap(), &mut fields);

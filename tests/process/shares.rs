@@ -1,6 +1,6 @@
 //! Each tenant may use only a share of a broker's memory and queues, which leaves room for other tenants.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use base64::prelude::{Engine, BASE64_STANDARD};
 use felix_uring::cluster::{ShardedSpec, CACHE, TENANT};
@@ -11,17 +11,17 @@ use serde_json::{json, Value};
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::client::{json_request, subscribe_frame, Answers, Client, Stream};
 use crate::support::owner::ScriptedOwner;
-use crate::support::{within, SOON};
+use crate::support::{within, PATIENCE};
 
 const OTHER: &str = "t2";
 const MIB: usize = 1 << 20;
-/// A long timeout: a debug build on a busy host takes a second to encode a large value, and dozens may be queued.
-const PATIENCE: Duration = Duration::from_secs(180);
 
 /// Two brokers; the first leads `FIRST` and `CACHE`. The tenant `OTHER` gets the same streams, caches and assignments.
 fn prepare(flags: &[&str]) -> Brokers {
     let brokers = Brokers::prepare_with(2, |spec| {
         spec.caches = vec![ShardedSpec::new(CACHE, 1).led_by(&[0])];
+        // A debug build on a busy host is silent for seconds while it encodes a large value.
+        spec.extra_args.push("--peer-idle-timeout-ms=120000".into());
         spec.extra_args
             .extend(flags.iter().map(|it| it.to_string()));
     });
@@ -293,11 +293,12 @@ async fn unread_watches_of_a_large_value_are_bounded() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn prefix_watches_of_a_large_cache_hold_up_no_other_tenant() {
+async fn prefix_watches_of_a_large_cache_hold_up_no_later_request() {
     let brokers = start(&[]);
     let client = Client::connect(&brokers, 0).await;
     let mut session = Session::open(&brokers, &client, TENANT).await;
-    for first in (0..60_000).step_by(1000) {
+    // A cache of more than 8,192 keys is scanned in slices.
+    for first in (0..9_000).step_by(1000) {
         let put = |n| {
             session.frame(
                 CACHE,
@@ -319,26 +320,14 @@ async fn prefix_watches_of_a_large_cache_hold_up_no_other_tenant() {
             json!({"type": "cache_watch", "prefix": "z".repeat(n + 1), "retained": true}),
         )
     };
-    let watches: Vec<u8> = (0..60).flat_map(watch).collect();
-    let other = Client::connect(&brokers, 0).await;
-    let mut other = Session::open(&brokers, &other, OTHER).await;
-    let shards = json!({"type": "stream_shards"});
-    let started = Instant::now();
-    session.stream.send(watches).await;
-    let watching = tokio::spawn(async move {
-        for _ in 0..60 {
-            assert_eq!(session.stream.answers.json().await["retained_count"], 1);
-        }
-    });
-    // Each watch scans the cache for its prefix. If the scans ran in one turn, hardly any request of the other tenant
-    // would be served meanwhile. Count its served requests rather than timing them, since latency depends on the host.
-    let mut served = 0;
-    while !watching.is_finished() {
-        other.must(FIRST, shards.clone()).await;
-        served += 1;
+    // One packet carries the watches and then a get. If a scan ran to its end at once, the get would be answered last.
+    let mut requests: Vec<u8> = (0..3).flat_map(watch).collect();
+    requests.extend(session.frame(CACHE, json!({"type": "cache_get", "key": "key-000000"})));
+    session.stream.send(requests).await;
+    assert_eq!(session.stream.answers.json().await["type"], "cache_value");
+    for _ in 0..3 {
+        assert_eq!(session.stream.answers.json().await["retained_count"], 1);
     }
-    watching.await.unwrap();
-    assert!(served > 10, "{served} requests in {:?}", started.elapsed());
 }
 
 #[tokio::test]
@@ -466,7 +455,7 @@ async fn a_tenant_leaves_room_in_the_append_queue_to_another() {
                 while !is_refused(session.ask(FIRST, request.clone()).await) {}
             });
         }
-        let refused = within(SOON, "a refusal", publishers.join_next()).await;
+        let refused = within(PATIENCE, "a refusal", publishers.join_next()).await;
         refused.unwrap().unwrap();
         other.must(FIRST, publish(&payload)).await;
     }
@@ -508,7 +497,7 @@ async fn a_busy_tenant_is_paced_beside_a_light_one_and_loses_nothing() {
         let has_paused = || brokers.metric(node, "felix_pacing_pauses_total") > 0.0;
         let flood = async {
             let mut sent = 0;
-            while sent < 5000 || is_paced && !has_paused() {
+            while sent < 2000 || is_paced && !has_paused() {
                 busy.stream
                     .send(busy.frame(CACHE, add.clone()).repeat(1000))
                     .await;

@@ -12,8 +12,9 @@ use crate::support::brokers::Brokers;
 use crate::support::cache_client::{CacheClient, CACHE};
 use crate::support::command::{felix, run};
 use crate::support::replica_set::{
-    assign, client, read_all, replicated, wait_open, wait_open_at, Log, LATER,
+    assign, client, read_all, replicated, wait_open, wait_open_at, Log,
 };
+use crate::support::PATIENCE;
 
 const STREAM: &str = "s0";
 const RECORDS: Log = Log::of(LogKind::Stream, STREAM);
@@ -24,7 +25,7 @@ const UNNOTICED: [u8; 5] = [0xf1, 0x76, 0xec, 0x05, 0x01];
 #[track_caller]
 pub fn command(brokers: &Brokers, line: &str, status: i32) -> String {
     let words = Vec::from_iter(line.split_whitespace());
-    let ran = run(felix(&words).envs(peer_settings(brokers)), 2 * LATER);
+    let ran = run(felix(&words).envs(peer_settings(brokers)), PATIENCE);
     assert_eq!(ran.code(), status, "{line}: {}", ran.text());
     ran.stdout
 }
@@ -148,7 +149,7 @@ async fn with_etcd_the_way_out_ends_a_difference_and_damage_is_named() {
     brokers.start_all();
     // The scrub must be past the record, or it might have it repaired before the command begins.
     let stored = (COUNT * record(0).len()) as f64;
-    brokers.wait_metric_for(2, "felix_storage_scrubbed_bytes_total", stored, LATER);
+    brokers.wait_metric(2, "felix_storage_scrubbed_bytes_total", stored);
     flip(&brokers, 2, "record-010", &[1]);
     let damaged = json!([{"type": "damaged", "log": "stream", "node": "node-3", "offset": 10}]);
     assert_eq!(verify(&brokers, "", 5)["attention"][0]["findings"], damaged);

@@ -1,6 +1,7 @@
 //! Test clusters of real broker processes, with two streams, `FIRST` and `SECOND`, that fixed nodes lead.
 
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use felix_uring::auth::{mint, MintRequest};
@@ -11,6 +12,7 @@ use tempfile::TempDir;
 
 use super::netns::Net;
 use super::transport::Identity;
+use super::PATIENCE;
 
 /// A stream of one shard led by node 0.
 pub const FIRST: &str = "first";
@@ -32,6 +34,38 @@ pub fn small() -> Vec<String> {
         .to_vec()
 }
 
+/// Long timeouts, which a starved host does not trip, and several cores on one CPU. They are environment variables, so
+/// the flag of a test that is about a timeout takes precedence.
+pub fn patient() -> Vec<(String, String)> {
+    [
+        ("FELIX_OVERSUBSCRIBE", "true"),
+        ("FELIX_AUTH_TIMEOUT_MS", "120000"),
+        ("FELIX_DISK_STALL_MS", "120000"),
+        ("FELIX_FORWARD_BUDGET_MS", "5000"),
+        ("FELIX_GROUP_VISIBILITY_TIMEOUT_MS", "120000"),
+        ("FELIX_PEER_BACKOFF_MAX_MS", "600"),
+        ("FELIX_PEER_CONNECT_TIMEOUT_MS", "60000"),
+        ("FELIX_PEER_REQUEST_TIMEOUT_MS", "60000"),
+        ("FELIX_PUBLISH_ANSWER_TIMEOUT_MS", "120000"),
+        ("FELIX_QUORUM_TIMEOUT_MS", "60000"),
+        ("FELIX_SUSPECT_AFTER_MS", "10000"),
+    ]
+    .map(|(name, value)| (name.into(), value.into()))
+    .to_vec()
+}
+
+/// Gives the brokers their default timeouts back, for a test of how a cluster recovers from faults by itself.
+pub fn default_timeouts(spec: &mut ClusterSpec) {
+    spec.env.retain(|(name, _)| !name.ends_with("_MS"));
+}
+
+/// Takes the usable CPUs in turn. Left to themselves, all brokers would pin their core to the same one.
+fn next_cpu() -> usize {
+    static TURN: AtomicUsize = AtomicUsize::new(0);
+    let cpus = shard_executor::topology::allowed_cpus().expect("the CPU set");
+    cpus[TURN.fetch_add(1, Ordering::Relaxed) % cpus.len()]
+}
+
 /// Brokers and the directory they live in.
 pub struct Brokers {
     pub cluster: Cluster,
@@ -43,7 +77,10 @@ impl Brokers {
     pub fn spec(dir: &TempDir, nodes: usize) -> ClusterSpec {
         let mut spec = ClusterSpec::new(dir.path(), nodes, BrokerProgram::serve_of(BROKER));
         spec.extra_args = small();
-        spec.env = vec![("FELIX_SEGMENT_BYTES".into(), "12582912".into())];
+        spec.env = patient();
+        spec.env
+            .push(("FELIX_SEGMENT_BYTES".into(), "12582912".into()));
+        (spec.ready_timeout, spec.stop_timeout) = (PATIENCE, PATIENCE);
         spec.streams = vec![
             ShardedSpec::new(FIRST, 1).led_by(&[0]),
             ShardedSpec::new(SECOND, 1).led_by(&[nodes.min(2) - 1]),
@@ -58,11 +95,12 @@ impl Brokers {
 
     /// Starts `nodes` brokers, after `adapt` has edited the default specification.
     pub fn start_with(nodes: usize, adapt: impl FnOnce(&mut ClusterSpec)) -> Self {
-        let dir = scratch();
-        let mut spec = Self::spec(&dir, nodes);
-        adapt(&mut spec);
-        let cluster = Cluster::start(&spec).unwrap_or_else(|e| panic!("{e}"));
-        Self { cluster, dir }
+        let mut brokers = Self::prepare_with(nodes, adapt);
+        for node in brokers.cluster.nodes_mut() {
+            node.start().unwrap_or_else(|e| panic!("{e}"));
+        }
+        (0..nodes).for_each(|node| brokers.start_node(node));
+        brokers
     }
 
     /// Starts a broker on each of the first `nodes` hosts (network namespaces) of `net`. This call and all later ones
@@ -79,7 +117,12 @@ impl Brokers {
         let dir = scratch();
         let mut spec = Self::spec(&dir, nodes);
         adapt(&mut spec);
-        let cluster = Cluster::prepare(&spec).unwrap_or_else(|e| panic!("{e}"));
+        let mut cluster = Cluster::prepare(&spec).unwrap_or_else(|e| panic!("{e}"));
+        if spec.cores_per_node == 1 && spec.cpus.is_empty() {
+            for node in cluster.nodes_mut() {
+                node.set_flag("--cores", format!("{0}-{0}", next_cpu()));
+            }
+        }
         Self { cluster, dir }
     }
 
@@ -171,12 +214,7 @@ impl Brokers {
 
     /// Waits until a metric is at least `least`.
     pub fn wait_metric(&self, index: usize, name: &str, least: f64) {
-        self.wait_metric_for(index, name, least, super::SOON);
-    }
-
-    /// Like `wait_metric`, with a timeout of the caller's choice.
-    pub fn wait_metric_for(&self, index: usize, name: &str, least: f64, limit: Duration) {
-        let deadline = Instant::now() + limit;
+        let deadline = Instant::now() + PATIENCE;
         loop {
             let value = self.metric(index, name);
             if value >= least {
@@ -201,12 +239,7 @@ impl Brokers {
     /// Waits until a node has reloaded its catalog file `count` times. The reload counter rises before the cores get
     /// the new catalog, so this also waits until each core has refreshed its part of `/status`.
     pub fn wait_reloads(&self, index: usize, count: f64) {
-        self.wait_metric_for(
-            index,
-            "felix_catalog_reloads_total",
-            count,
-            super::replica_set::LATER,
-        );
+        self.wait_metric(index, "felix_catalog_reloads_total", count);
         let counted = Instant::now();
         while !self.has_reported_since(index, counted) {
             std::thread::sleep(Duration::from_millis(50));
@@ -216,11 +249,24 @@ impl Brokers {
     fn has_reported_since(&self, index: usize, since: Instant) -> bool {
         let waited = since.elapsed();
         let status = self.cluster.node(index).status().unwrap_or_default();
-        assert!(waited < super::replica_set::LATER, "no report: {status}");
+        assert!(waited < PATIENCE, "no report: {status}");
         let is_fresh = |core: &serde_json::Value| {
             (core["age_ms"].as_u64()).is_some_and(|ms| Duration::from_millis(ms + 1) < waited)
         };
         (status["cores"].as_array()).is_some_and(|cores| cores.iter().all(is_fresh))
+    }
+
+    /// Waits until a node has logged `text`, and returns its log.
+    #[track_caller]
+    pub fn wait_log(&self, index: usize, text: &str) -> String {
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            let log = self.log(index);
+            if log.contains(text) {
+                return log;
+            }
+            assert!(Instant::now() < deadline, "{text:?} is not in {log}");
+        }
     }
 
     /// What a node has logged.
@@ -238,6 +284,8 @@ impl Drop for Brokers {
                 eprintln!("--- log of {}:\n{}", node.node_id(), node.log_tail());
             }
         }
+        // An orderly stop would take seconds, and nothing checks it here.
+        self.cluster.kill();
     }
 }
 

@@ -16,7 +16,7 @@ use serde_json::Value;
 
 use super::brokers::Brokers;
 use super::transport::{dial, Dial};
-use super::{within, SOON};
+use super::{within, PATIENCE};
 
 /// The frame flags that this client announces support for in `auth`: the same as the `felix-client` crate.
 const FLAGS: u16 = 0x1FFF;
@@ -35,7 +35,7 @@ impl Client {
     pub async fn connect(brokers: &Brokers, node: usize) -> Self {
         let addr = brokers.cluster.node(node).client_addr();
         let connected = Self::dial(addr, brokers.cluster.ca(), Some(CLIENT_ALPN));
-        let connected = within(SOON, "a client connection", connected).await;
+        let connected = within(PATIENCE, "a client connection", connected).await;
         connected.unwrap_or_else(|e| panic!("{e}"))
     }
 
@@ -61,7 +61,7 @@ impl Client {
         let connecting = self
             .endpoint
             .connect(self.conn.remote_address(), "localhost");
-        let connected = within(SOON, "a client connection", connecting.expect("a dial")).await;
+        let connected = within(PATIENCE, "a client connection", connecting.expect("a dial")).await;
         self.conn = connected.unwrap_or_else(|e| panic!("{e}"));
     }
 
@@ -104,7 +104,7 @@ impl Client {
             Answer::Subscribed(_) => {}
             other => panic!("not subscribed: {other:?}"),
         }
-        let accepted = within(SOON, "an event stream", self.conn.accept_uni()).await;
+        let accepted = within(PATIENCE, "an event stream", self.conn.accept_uni()).await;
         let mut answers = Answers::new(accepted.expect("an event stream"));
         match answers.answer().await {
             Answer::EventStreamHello(_) => Events { answers },
@@ -219,22 +219,14 @@ impl Stream {
         }
     }
 
-    /// Retries a publish until it is acknowledged, for at most `limit`. Returns the time taken and the number of
-    /// refusals.
-    pub async fn publish_until_taken(&mut self, stream: &str, limit: Duration) -> (Duration, u32) {
-        let started = std::time::Instant::now();
-        let mut refusals = 0;
-        loop {
-            match self.publish(stream, b"again").await {
-                PublishOutcome::Accepted { .. } => return (started.elapsed(), refusals),
-                PublishOutcome::Failed(refusal) => {
-                    assert!(
-                        started.elapsed() < limit,
-                        "still refused after {limit:?}: {refusal:?}"
-                    );
-                    refusals += 1;
-                }
-            }
+    /// Repeats a publish until it is acknowledged, as a client does while a shard or link is down.
+    pub async fn publish_until_taken(&mut self, stream: &str) {
+        let deadline = std::time::Instant::now() + PATIENCE;
+        while let PublishOutcome::Failed(refusal) = self.publish(stream, b"again").await {
+            assert!(
+                std::time::Instant::now() < deadline,
+                "still refused: {refusal:?}"
+            );
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
@@ -313,11 +305,7 @@ impl Answers {
 
     /// The next frame, which must be a JSON message.
     pub async fn answer(&mut self) -> Answer {
-        self.answer_within(SOON).await
-    }
-
-    pub async fn answer_within(&mut self, limit: std::time::Duration) -> Answer {
-        match within(limit, "an answer", self.next()).await {
+        match within(PATIENCE, "an answer", self.next()).await {
             Ok(ToClient::Answer(answer)) => answer,
             other => panic!("not an answer: {other:?}"),
         }
@@ -331,7 +319,7 @@ impl Answers {
 
     /// The next frame, which must be the answer to a publish.
     pub async fn ack(&mut self) -> PublishAck {
-        match within(SOON, "an ack", self.next()).await {
+        match within(PATIENCE, "an ack", self.next()).await {
             Ok(ToClient::Ack(ack)) => ack,
             other => panic!("not an ack: {other:?}"),
         }
@@ -341,7 +329,7 @@ impl Answers {
     pub async fn read_to_end(&mut self) -> (Vec<ToClient>, End) {
         let mut frames = Vec::new();
         loop {
-            match within(SOON, "the end of a stream", self.next()).await {
+            match within(PATIENCE, "the end of a stream", self.next()).await {
                 Ok(frame) => frames.push(frame),
                 Err(end) => return (frames, end),
             }
@@ -359,7 +347,7 @@ impl Events {
     pub async fn take(&mut self, count: usize) -> Vec<(u64, Bytes)> {
         let mut records = Vec::with_capacity(count);
         while records.len() < count {
-            match within(SOON, "an event", self.answers.next()).await {
+            match within(PATIENCE, "an event", self.answers.next()).await {
                 Ok(ToClient::Events(batch)) => {
                     let base = batch.base_offset.expect("offsets were offered");
                     records.extend((base..).zip(batch.payloads));
@@ -374,7 +362,7 @@ impl Events {
     /// stream ended.
     pub async fn last_words(&mut self) -> Result<Answer, End> {
         loop {
-            match within(SOON, "the end of a subscription", self.answers.next()).await {
+            match within(PATIENCE, "the end of a subscription", self.answers.next()).await {
                 Ok(ToClient::Events(_)) => {}
                 Ok(ToClient::Answer(answer)) => return Ok(answer),
                 Ok(ToClient::Ack(ack)) => panic!("an ack on an event stream: {ack:?}"),

@@ -12,7 +12,6 @@ pub struct Ran {
     pub status: ExitStatus,
     pub stdout: String,
     pub stderr: String,
-    pub took: Duration,
 }
 
 impl Ran {
@@ -43,7 +42,6 @@ pub fn felix<S: AsRef<std::ffi::OsStr>>(args: &[S]) -> Command {
 
 /// Runs to the end; a program that has not ended in time is killed and fails the test.
 pub fn run(command: &mut Command, limit: Duration) -> Ran {
-    let started = Instant::now();
     let mut child = command
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -53,7 +51,6 @@ pub fn run(command: &mut Command, limit: Duration) -> Ran {
     let stdout = reader(child.stdout.take());
     let stderr = reader(child.stderr.take());
     let status = wait(&mut child, limit);
-    let took = started.elapsed();
     let (stdout, stderr) = (
         stdout.join().expect("a reader"),
         stderr.join().expect("a reader"),
@@ -63,7 +60,6 @@ pub fn run(command: &mut Command, limit: Duration) -> Ran {
             status,
             stdout,
             stderr,
-            took,
         },
         None => panic!("still running after {limit:?}:\n{stdout}{stderr}"),
     }

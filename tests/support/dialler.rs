@@ -13,7 +13,7 @@ use felix_uring::wire::internal::{
 
 use super::brokers::Brokers;
 use super::transport::{dial, Dial, Identity};
-use super::{within, SOON};
+use super::{within, PATIENCE};
 
 /// A connection to an internal port.
 pub struct PeerClient {
@@ -62,7 +62,7 @@ impl PeerClient {
             alpn,
             identity,
         });
-        let (endpoint, conn) = within(SOON, "a peer connection", dialled).await?;
+        let (endpoint, conn) = within(PATIENCE, "a peer connection", dialled).await?;
         Ok(Self {
             conn,
             _endpoint: endpoint,
@@ -119,7 +119,7 @@ impl PeerStream {
                 Some(other) => panic!("the broker sent {other:?}"),
                 None => {}
             }
-            match within(SOON, "an answer", self.recv.read_chunk(1 << 20, true)).await {
+            match within(PATIENCE, "an answer", self.recv.read_chunk(1 << 20, true)).await {
                 Ok(Some(chunk)) => self.reader.push(chunk.bytes),
                 Ok(None) => return Err("finished".into()),
                 Err(error) => return Err(error.to_string()),

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 
 use super::brokers::Brokers;
 use super::transport::listen_as_peer;
-use super::{within, SOON};
+use super::{within, PATIENCE};
 
 /// Kinds as they are numbered on the wire.
 pub const HELLO: u16 = 5;
@@ -82,7 +82,7 @@ impl ScriptedFollower {
 
     /// The next request.
     pub async fn next(&mut self) -> Shipped {
-        let next = within(SOON, "a replication request", self.requests.recv());
+        let next = within(PATIENCE, "a replication request", self.requests.recv());
         next.await.expect("the listener lives")
     }
 

@@ -1,7 +1,5 @@
 //! A test client that acts as a member of a consumer group. It opens a QUIC stream for each request.
 
-use std::time::Duration;
-
 use felix_uring::cluster::{NAMESPACE, TENANT};
 use felix_uring::wire::client::messages::{
     GroupAck, GroupDeadLetter, GroupDeadLetters, GroupDelete, GroupDescribe, GroupDiscard,
@@ -15,9 +13,6 @@ use super::client::{Client, Stream};
 
 /// A refusal's error code and retry class.
 pub type Refused = (String, RetryClass);
-
-/// The timeout for an answer. It exceeds the longest time that a poll waits for records.
-const ANSWERED: Duration = Duration::from_secs(45);
 
 /// A connection that sends requests for one group.
 pub struct GroupClient {
@@ -77,7 +72,7 @@ impl GroupClient {
     /// Sends a request on a new stream, and returns the answer.
     pub async fn ask<M: Message>(&self, message: &M) -> Answer {
         let mut stream = self.start(message).await;
-        stream.answers.answer_within(ANSWERED).await
+        stream.answers.answer().await
     }
 
     /// Sends a poll and does not wait.

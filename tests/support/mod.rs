@@ -22,8 +22,8 @@ pub mod udp_relay;
 
 use std::time::Duration;
 
-/// How long a test waits for something that should come at once.
-pub const SOON: Duration = Duration::from_secs(10);
+/// The time limit of every wait. It only ends a hang, and says nothing about how fast a broker should be.
+pub const PATIENCE: Duration = Duration::from_secs(120);
 
 /// Waits for a future and panics, saying what was waited for, when it does not come in time.
 pub async fn within<T>(

@@ -194,11 +194,6 @@ impl Net {
         self.know(from, number(to), "02:00:00:00:00:ff");
     }
 
-    /// What `from` sends arrives at `to` again.
-    pub fn heal(&self, from: usize, to: usize) {
-        self.know(from, number(to), &hardware(number(to)));
-    }
-
     /// Cuts both directions between two hosts.
     pub fn cut_both(&self, a: usize, b: usize) {
         self.cut(a, b);

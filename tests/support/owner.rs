@@ -8,15 +8,15 @@ use std::sync::{Arc, Mutex};
 
 use felix_uring::ids::{CorrelationId, Generation, Offset};
 use felix_uring::wire::internal::{
-    decode_body, encode, CacheOk, CacheOp, CacheOpKind, ErrorCode, ForwardPublish, FrameReader,
-    Hello, Message, NotLeader, ReadEvent, Refusal, ShardRef, Text,
+    decode_body, encode, CacheOk, CacheOp, ErrorCode, ForwardPublish, FrameReader, Hello, Message,
+    NotLeader, ReadEvent, Refusal, Text,
 };
 use tokio::sync::mpsc;
 
 use super::brokers::Brokers;
 use super::follower::unsupported;
 use super::transport::{listen_as_peer, Identity};
-use super::{within, SOON};
+use super::{within, PATIENCE};
 
 pub struct ScriptedOwner {
     requests: mpsc::UnboundedReceiver<Request>,
@@ -111,7 +111,7 @@ impl ScriptedOwner {
 
     /// The next forwarded publish.
     pub async fn next(&mut self) -> Request {
-        let next = within(SOON, "a forwarded publish", self.requests.recv());
+        let next = within(PATIENCE, "a forwarded publish", self.requests.recv());
         next.await.expect("the listener lives")
     }
 
@@ -122,21 +122,13 @@ impl ScriptedOwner {
 
     /// The next forwarded cache operation.
     pub async fn next_cache(&mut self) -> CacheRequest {
-        let next = within(SOON, "a cache operation", self.cache_requests.recv());
+        let next = within(PATIENCE, "a cache operation", self.cache_requests.recv());
         next.await.expect("the listener lives")
     }
 
     /// The next cache operation, if one has arrived.
     pub fn try_next_cache(&mut self) -> Option<CacheRequest> {
         self.cache_requests.try_recv().ok()
-    }
-
-    /// Waits without a timeout for the next forwarded publish or cache operation; `None` once the listener is gone.
-    pub async fn next_or_end(&mut self) -> Option<Asked> {
-        tokio::select! {
-            request = self.requests.recv() => request.map(Asked::Publish),
-            request = self.cache_requests.recv() => request.map(Asked::Cache),
-        }
     }
 
     /// Closes every connection at once.
@@ -206,98 +198,6 @@ fn bytes_of(message: &Message) -> bytes::Bytes {
     encode(message).expect("a frame")
 }
 
-/// A forwarded publish or cache operation.
-pub enum Asked {
-    Publish(Request),
-    Cache(CacheRequest),
-}
-
-impl Asked {
-    /// The shard that the request is for.
-    pub fn shard(&self) -> &ShardRef {
-        match self {
-            Self::Publish(request) => &request.publish.shard,
-            Self::Cache(request) => &request.op.shard,
-        }
-    }
-
-    /// Whether the forwarded request carries the client's credential.
-    pub fn has_credential(&self) -> bool {
-        match self {
-            Self::Publish(request) => request.publish.credential.is_some(),
-            Self::Cache(request) => request.op.credential.is_some(),
-        }
-    }
-
-    fn correlation(&self) -> CorrelationId {
-        match self {
-            Self::Publish(request) => request.correlation(),
-            Self::Cache(request) => request.op.correlation,
-        }
-    }
-
-    /// Writes raw bytes on the QUIC stream on which the request arrived.
-    pub async fn write(&self, bytes: impl AsRef<[u8]>) {
-        let send = match self {
-            Self::Publish(request) => &request.send,
-            Self::Cache(request) => &request.send,
-        };
-        // Write errors are ignored: the test checks whether the broker closed the connection.
-        let _ = send.lock().await.write_all(bytes.as_ref()).await;
-    }
-
-    /// Answers with a fixed success: offset 0 for a publish, "value" for a get or delete, and 1 for a counter.
-    pub async fn done(&self) {
-        match self {
-            Self::Publish(request) => request.stored_at(0).await,
-            Self::Cache(request) => {
-                let value: Option<&'static [u8]> = match request.op.op {
-                    CacheOpKind::Put => None,
-                    CacheOpKind::Get | CacheOpKind::Delete => Some(b"value"),
-                    CacheOpKind::CounterAdd | CacheOpKind::CounterGet => {
-                        Some(&[0, 0, 0, 0, 0, 0, 0, 1])
-                    }
-                };
-                request.done(value).await;
-            }
-        }
-    }
-
-    /// Refuses, with the answer kind that matches the request.
-    pub async fn refuse(&self, code: ErrorCode) {
-        let refusal = Refusal {
-            correlation: self.correlation(),
-            code,
-            detail: Text::shortened("scripted"),
-        };
-        let answer = match self {
-            Self::Publish(_) => Message::ForwardPublishError(refusal),
-            Self::Cache(_) => Message::CacheError(refusal),
-        };
-        self.write(bytes_of(&answer)).await;
-    }
-
-    /// Answers with a redirect to another owner.
-    pub async fn redirect(&self, node: &str, addr: SocketAddr, generation: u64) {
-        self.write(redirect_of(self.correlation(), node, addr, generation))
-            .await;
-    }
-}
-
-fn redirect_of(
-    correlation: CorrelationId,
-    node: &str,
-    addr: SocketAddr,
-    generation: u64,
-) -> bytes::Bytes {
-    bytes_of(&Message::NotLeader(NotLeader {
-        correlation,
-        node_id: Text::shortened(node),
-        advertise_addr: Text::shortened(&addr.to_string()),
-        generation: Generation(generation),
-    }))
-}
-
 impl CacheRequest {
     /// Answers that the operation succeeded, with `value` as its result.
     pub async fn done(&self, value: Option<&'static [u8]>) {
@@ -305,6 +205,19 @@ impl CacheRequest {
             correlation: self.op.correlation,
             value: value.map(bytes::Bytes::from_static),
         });
+        self.answer(answer).await;
+    }
+
+    pub async fn refuse(&self, code: ErrorCode) {
+        let answer = Message::CacheError(Refusal {
+            correlation: self.op.correlation,
+            code,
+            detail: Text::shortened("scripted"),
+        });
+        self.answer(answer).await;
+    }
+
+    async fn answer(&self, answer: Message) {
         // Ignore a write error: the broker may already have closed the connection.
         let _ = self.send.lock().await.write_all(&bytes_of(&answer)).await;
     }
@@ -344,7 +257,12 @@ impl Request {
 
     /// Answers with a redirect to another owner.
     pub async fn redirect(&self, node: &str, addr: SocketAddr, generation: u64) {
-        self.write(redirect_of(self.correlation(), node, addr, generation))
-            .await;
+        let answer = Message::NotLeader(NotLeader {
+            correlation: self.correlation(),
+            node_id: Text::shortened(node),
+            advertise_addr: Text::shortened(&addr.to_string()),
+            generation: Generation(generation),
+        });
+        self.write(bytes_of(&answer)).await;
     }
 }

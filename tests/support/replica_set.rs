@@ -11,9 +11,7 @@ use storage_uring::{LogKind, LogName};
 
 use super::brokers::Brokers;
 use super::client::{Client, Stream};
-
-/// The timeout of the waits here: long enough for a broker to restart and catch up on a busy machine.
-pub const LATER: Duration = Duration::from_secs(60);
+use super::PATIENCE;
 
 /// One log of one shard.
 #[derive(Debug, Clone, Copy)]
@@ -170,7 +168,7 @@ pub fn tail_of(brokers: &Brokers, node: usize, log: Log) -> u64 {
 
 /// Waits until a replica's tail is at least `least`.
 pub async fn wait_tail(brokers: &Brokers, node: usize, log: Log, least: u64) {
-    let deadline = Instant::now() + LATER;
+    let deadline = Instant::now() + PATIENCE;
     while tail_of(brokers, node, log) < least {
         let status = status_of(brokers, node, log);
         assert!(Instant::now() < deadline, "{log:?} on {node}: {status}");
@@ -183,7 +181,7 @@ pub async fn wait_level(brokers: &Brokers, leader: usize, log: Log, least: u64) 
     // Wait for a fresh `/status`. A stale one could pass the check below too early: if a retried publish was stored
     // twice, the log had `least` records before the last publish.
     brokers.wait_fresh_status(leader).await;
-    let deadline = Instant::now() + LATER;
+    let deadline = Instant::now() + PATIENCE;
     loop {
         let status = brokers.cluster.node(leader).status();
         let status = status.unwrap_or_else(|e| panic!("{e}"));
@@ -206,7 +204,7 @@ pub async fn wait_level(brokers: &Brokers, leader: usize, log: Log, least: u64) 
 
 /// Waits until a node leads the shard and takes writes.
 pub async fn wait_open(brokers: &Brokers, leader: usize, log: Log) {
-    let deadline = Instant::now() + LATER;
+    let deadline = Instant::now() + PATIENCE;
     loop {
         let shard = status_of(brokers, leader, log);
         if shard["opening"] == "open" {
@@ -227,7 +225,7 @@ pub async fn wait_open_at(
     log: Log,
     generation: u64,
 ) -> serde_json::Value {
-    let deadline = Instant::now() + LATER;
+    let deadline = Instant::now() + PATIENCE;
     loop {
         let shard = status_of(brokers, leader, log);
         if shard["opening"] == "open" && shard["generation"] == generation {
@@ -245,7 +243,7 @@ pub async fn wait_open_at(
 pub async fn wait_mark_past_all(brokers: &Brokers, leader: usize, log: Log, generation: u64) {
     let held = wait_open_at(brokers, leader, log, generation).await;
     let held = held["next_offset"].as_u64().expect("an offset");
-    let deadline = Instant::now() + LATER;
+    let deadline = Instant::now() + PATIENCE;
     loop {
         let shard = status_of(brokers, leader, log);
         if shard["mark"].as_u64() >= Some(held) {

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::PATIENCE;
 use felix_uring::tls::crypto_provider;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use rustls::pki_types::pem::PemObject;
@@ -58,7 +59,7 @@ fn roots(ca: &Path) -> RootCertStore {
 
 fn transport() -> Arc<quinn::TransportConfig> {
     let mut transport = quinn::TransportConfig::default();
-    transport.max_idle_timeout(Some(Duration::from_secs(30).try_into().expect("in range")));
+    transport.max_idle_timeout(Some(PATIENCE.try_into().expect("in range")));
     transport.keep_alive_interval(Some(Duration::from_secs(1)));
     transport.stream_receive_window((16u32 << 20).into());
     Arc::new(transport)

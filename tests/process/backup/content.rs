@@ -7,8 +7,8 @@ use serde_json::{json, Value};
 
 use super::{blob, call, read, Backups};
 use crate::support::brokers::{Brokers, FIRST};
-use crate::support::replica_set::{client, LATER};
-use crate::support::within;
+use crate::support::replica_set::client;
+use crate::support::{within, PATIENCE};
 
 fn commit(key: &str, value: &str) -> Value {
     let changes = [json!({"op": "put", "key": key, "value": blob(value)})];
@@ -124,7 +124,7 @@ async fn a_trimmed_stream_keeps_its_offsets_and_the_state_of_trimmed_commits() {
         .await["reason"]
             == "too_old"
     };
-    within(2 * LATER, "a trim", async {
+    within(PATIENCE, "a trim", async {
         while !is_trimmed("kept").await {
             s.must_publish("kept", vec![0; 1 << 20]).await;
         }

@@ -17,7 +17,8 @@ use crate::etcd::harness::eventually;
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::command::{felix, run};
 use crate::support::dialler::{hello, shard, PeerStream};
-use crate::support::replica_set::{client, LATER};
+use crate::support::replica_set::client;
+use crate::support::PATIENCE;
 
 const RECEIVED: &str = "felix_peer_received_bytes_total";
 
@@ -106,9 +107,9 @@ fn slips_of_an_operator_are_noticed() {
     let brokers = Brokers::start(1);
     let mut backups = Backups::of(&brokers);
     backups.run("create");
-    std::thread::sleep(Duration::from_secs(4));
+    std::thread::sleep(Duration::from_secs(2));
     backups.run("create @first");
-    backups.is_refused("list --max-age 3s", 1, "no backup began");
+    backups.is_refused("list --max-age 1s", 1, "no backup began");
 
     backups.catalog_file = backups.dir.path().join("catalog.next");
     fs::write(&backups.catalog_file, "# not installed yet").unwrap();
@@ -116,7 +117,7 @@ fn slips_of_an_operator_are_noticed() {
 
     let ran = run(
         &mut felix(&["backup", "create", "stream/t1/default/first"]),
-        LATER,
+        PATIENCE,
     );
     assert!(ran.text().contains("the directory comes before"), "{ran:?}");
 }

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use crate::support::brokers::{scratch, Brokers};
 use crate::support::client::{json_request, Stream};
 use crate::support::command::{felix, run};
-use crate::support::replica_set::LATER;
+use crate::support::PATIENCE;
 
 /// A backup directory, and the environment variables with which the command connects to a cluster.
 struct Backups {
@@ -64,14 +64,14 @@ impl Backups {
 
     #[track_caller]
     fn run(&self, line: &str) -> Value {
-        let ran = run(&mut self.command(line), 2 * LATER);
+        let ran = run(&mut self.command(line), PATIENCE);
         assert_eq!(ran.code(), 0, "{line}: {}", ran.text());
         ran.stdout.parse().unwrap()
     }
 
     #[track_caller]
     fn is_refused(&self, line: &str, status: i32, says: &str) {
-        let ran = run(&mut self.command(line), 2 * LATER);
+        let ran = run(&mut self.command(line), PATIENCE);
         assert!(
             ran.code() == status && ran.text().contains(says),
             "{line}: {ran:?}"

@@ -9,7 +9,7 @@ use felix_uring::wire::client::{encode_message, Answer, RetryClass};
 use crate::support::brokers::{Brokers, FIRST, SECOND};
 use crate::support::client::Client;
 use crate::support::group_client::{GroupClient, Refused};
-use crate::support::within;
+use crate::support::{within, PATIENCE};
 
 /// A stream whose four shards are spread over the two cores of one node.
 const WIDE: &str = "wide";
@@ -227,14 +227,14 @@ async fn polls_wait_on_any_core_and_are_not_missed_by_those_who_left() {
 
     publish(&brokers, 0, WIDE, 0..1).await;
     let (_, first) = &mut shards[0];
-    let answer = within(Duration::from_secs(20), "the poll", first.answers.answer()).await;
+    let answer = within(PATIENCE, "the poll", first.answers.answer()).await;
     let records = GroupClient::records(answer).expect("records");
     assert_eq!(records[0].offset, 0);
     // The other polls are still waiting, which must not delay the broker's shutdown.
     let stopped = brokers.cluster.node_mut(0).stop();
     stopped.unwrap_or_else(|e| panic!("{e}"));
     for (_, waiting) in &mut shards[1..] {
-        let answer = within(Duration::from_secs(20), "an end", waiting.answers.answer()).await;
+        let answer = within(PATIENCE, "an end", waiting.answers.answer()).await;
         assert_eq!(GroupClient::records(answer).expect("no records").len(), 0);
     }
 }

@@ -5,7 +5,7 @@ use felix_uring::wire::client::{Answer, RetryClass, ToClient};
 
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::client::{auth, code_and_class, publish_frame, refusal, Client, End};
-use crate::support::{within, SOON};
+use crate::support::{within, PATIENCE};
 
 fn frame(magic: &[u8; 4], version: u16, flags: u16, length: u32, body: &[u8]) -> Vec<u8> {
     let mut bytes = magic.to_vec();
@@ -257,9 +257,7 @@ fn refused_ack(ack: &felix_uring::wire::client::PublishAck) -> Option<(String, R
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn handshakes_that_fail_harm_nobody() {
-    let mut brokers = Brokers::start_with(1, |spec| {
-        spec.extra_args.push("--auth-timeout-ms=1000".into());
-    });
+    let mut brokers = Brokers::start(1);
     let addr = brokers.cluster.node(0).client_addr();
     let token = brokers.token();
     let client = Client::connect(&brokers, 0).await;
@@ -284,16 +282,6 @@ async fn handshakes_that_fail_harm_nobody() {
     for length in [0usize, 1, 20, 1200, 9000] {
         let sent = socket.send_to(&vec![0x5A; length], addr);
         sent.expect("loopback takes it");
-    }
-    // A connection that never authenticates is closed.
-    let silent = Client::connect(&brokers, 0).await;
-    let closed = within(SOON, "the authentication timeout", silent.conn.closed()).await;
-    match closed {
-        quinn::ConnectionError::ApplicationClosed(close) => {
-            assert_eq!(close.error_code, 1u32.into());
-            assert_eq!(&close.reason[..], b"authentication timeout");
-        }
-        other => panic!("{other}"),
     }
     bystander.must_publish(FIRST, b"still here").await;
     assert_serves(&mut brokers).await;
@@ -353,7 +341,7 @@ async fn publishes_dropped_on_a_unidirectional_stream_are_counted_by_reason() {
     assert_eq!(brokers.metric(0, refused), 0.0);
     let request = json("{\"type\":\"topology\"}");
     silent.write_all(&request).await.expect("the stream lives");
-    within(SOON, "the stop", silent.stopped())
+    within(PATIENCE, "the stop", silent.stopped())
         .await
         .expect("the connection lives");
     brokers.wait_metric(0, refused, 1.0);

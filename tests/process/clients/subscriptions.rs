@@ -13,7 +13,7 @@ use felix_uring::wire::client::{
 
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::client::{publish_frame, refusal, subscribe_frame, Client, End, Stream};
-use crate::support::{within, SOON};
+use crate::support::{within, PATIENCE};
 
 const MIB: usize = 1 << 20;
 
@@ -174,7 +174,7 @@ async fn limits_on_subscriptions_and_connections_are_reported_to_clients() {
         "felix_connections_closed_total{reason=\"client_closed\"}",
         1.0,
     );
-    let deadline = std::time::Instant::now() + SOON;
+    let deadline = std::time::Instant::now() + PATIENCE;
     // The closed connection counts towards `--max-connections` until QUIC's draining period ends.
     while Client::dial(addr, brokers.cluster.ca(), None)
         .await
@@ -313,7 +313,7 @@ async fn subscribers_are_notified_of_a_deleted_stream() {
             entries.retain(|entry| entry.get("name").and_then(toml::Value::as_str) != Some(FIRST));
         }
     });
-    match within(Duration::from_secs(30), "the end", events.last_words()).await {
+    match within(PATIENCE, "the end", events.last_words()).await {
         Ok(Answer::StreamDeleted(_)) => {}
         other => panic!("{other:?}"),
     }

@@ -13,6 +13,7 @@ use tokio::time::{sleep, timeout};
 
 use super::harness::{eventually, sleep_s, start};
 use crate::manage::Operator;
+use crate::support::brokers::default_timeouts;
 use crate::support::client::{json_request, Answers, Way};
 use crate::support::replica_set::replicated;
 
@@ -71,6 +72,7 @@ async fn read_stream(way: &Way) -> Option<Vec<StreamRecord>> {
 #[ignore = "long; run with --include-ignored"]
 fn histories_hold_over_kills_moves_and_failovers() {
     let Some(mut brokers) = start(NODES, |spec| {
+        default_timeouts(spec);
         spec.streams = vec![replicated(NAME, 3, "quorum").led_by(&[0])];
         spec.caches.clone_from(&spec.streams);
     }) else {

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use super::harness::{prepare, STREAMS};
 use super::load::Load;
-use crate::support::brokers::Brokers;
+use crate::support::brokers::{default_timeouts, Brokers};
 use crate::support::faults::{number, small_disk, Random, SmallDisk, WallClock};
 use crate::support::netns::Net;
 use crate::support::replica_set::client;
@@ -214,6 +214,7 @@ fn set_up_and_run() -> Option<()> {
     let hosts = &(0..nodes).map(host).collect::<Option<Vec<_>>>()?;
     net.run(|| {
         let mut brokers = prepare(nodes, |spec| {
+            default_timeouts(spec);
             spec.sites = net.sites();
             spec.etcd = Some(EtcdSpec {
                 sites: spec.sites.split_off(nodes),

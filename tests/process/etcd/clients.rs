@@ -7,12 +7,12 @@ use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::RetryClass;
 use serde_json::{json, Value};
 
-use super::harness::{eventually, sleep_s, start};
+use super::harness::{eventually, fails_over, sleep_s, start};
 use crate::manage::Operator;
 use crate::support::brokers::Brokers;
 use crate::support::client::{auth, json_request, refusal, Answers, Client};
-use crate::support::replica_set::{replicated, LATER};
-use crate::support::{within, SOON};
+use crate::support::replica_set::replicated;
+use crate::support::{within, PATIENCE};
 
 const NAME: &str = "s0";
 
@@ -20,14 +20,14 @@ fn with_cache(spec: &mut ClusterSpec) {
     spec.caches = vec![replicated(NAME, 3, "quorum").led_by(&[0])];
 }
 
-/// Lengthens the time before a silent peer is suspected, so that a busy test machine is not taken for a failure.
-fn patient(spec: &mut ClusterSpec) {
-    spec.extra_args.push("--suspect-after-ms=2000".into());
+/// Lets a broker notice silent peers within seconds.
+fn watchful(spec: &mut ClusterSpec) {
+    spec.extra_args.push("--suspect-after-ms=3000".into());
 }
 
 fn readiness(brokers: &Brokers) -> (u16, String) {
     let admin = brokers.cluster.node(0).admin_addr();
-    let answer = felix_uring::admin::get(admin, "/ready", LATER).unwrap();
+    let answer = felix_uring::admin::get(admin, "/ready", PATIENCE).unwrap();
     (answer.status, answer.body)
 }
 
@@ -57,7 +57,7 @@ async fn watch(client: &Client, token: &str, from: Option<u64>) -> (Value, Answe
     let request = json!({"type": "cache_watch", "key": "k", "from_offset": from});
     let started = ask(client, token, request).await;
     assert_eq!(started["type"], "cache_watch_started", "{started}");
-    let events = within(SOON, "an event stream", client.conn.accept_uni()).await;
+    let events = within(PATIENCE, "an event stream", client.conn.accept_uni()).await;
     let mut events = Answers::new(events.unwrap());
     events.answer().await;
     (started, events)
@@ -69,14 +69,14 @@ async fn put_until_stored(client: &Client, token: &str, key: &str, value: &str) 
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    within(LATER, "a put", stored).await;
+    within(PATIENCE, "a put", stored).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_broker_without_etcd_and_peers_sends_its_clients_away_until_the_peers_return() {
     let Some(mut brokers) = start(3, |spec| {
         with_cache(spec);
-        patient(spec);
+        watchful(spec);
     }) else {
         return;
     };
@@ -92,7 +92,7 @@ async fn a_broker_without_etcd_and_peers_sends_its_clients_away_until_the_peers_
 
     pause_peers(&mut brokers);
     wait_isolated(&brokers);
-    let closed = within(SOON, "the close", client.conn.closed()).await;
+    let closed = within(PATIENCE, "the close", client.conn.closed()).await;
     assert!(closed.to_string().contains("cut off"), "{closed}");
     let end = changes.json().await;
     assert_eq!(end["type"], "shard_moved");
@@ -110,14 +110,14 @@ async fn a_broker_without_etcd_and_peers_sends_its_clients_away_until_the_peers_
     sleep_s(2);
     let client = Client::connect(&brokers, 0).await;
     let mut stream = client.stream(&token).await;
-    stream.publish_until_taken(NAME, LATER).await;
+    stream.publish_until_taken(NAME).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_isolated_broker_serves_its_unreplicated_shards() {
     let Some(mut brokers) = start(3, |spec| {
         with_cache(spec);
-        patient(spec);
+        watchful(spec);
         spec.streams
             .push(replicated("alone", 1, "leader").led_by(&[0]));
     }) else {
@@ -128,7 +128,7 @@ async fn an_isolated_broker_serves_its_unreplicated_shards() {
     brokers.etcd_mut().members[0].kill();
     pause_peers(&mut brokers);
     wait_isolated(&brokers);
-    within(SOON, "the close", client.conn.closed()).await;
+    within(PATIENCE, "the close", client.conn.closed()).await;
     let client = Client::connect(&brokers, 0).await;
     let mut stream = client.stream(&token).await;
     let said = refusal(stream.publish(NAME, "b").await);
@@ -149,7 +149,7 @@ async fn an_isolated_broker_serves_its_unreplicated_shards() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_broker_that_has_etcd_keeps_its_clients_without_peers() {
-    let Some(mut brokers) = start(3, |_| {}) else {
+    let Some(mut brokers) = start(3, fails_over) else {
         return;
     };
     let client = Client::connect(&brokers, 0).await;
@@ -176,8 +176,15 @@ async fn a_stopping_broker_stays_to_tell_clients_that_its_shards_have_moved() {
     put_until_stored(&routed, &token, "k", "").await;
 
     brokers.cluster.node_mut(0).signal(libc::SIGTERM).unwrap();
-    tokio::time::sleep(Duration::from_millis(700)).await;
-    let answer = ask(&routed, &token, put("k", "")).await;
+    let stopping = async {
+        loop {
+            let answer = ask(&routed, &token, put("k", "")).await;
+            if answer["type"] != "cache_ok" {
+                break answer;
+            }
+        }
+    };
+    let answer = within(PATIENCE, "a refusal", stopping).await;
     assert_eq!(answer["code"], "draining", "{answer}");
     let answer = ask(&entered, &token, put("k", "")).await;
     assert_eq!(answer["detail"]["reason"], "moving", "{answer}");
@@ -185,7 +192,7 @@ async fn a_stopping_broker_stays_to_tell_clients_that_its_shards_have_moved() {
     assert_eq!(answer["type"], "cache_ok", "{answer}");
     let answer = ask(&routed, &token, json!({"type": "subscribe"})).await;
     assert_eq!(answer["type"], "not_leader", "{answer}");
-    within(SOON, "the close", routed.conn.closed()).await;
+    within(PATIENCE, "the close", routed.conn.closed()).await;
     eventually("the end", || brokers.log(0).contains("stopped in order"));
 }
 
@@ -209,7 +216,7 @@ async fn a_watch_that_follows_a_move_past_a_compaction_is_told_that_it_lags() {
             }
         }
     };
-    within(LATER, "a compaction", compacted).await;
+    within(PATIENCE, "a compaction", compacted).await;
 
     // The broker assumes that a client that opens 40 QUIC streams is `felix_client::ClusterClient`, which ignores
     // `resnapshot` (discard your state). So its first watch from a compacted offset gets `cache_watch_lagged`.

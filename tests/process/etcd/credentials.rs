@@ -1,14 +1,20 @@
 //! How a broker authenticates to etcd, with TLS certificates or a password.
 
+use std::collections::HashMap;
 use std::fs::write;
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::mpsc::channel;
+use std::sync::{Arc, Mutex};
+use std::thread::spawn;
 
 use felix_uring::cluster::{free_ports, EtcdMember, EtcdSpec};
 use felix_uring::tls::{DevCa, IssueRequest};
 
-use super::harness::{eventually, prepare, refused_start};
+use super::harness::{eventually, prepare, refused_start, sleep_s};
 use crate::support::brokers::Brokers;
 use crate::support::command::{felix, run};
-use crate::support::replica_set::LATER;
+use crate::support::PATIENCE;
 
 fn restart_etcd(brokers: &mut Brokers) {
     brokers.etcd_mut().members[0].kill();
@@ -116,7 +122,7 @@ fn require_password(brokers: &mut Brokers) {
         "role add felix",
         "user grant-role felix felix",
     ] {
-        brokers.etcdctl(&format!("--command-timeout=30s {line}"));
+        brokers.etcdctl(line);
     }
     let file = brokers.file(0, "password");
     write(&file, "secret").unwrap();
@@ -127,18 +133,65 @@ fn require_password(brokers: &mut Brokers) {
 
 const GRANT: &str = "role grant-permission felix --prefix readwrite /felix-uring/";
 
+/// Starts a proxy for etcd that holds back each request with the password for two seconds, as a slow hash would.
+fn slow_logins(etcd: SocketAddr) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let addr = listener.local_addr().unwrap();
+    spawn(move || {
+        for near in listener.incoming().flatten() {
+            let Ok(far) = TcpStream::connect(etcd) else {
+                return;
+            };
+            let [mut from, mut to] = [&far, &near].map(|it| it.try_clone().unwrap());
+            spawn(move || std::io::copy(&mut from, &mut to));
+            spawn(move || pass_frames(near, far));
+        }
+    });
+    addr
+}
+
+/// Passes HTTP/2 frames on. Only a login's stream is held back, so that pings and other requests are still answered.
+fn pass_frames(mut from: TcpStream, mut to: TcpStream) -> std::io::Result<()> {
+    const PREFACE_BYTES: u64 = 24;
+    std::io::copy(&mut (&mut from).take(PREFACE_BYTES), &mut to)?;
+    let (to, mut held) = (Arc::new(Mutex::new(to)), HashMap::new());
+    loop {
+        let mut header = [0; 9];
+        from.read_exact(&mut header)?;
+        let mut payload =
+            vec![0; u32::from_be_bytes([0, header[0], header[1], header[2]]) as usize];
+        from.read_exact(&mut payload)?;
+        let (stream, frame) = (header[5..].to_vec(), [&header[..], &payload].concat());
+        if payload.windows(6).any(|it| it == b"secret") {
+            let ((sender, frames), to) = (channel::<Vec<u8>>(), Arc::clone(&to));
+            spawn(move || {
+                sleep_s(2);
+                frames
+                    .iter()
+                    .try_for_each(|it| to.lock().unwrap().write_all(&it))
+            });
+            held.insert(stream.clone(), sender);
+        }
+        match held.get(&stream) {
+            Some(sender) => drop(sender.send(frame)),
+            None => to.lock().unwrap().write_all(&frame)?,
+        }
+    }
+}
+
 #[test]
 fn a_login_may_take_longer_than_a_request() {
-    // At this bcrypt cost, etcd takes about two seconds to hash a password.
-    let Some(mut brokers) = prepare(1, |spec| {
-        let etcd = spec.etcd.as_mut().unwrap();
-        etcd.extra_args.push("--bcrypt-cost=15".into());
-    }) else {
+    let Some(mut brokers) = prepare(1, |_| {}) else {
         return;
     };
     require_password(&mut brokers);
     brokers.etcdctl(GRANT);
     brokers.etcdctl("auth enable");
+    let url = format!(
+        "etcd://{}",
+        slow_logins(brokers.etcd().members[0].client_addr)
+    );
+    brokers.cluster.node_mut(0).set_flag("--catalog", &url);
     brokers.start_node(0);
     let mut status = felix(&[
         "cluster",
@@ -147,7 +200,7 @@ fn a_login_may_take_longer_than_a_request() {
         "--catalog-password-file",
     ]);
     status.arg(brokers.file(0, "password"));
-    let ran = run(status.env("FELIX_CATALOG", brokers.etcd().url()), LATER);
+    let ran = run(status.env("FELIX_CATALOG", url), PATIENCE);
     assert_eq!(ran.code(), 0, "{}", ran.text());
 }
 
@@ -160,7 +213,7 @@ fn one_login_serves_all_members_and_outlasts_denied_requests() {
     brokers.etcdctl("auth enable");
     brokers.cluster.node_mut(0).start().unwrap();
     let count = |member: &EtcdMember, code: &str, method: &str| -> u32 {
-        let metrics = felix_uring::admin::get(member.client_addr, "/metrics", LATER)
+        let metrics = felix_uring::admin::get(member.client_addr, "/metrics", PATIENCE)
             .unwrap()
             .body;
         let counter =

@@ -8,16 +8,16 @@ use felix_uring::cluster::free_ports;
 use super::harness::{eventually, prepare, refused_start, sleep_s, start};
 use super::load::Load;
 use crate::support::command::{felix, run};
-use crate::support::replica_set::LATER;
+use crate::support::PATIENCE;
 
 fn log_command(line: &str, dir: &Path) -> i32 {
-    run(felix(&["log"]).args(line.split(' ')).arg(dir), LATER).code()
+    run(felix(&["log"]).args(line.split(' ')).arg(dir), PATIENCE).code()
 }
 
 /// Kills all brokers, deletes the log of an in-sync replica, and checks that no restarted follower is promoted.
 #[test]
 fn a_deleted_log_is_no_longer_in_sync() {
-    let Some(mut brokers) = start(3, |spec| spec.extra_args.push("--catalog-lease-s=3".into()))
+    let Some(mut brokers) = start(3, |spec| spec.extra_args.push("--catalog-lease-s=5".into()))
     else {
         return;
     };
@@ -28,7 +28,7 @@ fn a_deleted_log_is_no_longer_in_sync() {
     assert_eq!(log_command("delete --stream t1/default/s0 --yes", dir), 0);
     (1..3).for_each(|node| brokers.start_node(node));
     // Wait until the dead leader's etcd lease has expired and the planner has had time to promote a replica.
-    sleep_s(7);
+    sleep_s(8);
     assert_eq!(brokers.shard("s0").leader, before.leader);
     brokers.start_all();
     load.verify(&mut brokers);
@@ -62,7 +62,7 @@ fn a_clone_of_a_running_broker_refuses_to_start() {
             Command::new("cp")
                 .arg("-a")
                 .args([brokers.cluster.node(0).data_dir(), &copy]),
-            LATER
+            PATIENCE
         )
         .code(),
         0

@@ -9,7 +9,8 @@ use serde_json::Value;
 
 use crate::support::brokers::Brokers;
 use crate::support::command::{felix, run, Ran};
-use crate::support::replica_set::{replicated, LATER};
+use crate::support::replica_set::replicated;
+use crate::support::PATIENCE;
 
 /// `quorum` streams of one shard. Node n leads stream n at first.
 pub const STREAMS: [&str; 5] = ["s0", "s1", "s2", "s3", "s4"];
@@ -46,8 +47,19 @@ pub fn prepare(nodes: usize, adapt: impl FnOnce(&mut ClusterSpec)) -> Option<Bro
             declare(spec);
             spec.etcd = Some(EtcdSpec::new(1));
             adapt(spec);
+            // The default cost of a password's hash is seconds on a starved host.
+            let flags = spec.etcd.as_mut().map(|it| &mut it.extra_args);
+            flags
+                .expect("a cluster on etcd")
+                .push("--bcrypt-cost=4".into());
         })
     })
+}
+
+/// Lets the brokers notice a dead leader as soon as they do by default. On a starved host a live one may then lose its
+/// shards too, so the test must allow for that.
+pub fn fails_over(spec: &mut ClusterSpec) {
+    spec.extra_args.push("--suspect-after-ms=1000".into());
 }
 
 pub fn start(nodes: usize, adapt: impl FnOnce(&mut ClusterSpec)) -> Option<Brokers> {
@@ -58,7 +70,7 @@ pub fn start(nodes: usize, adapt: impl FnOnce(&mut ClusterSpec)) -> Option<Broke
 
 #[track_caller]
 pub fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + LATER;
+    let deadline = Instant::now() + PATIENCE;
     while !holds() {
         assert!(Instant::now() < deadline, "timed out: {what}");
         std::thread::sleep(Duration::from_millis(100));
@@ -71,7 +83,7 @@ pub fn sleep_s(seconds: u64) {
 
 /// Runs a broker that must refuse to start with a usage or configuration error (exit status 2). Returns its output.
 pub fn refused_start(spec: &ChildSpec) -> String {
-    let ran = run(felix(&spec.args).envs(spec.env.clone()), LATER);
+    let ran = run(felix(&spec.args).envs(spec.env.clone()), PATIENCE);
     assert_eq!(ran.code(), 2, "{}", ran.text());
     ran.text()
 }
@@ -99,7 +111,7 @@ impl Brokers {
 
     pub fn wait_in_sync(&self) {
         self.etcd()
-            .wait_in_sync(LATER)
+            .wait_in_sync(PATIENCE)
             .unwrap_or_else(|e| panic!("{e}"));
     }
 
@@ -120,8 +132,9 @@ impl Brokers {
         run(
             Command::new("etcdctl")
                 .args(["--endpoints", &endpoints, "-w", "json"])
+                .args(["--dial-timeout=1m", "--command-timeout=1m"])
                 .args(args),
-            LATER,
+            PATIENCE,
         )
     }
 
@@ -203,7 +216,7 @@ impl Brokers {
         );
         let mut answer = None;
         eventually(&path, || {
-            answer = felix_uring::admin::get(admin, &path, LATER)
+            answer = felix_uring::admin::get(admin, &path, PATIENCE)
                 .unwrap()
                 .body
                 .parse::<Value>()

@@ -13,7 +13,8 @@ use super::harness::{eventually, STREAMS};
 use crate::support::brokers::{Brokers, BROKER};
 use crate::support::client::{code_and_class, Way};
 use crate::support::command::run;
-use crate::support::replica_set::{status_of, Log, LATER};
+use crate::support::replica_set::{status_of, Log};
+use crate::support::PATIENCE;
 
 /// The outcomes of the publishes to one stream.
 struct Ledger {
@@ -170,7 +171,7 @@ fn dump(brokers: &Brokers, node: usize, log: Log) -> String {
     ]);
     let ran = run(
         command.arg(brokers.cluster.node(node).data_dir()),
-        10 * LATER,
+        10 * PATIENCE,
     );
     assert_eq!(ran.code(), 0, "{}", ran.stderr);
     ran.stdout
@@ -181,7 +182,7 @@ async fn publish_until_disconnected(
     ledger: &Mutex<Ledger>,
     pace: Duration,
 ) -> Option<()> {
-    let (_client, mut stream) = timeout(Duration::from_secs(2), way.stream()).await.ok()??;
+    let (_client, mut stream) = timeout(Duration::from_secs(5), way.stream()).await.ok()??;
     loop {
         sleep(pace.mul_f64(rand::random_range(0.0..2.0))).await;
         let (name, record) = {
@@ -190,7 +191,7 @@ async fn publish_until_disconnected(
             (ledger.name, ledger.sent)
         };
         stream.start_publish(name, &[record.to_string()]).await;
-        let answer = timeout(Duration::from_secs(11), stream.answers.next()).await;
+        let answer = timeout(Duration::from_secs(30), stream.answers.next()).await;
         let mut ledger = ledger.lock().unwrap();
         let Ok(Ok(ToClient::Ack(ack))) = answer else {
             *ledger.failures.entry("disconnected".into()).or_default() += 1;

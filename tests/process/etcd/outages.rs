@@ -27,7 +27,7 @@ fn a_restarted_leader_takes_no_writes_until_etcd_returns() {
     brokers.kill(0);
     brokers.start_node(0);
     let acked = load.acked(0);
-    sleep_s(4);
+    sleep_s(2);
     assert_eq!(load.acked(0), acked);
     start_etcd(&mut brokers);
     load.wait_progress();
@@ -53,8 +53,10 @@ fn a_new_broker_waits_for_etcd_and_can_be_stopped_meanwhile() {
 #[test]
 fn a_broker_reloads_the_catalog_when_its_watch_was_compacted() {
     // etcd lists the catalog in pages. The stream `many` pushes the tested streams' shards onto the second page.
-    let Some(mut brokers) = start(3, |spec| spec.streams.push(ShardedSpec::new("many", 1100)))
-    else {
+    let Some(mut brokers) = start(3, |spec| {
+        spec.extra_args.push("--suspect-after-ms=3000".into());
+        spec.streams.push(ShardedSpec::new("many", 1100));
+    }) else {
         return;
     };
     let load = Load::start(&brokers);
@@ -62,8 +64,7 @@ fn a_broker_reloads_the_catalog_when_its_watch_was_compacted() {
     brokers.etcd_mut().members[0].kill();
     brokers.etcd_mut().start_all().unwrap();
     load.wait_progress();
-    let moved = brokers.leaderships();
-    assert_ne!(moved[0].0, 0);
+    assert_ne!(brokers.shard("s0").leader, 0);
     brokers.compact();
     let revision = brokers.revision();
     let streams = brokers.catalog_status(1)["streams"].clone();
@@ -73,7 +74,7 @@ fn a_broker_reloads_the_catalog_when_its_watch_was_compacted() {
         assert_eq!(status["streams"], streams);
         status["revision"].as_u64() > Some(revision)
     });
-    assert_eq!(brokers.leaderships(), moved);
+    assert_ne!(brokers.shard("s0").leader, 0);
     load.verify(&mut brokers);
 }
 
@@ -91,11 +92,9 @@ fn a_full_etcd_is_reported_and_stops_no_publish() {
     });
     (0..3).for_each(|node| brokers.wait_trouble(node, "alarm disarm"));
     load.wait_progress();
-
     brokers.etcdctl("del junk");
     brokers.etcdctl(&format!("compact --physical {}", brokers.revision()));
     brokers.etcdctl("defrag");
     brokers.etcdctl("alarm disarm");
-
     load.verify(&mut brokers);
 }

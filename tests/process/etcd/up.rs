@@ -8,7 +8,7 @@ use felix_uring::cluster::{ChildProcess, ChildSpec};
 use super::harness::{eventually, has_etcd};
 use crate::support::brokers::{scratch, small, BROKER};
 use crate::support::command::run;
-use crate::support::replica_set::LATER;
+use crate::support::PATIENCE;
 
 #[test]
 fn the_printed_failover_works_also_at_a_second_start() {
@@ -38,10 +38,10 @@ fn the_printed_failover_works_also_at_a_second_start() {
         let script = format!(
             "{commands}\nuntil {BROKER} cluster status --check; do sleep 0.5; done; sleep 2"
         );
-        let ran = run(Command::new("sh").args(["-ec", &script]), LATER);
+        let ran = run(Command::new("sh").args(["-ec", &script]), PATIENCE);
         assert_eq!(ran.code(), 0, "{}", ran.text());
         up.signal(libc::SIGINT).unwrap();
-        let status = up.wait_until(Instant::now() + LATER, &|| false).unwrap();
+        let status = up.wait_until(Instant::now() + PATIENCE, &|| false).unwrap();
         let said = up.log_tail();
         assert!(
             status.unwrap().success() && said.contains("ended with signal 9"),

@@ -16,7 +16,7 @@ async fn a_client_stream_keeps_to_one_stream_over_a_reconnect() {
         // These timeouts keep all forwards pending until the link may be dialled again.
         let flags = [
             "--peer-backoff-min-ms=600",
-            "--forward-budget-ms=4000",
+            "--forward-budget-ms=60000",
             "--forward-attempts=20",
         ];
         spec.extra_args.extend(flags.map(String::from));

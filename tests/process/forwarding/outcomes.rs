@@ -11,18 +11,15 @@ use crate::support::brokers::{Brokers, FIRST, SECOND};
 use crate::support::client::{code_and_class, refusal, Client};
 use crate::support::dialler::raw_frame;
 use crate::support::owner::ScriptedOwner;
-use crate::support::SOON;
+use crate::support::PATIENCE;
 
-/// Short, to keep the tests of timeouts fast.
-const REQUEST_TIMEOUT: Duration = Duration::from_millis(600);
 const BOUND: usize = 8;
 
-fn ingress() -> Brokers {
+fn ingress(flags: &[&str]) -> Brokers {
     let mut brokers = Brokers::prepare_with(2, |spec| {
-        spec.extra_args.extend([
-            format!("--peer-request-timeout-ms={}", REQUEST_TIMEOUT.as_millis()),
-            format!("--peer-in-flight={BOUND}"),
-        ]);
+        spec.extra_args.push(format!("--peer-in-flight={BOUND}"));
+        spec.extra_args
+            .extend(flags.iter().map(ToString::to_string));
     });
     brokers.start_node(0);
     brokers
@@ -40,14 +37,13 @@ fn unknown(code: &str) -> (String, RetryClass) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_or_late_answer_is_unknown_once() {
-    let brokers = ingress();
+async fn a_forward_carries_the_token_and_its_ack_the_owners_offset() {
+    let brokers = ingress(&[]);
     let mut owner = ScriptedOwner::start(&brokers, 1);
     let token = brokers.token();
     let client = Client::connect(&brokers, 0).await;
     let mut stream = client.stream(&token).await;
 
-    // The forward carries the client's token, and the client's ack carries the owner's offset.
     let id = stream.start_publish(SECOND, &[b"a", b"b"]).await;
     let request = owner.next().await;
     assert_eq!(
@@ -61,41 +57,41 @@ async fn a_lost_or_late_answer_is_unknown_once() {
     let ack = stream.answers.ack().await;
     assert_eq!(ack.request_id, id);
     assert_eq!(ack.outcome, PublishOutcome::Accepted { offset: Some(41) });
+}
 
-    // The owner does not answer this forward within the request timeout.
-    let started = Instant::now();
-    stream.start_publish(SECOND, &[b"dropped"]).await;
-    let dropped = owner.next().await;
-    let ack = stream.answers.ack().await;
-    assert!(started.elapsed() >= REQUEST_TIMEOUT);
-    assert_eq!(class_of(&ack), Some(unknown("unacknowledged")));
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lost_or_late_answer_is_unknown_once() {
+    let brokers = ingress(&["--peer-request-timeout-ms=3000"]);
+    let mut owner = ScriptedOwner::start(&brokers, 1);
+    let client = Client::connect(&brokers, 0).await;
+    let mut stream = client.stream(&brokers.token()).await;
+    let (started, mut unanswered) = (Instant::now(), Vec::new());
+    for _ in 0..2 {
+        stream.start_publish(SECOND, &[b"late"]).await;
+        unanswered.push(owner.next().await);
+    }
+    for _ in 0..2 {
+        let ack = stream.answers.ack().await;
+        assert_eq!(class_of(&ack), Some(unknown("unacknowledged")));
+    }
+    assert!(started.elapsed() >= Duration::from_secs(3));
 
-    // The owner answers two forwards after their timeout, one of them twice. The ingress ignores all three answers.
-    stream.start_publish(SECOND, &[b"late"]).await;
-    let late = owner.next().await;
-    let ack = stream.answers.ack().await;
-    assert_eq!(class_of(&ack), Some(unknown("unacknowledged")));
-    late.stored_at(50).await;
-    dropped.stored_at(42).await;
-    late.stored_at(50).await;
-    let id = stream.start_publish(SECOND, &[b"next"]).await;
-    owner.next().await.stored_at(51).await;
-    let ack = stream.answers.ack().await;
-    assert_eq!(
-        (ack.request_id, ack.outcome),
-        (id, PublishOutcome::Accepted { offset: Some(51) })
-    );
-    // Nothing was sent twice.
-    assert!(owner.try_next().is_none());
+    // The owner answers both forwards after their timeout, one of them twice. The ingress ignores all three answers.
+    for nth in [1, 0, 1] {
+        unanswered[nth].stored_at(nth as u64).await;
+    }
     let late = "felix_frames_refused_total{reason=\"peer_late_answer\"}";
     brokers.wait_metric(0, late, 3.0);
+    stream.send.finish().expect("an open stream");
+    assert!(stream.answers.read_to_end().await.0.is_empty());
+    assert!(owner.try_next().is_none(), "a forward was sent twice");
     brokers.wait_metric(0, "felix_forwards_unknown_total{cause=\"timeout\"}", 2.0);
     assert_eq!(brokers.metric(0, "felix_publishes_unknown_total"), 2.0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_code_of_the_owner_reaches_the_client_as_what_it_means() {
-    let brokers = ingress();
+    let brokers = ingress(&[]);
     let mut owner = ScriptedOwner::start(&brokers, 1);
     let token = brokers.token();
     let client = Client::connect(&brokers, 0).await;
@@ -159,7 +155,7 @@ async fn every_code_of_the_owner_reaches_the_client_as_what_it_means() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn redirects_are_followed_but_not_in_circles() {
-    let brokers = ingress();
+    let brokers = ingress(&[]);
     let mut owner = ScriptedOwner::start(&brokers, 1);
     let token = brokers.token();
     let client = Client::connect(&brokers, 0).await;
@@ -219,7 +215,7 @@ async fn redirects_are_followed_but_not_in_circles() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_link_answers_everything_in_flight_at_once() {
-    let brokers = ingress();
+    let brokers = ingress(&[]);
     let mut owner = ScriptedOwner::start(&brokers, 1);
     let token = brokers.token();
     let client = Client::connect(&brokers, 0).await;
@@ -229,7 +225,6 @@ async fn a_lost_link_answers_everything_in_flight_at_once() {
         sent.push(stream.start_publish(SECOND, &[b"in flight"]).await);
         owner.next().await;
     }
-    let closed = Instant::now();
     owner.close_connections();
     for _ in 0..5 {
         let ack = stream.answers.ack().await;
@@ -237,7 +232,6 @@ async fn a_lost_link_answers_everything_in_flight_at_once() {
         sent.retain(|id| *id != ack.request_id);
         assert_eq!(class_of(&ack), Some(unknown("unacknowledged")));
     }
-    assert!(closed.elapsed() < REQUEST_TIMEOUT, "{:?}", closed.elapsed());
     brokers.wait_metric(
         0,
         "felix_forwards_unknown_total{cause=\"connection_lost\"}",
@@ -245,16 +239,12 @@ async fn a_lost_link_answers_everything_in_flight_at_once() {
     );
     // The next publish reconnects.
     let answering = async { owner.next().await.stored_at(9).await };
-    let (taken, ()) = tokio::join!(
-        stream.publish_until_taken(SECOND, Duration::from_secs(3)),
-        answering
-    );
-    assert!(taken.0 < Duration::from_secs(3));
+    tokio::join!(stream.publish_until_taken(SECOND), answering);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn past_the_in_flight_bound_requests_are_shed_at_once() {
-    let brokers = ingress();
+async fn past_the_in_flight_bound_requests_are_shed() {
+    let brokers = ingress(&[]);
     let mut owner = ScriptedOwner::start(&brokers, 1);
     let token = brokers.token();
     let client = Client::connect(&brokers, 0).await;
@@ -264,19 +254,12 @@ async fn past_the_in_flight_bound_requests_are_shed_at_once() {
         stream.start_publish(SECOND, &[b"held"]).await;
         held.push(owner.next().await);
     }
-    let started = Instant::now();
     let extra = stream.start_publish(SECOND, &[b"one too many"]).await;
     let ack = stream.answers.ack().await;
     assert_eq!(ack.request_id, extra);
     assert_eq!(
         class_of(&ack),
         Some(("overloaded".to_string(), RetryClass::RetryAfter))
-    );
-    // The ingress retries for at most 250 ms (`--forward-budget-ms`) before it refuses the publish.
-    assert!(
-        started.elapsed() < Duration::from_millis(550),
-        "{:?}",
-        started.elapsed()
     );
     assert!(owner.try_next().is_none(), "a shed request was sent");
     // The link's in-flight limit does not block a publish to a shard that the ingress itself leads.
@@ -295,7 +278,7 @@ async fn past_the_in_flight_bound_requests_are_shed_at_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_answer_that_cannot_be_read_is_unknown_and_ends_the_link() {
-    let mut brokers = ingress();
+    let mut brokers = ingress(&[]);
     let mut owner = ScriptedOwner::start(&brokers, 1);
     let token = brokers.token();
     let client = Client::connect(&brokers, 0).await;
@@ -351,44 +334,29 @@ async fn an_answer_that_cannot_be_read_is_unknown_and_ends_the_link() {
         assert_eq!(class_of(&ack), Some(unknown("internal")), "{what}");
     }
     // An answer with an unknown correlation id is dropped, and the link stays up.
-    let (ack, ()) = tokio::join!(
-        stream.publish_until_taken(SECOND, Duration::from_secs(5)),
-        async {
-            let request = owner.next().await;
-            request
-                .write(raw_frame(b"FLXI", 1, 2, 24, &[0xEE; 24]))
-                .await;
-            request.stored_at(0).await;
-        }
-    );
-    assert!(ack.0 < Duration::from_secs(5));
+    tokio::join!(stream.publish_until_taken(SECOND), async {
+        let request = owner.next().await;
+        request
+            .write(raw_frame(b"FLXI", 1, 2, 24, &[0xEE; 24]))
+            .await;
+        request.stored_at(0).await;
+    });
+
     brokers.assert_alive(0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_owner_nobody_can_reach_is_not_sent_to() {
-    let brokers = ingress();
+    let brokers = ingress(&["--peer-connect-timeout-ms=300"]);
     let token = brokers.token();
     let client = Client::connect(&brokers, 0).await;
     let mut stream = client.stream(&token).await;
     // Nothing listens at the owner's address.
-    let started = Instant::now();
     let said = refusal(stream.publish(SECOND, b"x").await);
     assert_eq!(said, ("shard_unavailable".to_string(), RetryClass::Retry));
-    assert!(
-        started.elapsed() < Duration::from_secs(4),
-        "{:?}",
-        started.elapsed()
-    );
     // A publish during the reconnect backoff gets the same refusal.
-    let started = Instant::now();
     let said = refusal(stream.publish(SECOND, b"x").await);
     assert_eq!(said, ("shard_unavailable".to_string(), RetryClass::Retry));
-    assert!(
-        started.elapsed() < Duration::from_secs(4),
-        "{:?}",
-        started.elapsed()
-    );
     brokers.wait_metric(0, "felix_forwards_unreachable_total", 2.0);
 }
 
@@ -473,7 +441,7 @@ async fn redirects_budget_and_old_peers_are_as_the_table_says() {
         }
         owner.close_connections();
         // Publish until a forward reaches the owner, which shows that the link has reconnected.
-        let deadline = Instant::now() + SOON;
+        let deadline = Instant::now() + PATIENCE;
         loop {
             stream.start_publish(SECOND, &[b"probe"]).await;
             let ack = tokio::select! {

@@ -14,6 +14,7 @@ use felix_uring::wire::internal::{
 use crate::support::brokers::{Brokers, FIRST, SECOND};
 use crate::support::client::Client;
 use crate::support::dialler::{forward, shard, PeerClient};
+use crate::support::PATIENCE;
 
 const LOGS: [ReplicaLog; 5] = [
     ReplicaLog::Stream,
@@ -268,7 +269,7 @@ async fn a_shard_moves_while_it_is_used() {
 
     move_shard(&brokers, FIRST, "node-2", 2);
     (0..2).for_each(|node| crate::lifecycle::identity::force_catalog(&brokers, node));
-    let deadline = Instant::now() + Duration::from_secs(30);
+    let deadline = Instant::now() + PATIENCE;
     while brokers.metric(0, "felix_catalog_reloads_total") < 1.0
         || brokers.metric(1, "felix_catalog_reloads_total") < 1.0
     {
@@ -330,12 +331,7 @@ async fn a_broken_catalog_keeps_the_running_state() {
     {
         assert_ne!(bad, good);
         replace(&path, bad);
-        brokers.wait_metric_for(
-            0,
-            "felix_catalog_reload_errors_total",
-            nth as f64 + 1.0,
-            Duration::from_secs(30),
-        );
+        brokers.wait_metric(0, "felix_catalog_reload_errors_total", nth as f64 + 1.0);
         let status = brokers
             .cluster
             .node(0)
@@ -346,7 +342,7 @@ async fn a_broken_catalog_keeps_the_running_state() {
         stream.must_publish(FIRST, b"goes on").await;
     }
     replace(&path, &good);
-    let deadline = Instant::now() + Duration::from_secs(30);
+    let deadline = Instant::now() + PATIENCE;
     loop {
         let status = brokers
             .cluster

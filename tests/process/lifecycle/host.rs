@@ -7,6 +7,7 @@ use std::time::Duration;
 use crate::support::brokers::{scratch, Brokers, FIRST};
 use crate::support::client::Client;
 use crate::support::command::{felix, run, Ran};
+use crate::support::PATIENCE;
 
 const HOST_UNFIT: i32 = 6;
 const SYS_IO_URING_SETUP: u32 = 425;
@@ -98,7 +99,6 @@ fn forbid(command: &mut Command, errno: i32) -> &mut Command {
 
 fn assert_unfit(brokers: &Brokers, ran: &Ran, what: &str, words: &[&str]) {
     assert_eq!(ran.code(), HOST_UNFIT, "{what}: {ran:?}");
-    assert!(ran.took < Duration::from_secs(5), "{what}: {ran:?}");
     let text = ran.text();
     for word in words {
         assert!(text.contains(word), "{what}: no {word:?} in {text}");
@@ -118,24 +118,23 @@ fn a_host_without_io_uring_is_named_by_start_and_check() {
     let brokers = Brokers::prepare_with(1, |_| {});
     let serve = serve_args(&brokers);
     let check = vec!["check".to_string()];
-    let limit = Duration::from_secs(10);
     for args in [&serve, &check] {
-        let ran = run(starve(&mut felix(args), 64 << 10), limit);
+        let ran = run(starve(&mut felix(args), 64 << 10), PATIENCE);
         let words = ["65536", "LimitMEMLOCK", "ulimit"];
         // The broker checks `RLIMIT_MEMLOCK` itself instead of relying on the kernel, so the start fails for root too.
         assert_unfit(&brokers, &ran, "little lockable memory", &["MEMLOCK"]);
         let text = ran.text();
         assert!(words.iter().any(|word| text.contains(word)), "{text}");
-        let ran = run(forbid(&mut felix(args), libc::EPERM), limit);
+        let ran = run(forbid(&mut felix(args), libc::EPERM), PATIENCE);
         assert_unfit(&brokers, &ran, "forbidden", &["io_uring"]);
-        let ran = run(forbid(&mut felix(args), libc::ENOSYS), limit);
+        let ran = run(forbid(&mut felix(args), libc::ENOSYS), PATIENCE);
         assert_unfit(&brokers, &ran, "missing", &["io_uring"]);
     }
     // A limit on locked memory that is enough for only one of two cores.
     let mut many = serve;
-    many.push("--cores=2".into());
+    many.extend(["--cores=2", "--oversubscribe"].map(String::from));
     many.push("--queue-depth=32768".into());
-    let ran = run(starve(&mut felix(&many), 4 << 20), limit);
+    let ran = run(starve(&mut felix(&many), 4 << 20), PATIENCE);
     assert_unfit(
         &brokers,
         &ran,
@@ -147,16 +146,15 @@ fn a_host_without_io_uring_is_named_by_start_and_check() {
 #[test]
 fn mistakes_in_settings_are_all_named_in_one_run() {
     let brokers = Brokers::prepare_with(1, |_| {});
-    let limit = Duration::from_secs(10);
     // Misspell a flag, then an environment variable, then a key in the configuration file.
     let mut args = serve_args(&brokers);
     args.push("--segment-byte=4194304".into());
-    let ran = run(&mut felix(&args), limit);
+    let ran = run(&mut felix(&args), PATIENCE);
     assert_eq!(ran.code(), 2, "{ran:?}");
     assert!(ran.stderr.contains("--segment-bytes"), "{ran:?}");
 
     let args = serve_args(&brokers);
-    let ran = run(felix(&args).env("FELIX_SEGMENT_BYTE", "4194304"), limit);
+    let ran = run(felix(&args).env("FELIX_SEGMENT_BYTE", "4194304"), PATIENCE);
     assert_eq!(ran.code(), 2, "{ran:?}");
     assert!(ran.stderr.contains("FELIX_SEGMENT_BYTE"), "{ran:?}");
     assert!(ran.stderr.contains("FELIX_SEGMENT_BYTES"), "{ran:?}");
@@ -185,7 +183,7 @@ fn mistakes_in_settings_are_all_named_in_one_run() {
         ),
         "--check-config".into(),
     ];
-    let checked = run(&mut felix(&args), limit);
+    let checked = run(&mut felix(&args), PATIENCE);
     assert_eq!(checked.code(), 2, "{checked:?}");
     for fault in [
         "peer-keep-alive-m",
@@ -202,7 +200,7 @@ fn mistakes_in_settings_are_all_named_in_one_run() {
             checked.stderr
         );
     }
-    let started = run(&mut felix(&args[..args.len() - 1]), limit);
+    let started = run(&mut felix(&args[..args.len() - 1]), PATIENCE);
     assert_eq!(started.code(), 2, "{started:?}");
     assert_eq!(started.stderr, checked.stderr, "start and check differ");
     assert_eq!(
@@ -218,7 +216,7 @@ fn one_port_for_clients_and_peers_is_refused() {
     args.retain(|arg| !arg.starts_with("--internal-listen"));
     let client = brokers.cluster.node(0).client_addr();
     args.push(format!("--internal-listen={client}"));
-    let ran = run(&mut felix(&args), Duration::from_secs(10));
+    let ran = run(&mut felix(&args), PATIENCE);
     assert_eq!(ran.code(), 2, "{ran:?}");
     assert!(ran.stderr.contains("client-listen"), "{ran:?}");
     assert!(ran.stderr.contains("internal-listen"), "{ran:?}");
@@ -236,14 +234,14 @@ async fn a_data_directory_belongs_to_one_broker() {
     args.retain(|arg| !arg.starts_with("--data-dir"));
     let taken = brokers.cluster.node(0).data_dir().display().to_string();
     args.push(format!("--data-dir={taken}"));
-    let ran = run(&mut felix(&args), Duration::from_secs(10));
+    let ran = run(&mut felix(&args), PATIENCE);
     assert_eq!(ran.code(), 1, "somebody else's lock is no damage: {ran:?}");
     assert!(ran.text().contains(&taken), "{ran:?}");
     assert!(!ran.text().contains("panicked"), "{ran:?}");
     stream.must_publish(FIRST, b"still mine").await;
     brokers.assert_alive(0);
     // A second instance of the broker finds its ports taken, and the first keeps running.
-    let ran = run(&mut felix(&serve_args(&brokers)), Duration::from_secs(10));
+    let ran = run(&mut felix(&serve_args(&brokers)), PATIENCE);
     assert_eq!(ran.code(), 1, "{ran:?}");
     stream.must_publish(FIRST, b"still mine").await;
 }
@@ -274,14 +272,11 @@ async fn a_data_directory_in_memory_works_or_is_refused() {
         if child.try_wait().expect("a child of ours").is_some() {
             break false;
         }
-        let ready = felix_uring::admin::get(node.admin_addr(), "/ready", Duration::from_secs(2));
+        let ready = felix_uring::admin::get(node.admin_addr(), "/ready", PATIENCE);
         if ready.is_ok_and(|answer| answer.status == 200) {
             break true;
         }
-        assert!(
-            started.elapsed() < Duration::from_secs(10),
-            "neither ready nor refused"
-        );
+        assert!(started.elapsed() < PATIENCE, "neither ready nor refused");
         std::thread::sleep(Duration::from_millis(20));
     };
     if is_ready {

@@ -11,7 +11,8 @@ use storage_uring::LogKind;
 use crate::support::brokers::{scratch, Brokers, FIRST, SECOND};
 use crate::support::cache_client::{CacheClient, CACHE};
 use crate::support::command::{felix, run, Ran};
-use crate::support::replica_set::{assign, client, replica_of, wait_tail, Log, LATER};
+use crate::support::replica_set::{assign, client, replica_of, wait_tail, Log};
+use crate::support::PATIENCE;
 
 const RELOADS: &str = "felix_catalog_reloads_total";
 const REFUSALS: &str = "felix_catalog_reload_errors_total";
@@ -27,7 +28,7 @@ fn data_dir(brokers: &Brokers, node: usize) -> PathBuf {
 fn catalog_command(brokers: &Brokers, verb: &str, args: &[&str]) -> Ran {
     run(
         felix(&["catalog", verb, text(brokers.cluster.catalog())]).args(args),
-        LATER,
+        PATIENCE,
     )
 }
 
@@ -59,25 +60,17 @@ fn assert_refused(brokers: &mut Brokers, status: i32, why: &str) {
     let died = node.wait_ready().expect_err("a refusal").to_string();
     assert!(died.contains(&format!("exit status {status}")), "{died}");
     assert!(brokers.log(0).contains(why), "{died}");
-    let checked = run(&mut check_config(brokers), LATER);
+    let checked = run(&mut check_config(brokers), PATIENCE);
     assert!(
         checked.code() == status && checked.stderr.contains(why),
         "{checked:?}"
     );
 }
 
-fn wait_log(brokers: &Brokers, node: usize, line: &str) {
-    let deadline = Instant::now() + LATER;
-    while !brokers.log(node).contains(line) {
-        assert!(Instant::now() < deadline, "{line:?} is not logged");
-        std::thread::sleep(Duration::from_millis(50));
-    }
-}
-
 /// Publishes one record once the shard is open, and returns its offset.
 async fn publish(brokers: &Brokers, node: usize, name: &str) -> u64 {
     let (_client, mut stream) = client(brokers, node).await;
-    let deadline = Instant::now() + LATER;
+    let deadline = Instant::now() + PATIENCE;
     loop {
         match stream.publish(name, b"record").await {
             PublishOutcome::Accepted { offset } => return offset.expect("an offset"),
@@ -166,7 +159,7 @@ async fn an_added_broker_takes_no_shard_from_its_data() {
     brokers.wait_metric(0, REFUSALS, 1.0);
     assert_refused(&mut brokers, 2, "away from its data");
     brokers.cluster.node_mut(3).start().expect("a process");
-    wait_log(&brokers, 3, "node-1 has not answered");
+    brokers.wait_log(3, "node-1 has not answered");
     let from = data_dir(&brokers, 0);
     let plan = catalog_command(&brokers, "plan", &["--from", text(&from)]);
     assert_eq!(plan.code(), 2, "{plan:?}");
@@ -201,7 +194,7 @@ async fn a_new_directory_waits_for_its_peers_or_for_the_operator() {
     // Even after a restart, a broker with a new directory withholds its shards until its peer has confirmed their
     // placement.
     brokers.cluster.node_mut(0).restart().expect("restarted");
-    wait_log(&brokers, 0, second);
+    brokers.wait_log(0, second);
     let dry = catalog_command(
         &brokers,
         "accept",
@@ -343,15 +336,15 @@ async fn half_written_retention_deletes_nothing() {
     brokers.cluster.stop().expect("stopped");
     let copy = replica_of(&brokers, 0, Log::of(LogKind::Stream, "events")).expect("a log");
     assert_eq!((copy.base, copy.tail()), (0, 27));
-    wait_log(&brokers, 0, "will delete all but the newest 1073 bytes");
+    brokers.wait_log(0, "will delete all but the newest 1073 bytes");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lowered_retention_takes_effect_after_the_grace_period() {
     let brokers = with_lowered_retention(&["--retention-grace-s=1"]).await;
-    wait_log(&brokers, 0, "is now in force");
+    brokers.wait_log(0, "is now in force");
     publish(&brokers, 0, "events").await;
-    brokers.wait_metric_for(0, "felix_storage_segments_freed_total", 1.0, LATER);
+    brokers.wait_metric(0, "felix_storage_segments_freed_total", 1.0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -367,7 +360,7 @@ async fn a_name_that_is_declared_again_is_said_to_bring_its_data_back() {
     brokers.edit_catalog(|catalog| catalog["stream"][0]["name"] = "events".into());
     set_top(&brokers, "generation", 3);
     let remedy = "log delete DIR --stream t1/default/events";
-    let checked = run(&mut check_config(&brokers), LATER);
+    let checked = run(&mut check_config(&brokers), PATIENCE);
     assert!(
         checked.code() == 0 && checked.stdout.contains(remedy),
         "{checked:?}"
@@ -375,9 +368,9 @@ async fn a_name_that_is_declared_again_is_said_to_bring_its_data_back() {
     set(&brokers, "stream", "shards", 2);
     assert_refused(&mut brokers, 2, remedy);
     let mut delete = felix(&["log", "delete", "--stream=t1/default/events", "--yes"]);
-    let deleted = run(delete.arg(data_dir(&brokers, 0)), LATER);
+    let deleted = run(delete.arg(data_dir(&brokers, 0)), PATIENCE);
     assert_eq!(deleted.code(), 0, "{deleted:?}");
-    let checked = run(&mut check_config(&brokers), LATER);
+    let checked = run(&mut check_config(&brokers), PATIENCE);
     assert!(
         checked.code() == 0 && !checked.stdout.contains(remedy),
         "{checked:?}"
@@ -397,11 +390,11 @@ fn a_tilde_is_the_home_directory_unless_data_lies_under_that_name() {
     let check = |dir: &str| {
         let mut command = check_config(&brokers);
         command.env("FELIX_DATA_DIR", dir).env("HOME", &home);
-        run(command.current_dir(&elsewhere), LATER).text()
+        run(command.current_dir(&elsewhere), PATIENCE).text()
     };
     assert!(check("data").contains("data-dir = data is relative"));
     assert!(check("~/data").contains("had 1 shards"));
-    wait_log(&brokers, 0, "/node-1/data is a new data directory");
+    brokers.wait_log(0, "/node-1/data is a new data directory");
     let literal = elsewhere.path().join("~");
     std::fs::create_dir(&literal).expect("made");
     std::fs::rename(home.join("data"), literal.join("data")).expect("moved");

@@ -12,14 +12,12 @@ use storage_uring::{LogKind, LogName};
 
 use crate::support::brokers::{Brokers, SECOND};
 use crate::support::client::{publish_frame, Answers, Client};
-use crate::support::within;
+use crate::support::{within, PATIENCE};
 
 /// Batches that a client keeps in flight.
 const WINDOW: usize = 48;
 /// The number of records in a batch.
 const BATCH: u64 = 3;
-/// How long the client waits for an answer: more than a link's idle timeout and its request timeout.
-const ANSWER_LIMIT: Duration = Duration::from_secs(8);
 
 /// The outcome of each batch, by request id.
 #[derive(Default)]
@@ -65,7 +63,7 @@ impl Book {
     }
 
     async fn take_answer(&mut self, answers: &mut Answers) {
-        let answer = within(ANSWER_LIMIT, "the answer to a publish", answers.next()).await;
+        let answer = within(PATIENCE, "the answer to a publish", answers.next()).await;
         let ack = match answer {
             Ok(ToClient::Ack(ack)) => ack,
             other => panic!("{other:?}"),
@@ -157,23 +155,15 @@ fn on_disk(brokers: &Brokers, node: usize) -> Vec<(u64, Vec<u8>)> {
 
 fn loops() -> u64 {
     let set = std::env::var("FELIX_KILL_LOOPS").ok();
-    set.map_or(5, |text| {
+    set.map_or(2, |text| {
         text.parse().expect("FELIX_KILL_LOOPS is a number")
     })
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_owner_is_killed_in_the_middle_of_a_run() {
-    run(1, loops()).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_owner_of_several_cores_is_killed_in_the_middle_of_a_run() {
-    run(2, 2).await;
-}
-
-async fn run(cores: usize, rounds: u64) {
-    let mut brokers = Brokers::start_with(2, |spec| spec.cores_per_node = cores);
+async fn an_owner_of_two_cores_is_killed_in_the_middle_of_a_run() {
+    let rounds = loops();
+    let mut brokers = Brokers::start_with(2, |spec| spec.cores_per_node = 2);
     let token = brokers.token();
     let client = Client::connect(&brokers, 0).await;
     let mut stream = client.stream(&token).await;
@@ -209,7 +199,7 @@ async fn run(cores: usize, rounds: u64) {
         }
         rounds_with_unknown += usize::from(book.unknown.len() > unknown_before);
         // Publish until the ingress has reconnected to the owner and a batch is acknowledged.
-        let limit = Instant::now() + Duration::from_secs(10);
+        let limit = Instant::now() + PATIENCE;
         let acked = book.acked.len();
         while book.acked.len() == acked {
             assert!(

@@ -8,6 +8,7 @@ use felix_uring::wire::client::messages::StartAt;
 
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::client::Client;
+use crate::support::PATIENCE;
 
 /// The test stalls recovery by putting a named pipe in place of the core directory's `freed` file, which recovery
 /// reads.
@@ -31,16 +32,15 @@ async fn readiness_says_how_far_a_recovery_is() {
     let admin = node.admin_addr();
     let started = Instant::now();
     let answer = loop {
-        let ready = felix_uring::admin::get(admin, "/ready", Duration::from_secs(2));
+        let ready = felix_uring::admin::get(admin, "/ready", PATIENCE);
         match ready {
             // Keep polling: `/ready` shows the number of core logs only after recovery has listed the data directory.
             Ok(answer) if answer.body.contains("0 of 1 core logs") => break answer,
             Ok(answer) => assert_ne!(answer.status, 200, "ready before it can be"),
             Err(_) => {}
         }
-        let limit = Duration::from_secs(30);
         assert!(
-            started.elapsed() < limit,
+            started.elapsed() < PATIENCE,
             "it does not say that it recovers"
         );
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -68,6 +68,5 @@ async fn readiness_says_how_far_a_recovery_is() {
     let client = Client::connect(&brokers, 0).await;
     let mut events = client.subscribe(&token, FIRST, StartAt::Earliest).await;
     assert_eq!(events.take(1).await[0].1.to_vec(), b"kept");
-    let log = brokers.log(0);
-    assert!(log.contains("logs recovered"), "{log}");
+    brokers.wait_log(0, "logs recovered");
 }

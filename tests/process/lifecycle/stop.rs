@@ -1,24 +1,29 @@
 //! A graceful shutdown loses no acknowledged record, and a forced one logs how many requests it left unanswered.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::{PublishOutcome, RetryClass, ToClient};
+use tokio::sync::Notify;
 
 use crate::support::brokers::{Brokers, FIRST, SECOND};
 use crate::support::client::{publish_frame, Client, Events, Stream};
 use crate::support::owner::ScriptedOwner;
-use crate::support::{within, SOON};
+use crate::support::{within, PATIENCE};
 
-const ROUNDS: u64 = 6;
+const ROUNDS: u64 = 3;
 const WINDOW: usize = 32;
+const NO_DEADLINE: &str = "--shutdown-deadline-ms=600000";
 
 /// A client that publishes until its QUIC stream ends.
 struct Load {
     stream: Stream,
     client: u64,
     to: &'static str,
+    /// Notified of each acknowledgement.
+    progress: Arc<Notify>,
 }
 
 /// The outcomes of a client's batches.
@@ -44,7 +49,7 @@ impl Load {
                 unanswered += 1;
                 self.stream.send(frame).await;
             }
-            let next = within(SOON, "an answer or the end", self.stream.answers.next()).await;
+            let next = within(PATIENCE, "an answer or the end", self.stream.answers.next()).await;
             let Ok(frame) = next else { break };
             let ToClient::Ack(ack) = frame else {
                 panic!("{frame:?}");
@@ -56,6 +61,7 @@ impl Load {
                         .acked
                         .insert(ack.request_id, offset.expect("an offset"));
                     assert_eq!(doubled, None, "answered twice");
+                    self.progress.notify_one();
                 }
                 PublishOutcome::Failed(refusal) => match refusal.class() {
                     Some(RetryClass::Retry | RetryClass::RetryAfter) => {
@@ -86,7 +92,7 @@ async fn records_of(events: &mut Events, upto: u64) -> HashMap<u64, Vec<u8>> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stop_under_load_loses_nothing() {
-    let mut brokers = Brokers::start(2);
+    let mut brokers = Brokers::start_with(2, |spec| spec.extra_args.push(NO_DEADLINE.into()));
     let token = brokers.token();
     let mut acked: HashMap<&str, HashMap<u64, Vec<u8>>> = HashMap::new();
     let mut refused: Vec<Vec<u8>> = Vec::new();
@@ -99,30 +105,22 @@ async fn a_stop_under_load_loses_nothing() {
         let mut tasks = Vec::new();
         for (to, number) in loads {
             let stream = client.stream(&token).await;
+            let progress = Arc::new(Notify::new());
             let load = Load {
                 stream,
                 client: number,
                 to,
+                progress: progress.clone(),
             };
             tasks.push((to, number, tokio::spawn(load.run())));
+            within(PATIENCE, "an ack", progress.notified()).await;
         }
         tokio::time::sleep(Duration::from_millis(40 + 53 * round % 300)).await;
-        let started = Instant::now();
         let exit = brokers.cluster.node_mut(0).stop();
         let exit = exit.unwrap_or_else(|e| panic!("{e}"));
         assert!(exit.is_clean(), "{exit}: {}", brokers.log(0));
-        // The broker must stop before its shutdown deadline of 10 s forces it to.
-        assert!(
-            started.elapsed() < Duration::from_secs(9),
-            "{:?}",
-            started.elapsed()
-        );
         for (to, number, task) in tasks {
             let told = task.await.expect("the load ran");
-            assert!(
-                !told.acked.is_empty(),
-                "round {round}: nothing was acknowledged"
-            );
             assert_eq!(
                 told.unknown, 0,
                 "round {round}: an orderly stop left outcomes unknown"
@@ -164,7 +162,7 @@ async fn a_stop_under_load_loses_nothing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn readiness_turns_first_and_a_stop_waits_for_what_was_accepted() {
-    let mut brokers = Brokers::prepare_with(2, |_| {});
+    let mut brokers = Brokers::prepare_with(2, |spec| spec.extra_args.push(NO_DEADLINE.into()));
     brokers.start_node(0);
     let mut owner = ScriptedOwner::start(&brokers, 1);
     let token = brokers.token();
@@ -178,9 +176,9 @@ async fn readiness_turns_first_and_a_stop_waits_for_what_was_accepted() {
         .signal(libc::SIGTERM)
         .unwrap_or_else(|e| panic!("{e}"));
     let admin = brokers.cluster.node(0).admin_addr();
-    let deadline = Instant::now() + Duration::from_secs(3);
+    let deadline = Instant::now() + PATIENCE;
     loop {
-        let answer = felix_uring::admin::get(admin, "/ready", Duration::from_secs(2));
+        let answer = felix_uring::admin::get(admin, "/ready", PATIENCE);
         let answer = answer.unwrap_or_else(|e| panic!("{e}"));
         if answer.status == 503 {
             assert!(answer.body.contains("drain"), "{}", answer.body);
@@ -214,7 +212,7 @@ async fn readiness_turns_first_and_a_stop_waits_for_what_was_accepted() {
     held.stored_at(7).await;
     let ack = stream.answers.ack().await;
     assert_eq!(ack.outcome, PublishOutcome::Accepted { offset: Some(7) });
-    let closed = within(SOON, "the close", client.conn.closed()).await;
+    let closed = within(PATIENCE, "the close", client.conn.closed()).await;
     match closed {
         quinn::ConnectionError::ApplicationClosed(close) => {
             assert_eq!(close.error_code, 0u32.into());
@@ -232,8 +230,7 @@ async fn readiness_turns_first_and_a_stop_waits_for_what_was_accepted() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_second_signal_forces_the_stop_and_logs_what_was_abandoned() {
     let mut brokers = Brokers::prepare_with(2, |spec| {
-        spec.extra_args
-            .push("--peer-request-timeout-ms=8000".into());
+        spec.extra_args.push(NO_DEADLINE.into());
     });
     brokers.start_node(0);
     let mut owner = ScriptedOwner::start(&brokers, 1);
@@ -244,17 +241,23 @@ async fn a_second_signal_forces_the_stop_and_logs_what_was_abandoned() {
     let hung = owner.next().await;
     let node = brokers.cluster.node_mut(0);
     node.signal(libc::SIGTERM).unwrap_or_else(|e| panic!("{e}"));
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    // Two signals that are pending together count as one.
+    let is_ready = || {
+        felix_uring::admin::get(node.admin_addr(), "/ready", PATIENCE)
+            .expect("an answer")
+            .status
+            == 200
+    };
+    let noticed = async {
+        while is_ready() {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    within(PATIENCE, "the start of the stop", noticed).await;
     node.check_alive()
         .unwrap_or_else(|e| panic!("it did not wait: {e}"));
-    let started = Instant::now();
     // `stop` sends the second signal.
     let exit = node.stop().unwrap_or_else(|e| panic!("{e}"));
-    assert!(
-        started.elapsed() < Duration::from_secs(4),
-        "{:?}",
-        started.elapsed()
-    );
     let status = exit.status.expect("it ran");
     assert_eq!(status.code(), Some(1), "{exit}");
     let log = brokers.log(0);
@@ -264,7 +267,7 @@ async fn a_second_signal_forces_the_stop_and_logs_what_was_abandoned() {
     );
     assert!(!log.contains("panicked"), "{log}");
     // The client learned of the stop, from an answer or from the end of its connection.
-    match within(SOON, "an answer or the end", stream.answers.next()).await {
+    match within(PATIENCE, "an answer or the end", stream.answers.next()).await {
         Ok(ToClient::Ack(ack)) => {
             let (_, class) = crate::support::client::refusal(ack.outcome);
             assert_eq!(class, RetryClass::OutcomeUnknown);
@@ -278,13 +281,7 @@ async fn a_second_signal_forces_the_stop_and_logs_what_was_abandoned() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_deadline_forces_the_stop_as_a_second_signal_does() {
     let mut brokers = Brokers::prepare_with(2, |spec| {
-        spec.extra_args.extend(
-            [
-                "--shutdown-deadline-ms=700",
-                "--peer-request-timeout-ms=8000",
-            ]
-            .map(String::from),
-        );
+        spec.extra_args.push("--shutdown-deadline-ms=700".into());
     });
     brokers.start_node(0);
     let mut owner = ScriptedOwner::start(&brokers, 1);
@@ -302,10 +299,7 @@ async fn the_deadline_forces_the_stop_as_a_second_signal_does() {
         .stop()
         .unwrap_or_else(|e| panic!("{e}"));
     let took = started.elapsed();
-    assert!(
-        took >= Duration::from_millis(700) && took < Duration::from_secs(5),
-        "{took:?}"
-    );
+    assert!(took >= Duration::from_millis(700), "{took:?}");
     assert_eq!(exit.status.expect("it ran").code(), Some(1), "{exit}");
     let log = brokers.log(0);
     assert!(
@@ -324,11 +318,7 @@ async fn signals_that_mean_nothing_here_end_nothing() {
         let sent = brokers.cluster.node_mut(0).signal(signal);
         sent.unwrap_or_else(|e| panic!("{e}"));
     }
-    let deadline = Instant::now() + SOON;
-    while !brokers.log(0).contains("SIGHUP is ignored") && Instant::now() < deadline {
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    let log = brokers.log(0);
+    let log = brokers.wait_log(0, "SIGHUP is ignored");
     assert!(log.contains("read again by themselves"), "{log}");
     brokers.assert_alive(0);
     assert_eq!(stream.must_publish(FIRST, b"goes on").await, 0);

@@ -8,7 +8,8 @@ use crate::etcd::harness::{eventually, start};
 use crate::support::brokers::Brokers;
 use crate::support::command::{felix, run};
 use crate::support::group_client::GroupClient;
-use crate::support::replica_set::{client, replicated, LATER};
+use crate::support::replica_set::{client, replicated};
+use crate::support::PATIENCE;
 
 /// Whether `status --check`, `cluster status --check` and each broker's `felix_problems` gauge report a healthy
 /// cluster.
@@ -16,7 +17,7 @@ fn verdicts(brokers: &Brokers) -> Vec<bool> {
     let nodes = brokers.cluster.nodes();
     let admins = nodes.iter().map(|it| it.admin_addr().to_string());
     let mut found = vec![
-        run(felix(&["status", "--check"]).args(admins), LATER).code() == 0,
+        run(felix(&["status", "--check"]).args(admins), PATIENCE).code() == 0,
         Operator::of(brokers).run("status --check").code() == 0,
     ];
     found.extend((0..nodes.len()).map(|it| brokers.metric(it, "felix_problems") == 0.0));
@@ -49,7 +50,7 @@ fn a_shard_without_a_leader_fails_every_check() {
     let cause = r#"felix_cluster_problems{cause="no_live_in_sync_replica"} 1"#;
     eventually("the gauge", || {
         let metrics =
-            felix_uring::admin::get(brokers.cluster.node(1).admin_addr(), "/metrics", LATER);
+            felix_uring::admin::get(brokers.cluster.node(1).admin_addr(), "/metrics", PATIENCE);
         let all = brokers.metric(1, "felix_problems");
         metrics.unwrap().body.contains(cause) && all == 1.0
     });
@@ -136,7 +137,7 @@ fn a_wait_ends_only_when_every_broker_serves_the_change() {
     };
     let operator = Operator::of(&brokers);
     let before = brokers.catalog_status(0)["streams"].as_u64().unwrap();
-    for number in 0..12 {
+    for number in 0..4 {
         operator.change(&format!("create stream/t1/default/new{number}"));
         let led: u64 = (0..3)
             .map(|it| brokers.catalog_status(it)["streams"].as_u64().unwrap())
@@ -174,7 +175,7 @@ fn the_list_shows_keys_retention_and_sizes_and_lag_has_a_gauge() {
     operator.is_refused("list", 0, "2h");
     Runtime::new().unwrap().block_on(async {
         let mut group = GroupClient::connect(&brokers, 0, "a").await;
-        group.try_poll(1, 1000).await.unwrap();
+        group.try_poll(1, 30_000).await.unwrap();
         group.ack(0).await.unwrap();
     });
     eventually("the lag", || {

@@ -11,14 +11,14 @@ use super::{Operator, S0};
 use crate::etcd::harness::{eventually, prepare, refused_start, start};
 use crate::support::brokers::Brokers;
 use crate::support::command::{felix, run};
-use crate::support::replica_set::LATER;
+use crate::support::PATIENCE;
 
 fn copy(from: &Path, to: &Path) {
     if to.is_dir() {
         std::fs::remove_dir_all(to).unwrap();
     }
     assert_eq!(
-        run(Command::new("cp").arg("-a").args([from, to]), LATER).code(),
+        run(Command::new("cp").arg("-a").args([from, to]), PATIENCE).code(),
         0
     );
 }
@@ -38,7 +38,7 @@ fn recover(brokers: &mut Brokers) -> String {
             status["cores"][0]["phase"] == "serving"
         });
     }
-    let [dry, real] = ["--dry-run", "--yes --wait --timeout 30s"].map(|flags| {
+    let [dry, real] = ["--dry-run", "--yes --wait --timeout 120s"].map(|flags| {
         let mut said = Operator::of(brokers).json(&format!("{line} {flags}"));
         said["outcome"] = Value::Null;
         said.to_string()
@@ -140,7 +140,7 @@ fn disks_of_different_ages_are_recovered_as_predicted_and_promoted_at_once() {
         copy(&dir.with_extension("old"), dir);
     }
     let mut disown = felix(&["log", "disown", "--yes"]);
-    assert_eq!(run(disown.arg(&dirs[1]), LATER).code(), 0);
+    assert_eq!(run(disown.arg(&dirs[1]), PATIENCE).code(), 0);
 
     let said = recover(&mut brokers);
     for prediction in [

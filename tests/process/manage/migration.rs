@@ -5,9 +5,9 @@ use std::ffi::OsString;
 use felix_uring::cluster::{EtcdSpec, LocalEtcd};
 
 use super::{Operator, S0};
-use crate::etcd::harness::{declare, eventually, has_etcd, sleep_s, start};
+use crate::etcd::harness::{declare, eventually, fails_over, has_etcd, sleep_s, start};
 use crate::etcd::load::Load;
-use crate::support::brokers::{Brokers, BROKER};
+use crate::support::brokers::{default_timeouts, Brokers, BROKER};
 
 fn restart_with(brokers: &mut Brokers, node: usize, catalog: impl Into<OsString>, load: &Load) {
     let node = brokers.cluster.node_mut(node);
@@ -38,8 +38,10 @@ fn an_import_is_half_done_then_finished_and_exported() {
     }
     let mut brokers = Brokers::start_with(3, |spec| {
         declare(spec);
+        default_timeouts(spec);
         if let Some(old) = std::env::var_os("FELIX_OLD_BROKER") {
             spec.program.path = old.into();
+            spec.env.retain(|(name, _)| name != "FELIX_OVERSUBSCRIBE");
         }
     });
     let etcd = LocalEtcd::start(brokers.cluster.dir(), &EtcdSpec::new(1)).unwrap();
@@ -105,7 +107,7 @@ fn an_export_is_refused_while_a_replica_lags() {
 
 #[test]
 fn an_export_is_undone() {
-    let Some(mut brokers) = start(3, |_| {}) else {
+    let Some(mut brokers) = start(3, fails_over) else {
         return;
     };
     let (operator, load) = (Operator::of(&brokers), Load::start(&brokers));

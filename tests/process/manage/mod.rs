@@ -18,7 +18,7 @@ use serde_json::Value;
 use crate::etcd::harness::eventually;
 use crate::support::brokers::Brokers;
 use crate::support::command::{felix, run, Ran};
-use crate::support::replica_set::LATER;
+use crate::support::PATIENCE;
 
 const S0: &str = "stream/t1/default/s0";
 
@@ -35,7 +35,7 @@ impl Operator {
             felix(&["cluster"])
                 .args(line.split(' '))
                 .env("FELIX_CATALOG", &self.0),
-            2 * LATER,
+            2 * PATIENCE,
         )
     }
 
@@ -56,7 +56,7 @@ impl Operator {
     #[track_caller]
     pub fn change(&self, line: &str) {
         assert_eq!(
-            self.json(&format!("{line} --yes --wait --timeout 60s"))["outcome"],
+            self.json(&format!("{line} --yes --wait --timeout 120s"))["outcome"],
             "done"
         );
     }
@@ -72,7 +72,7 @@ impl Operator {
 
     #[track_caller]
     fn wait_healthy(&self) {
-        self.json("status --wait --timeout 60s");
+        self.json("status --wait --timeout 120s");
     }
 
     #[track_caller]

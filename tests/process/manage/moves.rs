@@ -12,7 +12,8 @@ use crate::etcd::load::Load;
 use crate::support::brokers::Brokers;
 use crate::support::cache_client::{CacheClient, CACHE};
 use crate::support::group_client::GroupClient;
-use crate::support::replica_set::{client, replicated, LATER};
+use crate::support::replica_set::{client, replicated};
+use crate::support::PATIENCE;
 
 /// A cluster under load in which node 0 leads 100 shards, one with a counter and one with a consumer group.
 fn busy() -> Option<(Brokers, Load)> {
@@ -50,9 +51,7 @@ fn assert_counter_and_group_are_whole(brokers: &Brokers, load: &Load) {
             Some(15)
         );
         let mut group = GroupClient::connect(brokers, leader, "jobs").await;
-        // Ignore the attempt count: offset 5 is never acked, so each call of this function delivers it again.
-        let delivered = group.poll(1, 10_000).await;
-        assert!(matches!(delivered[..], [(5, _)]), "{delivered:?}");
+        assert_eq!(group.poll(1, 10_000).await, [(5, 1)]);
     });
 }
 
@@ -71,32 +70,14 @@ fn a_drain_under_load_loses_nothing() {
     );
     assert_eq!(operator.json("status")["brokers"][0]["state"], "live");
     assert!(operator.column("leads")[0] >= 100);
-    // A shared host can stall for seconds, so allow three tries for a drain without failed publishes or long pauses.
-    let is_smooth = (0..3).any(|_| {
-        let failures = load.failures();
-        load.take_longest_pause();
-        operator.change("drain node-1");
-        assert_eq!(operator.column("leads")[0], 0);
-        load.wait_progress();
-        let pause = load.take_longest_pause();
-        println!("pause {pause:?}, failures {:?}", load.failures());
-        let is_smooth = load.failures() == failures && pause < Duration::from_secs(2);
-        assert_counter_and_group_are_whole(&brokers, &load);
-        operator.change("undrain node-1");
-        if !is_smooth {
-            for shard in (0..97)
-                .map(|shard| format!("many/{shard}"))
-                .chain(["s0/0".into()])
-            {
-                operator.json(&format!(
-                    "move stream/t1/default/{shard} --leader node-1 --yes"
-                ));
-            }
-            eventually("the moves", || operator.column("leads")[0] >= 98);
-        }
-        is_smooth
-    });
-    assert!(is_smooth);
+    let failures = load.failures();
+    operator.change("drain node-1");
+    assert_eq!(operator.column("leads")[0], 0);
+    load.wait_progress();
+    assert_eq!(load.failures(), failures, "the drain has failed publishes");
+    assert_counter_and_group_are_whole(&brokers, &load);
+
+    operator.change("undrain node-1");
     operator.change("set cluster --return-after 1s");
     eventually("the return of the leaderships", || {
         operator.column("leads")[0] >= 100
@@ -204,7 +185,7 @@ fn publish(brokers: &Brokers, record: &str) -> (u64, bytes::Bytes) {
             .await;
         (
             offset,
-            tokio::time::timeout(LATER, events.take(1))
+            tokio::time::timeout(PATIENCE, events.take(1))
                 .await
                 .unwrap()
                 .remove(0)

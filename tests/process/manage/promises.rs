@@ -11,7 +11,8 @@ use crate::support::brokers::Brokers;
 use crate::support::client::json_request;
 use crate::support::command::{felix, run};
 use crate::support::group_client::GroupClient;
-use crate::support::replica_set::{client, replicated, LATER};
+use crate::support::replica_set::{client, replicated};
+use crate::support::PATIENCE;
 
 const JOBS: &str = "stream/t1/default/jobs";
 
@@ -32,7 +33,7 @@ fn is_error(answer: &Value) -> bool {
 }
 
 async fn insist(brokers: &Brokers, request: Value) -> Value {
-    let deadline = Instant::now() + LATER;
+    let deadline = Instant::now() + PATIENCE;
     loop {
         match ask(brokers, request.clone()).await {
             answer if is_error(&answer) => assert!(Instant::now() < deadline, "{answer}"),
@@ -75,7 +76,7 @@ async fn three_replicas_are_quorum_and_a_weaker_choice_says_what_it_can_lose() {
     assert!(kept["change"].to_string().contains("consistency leader"));
     let shown = run(
         felix(&["catalog", "show"]).arg(brokers.cluster.catalog()),
-        LATER,
+        PATIENCE,
     )
     .text();
     assert!(
@@ -104,7 +105,7 @@ async fn one_disk_acknowledges_nothing_as_quorum() {
     ));
     assert_eq!(set["outcome"], "started");
     // Until the leader sees `quorum` in its view of the catalog, it still acknowledges from its own disk alone.
-    let (mut stored, deadline) = (1, Instant::now() + LATER);
+    let (mut stored, deadline) = (1, Instant::now() + PATIENCE);
     while !is_error(&ask(&brokers, publish()).await) {
         stored += 1;
         assert!(Instant::now() < deadline, "one disk has taken {stored}");
@@ -138,7 +139,7 @@ async fn a_new_leader_tells_groups_of_the_records_that_retention_took() {
         insist(&brokers, publish()).await;
     }
     let read = json!({"type": "stream_read", "shard": 0, "from": 2});
-    let deadline = Instant::now() + LATER;
+    let deadline = Instant::now() + PATIENCE;
     while insist(&brokers, read.clone()).await["reason"] != "too_old" {
         assert!(Instant::now() < deadline, "nothing is trimmed");
         tokio::time::sleep(Duration::from_millis(100)).await;

@@ -7,16 +7,17 @@ use storage_uring::LogKind;
 use tokio::runtime::Runtime;
 
 use super::{node, Operator, S0};
-use crate::etcd::harness::{eventually, sleep_s, start};
+use crate::etcd::harness::{eventually, start};
 use crate::etcd::load::Load;
 use crate::support::brokers::Brokers;
-use crate::support::replica_set::{client, equal_replicas, tail_of, Log, LATER};
+use crate::support::replica_set::{client, equal_replicas, tail_of, Log};
+use crate::support::PATIENCE;
 
 #[test]
 fn a_shard_waits_for_its_leader_or_an_in_sync_replica_to_return() {
     let Some(mut brokers) = start(3, |spec| {
         spec.extra_args
-            .extend(["--catalog-lease-s=3", "--in-sync-patience-ms=5000"].map(String::from))
+            .extend(["--catalog-lease-s=5", "--in-sync-patience-ms=5000"].map(String::from))
     }) else {
         return;
     };
@@ -26,7 +27,6 @@ fn a_shard_waits_for_its_leader_or_an_in_sync_replica_to_return() {
     brokers.kill(0);
     brokers.kill(in_sync);
     operator.wait_attention("no_live_in_sync_replica");
-    sleep_s(6);
     let attention = &operator.json(&format!("status --shard {S0}/0"))["attention"];
     assert_eq!(
         (&attention["last_leader"], &attention["in_sync"]),
@@ -51,7 +51,7 @@ fn a_shard_waits_for_its_leader_or_an_in_sync_replica_to_return() {
 
 #[test]
 fn an_accepted_loss_opens_the_shard_and_fences_replicas_that_return() {
-    let Some(mut brokers) = start(3, |spec| spec.extra_args.push("--catalog-lease-s=3".into()))
+    let Some(mut brokers) = start(3, |spec| spec.extra_args.push("--catalog-lease-s=5".into()))
     else {
         return;
     };
@@ -103,7 +103,7 @@ fn a_broker_reports_the_catalog_that_its_cores_follow() {
     let key = format!("shard/{S0}/00000");
     let copy = |index| -> Value {
         let admin = brokers.cluster.node(index).admin_addr();
-        let answer = felix_uring::admin::get(admin, "/catalog", LATER).unwrap();
+        let answer = felix_uring::admin::get(admin, "/catalog", PATIENCE).unwrap();
         answer.body.parse().unwrap()
     };
     for leader in [1, 2, 0, 1] {
@@ -192,7 +192,7 @@ fn a_cluster_recovers_from_a_restored_or_emptied_etcd() {
 fn a_shard_outlives_two_of_its_three_brokers() {
     let Some(mut brokers) = start(5, |spec| {
         spec.extra_args
-            .extend(["--catalog-lease-s=3", "--in-sync-patience-ms=5000"].map(String::from))
+            .extend(["--catalog-lease-s=5", "--in-sync-patience-ms=5000"].map(String::from))
     }) else {
         return;
     };

@@ -93,7 +93,7 @@ fn a_removal_is_done_only_when_no_broker_can_acknowledge_writes() {
         spec.streams = vec![alone("alone", 0), alone("kept", 0), alone("s0", 1)];
         spec.streams[0].shards = 5;
         spec.caches = vec![alone(CACHE, 0)];
-        spec.extra_args.push("--catalog-lease-s=3".into());
+        spec.extra_args.push("--catalog-lease-s=5".into());
         spec.cores_per_node = 2;
     }) else {
         return;

@@ -9,7 +9,8 @@ use crate::etcd::load::Load;
 use crate::support::brokers::Brokers;
 use crate::support::command::{felix, run};
 use crate::support::faults::{small_disk, SmallDisk};
-use crate::support::replica_set::{assign, LATER};
+use crate::support::replica_set::assign;
+use crate::support::PATIENCE;
 
 const STALLED: &str = "felix_storage_stalled_cores";
 
@@ -50,8 +51,8 @@ fn own_disk(brokers: &Brokers) -> Option<SmallDisk> {
 #[test]
 fn a_broker_on_a_frozen_disk_loses_its_shards_and_can_be_drained_and_stopped() {
     let brokers = prepare(3, |spec| {
-        spec.env
-            .push(("FELIX_SHUTDOWN_DEADLINE_MS".into(), "4000".into()))
+        let flags = ["--disk-stall-ms=5000", "--shutdown-deadline-ms=4000"];
+        spec.extra_args.extend(flags.map(String::from));
     });
     let Some((disk, mut brokers)) = brokers.and_then(|it| Some((own_disk(&it)?, it))) else {
         return;
@@ -60,7 +61,6 @@ fn a_broker_on_a_frozen_disk_loses_its_shards_and_can_be_drained_and_stopped() {
     let (operator, load) = (Operator::of(&brokers), Load::start(&brokers));
     let frozen = Frozen::new(&disk);
     load.wait_progress();
-    eprintln!("writes paused for {:?}", load.take_longest_pause());
     operator.is_refused("status --check", 1, "a disk of node-1 is stalled");
     operator.is_refused(
         &format!("move {S0}/0 --leader node-1 --yes"),
@@ -89,7 +89,7 @@ fn an_idle_broker_with_a_catalog_file_reports_a_frozen_disk_until_it_thaws() {
     };
     brokers.start_node(0);
     let admin = brokers.cluster.node(0).admin_addr().to_string();
-    let status = |flag| run(&mut felix(&["status", flag, &admin]), LATER);
+    let status = |flag| run(&mut felix(&["status", flag, &admin]), PATIENCE);
     let frozen = Frozen::new(&disk);
     brokers.wait_metric(0, STALLED, 1.0);
     let check = status("--check");
@@ -100,9 +100,7 @@ fn an_idle_broker_with_a_catalog_file_reports_a_frozen_disk_until_it_thaws() {
     assert_ne!(status("--ready").code(), 0);
     assign(&brokers, "stream", "s0", 7, &[0]);
     brokers.wait_reloads(0, 1.0);
-    assert!(brokers
-        .log(0)
-        .contains("the disk is stalled; check the device"));
+    brokers.wait_log(0, "the disk is stalled; check the device");
     drop(frozen);
     eventually("health", || status("--check").code() == 0);
 }

@@ -11,7 +11,8 @@ use crate::support::cache_client::{CacheClient, CACHE};
 use crate::support::command::{felix, run};
 use crate::support::faults::small_disk;
 use crate::support::group_client::GroupClient;
-use crate::support::replica_set::{client, read_all, replicated, LATER};
+use crate::support::replica_set::{client, read_all, replicated};
+use crate::support::PATIENCE;
 
 const S1: &str = "stream/t1/default/s1";
 
@@ -76,7 +77,7 @@ fn a_tenant_comes_back_whole_after_a_crash_and_the_loss_of_etcd() {
             .put("key", b"value")
             .await;
         let mut group = GroupClient::connect(&brokers, 0, "s0").await;
-        assert_eq!(group.poll(1, 2000).await[0].0, 0);
+        assert_eq!(group.poll(1, 30_000).await[0].0, 0);
         group.ack(0).await.unwrap();
     });
     let said = operator.json(&format!("remove {S0} --dry-run")).to_string();
@@ -113,7 +114,7 @@ fn a_tenant_comes_back_whole_after_a_crash_and_the_loss_of_etcd() {
         let value = CacheClient::connect(&brokers, 0).await.get("key").await;
         assert_eq!(value.as_deref(), Some(&b"value"[..]));
         let mut group = GroupClient::connect(&brokers, leader, "s0").await;
-        assert_eq!(group.poll(1, 2000).await[0].0, 1);
+        assert_eq!(group.poll(1, 30_000).await[0].0, 1);
     });
     operator.wait_healthy();
     eventually("older releases may join", || !needs_grace(&operator));
@@ -219,7 +220,7 @@ fn an_undo_never_hides_that_a_replica_was_lost_meanwhile() {
     let undo = format!("remove {S1} --undo --yes");
     brokers.cluster.node_mut(0).stop().unwrap();
     let mut delete = felix(&["log", "delete", "--stream", "t1/default/s1", "--yes"]);
-    assert_eq!(run(delete.arg(&dir), LATER).code(), 0);
+    assert_eq!(run(delete.arg(&dir), PATIENCE).code(), 0);
     brokers.start_node(0);
     operator.is_refused(&undo, 7, "node-1 has deleted its log");
 

@@ -9,7 +9,7 @@ use crate::support::client::{Client, Stream};
 use crate::support::dialler::{hello, PeerClient};
 use crate::support::owner::ScriptedOwner;
 use crate::support::udp_relay::{Path, UdpRelay};
-use crate::support::{within, SOON};
+use crate::support::{within, PATIENCE};
 
 const CLOSED: &str = "felix_connections_closed_total{";
 const OPENED: &str = "felix_connections_opened_total{";
@@ -17,13 +17,7 @@ const OPENED: &str = "felix_connections_opened_total{";
 /// One broker runs; the other is played by the test.
 fn one_of_two() -> Brokers {
     let mut brokers = Brokers::prepare_with(2, |spec| {
-        let short = [
-            "--peer-idle-timeout-ms=1500",
-            "--peer-keep-alive-ms=500",
-            "--client-idle-timeout-ms=6000",
-            "--auth-timeout-ms=500",
-        ];
-        spec.extra_args.extend(short.map(String::from));
+        spec.extra_args.push("--client-idle-timeout-ms=6000".into());
     });
     brokers.start_node(0);
     brokers
@@ -55,7 +49,7 @@ impl Ends<'_> {
     /// Checks that the count for `reason` rises by one, and that no other count changes.
     async fn one_more(&mut self, reason: &str) {
         *self.expected.entry(reason.to_string()).or_default() += 1;
-        let deadline = Instant::now() + SOON;
+        let deadline = Instant::now() + PATIENCE;
         loop {
             let counted = family(self.brokers, CLOSED);
             if counted == self.expected {
@@ -92,7 +86,7 @@ async fn assert_none_left(brokers: &Brokers) {
     let sum = |name| family(brokers, name).values().sum::<u64>();
     assert_eq!(sum(OPENED), sum(CLOSED));
     for gauge in ["felix_client_connections", "felix_peer_connections"] {
-        let deadline = Instant::now() + SOON;
+        let deadline = Instant::now() + PATIENCE;
         while brokers.metric(0, gauge) != 0.0 {
             assert!(Instant::now() < deadline, "{gauge} does not fall to 0");
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -115,7 +109,7 @@ async fn connections_other_brokers_made_are_counted_once_by_the_reason_they_ende
     let peer = PeerClient::connect(&brokers, 1, 0).await;
     let mut stream = peer.greeted("node-2").await;
     stream.send(b"GET / HTTP/1.1\r\n\r\n").await;
-    within(SOON, "the close", peer.conn.closed()).await;
+    within(PATIENCE, "the close", peer.conn.closed()).await;
     ends.one_more("peer_protocol_fault").await;
 
     // Invalid bytes on two streams at once close the connection only once.
@@ -126,22 +120,15 @@ async fn connections_other_brokers_made_are_counted_once_by_the_reason_they_ende
         first.send(b"GET / HTTP/1.1\r\n\r\n"),
         second.send(b"GET / HTTP/1.1\r\n\r\n")
     );
-    within(SOON, "the close", peer.conn.closed()).await;
+    within(PATIENCE, "the close", peer.conn.closed()).await;
     ends.one_more("peer_protocol_fault").await;
 
     // A `Hello` with a name that the certificate lacks is refused, and the broker closes the connection a moment later.
-    // On the second connection below, the peer closes before the broker does.
     let peer = PeerClient::connect(&brokers, 1, 0).await;
     let mut stream = peer.open().await;
     stream.send(hello(1, "node-1")).await;
-    within(SOON, "the close", peer.conn.closed()).await;
+    within(PATIENCE, "the close", peer.conn.closed()).await;
     ends.one_more("peer_protocol_fault").await;
-    let peer = PeerClient::connect(&brokers, 1, 0).await;
-    let mut stream = peer.open().await;
-    stream.send(hello(1, "node-1")).await;
-    stream.message().await;
-    peer.conn.close(0u32.into(), b"seen");
-    ends.one_more("peer_closed").await;
 
     // The other end falls silent.
     let relay = UdpRelay::start(brokers.cluster.node(0).internal_addr(), 1);
@@ -206,13 +193,15 @@ async fn connections_this_broker_dialled_are_counted_once_by_the_reason_they_end
 /// Publishes until a forward to `owner` succeeds, which reconnects the link if it was closed.
 async fn use_link(owner: &mut ScriptedOwner, stream: &mut Stream) {
     let answering = async { owner.next().await.stored_at(0).await };
-    tokio::join!(stream.publish_until_taken(SECOND, SOON), answering);
+    tokio::join!(stream.publish_until_taken(SECOND), answering);
 }
 
 /// A restarted peer does not know the connection, and answers with a QUIC stateless reset.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_link_whose_other_end_forgot_it_is_counted_as_reset() {
-    let mut brokers = Brokers::start(2);
+    let mut brokers = Brokers::start_with(2, |spec| {
+        spec.extra_args.push("--peer-idle-timeout-ms=120000".into())
+    });
     let token = brokers.token();
     let client = Client::connect(&brokers, 0).await;
     let mut stream = client.stream(&token).await;
@@ -221,7 +210,7 @@ async fn a_link_whose_other_end_forgot_it_is_counted_as_reset() {
     killed.unwrap_or_else(|e| panic!("{e}"));
     brokers.start_node(1);
     ends(&brokers).one_more("peer_reset").await;
-    stream.publish_until_taken(SECOND, SOON).await;
+    stream.publish_until_taken(SECOND).await;
 }
 
 /// An unused link is closed, and both ends count that once.
@@ -257,13 +246,6 @@ async fn connections_of_clients_are_counted_once_by_the_reason_they_ended_for() 
     client.conn.close(0u32.into(), b"done");
     ends.one_more("client_closed").await;
 
-    // A client that never authenticates.
-    let client = Client::connect(&brokers, 0).await;
-    within(SOON, "the close", client.conn.closed()).await;
-    ends.one_more("client_auth_timeout").await;
-    drop(client);
-    ends.none().await;
-
     // The relay starts dropping all packets, so the client's connection hits the idle timeout.
     let relay = UdpRelay::start(brokers.cluster.node(0).client_addr(), 3);
     let ca = brokers.cluster.ca();
@@ -278,5 +260,22 @@ async fn connections_of_clients_are_counted_once_by_the_reason_they_ended_for() 
     ends.one_more("client_idle").await;
     drop(client);
     ends.none().await;
+    assert_none_left(&brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_that_never_authenticates_is_closed_and_counted_once() {
+    let brokers = Brokers::start_with(1, |spec| {
+        spec.extra_args.push("--auth-timeout-ms=1000".into())
+    });
+    let client = Client::connect(&brokers, 0).await;
+    match within(PATIENCE, "the close", client.conn.closed()).await {
+        quinn::ConnectionError::ApplicationClosed(close) => {
+            assert_eq!(close.error_code, 1u32.into());
+            assert_eq!(&close.reason[..], b"authentication timeout");
+        }
+        other => panic!("{other}"),
+    }
+    ends(&brokers).one_more("client_auth_timeout").await;
     assert_none_left(&brokers).await;
 }

@@ -8,23 +8,11 @@ use std::time::{Duration, Instant};
 use felix_uring::wire::client::{PublishOutcome, RetryClass};
 
 use crate::support::brokers::{small, Brokers, FIRST, SECOND};
-use crate::support::client::{Client, Stream};
+use crate::support::client::{refusal, Client, Stream};
 use crate::support::command::{felix, run};
+use crate::support::PATIENCE;
 
-/// This timeout is so long that any earlier answer must come from detecting the dead peer.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const IN_FLIGHT: usize = 10;
-
-/// Starts two brokers whose request timeouts are far longer than it takes to detect a dead peer.
-fn brokers() -> Brokers {
-    Brokers::start_with(2, |spec| {
-        let timeout_ms = REQUEST_TIMEOUT.as_millis();
-        spec.extra_args.extend([
-            format!("--peer-request-timeout-ms={timeout_ms}"),
-            format!("--publish-answer-timeout-ms={}", timeout_ms * 2),
-        ]);
-    })
-}
 
 /// Reads the answers to the publishes in `sent`, and returns the retry class of each refusal.
 async fn answers_of(stream: &mut Stream, sent: &[u64]) -> Vec<Option<RetryClass>> {
@@ -54,7 +42,10 @@ async fn send(stream: &mut Stream) -> Vec<u64> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_frozen_owner_is_noticed_and_its_requests_are_unknown() {
-    let mut brokers = brokers();
+    // Without a budget for retries, a publish is refused after one failed dial.
+    let mut brokers = Brokers::start_with(2, |spec| {
+        spec.extra_args.push("--forward-budget-ms=1".into())
+    });
     let token = brokers.token();
     let client = Client::connect(&brokers, 0).await;
     let mut stream = client.stream(&token).await;
@@ -65,37 +56,25 @@ async fn a_frozen_owner_is_noticed_and_its_requests_are_unknown() {
         .node_mut(1)
         .sigstop()
         .unwrap_or_else(|e| panic!("{e}"));
-    let started = Instant::now();
     let sent = send(&mut stream).await;
     // Publishes to a shard that the ingress leads still succeed.
     local.must_publish(FIRST, b"local").await;
     let classes = answers_of(&mut stream, &sent).await;
-    assert!(
-        started.elapsed() < REQUEST_TIMEOUT,
-        "{:?}",
-        started.elapsed()
-    );
+    let lost = "felix_forwards_unknown_total{cause=\"connection_lost\"}";
+    brokers.wait_metric(0, lost, IN_FLIGHT as f64);
     assert_eq!(classes, vec![Some(RetryClass::OutcomeUnknown); IN_FLIGHT]);
     // Now that the link is down, new publishes are not sent, and so get a retryable refusal.
-    let started = Instant::now();
-    let mut refused = 0;
-    while started.elapsed() < Duration::from_secs(3) {
-        if let PublishOutcome::Failed(refusal) = stream.publish(SECOND, b"later").await {
-            assert_eq!(refusal.class(), Some(RetryClass::Retry), "{refusal:?}");
-            refused += 1;
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    assert!(refused >= 1, "a frozen owner took a publish");
+    assert_eq!(
+        refusal(stream.publish(SECOND, b"later").await).1,
+        RetryClass::Retry
+    );
     // Once resumed, the peer is used again. Records of unknown outcome are stored at most once.
     brokers
         .cluster
         .node_mut(1)
         .sigcont()
         .unwrap_or_else(|e| panic!("{e}"));
-    stream
-        .publish_until_taken(SECOND, Duration::from_secs(10))
-        .await;
+    stream.publish_until_taken(SECOND).await;
     let owner = Client::connect(&brokers, 1).await;
     let start = felix_uring::wire::client::messages::StartAt::Earliest;
     let mut events = owner.subscribe(&token, SECOND, start).await;
@@ -155,15 +134,13 @@ async fn a_peer_that_is_removed_from_the_catalog_is_disconnected() {
     });
     crate::lifecycle::identity::force_catalog(&brokers, 0);
     brokers.wait_metric(0, removed, 1.0);
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + PATIENCE;
     while !peers().is_empty() {
         assert!(Instant::now() < deadline, "{:?}", peers());
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     // The remaining broker now leads the stream `SECOND`, which the removed broker led.
-    stream
-        .publish_until_taken(SECOND, Duration::from_secs(10))
-        .await;
+    stream.publish_until_taken(SECOND).await;
 }
 
 #[test]
@@ -175,7 +152,7 @@ fn a_keep_alive_that_cannot_keep_anything_alive_is_refused() {
     args.push(format!("--data-dir={}", node.data_dir().display()));
     args.push(format!("--catalog={}", brokers.cluster.catalog().display()));
     args.extend(["--peer-keep-alive-ms=10000", "--peer-idle-timeout-ms=15000"].map(String::from));
-    let ran = run(&mut felix(&args), Duration::from_secs(10));
+    let ran = run(&mut felix(&args), PATIENCE);
     assert_eq!(ran.code(), 2, "{ran:?}");
     assert!(ran.stderr.contains("peer-keep-alive-ms"), "{ran:?}");
     assert!(ran.stderr.contains("peer-idle-timeout-ms"), "{ran:?}");

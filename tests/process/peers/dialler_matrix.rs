@@ -20,7 +20,7 @@ use crate::support::brokers::Brokers;
 use crate::support::client::Client;
 use crate::support::dialler::{frame, hello, raw_frame};
 use crate::support::transport::{listen, Identity};
-use crate::support::SOON;
+use crate::support::PATIENCE;
 
 const MAGIC: &[u8; 4] = b"FLXI";
 /// The correlation id of `Hello`.
@@ -218,6 +218,10 @@ impl Combination {
         all
     }
 
+    fn is_silent(self) -> bool {
+        self.expected() == Some("timed_out: ")
+    }
+
     /// The beginning of the link's error in `/status`; `None` if the link must come up.
     fn expected(self) -> Option<&'static str> {
         if self.alpn != Some(INTERNAL_ALPN) {
@@ -387,13 +391,39 @@ fn peer_of(brokers: &Brokers, node: &str) -> (String, String) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_listener_is_taken_or_refused_as_the_rules_say() {
-    let combinations = Combination::all();
+    let mut combinations = Combination::all();
+    combinations.retain(|it| !it.is_silent());
     assert!(combinations.len() > 50, "{}", combinations.len());
+    assert_eq!(
+        combinations
+            .iter()
+            .filter(|it| it.expected().is_none())
+            .count(),
+        4
+    );
+    dial_all(
+        &combinations,
+        60_000,
+        &["peer_tls", "hello_wrong_node", "hello_refused"],
+    )
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_listener_that_never_answers_hello_times_out() {
+    let mut combinations = Combination::all();
+    combinations.retain(|it| it.is_silent());
+    dial_all(&combinations, 1_000, &["peer_timeout"]).await;
+}
+
+/// Checks how the link to each listener ends up, and that the metrics count a failed handshake for each of `reasons`.
+async fn dial_all(combinations: &[Combination], timeout_ms: u64, reasons: &[&str]) {
     let streams = |nth: usize| format!("of-{nth}");
     let mut brokers = Brokers::prepare_with(combinations.len() + 1, |spec| {
-        // Time out quickly on listeners that never answer.
-        spec.extra_args
-            .push("--peer-connect-timeout-ms=1500".into());
+        spec.extra_args.extend([
+            format!("--peer-connect-timeout-ms={timeout_ms}"),
+            "--forward-attempts=1".into(),
+        ]);
         spec.streams = (0..combinations.len())
             .map(|nth| ShardedSpec::new(&streams(nth), 1).led_by(&[nth + 1]))
             .collect();
@@ -434,7 +464,7 @@ async fn every_listener_is_taken_or_refused_as_the_rules_say() {
     while let Some(ended) = asked.join_next().await {
         ended.expect("one ends well");
     }
-    let deadline = Instant::now() + SOON;
+    let deadline = Instant::now() + PATIENCE;
     for (nth, plays) in combinations.iter().enumerate() {
         let node = format!("node-{}", nth + 2);
         loop {
@@ -456,15 +486,7 @@ async fn every_listener_is_taken_or_refused_as_the_rules_say() {
     }
     assert_eq!(early.load(Ordering::Relaxed), 0, "sent before the greeting");
     brokers.assert_alive(0);
-    // Exactly four combinations are valid, and the metrics count each kind of handshake failure.
-    let up = combinations.iter().filter(|c| c.expected().is_none());
-    assert_eq!(up.count(), 4);
-    for reason in [
-        "peer_tls",
-        "hello_wrong_node",
-        "hello_refused",
-        "peer_timeout",
-    ] {
+    for reason in reasons {
         let name = format!("felix_handshakes_failed_total{{reason=\"{reason}\"}}");
         brokers.wait_metric(0, &name, 1.0);
     }

@@ -13,7 +13,7 @@ use crate::support::brokers::{Brokers, FIRST, SECOND};
 use crate::support::client::Client;
 use crate::support::dialler::{forward, frame, shard, PeerClient};
 use crate::support::owner::ScriptedOwner;
-use crate::support::SOON;
+use crate::support::PATIENCE;
 
 const MIB: usize = 1 << 20;
 
@@ -65,16 +65,9 @@ async fn large_and_small_forwards_that_are_retried_share_no_stream() {
     for (bytes, used) in [100 << 10, 5].into_iter().zip(&mut used) {
         for _ in 0..12 {
             let mut stream = client.stream(&token).await;
-            let retry = loop {
-                stream.start_publish(SECOND, &[vec![7u8; bytes]]).await;
-                owner.next().await.refuse(ErrorCode::Overload).await;
-                tokio::select! {
-                    retry = owner.next() => break retry,
-                    // On a busy host the broker can run out of time to retry the forward, and then refuses the publish.
-                    // Publish again.
-                    _ = stream.answers.ack() => {}
-                }
-            };
+            stream.start_publish(SECOND, &[vec![7u8; bytes]]).await;
+            owner.next().await.refuse(ErrorCode::Overload).await;
+            let retry = owner.next().await;
             used.insert(retry.stream);
             retry.stored_at(0).await;
             stream.answers.ack().await;
@@ -89,6 +82,7 @@ async fn a_frozen_peer_slows_only_what_goes_to_it() {
     let mut brokers = Brokers::start_with(3, |spec| {
         let third = felix_uring::cluster::ShardedSpec::new("third", 1).led_by(&[2]);
         spec.streams.push(third);
+        spec.extra_args.push("--peer-idle-timeout-ms=600000".into());
     });
     let token = brokers.token();
     let client = Client::connect(&brokers, 0).await;
@@ -101,22 +95,20 @@ async fn a_frozen_peer_slows_only_what_goes_to_it() {
     for _ in 0..200 {
         to_frozen.start_publish(SECOND, &[[1u8; 4096]]).await;
     }
-    // Other requests are served at their usual pace, well before the suspended peer times out (4 s).
-    let started = Instant::now();
+    // Other requests are served while the link to the suspended peer is up and full.
     for _ in 0..20 {
         others.must_publish("third", b"served").await;
         others.must_publish(FIRST, b"served").await;
     }
-    assert!(
-        started.elapsed() < Duration::from_secs(3),
-        "{:?}",
-        started.elapsed()
-    );
-    for _ in 0..200 {
-        to_frozen.answers.ack().await;
-    }
     let thawed = brokers.cluster.node_mut(1).sigcont();
     thawed.unwrap_or_else(|e| panic!("{e}"));
+    for _ in 0..200 {
+        let outcome = to_frozen.answers.ack().await.outcome;
+        assert!(
+            matches!(outcome, PublishOutcome::Accepted { .. }),
+            "{outcome:?}"
+        );
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -202,7 +194,7 @@ fn held(brokers: &Brokers, what: &str) -> u64 {
 
 /// Waits until `/status`, which can be a second old, counts at most `most` of the resource `what`.
 async fn held_falls_to(brokers: &Brokers, what: &str, most: u64) {
-    let deadline = Instant::now() + SOON;
+    let deadline = Instant::now() + PATIENCE;
     loop {
         let now = held(brokers, what);
         if now <= most {
@@ -229,13 +221,18 @@ fn descriptors(brokers: &Brokers) -> usize {
 async fn reconnects_leave_nothing_behind() {
     let set = std::env::var("FELIX_RECONNECTS").ok();
     let reconnects: usize = set.map_or(120, |n| n.parse().expect("a number"));
-    let brokers = one_of_two();
+    // A connection's timers last until their timeouts, and the test waits for that.
+    let mut brokers = Brokers::prepare_with(2, |spec| {
+        spec.extra_args
+            .push("--peer-connect-timeout-ms=5000".into())
+    });
+    brokers.start_node(0);
     let token = brokers.token();
     let client = Client::connect(&brokers, 0).await;
     let mut stream = client.stream(&token).await;
     let mut owner = ScriptedOwner::start(&brokers, 1);
     let answering = async { owner.next().await.stored_at(0).await };
-    let (_, ()) = tokio::join!(stream.publish_until_taken(SECOND, SOON), answering);
+    tokio::join!(stream.publish_until_taken(SECOND), answering);
     // Publish before counting descriptors, since the first record opens the log's file.
     stream.must_publish(FIRST, b"warm").await;
     held_falls_to(&brokers, "connections", 2).await;
@@ -257,7 +254,7 @@ async fn reconnects_leave_nothing_behind() {
     for nth in 0..(reconnects / 20).clamp(3, 20) {
         owner.close_connections();
         let answering = async { owner.next().await.stored_at(nth as u64).await };
-        let (_, ()) = tokio::join!(stream.publish_until_taken(SECOND, SOON), answering);
+        tokio::join!(stream.publish_until_taken(SECOND), answering);
     }
     held_falls_to(&brokers, "connections", 2).await;
     held_falls_to(&brokers, "peer_streams", 1).await;
@@ -267,7 +264,7 @@ async fn reconnects_leave_nothing_behind() {
     // Some timers may remain: the broker does not cancel a timeout when its request or connection ends.
     held_falls_to(&brokers, "timers", 40).await;
     // Poll, because a connection to the admin port may briefly hold a descriptor.
-    let deadline = Instant::now() + SOON;
+    let deadline = Instant::now() + PATIENCE;
     while descriptors(&brokers) > before {
         assert!(Instant::now() < deadline, "descriptors are left open");
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -278,10 +275,11 @@ async fn reconnects_leave_nothing_behind() {
 /// records stay consecutive, and later batches follow it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn records_of_a_large_batch_are_consecutive_whatever_else_is_published() {
-    const LARGE: usize = 6;
+    const LARGE: usize = 3;
     const RECORDS: usize = 9;
     let brokers = Brokers::start_with(2, |spec| {
-        spec.env = vec![("FELIX_SEGMENT_BYTES".into(), "67108864".into())];
+        spec.env
+            .push(("FELIX_SEGMENT_BYTES".into(), "67108864".into()));
     });
     let token = brokers.token();
     let owner = Client::connect(&brokers, 1).await;

@@ -11,7 +11,7 @@ use time::{Duration as Span, OffsetDateTime};
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::dialler::{forward, frame, hello, raw_frame, shard, PeerClient, PeerStream};
 use crate::support::transport::Identity;
-use crate::support::{within, SOON};
+use crate::support::{within, PATIENCE};
 
 const MAGIC: &[u8; 4] = b"FLXI";
 
@@ -222,7 +222,7 @@ impl Bundle {
         stream.send(hello(8, own)).await;
         match stream.next().await {
             Err(_) => {
-                let closed = within(SOON, "the close", peer.conn.closed()).await;
+                let closed = within(PATIENCE, "the close", peer.conn.closed()).await;
                 match closed {
                     quinn::ConnectionError::ConnectionClosed(_) => End::TlsRefused,
                     _ => End::Closed,

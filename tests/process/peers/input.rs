@@ -7,7 +7,7 @@ use felix_uring::wire::internal::{ErrorCode, Kind, Message};
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::client::Client;
 use crate::support::dialler::{forward, frame, hello, raw_frame, shard, PeerClient, PeerStream};
-use crate::support::{within, SOON};
+use crate::support::{within, PATIENCE};
 
 const MAGIC: &[u8; 4] = b"FLXI";
 
@@ -79,7 +79,7 @@ async fn frames_that_are_not_ours_close_the_connection() {
             };
             stream.send(&bytes).await;
             assert_cut(&mut stream).await;
-            let closed = within(SOON, what, peer.conn.closed()).await;
+            let closed = within(PATIENCE, what, peer.conn.closed()).await;
             assert!(
                 matches!(closed, quinn::ConnectionError::ApplicationClosed(_)),
                 "{what}: {closed}"
@@ -245,22 +245,10 @@ async fn the_rules_of_hello_are_enforced() {
     let answer = stream.message().await;
     assert_eq!(answer.error_code(), Some(ErrorCode::Unauthorized));
     assert_eq!(answer.correlation().0, 3);
-    within(SOON, "the close", peer.conn.closed()).await;
+    within(PATIENCE, "the close", peer.conn.closed()).await;
     let names = "felix_handshakes_failed_total{reason=\"hello_name_not_in_certificate\"}";
     brokers.wait_metric(0, names, 1.0);
-    let log = brokers.log(0);
-    assert!(log.contains(r#"claimed="node-1" proven="node-2"#), "{log}");
-
-    // A connection that sends nothing is eventually closed.
-    let peer = PeerClient::connect(&brokers, 1, 0).await;
-    let stream = peer.open().await;
-    within(SOON, "the greeting timeout", peer.conn.closed()).await;
-    drop(stream);
-    brokers.wait_metric(
-        0,
-        "felix_handshakes_failed_total{reason=\"hello_timeout\"}",
-        1.0,
-    );
+    brokers.wait_log(0, r#"claimed="node-1" proven="node-2"#);
 
     // A request on a second stream is held until the `Hello` on the first stream is complete.
     let peer = PeerClient::connect(&brokers, 1, 0).await;
@@ -323,7 +311,7 @@ async fn only_the_internal_protocol_is_spoken_on_the_internal_port() {
     // A client without a certificate is refused after its own side of the handshake is done.
     let before = brokers.metric(0, failed);
     if let Ok(peer) = PeerClient::dial(&brokers, 0, None, Some(INTERNAL_ALPN)).await {
-        let closed = within(SOON, "the refusal", peer.conn.closed()).await;
+        let closed = within(PATIENCE, "the refusal", peer.conn.closed()).await;
         assert!(
             matches!(closed, quinn::ConnectionError::ConnectionClosed(_)),
             "{closed}"

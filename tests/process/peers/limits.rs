@@ -7,7 +7,7 @@ use felix_uring::tls::INTERNAL_ALPN;
 
 use crate::support::brokers::Brokers;
 use crate::support::dialler::PeerClient;
-use crate::support::{within, SOON};
+use crate::support::{within, PATIENCE};
 
 const LIMITED: &str = "felix_handshakes_failed_total{reason=\"peer_limit\"}";
 
@@ -19,12 +19,12 @@ async fn greeted(brokers: &Brokers, from: usize) -> PeerClient {
 
 /// Why the connection ended.
 async fn end_of(peer: &PeerClient) -> quinn::ConnectionError {
-    within(SOON, "the close", peer.conn.closed()).await
+    within(PATIENCE, "the close", peer.conn.closed()).await
 }
 
 /// Waits until `/status` shows the `expected` connection count for each peer, and returns its `accepted_peers`.
 async fn accepted(brokers: &Brokers, expected: &[(&str, u64)]) -> serde_json::Value {
-    let deadline = Instant::now() + SOON;
+    let deadline = Instant::now() + PATIENCE;
     loop {
         let status = brokers.cluster.node(0).status();
         let status = status.unwrap_or_else(|e| panic!("{e}"));
@@ -98,7 +98,7 @@ async fn connections_over_a_limit_are_refused_and_places_come_back() {
 /// Retries until a connection is admitted: a closed one counts against the limits during QUIC's draining period.
 async fn until_admitted(brokers: &Brokers, from: usize) -> PeerClient {
     let identity = brokers.peer_identity(from);
-    let deadline = Instant::now() + SOON;
+    let deadline = Instant::now() + PATIENCE;
     loop {
         match PeerClient::dial(brokers, 0, Some(&identity), Some(INTERNAL_ALPN)).await {
             Ok(peer) => return peer,

@@ -9,7 +9,7 @@ use crate::support::brokers::{Brokers, FIRST, SECOND};
 use crate::support::client::{code_and_class, Client};
 use crate::support::dialler::{forward, frame, hello, shard, PeerClient, PeerStream};
 use crate::support::transport::listen_as_peer;
-use crate::support::{within, SOON};
+use crate::support::{within, PATIENCE};
 
 const FAULTS: &str = "felix_internal_faults_total";
 const CLOSED: &str = "felix_connections_closed_total";
@@ -93,7 +93,7 @@ impl Stage {
 
 /// Waits until node 0 reports `expected` open peer streams.
 async fn streams_fall_to(brokers: &Brokers, expected: u64) {
-    let deadline = std::time::Instant::now() + SOON;
+    let deadline = std::time::Instant::now() + PATIENCE;
     loop {
         let status = brokers.cluster.node(0).status();
         let status = status.unwrap_or_else(|e| panic!("{e}"));
@@ -117,6 +117,7 @@ async fn a_dialler_aborts_a_stream_at_every_stage() {
     let token = brokers.token();
     let peer = PeerClient::connect(&brokers, 1, 0).await;
     let mut first = peer.greeted("node-2").await;
+    let mut aborted = Vec::new();
     for stage in Stage::ALL {
         for gives_up in Abort::ALL {
             let mut stream = peer.open().await;
@@ -134,9 +135,12 @@ async fn a_dialler_aborts_a_stream_at_every_stage() {
                 // finishes it.
                 stream.send.finish().expect("an open stream");
             }
-            streams_fall_to(&brokers, 1).await;
+            // Dropping a stream would end it in yet another way.
+            aborted.push(stream);
         }
     }
+    brokers.wait_fresh_status(0).await;
+    streams_fall_to(&brokers, 1).await;
     assert_eq!(peer.conn.close_reason(), None);
     assert_eq!(brokers.metric(0, CLOSED), 0.0);
     assert_eq!(brokers.metric(0, FAULTS), 0.0);
@@ -158,7 +162,7 @@ async fn what_is_asked_on_a_stream_without_answers_is_done_and_its_answers_are_c
     );
     deaf.stop(5);
     // After STOP_SENDING, quinn ends our reads of this stream at once, without waiting for a reset from the broker.
-    let ended = within(SOON, "the broker's reset", deaf.next()).await;
+    let ended = within(PATIENCE, "the broker's reset", deaf.next()).await;
     assert!(ended.is_err(), "{ended:?}");
     for nth in 0..ASKED {
         deaf.send(frame(&forward(10 + nth, shard(FIRST, 1), Some(&token))))
@@ -174,8 +178,14 @@ async fn what_is_asked_on_a_stream_without_answers_is_done_and_its_answers_are_c
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_connection_whose_first_stream_is_aborted_ends_at_the_hello_timeout() {
-    let mut brokers = one_of_two();
+    let mut brokers = Brokers::prepare_with(2, |spec| {
+        spec.extra_args
+            .push("--peer-connect-timeout-ms=5000".into())
+    });
+    brokers.start_node(0);
     let token = brokers.token();
+    // The first connection sends nothing at all.
+    let (mut peers, mut streams) = (vec![PeerClient::connect(&brokers, 1, 0).await], Vec::new());
     for gives_up in Abort::ALL {
         for is_torn in [false, true] {
             let peer = PeerClient::connect(&brokers, 1, 0).await;
@@ -187,17 +197,21 @@ async fn a_connection_whose_first_stream_is_aborted_ends_at_the_hello_timeout() 
             let mut held = peer.open().await;
             held.send(frame(&forward(3, shard(FIRST, 1), Some(&token))))
                 .await;
-            let closed = within(SOON, "the greeting's time", peer.conn.closed()).await;
-            assert!(
-                matches!(closed, quinn::ConnectionError::ApplicationClosed(_)),
-                "{gives_up:?}: {closed}"
-            );
+            peers.push(peer);
+            streams.extend([stream, held]);
         }
+    }
+    for peer in &peers {
+        let closed = within(PATIENCE, "the close", peer.conn.closed()).await;
+        assert!(
+            matches!(closed, quinn::ConnectionError::ApplicationClosed(_)),
+            "{closed}"
+        );
     }
     assert_eq!(brokers.metric(0, STORED), 0.0);
     let late = "felix_handshakes_failed_total{reason=\"hello_timeout\"}";
-    assert_eq!(brokers.metric(0, late), 6.0);
-    assert_eq!(brokers.metric(0, CLOSED), 6.0);
+    assert_eq!(brokers.metric(0, late), 7.0);
+    assert_eq!(brokers.metric(0, CLOSED), 7.0);
     streams_fall_to(&brokers, 0).await;
     assert_eq!(brokers.metric(0, FAULTS), 0.0);
     brokers.assert_alive(0);
@@ -293,7 +307,7 @@ struct Owner {
 
 impl Owner {
     async fn accept(conn: &quinn::Connection) -> Self {
-        let accepted = within(SOON, "a stream", conn.accept_bi()).await;
+        let accepted = within(PATIENCE, "a stream", conn.accept_bi()).await;
         let (send, recv) = accepted.expect("the connection lives");
         Self {
             send,
@@ -307,7 +321,7 @@ impl Owner {
         loop {
             let Some(event) = self.reader.next() else {
                 let read = self.recv.read_chunk(1 << 20, true);
-                let chunk = within(SOON, "a request", read).await;
+                let chunk = within(PATIENCE, "a request", read).await;
                 let chunk = chunk.expect("the stream lives").expect("no end");
                 self.reader.push(chunk.bytes);
                 continue;
@@ -344,10 +358,8 @@ impl Owner {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_owner_breaks_a_stream_off_at_every_stage() {
-    // These settings let a broken link reconnect before the waiting publishes time out.
     let mut brokers = Brokers::prepare_with(2, |spec| {
-        let patient = ["--peer-backoff-max-ms=50", "--forward-budget-ms=4000"];
-        spec.extra_args.extend(patient.map(String::from));
+        spec.extra_args.push("--peer-backoff-max-ms=50".into())
     });
     brokers.start_node(0);
     let identity = brokers.peer_identity(1);
@@ -365,7 +377,7 @@ async fn an_owner_breaks_a_stream_off_at_every_stage() {
                 // Too large for the broker to merge with other publishes, so each is one forward.
                 publisher.start_publish(SECOND, &[[1; 20_000]]).await;
             }
-            let incoming = within(SOON, "a link", endpoint.accept()).await;
+            let incoming = within(PATIENCE, "a link", endpoint.accept()).await;
             let conn = incoming.expect("an attempt").await.expect("a link");
             // Publishes from one QUIC stream of a client are all forwarded on one QUIC stream of the link. Here that is
             // the link's first stream, which also carries `Hello`.
@@ -409,7 +421,7 @@ async fn an_owner_breaks_a_stream_off_at_every_stage() {
                 }
             }
             // The broker closes the link and counts one protocol fault. The next publish makes it dial again.
-            within(SOON, "the close", conn.closed()).await;
+            within(PATIENCE, "the close", conn.closed()).await;
             broken += 1.0;
             brokers.wait_metric(0, faults, broken);
         }

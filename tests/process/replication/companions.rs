@@ -8,8 +8,9 @@ use crate::support::cache_client::CacheClient;
 use crate::support::group_client::GroupClient;
 use crate::support::replica_set::{
     assert_replicas_equal, assign, client, equal_replicas, replicated, status_of, wait_level,
-    wait_open, wait_tail, Log, LATER,
+    wait_open, wait_tail, Log,
 };
+use crate::support::PATIENCE;
 
 const STREAM: &str = "kept";
 const CACHE: &str = crate::support::cache_client::CACHE;
@@ -22,7 +23,6 @@ const COUNTERS: Log = Log::of(LogKind::Counters, CACHE);
 fn start(cores: usize) -> Brokers {
     Brokers::start_with(3, |spec| {
         spec.cores_per_node = cores;
-        spec.extra_args.push("--quorum-timeout-ms=3000".into());
         spec.streams.push(replicated(STREAM, 3, "quorum"));
         spec.caches = vec![replicated(CACHE, 3, "quorum")];
     })
@@ -149,7 +149,7 @@ async fn groups_and_dead_letters_outlive_their_leader() {
 
 /// Waits until the companion logs are replicated to all three brokers, and stops the brokers.
 async fn wait_equal(brokers: &mut Brokers) {
-    let deadline = std::time::Instant::now() + LATER;
+    let deadline = std::time::Instant::now() + PATIENCE;
     loop {
         let halves = [CURSORS, LETTERS]
             .map(|log| [0, 2].map(|node| crate::support::replica_set::tail_of(brokers, node, log)));

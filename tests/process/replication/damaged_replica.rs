@@ -9,7 +9,6 @@ use crate::support::brokers::{Brokers, FIRST};
 use crate::support::cache_client::{CacheClient, CACHE};
 use crate::support::replica_set::{
     assert_replicas_equal, client, equal_replicas, read_all, replicated, wait_open, wait_tail, Log,
-    LATER,
 };
 use crate::verify::command;
 
@@ -93,7 +92,7 @@ fn wait_healthy(brokers: &Brokers) {
     let admins = NODES.map(|it| brokers.cluster.node(it).admin_addr().to_string());
     command(
         brokers,
-        &format!("status --check --wait --timeout 60s {}", admins.join(" ")),
+        &format!("status --check --wait --timeout 120s {}", admins.join(" ")),
         0,
     );
 }
@@ -140,13 +139,13 @@ async fn a_record_without_a_good_copy_is_named_and_one_command_gives_it_up() {
         zero(&brokers, node, "key-4.", 1);
         brokers.start_node(node);
     }
-    brokers.wait_metric_for(0, "felix_lost_records", 2.0, LATER);
+    brokers.wait_metric(0, "felix_lost_records", 2.0);
     let plan = command(&brokers, "cluster accept-loss --dry-run", 0);
     assert!(
         plan.contains("rotten/0, stream log: give up offsets 39..40"),
         "{plan}"
     );
-    assert!(brokers.log(0).contains("a good copy of offsets [39..40]"));
+    brokers.wait_log(0, "a good copy of offsets [39..40]");
 
     command(&brokers, "cluster accept-loss --yes", 0);
     wait_healthy(&brokers);

@@ -13,14 +13,15 @@ use std::time::{Duration, Instant};
 use felix_uring::wire::client::{PublishOutcome, ToClient};
 use storage_uring::LogKind;
 
-use crate::support::brokers::Brokers;
+use crate::support::brokers::{default_timeouts, Brokers};
 use crate::support::client::{publish_frame, Way};
 use crate::support::faults::{number, Random};
 use crate::support::netns::Net;
 use crate::support::replica_set::{
     assert_replicas_equal, assign, replicated, status_of, wait_level, wait_open, wait_tail,
-    History, Log, LATER,
+    History, Log,
 };
+use crate::support::PATIENCE;
 
 const NAME: &str = "copied";
 const LOG: Log = Log::of(LogKind::Stream, NAME);
@@ -256,7 +257,7 @@ impl Run<'_> {
     /// Replaces a dead or suspended leader with the follower whose log is the longest and has the newest generation.
     async fn replace(&mut self, old: usize) {
         let others: Vec<usize> = (0..NODES).filter(|node| *node != old).collect();
-        let deadline = Instant::now() + LATER;
+        let deadline = Instant::now() + PATIENCE;
         let next = loop {
             let seen: Vec<(usize, History, u64)> = others
                 .iter()
@@ -318,7 +319,7 @@ impl Run<'_> {
         let (old, third) = (self.leader, NODES - self.leader - next);
         self.assign(&[old, next]);
         let held = self.open_at(old).await["next_offset"].as_u64();
-        let deadline = Instant::now() + LATER;
+        let deadline = Instant::now() + PATIENCE;
         while status_of(&self.brokers, old, LOG)["mark"].as_u64() < held {
             assert!(Instant::now() < deadline, "no mark at {held:?}");
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -337,7 +338,7 @@ impl Run<'_> {
     }
 
     async fn open_at(&self, node: usize) -> serde_json::Value {
-        let deadline = Instant::now() + LATER;
+        let deadline = Instant::now() + PATIENCE;
         loop {
             let shard = status_of(&self.brokers, node, LOG);
             if shard["opening"] == "open" && shard["generation"] == self.generation {
@@ -353,7 +354,7 @@ impl Run<'_> {
 
     /// Waits until the shard takes writes again after a fault.
     async fn recover(&self, fault: Fault) {
-        let (before, deadline) = (self.told.count(), Instant::now() + LATER);
+        let (before, deadline) = (self.told.count(), Instant::now() + PATIENCE);
         while self.told.count() < before + BETWEEN {
             let shard = status_of(&self.brokers, self.leader, LOG);
             let so_far = self.told.count() - before;
@@ -379,6 +380,7 @@ fn whatever_happens_to_three_brokers_nothing_acknowledged_is_missing() {
 
 async fn run(net: &Net, span: Duration, seed: u64) {
     let brokers = Brokers::start_in(net, NODES, |spec| {
+        default_timeouts(spec);
         spec.extra_args.push("--quorum-timeout-ms=2000".into());
         spec.streams.push(replicated(NAME, NODES as u16, "quorum"));
     });
@@ -430,7 +432,7 @@ async fn run(net: &Net, span: Duration, seed: u64) {
     // Publish once more: a former leader truncates its unreplicated records only when a new record conflicts with them.
     wait_level(&brokers, leader, LOG, last + 1).await;
     let (_client, mut stream) = crate::support::replica_set::client(&brokers, leader).await;
-    stream.publish_until_taken(NAME, LATER).await;
+    stream.publish_until_taken(NAME).await;
     wait_level(&brokers, leader, LOG, last + 2).await;
     let copy = assert_replicas_equal(&mut brokers, &[0, 1, 2], LOG);
     for (offset, record) in &acked {

@@ -1,7 +1,5 @@
 //! A scripted leader sends golden vectors to a real follower, for all five kinds of main and companion logs.
 
-use std::time::Duration;
-
 use felix_uring::ids::CorrelationId;
 use felix_uring::wire::internal::{encode, ErrorCode, ReplicaLog};
 
@@ -210,8 +208,8 @@ async fn a_catalog_older_than_an_accepted_generation_is_refused() {
     }
     site.write_catalog(6, "node-2");
     let refused = "felix_catalog_reload_errors_total";
-    let long = Duration::from_secs(30);
-    site.brokers.wait_metric_for(0, refused, 1.0, long);
+
+    site.brokers.wait_metric(0, refused, 1.0);
     let status = site.brokers.cluster.node(0).status().expect("a status");
     let error = status["catalog"]["error"].as_str().unwrap_or_default();
     assert!(error.contains("has accepted 7"), "{status}");

@@ -47,6 +47,8 @@ async fn acknowledged_records_survive_kills_of_the_follower() {
     for round in 0..kills {
         let (peer, mut stream) = site.leader(1).await;
         let pid = site.brokers.cluster.node(0).pid().expect("a process");
+        assert!(ask(&mut stream, &batch(acknowledged, 3)).await.is_ok());
+        acknowledged += 3;
         let killer = tokio::spawn(async move {
             tokio::time::sleep(Duration::from_millis(60 + 37 * (round % 7))).await;
             // SAFETY: sends a signal to a child of this test.
@@ -68,7 +70,6 @@ async fn acknowledged_records_survive_kills_of_the_follower() {
             other => panic!("{other:?}"),
         }
     }
-    assert!(acknowledged > 0, "nothing was ever acknowledged");
     // Resend the whole log. The follower compares it with its own, and would refuse any record that differs.
     let (_peer, mut stream) = site.leader(1).await;
     let mut first = 0;

@@ -14,8 +14,9 @@ use crate::support::client::Client;
 use crate::support::command::{felix, run};
 use crate::support::replica_set::{
     assert_replicas_equal, assign, client, read_all, replicated, status_of, wait_level, wait_open,
-    wait_open_at, Log, LATER,
+    wait_open_at, Log,
 };
+use crate::support::PATIENCE;
 
 const NAME: &str = "kept";
 const LOG: Log = Log::of(LogKind::Stream, NAME);
@@ -47,7 +48,11 @@ fn back_up(brokers: &mut Brokers, node: usize) -> PathBuf {
     let data = stop(brokers, node);
     let backup = data.with_extension("backup");
     assert_eq!(
-        run(Command::new("cp").arg("-a").args([&data, &backup]), LATER).code(),
+        run(
+            Command::new("cp").arg("-a").args([&data, &backup]),
+            PATIENCE
+        )
+        .code(),
         0
     );
     brokers.start_node(node);
@@ -63,7 +68,7 @@ fn replace_disk(brokers: &mut Brokers, node: usize) {
 /// Waits until a leader lists a follower as halted for `reason`, and both `/status` and its log output say that the
 /// shard is closed to writes.
 async fn wait_closed(brokers: &Brokers, leader: usize, reason: &str) -> Value {
-    let deadline = Instant::now() + LATER / 3;
+    let deadline = Instant::now() + PATIENCE;
     loop {
         let status = brokers.cluster.node(leader).status().expect("a status");
         let halt = &status["cores"][0]["replication"]["halted"][0];
@@ -151,7 +156,7 @@ async fn records_are_discarded_only_by_deleting_the_replicas_that_hold_them() {
             "0",
             "--yes",
         ]);
-        let done = run(delete.arg(stop(&mut brokers, follower)), LATER);
+        let done = run(delete.arg(stop(&mut brokers, follower)), PATIENCE);
         assert_eq!(done.code(), 0, "{}", done.text());
         brokers.start_node(follower);
     }
@@ -213,7 +218,7 @@ async fn of_a_leader_and_its_clone_only_one_acknowledges() {
         .await
         .expect("connected");
     let mut of_clone = at_clone.stream(&brokers.token()).await;
-    of_clone.publish_until_taken(NAME, LATER).await;
+    of_clone.publish_until_taken(NAME).await;
 
     let (_client, mut stream) = client(&brokers, 0).await;
     let outcome = stream.publish(NAME, "original").await;

@@ -11,15 +11,15 @@ use crate::support::brokers::Brokers;
 use crate::support::client::{subscribe_frame, Stream};
 use crate::support::replica_set::{
     assert_replicas_equal, assign, client, read_all, replica_of, replicated, wait_level, wait_open,
-    Log, LATER,
+    Log,
 };
+use crate::support::PATIENCE;
 
 const NAME: &str = "moved";
 const LOG: Log = Log::of(LogKind::Stream, NAME);
 
 fn start(nodes: usize, sharded: ShardedSpec) -> Brokers {
     Brokers::start_with(nodes, |spec| {
-        spec.extra_args.push("--quorum-timeout-ms=3000".into());
         spec.streams.push(sharded);
     })
 }
@@ -93,7 +93,7 @@ async fn a_broker_that_may_not_lead_shows_nothing() {
         crate::lifecycle::identity::force_catalog(&brokers, node);
         brokers.start_node(node);
     }
-    let deadline = Instant::now() + LATER;
+    let deadline = Instant::now() + PATIENCE;
     loop {
         let status = brokers.cluster.node(1).status();
         let failures = &status.unwrap_or_else(|e| panic!("{e}"))["failures"];

@@ -18,7 +18,7 @@ use felix_uring::wire::internal::{
 use crate::support::brokers::Brokers;
 use crate::support::command::{felix, run};
 use crate::support::dialler::{PeerClient, PeerStream};
-use crate::support::SOON;
+use crate::support::PATIENCE;
 
 pub const GENERATION: u64 = 7;
 
@@ -108,7 +108,7 @@ impl Site {
     /// Waits until `/status`, which is refreshed about once a second, lists `count` follower logs with a matched
     /// offset, and returns them.
     pub async fn listed_replicas(&self, count: usize) -> Vec<serde_json::Value> {
-        let deadline = Instant::now() + 3 * SOON;
+        let deadline = Instant::now() + PATIENCE;
         loop {
             let status = self.brokers.cluster.node(0).status().expect("a status");
             let shards = status["cores"][0]["shards"].as_array();
@@ -130,7 +130,7 @@ impl Site {
         assert!(exit.is_clean(), "{exit:?}");
         let dir = self.brokers.cluster.node(0).data_dir().to_path_buf();
         let mut verify = felix(&["log", "verify", dir.to_str().expect("a path")]);
-        let done = run(&mut verify, 3 * SOON);
+        let done = run(&mut verify, PATIENCE);
         assert_eq!(done.code(), 0, "{}", done.text());
     }
 }

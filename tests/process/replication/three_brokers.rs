@@ -12,8 +12,9 @@ use crate::support::acked::keep_publishing;
 use crate::support::brokers::Brokers;
 use crate::support::client::Stream;
 use crate::support::replica_set::{
-    assert_replicas_equal, assign, client, replicated, tail_of, wait_level, Log, LATER,
+    assert_replicas_equal, assign, client, replicated, tail_of, wait_level, Log,
 };
+use crate::support::PATIENCE;
 
 /// A stream of one shard with three replicas, led by node 0 at first.
 const COPIED: &str = "copied";
@@ -22,10 +23,9 @@ const LOG: Log = Log::of(LogKind::Stream, COPIED);
 
 fn start(consistency: &str) -> Brokers {
     let brokers = Brokers::start_with(3, |spec| {
-        spec.extra_args.push("--quorum-timeout-ms=3000".into());
         spec.streams.push(replicated(COPIED, 3, consistency));
     });
-    brokers.wait_metric_for(0, "felix_replicated_shards_open", 1.0, LATER);
+    brokers.wait_metric(0, "felix_replicated_shards_open", 1.0);
     brokers
 }
 
@@ -58,7 +58,7 @@ async fn a_killed_leader_is_replaced_and_no_acknowledged_record_is_missing() {
     let (_client, stream) = client(&brokers, 1).await;
     let (stop, stopped) = tokio::sync::watch::channel(false);
     let publisher = tokio::spawn(keep_publishing(stream, COPIED, "before", stopped));
-    brokers.wait_metric_for(1, "felix_publishes_acked_total", 100.0, LATER);
+    brokers.wait_metric(1, "felix_publishes_acked_total", 100.0);
     brokers.cluster.node_mut(0).kill().expect("killed");
     tokio::time::sleep(Duration::from_millis(300)).await;
     stop.send(true).expect("it runs");
@@ -66,7 +66,7 @@ async fn a_killed_leader_is_replaced_and_no_acknowledged_record_is_missing() {
     assert!(acked.len() >= 100, "{}", acked.len());
 
     // Choose the replica with the highest tail as the new leader, as an operator would.
-    let deadline = Instant::now() + LATER;
+    let deadline = Instant::now() + PATIENCE;
     let mut before = None;
     let furthest = loop {
         let (b, c) = (tail_of(&brokers, 1, LOG), tail_of(&brokers, 2, LOG));
@@ -82,7 +82,7 @@ async fn a_killed_leader_is_replaced_and_no_acknowledged_record_is_missing() {
     let others = [0, 1, 2].into_iter().filter(|node| *node != furthest);
     let nodes: Vec<usize> = std::iter::once(furthest).chain(others).collect();
     assign(&brokers, "stream", COPIED, 2, &nodes);
-    brokers.wait_metric_for(furthest, "felix_replicated_shards_open", 1.0, LATER);
+    brokers.wait_metric(furthest, "felix_replicated_shards_open", 1.0);
 
     let (reader, mut stream) = client(&brokers, furthest).await;
     publish(&mut stream, "after", 20).await;

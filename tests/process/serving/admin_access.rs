@@ -5,7 +5,7 @@ use felix_uring::admin::get;
 use crate::etcd::harness::prepare;
 use crate::support::brokers::Brokers;
 use crate::support::command::{felix, run};
-use crate::support::replica_set::LATER;
+use crate::support::PATIENCE;
 
 const TOKENS: [&str; 2] = ["0123456789abcdef", "fedcba9876543210"];
 
@@ -44,13 +44,13 @@ fn all_but_the_health_paths_need_a_token_that_can_be_replaced() {
         ("/catalog", 401),
         ("/none", 401),
     ] {
-        assert_eq!(get(admin, path, LATER).unwrap().status, status, "{path}");
+        assert_eq!(get(admin, path, PATIENCE).unwrap().status, status, "{path}");
     }
     let codes = || {
         [&first, &second].map(|file| {
             run(
                 &mut felix(&["status", &admin.to_string(), "--admin-token-file", file]),
-                LATER,
+                PATIENCE,
             )
             .code()
         })
@@ -62,7 +62,7 @@ fn all_but_the_health_paths_need_a_token_that_can_be_replaced() {
     std::fs::write(&own, TOKENS[1]).unwrap();
     assert_eq!(codes(), [4, 0]);
     std::fs::write(&own, "").unwrap();
-    assert_eq!(get(admin, "/status", LATER).unwrap().status, 503);
+    assert_eq!(get(admin, "/status", PATIENCE).unwrap().status, 503);
     assert!(!brokers.log(0).contains(TOKENS[0]));
 }
 
@@ -73,8 +73,8 @@ fn a_recovery_takes_its_keys_only_from_ports_that_it_has_verified() {
     };
     let [token, _] = protect(&mut brokers, true);
     let admin = brokers.cluster.node(0).admin_addr();
-    assert_eq!(get(admin, "/ready", LATER).unwrap().status, 200);
-    assert_eq!(get(admin, "/catalog", LATER).unwrap().status, 403);
+    assert_eq!(get(admin, "/ready", PATIENCE).unwrap().status, 200);
+    assert_eq!(get(admin, "/catalog", PATIENCE).unwrap().status, 403);
     let foreign = Brokers::prepare_with(1, |_| {});
     let recover = |ca: &Brokers| {
         let mut command = felix(&[
@@ -88,7 +88,7 @@ fn a_recovery_takes_its_keys_only_from_ports_that_it_has_verified() {
             .env("FELIX_ADMIN_TOKEN_FILE", &token)
             .arg("--admin-ca")
             .arg(ca.cluster.ca());
-        run(&mut command, LATER)
+        run(&mut command, PATIENCE)
     };
     let ran = recover(&brokers);
     assert!(

@@ -7,11 +7,11 @@ use serde_json::Value;
 use super::{eventually, serve, Running};
 use crate::support::brokers::Brokers;
 use crate::support::command::{felix, run};
-use crate::support::SOON;
+use crate::support::PATIENCE;
 
 /// Runs a `felix-uring check` command. Returns its exit status, and the entry `name` of its JSON output.
 fn checked(command: &mut Command, name: &str) -> (i32, Value) {
-    let ran = run(command.arg("--json"), SOON);
+    let ran = run(command.arg("--json"), PATIENCE);
     let report: Value = serde_json::from_str(&ran.stdout).unwrap_or_else(|_| panic!("{ran:?}"));
     let mut checks = report["checks"].as_array().unwrap().iter();
     let found = checks.find(|check| check["name"] == name);
@@ -60,7 +60,7 @@ fn settings_beyond_the_host_draw_the_same_warnings_from_check_and_serve() {
 
 #[test]
 fn check_refuses_the_settings_that_serve_refuses() {
-    let ran = run(felix(&["check"]).env("FELIX_SEGMENT_BYTES", "1"), SOON);
+    let ran = run(felix(&["check"]).env("FELIX_SEGMENT_BYTES", "1"), PATIENCE);
     assert!(
         ran.code() == 2 && ran.stderr.contains("segment-bytes"),
         "{ran:?}"

@@ -9,8 +9,9 @@ use crate::support::brokers::Brokers;
 use crate::support::cache_client::{CacheClient, CACHE};
 use crate::support::faults::WallClock;
 use crate::support::replica_set::{
-    assign, client, replicated, status_of, wait_level, wait_open, wait_open_at, Log, LATER,
+    assign, client, replicated, status_of, wait_level, wait_open, wait_open_at, Log,
 };
+use crate::support::PATIENCE;
 
 const KEPT: Log = Log::of(LogKind::Stream, "kept");
 const WRONG_S: i64 = 2700;
@@ -42,14 +43,14 @@ fn three(ages_s: [u64; 3], clock: Option<&WallClock>) -> Brokers {
 async fn publish(brokers: &Brokers, node: usize, count: usize) {
     let (_client, mut stream) = client(brokers, node).await;
     for _ in 0..count {
-        stream.publish_until_taken(KEPT.name, LATER).await;
+        stream.publish_until_taken(KEPT.name).await;
     }
 }
 
 /// A replica's base after several retention sweeps.
 async fn base_later(brokers: &Brokers, node: usize) -> u64 {
     // A restarted follower lists a log in its `/status` only after the leader has sent it a request.
-    let deadline = Instant::now() + LATER;
+    let deadline = Instant::now() + PATIENCE;
     while status_of(brokers, node, KEPT).is_null() {
         assert!(Instant::now() < deadline, "node {node} lists no such log");
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -102,7 +103,10 @@ async fn steps_of_the_clock_change_no_ttl_and_delete_no_young_record() {
     assert!(cache.get("lock").await.is_some());
     brokers.wait_metric(0, "felix_wrong_clocks", 1.0);
     assert_eq!(
-        brokers.log(0).matches("a wall clock has stepped").count(),
+        brokers
+            .wait_log(0, "has stepped")
+            .matches("a wall clock has stepped")
+            .count(),
         1
     );
 }
@@ -120,7 +124,7 @@ async fn a_broker_that_starts_with_its_clock_ahead_deletes_nothing_as_follower_o
     clock.set_offset(WRONG_S);
     brokers.start_node(1);
     assert_eq!(base_later(&brokers, 1).await, 0);
-    (0..3).for_each(|node| brokers.wait_metric_for(node, "felix_wrong_clocks", 1.0, LATER));
+    (0..3).for_each(|node| brokers.wait_metric(node, "felix_wrong_clocks", 1.0));
     assign(&brokers, "stream", KEPT.name, 5, &[1, 0, 2]);
     wait_open_at(&brokers, 1, KEPT, 5).await;
     assert_eq!(base_later(&brokers, 1).await, 0);
@@ -138,8 +142,8 @@ async fn a_default_that_one_broker_alone_has_deletes_nothing_and_is_reported() {
     assign(&brokers, "stream", KEPT.name, 5, &[1, 0, 2]);
     wait_open_at(&brokers, 1, KEPT, 5).await;
     assert_eq!(base_later(&brokers, 1).await, 0);
-    brokers.wait_metric_for(1, "felix_retention_defaults_differing", 2.0, LATER);
-    assert!(brokers.log(1).contains("other retention defaults"));
+    brokers.wait_metric(1, "felix_retention_defaults_differing", 2.0);
+    brokers.wait_log(1, "other retention defaults");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -148,11 +152,11 @@ async fn every_replica_trims_after_its_leader_and_logs_it() {
     wait_open(&brokers, 0, KEPT).await;
     publish(&brokers, 0, 3).await;
     for node in 0..3 {
-        wait_base(&brokers, node, 3, LATER).await;
+        wait_base(&brokers, node, 3, PATIENCE).await;
         let role = if node == 0 { "leader" } else { "follower" };
         let is_it =
             |line: &str| ["has deleted", "below=3", "age", role].map(|it| line.contains(it));
-        let deadline = Instant::now() + LATER;
+        let deadline = Instant::now() + PATIENCE;
         while !brokers.log(node).lines().any(|it| is_it(it) == [true; 4]) {
             assert!(Instant::now() < deadline, "{}", brokers.log(node));
             tokio::time::sleep(Duration::from_millis(100)).await;

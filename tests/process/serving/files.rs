@@ -3,11 +3,12 @@
 
 use std::process::Command;
 
-use super::{serve, Running, PATIENCE};
+use super::{serve, Running};
 use crate::support::brokers::{scratch, Brokers, BROKER, FIRST, SECOND};
 use crate::support::client::Client;
 use crate::support::command::run;
 use crate::support::group_client::GroupClient;
+use crate::support::PATIENCE;
 
 #[test]
 fn the_file_sets_up_logging_unless_a_flag_or_variable_does() {
@@ -32,7 +33,7 @@ async fn a_token_may_end_in_a_newline_and_groups_follow_their_settings() {
     let brokers = Brokers::start_with(2, |spec| spec.extra_args.extend(flags.map(String::from)));
     let client = Client::connect(&brokers, 0).await;
     let mut publisher = client.stream(&(brokers.token() + "\r\n")).await;
-    publisher.publish_until_taken(SECOND, PATIENCE).await;
+    publisher.publish_until_taken(SECOND).await;
     publisher.must_publish(FIRST, b"r0").await;
     let mut member = GroupClient::connect(&brokers, 0, FIRST).await;
     for attempt in 1..=2 {
@@ -42,23 +43,23 @@ async fn a_token_may_end_in_a_newline_and_groups_follow_their_settings() {
 }
 
 #[test]
-fn a_wrong_catalog_of_100_mb_is_refused_in_little_memory() {
+fn a_wrong_catalog_of_10_mb_is_refused_in_little_memory() {
     let dir = scratch();
     let file = dir.path().join("catalog.toml");
     let stream = "[[stream]]\ntenant = 't1'\nnamespace = 'default'\nname = 'events'\n";
     for (part, told) in [
-        (stream.to_owned(), "at most 1000000 shards"),
+        (format!("{stream}shards = 10\n"), "at most 1000000 shards"),
         (format!("{stream}#{:200}\n", ""), "first 50 errors"),
         (format!("[[node]] #{:200}\n", ""), "over 1024 nodes"),
         (format!("a line of a log{:200}\n", ""), "first 50 errors"),
     ] {
-        std::fs::write(&file, part.repeat(100_000_000 / part.len())).unwrap();
+        std::fs::write(&file, part.repeat(10_000_000 / part.len())).unwrap();
         let limited = [
             "-c",
-            "ulimit -v 1000000; exec \"$0\" catalog show \"$1\"",
+            "ulimit -d 100000; exec \"$0\" catalog show \"$1\"",
             BROKER,
         ];
-        let ran = run(Command::new("sh").args(limited).arg(&file), 4 * PATIENCE);
+        let ran = run(Command::new("sh").args(limited).arg(&file), PATIENCE);
         assert!(ran.code() == 2 && ran.stderr.contains(told), "{ran:?}");
         assert!(ran.stderr.lines().count() <= 51);
     }

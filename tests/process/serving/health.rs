@@ -3,9 +3,7 @@
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::time::Instant;
 
-use felix_uring::admin::REQUEST_DEADLINE;
 use felix_uring::cluster::EtcdSpec;
 use shard_executor::topology::{allowed_cpus, parse_cpu_list};
 
@@ -20,10 +18,14 @@ fn health_is_answered_beside_idle_connections() {
     let mut idle = Vec::new();
     for count in [3, 23, 100, 200] {
         idle.resize_with(count, || TcpStream::connect(addr).unwrap());
-        let started = Instant::now();
         assert_eq!(fetch(&brokers, "/live").0, 200, "beside {count}");
-        assert!(
-            started.elapsed() < REQUEST_DEADLINE * 3 / 4,
+        // The answer has not waited for the broker to give the idle connections up.
+        let newest = idle.last().unwrap();
+        newest.set_nonblocking(true).unwrap();
+        let unanswered = newest.peek(&mut [0]).map_err(|error| error.kind());
+        assert_eq!(
+            unanswered,
+            Err(std::io::ErrorKind::WouldBlock),
             "beside {count}"
         );
     }

@@ -7,7 +7,7 @@ use shard_executor::topology::allowed_cpus;
 use super::{has_namespaces, serve, Running};
 use crate::support::brokers::Brokers;
 use crate::support::command::{felix, run};
-use crate::support::SOON;
+use crate::support::PATIENCE;
 
 /// Wraps the command `inner` so that it runs on the CPUs `mask`, and sees the CPUs `isolated` listed as isolated.
 fn on_host(brokers: &Brokers, isolated: &[usize], mask: &[usize], inner: &Command) -> Command {
@@ -47,14 +47,14 @@ fn isolated_cpus_take_the_data_cores_and_no_control_thread() {
     let (cpu, brokers) = (isolated[0], Brokers::prepare_with(1, |_| {}));
     for cores in ["1".to_owned(), format!("{cpu}-{cpu}")] {
         let check = felix(&["check", "--cores", &cores]);
-        let ran = run(&mut on_host(&brokers, isolated, others, &check), SOON);
+        let ran = run(&mut on_host(&brokers, isolated, others, &check), PATIENCE);
         let chosen = format!("data cores on CPU {cpu},");
         assert!(ran.code() == 0 && ran.stdout.contains(&chosen), "{ran:?}");
     }
     // If the affinity mask is not the default (all non-isolated CPUs), the operator set it, so `check` refuses CPUs
     // outside it.
     let check = felix(&["check", "--cores", &format!("{0}-{0}", others[0])]);
-    let ran = run(&mut on_host(&brokers, &cpus, isolated, &check), SOON);
+    let ran = run(&mut on_host(&brokers, &cpus, isolated, &check), PATIENCE);
     assert!(
         ran.code() == 6 && ran.stdout.contains("may not use it"),
         "{ran:?}"

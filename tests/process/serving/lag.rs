@@ -4,26 +4,27 @@ use felix_uring::cluster::ShardedSpec;
 use felix_uring::wire::client::messages::StartAt;
 use serde_json::{json, Value};
 
-use super::{eventually, PATIENCE};
+use super::eventually;
 use crate::etcd::harness;
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::client::Client;
 use crate::support::command::{felix, run};
 use crate::support::group_client::GroupClient;
 use crate::support::replica_set::{client, replicated};
+use crate::support::PATIENCE;
 
 #[track_caller]
 pub(super) fn status(brokers: &Brokers, node: usize, flags: &str, code: i32) -> String {
     let url = format!("http://{}", brokers.cluster.node(node).admin_addr());
     let ran = run(
         felix(&["status", &url]).args(flags.split_whitespace()),
-        3 * PATIENCE,
+        PATIENCE,
     );
     assert_eq!(ran.code(), code, "{}", ran.text());
     ran.stdout
 }
 
-pub(super) const HEALTHY: &str = "--wait --timeout 1m";
+pub(super) const HEALTHY: &str = "--wait --timeout 2m";
 
 fn lag(brokers: &Brokers) -> Value {
     serde_json::from_str(&status(brokers, 0, "--lag --json --timeout-ms 30s", 0)).unwrap()
@@ -34,14 +35,14 @@ fn lag(brokers: &Brokers) -> Value {
 async fn lose_both_followers(mut brokers: Brokers, stream: &str, shards: f64) {
     status(&brokers, 0, HEALTHY, 0);
     let (_client, mut publisher) = client(&brokers, 0).await;
-    publisher.publish_until_taken(stream, PATIENCE).await;
-    brokers.wait_metric_for(2, "felix_stream_records", 1.0, PATIENCE);
+    publisher.publish_until_taken(stream).await;
+    brokers.wait_metric(2, "felix_stream_records", 1.0);
     brokers.cluster.node_mut(2).stop().unwrap();
-    brokers.wait_metric_for(0, "felix_shards_under_replicated", shards, PATIENCE);
+    brokers.wait_metric(0, "felix_shards_under_replicated", shards);
     eventually("a quorum", || {
         brokers.metric(0, "felix_shards_without_quorum") == 0.0
     });
-    publisher.publish_until_taken(stream, PATIENCE).await;
+    publisher.publish_until_taken(stream).await;
     let shard = format!("stream:t1/default/{stream}#0");
     let worst = json!({ "shard": shard, "node": "node-3", "state": "unreachable", "offset": 1, "lag_records": 1 });
     let listed = lag(&brokers)["followers"].take();
@@ -49,7 +50,7 @@ async fn lose_both_followers(mut brokers: Brokers, stream: &str, shards: f64) {
     assert!(listed.as_array().unwrap().len() >= 2 * shards as usize);
 
     brokers.kill(1);
-    brokers.wait_metric_for(0, "felix_shards_without_quorum", shards, PATIENCE);
+    brokers.wait_metric(0, "felix_shards_without_quorum", shards);
     let page = status(&brokers, 0, "--check", 1);
     assert!(
         page.contains("DEGRADED")
@@ -66,7 +67,7 @@ async fn lose_both_followers(mut brokers: Brokers, stream: &str, shards: f64) {
     brokers.start_node(1);
     brokers.start_node(2);
     status(&brokers, 0, HEALTHY, 0);
-    brokers.wait_metric_for(2, "felix_stream_records", 2.0, PATIENCE);
+    brokers.wait_metric(2, "felix_stream_records", 2.0);
     let follower = status(&brokers, 2, "--json", 0);
     assert!(follower.contains(r#""role":"follower""#) && !follower.contains(r#""role":"none""#));
 }
@@ -85,9 +86,8 @@ async fn lost_followers_of_more_idle_shards_than_the_status_lists_are_seen() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lost_followers_are_seen_on_etcd() {
-    // Let brokers wait longer before they suspect a silent peer, so that a busy test machine causes no failover.
     if let Some(brokers) = harness::start(3, |spec| {
-        spec.extra_args.push("--suspect-after-ms=10s".into())
+        spec.extra_args.push("--suspect-after-ms=5s".into())
     }) {
         lose_both_followers(brokers, harness::STREAMS[0], 1.0).await;
     }

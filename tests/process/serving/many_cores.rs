@@ -12,7 +12,7 @@ use felix_uring::wire::routing::{shard_for_key, Routing};
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::command::{felix, run};
 use crate::support::replica_set::client;
-use crate::support::SOON;
+use crate::support::PATIENCE;
 
 const CORES: usize = 64;
 const SHARDS: u32 = 256;
@@ -53,7 +53,7 @@ fn publish_to(shard: u32) -> Bytes {
 #[ignore = "writes 3 GiB; run with --include-ignored"]
 async fn a_broker_of_64_cores_starts_small_and_takes_the_largest_record_and_256_shards() {
     let mut check = felix(&["check", "--oversubscribe", &format!("--cores={CORES}")]);
-    let checked = run(&mut check, SOON);
+    let checked = run(&mut check, PATIENCE);
     if checked.stdout.contains("FAIL locked-memory") || checked.stdout.contains("FAIL open-files") {
         return eprintln!("SKIPPED: needs 15 MiB of lockable memory and 4,352 open files");
     }

@@ -22,11 +22,9 @@ mod settings;
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
-use crate::support::brokers::{small, Brokers};
+use crate::support::brokers::{patient, small, Brokers};
 use crate::support::command::felix;
-use crate::support::SOON;
-
-const PATIENCE: Duration = Duration::from_secs(30);
+use crate::support::PATIENCE;
 
 #[track_caller]
 fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
@@ -39,7 +37,7 @@ fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
 
 /// GETs `path` from the first broker's admin port. Returns the HTTP status (0 without an answer) and the body.
 fn fetch(brokers: &Brokers, path: &str) -> (u16, String) {
-    let answer = felix_uring::admin::get(brokers.cluster.node(0).admin_addr(), path, SOON);
+    let answer = felix_uring::admin::get(brokers.cluster.node(0).admin_addr(), path, PATIENCE);
     answer
         .map(|answer| (answer.status, answer.body))
         .unwrap_or_default()
@@ -52,6 +50,7 @@ fn serve(brokers: &Brokers) -> Command {
     let mut command = felix(&["serve", "--segment-bytes=12582912"]);
     command
         .args(small())
+        .envs(patient())
         .env("FELIX_NODE_ID", node.node_id())
         .env("FELIX_DATA_DIR", node.data_dir())
         .env("FELIX_CATALOG", brokers.cluster.catalog())

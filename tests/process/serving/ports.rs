@@ -2,7 +2,7 @@
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use felix_uring::driver::quic::client_config;
 use felix_uring::tls::{crypto_provider, CLIENT_ALPN, INTERNAL_ALPN};
@@ -10,7 +10,6 @@ use felix_uring::tls::{crypto_provider, CLIENT_ALPN, INTERNAL_ALPN};
 use super::eventually;
 use crate::support::brokers::{Brokers, FIRST, SECOND};
 use crate::support::client::Client;
-use crate::support::SOON;
 
 /// A socket at another address than that of the test's clients.
 fn other_host() -> UdpSocket {
@@ -18,7 +17,9 @@ fn other_host() -> UdpSocket {
 }
 
 fn exchange(socket: &UdpSocket, addr: SocketAddr, datagram: &[u8]) -> Vec<u8> {
-    socket.set_read_timeout(Some(SOON / 10)).unwrap();
+    socket
+        .set_read_timeout(Some(Duration::from_secs(1)))
+        .unwrap();
     let mut answer = vec![0; 2048];
     eventually("an answer", || {
         socket.send_to(datagram, addr).unwrap();

@@ -1,9 +1,11 @@
 //! A core's system calls, and what it does when the kernel refuses an io_uring submission.
 
 use std::time::Duration;
+use std::time::Instant;
 
 use crate::support::brokers::{has_strace, scratch, under_strace, Brokers, FIRST};
 use crate::support::replica_set::client;
+use crate::support::PATIENCE;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_passing_eagain_of_io_uring_enter_ends_nothing() {
@@ -38,17 +40,15 @@ async fn a_core_sleeps_without_a_membarrier() {
         under_strace(spec, "-e trace=membarrier,ppoll".split(' '), &trace);
     });
     let (_client, mut stream) = client(&brokers, 0).await;
-    for _ in 0..50 {
+    let read_trace = || std::fs::read_to_string(&trace).expect("the trace");
+    let (before, deadline) = (
+        read_trace().matches("ppoll(").count(),
+        Instant::now() + PATIENCE,
+    );
+    while read_trace().matches("ppoll(").count() < before + 50 {
+        assert!(Instant::now() < deadline, "the core never sleeps");
         stream.must_publish(FIRST, "record").await;
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    let trace = std::fs::read_to_string(trace).expect("the trace");
-    assert_eq!(
-        trace.matches("(MEMBARRIER_CMD_PRIVATE_EXPEDITED").count(),
-        0
-    );
-    assert!(
-        trace.matches("ppoll(").count() >= 50,
-        "the core never slept"
-    );
+    assert!(!read_trace().contains("(MEMBARRIER_CMD_PRIVATE_EXPEDITED"));
 }

@@ -8,7 +8,7 @@ use super::{eventually, fetch, has_namespaces, serve, Running};
 use crate::support::brokers::{Brokers, BROKER, FIRST};
 use crate::support::client::{refusal, Client};
 use crate::support::command::{felix, run, Ran};
-use crate::support::SOON;
+use crate::support::PATIENCE;
 
 /// An X.509 version 1 certificate, which `openssl x509 -req` makes if it is run without `-extfile`.
 const VERSION_1_CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----
@@ -21,7 +21,7 @@ aRBbZQtLf66g3qHi74ooetmu/5k66sEsMbplYt4V398L
 ";
 
 fn check_config(command: &mut Command) -> Ran {
-    run(command.arg("--check-config"), SOON)
+    run(command.arg("--check-config"), PATIENCE)
 }
 
 /// Replaces the certificate of the first broker's client port with one from a new CA, and returns that CA.
@@ -180,19 +180,19 @@ fn check_reads_the_broker_file_under_either_name() {
     let brokers = Brokers::prepare_with(1, |_| {});
     let printed = run(
         serve(&brokers).args(["--cores=255-255", "--print-config"]),
-        SOON,
+        PATIENCE,
     );
     let mut check = felix(&["check", "--config"]);
     check.arg(brokers.file(0, "broker.toml"));
     std::fs::write(brokers.file(0, "felix-uring.toml"), &printed.stdout).unwrap();
-    let ran = run(&mut check, SOON);
+    let ran = run(&mut check, PATIENCE);
     assert!(ran.stdout.contains("CPU 255"), "{ran:?}");
     std::fs::write(
         brokers.file(0, "broker.toml"),
         printed.stdout.replace("255-255", "1"),
     )
     .unwrap();
-    let ran = run(&mut check, SOON);
+    let ran = run(&mut check, PATIENCE);
     assert_eq!(ran.code(), 0, "{ran:?}");
 }
 
@@ -204,7 +204,7 @@ fn check_knows_that_root_of_a_user_namespace_is_charged_for_locked_memory() {
     let script = r#"ulimit -l 1024 && exec "$0" check --queue-depth 32768"#;
     let ran = run(
         Command::new("unshare").args(["-Ur", "sh", "-c", script, BROKER]),
-        SOON,
+        PATIENCE,
     );
     assert_eq!(ran.code(), 6, "{ran:?}");
     assert!(

@@ -7,7 +7,7 @@ use felix_uring::wire::client::messages::StartAt;
 
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::client::{refusal, Client};
-use crate::support::SOON;
+use crate::support::PATIENCE;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_directory_that_is_renamed_away_ends_writes_and_readiness() {
@@ -26,13 +26,13 @@ async fn a_directory_that_is_renamed_away_ends_writes_and_readiness() {
     // find records in the renamed directory.
     let asked = Instant::now();
     while brokers.metric(0, "felix_storage_failed_logs") == 0.0 {
-        assert!(asked.elapsed() < SOON, "the logs go on");
+        assert!(asked.elapsed() < PATIENCE, "the logs go on");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let (code, _) = refusal(stream.publish(FIRST, b"lost").await);
     assert_eq!(code, "storage");
     let admin = brokers.cluster.node(0).admin_addr();
-    let ready = felix_uring::admin::get(admin, "/ready", Duration::from_secs(2)).expect("answers");
+    let ready = felix_uring::admin::get(admin, "/ready", PATIENCE).expect("answers");
     assert_eq!(ready.status, 503, "{}", ready.body);
     assert!(
         ready.body.contains("the data directory is gone"),
@@ -77,5 +77,5 @@ fn a_directory_the_broker_makes_is_its_own_alone() {
     brokers.start_node(0);
     let mode = std::fs::metadata(&dir).expect("there").permissions().mode();
     assert_eq!(mode & 0o777, 0o755);
-    assert!(brokers.log(0).contains(warned), "{}", brokers.log(0));
+    brokers.wait_log(0, warned);
 }

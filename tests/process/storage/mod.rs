@@ -18,7 +18,8 @@ use felix_uring::cluster::{Cluster, ClusterSpec};
 
 use crate::support::brokers::{scratch, Brokers, FIRST};
 use crate::support::command::{felix, run, Ran};
-use crate::support::replica_set::{client, LATER};
+use crate::support::replica_set::client;
+use crate::support::PATIENCE;
 
 fn stop(brokers: &mut Brokers) {
     brokers.cluster.stop().unwrap_or_else(|e| panic!("{e}"));
@@ -61,7 +62,7 @@ fn log(brokers: &Brokers, args: &str, status: i32) -> Ran {
         felix(&["log"])
             .args(args.split(' '))
             .arg(brokers.cluster.node(0).data_dir()),
-        LATER,
+        PATIENCE,
     );
     assert_eq!(ran.code(), status, "{ran:?}");
     ran
@@ -84,7 +85,7 @@ fn status(brokers: &Brokers) -> serde_json::Value {
 
 #[track_caller]
 fn eventually(mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + LATER;
+    let deadline = Instant::now() + PATIENCE;
     while !holds() {
         assert!(Instant::now() < deadline, "waited in vain");
         std::thread::sleep(Duration::from_millis(50));

@@ -12,13 +12,13 @@ use storage_uring::{LogKind, LogName};
 
 use crate::support::brokers::Brokers;
 use crate::support::client::{Client, Stream};
+use crate::support::PATIENCE;
 
 const KEPT: &str = "kept";
 const KEPT_BYTES: u64 = 4 << 20;
 const RECORD_BYTES: usize = 1 << 20;
 /// This many records fill more than three segments.
 const MANY: u64 = 44;
-const LATER: Duration = Duration::from_secs(60);
 
 fn start(replicas: u16) -> Brokers {
     let brokers = Brokers::start_with(usize::from(replicas), |spec| {
@@ -30,7 +30,7 @@ fn start(replicas: u16) -> Brokers {
         });
     });
     if replicas > 1 {
-        brokers.wait_metric_for(0, "felix_replicated_shards_open", 1.0, LATER);
+        brokers.wait_metric(0, "felix_replicated_shards_open", 1.0);
     }
     brokers
 }
@@ -84,7 +84,7 @@ async fn retention_frees_space_and_readers_of_trimmed_records_learn_the_base() {
     let mut brokers = start(1);
     let (reader, mut stream) = client(&brokers).await;
     publish(&mut stream, 0..MANY).await;
-    brokers.wait_metric_for(0, "felix_storage_segments_freed_total", 2.0, LATER);
+    brokers.wait_metric(0, "felix_storage_segments_freed_total", 2.0);
 
     let subscribe = Subscribe {
         tenant_id: TENANT.into(),
@@ -132,12 +132,12 @@ async fn a_replica_below_the_leaders_base_is_rebuilt() {
     let mut brokers = start(2);
     let (_client, mut stream) = client(&brokers).await;
     publish(&mut stream, 0..3).await;
-    brokers.wait_metric_for(1, "felix_follower_records_total", 3.0, LATER);
+    brokers.wait_metric(1, "felix_follower_records_total", 3.0);
     brokers.cluster.node_mut(1).kill().expect("killed");
     publish(&mut stream, 3..MANY).await;
-    brokers.wait_metric_for(0, "felix_storage_segments_freed_total", 2.0, LATER);
+    brokers.wait_metric(0, "felix_storage_segments_freed_total", 2.0);
     brokers.start_node(1);
-    brokers.wait_metric_for(1, "felix_follower_rebuilds_total", 1.0, LATER);
+    brokers.wait_metric(1, "felix_follower_rebuilds_total", 1.0);
     wait_level(&brokers, MANY).await;
     brokers.cluster.stop().unwrap_or_else(|e| panic!("{e}"));
     let (base, records) = replica_of(&brokers, 0);
@@ -152,7 +152,7 @@ async fn a_replica_below_the_leaders_base_is_rebuilt() {
 }
 
 async fn wait_level(brokers: &Brokers, least: u64) {
-    let deadline = Instant::now() + LATER;
+    let deadline = Instant::now() + PATIENCE;
     loop {
         let status = brokers.cluster.node(0).status();
         let status = status.unwrap_or_else(|e| panic!("{e}"));

@@ -13,7 +13,8 @@ use crate::support::brokers::Brokers;
 use crate::support::client::{json_request, Client, Stream};
 use crate::support::follower::ScriptedFollower;
 use crate::support::group_client::GroupClient;
-use crate::support::replica_set::{assign, client, replicated, wait_level, wait_open, Log, LATER};
+use crate::support::replica_set::{assign, client, replicated, wait_level, wait_open, Log};
+use crate::support::PATIENCE;
 
 pub(super) const KEPT: &str = "kept";
 const LOG: Log = Log::of(LogKind::Stream, KEPT);
@@ -46,7 +47,10 @@ pub(super) async fn ask_until(
     request: Value,
     is_wanted: impl Fn(&Value) -> bool,
 ) -> Value {
-    let (client, deadline) = (Client::connect(brokers, node).await, Instant::now() + LATER);
+    let (client, deadline) = (
+        Client::connect(brokers, node).await,
+        Instant::now() + PATIENCE,
+    );
     loop {
         let answer = ask(&mut client.stream(&brokers.token()).await, request.clone()).await;
         if is_wanted(&answer) {
@@ -180,7 +184,7 @@ async fn a_state_larger_than_the_byte_limit_stays_and_leaves_the_limit_to_events
         assert_eq!(kept["records"][0]["offset"], offsets[26]);
         first_event = offsets[27];
     }
-    brokers.wait_metric_for(0, "felix_storage_segments_freed_total", 3.0, LATER);
+    brokers.wait_metric(0, "felix_storage_segments_freed_total", 3.0);
     assert!(brokers.metric(0, COPIED) < (72 * MIB) as f64);
 
     brokers.kill(0);
@@ -201,7 +205,7 @@ async fn an_old_follower_holds_retention_back_until_it_is_gone() {
     let is_refused = |it: &Value| it.to_string().contains("upgrade every broker");
     ask_until(&brokers, 0, commit("probe", None), is_refused).await;
     let event = s.must_publish(KEPT, "event").await;
-    let deadline = Instant::now() + LATER;
+    let deadline = Instant::now() + PATIENCE;
     let mut is_held = false;
     while !is_held {
         assert!(Instant::now() < deadline, "{}", brokers.log(0));
@@ -212,7 +216,7 @@ async fn an_old_follower_holds_retention_back_until_it_is_gone() {
         let page = ask(&mut s, read(event)).await;
         assert_eq!(page["records"][0]["offset"], event, "{page}");
     }
-    brokers.wait_metric_for(0, "felix_retention_held_shards", 1.0, LATER);
+    brokers.wait_metric(0, "felix_retention_held_shards", 1.0);
 
     old.close_connections();
     drop(old);

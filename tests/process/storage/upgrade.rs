@@ -20,7 +20,8 @@ use crate::manage::Operator;
 use crate::support::brokers::{scratch, Brokers};
 use crate::support::client::{json_request, Client, Stream};
 use crate::support::command::{felix, run};
-use crate::support::replica_set::{equal_replicas, read_all, Log, LATER};
+use crate::support::replica_set::{equal_replicas, read_all, Log};
+use crate::support::PATIENCE;
 use crate::verify::verify;
 
 const SHARDED: &str = "sharded";
@@ -40,7 +41,8 @@ fn untar(archive: &str, to: &Path, members: &[&str]) {
 
 fn unpack(archive: &str, spec: &mut ClusterSpec) {
     untar(archive, &spec.dir, &[]);
-    spec.env = vec![("FELIX_SEGMENT_BYTES".into(), "16777216".into())];
+    spec.env
+        .push(("FELIX_SEGMENT_BYTES".into(), "16777216".into()));
     spec.streams = vec![ShardedSpec::new(STREAM, 1), ShardedSpec::new(SHARDED, 4)];
 }
 
@@ -65,7 +67,7 @@ struct Clients {
 
 impl Clients {
     async fn connect(brokers: &Brokers) -> Self {
-        let (token, deadline) = (brokers.token(), Instant::now() + LATER);
+        let (token, deadline) = (brokers.token(), Instant::now() + PATIENCE);
         let mut streams = Vec::new();
         while streams.len() < brokers.cluster.nodes().len() {
             let client = Client::connect(brokers, streams.len()).await;
@@ -90,7 +92,7 @@ impl Clients {
 
     /// Sends `requests` to the brokers in turn, for as long as they answer one with `not_leader` or with a refusal.
     async fn request_all(&mut self, name: &str, requests: &[Value]) -> Vec<Value> {
-        let deadline = Instant::now() + LATER;
+        let deadline = Instant::now() + PATIENCE;
         loop {
             let (client, stream) = &mut self.streams[0];
             for (id, mut request) in (1..).zip(requests.iter().cloned()) {
@@ -285,7 +287,7 @@ async fn a_released_backup_is_restored_whole() {
             command
                 .arg(dir.path().join("backup"))
                 .envs(peer_settings(&brokers)),
-            LATER,
+            PATIENCE,
         );
         assert_eq!(ran.code(), 0, "{line}: {}", ran.text());
     }
