@@ -35,7 +35,7 @@ pub struct Load {
 impl Load {
     /// Starts the publishers, and returns once every stream has acknowledged records.
     pub fn start(brokers: &Brokers) -> Self {
-        Self::paced(brokers, Duration::from_millis(40))
+        Self::paced(brokers, Duration::from_millis(120))
     }
 
     /// Each publisher rests for `pace` on average between two records.

@@ -151,23 +151,30 @@ fn a_full_cluster_refuses_only_publishes_and_puts_and_can_be_emptied() {
     // left in the last segment.
     const JOBS: u64 = 700;
     runtime.block_on(async {
-        publish_all(&brokers, 0, (0..JOBS).map(|it| format!("r{it}").into())).await;
+        let (_client, mut stream) = client(&brokers, 0).await;
+        let records = Vec::from_iter((0..JOBS).map(|it| format!("r{it}")));
+        stream.start_publish("s0", &records).await;
+        let outcome = stream.answers.ack().await.outcome;
+        assert_eq!(outcome, PublishOutcome::Accepted { offset: Some(0) });
         CacheClient::connect(&brokers, 0)
             .await
             .put("key", b"value")
             .await;
     });
-    let mut refusal = None;
-    for bytes in [1 << 20, 16 << 10] {
-        eventually("full disks", || {
-            for _ in 0..16 {
-                if let PublishOutcome::Failed(it) = publish(&brokers, "s1", bytes) {
-                    refusal = Some(code_and_class(&it).0);
+    runtime.block_on(async {
+        let (_client, mut stream) = client(&brokers, 2).await;
+        let deadline = Instant::now() + PATIENCE;
+        for bytes in [1 << 20, 128 << 10, 16 << 10] {
+            let mut refusals = 0;
+            while refusals < 3 {
+                assert!(Instant::now() < deadline, "the disks are never full");
+                if let PublishOutcome::Failed(it) = stream.publish("s1", vec![0; bytes]).await {
+                    refusals += usize::from(code_and_class(&it).0 == "overloaded");
+                    tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             }
-            refusal.take().as_deref() == Some("overloaded")
-        });
-    }
+        }
+    });
     operator.wait_attention("disk_full");
     let dead = brokers.shard("s0").leader;
     brokers.kill(dead);
@@ -183,9 +190,13 @@ fn a_full_cluster_refuses_only_publishes_and_puts_and_can_be_emptied() {
             JOBS
         );
         let mut group = GroupClient::connect(&brokers, leader, "s0").await;
-        for offset in 0..JOBS {
-            assert_eq!(group.poll(1, 30_000).await[0].0, offset);
-            group.ack(offset).await.unwrap();
+        let mut next = 0;
+        while next < JOBS {
+            for (offset, _) in group.poll(50, 30_000).await {
+                assert_eq!(offset, next);
+                group.ack(offset).await.unwrap();
+                next += 1;
+            }
         }
         let mut cache = CacheClient::connect(&brokers, leader).await;
         assert_eq!(cache.delete("key").await.as_deref(), Some(&b"value"[..]));

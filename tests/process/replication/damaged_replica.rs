@@ -62,6 +62,14 @@ async fn wait_all_open(brokers: &Brokers) {
     }
 }
 
+/// Where `bytes` first occur in `content`. A search in unoptimised Rust takes a second for each segment.
+pub fn position(content: &[u8], bytes: &[u8]) -> Option<u64> {
+    let start = content.as_ptr().cast();
+    // SAFETY: each pointer is valid for the length that follows it.
+    let found = unsafe { libc::memmem(start, content.len(), bytes.as_ptr().cast(), bytes.len()) };
+    (!found.is_null()).then(|| found as u64 - start as u64)
+}
+
 /// The segment of a broker that holds these bytes, and where.
 pub fn find(brokers: &Brokers, node: usize, bytes: &[u8]) -> (PathBuf, u64) {
     let core = brokers.cluster.node(node).data_dir().join("core-log/0");
@@ -72,9 +80,8 @@ pub fn find(brokers: &Brokers, node: usize, bytes: &[u8]) -> (PathBuf, u64) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
             read => read.expect("readable"),
         };
-        let mut windows = content.windows(bytes.len());
-        if let Some(at) = windows.position(|window| window == bytes) {
-            return (file, at as u64);
+        if let Some(at) = position(&content, bytes) {
+            return (file, at);
         }
     }
     panic!("nobody wrote {:?}", String::from_utf8_lossy(bytes));

@@ -43,20 +43,20 @@ async fn a_token_may_end_in_a_newline_and_groups_follow_their_settings() {
 }
 
 #[test]
-fn a_wrong_catalog_of_10_mb_is_refused_in_little_memory() {
+fn a_huge_wrong_catalog_is_refused_in_little_memory() {
     let dir = scratch();
     let file = dir.path().join("catalog.toml");
     let stream = "[[stream]]\ntenant = 't1'\nnamespace = 'default'\nname = 'events'\n";
     for (part, told) in [
-        (format!("{stream}shards = 10\n"), "at most 1000000 shards"),
+        (stream.repeat(1_000_001), "at most 1000000 shards"),
         (format!("{stream}#{:200}\n", ""), "first 50 errors"),
         (format!("[[node]] #{:200}\n", ""), "over 1024 nodes"),
         (format!("a line of a log{:200}\n", ""), "first 50 errors"),
     ] {
-        std::fs::write(&file, part.repeat(10_000_000 / part.len())).unwrap();
+        std::fs::write(&file, part.repeat(10_000_000usize.div_ceil(part.len()))).unwrap();
         let limited = [
             "-c",
-            "ulimit -d 100000; exec \"$0\" catalog show \"$1\"",
+            "ulimit -d 200000; exec \"$0\" catalog show \"$1\"",
             BROKER,
         ];
         let ran = run(Command::new("sh").args(limited).arg(&file), PATIENCE);

@@ -9,6 +9,7 @@ use felix_uring::wire::client::messages::StartAt;
 use storage_uring::LogKind;
 
 use super::{eventually, log, publish, segments, status, stop, written};
+use crate::replication::damaged_replica::position;
 use crate::support::brokers::{Brokers, FIRST, SECOND};
 use crate::support::cache_client::{CacheClient, CACHE};
 use crate::support::client::refusal;
@@ -27,10 +28,7 @@ fn writable(file: &Path) -> File {
 
 fn position_of(file: &Path, bytes: &[u8]) -> u64 {
     let content = std::fs::read(file).expect("readable");
-    content
-        .windows(bytes.len())
-        .position(|it| it == bytes)
-        .expect("written") as u64
+    position(&content, bytes).expect("written")
 }
 
 fn flip(file: &Path, at: u64) {
