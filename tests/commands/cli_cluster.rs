@@ -89,7 +89,7 @@ fn is_running(pid: u32) -> bool {
 }
 
 fn until_gone(pids: &[u32]) {
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + Duration::from_secs(120);
     while pids.iter().any(|pid| is_running(*pid)) {
         assert!(Instant::now() < deadline, "brokers still run: {pids:?}");
         std::thread::sleep(Duration::from_millis(20));

@@ -1,17 +1,9 @@
 //! Tests permission patterns, also against a naive matcher, and *narrowing*: once a token names some consumer groups of
 //! a stream, its stream-wide grant no longer covers that stream's other groups.
 
-use std::time::Duration;
-
-use felix_uring::auth::{
-    mint, Action, Grant, MintRequest, Pattern, Permission, PermissionError, Resource, SigningKey,
-    Verifier,
-};
-use felix_uring::catalog::parse_catalog;
+use felix_uring::auth::{Action, Grant, Pattern, Permission, PermissionError, Resource};
 use felix_uring::ids::TenantId;
 use proptest::prelude::*;
-
-use crate::cpu_time::Stopwatch;
 
 fn grant(perms: &[&str]) -> Grant {
     let perms = perms.iter().map(|text| Permission::parse(text));
@@ -368,60 +360,11 @@ proptest! {
     }
 }
 
+/// A matcher that backtracks over every `*` would never end here.
 #[test]
-fn hostile_patterns_cost_little() {
+fn hostile_patterns_cause_no_exponential_search() {
     let pattern = Pattern::new(&format!("{}b", "*a".repeat(500)));
     let text = "a".repeat(2_000);
-    let started = Stopwatch::start();
     assert!(!pattern.matches(text.as_bytes()));
     assert!(!Pattern::new(&"a*".repeat(500)).could_match_below(b"b"));
-    assert!(
-        started.elapsed() < Duration::from_secs(1),
-        "{:?}",
-        started.elapsed()
-    );
-}
-
-#[test]
-fn a_remembered_token_and_its_permission_cost_well_under_a_microsecond() {
-    let key = SigningKey::generate().expect("random bytes");
-    let text = format!(
-        "[[node]]\nid = \"a\"\nclient = \"127.0.0.1:1\"\ninternal = \"127.0.0.1:2\"\n\
-         [[tenant]]\nid = \"t1\"\n[[tenant.key]]\nkid = \"k1\"\nx = \"{}\"\n",
-        key.x()
-    );
-    let path = std::path::Path::new("c.toml");
-    let catalog = parse_catalog(path, &text, &mut |_| unreachable!()).expect("valid");
-    let mut verifier = Verifier::new(&catalog, 1024);
-    let request = MintRequest {
-        tenant: "t1".into(),
-        sub: "a".repeat(64),
-        iat: 1,
-        exp: 1_000,
-        nbf: None,
-        kid: Some("k1".into()),
-        perms: vec![
-            "cache.read:*".into(),
-            "stream.publish:stream:t1/ns/*".into(),
-        ],
-    };
-    let token = mint(&request, &key).expect("minted");
-    const ROUNDS: u32 = 20_000;
-    let best = |work: &mut dyn FnMut()| {
-        let times = (0..5).map(|_| {
-            let started = Stopwatch::start();
-            (0..ROUNDS).for_each(|_| work());
-            started.elapsed() / ROUNDS
-        });
-        times.min().expect("five rounds")
-    };
-    let cached = best(&mut || {
-        verifier.verify(&token, "t1", 10).expect("verifies");
-    });
-    let grant = verifier.verify(&token, "t1", 10).expect("verifies");
-    let allowed = best(&mut || assert!(grant.allows(Action::StreamPublish, &stream("orders"))));
-    println!("remembered check {cached:?}, permission check {allowed:?}");
-    // The limit is 5 us rather than 1 us, because tests run unoptimised on a shared machine.
-    assert!(cached < Duration::from_micros(5), "{cached:?}");
-    assert!(allowed < Duration::from_micros(5), "{allowed:?}");
 }

@@ -7,7 +7,6 @@ mod catalog_allocation;
 mod catalog_file;
 mod catalog_placement;
 mod catalog_reload;
-mod cpu_time;
 mod mutation_cases;
 mod proto_cache;
 mod proto_client_session;

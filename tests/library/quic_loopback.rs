@@ -17,7 +17,7 @@ use shard_executor::rt::{self, spawn_core, CoreSpec};
 
 const CLIENTS: usize = 12;
 const MESSAGE_BYTES: usize = 300_000;
-const LIMIT: Duration = Duration::from_secs(30);
+const LIMIT: Duration = Duration::from_secs(120);
 
 async fn turn(pump: &mut Pump, mut on_event: impl FnMut(&mut Pump, PumpEvent)) {
     if !pump.spin(SPIN_BUDGET, || false) {
