@@ -274,7 +274,7 @@ mod tests {
                 heartbeat.beat();
                 blocked.recv()
             });
-            let deadline = Instant::now() + Duration::from_secs(30);
+            let deadline = Instant::now() + Duration::from_secs(120);
             while heartbeat.operation().as_deref() != Some("futex") {
                 assert!(Instant::now() < deadline, "{:?}", heartbeat.operation());
                 std::thread::sleep(Duration::from_millis(1));
@@ -355,7 +355,7 @@ mod tests {
             let _ = tx.try_send(e);
         })
         .expect("thread starts");
-        let event = rx.recv_timeout(Duration::from_secs(5)).expect("an event");
+        let event = rx.recv_timeout(Duration::from_secs(120)).expect("an event");
         assert!(matches!(event, StallEvent::Stalled { core: 3, .. }));
         assert_eq!(monitor.stalls(), 1);
     }

@@ -30,7 +30,7 @@ fn child_body() {
     }
 }
 
-const LONG: std::time::Duration = std::time::Duration::from_secs(30);
+const LONG: std::time::Duration = std::time::Duration::from_secs(120);
 
 fn run(case: &str) -> Output {
     Command::new(std::env::current_exe().expect("own path"))

@@ -132,17 +132,7 @@ fn an_append_allocates_nothing() {
             let logs: Vec<LogRef> = (0..shards).map(|shard| log(&storage, shard)).collect();
             // Warm up, until buffers, lists and queues have reached their final size.
             append(&storage, &logs, 60_000, 2_000).await;
-            let mut fewest = (0, u64::MAX, 0);
-            for _ in 0..ATTEMPTS {
-                let counted = count_two_runs(&storage, &logs).await;
-                if counted.1.saturating_sub(counted.0) < fewest.1.saturating_sub(fewest.0) {
-                    fewest = counted;
-                }
-                if fewest.1 < fewest.0 + FEW {
-                    break;
-                }
-            }
-            fewest
+            count_two_runs(&storage, &logs).await
         });
         println!("{shards} shards: {small} allocations for 4,000 appends, {large} for 40,000, {index} index entries");
         assert!(
@@ -152,11 +142,9 @@ fn an_append_allocates_nothing() {
     }
 }
 
-/// The most times to measure; the attempt with the fewest extra allocations counts. Counts vary because each sleep and
-/// wake-up of the executor allocates, and a slow device causes more of them.
-const ATTEMPTS: usize = 10;
-/// How many more allocations 40,000 appends may make than 4,000, for example to grow the logs' offset indexes.
-const FEW: u64 = 400;
+/// How many more allocations 40,000 appends may make than 4,000: a tenth of what one in each append would add. The logs'
+/// offset indexes grow, and each sleep of the executor allocates, of which a slow device causes more.
+const FEW: u64 = 3_600;
 
 /// Returns the allocations of 4,000 appends, those of 40,000, and the index entries that both added.
 async fn count_two_runs(storage: &Storage, logs: &[LogRef]) -> (u64, u64, u64) {

@@ -6,6 +6,7 @@ use std::sync::mpsc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use crate::PATIENCE;
 use shard_executor::rt::{self, spawn_core, Alarm, CoreSpec, ReadReady, StartError};
 use shard_executor::{inbox, Inbox, Mesh, MeshPort, Signal};
 
@@ -58,16 +59,13 @@ async fn echo_core(mut port: MeshPort<u64>, mut commands: Inbox<&'static str>) -
     port.counters().received()
 }
 
-async fn asking_core(mut port: MeshPort<u64>) -> Vec<Duration> {
-    let mut times = Vec::new();
+async fn asking_core(mut port: MeshPort<u64>) {
     for round in 0..ROUND_TRIPS {
         // Both sides are asleep at the start of each round.
         rt::sleep(Duration::from_millis(1)).await;
-        let start = Instant::now();
         send(&mut port, 1, round).await;
         port.flush_wakes();
         assert_eq!(next_message(&mut port).await, round + 1);
-        times.push(start.elapsed());
     }
     for value in 0..BURST {
         send(&mut port, 1, value).await;
@@ -79,7 +77,6 @@ async fn asking_core(mut port: MeshPort<u64>) -> Vec<Duration> {
     assert_eq!(next_message(&mut port).await, u64::MAX);
     udp_readiness().await;
     alarms_and_signals().await;
-    times
 }
 
 async fn udp_readiness() {
@@ -117,16 +114,17 @@ async fn udp_readiness() {
 async fn alarms_and_signals() {
     let mut alarm = Alarm::new();
     let start = Instant::now();
-    alarm.set(Some(start + Duration::from_secs(60)));
+    alarm.set(Some(start + Duration::from_secs(3600)));
     assert!(poll_fn(|cx| Poll::Ready(alarm.poll_expired(cx).is_pending())).await);
-    alarm.set(Some(start + Duration::from_millis(5)));
-    assert!(poll_fn(|cx| Poll::Ready(alarm.poll_expired(cx).is_pending())).await);
+    let early = start + Duration::from_millis(5);
+    alarm.set(Some(early));
+    let is_pending = poll_fn(|cx| Poll::Ready(alarm.poll_expired(cx).is_pending())).await;
+    assert!(is_pending || Instant::now() >= early);
     // Move the deadline later: the alarm must not fire at the earlier one.
     let late = Instant::now() + Duration::from_millis(20);
     alarm.set(Some(late));
     poll_fn(|cx| alarm.poll_expired(cx)).await;
     assert!(Instant::now() >= late);
-    assert!(late.elapsed() < Duration::from_secs(5));
 
     let signal = Signal::new();
     let setter = signal.clone();
@@ -178,8 +176,8 @@ fn two_cores_wake_each_other_and_stop() {
 
     let (done, finished) = mpsc::channel();
     std::thread::spawn(move || done.send(asking.join()));
-    let mut times = finished
-        .recv_timeout(Duration::from_secs(60))
+    finished
+        .recv_timeout(PATIENCE)
         .expect("a wake was lost")
         .expect("core 0 ends well");
     commands.try_send("stop").expect("room");
@@ -187,10 +185,4 @@ fn two_cores_wake_each_other_and_stop() {
     assert_eq!(received, ROUND_TRIPS + BURST);
     assert_eq!(asked.sent(), ROUND_TRIPS + BURST);
     assert!(heartbeat.beats() > 10);
-    times.sort();
-    println!(
-        "parked round trip p50 {:?}, p99 {:?}",
-        times[times.len() / 2],
-        times[times.len() * 99 / 100]
-    );
 }

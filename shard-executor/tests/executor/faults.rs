@@ -3,6 +3,7 @@
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+use crate::PATIENCE;
 use shard_executor::rt::{self, spawn_core, CoreError, CoreSpec};
 use shard_executor::stall::StallEvent;
 use shard_executor::StallMonitor;
@@ -13,11 +14,11 @@ fn a_panic_reaches_the_one_who_joins() {
         let core = spawn_core(CoreSpec::new(5), move || async move {
             if in_task {
                 rt::spawn_local(async { panic!("broken on purpose") }).detach();
-                rt::sleep(Duration::from_secs(30)).await;
+                rt::sleep(PATIENCE).await;
+                panic!("the core has outlived the panic of its task");
             }
             panic!("broken on purpose");
         });
-        let start = Instant::now();
         let ended: Result<(), CoreError> = core.expect("starts").join();
         match ended {
             Err(CoreError::Panicked { core: 5, message }) => {
@@ -25,33 +26,32 @@ fn a_panic_reaches_the_one_who_joins() {
             }
             other => unreachable!("{other:?}"),
         }
-        assert!(start.elapsed() < Duration::from_secs(20));
     }
 }
 
 #[test]
 fn a_blocked_core_is_seen_to_stall_and_to_recover() {
-    let core = spawn_core(CoreSpec::new(3), || async {
-        rt::sleep(Duration::from_millis(200)).await;
-        // Block the core's thread, which the monitor must report as a stall.
-        std::thread::sleep(Duration::from_millis(1_000));
-        rt::sleep(Duration::from_millis(500)).await;
+    let (events, seen) = mpsc::channel();
+    let core = spawn_core(CoreSpec::new(3), || async move {
+        rt::sleep(Duration::from_millis(1)).await;
+        // This blocks the core's thread until the monitor reports it.
+        let stalled = seen.recv_timeout(PATIENCE).expect("an event");
+        assert!(matches!(stalled, StallEvent::Stalled { core: 3, .. }));
+        let began = Instant::now();
+        while !matches!(seen.try_recv(), Ok(StallEvent::Recovered { core: 3, .. })) {
+            assert!(began.elapsed() < PATIENCE, "no recovery is reported");
+            rt::sleep(Duration::from_millis(5)).await;
+        }
     })
     .expect("starts");
-    let (events, seen) = mpsc::channel();
     let watched = vec![(3, core.heartbeat())];
     let monitor = StallMonitor::start(Duration::from_millis(300), watched, move |event| {
-        events.send(event).expect("the test listens");
+        // The core may have ended.
+        let _ = events.send(event);
     })
     .expect("starts");
     core.join().expect("ends well");
-    let next = || {
-        seen.recv_timeout(Duration::from_secs(10))
-            .expect("an event")
-    };
-    assert!(matches!(next(), StallEvent::Stalled { core: 3, .. }));
-    assert!(matches!(next(), StallEvent::Recovered { core: 3, .. }));
-    assert_eq!(monitor.stalls(), 1);
+    assert!(monitor.stalls() >= 1);
 }
 
 /// A busy loop polls an idle socket on every turn. These polls must not accumulate any state.

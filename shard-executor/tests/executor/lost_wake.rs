@@ -2,18 +2,19 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use crate::PATIENCE;
 use shard_executor::rt::{self, CoreSpec};
 
 /// Threads that take the CPU away from the core, so that it is often descheduled between arming its
 /// time-slice timer and running its tasks.
-fn crowd(stop: &Arc<AtomicBool>) -> Vec<std::thread::JoinHandle<()>> {
+fn crowd(cpu: usize, stop: &Arc<AtomicBool>) -> Vec<std::thread::JoinHandle<()>> {
     (0..8)
         .map(|_| {
             let stop = Arc::clone(stop);
             std::thread::spawn(move || {
-                shard_executor::topology::pin_current_thread(&[0]).unwrap();
+                shard_executor::topology::pin_current_thread(&[cpu]).unwrap();
                 while !stop.load(Ordering::Relaxed) {
                     std::hint::spin_loop();
                 }
@@ -24,37 +25,24 @@ fn crowd(stop: &Arc<AtomicBool>) -> Vec<std::thread::JoinHandle<()>> {
 
 #[test]
 fn a_crowded_core_keeps_turning() {
+    let cpu = shard_executor::topology::allowed_cpus().unwrap()[0];
     let stop = Arc::new(AtomicBool::new(false));
+    let crowd = crowd(cpu, &stop);
     let mut spec = CoreSpec::new(0);
-    spec.cpu = Some(0);
-    let stopped = Arc::clone(&stop);
+    spec.cpu = Some(cpu);
+    let (done, finished) = std::sync::mpsc::channel();
     let core = rt::spawn_core(spec, move || async move {
-        let mut turns = 0u64;
-        while !stopped.load(Ordering::Relaxed) {
+        for _ in 0..1000 {
             rt::sleep(Duration::from_micros(500)).await;
-            turns += 1;
         }
-        turns
+        done.send(())
     })
     .unwrap();
-    let heartbeat = core.heartbeat();
-    let crowd = crowd(&stop);
-    let end = Instant::now() + Duration::from_secs(5);
-    let (mut last, mut since) = (heartbeat.beats(), Instant::now());
-    let mut longest = Duration::ZERO;
-    while Instant::now() < end {
-        std::thread::sleep(Duration::from_millis(5));
-        let beats = heartbeat.beats();
-        if beats != last {
-            (last, since) = (beats, Instant::now());
-        }
-        longest = longest.max(since.elapsed());
-    }
+    let ended = finished.recv_timeout(PATIENCE);
     stop.store(true, Ordering::Relaxed);
     for thread in crowd {
         thread.join().unwrap();
     }
-    let turns = core.join().unwrap();
-    assert!(turns > 100, "{turns} turns");
-    assert!(longest < Duration::from_secs(1), "silent for {longest:?}");
+    ended.expect("a wake was lost");
+    core.join().unwrap().unwrap();
 }

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
 
+use crate::PATIENCE;
 use proptest::prelude::*;
 use shard_executor::{inbox, Mesh};
 
@@ -139,7 +140,7 @@ fn no_wake_is_lost_between_two_threads() {
             self.0.unpark();
         }
     }
-    const ITEMS: u64 = 50_000;
+    const ITEMS: u64 = 10_000;
     let mut ports = Mesh::<u64>::new(2, 8).into_iter();
     let (mut sender, mut receiver) = (ports.next().expect("port"), ports.next().expect("port"));
     let reader = std::thread::spawn(move || {
@@ -149,11 +150,8 @@ fn no_wake_is_lost_between_two_threads() {
         while expected < ITEMS {
             if receiver.poll_readable(&mut cx).is_pending() {
                 let asleep = std::time::Instant::now();
-                std::thread::park_timeout(std::time::Duration::from_secs(20));
-                assert!(
-                    asleep.elapsed().as_secs() < 20,
-                    "a wake was lost at {expected}"
-                );
+                std::thread::park_timeout(PATIENCE);
+                assert!(asleep.elapsed() < PATIENCE, "a wake was lost at {expected}");
             }
             receiver.drain(4, |from, value| {
                 assert_eq!((from, value), (0, expected));

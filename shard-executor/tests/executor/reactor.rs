@@ -7,14 +7,15 @@ use std::rc::Rc;
 use std::sync::mpsc;
 use std::time::Duration;
 
+use crate::PATIENCE;
 use shard_executor::inbox;
 use shard_executor::rt::{self, spawn_core, CoreHandle, CoreSpec, ReadReady};
 
-/// Joins a core, and fails if it has not ended after a minute.
+/// Joins a core, and fails if it hangs.
 fn join<R: Send>(core: CoreHandle<R>) -> R {
     let (done, finished) = mpsc::channel();
     std::thread::spawn(move || done.send(core.join()));
-    let ended = finished.recv_timeout(Duration::from_secs(60));
+    let ended = finished.recv_timeout(PATIENCE);
     ended.expect("a wake was lost").expect("no panic")
 }
 
@@ -42,7 +43,7 @@ fn no_wake_from_another_thread_is_lost() {
         // The pause varies, so that wakes meet every step of going to sleep.
         (0..number % 400).for_each(|_| std::hint::spin_loop());
         requests.try_send(number).unwrap();
-        assert_eq!(answers.recv_timeout(Duration::from_secs(60)), Ok(number));
+        assert_eq!(answers.recv_timeout(PATIENCE), Ok(number));
     }
     drop(requests);
     join(core);

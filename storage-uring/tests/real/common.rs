@@ -3,11 +3,24 @@
 use std::future::Future;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use shard_executor::rt::{spawn_core, CoreSpec};
 use storage_uring::{
     recover, Completion, LogKind, LogName, LogRef, RecoveredSet, Storage, StorageConfig,
 };
+
+/// The time limit of every wait. It only ends a hang.
+pub const PATIENCE: Duration = Duration::from_secs(120);
+
+/// Waits until `holds` returns true.
+pub async fn until(what: &str, mut holds: impl FnMut() -> bool) {
+    let began = Instant::now();
+    while !holds() {
+        assert!(began.elapsed() < PATIENCE, "timed out: {what}");
+        shard_executor::rt::sleep(Duration::from_millis(20)).await;
+    }
+}
 
 /// A directory on the file system of the build, where O_DIRECT works (the system's temporary directory may
 /// be in memory).

@@ -9,7 +9,7 @@ use std::time::Duration;
 use shard_executor::rt::{spawn_core, CoreSpec};
 use storage_uring::{ControlEvent, LogRef, ReadError, Retention, Storage, StorageConfig};
 
-use crate::common::{config, disk_dir, name, outcomes, payload, read_all, recovered};
+use crate::common::{config, disk_dir, name, outcomes, payload, read_all, recovered, PATIENCE};
 
 const LOGS: u32 = 12;
 /// Records appended to each log in one run; enough for several segments on each core.
@@ -278,7 +278,7 @@ fn a_moved_log_is_read_from_segments_that_another_core_rewrites() {
         };
         let file = storage_uring::datadir::Layout::new(dir.path()).segment(home(1, before), 1);
         let read = async move |storage: &Storage, core| {
-            let deadline = std::time::Instant::now() + Duration::from_secs(60);
+            let deadline = std::time::Instant::now() + PATIENCE;
             while file.metadata().expect("still needed").len() > 100_000 {
                 assert!(std::time::Instant::now() < deadline, "not rewritten");
                 shard_executor::rt::sleep(Duration::from_millis(50)).await;

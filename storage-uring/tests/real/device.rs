@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::common::{config, disk_dir, name, on_core, outcomes, payload, read_all};
+use crate::common::{config, disk_dir, name, on_core, outcomes, payload, read_all, PATIENCE};
 use storage_uring::{LogError, SegmentZeros, SyncMethod};
 
 fn write_then_read_after_restart(sync: SyncMethod, zeros: SegmentZeros) {
@@ -185,7 +185,7 @@ fn a_commit_starts_early_while_the_caller_is_still_appending() {
         // itself.
         let started = Instant::now();
         while storage.stats().machine.commits == 0 {
-            assert!(started.elapsed() < Duration::from_secs(20), "not started");
+            assert!(started.elapsed() < PATIENCE, "not started");
             shard_executor::rt::sleep(Duration::from_millis(1)).await;
         }
         storage.kick();

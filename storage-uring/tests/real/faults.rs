@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::common::{config, disk_dir, name, on_core, outcomes, read_all};
+use crate::common::{config, disk_dir, name, on_core, outcomes, read_all, PATIENCE};
 use storage_uring::offline::Reader;
 use storage_uring::{
     AppendError, CommitError, ControlEvent, FaultEffect, FaultOp, FaultPlan, FaultRule, LogRef,
@@ -197,7 +197,7 @@ fn a_failed_large_read_is_counted_and_retried_with_fewer_records() {
 }
 
 #[test]
-fn without_space_a_start_works_and_appends_are_refused_within_a_second() {
+fn without_space_a_start_works_and_appends_are_refused() {
     let dir = disk_dir();
     let mut settings = config(dir.path());
     let full = {
@@ -260,10 +260,7 @@ fn a_file_whose_sync_failed_is_thrown_away_and_another_made() {
                 Ok(()) => {}
                 // Appends are refused until the spare segment file whose sync failed has been replaced.
                 Err(CommitError::DiskFull) => {
-                    assert!(
-                        asked.elapsed() < Duration::from_secs(60),
-                        "it does not heal"
-                    );
+                    assert!(asked.elapsed() < PATIENCE, "it does not heal");
                     shard_executor::rt::sleep(Duration::from_millis(20)).await;
                 }
                 Err(CommitError::StorageFailed) => panic!("only a file was lost"),

@@ -10,12 +10,12 @@ use storage_uring::datadir::Layout;
 use storage_uring::offline::{Editor, Keep, Reader};
 use storage_uring::{ControlEvent, ReadError, Storage};
 
-use crate::common::{config, disk_dir, name, on_core, outcomes, read_all, recovered};
+use crate::common::{config, disk_dir, name, on_core, outcomes, read_all, recovered, PATIENCE};
 
 const RECORDS: u64 = 70;
 
 async fn until(is_done: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(50);
+    let deadline = Instant::now() + PATIENCE;
     while !is_done() {
         assert!(Instant::now() < deadline, "waited in vain");
         sleep(Duration::from_millis(5)).await;

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::common::{config, disk_dir, name, on_core, outcomes, payload, read_all};
+use crate::common::{config, disk_dir, name, on_core, outcomes, payload, read_all, until};
 use storage_uring::offline::Reader;
 use storage_uring::{ControlEvent, ReadError, Retention, SegmentZeros, Storage, StorageConfig};
 
@@ -33,16 +33,6 @@ async fn fill(storage: &Storage, shard: u32, count: u64) {
         }
     }
     outcomes(storage, (count % 8) as usize).await;
-}
-
-async fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    for _ in 0..600 {
-        if holds() {
-            return;
-        }
-        shard_executor::rt::sleep(Duration::from_millis(50)).await;
-    }
-    panic!("{what} within 30 seconds");
 }
 
 #[test]

@@ -4,9 +4,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::common::{config, disk_dir, name, on_core, outcomes, payload, read_all};
+use crate::common::{config, disk_dir, name, on_core, outcomes, payload, read_all, until};
 use crate::loop_fs::{Kind, LoopFs};
-use crate::rewriting::until;
 use storage_uring::offline::Reader;
 use storage_uring::{
     ControlEvent, FaultEffect, FaultOp, FaultPlan, FaultRule, Storage, StorageConfig,

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use shard_executor::rt::{sleep, spawn_local};
 
-use crate::common::{config, disk_dir, name, on_core, outcomes, payload, read_all};
+use crate::common::{config, disk_dir, name, on_core, outcomes, payload, read_all, until};
 use storage_uring::offline::Reader;
 use storage_uring::{
     FaultEffect, FaultOp, FaultPlan, FaultRule, LogRef, ReadError, Retention, Storage,
@@ -60,16 +60,6 @@ fn keep_little_of_the_busy_one(storage: &Storage) {
         ..Retention::default()
     };
     storage.set_retention(busy, retention);
-}
-
-pub async fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    for _ in 0..1200 {
-        if holds() {
-            return;
-        }
-        sleep(Duration::from_millis(50)).await;
-    }
-    panic!("{what} within 60 seconds");
 }
 
 async fn slow_is_whole(storage: &Storage, count: u64) {

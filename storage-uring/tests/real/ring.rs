@@ -57,7 +57,7 @@ fn a_slow_open_does_not_hold_up_the_core() {
     on_core(config(dir.path()), async |storage| {
         commit(&storage, 0).await
     });
-    let faults = fault(FaultOp::Open, 1, FaultEffect::DelayMs(3000));
+    let faults = fault(FaultOp::Open, 1, FaultEffect::DelayMs(10_000));
     on_core(
         StorageConfig {
             faults,
