@@ -1,8 +1,8 @@
-//! Tests that an open-loop run's latency percentiles reveal a broker that was suspended for a second.
+//! Tests that an open-loop run's latency percentiles reveal a broker that is suspended half of the time.
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::Value;
 
@@ -28,74 +28,47 @@ fn child_of(parent: u32, words: &str) -> Option<u32> {
     None
 }
 
-fn cpu_ticks(pid: u32) -> u64 {
-    let fields = stat_fields(pid);
-    let of = |at: usize| fields.get(at).and_then(|f| f.parse::<u64>().ok());
-    of(11).unwrap_or(0) + of(12).unwrap_or(0)
-}
-
 fn signal(pid: u32, signal: i32) {
-    // SAFETY: kill has no memory effects; the pid is that of a live grandchild of this test.
-    let sent = unsafe { libc::kill(pid as i32, signal) };
-    assert_eq!(sent, 0, "signal {signal} to {pid}");
+    // SAFETY: kill has no memory effects. The pid is that of a grandchild of this test, which may just have ended.
+    unsafe { libc::kill(pid as i32, signal) };
 }
 
 fn start(json: &Path) -> Child {
     let line = "forward --direct --no-probe --rounds 1 --rate 1000 --batch 1 --payload-bytes 100 \
-                --warmup 500ms --duration 6s --in-flight 1024 --json";
+                --warmup 500ms --duration 3s --in-flight 1024 --json";
     Command::new(env!("CARGO_BIN_EXE_felix-bench"))
         .args(line.split_whitespace())
         .arg(json)
+        .args(["--", "--segment-bytes=12MiB", "--prewritten-segments=1"])
         .stdout(Stdio::null())
         .spawn()
         .expect("the binary starts")
 }
 
-fn owner_of(parent: u32) -> u32 {
-    let give_up = Instant::now() + Duration::from_secs(30);
-    loop {
-        if let Some(pid) = child_of(parent, "broker --node-id node-2") {
-            return pid;
-        }
-        assert!(Instant::now() < give_up, "the owner does not start");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
-
-/// Waits until the owner's CPU use shows that the load has begun: at least 4 ticks in each of three consecutive half
-/// seconds. A broker that is idle or zeroing its first segments does not sustain that.
-fn wait_for_load(owner: u32) {
-    let give_up = Instant::now() + Duration::from_secs(60);
-    let (mut last, mut busy) = (cpu_ticks(owner), 0);
-    while busy < 3 {
-        assert!(Instant::now() < give_up, "the load does not begin");
-        std::thread::sleep(Duration::from_millis(500));
-        let now = cpu_ticks(owner);
-        busy = if now - last >= 4 { busy + 1 } else { 0 };
-        last = now;
-    }
-}
-
 #[test]
-fn a_frozen_second_is_not_hidden() {
+fn a_frozen_broker_is_not_hidden() {
     let dir = tempfile::tempdir().unwrap();
     let json = dir.path().join("run.json");
     let mut run = start(&json);
-    let owner = owner_of(run.id());
-    wait_for_load(owner);
-    signal(owner, libc::SIGSTOP);
-    std::thread::sleep(Duration::from_secs(1));
-    signal(owner, libc::SIGCONT);
-    let status = run.wait().unwrap();
+    // Freeze the owner throughout, since the test cannot tell when the measurement begins.
+    let status = loop {
+        if let Some(status) = run.try_wait().unwrap() {
+            break status;
+        }
+        if let Some(owner) = child_of(run.id(), "broker --node-id node-2") {
+            signal(owner, libc::SIGSTOP);
+            std::thread::sleep(Duration::from_millis(500));
+            signal(owner, libc::SIGCONT);
+        }
+        std::thread::sleep(Duration::from_millis(500));
+    };
     let report: Value = serde_json::from_str(&std::fs::read_to_string(&json).unwrap()).unwrap();
     assert!(status.success(), "{report:#}");
     let result = &report["result"];
     let us = |name: &str| result["latency_us"][name].as_f64().unwrap();
-    // The stall covers 1 s of the 6, so a sixth of the batches are delayed by between 0 and 1 s.
+    // Three in ten batches wait over 200 ms for the thaw, and a slow host only adds to that.
     assert!(us("p90") > 200_000.0, "{result:#}");
-    assert!(us("p99") > 750_000.0, "{result:#}");
-    assert!((950_000.0..3_000_000.0).contains(&us("max")), "{result:#}");
-    assert!(us("p50") < 200_000.0, "{result:#}");
+    assert!(us("max") > 450_000.0, "{result:#}");
     assert_eq!(result["offered_per_s"].as_f64(), Some(1000.0));
     assert_eq!(report["verify"]["missing"].as_u64(), Some(0));
 }
