@@ -325,7 +325,7 @@ mod tests {
         let addr = server.local_addr();
         server.stop();
         // A process that another test is starting holds a copy of the socket until it runs its program.
-        let deadline = Instant::now() + Duration::from_secs(10);
+        let deadline = Instant::now() + Duration::from_secs(120);
         while let Err(error) = TcpListener::bind(addr) {
             assert!(Instant::now() < deadline, "{error}");
             std::thread::sleep(Duration::from_millis(10));

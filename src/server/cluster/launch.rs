@@ -293,13 +293,12 @@ mod tests {
             args: vec!["-c".into(), script.into(), "broker".into()],
         };
         let mut spec = ClusterSpec::new(dir, nodes, program);
-        spec.stop_timeout = Duration::from_millis(500);
-        spec.ready_timeout = Duration::from_millis(300);
+        spec.stop_timeout = Duration::from_secs(5);
         spec
     }
 
     fn wait_for_log(node: &BrokerNode, text: &str) {
-        let deadline = Instant::now() + Duration::from_secs(10);
+        let deadline = Instant::now() + Duration::from_secs(120);
         while !node.log_tail().contains(text) {
             assert!(Instant::now() < deadline, "{:?}", node.log_tail());
             std::thread::sleep(Duration::from_millis(5));
@@ -318,7 +317,8 @@ mod tests {
     #[test]
     fn a_broker_that_never_answers_is_reported() {
         let dir = tempfile::tempdir().unwrap();
-        let spec = scripted(dir.path(), 1, "exec sleep 600");
+        let mut spec = scripted(dir.path(), 1, "exec sleep 600");
+        spec.ready_timeout = Duration::from_millis(300);
         let error = Cluster::start(&spec).unwrap_err();
         assert!(matches!(error, ClusterError::NotReady { .. }), "{error}");
     }

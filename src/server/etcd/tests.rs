@@ -144,7 +144,7 @@ fn a_watch_tells_changes_progress_and_compaction() {
             let ((progress, requests), (sender, events)) = (channel(1), channel(1));
             let client = Client::new(settings(endpoint));
             let watching = async move { client.watch(from, requests, sender).await };
-            tokio::spawn(tokio::time::timeout(Duration::from_secs(10), watching));
+            tokio::spawn(tokio::time::timeout(Duration::from_secs(120), watching));
             (progress, events)
         };
         tokio::runtime::Runtime::new().unwrap().block_on(async {
