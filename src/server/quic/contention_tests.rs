@@ -1,16 +1,75 @@
 //! Tests of links and sockets that many senders share, between two `Pump`s (QUIC drivers) on loopback. The clock
 //! advances only when a test runs a turn.
 
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::io::{self, IoSliceMut};
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
+
+use quinn_udp::{RecvMeta, Transmit};
 
 use super::probe::{client_tls, ProbeIdentity};
 use super::*;
 
-fn pump(server: Option<ServerSetup>) -> (Pump, EndpointId) {
+/// One end of a path that loses nothing and delivers batches whole, whatever the host's socket buffers and offloads.
+struct WireEnd {
+    side: usize,
+    /// By side: the batches that wait for it, each with the size of its datagrams.
+    inboxes: Rc<RefCell<[VecDeque<Batch>; 2]>>,
+}
+
+type Batch = (Vec<u8>, usize);
+
+fn wire_addr(side: usize) -> SocketAddr {
+    ([127, 0, 0, 1], 1 + side as u16).into()
+}
+
+impl DatagramIo for WireEnd {
+    fn send(&mut self, transmit: &Transmit<'_>) -> io::Result<()> {
+        let stride = transmit.segment_size.unwrap_or(transmit.contents.len());
+        self.inboxes.borrow_mut()[1 - self.side].push_back((transmit.contents.to_vec(), stride));
+        Ok(())
+    }
+
+    fn recv(&mut self, buffers: &mut [IoSliceMut<'_>], meta: &mut [RecvMeta]) -> io::Result<usize> {
+        let inbox = &mut self.inboxes.borrow_mut()[self.side];
+        let count = inbox.len().min(buffers.len());
+        for (at, (batch, stride)) in inbox.drain(..count).enumerate() {
+            buffers[at][..batch.len()].copy_from_slice(&batch);
+            (meta[at].addr, meta[at].len, meta[at].stride) =
+                (wire_addr(1 - self.side), batch.len(), stride);
+        }
+        match count {
+            0 => Err(io::ErrorKind::WouldBlock.into()),
+            _ => Ok(count),
+        }
+    }
+
+    fn poll_readable(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Pending
+    }
+
+    fn max_gso_segments(&self) -> usize {
+        64
+    }
+
+    fn may_fragment(&self) -> bool {
+        false
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        Ok(wire_addr(self.side))
+    }
+}
+
+fn pump(io: Box<dyn DatagramIo>, server: Option<ServerSetup>) -> (Pump, EndpointId) {
     let mut pump = Pump::new(PumpConfig::new(0, 1, SharedKeys::generate())).unwrap();
     let endpoint = pump.add_endpoint(EndpointSpec {
         role: 0,
-        io: Box::new(UdpIo::bind(([127, 0, 0, 1], 0).into()).unwrap()),
+        io,
         server,
         shared_port: false,
         max_connections: 100,
@@ -39,6 +98,10 @@ fn turn_until(
 
 /// Connects two pumps. Returns the client, the server, the client's connection id and the current test time.
 fn connect() -> (Pump, Pump, ConnId, Instant) {
+    connect_over(|_| Box::new(UdpIo::bind(([127, 0, 0, 1], 0).into()).unwrap()))
+}
+
+fn connect_over(io: impl Fn(usize) -> Box<dyn DatagramIo>) -> (Pump, Pump, ConnId, Instant) {
     let identity = ProbeIdentity::generate().unwrap();
     let transport = TransportSettings::peer_link().build().unwrap();
     let config = client_config(
@@ -46,8 +109,8 @@ fn connect() -> (Pump, Pump, ConnId, Instant) {
         transport.clone(),
     );
     let tls = ServerTls::Strict(identity.server_tls().unwrap());
-    let (mut server, listener) = pump(Some(ServerSetup { tls, transport }));
-    let ((mut client, endpoint), mut now) = (pump(None), Instant::now());
+    let (mut server, listener) = pump(io(0), Some(ServerSetup { tls, transport }));
+    let ((mut client, endpoint), mut now) = (pump(io(1), None), Instant::now());
     let addr = server.local_addr(listener).unwrap();
     let link = client
         .connect(endpoint, addr, "localhost", config.unwrap(), now)
@@ -108,4 +171,46 @@ fn a_small_frame_passes_a_large_one_that_fills_the_send_window() {
         }
     }
     panic!("the small frame did not arrive");
+}
+
+/// The bytes that a bulk transfer moves in 20 turns of one end, while the other end takes four turns for each.
+fn bytes_in_slow_turns(is_sender_slow: bool) -> usize {
+    let inboxes = Rc::default();
+    let (mut sender, mut receiver, conn, mut now) = connect_over(|side| {
+        let inboxes = Rc::clone(&inboxes);
+        Box::new(WireEnd { side, inboxes })
+    });
+    let stream = sender.open_bi(conn).unwrap();
+    sender.send(conn, stream, vec![7; 64 << 20].into()).unwrap();
+    let mut arrived = 0;
+    for turn in 0..400 {
+        now += Duration::from_micros(100);
+        // The first 80 turns of the slow end open the congestion window.
+        arrived *= usize::from(turn != 320);
+        for (pump, is_slow) in [
+            (&mut sender, is_sender_slow),
+            (&mut receiver, !is_sender_slow),
+        ] {
+            if is_slow && turn % 4 != 0 {
+                continue;
+            }
+            pump.poll_io(now);
+            while let Some(event) = pump.next_event() {
+                if let PumpEvent::Readable { conn, stream } = event {
+                    pump.read_each(conn, stream, usize::MAX, |it| arrived += it.len());
+                }
+            }
+            pump.flush(now);
+        }
+    }
+    arrived
+}
+
+#[test]
+fn a_turn_sends_more_on_one_connection_than_it_receives_of_a_flood() {
+    let [sent, received] = [true, false].map(bytes_in_slow_turns);
+    assert!(
+        received > 2 << 20 && sent > received * 3 / 2,
+        "{sent} and {received} bytes"
+    );
 }

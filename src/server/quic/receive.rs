@@ -20,7 +20,7 @@ use crate::proto::scheduler::IN_FLIGHT_BYTES;
 
 /// Most batches of coalesced (GRO) datagrams that one turn takes from a socket during a bulk transfer, so that they are
 /// still in the CPU cache when they are read.
-const BULK_BATCHES_PER_TURN: usize = 4;
+pub(super) const BULK_BATCHES_PER_TURN: usize = 4;
 /// A batch of this size is part of a bulk transfer.
 const BULK_BYTES: usize = 32 << 10;
 /// A packet of this size, QUIC's minimum MTU, suggests a bulk sender. Smaller packets get no ECN marks.

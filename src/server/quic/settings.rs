@@ -94,7 +94,8 @@ impl PumpConfig {
             keys,
             handshake_timeout: Duration::from_secs(10),
             receive_calls_per_turn: 2,
-            send_calls_per_turn: 4,
+            // More than a turn receives, or a subscriber or follower that lags could never gain on a flood.
+            send_calls_per_turn: 2 * super::receive::BULK_BATCHES_PER_TURN,
         }
     }
 }
