@@ -184,7 +184,7 @@ impl World {
         }
         let assignment = self.env.catalog.current(shard).clone();
         let node = *self.env.random.faults.pick(&assignment.replicas);
-        let core = shard % self.env.plan.cores;
+        let core = self.env.core_of(node, shard);
         let Some(at) = self
             .core_at(node, core)
             .filter(|_| self.paused[node].is_none())
@@ -240,7 +240,7 @@ impl World {
             return;
         }
         self.env.count_fault(Fault::DamagedCopy);
-        let journal = &mut journals[shard % self.env.plan.cores];
+        let journal = &mut journals[self.env.core_of(node, shard)];
         journal.damage(key);
         let held = journal.on_disk(key).map_or(0, LogImage::tail);
         let counted_for = if key.log.is_main() { held } else { 0 };
@@ -259,7 +259,7 @@ impl World {
         let Some((node, key, counted_for)) = self.mending.get(&shard).copied() else {
             return true;
         };
-        let journal = &self.nodes[node][shard % self.env.plan.cores].journal;
+        let journal = &self.nodes[node][self.env.core_of(node, shard)].journal;
         let tail = journal.on_disk(key).map_or(0, LogImage::tail);
         let is_mended = !journal.is_damaged(key) && tail >= counted_for;
         if is_mended {
@@ -272,7 +272,7 @@ impl World {
     /// offset), which the checker noted when it was emptied.
     pub(super) fn is_refilling(&self, shard: usize, node: usize) -> bool {
         let key = logs_of_shard(&self.env, shard)[0];
-        let tail = self.nodes[node][shard % self.env.plan.cores]
+        let tail = self.nodes[node][self.env.core_of(node, shard)]
             .journal
             .durable_tail(key);
         self.env.judge.refilled.get(&(node, key)) > Some(&tail)

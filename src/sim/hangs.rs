@@ -71,8 +71,11 @@ impl World {
 
     /// Hangs the broker's disk that holds the shard, and sometimes its other disks too.
     pub(super) fn hang(&mut self, node: usize, shard: usize) {
-        let (cores, is_whole) = (self.env.plan.cores, self.hangs.choices.chance(500));
-        for core in (0..cores).filter(|core| is_whole || *core == shard % cores) {
+        let (own, is_whole) = (
+            self.env.core_of(node, shard),
+            self.hangs.choices.chance(500),
+        );
+        for core in (0..self.env.cores(node)).filter(|core| is_whole || *core == own) {
             self.env
                 .note(|| format!("the disk of n{node}.{core} hangs"));
             self.hangs.held.entry((node, core)).or_default();
@@ -81,7 +84,7 @@ impl World {
     }
 
     pub(super) fn thaw(&mut self, node: usize) {
-        for core in 0..self.env.plan.cores {
+        for core in 0..self.env.cores(node) {
             for (at, input) in self.hangs.held.remove(&(node, core)).unwrap_or_default() {
                 self.env.to_core(0, at, input);
             }

@@ -98,7 +98,7 @@ impl World {
     }
 
     pub(super) fn images(&self, shard: usize, node: usize) -> Vec<LogImage> {
-        let journal = &self.nodes[node][shard % self.env.plan.cores].journal;
+        let journal = &self.nodes[node][self.env.core_of(node, shard)].journal;
         let image = |key: LogKey| journal.on_disk(key).cloned().unwrap_or_default();
         logs_of_shard(&self.env, shard)
             .into_iter()
@@ -145,7 +145,7 @@ impl World {
         let generation = self.env.catalog.current(shard).generation;
         for (key, image) in logs_of_shard(&self.env, shard).into_iter().zip(images) {
             self.env.judge.on_log_replaced(node, key, generation);
-            let journal = &mut self.nodes[node][shard % self.env.plan.cores].journal;
+            let journal = &mut self.nodes[node][self.env.core_of(node, shard)].journal;
             journal.replace(key, image);
         }
     }
@@ -172,7 +172,8 @@ impl World {
                 self.incidents.unsettled.remove(&shard);
             }
             let current = self.env.catalog.current(shard).clone();
-            let mut halts = self.nodes[current.leader][shard % self.env.plan.cores].halts(shard);
+            let mut halts =
+                self.nodes[current.leader][self.env.core_of(current.leader, shard)].halts(shard);
             halts.retain(|halt| halt.generation.0 == current.generation);
             if self.env.etcd.is_on {
                 // With etcd, brokers repair halted replicas themselves, unless a fault made a follower falsely claim
@@ -182,7 +183,7 @@ impl World {
             }
             let with = |reason| halts.iter().find(|halt| halt.reason == reason);
             let is_whole = |world: &Self, node: usize| {
-                let journal = &world.nodes[node][shard % world.env.plan.cores].journal;
+                let journal = &world.nodes[node][world.env.core_of(node, shard)].journal;
                 let keys = logs_of_shard(&world.env, shard);
                 !keys.iter().any(|key| journal.is_damaged(*key))
             };

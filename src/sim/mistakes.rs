@@ -59,7 +59,7 @@ impl World {
         if !is_followed {
             return;
         }
-        for core in 0..self.env.plan.cores {
+        for core in 0..self.env.cores(node) {
             if let Some(at) = self.core_at(node, core) {
                 self.env.to_core(1, at, CoreInput::View(version));
             }
@@ -115,7 +115,7 @@ impl World {
         );
         let accepted = |id: &ShardId| -> Option<Generation> {
             let at = self.env.catalog.index_of(id);
-            let owner = &self.nodes[node][at % self.env.plan.cores];
+            let owner = &self.nodes[node][self.env.core_of(node, at)];
             let logs = logs_of_shard(&self.env, at).into_iter();
             logs.map(|key| Generation(owner.journal.seen(key).accepted()))
                 .max()

@@ -155,7 +155,7 @@ impl World {
     /// Whether the shard's leader takes writes at the newest generation.
     pub fn leads_openly(&self, shard: usize) -> bool {
         let current = self.env.catalog.current(shard);
-        let owner = &self.nodes[current.leader][shard % self.env.plan.cores];
+        let owner = &self.nodes[current.leader][self.env.core_of(current.leader, shard)];
         self.is_up(current.leader) && owner.leads_openly(shard, current.generation)
     }
 
@@ -163,7 +163,7 @@ impl World {
     /// end offset.
     fn is_held_by_a_majority(&mut self, shard: usize, planned: &mut PlannedMove) -> bool {
         let leader = self.env.catalog.current(shard).leader;
-        let owner = &self.nodes[leader][shard % self.env.plan.cores];
+        let owner = &self.nodes[leader][self.env.core_of(leader, shard)];
         let log = self.env.catalog.shards[shard].main_log();
         let tail = owner.journal.seen(LogKey { shard, log }).tail();
         if planned.held.is_none() && planned.step == Step::Narrowed {
@@ -177,7 +177,7 @@ impl World {
     /// Whether every follower has caught up in every log. The commit offset does not cover companion logs.
     pub(super) fn is_caught_up(&self, shard: usize) -> bool {
         let leader = self.env.catalog.current(shard).leader;
-        let owner = &self.nodes[leader][shard % self.env.plan.cores];
+        let owner = &self.nodes[leader][self.env.core_of(leader, shard)];
         owner.lag(shard) == Some(0) && !owner.journal.has_completions()
     }
 
@@ -185,7 +185,7 @@ impl World {
     /// narrowed.
     fn judge_switch(&mut self, shard: usize, to: usize) {
         let generation = self.env.catalog.current(shard).generation + 1;
-        let journal = &self.nodes[to][shard % self.env.plan.cores].journal;
+        let journal = &self.nodes[to][self.env.core_of(to, shard)].journal;
         self.env.judge.on_switch(shard, (generation, to), journal);
         self.judge_promotion(shard, to);
     }

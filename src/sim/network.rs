@@ -127,7 +127,7 @@ pub struct Network {
     /// One-way latency, by sending and receiving node.
     latency_us: Vec<Vec<u64>>,
     /// Number of cores of each node. A random one of them accepts each connection.
-    cores: usize,
+    pub(super) cores: Vec<usize>,
 }
 
 impl Network {
@@ -139,7 +139,7 @@ impl Network {
             cut_until_us: vec![vec![0; nodes]; nodes],
             cut_since_us: vec![vec![0; nodes]; nodes],
             latency_us,
-            cores,
+            cores: vec![cores; nodes],
         }
     }
 
@@ -203,9 +203,9 @@ impl Env {
         (base + jitter) * slow
     }
 
-    /// Opens a connection to a random core of broker `to`, as a real kernel may steer it to any core.
+    /// Opens a connection to a random core of broker `to`, as an older release takes it on any core.
     pub fn dial(&mut self, from: CoreAt, to: usize) -> ConnId {
-        let cores = self.network.cores;
+        let cores = self.cores(to);
         let target = CoreAt {
             node: to,
             core: self.random.network.index(cores),

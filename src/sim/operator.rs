@@ -181,7 +181,7 @@ impl World {
     pub fn judge_promotion(&mut self, shard: usize, leader: usize) {
         let log = self.env.catalog.shards[shard].main_log();
         let key = LogKey { shard, log };
-        let journal = &self.nodes[leader][shard % self.env.plan.cores].journal;
+        let journal = &self.nodes[leader][self.env.core_of(leader, shard)].journal;
         self.env
             .judge
             .holds_committed(35, leader, key, journal.on_disk(key));

@@ -48,7 +48,7 @@ impl Rot {
 
 impl World {
     fn disk_of(&self, node: usize, key: LogKey) -> &Journal {
-        &self.nodes[node][key.shard % self.env.plan.cores].journal
+        &self.nodes[node][self.env.core_of(node, key.shard)].journal
     }
 
     fn record_on(&self, node: usize, key: LogKey, offset: u64) -> Option<&Bytes> {
@@ -125,7 +125,7 @@ impl World {
         let current = self.env.catalog.current(shard);
         current.replicas.len() > 1
             && !self.env.plan.legacy_nodes.contains(&true)
-            && self.nodes[current.leader][shard % self.env.plan.cores]
+            && self.nodes[current.leader][self.env.core_of(current.leader, shard)]
                 .halts(shard)
                 .is_empty()
             && self.leads_openly(shard)

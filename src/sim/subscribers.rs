@@ -95,7 +95,8 @@ impl World {
             true => choices.index(env.plan.nodes),
             false => env.catalog.current(shard).leader,
         };
-        let owner = &self.nodes[node][shard % env.plan.cores];
+        let owner = &self.nodes[node][env.core_of(node, shard)];
+        let (cores, choices) = (env.cores(node), &mut env.random.subscribers);
         let anywhere = choices.below(owner.journal.durable_tail(stream_of(shard)) + 2);
         let fresh_start = *choices.pick(&[
             StartAt::Earliest,
@@ -103,7 +104,7 @@ impl World {
             StartAt::Offset(anywhere),
         ]);
         subscriber.next = subscriber.next.filter(|_| choices.chance(700));
-        let core = &mut self.nodes[node][choices.index(env.plan.cores)];
+        let core = &mut self.nodes[node][choices.index(cores)];
         if env.incarnation[node].is_some() {
             self.subscribers.connections += 1;
             let conn = self.subscribers.connections;
@@ -166,6 +167,7 @@ impl World {
     fn on_subscriber_frame(&mut self, who: Subscribed, frame: ToClient) {
         let is_leader =
             self.env.catalog.current(who.shard).leader == who.node && self.leads_openly(who.shard);
+        let core = self.env.core_of(who.node, who.shard);
         let (subscriber, judge) = (&mut self.subscribers.all[who.number], &mut self.env.judge);
         let (reason, resume) = match frame {
             ToClient::Events(batch) => {
@@ -175,7 +177,7 @@ impl World {
                     records: &batch.payloads[..],
                 };
                 subscriber.next = Some(handed.first + handed.records.len() as u64);
-                let journal = &self.nodes[who.node][who.shard % self.env.plan.cores].journal;
+                let journal = &self.nodes[who.node][core].journal;
                 return judge.on_handed(who, &handed, journal);
             }
             ToClient::Answer(Answer::EventStreamHello(_)) => return,
@@ -241,7 +243,7 @@ impl World {
     pub(super) fn subscribers_at_the_end(&mut self) {
         for (number, it) in self.subscribers.all.iter().enumerate() {
             let who = self.subscribed(number, self.env.catalog.current(it.shard).leader);
-            let owner = &self.nodes[who.node][it.shard % self.env.plan.cores];
+            let owner = &self.nodes[who.node][self.env.core_of(who.node, it.shard)];
             let is_there =
                 it.is_subscribed && it.connection.is_some_and(|(at, _)| at.node == who.node);
             let durable = owner.journal.durable_tail(stream_of(it.shard));

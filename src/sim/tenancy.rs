@@ -116,7 +116,8 @@ impl World {
     /// Sends requests for all shards through one core at once, so that their tenants compete for it.
     fn flood(&mut self) {
         let (choices, plan) = (&mut self.env.tenancy.choices, &self.env.plan);
-        let at = self.nodes[choices.index(plan.nodes)][choices.index(plan.cores)].at;
+        let cores = &self.nodes[choices.index(plan.nodes)];
+        let at = cores[choices.index(cores.len())].at;
         let shards = self.env.catalog.shards.len();
         let favourite = choices.index(shards);
         for _ in 0..choices.between(FLOOD / 2, FLOOD) {

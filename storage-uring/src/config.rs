@@ -37,7 +37,8 @@ pub struct StorageConfig {
     pub dir: PathBuf,
     /// The number of the core that this storage belongs to, below `core_count`.
     pub core_index: u16,
-    /// Number of cores in this run. Which core owns a log must depend only on the log's name and this number.
+    /// Number of cores in this run. Which core owns a log must depend only on the log's name and this number,
+    /// unless the run has a [`Placement`](crate::Placement).
     pub core_count: u16,
     /// Size of a segment file: a multiple of 4096 from 256 KiB to 2 GiB.
     pub segment_bytes: u64,

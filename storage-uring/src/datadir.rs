@@ -441,10 +441,21 @@ pub struct DataDir {
     pub meta: Meta,
     /// The cores that the `meta` file currently records.
     noted: Mutex<CoreSet>,
+    /// The id of this run's [`Placement`](crate::Placement), if it has one.
+    pub(crate) placement: std::sync::OnceLock<u16>,
     _lock: FileLock,
 }
 
 impl DataDir {
+    /// What segment headers record of a run with `core_count` cores. It is 0 where no data core writes.
+    pub(crate) fn placement_id(&self, core_count: u16) -> u16 {
+        *self
+            .placement
+            .get()
+            .filter(|_| core_count > 0)
+            .unwrap_or(&core_count)
+    }
+
     /// Creates the directory if need be, locks it, and raises the boot epoch.
     pub fn open(dir: &Path) -> Result<Self, StorageError> {
         let data_dir = Self::lock(dir)?;
@@ -476,6 +487,7 @@ impl DataDir {
             layout: layout.with_links_resolved()?,
             meta,
             noted: Mutex::new(meta.cores),
+            placement: Default::default(),
             _lock: lock,
         })
     }

@@ -130,7 +130,8 @@ pub use machine::{
 };
 pub use name::{LogId, LogKind, LogName};
 pub use recovery::{
-    recover, recover_with, ProgressView, RecoveredSet, RecoveryProgress, RecoveryReport,
+    placement::Placement, recover, recover_with, ProgressView, RecoveredSet, RecoveryProgress,
+    RecoveryReport,
 };
 #[cfg(feature = "runtime")]
 pub use shard_executor::Signal;

@@ -167,7 +167,6 @@ fn a_table_finds_everything_and_nothing_else() {
             entry.is_follower,
             !entry.is_local && entry.replicas.contains(&my_index)
         );
-        assert_eq!(entry.core, core_of(&entry.shard_id, 4));
         let found = table
             .shard(&entry.shard_id)
             .expect("found by its full name");
@@ -185,4 +184,36 @@ fn ten_thousand_shards_are_all_in_the_table() {
     let table = RouteTable::build(&big_catalog(1_250, 7), &me, 4);
     assert_eq!(table.shards().count(), 10_000);
     assert!((0..1_250).all(|n| table.stream("t1", "ns", &format!("s{n}")).is_some()));
+}
+
+#[test]
+fn a_file_gives_a_shard_the_same_core_on_all_brokers_and_spreads_them_evenly() {
+    for (streams, shards) in [(1, 256), (256, 1)] {
+        let catalog = big_catalog(streams, shards);
+        let tables = Vec::from_iter(
+            catalog
+                .nodes()
+                .iter()
+                .map(|it| RouteTable::build(&catalog, &it.node_id, 16)),
+        );
+        for table in &tables {
+            let counts = Vec::from_iter((0..16).map(|core| table.shards_on(core).count()));
+            assert!(
+                counts.iter().max().unwrap() * 16 * 4 <= counts.iter().sum::<usize>() * 5,
+                "{counts:?}"
+            );
+            assert!(table
+                .shards()
+                .all(|it| tables[0].shard(&it.shard_id).unwrap().core == it.core));
+        }
+    }
+}
+
+#[test]
+fn streams_at_the_end_of_a_file_move_no_shard_to_another_core() {
+    let me = NodeId::new("broker-1").expect("a name");
+    let [before, after] = [10, 15].map(|it| RouteTable::build(&big_catalog(it, 5), &me, 16));
+    assert!(before
+        .shards()
+        .all(|it| after.shard(&it.shard_id).unwrap().core == it.core));
 }

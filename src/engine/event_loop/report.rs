@@ -2,7 +2,6 @@
 
 use serde_json::{json, Value};
 
-use crate::catalog::core_of;
 use crate::event_loop::host::{Host, Network, Storage};
 use crate::ids::{ShardId, ShardKind};
 use crate::shared::lag::{CoreLag, FollowerLag};
@@ -145,7 +144,7 @@ impl<H: Host> EventLoop<H> {
 
     /// Null if this broker has no log of the shard.
     fn describe_log(&self, shard: &ShardId) -> Option<Value> {
-        (core_of(shard, self.cx.settings.cores).0 == self.cx.index).then(|| {
+        (self.cx.core_of(shard) == self.cx.index).then(|| {
             self.stored_state(shard).map_or(Value::Null, |log| {
                 json!({
                     "generation": log.accepted,

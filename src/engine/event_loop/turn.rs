@@ -17,7 +17,11 @@ impl<H: Host> EventLoop<H> {
         self.cx.open_kept_streams();
         self.cx.tick();
         match self.cx.is_on_etcd() {
-            true => self.on_catalog(&Arc::clone(self.cx.routes.catalog())),
+            true => {
+                // No part has seen a catalog yet, so every shard must count as changed.
+                self.cx.routes = Arc::new(self.cx.routes.emptied());
+                self.on_catalog(&Arc::clone(self.cx.routes.catalog()));
+            }
             false => {
                 self.reopen_damaged();
                 self.leader.lead_assigned(&mut self.cx);

@@ -7,6 +7,7 @@ mod inquiries;
 pub mod lag;
 mod notices;
 mod process;
+mod routing;
 mod snapshot;
 mod state;
 pub(crate) mod usage;

@@ -4,6 +4,7 @@
 
 mod assignments;
 mod changes;
+mod cores;
 mod declared;
 mod document;
 mod draft;
@@ -19,6 +20,7 @@ mod parse;
 pub mod pin;
 mod placement;
 pub mod policy;
+mod route_builder;
 mod routes;
 mod section;
 pub mod transition;
@@ -36,6 +38,7 @@ pub use model::{
 pub use parse::parse_catalog;
 pub use placement::{core_of, rank_nodes};
 pub use policy::{Quotas, TenantPolicy};
+pub use route_builder::{CorePins, RouteBuilder};
 pub use routes::{NameHasher, NameMap, NameSet, RouteTable, ShardRoute, StreamRoute};
 pub use section::{Located, Section};
 pub use transition::check_transition;

@@ -41,7 +41,7 @@ pub(super) fn rank(hash: u64, nodes: &[(u64, &NodeId)], count: usize) -> Vec<Nod
     scored.into_iter().map(|(_, _, index)| index).collect()
 }
 
-fn hash_of(shard: &ShardId) -> u64 {
+pub(super) fn hash_of(shard: &ShardId) -> u64 {
     shard_hash(shard.kind, shard.names(), shard.shard)
 }
 
@@ -59,8 +59,8 @@ pub fn rank_nodes(shard: &ShardId, nodes: &[NodeId], count: usize) -> Vec<NodeId
     rank(hash, &hashed, count)
 }
 
-/// The core of a broker with `cores` cores that owns `shard`. It stays the same for as long as
-/// the number of cores does.
+/// A core for `shard` by the hash of its name, which is its core on brokers up to release 0.2. Later brokers spread
+/// their shards evenly: see [`ShardRoute::core`](super::ShardRoute::core).
 pub fn core_of(shard: &ShardId, cores: u16) -> CoreId {
     // Mix the hash again, or the choice of the core would be correlated with that of the node.
     let hash = mix(hash_of(shard).rotate_left(32));

@@ -1,18 +1,20 @@
 //! The route table, in which a request looks up a stream's or cache's shards, and each shard's leader and core.
 //!
-//! Lookups do not allocate and hash each name once. One table serves a whole broker, but a core that clones its `Arc`s
-//! often should build its own table, to avoid contention on the reference counts.
+//! Lookups do not allocate and hash each name once. The cores of a broker share the routes, and a new table
+//! shares with the previous one the streams and caches that have not changed.
 
 use std::borrow::Borrow;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::hash::{BuildHasherDefault, Hash, Hasher};
 use std::sync::Arc;
 
 use crate::ids::{CoreId, Generation, NodeId, ShardId, ShardKind};
 use crate::wire::routing::Routing;
 
+use super::engine::key::Name;
+use super::engine::store::Revision;
 use super::model::{Catalog, Consistency, NodeIdx, NodeInfo, StreamRetention};
-use super::placement::core_of;
+use super::route_builder::{CorePins, RouteBuilder};
 
 /// One shard as this broker sees it.
 #[derive(Debug, Clone)]
@@ -34,7 +36,7 @@ pub struct ShardRoute {
 }
 
 /// The settings and the shards of one stream or cache.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct StreamRoute {
     /// How a key finds its shard.
     pub routing: Routing,
@@ -51,7 +53,7 @@ trait FullName {
     fn parts(&self) -> (ShardKind, [&str; 3]);
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct StoredName {
     /// Shard 0 of the stream. Its tenant, namespace and name serve as the lookup key, so no text is stored twice.
     first: Arc<ShardId>,
@@ -160,66 +162,154 @@ impl Hasher for NameHasher {
     }
 }
 
-/// A [`Catalog`] indexed for one broker's lookups.
-#[derive(Debug)]
+/// The routes of one stream or cache.
+#[derive(Debug, Clone)]
+pub(super) struct Entry {
+    pub route: StreamRoute,
+    /// With etcd: the revision of the last write to its keys.
+    pub revision: Revision,
+}
+
+#[derive(Debug, Default)]
+struct Index {
+    by_name: NameMap<StoredName, Arc<Entry>>,
+    /// For each core, the numbers of the shards of which it holds a replica.
+    by_core: Vec<Vec<(Arc<Entry>, Vec<u32>)>>,
+}
+
+/// A [`Catalog`] indexed for one broker's lookups. A clone shares the index.
+#[derive(Debug, Clone)]
 pub struct RouteTable {
     catalog: Arc<Catalog>,
     me: Option<NodeIdx>,
     cores: u16,
-    routes: NameMap<StoredName, StreamRoute>,
+    index: Arc<Index>,
+    /// With etcd: the shards that this broker leads and that are opening or moving, and whether they are moving.
+    pub(super) unsettled: Arc<NameMap<ShardId, bool>>,
 }
 
 impl RouteTable {
     /// Builds the table of the broker `me` with `cores` data cores. A broker the catalog does
     /// not name gets a table in which nothing is local.
     pub fn build(catalog: &Arc<Catalog>, me: &NodeId, cores: u16) -> Self {
-        let me = catalog.node_by_id(me.as_str());
-        let mut routes = HashMap::default();
-        routes.reserve(catalog.sharded().len());
-        for spec in catalog.sharded() {
-            let shards: Box<[ShardRoute]> = spec
-                .assignments
-                .iter()
-                .enumerate()
-                .map(|(shard, assignment)| {
-                    let shard_id = Arc::new(spec.shard_id(shard as u32));
-                    let leads = Some(assignment.leader()) == me;
-                    let is_local = leads && !catalog.withheld.contains(&shard_id);
-                    let holds = me.is_some_and(|me| assignment.replicas.contains(&me));
-                    ShardRoute {
-                        core: core_of(&shard_id, cores),
-                        shard_id,
-                        leader: assignment.leader(),
-                        is_local,
-                        is_follower: holds && !leads,
-                        generation: assignment.generation,
-                        replicas: Arc::clone(&assignment.replicas),
-                    }
-                })
-                .collect();
-            let Some(first) = shards.first() else {
-                continue;
-            };
-            let first = Arc::clone(&first.shard_id);
-            let route = StreamRoute {
-                routing: spec.routing,
-                consistency: spec.consistency,
-                retention: spec.retention,
-                shards,
-            };
-            routes.insert(StoredName { first }, route);
+        RouteBuilder::default().build(catalog, me, cores, &CorePins::default())
+    }
+
+    pub(super) fn of_entries(
+        catalog: &Arc<Catalog>,
+        me: Option<NodeIdx>,
+        cores: u16,
+        entries: impl Iterator<Item = Arc<Entry>>,
+    ) -> Self {
+        let mut index = Index::default();
+        index.by_core.resize(cores.max(1).into(), Vec::new());
+        for entry in entries {
+            let is_held = |it: &&ShardRoute| me.is_some_and(|me| it.replicas.contains(&me));
+            for shard in entry.route.shards.iter().filter(is_held) {
+                let (held, number) = (
+                    &mut index.by_core[usize::from(shard.core.0)],
+                    shard.shard_id.shard,
+                );
+                match held.last_mut().filter(|it| Arc::ptr_eq(&it.0, &entry)) {
+                    Some((_, numbers)) => numbers.push(number),
+                    None => held.push((Arc::clone(&entry), vec![number])),
+                }
+            }
+            if let Some(first) = entry.route.shards.first() {
+                let first = Arc::clone(&first.shard_id);
+                index.by_name.insert(StoredName { first }, entry);
+            }
         }
         Self {
             catalog: Arc::clone(catalog),
             me,
             cores,
-            routes,
+            index: Arc::new(index),
+            unsettled: Arc::default(),
         }
+    }
+
+    /// This table without the names in `hidden`, and with the shards in `withheld` not led.
+    #[doc(hidden)]
+    pub fn without(&self, hidden: &BTreeSet<&Name>, withheld: &[&ShardId]) -> Self {
+        if withheld.is_empty() && hidden.iter().all(|it| self.entry(&it.shard(0)).is_none()) {
+            return self.clone();
+        }
+        let mut by_name = self.index.by_name.clone();
+        for id in hidden.iter().map(|it| it.shard(0)) {
+            by_name.remove(&(id.kind, id.names()) as &dyn FullName);
+        }
+        for id in withheld {
+            let entry = by_name.get_mut(&(id.kind, id.names()) as &dyn FullName);
+            if let Some(route) =
+                entry.and_then(|it| Arc::make_mut(it).route.shards.get_mut(id.shard as usize))
+            {
+                route.is_local = false;
+            }
+        }
+        Self {
+            unsettled: Arc::clone(&self.unsettled),
+            ..Self::of_entries(&self.catalog, self.me, self.cores, by_name.into_values())
+        }
+    }
+
+    /// A table of the same catalog without any route.
+    #[doc(hidden)]
+    pub fn emptied(&self) -> Self {
+        Self::of_entries(&self.catalog, self.me, self.cores, std::iter::empty())
+    }
+
+    pub(super) fn entry(&self, id: &ShardId) -> Option<&Arc<Entry>> {
+        self.index
+            .by_name
+            .get(&(id.kind, id.names()) as &dyn FullName)
+    }
+
+    /// Whether it is known that nothing about the shard or its brokers differs from `earlier`.
+    #[doc(hidden)]
+    pub fn is_unchanged(&self, earlier: &Self, id: &ShardId) -> bool {
+        self.entry(id)
+            .zip(earlier.entry(id))
+            .is_some_and(|(a, b)| Arc::ptr_eq(a, b))
+    }
+
+    /// The shards of which `core` holds a replica.
+    #[doc(hidden)]
+    pub fn shards_on(&self, core: u16) -> impl Iterator<Item = &ShardRoute> {
+        self.changed_on(core, None)
+    }
+
+    /// The same, without those that are unchanged since `earlier`.
+    #[doc(hidden)]
+    pub fn changed_on<'a>(
+        &'a self,
+        core: u16,
+        earlier: Option<&'a Self>,
+    ) -> impl Iterator<Item = &'a ShardRoute> {
+        let names = self.index.by_core[usize::from(core)].iter();
+        names
+            .map(|(entry, numbers)| (&entry.route.shards, numbers))
+            .filter(move |(shards, _)| {
+                !earlier.is_some_and(|it| self.is_unchanged(it, &shards[0].shard_id))
+            })
+            .flat_map(|(shards, numbers)| numbers.iter().map(|it| &shards[*it as usize]))
+    }
+
+    /// For a shard that this broker leads: `Some(true)` while it moves, and `Some(false)` if it had yet to open.
+    #[doc(hidden)]
+    pub fn unsettled(&self, id: &ShardId) -> Option<bool> {
+        self.unsettled.get(id).copied()
     }
 
     #[doc(hidden)]
     pub fn find(&self, kind: ShardKind, names: [&str; 3]) -> Option<&StreamRoute> {
-        self.routes.get(&(kind, names) as &dyn FullName)
+        Some(
+            &self
+                .index
+                .by_name
+                .get(&(kind, names) as &dyn FullName)?
+                .route,
+        )
     }
 
     /// The stream of that name.
@@ -245,7 +335,7 @@ impl RouteTable {
 
     /// Every shard with the stream or cache it belongs to, in no particular order.
     pub fn sharded_routes(&self) -> impl Iterator<Item = (&StreamRoute, &ShardRoute)> {
-        let routes = self.routes.values();
+        let routes = self.index.by_name.values().map(|it| &it.route);
         routes.flat_map(|stream| stream.shards.iter().map(move |shard| (stream, shard)))
     }
 
@@ -256,7 +346,7 @@ impl RouteTable {
 
     /// Every shard of every stream and cache, in no particular order.
     pub fn shards(&self) -> impl Iterator<Item = &ShardRoute> {
-        self.routes.values().flat_map(|route| route.shards.iter())
+        self.sharded_routes().map(|(_, shard)| shard)
     }
 
     /// The id and addresses of the node at `index`, which must come from this table.

@@ -4,11 +4,13 @@
 use std::sync::{mpsc, Arc};
 use std::time::{Duration, Instant};
 
-use storage_uring::{RecoveredSet, RecoveryProgress, StorageError};
+use storage_uring::{Placement, RecoveredSet, RecoveryProgress, StorageError};
 
 use super::serve::ServeError;
 use crate::admin::SharedState;
+use crate::catalog::Catalog;
 use crate::config::Config;
+use crate::event_loop::shard_of;
 
 /// How often readiness is told how far it is.
 const LOOK_PERIOD: Duration = Duration::from_millis(50);
@@ -62,6 +64,27 @@ pub(super) fn recover(
         "logs recovered"
     );
     Ok(recovered)
+}
+
+/// Gives each recovered log to its shard's core, and builds the first routes.
+pub(super) fn assign_logs(
+    config: &Config,
+    recovered: &RecoveredSet,
+    catalog: &Arc<Catalog>,
+    state: &SharedState,
+) {
+    let (cores, pins) = (config.executor.cores.count() as u16, &state.routing.pins);
+    let placement = Placement::new(cores, catalog.digest_of_cores(cores));
+    // Logs that were written under this placement stay. While etcd is away, the catalog may not know their shards yet.
+    for (log, core) in recovered.homes(placement) {
+        if let Some(shard) = shard_of(&log) {
+            pins.pin(&shard, core);
+        }
+    }
+    state.routing.routes(catalog, &config.node_id, cores);
+    recovered.assign_logs(placement, |log| {
+        shard_of(log).map_or(0, |it| pins.pin(&it, catalog.core_of_unrouted(&it, cores)))
+    });
 }
 
 pub(crate) fn storage_error(error: StorageError) -> ServeError {

@@ -20,7 +20,7 @@ use super::disk_watch::DiskWatch;
 use super::disks::Disks;
 use super::identity::{origin, CatalogKeeper};
 use super::member::Membership;
-use super::recover::recover;
+use super::recover::{assign_logs, recover};
 use super::resolver::Resolver;
 use super::signals::Signals;
 use super::{data_dir, secret, settings};
@@ -177,6 +177,7 @@ pub(super) struct WatchedDir {
 
 /// A broker whose cores run.
 pub(super) struct Broker {
+    pub(super) node_id: NodeId,
     pub(super) shutdown_deadline: Duration,
     pub(super) state: Arc<SharedState>,
     pub(super) admin: AdminServer,
@@ -254,6 +255,7 @@ impl Broker {
             let first = keeper.in_force();
             (CatalogSource::File(Box::new(keeper)), first)
         };
+        assign_logs(&config, &recovered, &in_force, &state);
         origin.store(&config.data_dir);
         (state.agreement.streams_outlive_tokens).get_or_init(|| config.streams_outlive_tokens);
         (state.agreement.busy_tenant_percent).get_or_init(|| config.busy_tenant_percent);
@@ -347,6 +349,7 @@ impl Broker {
         state.release_start();
         tracing::info!(node = %config.node_id, cores = core_count, client = %config.client_listen, internal = %config.internal_listen, admin = %config.admin_listen, "ready");
         Ok(Some(Self {
+            node_id: config.node_id.clone(),
             shutdown_deadline: config.shutdown_deadline,
             state,
             admin,

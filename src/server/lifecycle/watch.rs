@@ -47,6 +47,9 @@ impl Broker {
             CatalogSource::Etcd(membership) => return membership.poll(now),
         };
         if let Some(catalog) = changed {
+            self.state
+                .routing
+                .routes(&catalog, &self.node_id, self.senders.len() as u16);
             self.tell_all(|| Control::Catalog(Arc::clone(&catalog)));
         }
         Ok(())

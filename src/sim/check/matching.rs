@@ -57,7 +57,8 @@ impl World {
                 LogKey::new(shard, SimLog::Stream),
                 env.catalog.current(shard),
             );
-            let stamps = |node: usize| self.nodes[node][shard % env.plan.cores].journal.stamps(key);
+            let cores = Vec::from_iter((0..self.nodes.len()).map(|it| env.core_of(it, shard)));
+            let stamps = |node: usize| self.nodes[node][cores[node]].journal.stamps(key);
             let leaders = stamps(current.leader);
             for node in current.replicas.iter().filter(|it| **it != current.leader) {
                 for (offset, stamp) in stamps(*node) {

@@ -265,6 +265,14 @@ impl Core {
             metrics: Arc::clone(&metrics),
             state: SharedState::new(NodeInfo::default(), MetricsHub::new(Vec::new())),
         };
+        // A simulated disk holds the logs of one core, so no catalog may give a shard to another.
+        for (index, shard) in self.shards.iter().enumerate() {
+            setup
+                .state
+                .routing
+                .pins
+                .pin(shard, env.core_of(self.at.node, index) as u16);
+        }
         for (key, log) in self.journal.logs_on_disk() {
             env.judge.on_disk(self.at.node, *key, log);
             setup

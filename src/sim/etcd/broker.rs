@@ -242,7 +242,7 @@ impl World {
             Output::Progress => self.env.feed_watch(node, true),
             Output::Catalog(catalog) => self.publish_catalog(node, catalog),
             Output::Stored(id) => {
-                let core = self.env.catalog.index_of(&id.shard) % self.env.plan.cores;
+                let core = self.env.core_of(node, self.env.catalog.index_of(&id.shard));
                 self.tell_core(node, core, MemberMsg(None, Control::Stored(id)));
             }
             Output::Fatal(why) => panic!("n{node} ends: {why}"),
@@ -259,7 +259,7 @@ impl World {
             .range(..=view.revision)
             .next_back()
             .map(|it| *it.1);
-        for core in 0..self.env.plan.cores {
+        for core in 0..self.env.cores(node) {
             if let Some(version) = version.filter(|_| self.is_up(node)) {
                 self.write_during_change(node, core, version);
             }

@@ -303,7 +303,7 @@ impl World {
                 let node = node_index(&replica.node);
                 let is_spoiled = self.mending.get(&shard).is_some_and(|it| it.0 == node);
                 if env.catalog.needs_majority(shard) && env.has_disk(&replica) && !is_spoiled {
-                    let journal = &self.nodes[node][shard % env.plan.cores].journal;
+                    let journal = &self.nodes[node][env.core_of(node, shard)].journal;
                     env.judge
                         .holds_committed(49, node, key, journal.on_disk(key));
                     env.judge.holds_promised(node, shard, journal);
@@ -365,7 +365,7 @@ impl World {
         let mut all = (0..env.catalog.shards.len())
             .flat_map(|shard| (0..env.plan.nodes).map(move |node| (shard, node)));
         all.find(|&(shard, node)| {
-            let journal = &self.nodes[node][shard % env.plan.cores].journal;
+            let journal = &self.nodes[node][env.core_of(node, shard)].journal;
             let has_records =
                 |key: LogKey| journal.on_disk(key).is_some_and(|it| it.tail() > it.base);
             !env.state(shard).holders().any(|it| node_index(it) == node)

@@ -101,7 +101,7 @@ impl Env {
             cluster.limits.replace_after_s = *self.etcd.choices.pick(&[0, 2]);
             cluster.limits.return_after_s = *self.etcd.choices.pick(&[0, 0, 2]);
         }
-        let mut steps = import::steps(&self.catalog.parsed(0));
+        let mut steps = import::steps_with_slots(&self.catalog.parsed(0), &[]);
         steps.push(Step::put(&Key::Cluster, 0, &cluster));
         self.write_store(&steps);
         for shard in 0..self.catalog.shards.len() {

@@ -98,6 +98,11 @@ impl World {
         let catalog = first_catalog(&mut shape, &mut tenancy, nodes, plan.cores, is_on_etcd);
         let mut world = Self::stopped(seed, is_shown, plan, random, latency_us, catalog);
         world.env.tenancy = tenancy;
+        let mut hosts = Choices::new(seed, 53);
+        if hosts.chance(300) {
+            world.env.network.cores.fill_with(|| 1 + hosts.index(4));
+            world.env.judge.count("runs_with_drawn_cores", 1);
+        }
         world.env.draw_quotas();
         world.env.draw_ageing();
         world.env.draw_habits(seed);

@@ -10,7 +10,7 @@ use crate::network::IDLE_TIMEOUT_US;
 
 impl World {
     pub(super) fn make_cores(&mut self, node: usize, incarnation: u32, mut journals: Vec<Journal>) {
-        let cores = self.env.plan.cores;
+        let cores = self.env.cores(node);
         journals.resize_with(cores, Journal::default);
         let at = |core| CoreAt {
             node,
@@ -51,7 +51,7 @@ impl World {
     /// Sends the catalog version on the broker's disk to each of its cores.
     pub(super) fn read_file(&mut self, node: usize) {
         let version = self.files[node];
-        for core in 0..self.env.plan.cores {
+        for core in 0..self.env.cores(node) {
             self.write_during_change(node, core, version);
             let after_us = self.env.random.schedule.below(2 * self.env.plan.sync_us);
             self.env.to_core(

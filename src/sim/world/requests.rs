@@ -20,7 +20,7 @@ impl World {
         self.step_tenancy();
         let request = self.env.next_request(id);
         let node = self.env.random.workload.index(self.env.plan.nodes);
-        let core = self.env.random.workload.index(self.env.plan.cores);
+        let core = self.env.random.workload.index(self.nodes[node].len());
         if let Some(at) = self.core_at(node, core) {
             // Some clients pipeline publishes, whose order must then survive retries.
             let is_pipelined = self.env.random.workload.chance(100);
@@ -76,7 +76,9 @@ impl World {
     /// of its shards whose assignment changes, if `node` is the old or new leader.
     pub(crate) fn write_during_change(&mut self, node: usize, core: usize, version: usize) {
         let Core { at, view, .. } = self.nodes[node][core];
-        for shard in (core..self.env.catalog.shards.len()).step_by(self.env.plan.cores) {
+        let own =
+            (0..self.env.catalog.shards.len()).filter(|it| self.env.core_of(node, *it) == core);
+        for shard in Vec::from_iter(own) {
             let [old, new] =
                 [view.unwrap_or(version), version].map(|it| self.env.catalog.assignment(it, shard));
             let changes = old != new && (old.leader == node || new.leader == node);
@@ -100,7 +102,8 @@ impl World {
         }
         for _ in 0..self.env.random.workload.below(8) {
             let (choices, plan) = (&mut self.env.random.workload, &self.env.plan);
-            let at = self.nodes[choices.index(plan.nodes)][choices.index(plan.cores)].at;
+            let cores = &self.nodes[choices.index(plan.nodes)];
+            let at = cores[choices.index(cores.len())].at;
             let after_us = choices.below(within_us);
             self.send_extra(shard, at, after_us);
         }

@@ -100,9 +100,13 @@ impl Storage {
     }
 
     /// Names of the logs that recovery found, on any core. After the number of cores has changed, each core must open
-    /// the logs that it now owns: a log's segments cannot be freed until it is open.
+    /// the logs that it now owns: a log's segments cannot be freed until it is open. After
+    /// [`RecoveredSet::assign_logs`], only this core's are listed.
     pub fn recovered_logs(&self) -> Vec<LogName> {
-        self.shared.core.borrow().recovered.log_names()
+        let core = self.shared.core.borrow();
+        core.recovered
+            .assigned_to(core.config.core_index)
+            .unwrap_or_else(|| core.recovered.log_names())
     }
 
     /// The name and damage of each open log that recovery refused or in which a read found damage.

@@ -37,7 +37,8 @@ pub struct SegmentHeader {
     pub uuid: DataUuid,
     /// Number of the core whose directory holds the segment.
     pub core: u16,
-    /// Number of cores in the run that created the segment. A log moves to another core only if this number changes.
+    /// Number of cores in the run that created the segment, or the id of its [`Placement`](crate::Placement).
+    /// A log moves to another core only if this number changes.
     pub core_count: u16,
     /// Sequence within the core directory, from 1, never reused.
     pub seq: u64,

@@ -15,6 +15,7 @@ pub mod images;
 mod indexed;
 mod lost;
 mod moved;
+pub(crate) mod placement;
 mod progress;
 mod repair;
 mod resume;
@@ -137,6 +138,8 @@ pub struct RecoveredSet {
     pub(crate) releases: Mutex<crate::machine::moved::Releases>,
     blind_spots: Vec<BlindSpot>,
     logs: Mutex<HashMap<LogId, RecoveredLog>>,
+    /// The names of each core's logs, if the caller has assigned them.
+    assigned: std::sync::OnceLock<Vec<Vec<LogName>>>,
     segments: Mutex<HashMap<u16, CoreSegments>>,
     /// For logs that span several core directories, the bytes in each.
     held: Held,
@@ -254,6 +257,7 @@ pub(crate) fn recover_locked(
     let logs = merged.logs.into_iter();
     let logs = logs.map(|(id, (name, seed))| (id, RecoveredLog::new(name, seed)));
     Ok(Arc::new(RecoveredSet {
+        assigned: Default::default(),
         remnants: Mutex::new(moved::remnants(&merged.segments)),
         releases: Mutex::default(),
         data_dir,

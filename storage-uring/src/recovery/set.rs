@@ -54,8 +54,12 @@ impl RecoveredSet {
     }
 
     /// The logs that no core has taken yet and that were last written on `core` in a run with `core_count` cores. A log
-    /// changes cores only when the number of cores changes, so `core` still owns them.
+    /// changes cores only when the number of cores changes, so `core` still owns them. After
+    /// [`Self::assign_logs`], they are the logs that `core` was given.
     pub fn logs_at_home(&self, core: u16, core_count: u16) -> Vec<LogName> {
+        if let Some(assigned) = self.assigned_to(core) {
+            return assigned;
+        }
         let logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
         let at_home = logs
             .values()
@@ -74,6 +78,7 @@ impl RecoveredSet {
     /// The initial state of a log that recovery did not find: empty, and marked damaged if all its records may have
     /// been in a missing or unreadable part of a core log.
     pub(crate) fn unknown_seed(&self, core: u16, core_count: Option<u16>) -> LogSeed {
+        let core_count = core_count.map(|it| self.data_dir.placement_id(it));
         let concerns = |spot: &&BlindSpot| {
             spot.core == core || spot.core_count.is_none() || spot.core_count != core_count
         };
@@ -108,8 +113,9 @@ impl RecoveredSet {
     ) -> Option<super::accepted::Places> {
         let mut spots = self.blind_spots.iter().filter(|it| it.core == core);
         let logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_own = spots.all(|it| core_count == 1 || it.core_count == Some(core_count))
-            && logs.values().all(|log| log.seed.damage.is_none());
+        let is_own = spots.all(|it| {
+            core_count == 1 || it.core_count == Some(self.data_dir.placement_id(core_count))
+        }) && logs.values().all(|log| log.seed.damage.is_none());
         let mut segments = self.segments.lock().unwrap_or_else(PoisonError::into_inner);
         is_own.then(|| std::mem::take(&mut segments.entry(core).or_default().damaged))
     }

@@ -150,7 +150,7 @@ impl Worker {
         let header = SegmentHeader {
             uuid: self.config.data_dir.meta.uuid,
             core: self.config.core,
-            core_count: self.config.core_count,
+            core_count: self.config.data_dir.placement_id(self.config.core_count),
             seq,
             boot_epoch: self.config.data_dir.meta.boot_epoch,
             segment_bytes: self.config.segment_bytes,

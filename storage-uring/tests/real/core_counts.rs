@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shard_executor::rt::{spawn_core, CoreSpec};
-use storage_uring::{ControlEvent, LogRef, ReadError, Retention, Storage, StorageConfig};
+use storage_uring::{
+    ControlEvent, LogRef, Placement, ReadError, Retention, Storage, StorageConfig,
+};
 
 use crate::common::{config, disk_dir, name, outcomes, payload, read_all, recovered, PATIENCE};
 
@@ -47,7 +49,28 @@ where
     F: AsyncFn(&Storage, LogRef, u32) + Clone + Send + 'static,
     G: AsyncFn(&Storage, u16) + Clone + Send + 'static,
 {
+    start_placed(dir, cores, None, visit, after)
+}
+
+/// With `shift`, the run has a placement that gives each log the core so many after its usual one.
+fn start_placed<F, G>(
+    dir: &Path,
+    cores: u16,
+    shift: Option<u32>,
+    visit: F,
+    after: G,
+) -> BTreeMap<u32, Left>
+where
+    F: AsyncFn(&Storage, LogRef, u32) + Clone + Send + 'static,
+    G: AsyncFn(&Storage, u16) + Clone + Send + 'static,
+{
     let recovered = recovered(dir, 2);
+    let core_of = move |shard| home(shard + shift.unwrap_or(0), cores);
+    if let Some(shift) = shift {
+        recovered.assign_logs(Placement::new(cores, shift.into()), |log| {
+            core_of(log.shard)
+        });
+    }
     let report = recovered.report();
     let is_clean = report.cuts.is_empty() && report.damages.is_empty();
     assert!(is_clean && report.refused.is_empty(), "{report:?}");
@@ -65,7 +88,7 @@ where
         };
         let handle = spawn_core(spec, move || async move {
             let storage = Storage::open(settings, recovered).await.expect("opens");
-            let here = || (0..LOGS).filter(|shard| home(*shard, cores) == core);
+            let here = || (0..LOGS).filter(|shard| core_of(*shard) == core);
             let open = |shard| storage.open_log(&name(shard)).expect("opens");
             for shard in here() {
                 visit(&storage, open(shard), shard).await;
@@ -293,5 +316,28 @@ fn a_moved_log_is_read_from_segments_that_another_core_rewrites() {
             start(dir.path(), 3, assert_whole, async |_: &Storage, _| {}),
             left
         );
+    }
+}
+
+#[test]
+fn logs_move_with_the_placement_and_recovery_tells_placements_apart() {
+    let dir = disk_dir();
+    let visit = async |storage: &Storage, log, shard| {
+        assert_whole(storage, log, shard).await;
+        append(storage, log, shard, 5).await;
+    };
+    for (runs, shift) in (1..).zip([None, Some(1), Some(2), None]) {
+        let left = start_placed(dir.path(), 2, shift, visit, async |_: &Storage, _| {});
+        assert!(left.values().all(|it| it.tail == 5 * runs), "{left:?}");
+        let recovered = recovered(dir.path(), 2);
+        for other in [1, 2] {
+            let homes = (0..LOGS)
+                .filter(|_| shift == Some(other))
+                .map(|it| (name(it), home(it + other, 2)));
+            assert_eq!(
+                recovered.homes(Placement::new(2, other.into())),
+                Vec::from_iter(homes)
+            );
+        }
     }
 }

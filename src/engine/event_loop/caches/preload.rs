@@ -35,10 +35,7 @@ pub(super) struct Preloads {
 impl Caches {
     /// Lists the stored logs of the shards that the catalog has newly assigned to this core.
     pub(crate) fn plan_preloads(&mut self, cx: &Context<impl Host>) {
-        let routes = cx
-            .routes
-            .shards()
-            .filter(|it| it.is_local && it.core.0 == cx.index);
+        let routes = cx.routes.shards_on(cx.index).filter(|it| it.is_local);
         let shards = routes
             .map(|it| &it.shard_id)
             .filter(|it| it.kind == ShardKind::Cache);

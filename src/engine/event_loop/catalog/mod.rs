@@ -18,13 +18,10 @@ use super::replication::log_kind;
 use super::EventLoop;
 use crate::catalog::engine::key::{Key, Name};
 use crate::catalog::engine::view::View;
-use crate::catalog::{core_of, describe_changes, Catalog};
+use crate::catalog::{Catalog, RouteTable};
 use crate::ids::{Generation, ShardId};
 use crate::proto::replication::types::logs_of;
 use crate::proto::replication::ReplicateAnswer;
-
-/// Lines logged of one change of the catalog.
-const MAX_LOGGED_CHANGES: usize = 100;
 
 #[derive(Default)]
 pub(super) struct ReusedNames {
@@ -42,14 +39,10 @@ pub(super) struct ReusedNames {
 
 impl<H: Host> EventLoop<H> {
     pub(super) fn on_catalog(&mut self, catalog: &Arc<Catalog>) {
-        if self.cx.index == 0 {
-            let known = self.reused.whole.as_ref();
-            log_changes(known.unwrap_or(self.cx.routes.catalog()), catalog);
-        }
+        let routes = self.cx.routes_of(catalog);
         let Some(view) = catalog.view() else {
-            return self.apply_catalog(catalog);
+            return self.apply_routes(routes);
         };
-        log_accepted_losses(&self.cx, view);
         self.reused.fences.handle_view(view, &self.cx.me);
         let emptied = &self.reused.emptied_below;
         let is_known = |name: &Name| {
@@ -70,7 +63,7 @@ impl<H: Host> EventLoop<H> {
         let mut hidden: Vec<_> = removed
             .filter(|(name, (_, first))| emptied.get(name) != Some(first))
             .collect();
-        let mut is_placed = self.apply_without(catalog, view, hidden.iter().map(|it| it.0));
+        let mut is_placed = self.apply_without(&routes, view, hidden.iter().map(|it| it.0));
         let before = hidden.len();
         hidden.retain(|&(name, (shards, first))| {
             let logs = held_logs(&self.cx, name, shards).into_iter();
@@ -83,7 +76,7 @@ impl<H: Host> EventLoop<H> {
         });
         if hidden.len() < before {
             self.dispatch();
-            is_placed = self.apply_without(catalog, view, hidden.iter().map(|it| it.0));
+            is_placed = self.apply_without(&routes, view, hidden.iter().map(|it| it.0));
         }
         let is_fenced = self.reused.fences.confirm(&mut self.cx, view);
         self.reused.is_waiting = !(hidden.is_empty() && is_placed && is_fenced);
@@ -135,40 +128,37 @@ impl<H: Host> EventLoop<H> {
     /// Also holds back what peers have fenced, and shards that are being placed. True if there are no such shards.
     fn apply_without<'a>(
         &mut self,
-        catalog: &Arc<Catalog>,
+        routes: &RouteTable,
         view: &View,
         hidden: impl Iterator<Item = &'a Name>,
     ) -> bool {
         let mut hidden: BTreeSet<&Name> = hidden.collect();
         let fenced: Vec<_> = self.reused.fences.ahead_of(view).cloned().collect();
         hidden.extend(&fenced);
-        let me = self.cx.me.clone();
-        let unplaced: Vec<_> = catalog
+        let (me, core) = (self.cx.me.clone(), self.cx.index);
+        let unplaced: Vec<_> = routes
+            .catalog()
             .reused_shards(&me)
             .filter(|(shard, _)| !hidden.contains(&Name::of(shard)))
+            .filter(|(shard, _)| routes.shard(shard).is_some_and(|it| it.core.0 == core))
             .filter(|(shard, first)| !place_if_empty(&mut self.cx, shard, *first))
             .map(|(shard, _)| shard)
             .collect();
-        if hidden.is_empty() && unplaced.is_empty() {
-            self.apply_catalog(catalog);
-        } else {
-            let mut served = catalog.without(&hidden);
-            served.withhold(unplaced.iter().copied());
-            self.apply_catalog(&Arc::new(served));
-        }
+        self.apply_routes(routes.without(&hidden, &unplaced));
         unplaced.is_empty()
     }
 
-    fn apply_catalog(&mut self, catalog: &Arc<Catalog>) {
-        self.cx.handle_catalog(catalog);
+    fn apply_routes(&mut self, routes: RouteTable) {
+        let earlier = self.cx.handle_routes(routes);
         self.reopen_damaged();
         self.reused.unassigned.is_current = false;
         if self.cx.is_on_etcd() {
             self.leader
                 .note_followed(self.follower.leaving(&self.cx.routes));
         }
-        self.leader.handle_catalog(&mut self.cx, self.caches.logs());
-        self.follower.handle_catalog(&mut self.cx);
+        self.leader
+            .handle_catalog(&mut self.cx, &earlier, self.caches.logs());
+        self.follower.handle_catalog(&mut self.cx, &earlier);
         let cx = &mut self.leader.with(&mut self.cx);
         self.logs.handle_catalog(cx);
         self.caches.handle_catalog(cx);
@@ -180,9 +170,9 @@ impl<H: Host> EventLoop<H> {
 
 /// The logs that this core has of the name's first `shards` shards.
 fn held_logs(cx: &Context<impl Host>, name: &Name, shards: u32) -> Vec<LogRef> {
-    let shards = (0..shards).map(|number| name.shard(number));
-    shards
-        .filter(|shard| core_of(shard, cx.settings.cores).0 == cx.index)
+    let own = cx.state.routing.pins.shards_on(name, cx.index).into_iter();
+    own.filter(|number| *number < shards)
+        .map(|number| name.shard(number))
         .flat_map(|shard| {
             let kinds = logs_of(shard.kind).iter();
             kinds.map(move |&kind| log_name(&shard, log_kind(kind)))
@@ -194,9 +184,6 @@ fn held_logs(cx: &Context<impl Host>, name: &Name, shards: u32) -> Vec<LogRef> {
 
 /// True unless this core has to wait for the shard's main log to begin at `first`.
 fn place_if_empty(cx: &mut Context<impl Host>, shard: &ShardId, first: u64) -> bool {
-    if core_of(shard, cx.settings.cores).0 != cx.index {
-        return true;
-    }
     let name = log_name(shard, log_kind(logs_of(shard.kind)[0]));
     // Whoever uses a log that is unfit reports it.
     let log = cx.storage.open_log(&name).ok();
@@ -224,33 +211,4 @@ fn empty_if_older(cx: &mut Context<impl Host>, log: LogRef, first: Generation) -
         let _ = cx.write_event(log, ControlEvent::Place(0), Writer::Emptied);
     }
     is_settled && state.tail == 0
-}
-
-fn log_changes(old: &Arc<Catalog>, new: &Arc<Catalog>) {
-    if Arc::ptr_eq(old, new) {
-        return;
-    }
-    let (changes, revision) = (describe_changes(old, new), new.view().map(|it| it.revision));
-    for change in changes.iter().take(MAX_LOGGED_CHANGES) {
-        tracing::info!(revision, "catalog changed: {change}");
-    }
-    if let more @ 1.. = changes.len().saturating_sub(MAX_LOGGED_CHANGES) {
-        tracing::info!(revision, "catalog changed: and {more} more changes");
-    }
-}
-
-fn log_accepted_losses(cx: &Context<impl Host>, view: &View) {
-    let Some(old) = cx.routes.catalog().view().filter(|_| cx.index == 0) else {
-        return;
-    };
-    for (shard, state) in &view.shards {
-        let is_news = |at: &_| {
-            old.shards
-                .get(shard)
-                .is_some_and(|old| old.generation < *at)
-        };
-        if let Some(generation) = state.accepted_loss.filter(is_news) {
-            tracing::warn!(%shard, %generation, leader = %state.leader.node, "an operator chose a leader that may lack committed records; replicas that hold more are rebuilt");
-        }
-    }
 }

@@ -137,7 +137,11 @@ impl<H: Host> Stream<'_, H> {
         shard: &ShardRoute,
     ) -> Result<Option<Target>, Refusal> {
         self.check_reachable(shard)?;
-        if shard.is_local && router.forwards.is_unsettled(&shard.shard_id) {
+        if shard.is_local
+            && router
+                .forwards
+                .is_unsettled(&self.cx.routes, &shard.shard_id)
+        {
             let (node, generation) = (self.cx.me.clone(), shard.generation);
             return Ok(Some(Target { node, generation }));
         }

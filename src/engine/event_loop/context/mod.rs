@@ -99,7 +99,10 @@ impl<H: Host> Context<H> {
         let (settings, now) = (setup.settings, host.now());
         let outlive = setup.agreement.streams_outlive_tokens.get() == Some(&true);
         let busy_percent = setup.agreement.busy_tenant_percent.get().copied();
-        let routes = RouteTable::build(&setup.catalog, &settings.node_id, settings.cores);
+        let routes = setup
+            .state
+            .routing
+            .routes(&setup.catalog, &settings.node_id, settings.cores);
         let pace = setup.state.paces().get(usize::from(setup.index));
         Self {
             index: setup.index,
@@ -143,11 +146,40 @@ impl<H: Host> Context<H> {
         self.tick_agreement();
     }
 
-    pub(super) fn handle_catalog(&mut self, catalog: &Arc<Catalog>) {
-        self.routes = Arc::new(RouteTable::build(catalog, &self.me, self.settings.cores));
+    pub(super) fn routes_of(&self, catalog: &Arc<Catalog>) -> RouteTable {
+        self.state
+            .routing
+            .routes(catalog, &self.me, self.settings.cores)
+    }
+
+    /// Returns the routes that were in force before.
+    pub(super) fn handle_routes(&mut self, routes: RouteTable) -> Arc<RouteTable> {
+        let earlier = std::mem::replace(&mut self.routes, Arc::new(routes));
+        let catalog = self.routes.catalog();
         self.verifier.replace_keys(catalog);
         self.tenants.add(catalog);
-        self.reset_retention();
+        self.reset_retention(&earlier);
+        earlier
+    }
+
+    /// The core of any shard, also of one without a route.
+    pub(super) fn core_of(&self, shard: &ShardId) -> u16 {
+        let routed = self.routes.shard(shard).map(|it| it.core.0);
+        routed
+            .or_else(|| self.state.routing.pins.get(shard))
+            .unwrap_or_else(|| {
+                self.routes
+                    .catalog()
+                    .core_of_unrouted(shard, self.settings.cores)
+            })
+    }
+
+    /// The same for a shard whose logs may be opened, after which no catalog can give it another core.
+    pub(super) fn pin_core(&self, shard: &ShardId) -> u16 {
+        match self.routes.shard(shard) {
+            Some(route) => route.core.0,
+            None => self.state.routing.pins.pin(shard, self.core_of(shard)),
+        }
     }
 
     /// Whether the catalog names this broker as the shard's leader.

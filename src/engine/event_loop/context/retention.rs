@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use storage_uring::{LogKind, LogName, LogRef, Retention, Trim};
 
-use crate::catalog::core_of;
+use crate::catalog::RouteTable;
 use crate::event_loop::host::{Host, Storage};
 use crate::ids::{Namespace, ShardId, ShardKind, StreamName, TenantId};
 use crate::proto::agreement::{stream_key, Limits};
@@ -159,10 +159,12 @@ impl<H: Host> Context<H> {
     }
 
     /// The catalog changed roles or limits. Replication raises its bounds again afterwards.
-    pub(super) fn reset_retention(&mut self) {
-        self.open_routed_streams();
+    pub(super) fn reset_retention(&mut self, earlier: &RouteTable) {
+        self.open_routed_streams(Some(earlier));
         for (shard, log) in self.main_logs() {
-            self.apply_retention(shard, log);
+            if !self.routes.is_unchanged(earlier, shard) {
+                self.apply_retention(shard, log);
+            }
         }
     }
 
@@ -171,7 +173,7 @@ impl<H: Host> Context<H> {
         let index = self.index;
         // A log that no core has open keeps its segments, and the number of cores may have changed.
         for name in self.storage.recovered_logs() {
-            let is_here = |shard: &ShardId| core_of(shard, self.settings.cores).0 == index;
+            let is_here = |shard: &ShardId| self.pin_core(shard) == index;
             let Some(shard) = shard_of(&name).filter(is_here) else {
                 continue;
             };
@@ -184,18 +186,12 @@ impl<H: Host> Context<H> {
                 self.note_held(&Arc::new(shard), name.kind, log);
             }
         }
-        self.open_routed_streams();
+        self.open_routed_streams(None);
     }
 
-    fn open_routed_streams(&mut self) {
-        let routes = Arc::clone(&self.routes);
-        let index = self.index;
-        let held = routes.shards().filter(|route| {
-            let is_here = route.core.0 == index;
-            // Also what this broker may not lead yet, so that every held log has its bound.
-            is_here && routes.me().is_some_and(|me| route.replicas.contains(&me))
-        });
-        for route in held {
+    fn open_routed_streams(&mut self, earlier: Option<&RouteTable>) {
+        // Also what this broker may not lead yet, so that every held log has its bound.
+        for route in Arc::clone(&self.routes).changed_on(self.index, earlier) {
             let shard = &route.shard_id;
             let is_stream = shard.kind == ShardKind::Stream;
             if is_stream && self.storage.holds(&log_name(shard, LogKind::Stream)) {

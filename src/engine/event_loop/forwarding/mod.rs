@@ -21,7 +21,7 @@ use super::context::{
 use super::host::Host;
 use super::links::{ForwardEvent, LinkPlace, Links, Publish, Requester};
 use super::replication::Leader;
-use crate::catalog::{NameMap, NameSet, ShardRoute};
+use crate::catalog::{NameSet, RouteTable, ShardRoute};
 use crate::ids::{NodeId, ShardId};
 use crate::metrics::{self, CoreMetrics};
 use crate::proto::cache::CacheReply;
@@ -57,9 +57,8 @@ pub(super) struct Forwards {
     pending: Slots<Pending>,
     orders: ForwardOrders,
     finished: VecDeque<(ForwardWork, Outcome<PeerReply>)>,
-    /// Shards of this broker that are opening or moving, with the rounds of housekeeping left until
-    /// they count as settled; `None` while a move lasts.
-    unsettled: NameMap<ShardId, Option<u8>>,
+    /// Rounds of housekeeping until the shards that were opening at the last catalog count as open.
+    opening_rounds: u8,
     /// Owners that have refused kind 34 since the last housekeeping.
     unversioned: NameSet<NodeId>,
     /// One allocation serves the frame heads of many forwards.
@@ -127,8 +126,10 @@ impl Forwards {
     }
 
     /// Whether requests for this broker's own shard should be forwards too, which are tried again.
-    pub(super) fn is_unsettled(&self, shard: &ShardId) -> bool {
-        !self.unsettled.is_empty() && self.unsettled.contains_key(shard)
+    pub(super) fn is_unsettled(&self, routes: &RouteTable, shard: &ShardId) -> bool {
+        routes
+            .unsettled(shard)
+            .is_some_and(|is_moving| is_moving || self.opening_rounds > 0)
     }
 
     /// Serves the links, and sends or ends the forwards that need not be held any longer.
@@ -370,19 +371,7 @@ impl Forwards {
 
     /// Forwards that wait learn of a newer owner at once.
     pub(super) fn handle_catalog(&mut self, cx: &mut Context<impl Host>, links: &mut Links) {
-        if let Some(view) = cx.routes.catalog().view() {
-            self.unsettled.clear();
-            for (id, state) in view
-                .shards
-                .iter()
-                .filter(|(_, state)| state.leader.node == cx.me)
-            {
-                let is_moving = state.goal.is_some() || state.successor.is_some();
-                if is_moving || !state.is_open() {
-                    self.unsettled.insert(id.clone(), (!is_moving).then_some(3));
-                }
-            }
-        }
+        self.opening_rounds = 3;
         for id in self.pending.tokens() {
             let step = self.pending.get_mut(id).and_then(|pending| {
                 let owner = pending.current_owner(cx)?;
@@ -394,10 +383,7 @@ impl Forwards {
 
     pub(super) fn housekeep(&mut self) {
         self.unversioned.clear();
-        self.unsettled.retain(|_, rounds| {
-            *rounds = rounds.map(|left| left - 1);
-            *rounds != Some(0)
-        });
+        self.opening_rounds = self.opening_rounds.saturating_sub(1);
     }
 }
 

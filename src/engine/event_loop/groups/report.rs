@@ -62,9 +62,9 @@ impl Groups {
         lag: &mut CoreLag,
         mut each: impl FnMut(&Arc<ShardId>, &str, Option<u64>, u64),
     ) {
-        for route in Arc::clone(&cx.routes).shards() {
+        for route in Arc::clone(&cx.routes).shards_on(cx.index) {
             let shard = &route.shard_id;
-            if !route.is_local || route.core.0 != cx.index || shard.kind != ShardKind::Stream {
+            if !route.is_local || shard.kind != ShardKind::Stream {
                 continue;
             }
             let Some(log) = cx.find_main_log(shard) else {

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use super::stream::PeerStream;
 use crate::backup::BLOCK_BYTES;
-use crate::catalog::core_of;
 use crate::event_loop::context::{Request, Work};
 use crate::event_loop::host::{Host, Network};
 use crate::ids::{CorrelationId, Namespace, ShardId, ShardKind, StreamName, TenantId};
@@ -106,7 +105,11 @@ impl<H: Host> PeerStream<'_, H> {
             return self.refuse(KIND, correlation, (PeerCode::Malformed, "not a name"));
         };
 
-        let core = core_of(&id, self.cx.settings.cores).0;
+        let core = match work {
+            // A fence opens no new log, and needs no certificate.
+            Work::Fence => self.cx.core_of(&id),
+            _ => self.cx.pin_core(&id),
+        };
         let request = Request::new(Arc::new(id), shard.generation, work);
         self.submit((KIND, correlation, false), core, request, replication_bytes);
     }

@@ -22,8 +22,8 @@ impl<H: Host> EventLoop<H> {
         let routes = Arc::clone(&self.cx.routes);
         if self.cx.storage.unattributed_loss().is_some() {
             // At the start, a log that is missing may have been lost. Later it is new, and opening it records that.
-            for route in routes.shards() {
-                if route.core.0 == self.cx.index && (route.is_local || route.is_follower) {
+            for route in routes.shards_on(self.cx.index) {
+                if route.is_local || route.is_follower {
                     for log in logs_of(route.shard_id.kind) {
                         // A failure is reported as the shard's.
                         let _ = self.cx.open_log(&route.shard_id, log_kind(*log));

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use super::slots::CORE_SLOTS;
 use super::stall::DiskPace;
 use super::view::View;
 use crate::catalog::core_of;
@@ -78,6 +79,21 @@ impl Disks {
         self
     }
 
+    /// These disks as brokers of an older release must see them. They would look for a shard on the wrong core, so the
+    /// trouble of one core counts for all.
+    pub(super) fn on_every_core(mut self) -> Self {
+        for cores in [
+            &mut self.full_cores,
+            &mut self.slow_cores,
+            &mut self.stalled_cores,
+        ] {
+            if !cores.is_empty() {
+                cores.extend(0..self.cores);
+            }
+        }
+        self
+    }
+
     /// Recomputes these fields from the latest `CoreDisk` of each core.
     pub(super) fn update<'a>(&mut self, cores: impl Iterator<Item = &'a CoreDisk> + Clone) {
         let stored: u64 = cores.clone().map(|it| it.stored_bytes).sum();
@@ -119,7 +135,11 @@ impl View {
     fn is_on(&self, node: &NodeId, shard: &ShardId, cores: fn(&Disks) -> &BTreeSet<u16>) -> bool {
         self.live.get(node).is_some_and(|live| {
             let disks = &live.disks;
-            disks.cores > 0 && cores(disks).contains(&core_of(shard, disks.cores).0)
+            let core = || match self.lacking(CORE_SLOTS).any(|it| it == node) {
+                true => core_of(shard, disks.cores).0,
+                false => self.core_of(shard, disks.cores),
+            };
+            disks.cores > 0 && cores(disks).contains(&core())
         })
     }
 

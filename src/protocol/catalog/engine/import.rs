@@ -17,8 +17,16 @@ pub fn tenant_keys(keys: &[TenantKey]) -> Vec<PublicKey> {
     keys.iter().map(public).collect()
 }
 
+/// No broker has registered its cores yet. Slots for this number are even for its divisors, and nearly so for others.
+const ASSUMED_CORES: u16 = 16;
+
 /// The writes that create every key except `cluster`, with the file's placement and no in-sync replicas.
 pub fn steps(catalog: &Catalog) -> Vec<Step> {
+    steps_with_slots(catalog, &catalog.slots_of_file(ASSUMED_CORES))
+}
+
+/// The same with these core slots, by name and shard. Shards that are not listed get none.
+pub fn steps_with_slots(catalog: &Catalog, slots: &[Vec<u32>]) -> Vec<Step> {
     let mut steps = Vec::new();
     for info in catalog.nodes() {
         let node = Node {
@@ -41,18 +49,21 @@ pub fn steps(catalog: &Catalog) -> Vec<Step> {
         };
         steps.push(Step::put(&Key::Tenant(tenant.id.clone()), 0, &keys));
     }
-    for declared in catalog.sharded() {
+    for (at, declared) in catalog.sharded().iter().enumerate() {
         for (shard, assignment) in (0..).zip(&declared.assignments) {
             let id = |at: &NodeIdx| catalog.node(*at).node_id.clone();
             let leader = Replica {
                 node: id(&assignment.leader()),
                 storage: None,
             };
-            let state = ShardState::new(
+            let mut state = ShardState::new(
                 assignment.generation,
                 leader,
                 assignment.replicas.iter().map(id).collect(),
             );
+            if let Some(slot) = slots.get(at).and_then(|it| it.get(shard as usize)) {
+                state.set_slot(&declared.shard_id(shard), *slot);
+            }
             steps.push(Step::put(&Key::Shard(declared.shard_id(shard)), 0, &state));
         }
         let spec = Spec {

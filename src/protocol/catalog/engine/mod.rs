@@ -25,6 +25,8 @@ pub mod removal;
 mod routes;
 pub mod shard;
 #[doc(hidden)]
+pub mod slots;
+#[doc(hidden)]
 pub mod stall;
 pub mod store;
 pub mod values;

@@ -125,6 +125,7 @@ impl View {
         gone.generation = Generation(generation.0 + REMOVAL_MARGIN);
         gone.next_offset = (offset / OFFSETS_PER_USE + 1).saturating_mul(OFFSETS_PER_USE);
         gone.shards = gone.shards.max(spec.shards);
+        self.keep_slots(name, &mut gone);
         gone.fence = self.next_fence(name, spec).filter(|_| is_fenced);
         let key = Key::Gone(name.clone());
         let mut step = Step::delete(&Key::Spec(name.clone()), spec.revision)

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::disks::Disks;
 use super::dormant::{REMOVAL_GRACE, RESTORES};
 use super::removal::Fence;
+use super::slots::CORE_SLOTS;
 use super::store::Revision;
 use crate::catalog::{Consistency, Quotas, TenantPolicy};
 use crate::ids::{Generation, NodeId};
@@ -33,6 +34,7 @@ pub(crate) const FEATURES: &[&str] = &[
     IN_SYNC_REPLICAS,
     FENCES_REMOVALS,
     SHORT_LEASES,
+    CORE_SLOTS,
     TENANT_RESTRICTIONS,
     RESTORES,
     REMOVAL_GRACE,

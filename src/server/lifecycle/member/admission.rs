@@ -94,7 +94,7 @@ impl Admission {
             rack: own.rack.clone(),
             zone: own.zone.clone(),
             weight: own.weight,
-            ..Node::default()
+            ..Node::default().with_cores(config.executor.cores.count())
         })
     }
 

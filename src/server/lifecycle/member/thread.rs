@@ -17,7 +17,7 @@ use crate::catalog::engine::remembered::Remembered;
 use crate::catalog::engine::store::{Request, Response, Revision, StoreError, WatchEvent};
 use crate::catalog::engine::values::{Id, Node};
 use crate::catalog::engine::view::View;
-use crate::catalog::{core_of, Catalog};
+use crate::catalog::Catalog;
 use crate::config::Config;
 use crate::etcd::{Client, Settings};
 use crate::event_loop::Control;
@@ -250,8 +250,9 @@ impl Driver {
             }
             Output::Catalog(catalog) => self.distribute(&catalog, now),
             Output::Stored(id) => {
-                let core = core_of(&id.shard, self.cores.len() as u16);
-                self.cores[usize::from(core.0)].confirm(id);
+                if let Some(core) = self.state.routing.pins.get(&id.shard) {
+                    self.cores[usize::from(core)].confirm(id);
+                }
             }
             Output::Fatal(why) => return Err(why),
         }
@@ -272,6 +273,11 @@ impl Driver {
         {
             // The next start depends on these.
             self.checkpoint_from = now;
+        }
+        // At the start, the stored logs get their cores first.
+        if self.stage != Stage::Start {
+            let (me, cores) = (&self.admission.config.node_id, self.cores.len() as u16);
+            self.state.routing.routes(&catalog, me, cores);
         }
         for core in &mut self.cores {
             core.catalog = Some(Arc::clone(&catalog));

@@ -268,12 +268,15 @@ impl Follower {
             .map(|it| (Arc::clone(&it.key.shard), it.asked_at))
     }
 
-    pub(crate) fn handle_catalog(&mut self, cx: &mut Context<impl Host>) {
+    pub(crate) fn handle_catalog(&mut self, cx: &mut Context<impl Host>, earlier: &RouteTable) {
         for id in self.replicas.tokens() {
             let Some(replica) = self.replicas.get_mut(id) else {
                 continue;
             };
             let shard = &replica.key.shard;
+            if cx.routes.is_unchanged(earlier, shard) {
+                continue;
+            }
             replica.machine.on_view(view(&cx.routes, shard));
             replica.bound = None;
             if !follows(&cx.routes, shard) && !replica.is_closing {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::shard_state::state_of;
 use super::{Leader, LedShard};
 use crate::catalog::engine::values::SHORT_LEASES;
-use crate::catalog::{Consistency, NameMap};
+use crate::catalog::{NameMap, RouteTable};
 use crate::event_loop::context::{Context, Failure, ReadRequest, Request, StreamOp, Ticket, Work};
 use crate::event_loop::host::Host;
 use crate::ids::{NodeId, ShardId};
@@ -318,17 +318,20 @@ impl Leader {
     }
 
     /// Finds the shards whose writes wait for a second replica under a new catalog.
-    pub(super) fn find_shards_on_one_disk<H: Host>(&mut self, cx: &Context<H>) {
+    pub(super) fn find_shards_on_one_disk<H: Host>(
+        &mut self,
+        cx: &Context<H>,
+        earlier: &RouteTable,
+    ) {
         let Some(view) = cx.routes.catalog().view() else {
             return;
         };
         let (mut before, mut new) = (std::mem::take(&mut self.held.on_one_disk), Vec::new());
-        for (stream, route) in cx.routes.sharded_routes() {
-            let (shard, is_here) = (&route.shard_id, route.is_local && route.core.0 == cx.index);
-            if is_here
-                && stream.consistency == Consistency::Quorum
-                && view.awaits_second_replica(shard)
-            {
+        let unchanged = before.extract_if(|shard, _| cx.routes.is_unchanged(earlier, shard));
+        self.held.on_one_disk.extend(unchanged);
+        for route in cx.routes.changed_on(cx.index, Some(earlier)) {
+            let shard = &route.shard_id;
+            if route.is_local && view.awaits_second_replica(shard) {
                 let queue = before.remove(shard).unwrap_or_else(|| {
                     new.push(shard);
                     HeldQueue::default()

@@ -46,6 +46,7 @@ impl Leader {
     pub(crate) fn handle_catalog<'a, H: Host>(
         &mut self,
         cx: &mut Context<H>,
+        earlier: &RouteTable,
         other_logs: impl Iterator<Item = (&'a ShardId, LogRef)>,
     ) {
         // On etcd a refusal stands for its generation.
@@ -53,7 +54,10 @@ impl Leader {
             state_of(&cx.routes, shard).is_some_and(|state| Some(state.generation) == *at)
         });
         for id in self.shards.tokens() {
-            self.reassign(cx, id);
+            let led = self.shards.get(id);
+            if led.is_some_and(|it| !cx.routes.is_unchanged(earlier, &it.shard)) {
+                self.reassign(cx, id);
+            }
         }
         self.shipping.retain(|id| self.shards.get(id).is_some());
         let main = cx
@@ -62,15 +66,15 @@ impl Leader {
         let others = other_logs.map(|(shard, log)| (log, cx.is_leader(shard)));
         self.lost.after_catalog(main.chain(others));
         self.lead_assigned(cx);
-        self.find_shards_on_one_disk(cx);
+        self.find_shards_on_one_disk(cx, earlier);
     }
 
     /// Takes up every replicated shard the catalog gives this core.
     pub(crate) fn lead_assigned<H: Host>(&mut self, cx: &mut Context<H>) {
         self.note_older_releases(cx);
         self.has_quorum_shards = false;
-        for route in Arc::clone(&cx.routes).shards() {
-            if route.core.0 != cx.index || route.replicas.len() == 1 {
+        for route in Arc::clone(&cx.routes).shards_on(cx.index) {
+            if route.replicas.len() == 1 {
                 continue;
             }
             let shard = &route.shard_id;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use super::{Member, Task};
 use crate::catalog::engine::key::Key;
+use crate::catalog::engine::slots::CORE_SLOTS;
 use crate::catalog::engine::store::{Change, LeaseId, Request, Revision, Step};
 use crate::catalog::engine::values::{Holder, Id, Intent, Live, Node, FEATURES};
 use crate::ids::NodeId;
@@ -175,6 +176,14 @@ impl Member {
     }
 
     fn live(&self) -> Live {
+        let mut disks = self.disks.clone().at_paces(&self.paces);
+        if self
+            .view
+            .lacking(CORE_SLOTS)
+            .any(|it| self.view.live.contains_key(it))
+        {
+            disks = disks.on_every_core();
+        }
         Live {
             storage: self.config.storage,
             process: self.config.process,
@@ -182,7 +191,7 @@ impl Member {
             stopping: self.registration.life != Life::Running,
             suspects: BTreeMap::new(),
             rejects: None,
-            disks: self.disks.clone().at_paces(&self.paces),
+            disks,
         }
     }
 
@@ -190,6 +199,8 @@ impl Member {
         self.distrust_absences();
         let me = &self.config.me;
         let known = self.view.nodes.get(me);
+        let mut unknown = known.map(|node| node.unknown.clone()).unwrap_or_default();
+        unknown.extend(self.config.node.unknown.clone());
         let node = Node {
             storage: Some(self.config.storage),
             process: Some(self.config.process),
@@ -198,7 +209,7 @@ impl Member {
                 intent => intent.unwrap_or_default(),
             },
             features: FEATURES.iter().map(|&name| name.to_owned()).collect(),
-            unknown: known.map(|node| node.unknown.clone()).unwrap_or_default(),
+            unknown,
             ..self.config.node.clone()
         };
         let key = Key::Node(me.clone());

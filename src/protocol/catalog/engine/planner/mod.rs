@@ -4,6 +4,8 @@
 //! have changed. The planner never promotes a follower that is not in sync and never lowers a replica count unless an
 //! operator asks.
 
+#[cfg(test)]
+mod core_tests;
 mod moves;
 mod presence;
 mod slow_leaders;
@@ -15,6 +17,7 @@ use std::time::Duration;
 
 use super::key::{Key, Name};
 use super::shard::{min_in_sync, Replica, ShardState};
+use super::slots::NewSlots;
 use super::store::Step;
 use super::values::{Intent, Spec, MAX_SHARDS};
 use super::view::{Versioned, View};
@@ -60,6 +63,7 @@ impl Planner {
         self.slow_leaders.begin_round(now);
         let mut moves = Moves::new(facts, &cluster.limits, &mut self.timers);
         let (mut first, mut second, mut rest) = (Vec::new(), Vec::new(), Vec::new());
+        let mut slots = None;
         let mut deposed: BTreeMap<_, usize> = BTreeMap::new();
         for (name, spec) in view.specs.iter().filter(|it| !view.is_dormant(it.0)) {
             let mut existing = 0;
@@ -89,7 +93,11 @@ impl Planner {
             }
             // A name that is declared again after a removal gets no shards while a broker may still serve the old ones.
             if existing < spec.shards && view.fence(name).is_none() {
-                rest.extend(facts.create(name, spec));
+                rest.extend(facts.create(
+                    name,
+                    spec,
+                    slots.get_or_insert_with(|| NewSlots::new(view)),
+                ));
             }
         }
         for ((leader, reason), shards) in deposed {
@@ -211,8 +219,9 @@ impl Facts<'_> {
         })
     }
 
-    fn create(&self, name: &Name, spec: &Versioned<Spec>) -> Vec<Step> {
+    fn create(&self, name: &Name, spec: &Versioned<Spec>, slots: &mut NewSlots<'_>) -> Vec<Step> {
         let view = self.view;
+        slots.begin(name);
         let wanted = usize::from(spec.replicas);
         let ids = (0..spec.shards).map(|shard| name.shard(shard));
         let missing = ids.filter(|id| !view.shards.contains_key(id) && view.is_writable(id));
@@ -229,6 +238,7 @@ impl Facts<'_> {
                 ShardState::new(spec.first_generation.max(Generation(1)), leader, replicas);
             // Nothing is committed yet, so any replica can stand in for a leader that never opens the shard.
             state.in_sync = Vec::from_iter(state.replicas[1..].iter().map(|it| view.replica(it)));
+            slots.assign(&id, &mut state);
             let step = Step::put(&Key::Shard(id), 0, &state)
                 .if_unchanged(&Key::Spec(name.clone()), spec.revision);
             Some(self.relying_on(step, &state.replicas))
