@@ -4,7 +4,7 @@
 //! read anyway, because the data behind it is only ever replaced whole.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -90,6 +90,8 @@ pub struct SharedState {
     /// By core, whether it has no room left for publishes.
     pub(crate) is_full: Vec<AtomicBool>,
     paces: Vec<CorePace>,
+    /// By core, about how many client connections it has.
+    pub client_counts: Arc<[AtomicU32]>,
     pub disks: OnceLock<DiskLayout>,
     pub agreement: Arc<super::SharedAgreement>,
     accepted: Mutex<HashMap<ShardId, Generation>>,
@@ -110,6 +112,7 @@ impl SharedState {
             usage: Default::default(),
             served: (0..info.cores).map(|_| AtomicU64::new(0)).collect(),
             is_full: (0..info.cores).map(|_| AtomicBool::new(false)).collect(),
+            client_counts: (0..info.cores).map(|_| AtomicU32::new(0)).collect(),
             paces: (0..info.cores).map(|_| CorePace::default()).collect(),
             info,
             metrics,

@@ -25,8 +25,8 @@ use crate::event_loop::host::{Host, Limits, Mesh, CLIENT_ENDPOINT};
 use crate::event_loop::{Control, EventLoop, LaneMsg, Settings, Setup};
 use crate::metrics::CoreMetrics;
 use crate::quic::{
-    client_config, EndpointSpec, Pump, PumpConfig, ServerSetup, ServerTls, SetupError, SharedKeys,
-    UdpIo,
+    client_config, initial_id_for, EndpointSpec, Pump, PumpConfig, ServerSetup, ServerTls,
+    SetupError, SharedKeys, Spread, UdpIo,
 };
 use crate::shared::SharedState;
 use crate::tls::PeerTls;
@@ -106,7 +106,11 @@ impl Core {
         })?;
         let dial = DialSockets::open(&mut pump, parts.dial_from)?;
         let client_tls = Arc::clone(parts.peer_tls.client_config());
-        let peer_client_config = client_config(client_tls, peer_transport)?;
+        let mut peer_client_config = client_config(client_tls, peer_transport)?;
+        // On a peer with equally many cores, the core with this index has the same shards.
+        let core = parts.index as u8;
+        peer_client_config.initial_dst_cid_provider(Arc::new(move || initial_id_for(core)));
+        pump.spread = Some(Spread::new(Arc::clone(&parts.state.client_counts)));
         debug_assert_eq!(client, CLIENT_ENDPOINT);
         let network = Quic {
             pump,

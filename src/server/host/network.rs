@@ -37,6 +37,7 @@ impl Network for Quic {
     }
 
     fn copy_totals(&self, m: &CoreMetrics) {
+        self.pump.publish_client_count();
         let received = self.pump.counters();
         m.udp_datagrams_in.set_total(received.received_datagrams);
         m.udp_bytes_in.set_total(received.received_bytes);

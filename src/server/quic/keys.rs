@@ -11,6 +11,9 @@ use rand::Rng;
 
 /// Length of every connection id we issue.
 pub const CID_BYTES: usize = 8;
+const MAX_CID_BYTES: usize = 20;
+const MIN_INITIAL_BYTES: usize = 1200;
+const LONG_HEADER: u8 = 0x80;
 
 /// The secret from which all cores derive their keys for stateless resets and address tokens.
 #[derive(Clone)]
@@ -99,24 +102,44 @@ impl ConnectionIdGenerator for CoreCids {
     }
 }
 
-/// The core that a datagram's connection id names, if it exists and is not `this_core`.
-///
-/// Initial and 0-RTT packets carry an id that the client chose, so they name no core and stay where the kernel put
-/// them. So does a datagram that names a core outside `0..cores`: a stateless reset, garbage, or traffic for an earlier
-/// run with more cores.
-pub(super) fn foreign_core(datagram: &[u8], this_core: u16, cores: u16) -> Option<u16> {
-    const LONG_HEADER: u8 = 0x80;
-    const TYPE_MASK: u8 = 0x30;
-    const HANDSHAKE: u8 = 0x20;
-    let first = *datagram.first()?;
-    let core = if first & LONG_HEADER == 0 {
-        *datagram.get(1)?
-    } else if first & TYPE_MASK == HANDSHAKE && datagram.get(5) == Some(&(CID_BYTES as u8)) {
-        *datagram.get(6)?
-    } else {
+/// The id with which a dialler asks for a core: its index, and the eight random bytes that QUIC requires.
+pub(crate) fn initial_id_for(core: u8) -> ConnectionId {
+    let mut bytes = [core; CID_BYTES + 1];
+    rand::rng().fill_bytes(&mut bytes[1..]);
+    ConnectionId::new(&bytes)
+}
+
+/// The destination id of a long-header packet.
+fn long_id(datagram: &[u8]) -> Option<&[u8]> {
+    let [first, _, _, _, _, len, rest @ ..] = datagram else {
         return None;
     };
-    let core = u16::from(core);
+    rest.get(..usize::from(*len))
+        .filter(|_| first & LONG_HEADER != 0)
+}
+
+/// Whether the id has the length of those that we issue, or of those from [`initial_id_for`].
+fn names_core(id: &[u8]) -> bool {
+    (CID_BYTES..=CID_BYTES + 1).contains(&id.len())
+}
+
+/// The id of a packet that opens a connection and leaves the choice of the core to us.
+pub(super) fn undirected_id(datagram: &[u8]) -> Option<ConnectionId> {
+    let is_undirected = |id: &&[u8]| (CID_BYTES + 2..=MAX_CID_BYTES).contains(&id.len());
+    let id = long_id(datagram).filter(is_undirected)?;
+    (datagram.len() >= MIN_INITIAL_BYTES).then(|| ConnectionId::new(id))
+}
+
+/// The core that a datagram's connection id names, if that is not `this_core`.
+///
+/// A long header may come from a dialler with more cores, so its core counts modulo `cores`. A short one that names a
+/// core outside `0..cores` stays where the kernel put it: it is a stateless reset, garbage, or traffic for an earlier
+/// run with more cores.
+pub(super) fn foreign_core(datagram: &[u8], this_core: u16, cores: u16) -> Option<u16> {
+    let core = match datagram.first()? & LONG_HEADER {
+        0 => u16::from(*datagram.get(1)?),
+        _ => u16::from(long_id(datagram).filter(|id| names_core(id))?[0]).checked_rem(cores)?,
+    };
     (core != this_core && core < cores).then_some(core)
 }
 
@@ -134,17 +157,25 @@ mod tests {
     }
 
     #[test]
-    fn only_short_and_handshake_packets_name_a_core() {
+    fn ids_of_ours_and_of_diallers_name_a_core() {
         let short = [0x40, 3, 9, 9];
         assert_eq!(foreign_core(&short, 0, 4), Some(3));
         assert_eq!(foreign_core(&short, 3, 4), None);
         assert_eq!(foreign_core(&short, 0, 3), None, "not a core of ours");
-        let handshake = [0xe0, 0, 0, 0, 1, 8, 2, 0, 0];
-        assert_eq!(foreign_core(&handshake, 0, 4), Some(2));
-        let initial = [0xc0, 0, 0, 0, 1, 8, 2, 0, 0];
-        assert_eq!(foreign_core(&initial, 0, 4), None);
-        let zero_rtt = [0xd0, 0, 0, 0, 1, 8, 2, 0, 0];
-        assert_eq!(foreign_core(&zero_rtt, 0, 4), None);
+        let long =
+            |kind: u8, id: &[u8]| [&[kind, 0, 0, 0, 1, id.len() as u8], id, &[0; 1200]].concat();
+        for kind in [0xc0, 0xe0] {
+            assert_eq!(foreign_core(&long(kind, &[2; 8]), 0, 4), Some(2));
+        }
+        let dialled = long(0xc0, &initial_id_for(7));
+        assert_eq!(
+            (foreign_core(&dialled, 0, 4), undirected_id(&dialled)),
+            (Some(3), None)
+        );
+        let of_client = long(0xc0, &[2; 20]);
+        assert_eq!(foreign_core(&of_client, 0, 4), None);
+        assert_eq!(undirected_id(&of_client).as_deref(), Some(&[2; 20][..]));
+        assert_eq!(undirected_id(&long(0xc0, &[2; 21])), None);
         assert_eq!(foreign_core(&[], 0, 4), None);
         assert_eq!(foreign_core(&[0x40], 0, 4), None);
     }

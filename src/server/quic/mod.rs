@@ -21,6 +21,7 @@ mod report;
 mod send_queue;
 mod settings;
 mod socket;
+mod spread;
 mod wait;
 
 pub use crate::transport::{
@@ -28,6 +29,7 @@ pub use crate::transport::{
     Side, StrayDatagram, StreamError, StreamId, StreamMap, TransportSettings,
     LARGEST_PROBED_UDP_PAYLOAD_BYTES, MAX_HELLO_BYTES,
 };
+pub(crate) use keys::initial_id_for;
 pub use keys::{SharedKeys, CID_BYTES};
 pub use outbox::SendCounters;
 pub use pump::{EndpointSpec, Pump, PumpCounters};
@@ -36,6 +38,7 @@ pub use settings::{
     MAX_UDP_PAYLOAD_BYTES,
 };
 pub use socket::{bind_reuseport, bind_udp, DatagramIo, UdpIo};
+pub(crate) use spread::Spread;
 pub use wait::SPIN_BUDGET;
 
 #[cfg(test)]

@@ -126,6 +126,7 @@ pub struct Pump {
     pub(super) queued_bytes: usize,
     /// The endpoint that clients connect to. The others carry links between brokers.
     pub(crate) client_endpoint: Option<EndpointId>,
+    pub(crate) spread: Option<super::Spread>,
     send_buffer: Vec<u8>,
     pub(super) response: Vec<u8>,
     pub(super) readable: Vec<StreamId>,
@@ -150,6 +151,7 @@ impl Pump {
             crowded_line: Throttle::default(),
             queued_bytes: 0,
             client_endpoint: None,
+            spread: None,
             send_buffer: Vec::new(),
             response: Vec::new(),
             readable: Vec::new(),

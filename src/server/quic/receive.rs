@@ -13,7 +13,7 @@ use quinn_udp::RecvMeta;
 
 use super::buffers::SLOTS;
 use super::handshakes::Admission;
-use super::keys::foreign_core;
+use super::keys::{foreign_core, undirected_id};
 use super::pump::{touch, Pump};
 use super::{CloseReason, ConnId, EndpointId, PumpEvent, Side, StrayDatagram};
 use crate::proto::scheduler::IN_FLIGHT_BYTES;
@@ -102,7 +102,7 @@ impl Pump {
             self.counters.received_datagrams += 1;
             let stray_of = self.endpoints[endpoint.index()]
                 .shared_port
-                .then(|| foreign_core(&data, self.config.core, self.config.cores))
+                .then(|| self.other_core(endpoint, &data, now))
                 .flatten();
             let datagram = StrayDatagram {
                 data,
@@ -121,6 +121,19 @@ impl Pump {
                     });
                 }
             }
+        }
+    }
+
+    /// The core that a datagram on a shared port is for, unless it is this one.
+    fn other_core(&mut self, endpoint: EndpointId, data: &[u8], now: Instant) -> Option<u16> {
+        let this = self.config.core;
+        match undirected_id(data).filter(|_| self.client_endpoint == Some(endpoint)) {
+            Some(id) => self
+                .spread
+                .as_mut()?
+                .core_for(id, now)
+                .filter(|it| *it != this),
+            None => foreign_core(data, this, self.config.cores),
         }
     }
 

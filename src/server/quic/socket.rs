@@ -139,7 +139,7 @@ pub fn bind_reuseport(addr: SocketAddr, cores: u16) -> io::Result<Vec<UdpSocket>
         sockets.push(socket);
     }
     if cores > 1 {
-        if let Err(error) = attach_steering(&sockets[0]) {
+        if let Err(error) = attach_steering(&sockets[0], cores) {
             tracing::warn!(%error, "cannot steer datagrams to their core; they are handed over in user space");
         }
     }
@@ -181,12 +181,13 @@ fn size_buffers(socket: &Socket) {
 /// Attaches a BPF filter to the `SO_REUSEPORT` group that picks the socket by the connection id's first byte, a core
 /// index.
 ///
-/// That is byte 1 of a short-header packet and byte 6 of a Handshake packet. Other packets, above all
-/// Initial, carry an id that the client chose. For them the filter returns an invalid index, which makes the
-/// kernel fall back to its hash of the addresses.
-fn attach_steering(socket: &UdpSocket) -> io::Result<()> {
+/// That is byte 1 of a short-header packet, and byte 6 modulo `cores` of a long-header packet whose id has 8 or 9 bytes.
+/// For other ids, which a client chose, the filter returns an invalid index, which makes the kernel fall back to its
+/// hash of the addresses.
+fn attach_steering(socket: &UdpSocket, cores: u16) -> io::Result<()> {
     const LOAD_BYTE: u16 = 0x30; // BPF_LD | BPF_B | BPF_ABS
     const AND: u16 = 0x54; // BPF_ALU | BPF_AND | BPF_K
+    const MODULO: u16 = 0x94; // BPF_ALU | BPF_MOD | BPF_K
     const JUMP_IF_ANY: u16 = 0x45; // BPF_JMP | BPF_JSET | BPF_K
     const JUMP_IF_EQUAL: u16 = 0x15; // BPF_JMP | BPF_JEQ | BPF_K
     const RETURN_A: u16 = 0x16;
@@ -197,9 +198,11 @@ fn attach_steering(socket: &UdpSocket) -> io::Result<()> {
         op(JUMP_IF_ANY, 2, 0, 0x80),
         op(LOAD_BYTE, 0, 0, 1),
         op(RETURN_A, 0, 0, 0),
-        op(AND, 0, 0, 0x30),
-        op(JUMP_IF_EQUAL, 0, 2, 0x20),
+        op(LOAD_BYTE, 0, 0, 5),
+        op(AND, 0, 0, 0xfe),
+        op(JUMP_IF_EQUAL, 0, 3, 8),
         op(LOAD_BYTE, 0, 0, 6),
+        op(MODULO, 0, 0, cores.into()),
         op(RETURN_A, 0, 0, 0),
         op(RETURN_K, 0, 0, u32::MAX),
     ];
@@ -251,7 +254,7 @@ mod tests {
     #[test]
     fn datagrams_reach_the_core_they_name_whoever_sends_them() {
         let sockets = bind_reuseport(LOOPBACK, 4).expect("bind");
-        if attach_steering(&sockets[0]).is_err() {
+        if attach_steering(&sockets[0], 4).is_err() {
             eprintln!("SKIPPED: this kernel does not let us attach a filter");
             return;
         }
@@ -266,10 +269,10 @@ mod tests {
                 let sender = UdpSocket::bind(LOOPBACK).expect("sender");
                 let short = [0x40, core, 1, 2, 3, 4, 5, 6, 7];
                 let handshake = [0xe0, 0, 0, 0, 1, 8, core, 2, 3, 4, 5, 6, 7, 8];
-                sender.send_to(&short, addr).expect("send");
-                sender.send_to(&handshake, addr).expect("send");
+                let initial = [0xc0, 0, 0, 0, 1, 9, core + 8, 2, 3, 4, 5, 6, 7, 8, 9];
                 let mut buffer = [0; 64];
-                for sent in [&short[..], &handshake[..]] {
+                for sent in [&short[..], &handshake, &initial] {
+                    sender.send_to(sent, addr).expect("send");
                     let n = sockets[usize::from(core)].recv(&mut buffer).expect("recv");
                     assert_eq!(&buffer[..n], sent);
                 }
