@@ -102,9 +102,9 @@ impl Arrivals {
         self.queued[from].0.load(Ordering::Acquire)
     }
 
-    /// Counts an item that `from` has pushed.
-    fn add(&self, from: usize) {
-        if self.queued[from].0.fetch_add(1, Ordering::AcqRel) == 0 {
+    /// Counts items that `from` has pushed.
+    fn add(&self, from: usize, items: usize) {
+        if self.queued[from].0.fetch_add(items, Ordering::AcqRel) == 0 {
             let word = &self.announced[from / 64].0;
             word.fetch_or(1 << (from % 64), Ordering::Release);
         }
@@ -131,6 +131,14 @@ impl Arrivals {
             }
         }
     }
+}
+
+/// The items that a sender has pushed on a lane and not yet counted for the receiver.
+#[derive(Clone, Copy, Default)]
+struct Batch {
+    items: usize,
+    /// The lane's depth before the first of them.
+    depth: usize,
 }
 
 /// Makes the ports of all cores.
@@ -164,6 +172,7 @@ impl<T: Send> Mesh<T> {
                 rotation: VecDeque::new(),
                 unrung: Vec::new(),
                 is_unrung: vec![false; cores],
+                batches: vec![Batch::default(); cores],
                 counters: Arc::new(MeshCounters::default()),
             })
             .collect()
@@ -182,6 +191,7 @@ pub struct MeshPort<T> {
     /// Cores that got items since the last `flush_wakes`, as a list and by index.
     unrung: Vec<usize>,
     is_unrung: Vec<bool>,
+    batches: Vec<Batch>,
     counters: Arc<MeshCounters>,
 }
 
@@ -201,13 +211,28 @@ impl<T> MeshPort<T> {
     /// # Panics
     /// When there is no core `to`: that number never comes from outside the process.
     pub fn try_send(&mut self, to: usize, value: T) -> Result<(), LaneFull<T>> {
+        self.try_queue(to, value)?;
+        self.hand_over(to);
+        Ok(())
+    }
+
+    /// Like [`Self::try_send`], but the receiver gets the items in batches: when 32 are together, and at
+    /// [`Self::flush_wakes`]. The cache lines that both cores write then move once for each batch.
+    pub fn try_queue(&mut self, to: usize, value: T) -> Result<(), LaneFull<T>> {
+        if self.batches[to].items == 0 {
+            self.batches[to].depth = self.depth_to(to);
+        }
+        let Batch { items, depth } = self.batches[to];
         let closed = self.to[to].is_closed();
-        if closed || self.depth_to(to) >= self.capacity {
+        if closed || depth + items >= self.capacity {
             add(&self.counters.full, 1);
             return Err(LaneFull { value, to, closed });
         }
         self.to[to].push(value);
-        self.arrivals[to].add(self.core);
+        self.batches[to].items += 1;
+        if items + 1 == LANE_QUANTUM {
+            self.hand_over(to);
+        }
         add(&self.counters.sent, 1);
         if !std::mem::replace(&mut self.is_unrung[to], true) {
             self.unrung.push(to);
@@ -215,10 +240,17 @@ impl<T> MeshPort<T> {
         Ok(())
     }
 
+    fn hand_over(&mut self, to: usize) {
+        if let items @ 1.. = std::mem::take(&mut self.batches[to].items) {
+            self.arrivals[to].add(self.core, items);
+        }
+    }
+
     /// Wakes the sleeping cores that got items since the last call; returns how many were woken.
     pub fn flush_wakes(&mut self) -> usize {
         let mut woken = 0;
-        for to in self.unrung.drain(..) {
+        while let Some(to) = self.unrung.pop() {
+            self.hand_over(to);
             self.is_unrung[to] = false;
             woken += usize::from(self.arrivals[to].bell.ring());
         }
@@ -287,7 +319,7 @@ impl<T> MeshPort<T> {
 
     /// Items waiting on the lane from this core to `to`.
     pub fn depth_to(&self, to: usize) -> usize {
-        self.arrivals[to].queued(self.core)
+        self.arrivals[to].queued(self.core) + self.batches[to].items
     }
 
     /// The live counters of this port.
@@ -306,5 +338,28 @@ impl<T> Drop for MeshPort<T> {
     fn drop(&mut self) {
         // Items already placed must be seen even when the sender ends without a last flush.
         self.flush_wakes();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn queued_items_arrive_in_batches_in_order_and_within_the_capacity() {
+        let mut ports = Mesh::new(2, 40);
+        let (mut receiver, mut sender) = (ports.remove(1), ports.remove(0));
+        assert_eq!(
+            (0..50)
+                .filter(|it| sender.try_queue(1, *it).is_ok())
+                .count(),
+            40
+        );
+        let mut items = Vec::new();
+        assert_eq!(receiver.drain(100, |_, it| items.push(it)), LANE_QUANTUM);
+        assert!(!receiver.is_readable());
+        sender.flush_wakes();
+        receiver.drain(100, |_, it| items.push(it));
+        assert_eq!(items, Vec::from_iter(0..40));
     }
 }

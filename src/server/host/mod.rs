@@ -301,7 +301,7 @@ struct Lanes(MeshPort<LaneMsg>);
 
 impl Mesh for Lanes {
     fn try_send(&mut self, to: usize, message: LaneMsg) -> Result<(), LaneMsg> {
-        self.0.try_send(to, message).map_err(|full| full.value)
+        self.0.try_queue(to, message).map_err(|full| full.value)
     }
 
     fn drain(&mut self, max: usize, each: impl FnMut(usize, LaneMsg)) -> usize {
