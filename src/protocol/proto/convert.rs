@@ -23,7 +23,8 @@ use crate::wire::internal::{
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PeerReply {
     Appended(Appended),
-    /// The value of a cache operation (`None` for a miss or a put), or a peer's encoded answer to a survey or fetch.
+    /// The value of a cache operation (`None` for a miss or a put), or a peer's encoded answer to a survey, a fetch
+    /// or several batches.
     Cached(Option<Bytes>),
     /// One past the follower's last durable record.
     Durable(Offset),
@@ -90,10 +91,12 @@ pub fn decode_answer(frame: Frame) -> Result<(CorrelationId, Answer<PeerReply>),
             Ok(answer_of(message).ok_or(AnswerFault::Request { kind })?)
         }
         Frame::Extension { kind, body } => match Extension::decode(kind, body.clone()) {
-            Ok(Extension::FetchOk(correlation, _)) => Ok((
-                correlation,
-                Answer::ReplicateOk(PeerReply::Cached(Some(body))),
-            )),
+            Ok(Extension::FetchOk(correlation, _) | Extension::MultiRecordsOk(correlation, _)) => {
+                Ok((
+                    correlation,
+                    Answer::ReplicateOk(PeerReply::Cached(Some(body))),
+                ))
+            }
             Ok(Extension::StatusOk {
                 correlation,
                 status,

@@ -11,7 +11,7 @@ use crate::proto::correlation::Family;
 use crate::proto::outcome::SendResult;
 use crate::wire::internal::{
     encode, records_parts, refusal, replicate_ok_frame, Bootstrap, EncodeError, Extension, Kind,
-    MarkedRecords, Message, Rebuild, Records, ReplicaLog, ShardRef,
+    LogBatch, MarkedRecords, Message, Rebuild, Records, ReplicaLog, ShardRef, Text,
 };
 
 /// A leader's request, with the correlation id, shard and log that its frame carries.
@@ -89,6 +89,8 @@ impl RequestFrame {
             | Extension::FetchOk(..)
             | Extension::ConditionalOp(..)
             | Extension::MultiPublish(_)
+            | Extension::MultiRecords(..)
+            | Extension::MultiRecordsOk(..)
             | Extension::MultiPublishProbe(_)
             | Extension::ConditionalOk(_) => return None,
         })
@@ -174,6 +176,65 @@ impl RequestFrame {
 }
 
 impl ReplicateBody {
+    #[doc(hidden)]
+    pub fn of_shared(batch: LogBatch) -> Self {
+        let LogBatch {
+            first_offset,
+            checksum,
+            payloads,
+            ..
+        } = batch;
+        Self::Records {
+            first_offset,
+            checksum,
+            payloads,
+        }
+        .with_commit(batch.commit)
+    }
+
+    /// Whether a frame of several batches can carry this request.
+    #[doc(hidden)]
+    pub fn can_be_shared(&self) -> bool {
+        self.batch()
+            .is_some_and(|(.., it)| it.generations().is_empty())
+    }
+
+    /// This batch as a part of such a frame.
+    #[doc(hidden)]
+    pub fn into_shared(
+        self,
+        shard: &ShardRef,
+        log: ReplicaLog,
+        needs_names: bool,
+    ) -> Option<LogBatch> {
+        let commit = self.commit();
+        let (Self::Records {
+            first_offset,
+            checksum,
+            payloads,
+        }
+        | Self::Committed {
+            first_offset,
+            checksum,
+            payloads,
+            ..
+        }) = self
+        else {
+            return None;
+        };
+        let names = || Box::new([&shard.tenant, &shard.namespace, &shard.stream].map(Text::clone));
+        Some(LogBatch {
+            names: needs_names.then(names),
+            log,
+            shard: shard.shard,
+            generation: shard.generation,
+            first_offset,
+            checksum,
+            commit,
+            payloads,
+        })
+    }
+
     /// The request's class, which decides how the link treats its answer. Older peers answer `Committed`, `Status` and
     /// `Trim` with `Malformed`, so these are classed as `ReplicateRecords`, where that answer does not close the link.
     pub fn family(&self) -> Family {

@@ -16,6 +16,7 @@ use super::kind::ExtensionKind;
 use super::marks::Marks;
 use super::message::{Bootstrap, CacheOp, Records, ShardRef};
 use super::multi_publish::{MultiPublish, MultiPublishWriter};
+use super::multi_records::{decode_list, BatchAnswer, LogBatch};
 use super::source::FieldSource;
 use super::text::Text;
 use crate::ids::{CorrelationId, Generation};
@@ -67,9 +68,19 @@ pub(super) trait ExtensionSource: FieldSource {
     ) -> Result<MarkedRecords, Self::Error>;
     fn conditional_op(&mut self, correlation: CorrelationId) -> Result<Extension, Self::Error>;
     fn multi_publish(&mut self, correlation: CorrelationId) -> Result<Extension, Self::Error>;
+    fn log_batches(&mut self) -> Result<Vec<LogBatch>, Self::Error>;
+    fn batch_answers(&mut self) -> Result<Vec<BatchAnswer>, Self::Error>;
 }
 
 impl ExtensionSource for Fields {
+    fn log_batches(&mut self) -> Result<Vec<LogBatch>, BodyError> {
+        decode_list(self, LogBatch::decode)
+    }
+
+    fn batch_answers(&mut self) -> Result<Vec<BatchAnswer>, BodyError> {
+        decode_list(self, BatchAnswer::read)
+    }
+
     fn marked_records(
         &mut self,
         kind: ExtensionKind,
@@ -208,6 +219,10 @@ pub enum Extension {
     MultiPublish(MultiPublish),
     /// That kind without a publish: asks whether the peer reads it.
     MultiPublishProbe(CorrelationId),
+    /// Without a batch, it asks whether the peer reads this kind.
+    MultiRecords(CorrelationId, Vec<LogBatch>),
+    /// In the order of the batches.
+    MultiRecordsOk(CorrelationId, Vec<BatchAnswer>),
     Backup(BackupRequest),
     BackupOk(CorrelationId, BackupAnswer),
     Fetch(FetchRequest),
@@ -283,6 +298,10 @@ impl Extension {
             ExtensionKind::Fetch => Self::Fetch(FetchRequest::read(correlation, fields)?),
             ExtensionKind::FetchOk => Self::FetchOk(correlation, FetchAnswer::read(fields)?),
             ExtensionKind::MultiPublish => fields.multi_publish(correlation)?,
+            ExtensionKind::MultiRecords => Self::MultiRecords(correlation, fields.log_batches()?),
+            ExtensionKind::MultiRecordsOk => {
+                Self::MultiRecordsOk(correlation, fields.batch_answers()?)
+            }
         })
     }
 
@@ -412,6 +431,18 @@ impl Extension {
                 answer.put_head(*correlation, head);
                 section = answer.data.clone();
                 ExtensionKind::FetchOk
+            }
+            Self::MultiRecords(correlation, batches) => {
+                head.put_u64(correlation.0);
+                head.put_u32(batches.len() as u32);
+                batches.iter().for_each(|it| it.put(head));
+                ExtensionKind::MultiRecords
+            }
+            Self::MultiRecordsOk(correlation, answers) => {
+                head.put_u64(correlation.0);
+                head.put_u32(answers.len() as u32);
+                answers.iter().for_each(|it| it.put(head));
+                ExtensionKind::MultiRecordsOk
             }
             Self::MultiPublishProbe(correlation) => {
                 head.put_u64(correlation.0);

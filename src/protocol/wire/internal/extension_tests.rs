@@ -122,7 +122,7 @@ fn a_damaged_answer_among_requests_is_dropped() {
     let dropped = ExtensionKind::ALL.iter().filter(is_dropped);
     assert_eq!(
         Vec::from_iter(dropped.map(|it| it.code())),
-        [35, 0x4602, 0x4605, 0x4621, 0x4623]
+        [35, 0x4602, 0x4605, 0x4613, 0x4621, 0x4623]
     );
 }
 
@@ -173,6 +173,46 @@ fn the_checksum_goes_on_over_a_list_of_marks() {
             number(&vector["checksum"]),
             "{}",
             vector["name"]
+        );
+    }
+}
+
+#[test]
+fn several_batches_and_their_answer_have_the_documented_bytes() {
+    let number = |it: u64| format!("{it:016x}");
+    let offsets = [7, 8, 9].map(number).concat();
+    let log = format!("{:02x}", ReplicaLog::Stream.code());
+    let first = format!("01 0000000174 000000016e 0000000173 {log} 00000002 {offsets} 01{} 00000001 0000000178 800170 01{}", number(5), number(6));
+    let second = format!("00 {log} 00000003 {offsets} 00 00000000 00");
+    let answers = format!("00{} 010001{}", number(9), number(4));
+    for (kind, items, field, value) in [
+        (
+            ExtensionKind::MultiRecords,
+            first + &second,
+            "/batches/0/times/0",
+            "6",
+        ),
+        (
+            ExtensionKind::MultiRecordsOk,
+            answers,
+            "/answers/1/offset",
+            "4",
+        ),
+    ] {
+        let body = format!("{} 00000002 {items}", number(1)).replace(' ', "");
+        let body = Bytes::from(hex::from_hex(&body).unwrap());
+        let frame = Extension::decode(kind, body.clone())
+            .unwrap()
+            .parts()
+            .unwrap()
+            .concat();
+        assert_eq!(frame[HEADER_BYTES..], body);
+        assert!((0..body.len()).all(|end| Extension::decode(kind, body.slice(..end)).is_err()));
+        let line = json::decode_line(&hex::to_hex(&frame));
+        assert_eq!(line["message"].pointer(field).unwrap(), value);
+        assert_eq!(
+            json::encode_line(&line.to_string()).unwrap(),
+            hex::to_hex(&frame)
         );
     }
 }

@@ -51,6 +51,8 @@ wire_codes! {
         SurveyOk = 0x4605,
         Fence = 0x4610,
         MultiPublish = 0x4611,
+        MultiRecords = 0x4612,
+        MultiRecordsOk = 0x4613,
         Backup = 0x4620,
         BackupOk = 0x4621,
         Fetch = 0x4622,
@@ -70,9 +72,14 @@ impl ExtensionKind {
             | Self::Trim
             | Self::Survey
             | Self::Fence
+            | Self::MultiRecords
             | Self::Backup
             | Self::Fetch => Kind::ReplicateRecords,
-            Self::StatusOk | Self::SurveyOk | Self::BackupOk | Self::FetchOk => Kind::ReplicateOk,
+            Self::StatusOk
+            | Self::MultiRecordsOk
+            | Self::SurveyOk
+            | Self::BackupOk
+            | Self::FetchOk => Kind::ReplicateOk,
             Self::ConditionalOp => Kind::AuthorizedForwardCacheOp,
             Self::ConditionalOk => Kind::ForwardCacheOk,
             Self::MultiPublish => Kind::AuthorizedForwardPublish,

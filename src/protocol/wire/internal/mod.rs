@@ -28,6 +28,7 @@ mod kind;
 mod marks;
 mod message;
 mod multi_publish;
+mod multi_records;
 mod payloads;
 mod reader;
 mod sides;
@@ -59,6 +60,8 @@ pub use message::{
 };
 #[doc(hidden)]
 pub use multi_publish::{MultiPublish, MultiPublishWriter};
+#[doc(hidden)]
+pub use multi_records::{BatchAnswer, LogBatch, MAX_SHARED_BATCHES};
 pub use payloads::{batch_checksum, Payloads, PayloadsIter};
 pub use reader::{BrokenStream, FrameReader, ReadEvent};
 pub use sides::{

@@ -16,8 +16,8 @@ use crate::wire::internal::hex::{from_hex, to_hex};
 use crate::wire::internal::multi_publish::{ShardPublish, MAX_PUBLISHES};
 use crate::wire::internal::source::FieldSource;
 use crate::wire::internal::{
-    Credential, DecodeError, Extension, ExtensionKind, Mark, MarkedRecords, Marks, Message,
-    MultiPublish, RecordRole, ReplicaLog,
+    BatchAnswer, Credential, DecodeError, Extension, ExtensionKind, LogBatch, Mark, MarkedRecords,
+    Marks, Message, MultiPublish, Payloads, RecordRole, ReplicaLog, MAX_SHARED_BATCHES,
 };
 
 pub(super) fn decode(kind: ExtensionKind, correlation: CorrelationId, body: Bytes) -> Value {
@@ -118,6 +118,15 @@ fn to_json(kind: ExtensionKind, message: &Extension) -> Value {
             "record_generation": m.writer.map(|it| it.to_string()),
             "data": to_hex(&m.data),
         }),
+        Extension::MultiRecords(_, batches) => {
+            json!({"batches": Value::from_iter(batches.iter().map(batch_to_json))})
+        }
+        Extension::MultiRecordsOk(_, answers) => json!({
+            "answers": Value::from_iter(answers.iter().map(|it| json!({
+                "code": it.refusal.map(|it| it.code()),
+                "offset": it.offset.to_string(),
+            }))),
+        }),
         Extension::MultiPublishProbe(_) => json!({"publishes": []}),
         Extension::MultiPublish(m) => json!({
             "tenant_id": m.names[0].as_str(),
@@ -134,14 +143,40 @@ fn to_json(kind: ExtensionKind, message: &Extension) -> Value {
     }
 }
 
-fn records_to_json(kind: ExtensionKind, m: &MarkedRecords) -> Value {
-    let mut object = message_to_json(&Message::Records(m.records.clone()));
-    let (marks, times): (Vec<Mark<'_>>, Vec<Option<u64>>) = match m.records.payloads.marks() {
+fn batch_to_json(batch: &LogBatch) -> Value {
+    let name = |at: usize| batch.names.as_ref().map(|it| it[at].as_str());
+    let mut object = json!({
+        "tenant_id": name(0),
+        "namespace": name(1),
+        "stream": name(2),
+        "log": batch.log.code(),
+        "shard": batch.shard,
+        "generation": batch.generation.to_string(),
+        "first_offset": batch.first_offset.to_string(),
+        "checksum": batch.checksum.to_string(),
+        "commit_offset": batch.commit.map(|it| it.to_string()),
+        "payloads": payloads_to_json(&batch.payloads),
+        "times": null,
+    });
+    add_marks(&mut object, &batch.payloads);
+    object
+}
+
+fn add_marks(object: &mut Value, payloads: &Payloads) {
+    let (marks, times): (Vec<Mark<'_>>, Vec<Option<u64>>) = match payloads.marks() {
         Some(marks) => marks.iter().unzip(),
-        None => (vec![Mark::default(); m.records.payloads.len()], Vec::new()),
+        None => (vec![Mark::default(); payloads.len()], Vec::new()),
     };
     object["marks"] = marks.iter().map(|it| role_to_json(it.role)).collect();
     object["publishers"] = marks.iter().map(|it| it.publisher.map(to_hex)).collect();
+    if payloads.marks().is_some_and(|it| it.times.is_some()) {
+        object["times"] = times.iter().flatten().map(u64::to_string).collect();
+    }
+}
+
+fn records_to_json(kind: ExtensionKind, m: &MarkedRecords) -> Value {
+    let mut object = message_to_json(&Message::Records(m.records.clone()));
+    add_marks(&mut object, &m.records.payloads);
     if kind != ExtensionKind::MarkedRecords {
         object["log"] = json!(m.records.log.code());
         object["commit_offset"] = json!(m.commit.map(|it| it.to_string()));
@@ -154,9 +189,6 @@ fn records_to_json(kind: ExtensionKind, m: &MarkedRecords) -> Value {
             })
         };
         object["generations"] = generations.iter().map(entry).collect();
-    }
-    if kind == ExtensionKind::TimedRecords {
-        object["times"] = times.iter().flatten().map(u64::to_string).collect();
     }
     object
 }
@@ -246,6 +278,32 @@ impl Object<'_> {
 }
 
 impl ExtensionSource for Object<'_> {
+    fn log_batches(&mut self) -> Result<Vec<LogBatch>, LineError> {
+        let read = |it| {
+            let mut it = Object::of(it, "batches")?;
+            let mut batch = LogBatch::read(&mut it)?;
+            let kind = match it.is_present("times_present", "times")? {
+                true => ExtensionKind::TimedRecords,
+                false => ExtensionKind::LabelledRecords,
+            };
+            let marks = it.marks(kind, batch.payloads.len())?;
+            batch.payloads = batch.payloads.with_marks(marks);
+            Ok(batch)
+        };
+        self.list("batches", 0..=MAX_SHARED_BATCHES)?
+            .iter()
+            .map(read)
+            .collect()
+    }
+
+    fn batch_answers(&mut self) -> Result<Vec<BatchAnswer>, LineError> {
+        let read = |it| BatchAnswer::read(&mut Object::of(it, "answers")?);
+        self.list("answers", 0..=MAX_SHARED_BATCHES)?
+            .iter()
+            .map(read)
+            .collect()
+    }
+
     fn conditional_op(&mut self, correlation: CorrelationId) -> Result<Extension, LineError> {
         let mut op = self.bare_cache_op(correlation)?;
         let credential = Some(self.str("credential")?).filter(|it| !it.is_empty());
