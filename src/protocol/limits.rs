@@ -61,13 +61,13 @@ pub const FOLLOWER_COMPARE_READ_BYTES: usize = 256 << 10;
 pub const SHIP_BATCH_BYTES: u32 = 1 << 20;
 /// Records of one replicated batch.
 pub const SHIP_BATCH_RECORDS: u32 = 16_384;
-/// The most batches of one log in flight to one follower.
+/// The most batches of one log in flight to one follower, by default.
 pub const SHIP_WINDOW_BATCHES: usize = 8;
-/// The most payload bytes of one log in flight to one follower. A single batch may be larger.
+/// The most payload bytes of one log in flight to one follower, by default. A single batch may be larger.
 pub const SHIP_WINDOW_BYTES: u64 = 4 << 20;
-/// The most replication requests in flight from one core to one broker.
+/// The most replication requests in flight from one core to one broker, up to release 0.2.
 pub const SHIP_LANE_REQUESTS: usize = 256;
-/// The most replication bytes in flight from one core to one broker. A single request may be larger.
+/// The most replication bytes in flight from one core to one broker, by default. A single request may be larger.
 pub const SHIP_LANE_BYTES: u64 = 8 << 20;
 /// Reads from the disk for the followers of one broker at once, unless `queue-depth` allows more.
 pub const SHIP_LANE_DISK_READS: usize = 4;

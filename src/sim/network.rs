@@ -128,6 +128,8 @@ pub struct Network {
     latency_us: Vec<Vec<u64>>,
     /// Number of cores of each node. A random one of them accepts each connection.
     pub(super) cores: Vec<usize>,
+    /// Whether followers read frames of several batches.
+    pub(super) shares_batches: bool,
 }
 
 impl Network {
@@ -140,6 +142,7 @@ impl Network {
             cut_since_us: vec![vec![0; nodes]; nodes],
             latency_us,
             cores: vec![cores; nodes],
+            shares_batches: false,
         }
     }
 

@@ -232,6 +232,9 @@ impl<H: Host> EventLoop<H> {
                     .subscriptions_mut()
                     .handle_read(cx, token, read);
             }
+            Waiter::PeerBatch { frame, index } => {
+                self.peers.handle_batch_reply(cx, frame, index, reply)
+            }
             Waiter::Peer(request) => self.peers.handle_reply(cx, request, reply),
             Waiter::Forward { token: id } => {
                 self.forwards.handle_reply(cx, &mut self.links, id, reply);
@@ -356,7 +359,8 @@ impl<H: Host> EventLoop<H> {
         while let Some(node) = leader.poll_queue() {
             match self.links.connect(cx, &node) {
                 LinkState::Up => {
-                    while let Some(request) = leader.poll_request(cx, &node) {
+                    let may_share = self.links.takes_shared_batches(&node);
+                    while let Some(request) = leader.poll_frame(cx, &node, may_share) {
                         self.links.replicate(cx, leader, &node, request);
                         // At once: a refusal changes what the leader sends next.
                         self.forwards.run(cx, &mut self.links, leader);

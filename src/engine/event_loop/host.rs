@@ -144,7 +144,7 @@ pub struct Limits {
     pub bulk_piece_bytes: usize,
     /// Unanswered replication bytes of one leader's connection.
     pub peer_replication_bytes: usize,
-    /// With so many requests in flight, a link asks its peer whether publishes may share frames.
+    /// With so many requests in flight, a link asks its peer whether publishes or batches may share frames.
     pub multi_publish_from: usize,
 }
 

@@ -71,6 +71,14 @@ pub struct Settings {
     pub retention: Retention,
 }
 
+impl Settings {
+    /// The replication bytes that a core may have in flight to one broker: a send window on the network, and as much
+    /// again that waits for the follower's disk.
+    pub(super) fn replication_window_bytes(&self) -> u64 {
+        2 * self.peer_transport.send_window_bytes
+    }
+}
+
 /// What an event loop starts from, besides its host.
 pub struct Setup {
     pub index: u16,

@@ -145,6 +145,7 @@ metrics! {
         counter peer_bytes_out "peer_sent_bytes_total" "Stream bytes written to other brokers.";
 
         family ship_batches(ShipOutcome) "replication_requests_total" "Requests sent to followers, by outcome.";
+        counter ship_frames "replication_frames_total" "Frames sent to followers. The small batches of one commit share a frame.";
         counter ship_records "replication_shipped_records_total" "Records sent to followers, resent ones included.";
         counter ship_bytes "replication_shipped_bytes_total" "Payload bytes sent to followers, resent ones included.";
         counter ship_disk_reads "replication_disk_reads_total" "Batches for followers that were read from the disk.";

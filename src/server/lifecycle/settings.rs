@@ -8,7 +8,7 @@ use storage_uring::{FaultPlan, Retention, StorageConfig, SyncMethod};
 use crate::catalog::MAX_SHARDS;
 use crate::config::{self, ClientSettings, Config, FAULTS_VARIABLE};
 use crate::event_loop::{bulk_queued_bytes, RebuildBudget, Settings};
-use crate::limits::MAX_CLIENT_FRAME_BYTES;
+use crate::limits::{FOLLOWER_OWED_ANSWERS, MAX_CLIENT_FRAME_BYTES};
 use crate::proto::backoff::BackoffLimits;
 use crate::proto::client_session::StreamLimits;
 use crate::proto::forward::ForwardLimits;
@@ -124,7 +124,7 @@ pub(super) fn core_settings(config: &Config) -> Settings {
         },
         drain_patience: config.shutdown_deadline,
         token_cache_entries: client.token_cache_entries,
-        ship_limits: ShipLimits::default(),
+        ship_limits: ship_limits(peer.send_window_bytes),
         rebuilds: Arc::new(RebuildBudget::new(peer.rebuilds_at_once)),
         suspect_after: config.member.suspect_after,
         in_sync_patience: config.member.in_sync_patience,
@@ -134,6 +134,17 @@ pub(super) fn core_settings(config: &Config) -> Settings {
             age_us: u64::try_from(config.storage.retention_age.as_micros()).unwrap_or(u64::MAX),
             ..Retention::default()
         },
+    }
+}
+
+/// One log may fill a link's send window.
+fn ship_limits(window_bytes: u64) -> ShipLimits {
+    let usual = ShipLimits::default();
+    let batches = usual.window_batches * window_bytes.div_ceil(usual.window_bytes) as usize;
+    ShipLimits {
+        window_bytes,
+        window_batches: batches.min(FOLLOWER_OWED_ANSWERS),
+        ..usual
     }
 }
 

@@ -20,7 +20,7 @@ use crate::scenarios::Tamper;
 use crate::transport::{self, CloseReason};
 use crate::wire::internal::{
     decode_body, encode, refusal, AckMode, Credential, Extension, ForwardPublish, Frame,
-    FrameReader, Message, MultiPublish, NotLeader, Payloads, ReadEvent, ShardRef, Text,
+    FrameReader, LogBatch, Message, MultiPublish, NotLeader, Payloads, ReadEvent, ShardRef, Text,
 };
 use crate::workload::{token, RecordMark};
 
@@ -116,6 +116,15 @@ impl Core {
                     | Extension::Fetch(_)
                     | Extension::Fence { .. },
                 ) => return wire.send(frame),
+                // Scripts and false refusals act on single requests, so some followers read no shared frames.
+                Ok(Extension::MultiRecords(_, batches))
+                    if batches.is_empty() && !wire.env.network.shares_batches =>
+                {
+                    return wire.send(of_unknown_kind(&frame))
+                }
+                Ok(Extension::MultiRecords(id, batches)) => {
+                    return self.on_multi_records(wire, id, batches)
+                }
                 Ok(Extension::MultiPublish(m)) => return self.on_multi_publish(wire, m),
                 extension => extension.ok().and_then(RequestFrame::of_extension),
             },
@@ -233,10 +242,51 @@ impl Core {
         true
     }
 
-    fn on_replicate(&self, mut wire: Wire<'_>, mut request: RequestFrame, frame: Bytes) {
-        if wire.env.etcd.reuses_names {
-            return wire.send(frame);
+    /// Shows each batch of a shared frame to the checkers. A batch may be damaged, and the frame repeated.
+    fn on_multi_records(
+        &self,
+        mut wire: Wire<'_>,
+        correlation: CorrelationId,
+        mut batches: Vec<LogBatch>,
+    ) {
+        let mut names = None;
+        for batch in &mut batches {
+            names = batch.names.clone().or(names);
+            let [tenant, namespace, stream] = *names.clone().expect("I41: a batch without names");
+            let shard = ShardRef {
+                tenant,
+                namespace,
+                stream,
+                shard: batch.shard,
+                generation: batch.generation,
+            };
+            let (log, body) = (batch.log, ReplicateBody::of_shared(batch.clone()));
+            wire.env.judge.count("shared_batches", 1);
+            if !wire.env.etcd.reuses_names {
+                self.check_request(
+                    &mut wire,
+                    &RequestFrame {
+                        correlation,
+                        shard,
+                        log,
+                        body,
+                    },
+                );
+            }
+            if wire.env.injects(Fault::DamagedBatch, 10) {
+                batch.payloads = damaged(&batch.payloads, wire.env.random.faults.number());
+            }
         }
+        let [frame, ..] = Extension::MultiRecords(correlation, batches)
+            .parts()
+            .expect("it fits");
+        wire.send(frame.clone());
+        if wire.env.injects(Fault::LateDuplicate, 10) {
+            wire.send(unawaited(&frame));
+        }
+    }
+
+    fn check_request(&self, wire: &mut Wire<'_>, request: &RequestFrame) -> LogKey {
         let (env, ends) = (&mut *wire.env, (self.at.node, wire.to));
         let shard = env
             .catalog
@@ -258,6 +308,15 @@ impl Core {
             env.check_landed(ends.0, shard, generation);
             env.check_rebuild(wire.to, shard, generation);
         }
+        key
+    }
+
+    fn on_replicate(&self, mut wire: Wire<'_>, mut request: RequestFrame, frame: Bytes) {
+        if wire.env.etcd.reuses_names {
+            return wire.send(frame);
+        }
+        let key = self.check_request(&mut wire, &request);
+        let (env, log, generation) = (&mut *wire.env, key.log, request.shard.generation.0);
         match env.wiretap.on_request(wire.to, log, &request.body) {
             Some(Tamper::Refuse(code)) => {
                 let refused = ReplicateAnswer::refused(code, "by script");

@@ -99,6 +99,7 @@ impl World {
         let mut world = Self::stopped(seed, is_shown, plan, random, latency_us, catalog);
         world.env.tenancy = tenancy;
         let mut hosts = Choices::new(seed, 53);
+        world.env.network.shares_batches = hosts.chance(750);
         if hosts.chance(300) {
             world.env.network.cores.fill_with(|| 1 + hosts.index(4));
             world.env.judge.count("runs_with_drawn_cores", 1);

@@ -39,6 +39,15 @@ impl<T> Slots<T> {
         (u64::from(entry.generation) << 32) | u64::from(index)
     }
 
+    /// The token that the next [`Self::insert`] returns, unless something is removed first.
+    pub(crate) fn next_token(&self) -> u64 {
+        self.free
+            .last()
+            .map_or(self.entries.len() as u64, |&index| {
+                (u64::from(self.entries[index as usize].generation) << 32) | u64::from(index)
+            })
+    }
+
     /// Takes the work out; `None` when the token was used before.
     pub(crate) fn remove(&mut self, token: u64) -> Option<T> {
         let index = token as u32;

@@ -31,6 +31,11 @@ pub(crate) enum Waiter {
     },
     Subscribe(ClientSubscribe),
     Peer(PeerRequest),
+    /// A batch in a leader's frame of several.
+    PeerBatch {
+        frame: u64,
+        index: usize,
+    },
     /// A forward that was redirected to this broker.
     Forward {
         token: u64,

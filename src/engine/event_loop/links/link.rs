@@ -39,6 +39,7 @@ pub(super) struct Connection {
     is_open: bool,
     streams: [Option<(StreamId, FrameReader)>; ALL_STREAMS],
     pub multi_publish: Support,
+    pub multi_records: Support,
     pub open_frames: [OpenFrame; ALL_STREAMS],
 }
 
@@ -51,7 +52,7 @@ impl Link {
         Self {
             machine: PeerLink::new(
                 node.clone(),
-                with_own_requests(cx.settings.link_limits),
+                with_own_requests(&cx.settings),
                 cx.host.random_u64(),
             ),
             addr,
@@ -116,6 +117,7 @@ impl Link {
             is_open: false,
             streams: Default::default(),
             multi_publish: Support::Unknown,
+            multi_records: Support::Unknown,
             open_frames: Default::default(),
         });
         Some(id)

@@ -20,7 +20,7 @@ use bytes::Bytes;
 
 use super::context::{Context, Slots};
 use super::host::Host;
-use super::replication::{Leader, LinkState, Outgoing};
+use super::replication::{batch_answers, Leader, LinkState, Outgoing};
 use crate::catalog::NameMap;
 use crate::ids::{CorrelationId, NodeId};
 use crate::proto::convert::PeerReply;
@@ -31,7 +31,7 @@ use crate::shared::PeerSnapshot;
 use crate::transport::{CloseReason, ConnId, StreamId};
 use crate::wire::internal::Extension;
 use link::Link;
-use multi_publish::Support;
+use multi_publish::{Support, PROBE_BYTES};
 
 pub(super) use fetches::{FetchResult, NoAnswer};
 pub(super) use multi_publish::Publish;
@@ -49,6 +49,7 @@ pub(super) enum Requester {
     Fence(u64),
     Fetch(u64),
     MultiPublishProbe(ConnectionEpoch),
+    MultiRecordsProbe(ConnectionEpoch),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -170,6 +171,28 @@ impl Links {
         let mut sent = own_request(Requester::Leader(request.id), request.bytes, slot);
         sent.family = request.family;
         self.request(cx, id, sent);
+        let Some(Link {
+            machine,
+            conn: Some(conn),
+            ..
+        }) = self.links.get_mut(id.0)
+        else {
+            return;
+        };
+        if conn.multi_records == Support::Unknown
+            && machine.in_flight() > cx.limits.multi_publish_from
+        {
+            conn.multi_records = Support::Asked;
+            let probe = Requester::MultiRecordsProbe(conn.epoch);
+            self.request(cx, id, own_request(probe, PROBE_BYTES, slot));
+        }
+    }
+
+    /// Whether the broker has said that it reads frames of several batches. It is asked once its link is busy.
+    pub(super) fn takes_shared_batches(&self, node: &NodeId) -> bool {
+        let link = self.by_node.get(node).and_then(|id| self.links.get(id.0));
+        link.and_then(|it| it.conn.as_ref())
+            .is_some_and(|it| it.multi_records == Support::Confirmed)
     }
 
     /// Writes the frame of a request; `None` says that there is none.
@@ -227,6 +250,11 @@ impl Links {
                         Requester::MultiPublishProbe(_) => {
                             Extension::MultiPublishProbe(correlation).parts().ok()
                         }
+                        Requester::MultiRecordsProbe(_) => {
+                            Extension::MultiRecords(correlation, Vec::new())
+                                .parts()
+                                .ok()
+                        }
                         Requester::Fetch(token) => self.fetches.encode(token, correlation),
                         Requester::Fence(token) => self.fences.encode(token, correlation),
                     };
@@ -251,6 +279,15 @@ impl Links {
                         let conn = link.conn.as_mut().filter(|it| it.epoch == epoch);
                         if let (Some(conn), SendResult::Ok(_)) = (conn, result) {
                             conn.multi_publish = Support::Confirmed;
+                        }
+                    }
+                    Requester::MultiRecordsProbe(epoch) => {
+                        if let Some(conn) = link.conn.as_mut().filter(|it| it.epoch == epoch) {
+                            conn.multi_records = match result {
+                                SendResult::NotSent(_) | SendResult::Unknown(_) => Support::Unknown,
+                                _ if batch_answers(&result).is_some() => Support::Confirmed,
+                                _ => Support::Asked,
+                            };
                         }
                     }
                     Requester::Fetch(token) => self.fetches.handle_answer(token, result),

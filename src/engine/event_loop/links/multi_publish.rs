@@ -21,7 +21,7 @@ use crate::wire::internal::{Credential, MultiPublishWriter, Payloads};
 /// A larger publish gains too little to be worth a copy, and travels alone.
 const MAX_PUBLISH_BYTES: usize = 4 << 10;
 /// About the size of the probe, for the link's bound on bytes.
-const PROBE_BYTES: u32 = 32;
+pub(super) const PROBE_BYTES: u32 = 32;
 
 /// Whether the peer of a connection reads shared frames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -3,9 +3,14 @@
 use super::{LinkId, Links};
 use crate::event_loop::context::Context;
 use crate::event_loop::host::Host;
-use crate::limits::{MAX_INTERNAL_BODY_BYTES, SHIP_LANE_BYTES, SHIP_LANE_REQUESTS};
+use crate::event_loop::replication::FRAME_COST_BYTES;
+use crate::event_loop::settings::Settings;
+use crate::limits::MAX_INTERNAL_BODY_BYTES;
 use crate::proto::peer::LinkLimits;
 use crate::proto::shares::{Pool, Tenant};
+
+/// Places for surveys, fences and probes, and for the reads from the disk that end when the window is full.
+const OTHER_REQUESTS: usize = 512;
 
 #[derive(Default)]
 pub(super) struct Places {
@@ -20,14 +25,12 @@ pub(crate) struct LinkPlace {
     bytes: usize,
 }
 
-/// The limits of a link for requests of all kinds, given those for forwards.
-pub(super) fn with_own_requests(limits: LinkLimits) -> LinkLimits {
+/// The limits of a link for requests of all kinds.
+pub(super) fn with_own_requests(settings: &Settings) -> LinkLimits {
+    let (limits, window) = (settings.link_limits, settings.replication_window_bytes());
     LinkLimits {
-        // Surveys, fences and probes are far fewer than batches.
-        in_flight: limits.in_flight + 2 * SHIP_LANE_REQUESTS,
-        in_flight_bytes: limits.in_flight_bytes
-            + SHIP_LANE_BYTES
-            + u64::from(MAX_INTERNAL_BODY_BYTES),
+        in_flight: limits.in_flight + (window / FRAME_COST_BYTES) as usize + OTHER_REQUESTS,
+        in_flight_bytes: limits.in_flight_bytes + window + u64::from(MAX_INTERNAL_BODY_BYTES),
         ..limits
     }
 }

@@ -4,6 +4,7 @@
 //! answers a stream is not read, and flow control holds the peer back.
 
 mod admission;
+mod batches;
 mod load;
 mod requests;
 mod stream;
@@ -15,7 +16,7 @@ use std::time::Duration;
 
 use rustls::pki_types::CertificateDer;
 
-use super::context::{Context, PeerRequest, Reply};
+use super::context::{Context, PeerRequest, Reply, Slots};
 use super::host::{Host, Network};
 use super::replication::Leader;
 use crate::catalog::NameMap;
@@ -38,6 +39,7 @@ pub(super) struct Peers {
     conns: NameMap<ConnId, (Connection, StreamMap<StreamState>)>,
     admission: PeerAdmission,
     load: Load,
+    frames: Slots<batches::SharedFrame>,
     refusal_line: Throttle,
 }
 
@@ -72,6 +74,7 @@ impl Peers {
             conns: NameMap::default(),
             admission: PeerAdmission::new(connections_per_node),
             load: Load::default(),
+            frames: Slots::default(),
             refusal_line: Throttle::default(),
         }
     }
@@ -167,6 +170,7 @@ impl Peers {
             conn,
             state: streams.get_mut(&id.1)?,
             load: &mut self.load,
+            frames: &mut self.frames,
         };
         input(&mut stream);
         if let Some(reason) = stream.conn.fault {
@@ -204,6 +208,7 @@ impl Peers {
 
     /// Closes the connections that did not greet in time.
     pub(super) fn housekeep(&mut self, cx: &mut Context<impl Host>) {
+        self.answer_overdue_frames(cx);
         let mut late = Vec::new();
         for (conn, (peer, _)) in &mut self.conns {
             if let Some(ListenerAction::Close { reason }) = peer.handshake.on_time(cx.mono) {

@@ -30,8 +30,8 @@ use crate::proto::shares::Tenant;
 use crate::proto::stream::is_valid_commit;
 use crate::wire::internal::{
     correlation_of, publish_ok_frame, refusal, replicate_ok_frame, CacheOk, CacheOp, ConditionalOk,
-    Credential, Extension, ExtensionKind, Kind, Message, MultiPublish, NotLeader, RecordRole,
-    Records, ReplicaLog, ShardRef, Text,
+    Credential, Extension, ExtensionKind, Kind, Message, MultiPublish, NotLeader, Payloads,
+    RecordRole, ReplicaLog, ShardRef, Text,
 };
 
 /// What a credential stands for, if it allows the request.
@@ -256,9 +256,12 @@ impl<H: Host> PeerStream<'_, H> {
             Ok(Extension::Fence { shard, log, .. }) => {
                 return self.submit_unrouted(id, &shard, log, Work::Fence, 0)
             }
+            Ok(Extension::MultiRecords(id, batches)) => return self.replicate_all(id, batches),
             Ok(Extension::Backup(request)) => return self.backup(request),
             Ok(Extension::Fetch(request)) => return self.fetch(request),
-            Ok(Extension::Records(m)) if is_foreign(&m.records) => {
+            Ok(Extension::Records(m))
+                if is_foreign(m.records.log, &m.records.payloads, m.records.checksum) =>
+            {
                 self.cx
                     .metrics
                     .frames_refused
@@ -320,7 +323,11 @@ impl<H: Host> PeerStream<'_, H> {
     }
 
     /// A shard the catalog does not name may have been here once: its former leader is told to stop.
-    fn refusal_of_unknown(&self, shard: &ShardRef, kind: ShardKind) -> PeerRefusal<'static> {
+    pub(super) fn refusal_of_unknown(
+        &self,
+        shard: &ShardRef,
+        kind: ShardKind,
+    ) -> PeerRefusal<'static> {
         match shard_id(shard, kind).and_then(|shard| self.cx.state.accepted(&shard)) {
             Some(accepted) if shard.generation < accepted => {
                 (PeerCode::FencedEpoch, "a newer generation is known here")
@@ -433,7 +440,7 @@ impl<H: Host> PeerStream<'_, H> {
         }
     }
 
-    fn count_request(&self, kind: Kind) {
+    pub(super) fn count_request(&self, kind: Kind) {
         let kind = InternalKind::from_number(kind.code());
         self.cx.metrics.peer_requests.inc(kind);
     }
@@ -441,21 +448,17 @@ impl<H: Host> PeerStream<'_, H> {
 
 /// Another implementation may have records that take an offset without being an event, or commits in a
 /// layout of its own. A batch that was damaged on its way only looks so, and is refused for its checksum.
-fn is_foreign(records: &Records) -> bool {
-    !can_store(records) && records.payloads.batch_checksum() == records.checksum
+pub(super) fn is_foreign(log: ReplicaLog, payloads: &Payloads, checksum: u64) -> bool {
+    !can_store(log, payloads) && payloads.batch_checksum() == checksum
 }
 
-fn can_store(records: &Records) -> bool {
-    let marks = records
-        .payloads
-        .marks()
-        .into_iter()
-        .flat_map(|it| it.iter());
+fn can_store(log: ReplicaLog, payloads: &Payloads) -> bool {
+    let marks = payloads.marks().into_iter().flat_map(|it| it.iter());
     marks
-        .zip(&records.payloads)
+        .zip(payloads)
         .all(|((mark, _), payload)| match mark.role {
             RecordRole::Plain => true,
-            _ if records.log != ReplicaLog::Stream => false,
+            _ if log != ReplicaLog::Stream => false,
             RecordRole::Opens { .. } | RecordRole::Continues => true,
             RecordRole::Commit => is_valid_commit(mark, payload),
             RecordRole::GenerationStart => false,
@@ -475,7 +478,7 @@ fn find_route<'r>(
     Ok(stream.and_then(|stream| stream.shards.get(shard.shard as usize)))
 }
 
-fn find_stream<'r>(
+pub(super) fn find_stream<'r>(
     routes: &'r RouteTable,
     kind: ShardKind,
     [tenant, namespace, name]: [&str; 3],

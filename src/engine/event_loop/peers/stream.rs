@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use super::batches::SharedFrame;
 use super::{Connection, Load};
-use crate::event_loop::context::{peer_code, Context, Timer};
+use crate::event_loop::context::{peer_code, Context, Slots, Timer};
 use crate::event_loop::host::{Host, Network};
 use crate::event_loop::replication::Leader;
 use crate::ids::{CorrelationId, Offset};
@@ -44,6 +45,7 @@ pub(super) struct PeerStream<'a, H: Host> {
     pub conn: &'a mut Connection,
     pub state: &'a mut StreamState,
     pub load: &'a mut Load,
+    pub frames: &'a mut Slots<SharedFrame>,
 }
 
 /// The code and the detail that a refused request is answered with.

@@ -15,7 +15,9 @@ use crate::proto::replication::{History, HistoryEntry, LogState, ReplicaLogKey};
 use crate::wire::internal::ReplicaLog;
 
 pub(super) use follower::Follower;
-pub(super) use leader::{refusal, state_of, Leader, Leading, LinkState, Outgoing};
+pub(super) use leader::{
+    batch_answers, refusal, state_of, Leader, Leading, LinkState, Outgoing, FRAME_COST_BYTES,
+};
 
 /// The kind of storage log behind a replicated log.
 pub const fn log_kind(log: ReplicaLog) -> LogKind {

@@ -7,6 +7,7 @@ use storage_uring::{LogRef, Loss};
 
 use super::super::{log_kind, log_state};
 use super::shard_state::{facts_of, state_of};
+use super::ship::Follower;
 use super::{Leader, LedShard};
 use crate::catalog::{Consistency, RouteTable};
 use crate::event_loop::context::Context;
@@ -130,6 +131,7 @@ impl Leader {
             assignment,
             shard_ref,
             logs: logs.clone(),
+            followers: Vec::new(),
             machine: None,
             is_settling: false,
             epoch: 0,
@@ -250,6 +252,11 @@ impl Leader {
                 machine.guard_discards();
                 machine.on_fault(self.fault.clone());
                 led.machine = Some(machine);
+                let follower = |node| Follower {
+                    broker: self.shipping.broker(node),
+                    has_accepted: false,
+                };
+                led.followers = led.assignment.followers.iter().map(follower).collect();
                 led.epoch += 1;
                 self.run(cx, id);
             }

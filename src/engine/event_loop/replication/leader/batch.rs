@@ -4,13 +4,16 @@ use std::collections::VecDeque;
 
 use storage_uring::{LogRef, ReadBatch};
 
+use crate::catalog::NameMap;
 use crate::proto::cache::record::copied_version;
 use crate::proto::replication::types::is_main;
 use crate::proto::stream::{marks_of, Label};
 use crate::wire::internal::{EncodeError, Payloads, RecordRole, ReplicaLog};
 
-/// Batches kept for the next follower of the same log.
+/// Batches kept beyond their turn, for a follower that is a little behind.
 const RECENT_BATCHES: usize = 4;
+/// A smaller batch is cheap to make again.
+const KEPT_FROM_BYTES: usize = 4 << 10;
 
 /// Records in the form in which they travel.
 #[derive(Clone)]
@@ -54,10 +57,15 @@ impl Batch {
 #[derive(Default)]
 pub(super) struct RecentBatches {
     kept: VecDeque<(LogRef, u64, Batch)>,
+    /// The first batch of each log in this turn. A commit holds records of many logs, and the windows bound them.
+    of_turn: NameMap<LogRef, (u64, Batch)>,
 }
 
 impl RecentBatches {
     pub(super) fn get(&self, log: LogRef, first: u64) -> Option<Batch> {
+        if let Some((_, batch)) = self.of_turn.get(&log).filter(|it| it.0 == first) {
+            return Some(batch.clone());
+        }
         let found = self
             .kept
             .iter()
@@ -66,14 +74,25 @@ impl RecentBatches {
     }
 
     pub(super) fn keep(&mut self, log: LogRef, first: u64, batch: &Batch) {
+        self.of_turn
+            .entry(log)
+            .or_insert_with(|| (first, batch.clone()));
+        if batch.payloads.as_wire().len() < KEPT_FROM_BYTES {
+            return;
+        }
         if self.kept.len() >= RECENT_BATCHES {
             self.kept.pop_front();
         }
         self.kept.push_back((log, first, batch.clone()));
     }
 
+    pub(super) fn end_turn(&mut self) {
+        self.of_turn.clear();
+    }
+
     /// A log was truncated or rebuilt: what its offsets named may have changed.
     pub(super) fn forget(&mut self, log: LogRef) {
+        self.of_turn.remove(&log);
         self.kept.retain(|(of, _, _)| *of != log);
     }
 }

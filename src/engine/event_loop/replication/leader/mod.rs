@@ -2,7 +2,7 @@
 //!
 //! * [`assign`]: which shards are led, and the change from one assignment to the next;
 //! * this file: the inputs and events of a machine;
-//! * [`ship`]: records to the followers, and their responses;
+//! * [`ship`], [`frames`]: records to the followers, and their responses;
 //! * [`commit`]: what the parts above may write, acknowledge and read;
 //! * [`shard_state`], [`admission`]: what a catalog on etcd adds;
 //! * [`report`]: what operators are told.
@@ -15,6 +15,7 @@ mod batch;
 mod commit;
 mod completeness;
 mod damage;
+mod frames;
 mod generation;
 mod health;
 mod inspect;
@@ -44,8 +45,9 @@ use crate::shared::ShardFailure;
 use crate::wire::internal::{ReplicaLog, ShardRef};
 
 pub(crate) use commit::{refusal, Leading};
+pub(crate) use frames::{batch_answers, Outgoing, FRAME_COST_BYTES};
 pub(crate) use shard_state::state_of;
-pub(crate) use ship::{LinkState, Outgoing};
+pub(crate) use ship::LinkState;
 
 #[derive(Default)]
 pub(crate) struct Leader {
@@ -64,6 +66,7 @@ pub(crate) struct Leader {
     /// Logs of which readers may see more.
     readable: Vec<LogRef>,
     shipping: ship::Shipping,
+    frames: frames::Frames,
 
     // The rest is used only with a catalog on etcd.
     held: admission::Held,
@@ -92,6 +95,8 @@ struct LedShard {
     shard: Arc<ShardId>,
     tenant: Tenant,
     assignment: assign::Assignment,
+    /// Those of the machine, in its order.
+    followers: Vec<ship::Follower>,
     /// The shard as requests name it.
     shard_ref: ShardRef,
     /// The main log comes first.
@@ -285,10 +290,10 @@ impl Leader {
             led.review_held(cx, &mut self.held);
         }
         if let Some(machine) = &led.machine {
-            for (follower, node) in (0..).map(FollowerIdx).zip(&led.assignment.followers) {
+            for (follower, it) in (0..).map(FollowerIdx).zip(&led.followers) {
                 let wants = || machine.wants(follower, cx.mono);
                 self.shipping
-                    .enqueue(node, led.tenant, (id, follower), wants);
+                    .enqueue(it.broker, led.tenant, (id, follower), wants);
             }
         }
         led.arm_timer(cx, id);

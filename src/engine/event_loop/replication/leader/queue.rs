@@ -1,7 +1,7 @@
 //! The shards that have something to send to one broker, and how much is in flight to it.
 //!
-//! Bounds: each shard and follower is queued once; requests and bytes in flight
-//! ([`SHIP_LANE_REQUESTS`], [`SHIP_LANE_BYTES`]); reads from the disk, by their number and by the bytes that they
+//! Bounds: each shard and follower is queued once; the bytes in flight, by the
+//! window that the caller passes; reads from the disk, by their number and by the bytes that they
 //! are likely to bring. No read begins while there is no room in flight. Tenants share the bytes by a fair queue.
 
 use std::hash::Hash;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use storage_uring::fair_queue::FairQueue;
 
 use crate::catalog::NameSet;
-use crate::limits::{SHIP_BATCH_BYTES, SHIP_LANE_BYTES, SHIP_LANE_REQUESTS};
+use crate::limits::SHIP_BATCH_BYTES;
 use crate::proto::scheduler::IN_FLIGHT_BYTES;
 use crate::proto::shares::{Cap, Pool, Queues, Tenant};
 
@@ -19,7 +19,7 @@ use crate::proto::shares::{Cap, Pool, Queues, Tenant};
 pub(super) struct ReplicationQueue<P> {
     ready: Queues<P>,
     queued: NameSet<P>,
-    in_flight: InFlight,
+    in_flight: Pool,
     /// The bytes that each tenant has sent.
     order: FairQueue,
     disk_reads: usize,
@@ -33,7 +33,7 @@ impl<P> Default for ReplicationQueue<P> {
         Self {
             ready: Queues::default(),
             queued: NameSet::default(),
-            in_flight: InFlight::default(),
+            in_flight: Pool::default(),
             order: FairQueue::default(),
             disk_reads: 0,
             read_bytes: SHIP_BATCH_BYTES as usize,
@@ -59,11 +59,11 @@ impl<P: Copy + Eq + Hash> ReplicationQueue<P> {
         }
     }
 
-    /// The first entry of the next tenant with room for a request. `is_shared` says whether there are several tenants.
-    pub(super) fn pop(&mut self, is_shared: bool) -> Option<P> {
+    /// The first entry of the next tenant with room for a request.
+    pub(super) fn pop(&mut self, window: Cap) -> Option<P> {
         let place = self
             .ready
-            .pop_fair(&mut self.order, |it| self.in_flight.has_room(it, is_shared))?;
+            .pop_fair(&mut self.order, |it| self.in_flight.has_room(it, window))?;
         self.queued.remove(&place);
         Some(place)
     }
@@ -79,12 +79,12 @@ impl<P: Copy + Eq + Hash> ReplicationQueue<P> {
     }
 
     /// The next fetch that may begin; it counts as a read until [`Self::read_ended`].
-    pub(super) fn pop_read(&mut self, is_shared: bool, max_reads: usize) -> Option<u64> {
+    pub(super) fn pop_read(&mut self, window: Cap, max_reads: usize) -> Option<u64> {
         let may_read =
             self.disk_reads < max_reads && self.disk_reads * self.read_bytes < IN_FLIGHT_BYTES;
         let token = self
             .waiting_reads
-            .pop(|it| may_read && self.in_flight.has_room(it, is_shared))?;
+            .pop(|it| may_read && self.in_flight.has_room(it, window))?;
         self.disk_reads += 1;
         Some(token)
     }
@@ -97,28 +97,12 @@ impl<P: Copy + Eq + Hash> ReplicationQueue<P> {
     /// A request is in flight.
     pub(super) fn sent(&mut self, tenant: Tenant, bytes: u64) {
         self.order.charge(tenant.0, bytes, Duration::ZERO);
-        self.in_flight.requests.take(tenant, 1);
-        self.in_flight.bytes.take(tenant, bytes as usize);
+        self.in_flight.take(tenant, bytes as usize);
     }
 
     /// A request has ended.
     pub(super) fn ended(&mut self, tenant: Tenant, bytes: u64) {
-        self.in_flight.requests.release(tenant, 1);
-        self.in_flight.bytes.release(tenant, bytes as usize);
-    }
-}
-
-#[derive(Debug, Default)]
-struct InFlight {
-    requests: Pool,
-    bytes: Pool,
-}
-
-impl InFlight {
-    fn has_room(&self, tenant: Tenant, is_shared: bool) -> bool {
-        let cap = |max| Cap { max, is_shared };
-        self.requests.has_room(tenant, cap(SHIP_LANE_REQUESTS))
-            && self.bytes.has_room(tenant, cap(SHIP_LANE_BYTES as usize))
+        self.in_flight.release(tenant, bytes as usize);
     }
 }
 
@@ -127,16 +111,24 @@ mod tests {
     use super::*;
 
     const A: Tenant = Tenant(1);
+    const WHOLE: Cap = Cap {
+        max: 8 << 20,
+        is_shared: false,
+    };
+    const SHARED: Cap = Cap {
+        is_shared: true,
+        ..WHOLE
+    };
 
     #[test]
     fn a_tenant_leaves_room_in_flight_to_another() {
-        for (bytes, share) in [(1, 192), (1 << 20, 6)] {
+        for (bytes, share) in [(32 << 10, 192), (1 << 20, 6)] {
             let mut queue = ReplicationQueue::default();
             (0..1000).for_each(|shard| queue.push(A, shard));
-            let sent = std::iter::from_fn(|| queue.pop(true).map(|_| queue.sent(A, bytes)));
+            let sent = std::iter::from_fn(|| queue.pop(SHARED).map(|_| queue.sent(A, bytes)));
             assert_eq!(sent.count(), share);
             queue.push(Tenant(2), 1000);
-            assert_eq!(queue.pop(true), Some(1000));
+            assert_eq!(queue.pop(SHARED), Some(1000));
             queue.retain(|_| false);
             assert!(!queue.has_work());
         }
@@ -147,7 +139,7 @@ mod tests {
         let (mut queue, mut sent) = (ReplicationQueue::default(), [0, 0]);
         for _ in 0..1010 {
             (0..2).for_each(|it| queue.push(Tenant(it), it));
-            let tenant = queue.pop(true).unwrap();
+            let tenant = queue.pop(SHARED).unwrap();
             let bytes = [10, 1000][tenant];
             queue.sent(Tenant(tenant), bytes);
             queue.ended(Tenant(tenant), bytes);
@@ -162,7 +154,7 @@ mod tests {
             let (mut queue, mut reading) = (ReplicationQueue::<()>::default(), 0);
             (0..1000).for_each(|token| queue.push_read(A, token));
             for _ in 0..100 {
-                reading += std::iter::from_fn(|| queue.pop_read(false, 48)).count();
+                reading += std::iter::from_fn(|| queue.pop_read(WHOLE, 48)).count();
                 queue.read_ended(bytes);
                 reading -= 1;
             }
@@ -179,12 +171,12 @@ mod tests {
         }
         assert!(queue.contains('a') && !queue.contains('c'));
         assert_eq!(
-            (queue.pop(false), queue.pop(false), queue.pop(false)),
+            (queue.pop(WHOLE), queue.pop(WHOLE), queue.pop(WHOLE)),
             (Some('a'), Some('b'), None)
         );
         assert!(!queue.contains('a') && !queue.has_work());
         queue.push(A, 'a');
-        assert_eq!(queue.pop(false), Some('a'), "and may be queued again");
+        assert_eq!(queue.pop(WHOLE), Some('a'), "and may be queued again");
     }
 
     #[test]
@@ -194,19 +186,14 @@ mod tests {
         for token in 0..10 {
             queue.push_read(A, token);
         }
-        queue.sent(A, SHIP_LANE_BYTES);
-        assert_eq!((queue.pop(false), queue.pop_read(false, 4)), (None, None));
+        queue.sent(A, WHOLE.max as u64);
+        assert_eq!((queue.pop(WHOLE), queue.pop_read(WHOLE, 4)), (None, None));
         assert!(queue.has_work());
-        queue.ended(A, SHIP_LANE_BYTES);
-        let reads: Vec<u64> = std::iter::from_fn(|| queue.pop_read(false, 4)).collect();
+        queue.ended(A, WHOLE.max as u64);
+        let reads: Vec<u64> = std::iter::from_fn(|| queue.pop_read(WHOLE, 4)).collect();
         assert_eq!(reads, [0, 1, 2, 3]);
         queue.read_ended(0);
-        assert_eq!(queue.pop_read(false, 4), Some(4));
-        for _ in 0..SHIP_LANE_REQUESTS {
-            queue.sent(A, 1);
-        }
-        assert_eq!(queue.pop(false), None);
-        queue.ended(A, 1);
-        assert_eq!(queue.pop(false), Some('a'));
+        assert_eq!(queue.pop_read(WHOLE, 4), Some(4));
+        assert_eq!(queue.pop(WHOLE), Some('a'));
     }
 }

@@ -5,9 +5,8 @@ use crate::event_loop::context::Context;
 use crate::event_loop::host::Host;
 use crate::ids::ShardId;
 use crate::metrics::{HaltLabel, ShipOutcome};
-use crate::proto::convert::PeerReply;
-use crate::proto::outcome::{PeerCode, SendResult};
-use crate::proto::replication::leader::{FollowerIdx, HaltReason, ShardEvent};
+use crate::proto::outcome::PeerCode;
+use crate::proto::replication::leader::{Answered, FollowerIdx, HaltReason, ShardEvent};
 use crate::proto::replication::types::log_word;
 use crate::shared::{BehindSnapshot, HaltedSnapshot, ReplicationSnapshot, ShardFailure};
 
@@ -191,12 +190,12 @@ fn halt_label(reason: HaltReason) -> HaltLabel {
     }
 }
 
-pub(super) fn outcome_label(result: &SendResult<PeerReply>) -> ShipOutcome {
-    match result {
-        SendResult::Ok(_) => ShipOutcome::Ok,
-        SendResult::NotLeader(_) | SendResult::Unknown(_) => ShipOutcome::Unknown,
-        SendResult::NotSent(_) => ShipOutcome::NotSent,
-        SendResult::Error(error) => match error.code {
+pub(super) fn outcome_label(answer: Answered) -> ShipOutcome {
+    match answer {
+        Answered::Ok { .. } | Answered::Status(_) => ShipOutcome::Ok,
+        Answered::Unknown => ShipOutcome::Unknown,
+        Answered::NotSent => ShipOutcome::NotSent,
+        Answered::Refused { code, .. } => match code {
             PeerCode::StaleRoute => ShipOutcome::StaleRoute,
             PeerCode::Unavailable => ShipOutcome::Unavailable,
             PeerCode::Unauthorized => ShipOutcome::Unauthorized,

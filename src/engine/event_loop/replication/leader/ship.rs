@@ -1,29 +1,21 @@
-//! A record's way to a follower: queue, fetch, request, frame, response.
+//! A record's way to a follower: queue, fetch, request. [`frames`](super::frames) sends it.
 //!
 //! Each broker has a [`ReplicationQueue`]. The shards in it get one request each in turn, so a
 //! lagging shard never holds up the others. While the link is down nothing is fetched, and the queue
 //! has one timer however many shards wait in it.
-//!
-//! Invariant INV-8: a request is sent only while the machine that made it lives and is not fenced.
 
-use bytes::{Bytes, BytesMut};
 use storage_uring::{LogRef, ReadBatch, ReadError};
 
 use super::batch::{Batch, RecentBatches};
+use super::frames::Outgoing;
 use super::queue::ReplicationQueue;
-use super::report::outcome_label;
 use super::Leader;
 use crate::catalog::NameMap;
 use crate::event_loop::context::{Context, ReadResult, Reader, Slots, Timer};
-use crate::event_loop::host::{Decision, Host, Storage};
-use crate::ids::{CorrelationId, NodeId, Offset};
+use crate::event_loop::host::{Host, Storage};
+use crate::ids::{NodeId, Offset};
 use crate::limits::SHIP_LANE_DISK_READS;
-use crate::proto::convert::PeerReply;
-use crate::proto::correlation::Family;
-use crate::proto::outcome::SendResult;
-use crate::proto::replication::frames::RequestFrame;
-use crate::proto::replication::leader::{Answered, Ask, AskId, Fetched, FollowerIdx, OpeningPhase};
-use crate::proto::replication::types::is_main;
+use crate::proto::replication::leader::{Ask, AskId, Fetched, FollowerIdx};
 use crate::proto::replication::ReplicateBody;
 use crate::proto::shares::Tenant;
 use crate::proto::stream::marks_of;
@@ -32,7 +24,6 @@ use crate::wire::internal::{Payloads, ReplicaLog};
 
 /// The fixed part of a request, and more than its names usually take.
 const FRAME_HEAD_BYTES: usize = 256;
-const SCRATCH_BYTES: usize = 16 << 10;
 
 /// Whether the link to a follower takes requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,47 +34,53 @@ pub(crate) enum LinkState {
     RetryAt(MonoTime),
 }
 
-/// A request for a link, which calls [`Leader::encode`] when it can send it.
-pub(crate) struct Outgoing {
-    pub id: u64,
-    pub tenant: Tenant,
-    pub family: Family,
-    pub bytes: u32,
+/// A request that counts as in flight.
+pub(super) struct Prepared {
+    pub origin: Origin,
+    /// `None` once it has been sent.
+    pub body: Option<ReplicateBody>,
+    pub bytes: u64,
 }
 
 #[derive(Default)]
 pub(super) struct Shipping {
-    brokers: NameMap<NodeId, Broker>,
+    /// Every broker that has followed a shard of this core. Requests and shards name it by its index.
+    pub brokers: Vec<Broker>,
+    by_node: NameMap<NodeId, usize>,
     /// Brokers whose queue may be able to go on.
-    woken: Vec<NodeId>,
+    woken: Vec<usize>,
     /// Fetches from the disk.
     fetches: Slots<Fetch>,
-    in_flight: Slots<(Origin, ReplicateBody, u64)>,
     pub batches: RecentBatches,
-    /// One allocation serves the heads and marks of many frames.
-    scratch: BytesMut,
 }
 
-#[derive(Default)]
-struct Broker {
-    queue: ReplicationQueue<(u64, FollowerIdx)>,
+pub(super) struct Broker {
+    node: NodeId,
+    pub queue: ReplicationQueue<(u64, FollowerIdx)>,
     is_woken: bool,
     has_timer: bool,
     /// When it last accepted a request.
-    heard_at: MonoTime,
+    pub heard_at: MonoTime,
+}
+
+/// A follower of one shard.
+pub(super) struct Follower {
+    pub broker: usize,
+    /// Its last answer was no refusal.
+    pub has_accepted: bool,
 }
 
 /// Which machine made a request, and for whom.
-struct Origin {
-    led: u64,
-    tenant: Tenant,
-    epoch: u64,
-    follower: FollowerIdx,
-    log: ReplicaLog,
-    id: AskId,
-    node: NodeId,
+pub(super) struct Origin {
+    pub led: u64,
+    pub tenant: Tenant,
+    pub epoch: u64,
+    pub follower: FollowerIdx,
+    pub log: ReplicaLog,
+    pub id: AskId,
+    pub broker: usize,
     /// On the clock of leases.
-    asked_at: MonoTime,
+    pub asked_at: MonoTime,
 }
 
 struct Fetch {
@@ -95,61 +92,66 @@ struct Fetch {
 }
 
 impl Shipping {
+    pub(super) fn broker(&mut self, node: &NodeId) -> usize {
+        if let Some(&index) = self.by_node.get(node) {
+            return index;
+        }
+        self.by_node.insert(node.clone(), self.brokers.len());
+        self.brokers.push(Broker {
+            node: node.clone(),
+            queue: ReplicationQueue::default(),
+            is_woken: false,
+            has_timer: false,
+            heard_at: MonoTime::ZERO,
+        });
+        self.brokers.len() - 1
+    }
+
     /// Queues a shard's follower at its broker, if there is something to send.
     pub(super) fn enqueue(
         &mut self,
-        node: &NodeId,
+        broker: usize,
         tenant: Tenant,
         entry: (u64, FollowerIdx),
         wants: impl Fn() -> bool,
     ) {
-        let broker = match self.brokers.get_mut(node) {
-            Some(broker) => broker,
-            None => self.brokers.entry(node.clone()).or_default(),
-        };
-        if !broker.queue.contains(entry) && wants() {
-            broker.queue.push(tenant, entry);
-            if !std::mem::replace(&mut broker.is_woken, true) {
-                self.woken.push(node.clone());
-            }
+        if !self.brokers[broker].queue.contains(entry) && wants() {
+            self.wake(broker).queue.push(tenant, entry);
         }
     }
 
     pub(super) fn heard_at(&self, node: &NodeId) -> MonoTime {
-        self.brokers
+        self.by_node
             .get(node)
-            .map_or(MonoTime::ZERO, |it| it.heard_at)
+            .map_or(MonoTime::ZERO, |it| self.brokers[*it].heard_at)
     }
 
     pub(super) fn retain(&mut self, is_led: impl Fn(u64) -> bool) {
-        for broker in self.brokers.values_mut() {
+        for broker in &mut self.brokers {
             broker.queue.retain(|(id, _)| is_led(*id));
         }
     }
 
-    fn wake(&mut self, node: &NodeId) -> Option<&mut Broker> {
-        let broker = self.brokers.get_mut(node)?;
+    pub(super) fn wake(&mut self, index: usize) -> &mut Broker {
+        let broker = &mut self.brokers[index];
         if !std::mem::replace(&mut broker.is_woken, true) {
-            self.woken.push(node.clone());
+            self.woken.push(index);
         }
-        Some(broker)
-    }
-
-    fn queue(&mut self, node: &NodeId) -> Option<&mut ReplicationQueue<(u64, FollowerIdx)>> {
-        Some(&mut self.brokers.get_mut(node)?.queue)
+        broker
     }
 }
 
 impl Leader {
     /// The state of the link to a broker changed.
     pub(crate) fn wake_queue(&mut self, node: &NodeId) {
-        self.shipping.wake(node);
+        if let Some(&broker) = self.shipping.by_node.get(node) {
+            self.shipping.wake(broker);
+        }
     }
 
     pub(crate) fn handle_queue_timer(&mut self, node: &NodeId) {
-        if let Some(broker) = self.shipping.wake(node) {
-            broker.has_timer = false;
-        }
+        let broker = self.shipping.broker(node);
+        self.shipping.wake(broker).has_timer = false;
     }
 
     pub(crate) fn has_woken_queue(&self) -> bool {
@@ -158,35 +160,37 @@ impl Leader {
 
     /// The next broker there is something to send to.
     pub(crate) fn poll_queue(&mut self) -> Option<NodeId> {
-        loop {
-            let node = self.shipping.woken.pop()?;
-            let broker = self.shipping.brokers.get_mut(&node)?;
+        while let Some(index) = self.shipping.woken.pop() {
+            let broker = &mut self.shipping.brokers[index];
             broker.is_woken = false;
             if broker.queue.has_work() {
-                return Some(node);
+                return Some(broker.node.clone());
             }
         }
+        self.shipping.batches.end_turn();
+        None
     }
 
     /// The broker cannot be dialled before `at`.
     pub(crate) fn retry_queue<H: Host>(&mut self, cx: &mut Context<H>, node: NodeId, at: MonoTime) {
-        let broker = self.shipping.brokers.get_mut(&node);
-        if broker.is_some_and(|broker| !std::mem::replace(&mut broker.has_timer, true)) {
+        let broker = self.shipping.broker(&node);
+        if !std::mem::replace(&mut self.shipping.brokers[broker].has_timer, true) {
             cx.timers.push(at, Timer::ReplicationQueue { node });
         }
     }
 
     /// The next request to a broker whose link is up, as long as its queue has room.
-    pub(crate) fn poll_request<H: Host>(
+    pub(super) fn poll_request<H: Host>(
         &mut self,
         cx: &mut Context<H>,
-        node: &NodeId,
-    ) -> Option<Outgoing> {
+        broker: usize,
+    ) -> Option<Prepared> {
+        let window = cx.cap(cx.settings.replication_window_bytes() as usize);
         loop {
-            let queue = &mut self.shipping.brokers.get_mut(node)?.queue;
+            let queue = &mut self.shipping.brokers[broker].queue;
             // The other half is for other followers and for clients.
             let max_reads = SHIP_LANE_DISK_READS.max(cx.max_disk_reads() / 2);
-            while let Some(id) = queue.pop_read(cx.has_several_tenants(), max_reads) {
+            while let Some(id) = queue.pop_read(window, max_reads) {
                 let fetch = self.shipping.fetches.get(id)?;
                 if let Some(led) = self.shards.get(fetch.origin.led) {
                     cx.metrics.ship_disk_reads.inc();
@@ -197,12 +201,17 @@ impl Leader {
                     queue.read_ended(0);
                 }
             }
-            let (id, follower) = queue.pop(cx.has_several_tenants())?;
+            let (id, follower) = queue.pop(window)?;
             let Some(led) = self.shards.get_mut(id) else {
                 continue;
             };
             // The shard may have other followers by now.
-            if led.assignment.followers.get(usize::from(follower.0)) != Some(node) {
+            if led
+                .followers
+                .get(usize::from(follower.0))
+                .map(|it| it.broker)
+                != Some(broker)
+            {
                 continue;
             }
             let is_paced = cx.mono < led.paced_until;
@@ -223,8 +232,6 @@ impl Leader {
                 }
                 continue;
             };
-            // It may have more, after the others.
-            queue.push(led.tenant, (id, follower));
             let origin = Origin {
                 led: id,
                 tenant: led.tenant,
@@ -232,11 +239,25 @@ impl Leader {
                 follower,
                 log,
                 id: next.id,
-                node: node.clone(),
+                broker,
                 asked_at: cx.lease_time(),
             };
-            if let Some(request) = self.prepare(cx, origin, next.ask) {
-                return Some(request);
+            let request = self.prepare(cx, origin, next.ask);
+            if let Some(led) = self.shards.get_mut(id) {
+                match led
+                    .machine
+                    .as_ref()
+                    .is_some_and(|it| it.wants(follower, cx.mono))
+                {
+                    // It has more, after the others.
+                    true => self.shipping.brokers[broker]
+                        .queue
+                        .push(led.tenant, (id, follower)),
+                    false => led.arm_timer(cx, id),
+                }
+            }
+            if request.is_some() {
+                return request;
             }
         }
     }
@@ -246,7 +267,7 @@ impl Leader {
         cx: &mut Context<H>,
         origin: Origin,
         wanted: Ask,
-    ) -> Option<Outgoing> {
+    ) -> Option<Prepared> {
         let body = match wanted {
             Ask::Fetch {
                 from,
@@ -278,7 +299,7 @@ impl Leader {
     }
 
     /// Takes the batch another follower got, or recent commits, or queues a read from the disk.
-    fn fetch<H: Host>(&mut self, cx: &mut Context<H>, fetch: Fetch) -> Option<Outgoing> {
+    fn fetch<H: Host>(&mut self, cx: &mut Context<H>, fetch: Fetch) -> Option<Prepared> {
         let recent = self.shipping.batches.get(fetch.log, fetch.from);
         if let Some(batch) = recent.filter(|batch| batch.payloads.len() <= fetch.max_records) {
             return self.send_batch(cx, fetch, Ok(batch));
@@ -289,8 +310,7 @@ impl Leader {
         {
             return self.send_read(cx, fetch, Ok(read));
         }
-        let broker = self.shipping.brokers.get_mut(&fetch.origin.node)?;
-        broker
+        self.shipping.brokers[fetch.origin.broker]
             .queue
             .push_read(fetch.origin.tenant, self.shipping.fetches.insert(fetch));
         None
@@ -304,16 +324,20 @@ impl Leader {
         read: ReadResult,
     ) -> Option<(NodeId, Outgoing)> {
         let fetch = self.shipping.fetches.remove(id)?;
-        let node = fetch.origin.node.clone();
+        let broker = fetch.origin.broker;
         let bytes = read.iter().flat_map(|it| &it.records).map(|it| it.len());
-        self.shipping.wake(&node)?.queue.read_ended(bytes.sum());
+        self.shipping.wake(broker).queue.read_ended(bytes.sum());
         // What an earlier machine read may have been replaced since: it must not be kept for others.
         self.machine(fetch.origin.led, fetch.origin.epoch)?;
         // It left the queue while it waited. Without this the next fetch would wait for an answer.
         let entry = (fetch.origin.led, fetch.origin.follower);
         self.shipping
-            .enqueue(&node, fetch.origin.tenant, entry, || true);
-        Some((node, self.send_read(cx, fetch, read)?))
+            .enqueue(broker, fetch.origin.tenant, entry, || true);
+        let request = self.send_read(cx, fetch, read)?;
+        Some((
+            self.shipping.brokers[broker].node.clone(),
+            self.frame_alone(request),
+        ))
     }
 
     fn send_read<H: Host>(
@@ -321,7 +345,7 @@ impl Leader {
         cx: &mut Context<H>,
         of: Fetch,
         read: ReadResult,
-    ) -> Option<Outgoing> {
+    ) -> Option<Prepared> {
         let batch = match read {
             Ok(mut read) if read.first_offset == of.from && !read.records.is_empty() => {
                 read.records.truncate(of.max_records);
@@ -345,7 +369,7 @@ impl Leader {
         cx: &mut Context<H>,
         Fetch { origin, from, .. }: Fetch,
         batch: Result<Batch, Fetched>,
-    ) -> Option<Outgoing> {
+    ) -> Option<Prepared> {
         let fetched = match &batch {
             Ok(Batch { payloads, .. }) => Fetched::Records {
                 end: Offset(from + payloads.len() as u64),
@@ -386,85 +410,18 @@ impl Leader {
         self.send(origin, body)
     }
 
-    fn send(&mut self, origin: Origin, body: ReplicateBody) -> Option<Outgoing> {
+    fn send(&mut self, origin: Origin, body: ReplicateBody) -> Option<Prepared> {
         let machine = self.machine(origin.led, origin.epoch)?;
         let body = machine.with_generations(origin.follower, origin.log, body);
         let body = machine.with_commit(origin.follower, origin.log, body);
-        let (family, bytes) = (body.family(), (FRAME_HEAD_BYTES + body.wire_bytes()) as u64);
-        let tenant = origin.tenant;
-        self.shipping.queue(&origin.node)?.sent(tenant, bytes);
-        let id = self.shipping.in_flight.insert((origin, body, bytes));
-        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-        Some(Outgoing {
-            id,
-            tenant,
-            family,
+        let bytes = (FRAME_HEAD_BYTES + body.wire_bytes()) as u64;
+        self.shipping.brokers[origin.broker]
+            .queue
+            .sent(origin.tenant, bytes);
+        Some(Prepared {
+            origin,
+            body: Some(body),
             bytes,
         })
-    }
-
-    /// The frame of a request; `None` when it may not be sent any more (INV-8).
-    pub(crate) fn encode<H: Host>(
-        &mut self,
-        cx: &Context<H>,
-        id: u64,
-        correlation: CorrelationId,
-    ) -> Option<[Bytes; 3]> {
-        let (origin, body, _) = self.shipping.in_flight.get(id)?;
-        let led = self.shards.get(origin.led)?;
-        if led.epoch != origin.epoch || led.machine.is_none() || led.is_in(OpeningPhase::Fenced) {
-            return None;
-        }
-        let frame = RequestFrame {
-            correlation,
-            shard: led.shard_ref.clone(),
-            log: origin.log,
-            body: body.clone(),
-        };
-        let scratch = &mut self.shipping.scratch;
-        if scratch.capacity() < FRAME_HEAD_BYTES {
-            scratch.reserve(SCRATCH_BYTES);
-        }
-        let parts = frame.into_parts_in(scratch).inspect_err(|error| {
-            cx.metrics.internal_faults.inc();
-            tracing::error!(%error, "a request to a follower does not fit a frame");
-        });
-        parts.ok()
-    }
-
-    /// A follower's response, or the reason why there is none.
-    pub(crate) fn handle_response<H: Host>(
-        &mut self,
-        cx: &mut Context<H>,
-        id: u64,
-        result: SendResult<PeerReply>,
-    ) {
-        let Some((to, _, bytes)) = self.shipping.in_flight.remove(id) else {
-            return;
-        };
-        if let Some(broker) = self.shipping.wake(&to.node) {
-            broker.queue.ended(to.tenant, bytes);
-            if matches!(result, SendResult::Ok(_)) {
-                broker.heard_at = cx.mono;
-            }
-        }
-        cx.metrics.ship_batches.inc(outcome_label(&result));
-        let Some(led) = self.shards.get_mut(to.led) else {
-            return;
-        };
-        if let Some(machine) = led.machine.as_mut().filter(|_| led.epoch == to.epoch) {
-            let answer = Answered::of(&result);
-            cx.host.observe(Decision::FollowerAnswered {
-                shard: &led.shard,
-                generation: led.assignment.generation,
-                answer,
-            });
-            if is_main(to.log) && matches!(answer, Answered::Ok { .. } | Answered::Status(_)) {
-                machine.on_granted(to.follower, to.asked_at);
-            }
-            let rebuilds = &*cx.settings.rebuilds;
-            machine.on_answer(to.follower, to.log, to.id, answer, cx.mono, rebuilds);
-            self.run(cx, to.led);
-        }
     }
 }
