@@ -1,6 +1,7 @@
 //! Tests of replication between broker processes, with the catalog in a file.
 
 mod companions;
+mod cores;
 pub mod damaged_replica;
 mod fault_run;
 mod follower;
