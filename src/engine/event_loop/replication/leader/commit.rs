@@ -191,7 +191,7 @@ impl<H: Host> Leading<'_, H> {
         }
         let deadline = cx.mono + cx.settings.quorum_timeout;
         led.waits[queue].push(end, deadline, reply);
-        led.arm_timer(cx, id);
+        led.wake_at(cx, id, Some(deadline));
     }
 
     /// The shards that are handed over in this turn if nothing more is written to them.

@@ -149,19 +149,27 @@ impl LedShard {
         let of_machine = self.machine.as_ref().and_then(ShardLeader::next_deadline);
         // What is due already waits for something other than time.
         let of_machine = of_machine.filter(|deadline| *deadline > cx.mono);
-        let of_waits = self.waits.iter().filter_map(QuorumWaits::next_deadline);
-        let of_held = self.held.iter().filter_map(|queue| queue.until).min();
-        let takeover = of_held
-            .and(Some(self.serves_from))
-            .filter(|at| *at > cx.mono);
-        let paced = Some(self.paced_until).filter(|at| *at > cx.mono);
-        let review = self.machine.as_ref().and_then(ShardLeader::review_deadline);
-        let deadlines = [of_machine, of_held, takeover, paced, review]
-            .into_iter()
-            .flatten()
-            .chain(of_waits);
-        let timer = || Timer::Leader { led: id };
-        cx.timers.arm(&mut self.timer_at, deadlines.min(), timer);
+        let mut next = of_machine;
+        let mut add = |deadline: Option<MonoTime>| {
+            if let Some(at) = deadline {
+                next = Some(next.map_or(at, |it| it.min(at)));
+            }
+        };
+        for waits in &self.waits {
+            add(waits.next_deadline());
+        }
+        for queue in self.held.iter().filter(|it| it.until.is_some()) {
+            add(queue.until);
+            add(Some(self.serves_from).filter(|at| *at > cx.mono));
+        }
+        add(Some(self.paced_until).filter(|at| *at > cx.mono));
+        add(self.machine.as_ref().and_then(ShardLeader::review_deadline));
+        self.wake_at(cx, id, next);
+    }
+
+    fn wake_at<H: Host>(&mut self, cx: &mut Context<H>, id: u64, deadline: Option<MonoTime>) {
+        cx.timers
+            .arm(&mut self.timer_at, deadline, || Timer::Leader { led: id });
     }
 }
 

@@ -253,6 +253,8 @@ impl Leader {
                     true => self.shipping.brokers[broker]
                         .queue
                         .push(led.tenant, (id, follower)),
+                    // The answer sets the timer.
+                    false if request.is_some() => {}
                     false => led.arm_timer(cx, id),
                 }
             }
