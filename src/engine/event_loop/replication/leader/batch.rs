@@ -12,8 +12,6 @@ use crate::wire::internal::{EncodeError, Payloads, RecordRole, ReplicaLog};
 
 /// Batches kept beyond their turn, for a follower that is a little behind.
 const RECENT_BATCHES: usize = 4;
-/// A smaller batch is cheap to make again.
-const KEPT_FROM_BYTES: usize = 4 << 10;
 
 /// Records in the form in which they travel.
 #[derive(Clone)]
@@ -77,9 +75,6 @@ impl RecentBatches {
         self.of_turn
             .entry(log)
             .or_insert_with(|| (first, batch.clone()));
-        if batch.payloads.as_wire().len() < KEPT_FROM_BYTES {
-            return;
-        }
         if self.kept.len() >= RECENT_BATCHES {
             self.kept.pop_front();
         }
