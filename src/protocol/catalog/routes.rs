@@ -265,12 +265,14 @@ impl RouteTable {
             .get(&(id.kind, id.names()) as &dyn FullName)
     }
 
-    /// Whether it is known that nothing about the shard or its brokers differs from `earlier`.
+    /// Whether it is known that nothing about the shard or its brokers differs from `earlier`. With a file it never is.
     #[doc(hidden)]
     pub fn is_unchanged(&self, earlier: &Self, id: &ShardId) -> bool {
-        self.entry(id)
-            .zip(earlier.entry(id))
-            .is_some_and(|(a, b)| Arc::ptr_eq(a, b))
+        self.catalog.view().is_some()
+            && self
+                .entry(id)
+                .zip(earlier.entry(id))
+                .is_some_and(|(a, b)| Arc::ptr_eq(a, b))
     }
 
     /// The shards of which `core` holds a replica.
