@@ -218,6 +218,7 @@ fn checkpointed(w: &mut World, has_retention: bool) {
 }
 
 fn histories(w: &mut World, has_retention: bool) {
+    w.env.network.shares_batches = true;
     if w.env.etcd.is_on {
         w.env.draw_clock_rates();
         w.boot_all();
