@@ -108,6 +108,7 @@ impl Storage for Disk {
         fn set_retention_time(&self, time_us: u64);
         fn retention_due(&self, log: LogRef) -> u64;
         fn hold_retention(&self, log: LogRef, from: u64);
+        fn pin_retention(&self, log: LogRef, from: u64);
         fn exempt_from_limit(&self, log: LogRef, bytes: u64);
         fn bytes_from(&self, log: LogRef, offset: u64) -> u64;
         fn stored_bytes(&self, log: LogRef) -> u64;

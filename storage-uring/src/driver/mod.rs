@@ -354,6 +354,11 @@ impl Storage {
         self.machine_mut().hold_retention(log, from);
     }
 
+    /// Like [`Self::hold_retention`], for a reader. The lower of the two offsets applies.
+    pub fn pin_retention(&self, log: LogRef, from: u64) {
+        self.machine_mut().pin_retention(log, from);
+    }
+
     /// Sets how many bytes of the log do not count towards its retention limit in bytes, such as those of copy records.
     pub fn exempt_from_limit(&self, log: LogRef, bytes: u64) {
         self.machine_mut().exempt_from_limit(log, bytes);

@@ -34,6 +34,7 @@ pub(crate) struct Expiry {
     pub due: u64,
     exempt_bytes: u64,
     held_from: u64,
+    pinned_from: u64,
     /// Boxed to keep an idle log small.
     trim: Option<Box<Trim>>,
 }
@@ -46,6 +47,7 @@ impl Default for Expiry {
             due: 0,
             exempt_bytes: 0,
             held_from: u64::MAX,
+            pinned_from: u64::MAX,
             trim: None,
         }
     }
@@ -108,6 +110,14 @@ impl CommitMachine {
         }
     }
 
+    /// Like [`Self::hold_retention`], for a reader. The lower of the two offsets applies.
+    pub fn pin_retention(&mut self, log: LogRef, from: u64) {
+        if std::mem::replace(&mut self.logs.get_mut(log).expiry.pinned_from, from) < from {
+            self.on_bound_raised(log);
+            self.reclaim.note_change();
+        }
+    }
+
     /// Sets how many bytes of the log do not count towards its byte limit.
     pub fn exempt_from_limit(&mut self, log: LogRef, bytes: u64) {
         let state = self.logs.get_mut(log);
@@ -119,7 +129,7 @@ impl CommitMachine {
     /// The offset from which retention may not trim a log.
     pub fn retention_bound(&self, log: LogRef) -> u64 {
         let state = self.logs.get(log);
-        let held_from = state.expiry.held_from;
+        let held_from = state.expiry.held_from.min(state.expiry.pinned_from);
         held_from.min(state.retention.below).min(state.durable_tail)
     }
 
