@@ -30,6 +30,7 @@ const DEFAULT_GRACE_S: u64 = 3600;
 // JSON fields of etcd values that this module keeps in `unknown`, the map of fields that a struct does not declare.
 const RESTORING: &str = "restoring";
 const RESTORED: &str = "restored";
+const LOWERED: &str = "lowered_replicas";
 const KEPT: &str = "kept";
 const GRACE_S: &str = "removal_grace_s";
 
@@ -85,6 +86,25 @@ impl Spec {
     pub fn begin_restore(&mut self, restore: &Restore) {
         self.unknown.remove(RESTORED);
         self.unknown.insert(RESTORING.into(), json!(restore));
+    }
+
+    /// The number of replicas before [`Self::fit_replicas`] lowered it, unless an operator has set another since.
+    pub fn wanted_replicas(&self) -> u16 {
+        match self.unknown.get(LOWERED).map(<(u16, u16)>::deserialize) {
+            Some(Ok((from, to))) if to == self.replicas => from,
+            _ => self.replicas,
+        }
+    }
+
+    /// Declares as many of the `wanted` replicas as `brokers` can hold. The planner adds the others as brokers join.
+    pub fn fit_replicas(&mut self, wanted: u16, brokers: usize) {
+        self.replicas = usize::from(wanted).min(brokers).max(1) as u16;
+        match self.replicas < wanted {
+            true => self
+                .unknown
+                .insert(LOWERED.into(), json!([wanted, self.replicas])),
+            false => self.unknown.remove(LOWERED),
+        };
     }
 
     pub fn finish_restore(&mut self, id: &str) {
@@ -203,6 +223,20 @@ impl View {
             cluster.needs.push(feature.to_owned());
         }
         Some(Change::put(&Key::Cluster, &cluster, None))
+    }
+
+    /// Raises the replicas of the names that were restored before enough brokers had joined.
+    pub(super) fn regain_replicas(&self) -> impl Iterator<Item = Step> + '_ {
+        let active = self.live.keys().filter(|it| self.is_active(it)).count();
+        self.specs.iter().filter_map(move |(name, old)| {
+            let wanted = old.wanted_replicas();
+            let can_grow = usize::from(old.replicas) < active.min(wanted.into());
+            (can_grow && !self.is_dormant(name) && self.unreadable.is_empty()).then(|| {
+                let mut spec = Spec::clone(old);
+                spec.fit_replicas(wanted, active);
+                Step::put(&Key::Spec(name.clone()), old.revision, &spec)
+            })
+        })
     }
 
     /// Stops requiring the feature flags that no dormant name needs any more, so that older releases can join again.

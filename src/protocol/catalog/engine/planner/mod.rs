@@ -105,6 +105,7 @@ impl Planner {
         }
         rest.extend(facts.forget_left());
         rest.extend(self.end_grace_periods(view, now));
+        rest.extend(view.regain_replicas());
         rest.extend(view.release_features());
         first.into_iter().chain(second).chain(rest).collect()
     }
