@@ -1,7 +1,8 @@
 //! The readers of a backup's manifests, data files and blocks.
 
 use felix_uring_protocol::backup::{
-    rebase_groups, Block, DataFile, FileReader, FileWriter, Manifest, SavedLog, TimeLimit,
+    rebase_groups, renumber, Block, DataFile, FileReader, FileWriter, FootprintMeter, Manifest,
+    SavedLog, TimeLimit,
 };
 use felix_uring_protocol::ids::Generation;
 use felix_uring_protocol::wire::internal::ReplicaLog;
@@ -37,6 +38,13 @@ pub fn read_backup(data: &[u8]) {
     for log in [ReplicaLog::GroupCursors, ReplicaLog::GroupDeadLetters] {
         let rebased = rebase_groups(&block, log, &SavedLog::default(), 1 << 40, Generation(1));
         assert_eq!(rebased.unwrap().count(), block.count());
+    }
+    for log in (1..=5).filter_map(ReplicaLog::from_code) {
+        FootprintMeter::new(log, 0..1 << 40).add(&block);
+        assert_eq!(
+            renumber(block.clone(), log, 5, 1 << 50).unwrap().count(),
+            block.count()
+        );
     }
 }
 

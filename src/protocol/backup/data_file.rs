@@ -16,7 +16,7 @@ const FILE_HEADER_BYTES: usize = 16;
 const BLOCK_HEADER_BYTES: usize = 12;
 
 /// The fields of a data file's name.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct DataFile {
     pub first: u64,
@@ -47,6 +47,12 @@ impl DataFile {
     /// Whether this file continues `earlier` in the same history of its log.
     pub fn follows(&self, earlier: &Self) -> bool {
         (self.first, self.previous) == (earlier.end, earlier.last)
+    }
+
+    /// Whether both files hold the same records, however they divide them into blocks.
+    pub fn is_equivalent(&self, other: &Self) -> bool {
+        let records = |it: &Self| (it.first, it.end, it.previous, it.last);
+        records(self) == records(other)
     }
 
     fn header(&self) -> Vec<u8> {

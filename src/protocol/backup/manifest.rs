@@ -1,6 +1,7 @@
 //! The manifest of one backup: the catalog's declarations, and the data files of every log.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
@@ -23,6 +24,55 @@ pub struct Manifest {
     pub catalog: Snapshot,
     /// The shards of each stream and cache, in order.
     pub names: BTreeMap<String, Vec<SavedShard>>,
+}
+
+/// The optional fields of a manifest, which older releases neither write nor read.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Notes {
+    /// What the backup was asked for and could not save.
+    pub gaps: Vec<Gap>,
+    /// Earlier backups whose ids sort after this one's, because a clock was wrong.
+    pub follows: Vec<String>,
+    /// Tells apart the clusters that have a catalog file, and so no id.
+    pub lineage: Option<u64>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Gap {
+    /// A stream, a cache or a tenant.
+    pub name: String,
+    /// `None` for all of it.
+    pub shard: Option<u32>,
+    pub cause: String,
+    /// The earlier backup whose records of the shard stand in.
+    pub filled_from: Option<String>,
+}
+
+impl Gap {
+    pub fn new(name: impl ToString, shard: Option<u32>, cause: impl ToString) -> Self {
+        Self {
+            name: name.to_string(),
+            shard,
+            cause: cause.to_string(),
+            filled_from: None,
+        }
+    }
+}
+
+impl fmt::Display for Gap {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.name)?;
+        if let Some(shard) = self.shard {
+            write!(f, "/{shard}")?;
+        }
+        match &self.filled_from {
+            Some(id) => write!(f, " is only saved as of backup {id}: {}", self.cause),
+            None => write!(f, " is not saved: {}", self.cause),
+        }
+    }
 }
 
 /// A shard's logs, in the order of [`logs_of`].
@@ -75,7 +125,22 @@ pub fn log_directory(shard: &ShardId, log: ReplicaLog) -> String {
 
 impl Manifest {
     pub fn encode(&self) -> Vec<u8> {
-        let json = serde_json::to_vec(self).expect("the maps of a manifest have text keys");
+        self.encode_with(&Notes::default())
+    }
+
+    pub fn encode_with(&self, notes: &Notes) -> Vec<u8> {
+        #[derive(Serialize)]
+        struct Fields<'a> {
+            #[serde(flatten)]
+            manifest: &'a Manifest,
+            #[serde(flatten)]
+            notes: &'a Notes,
+        }
+        let fields = Fields {
+            manifest: self,
+            notes,
+        };
+        let json = serde_json::to_vec(&fields).expect("the maps of a manifest have text keys");
         [Self::first_line(VERSION, &json).as_bytes(), &json].concat()
     }
 
@@ -88,6 +153,10 @@ impl Manifest {
 
     /// Succeeds only if the manifest lists files for every record of every log of the names that it declares.
     pub fn decode(bytes: &[u8]) -> Result<Self, FormatError> {
+        Self::decode_with_notes(bytes).map(|it| it.0)
+    }
+
+    pub fn decode_with_notes(bytes: &[u8]) -> Result<(Self, Notes), FormatError> {
         let line_end = bytes.iter().position(|byte| *byte == b'\n');
         let (line, json) = bytes.split_at(line_end.ok_or(FormatError::Truncated)? + 1);
         let line = String::from_utf8_lossy(line);
@@ -100,7 +169,9 @@ impl Manifest {
             None => return Err(FormatError::Damaged("it fails its checksum")),
         }
         let manifest = serde_json::from_slice(json).ok().filter(Self::is_complete);
-        manifest.ok_or(FormatError::Damaged("it does not describe whole logs"))
+        manifest
+            .zip(serde_json::from_slice(json).ok())
+            .ok_or(FormatError::Damaged("it does not describe whole logs"))
     }
 
     fn is_complete(&self) -> bool {

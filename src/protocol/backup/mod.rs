@@ -4,15 +4,23 @@
 
 mod block;
 mod data_file;
+mod footprint;
+mod inquiry;
 mod manifest;
+mod pins;
 mod rebase;
+mod renumber;
 #[cfg(test)]
 mod tests;
 
 pub use block::{encode_batch, Block, BLOCK_BYTES, BLOCK_RECORDS};
 pub use data_file::{DataFile, FileReader, FileWriter};
-pub use manifest::{log_directory, totals, Manifest, SavedLog, SavedShard};
+pub use footprint::{Footprint, FootprintMeter};
+pub use inquiry::{access_digest, BrokerFacts, Inquiry, ShardRoom};
+pub use manifest::{log_directory, totals, Gap, Manifest, Notes, SavedLog, SavedShard};
+pub use pins::{Pins, UNPINNED};
 pub use rebase::{rebase_groups, TimeLimit};
+pub use renumber::{renumber, start_of_next_use, start_of_use};
 
 /// The version of manifests and data files.
 const VERSION: u32 = 1;

@@ -1,4 +1,4 @@
-//! The two changes that a restore makes to records: it ends a stream at a time, and it moves the state of consumer
+//! Two changes that a restore makes to records: it ends a stream at a time, and it moves the state of consumer
 //! groups to the generation of the restored stream.
 
 use bytes::Bytes;

@@ -4,7 +4,9 @@ use super::*;
 use crate::ids::Generation;
 use crate::proto::cache::record::ValueRecord;
 use crate::proto::group::entry::{dead_key, position_value, DeadEntry};
+use crate::proto::group::progress::Progress;
 use crate::proto::stream::{CommitRecord, Label, COPY_MARK};
+use crate::proto::MonoTime;
 use crate::wire::client::messages::StateChange;
 use crate::wire::client::Blob;
 use crate::wire::internal::{Mark, ReplicaLog};
@@ -138,4 +140,82 @@ fn a_time_limit_keeps_later_copies_of_trimmed_values_only() {
         Vec::from_iter(&kept.payloads),
         [&copy(12, &[("trimmed", 4)])]
     );
+}
+
+#[test]
+fn renumbering_moves_the_progress_and_the_dead_letters_of_groups() {
+    let put = |key: &str, value: &[u8]| {
+        ValueRecord::Put {
+            key,
+            expires_at_ms: 0,
+            value,
+        }
+        .encode()
+    };
+    let logs_at = |first: u64| {
+        let mut progress = Progress::default();
+        progress.failures.insert(first + 3, 2);
+        progress.finished.insert(first + 5..first + 9);
+        let key = &dead_key("g", first + 1);
+        [
+            (
+                ReplicaLog::GroupCursors,
+                put("g", &progress.encode(first + 3, Generation(1))),
+            ),
+            (
+                ReplicaLog::GroupDeadLetters,
+                put(key, &DeadEntry::Dead.value(Generation(1))),
+            ),
+            (
+                ReplicaLog::GroupDeadLetters,
+                ValueRecord::Delete { key }.encode(),
+            ),
+        ]
+    };
+    for ((log, saved), (_, moved)) in logs_at(0).into_iter().zip(logs_at(1000)) {
+        let renumbered = renumber(block(Mark::default(), &[saved]), log, 0, 1000).unwrap();
+        assert_eq!(Vec::from_iter(&renumbered.payloads), [&moved]);
+    }
+}
+
+#[test]
+fn renumbering_moves_the_producers_and_the_checkpoint_of_a_copy() {
+    let copy_at = |first: u64| {
+        let mut record = CommitRecord::encode(&[], &[]);
+        record.put_u8(2);
+        record.extend([first + 9, first + 4].map(u64::to_le_bytes).concat());
+        for (producer, sequence) in [(7, 1), (u64::MAX, 0)] {
+            record.extend(
+                [producer, sequence, first + 6, 0]
+                    .map(u64::to_le_bytes)
+                    .concat(),
+            );
+            record.put_u8(1);
+            record.put_u64_le(first + 5);
+            record.put_bytes(0, 13);
+        }
+        block(COPY_MARK, &[record])
+    };
+    let renumbered = renumber(copy_at(0), ReplicaLog::Stream, 9, 1000).unwrap();
+    assert_eq!(renumbered.bytes(), copy_at(1000).bytes());
+}
+
+#[test]
+fn the_slowest_backup_pins_a_log_until_it_ends_or_falls_silent() {
+    let (mut pins, at) = (Pins::default(), |seconds: u64| {
+        MonoTime::from_micros(seconds * 1_000_000)
+    });
+    for (log, backup, from, seconds) in [
+        ('a', 1, 10, 0),
+        ('a', 2, 50, 0),
+        ('b', 1, 5, 20),
+        ('a', 2, 60, 20),
+    ] {
+        pins.set(log, backup, from, at(seconds));
+    }
+    assert_eq!(pins.lowest('a'), 10);
+    pins.expire(at(31));
+    assert_eq!(pins.lowest('a'), 60);
+    pins.set('a', 2, UNPINNED, at(32));
+    assert_eq!((pins.lowest('a'), pins.logs()), (UNPINNED, vec!['b']));
 }

@@ -19,6 +19,9 @@ pub const IN_FLIGHT_BYTES: usize = 8 << 20;
 /// The weights of a tenant's two classes. The activities of a class that have to wait divide its weight.
 const REQUESTS_WEIGHT: u32 = 6;
 const READS_WEIGHT: u32 = 12;
+/// The class of backups, which work for no tenant. Beside one busy tenant's requests it gets a quarter of the core.
+pub const BACKGROUND: (Tenant, Activity) = (Tenant::NONE, Activity::Scanning);
+const BACKGROUND_WEIGHT: u32 = 2;
 /// The time charged per byte from or to a client, for encryption and system calls, which are not timed per tenant.
 const NANOS_PER_BYTE: u64 = 2;
 /// How long pacing lasts after a light tenant's request. Rare requests therefore cost busy tenants little.
@@ -140,7 +143,11 @@ impl Scheduler {
     fn charge(&mut self, tenant: Tenant, activity: Activity, nanos: u64, now: Duration) {
         let ((weight, members), index) = (activity.class(), activity.index(tenant));
         let sharers = self.waiting(tenant).in_turn_before & members | 1 << activity as u8;
-        self.queue.set_weight(index, weight / sharers.count_ones());
+        let weight = match (tenant, activity) == BACKGROUND {
+            true => BACKGROUND_WEIGHT,
+            false => weight / sharers.count_ones(),
+        };
+        self.queue.set_weight(index, weight);
         self.queue.charge(index, nanos, now);
         if let Some(pacing) = &mut self.pacing {
             pacing.charge(tenant, nanos, now);
@@ -275,6 +282,15 @@ mod tests {
     fn a_reader_that_lags_gets_more_than_the_publishers() {
         let loads = [Load(A, Receiving, 10, 0), Load(A, Delivering, 3000, 0)];
         assert_eq!(percentages(0, loads), [33, 67]);
+    }
+
+    #[test]
+    fn background_work_gets_what_tenants_leave_and_never_starves() {
+        let beside = |every_us| {
+            let background = Load(BACKGROUND.0, BACKGROUND.1, 3000, 0);
+            percentages(0, [Load(A, Serving, 10, every_us), background])
+        };
+        assert_eq!([0, 20].map(beside), [[75, 25], [50, 50]]);
     }
 
     #[test]

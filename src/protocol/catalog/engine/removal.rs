@@ -29,7 +29,7 @@ const REMOVAL_MARGIN: u64 = 1000;
 /// end offsets are not in the catalog, and their brokers may be dead.
 pub(crate) const OFFSETS_PER_USE: u64 = 100_000_000_000_000;
 /// Keeps all offsets within `i64`, because some clients store them in signed integers.
-const MAX_FIRST_OFFSET: u64 = i64::MAX as u64 - OFFSETS_PER_USE;
+pub(crate) const MAX_FIRST_OFFSET: u64 = i64::MAX as u64 - OFFSETS_PER_USE;
 /// The longest that a leader which has missed a removal can keep serving on its lease, after its followers have
 /// confirmed the removal.
 pub const LEASES_END_AFTER: Duration = Duration::from_secs(8);

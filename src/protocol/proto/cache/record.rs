@@ -160,7 +160,7 @@ pub fn copied_version(record: &[u8]) -> Option<u64> {
 }
 
 /// Compaction's copy of `put`: an `OP_COPY` with `version`, or if `None` an `OP_PUT`, which older brokers can decode.
-pub(super) fn copy_of(put: &Bytes, version: Option<u64>) -> Bytes {
+pub(crate) fn copy_of(put: &Bytes, version: Option<u64>) -> Bytes {
     if copied_version(put) == version {
         return put.clone();
     }

@@ -126,3 +126,24 @@ pub(crate) fn copy_of_trimmed_state(record: &[u8], kept: std::ops::Range<u64>) -
     };
     (!values.is_empty()).then(|| reduced.encode(&values))
 }
+
+/// Re-encodes a copy record for a log whose offsets have all moved up by `shift`.
+pub(crate) fn shifted_copy(record: &[u8], shift: u64) -> Option<Vec<u8>> {
+    let mut copy = CopyRecord::<&str>::decode(record)?;
+    let of_checkpoint = copy.checkpoint.iter_mut().flat_map(|it| {
+        let ends = it.older_copies.iter_mut().map(|it| &mut it.0);
+        ends.chain([&mut it.floor])
+    });
+    std::iter::once(&mut copy.events_end)
+        .chain(&mut copy.last_commit)
+        .chain(copy.keys.iter_mut().map(|it| &mut it.1))
+        .chain(copy.producers.iter_mut().flat_map(Snapshot::offsets_mut))
+        .chain(of_checkpoint)
+        .try_for_each(|it| {
+            it.checked_add(shift)
+                .filter(|sum| *sum < u64::MAX)
+                .map(|sum| *it = sum)
+        })?;
+    let values = CommitRecord::read(record).filter_map(|(_, value)| value);
+    Some(copy.encode(&Vec::from_iter(values)))
+}

@@ -28,7 +28,7 @@ mod tests;
 
 pub use carry::{Carry, CarryStep, CarryView, Obstacle};
 pub use commit::{CommitRecord, COMMIT_VERSION};
-pub(crate) use copy::{copy_of_trimmed_state, empty_copy};
+pub(crate) use copy::{copy_of_trimmed_state, empty_copy, shifted_copy};
 pub use copy::{is_valid_commit, COPY_MARK};
 pub use hint::PlainRun;
 pub use index::{StateAt, StreamIndex};

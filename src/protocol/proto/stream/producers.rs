@@ -118,6 +118,12 @@ impl Snapshot {
         })
     }
 
+    /// The offsets that the snapshot mentions.
+    pub(super) fn offsets_mut(&mut self) -> impl Iterator<Item = &mut u64> {
+        let batches = self.batches.iter_mut().map(|it| &mut it.first);
+        batches.chain([&mut self.end])
+    }
+
     pub(super) fn put(&self, out: &mut Vec<u8>) {
         for number in [self.id, self.next, self.end, self.time_us] {
             out.put_u64_le(number);

@@ -22,7 +22,7 @@ wire_codes! {
         Append = 4,
         /// Fails if `Open` would refuse the log because of its records. Changes nothing.
         Check = 5,
-        /// Fails unless the broker has a route to the shard.
+        /// Fails unless the broker has a route to the shard. An `argument` other than 0 asks about the broker instead.
         Route = 6,
     }
 }

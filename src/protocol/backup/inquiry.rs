@@ -1,0 +1,70 @@
+//! What a broker tells the backup commands about itself. Each answer is JSON, in reply to `BackupOp::Route` with the
+//! `ARGUMENT` of its type. An older broker ignores that argument.
+
+use std::collections::BTreeMap;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::digest;
+use crate::catalog::engine::values::PublicKey;
+use crate::catalog::TenantPolicy;
+
+pub trait Inquiry: Serialize + DeserializeOwned {
+    const ARGUMENT: u64;
+}
+
+/// What the broker serves, and by which settings.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct BrokerFacts {
+    /// The steady clock, in seconds since 1970.
+    pub now_s: u64,
+    /// The revision of the broker's catalog, if that is on etcd.
+    pub revision: Option<u64>,
+    pub names: Vec<String>,
+    /// The [`access_digest`] of each tenant.
+    pub access: BTreeMap<String, u64>,
+    /// The bytes of each tenant in the shards that the broker leads.
+    pub stored_bytes: BTreeMap<String, u64>,
+    /// The retention of streams that declare none; 0 is no limit.
+    pub retention_age_s: u64,
+    pub retention_bytes: u64,
+    pub data_dirs: Vec<String>,
+    /// The free space that backups and restores must leave on the disks of `data_dirs`.
+    pub kept_free_bytes: u64,
+}
+
+impl Inquiry for BrokerFacts {
+    const ARGUMENT: u64 = 1;
+}
+
+/// The room on the core that would hold the request's shard.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ShardRoom {
+    pub core: u16,
+    /// The index of the core's data directory.
+    pub disk: usize,
+    /// What a restore may still write to that directory.
+    pub disk_bytes: u64,
+    /// The memory that is left for the keys of caches.
+    pub key_bytes: u64,
+    /// What the core already stores of the shard, as after an interrupted restore.
+    pub stored_bytes: u64,
+}
+
+impl Inquiry for ShardRoom {
+    const ARGUMENT: u64 = 2;
+}
+
+/// A digest of a tenant's keys, suspension and revocations.
+pub fn access_digest(keys: &[PublicKey], policy: &TenantPolicy) -> u64 {
+    let mut keys = Vec::from_iter(keys.iter().map(|it| &it.x));
+    keys.sort();
+    let access = json!([keys, policy.is_suspended, policy.revoked]);
+    digest(&[access.to_string().as_bytes()])
+}

@@ -1,0 +1,86 @@
+//! Moves a restored shard to offsets that its name has never given out.
+//!
+//! A log has no gaps, so new records can only start above the lost ones if the saved records move there too. Every
+//! offset that a record mentions moves with them, except the versions of a cache's keys, which clients hold as tokens.
+
+use bytes::Bytes;
+
+use super::Block;
+use crate::catalog::engine::removal::{MAX_FIRST_OFFSET, OFFSETS_PER_USE};
+use crate::proto::cache::record::{copied_version, copy_of, ValueRecord};
+use crate::proto::group::entry::{dead_key, of_dead_key, of_position_value, KnownEnds};
+use crate::proto::group::progress::Progress;
+use crate::proto::stream::shifted_copy;
+use crate::wire::internal::ReplicaLog;
+
+/// The first offset of the use of a name to which `offset` belongs.
+pub fn start_of_use(offset: u64) -> u64 {
+    offset - offset % OFFSETS_PER_USE
+}
+
+/// The first offset of the use after that one; `None` if the name has no offsets left.
+pub fn start_of_next_use(offset: u64) -> Option<u64> {
+    Some(start_of_use(offset).saturating_add(OFFSETS_PER_USE)).filter(|it| *it <= MAX_FIRST_OFFSET)
+}
+
+/// Rewrites the block that was saved at offset `first` of `log`, for a shard whose main log moves up by `shift`.
+pub fn renumber(block: Block, log: ReplicaLog, first: u64, shift: u64) -> Option<Block> {
+    let is_plain = || log == ReplicaLog::Stream && block.records().all(|it| !it.1.is_copy());
+    if shift == 0 || is_plain() {
+        return Some(block);
+    }
+    let records = (first..).zip(block.records());
+    Block::of_records(records.map(|(offset, (record, label))| {
+        let record = block.bytes().slice_ref(record);
+        let rewritten = match log {
+            ReplicaLog::Stream if label.is_copy() => shifted_copy(&record, shift).map(Bytes::from),
+            ReplicaLog::Stream | ReplicaLog::Counters => None,
+            ReplicaLog::Cache => with_version(&record, offset),
+            ReplicaLog::GroupCursors => shifted_position(&record, shift),
+            ReplicaLog::GroupDeadLetters => shifted_letter(&record, shift),
+        };
+        (rewritten.unwrap_or(record), label)
+    }))
+}
+
+/// A put becomes a copy as compaction writes them, which states its version.
+fn with_version(record: &Bytes, offset: u64) -> Option<Bytes> {
+    matches!(ValueRecord::decode(record), Ok(ValueRecord::Put { .. }))
+        .then(|| copy_of(record, copied_version(record).or(Some(offset))))
+}
+
+fn shifted_position(record: &[u8], shift: u64) -> Option<Bytes> {
+    let mut record = ValueRecord::decode(record).ok()?;
+    let ValueRecord::Put { value, .. } = &mut record else {
+        return None;
+    };
+    let (position, generation) = of_position_value(value).ok()?;
+    let saved = Progress::decode(Some(value), &KnownEnds::default());
+    let moved = |offset: u64| offset.saturating_add(shift);
+    let mut progress = Progress {
+        failures: saved
+            .failures
+            .iter()
+            .map(|(at, count)| (moved(*at), *count))
+            .collect(),
+        skipped: saved.skipped,
+        ..Progress::default()
+    };
+    for range in saved.finished.iter() {
+        progress
+            .finished
+            .insert(moved(range.start)..moved(range.end));
+    }
+    let shifted = progress.encode(moved(position), generation);
+    *value = &shifted;
+    Some(record.encode())
+}
+
+fn shifted_letter(record: &[u8], shift: u64) -> Option<Bytes> {
+    let mut record = ValueRecord::decode(record).ok()?;
+    let (ValueRecord::Put { key, .. } | ValueRecord::Delete { key }) = &mut record;
+    let (offset, group) = of_dead_key(key).ok()?;
+    let shifted = dead_key(group, offset.saturating_add(shift));
+    *key = &shifted;
+    Some(record.encode())
+}
