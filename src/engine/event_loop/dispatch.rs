@@ -83,6 +83,7 @@ impl<H: Host> EventLoop<H> {
         self.clients.has_deferred(&self.cx)
             || self.cx.has_requests_to_resume()
             || self.cx.has_finished_reads()
+            || self.backups.has_blocks()
             || self.caches.has_chores(&self.cx)
     }
 
@@ -169,7 +170,9 @@ impl<H: Host> EventLoop<H> {
                 let follower = &mut self.follower;
                 return follower.handle_request(cx, ticket, key, from, generation, body);
             }
-            Work::Backup(request) => return backup::handle_request(cx, ticket, &shard, &request),
+            Work::Backup(request) => {
+                return self.backups.handle_request(cx, ticket, &shard, &request)
+            }
             Work::Fetch(request) => return self.handle_fetch(ticket, shard, &request),
             Work::Fence => return self.handle_fence(ticket, &shard, generation),
             Work::Cancel => {
@@ -333,10 +336,7 @@ impl<H: Host> EventLoop<H> {
                 Reader::Replica { replica, work } => {
                     self.follower.handle_read(cx, replica, work, read)
                 }
-                Reader::Backup(ticket, request) => {
-                    let reply = backup::read_reply(&leader.with(cx), &request, read);
-                    cx.reply(ticket, reply)
-                }
+                Reader::Backup(ticket, request) => self.backups.handle_read(ticket, request, read),
                 Reader::Fetch(fetch) => self.handle_fetch_read(fetch, read),
                 Reader::Repair(job) => self.handle_repair(job, Input::Read(read)),
                 Reader::BesideLoss(ticket, loss) => self.write_placeholders(ticket, *loss, read),

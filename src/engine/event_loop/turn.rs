@@ -74,6 +74,8 @@ impl<H: Host> EventLoop<H> {
         }
         self.clients.subscriptions_mut().run(&mut self.cx);
         self.caches.run_chores(&mut self.leader.with(&mut self.cx));
+        self.backups
+            .send_blocks(&mut self.leader.with(&mut self.cx));
         self.replicate();
         self.caches.preload(&mut self.leader.with(&mut self.cx));
         if self.caches.is_compaction_due() {
@@ -131,6 +133,7 @@ impl<H: Host> EventLoop<H> {
         self.peers.housekeep(&mut self.cx);
         self.clients.release_ended(&mut self.cx);
         self.forwards.housekeep();
+        self.backups.housekeep(&self.cx);
         self.logs.housekeep(&mut self.leader.with(&mut self.cx));
         self.caches.housekeep(&mut self.leader.with(&mut self.cx));
         self.groups.housekeep(&mut self.cx);

@@ -1,4 +1,4 @@
-//! The broker's side of `felix-uring backup`: reads from leaders, and writes to the future replicas of a name.
+//! Writes the logs that a restore sends to a future replica.
 //!
 //! Invariants:
 //! * A restore writes only to shards that the catalog does not have yet, so no client sees a part of it.
@@ -6,119 +6,25 @@
 
 use std::sync::Arc;
 
-use bytes::{BufMut, Bytes};
-use storage_uring::{Completion, ControlEvent, LogRef, ReadError};
+use bytes::Bytes;
+use storage_uring::{Completion, ControlEvent, LogRef};
 
-use super::context::{
-    clip, log_name, BackupRead, Context, Failure, ReadResult, Reader, Reply, Response, Ticket,
-    Writer,
-};
-use super::host::{Host, Storage};
-use super::replication::{log_kind, refusal, Leading};
-use crate::backup::{encode_batch, restore_name, Block, BLOCK_BYTES};
+use super::{answer, refuse, Outcome};
+use crate::backup::{restore_name, Block};
 use crate::catalog::engine::key::Name;
+use crate::event_loop::context::{log_name, Context, Failure, Response, Ticket, Writer};
+use crate::event_loop::host::{Host, Storage};
+use crate::event_loop::replication::{log_kind, refusal};
 use crate::ids::ShardId;
 use crate::proto::outcome::PeerCode;
-use crate::proto::replication::ReplicateAnswer;
 use crate::proto::stream::Labels;
 use crate::wire::internal::{BackupAnswer, BackupOp, BackupRequest, ReplicaLog};
-
-/// The response, or `None` if a storage completion or a disk read will bring it.
-type Outcome = Result<Option<Response>, Failure>;
 
 const HAS_RECORDS: &str =
     "it still holds records of this name, from an earlier use or from another restore; \
     restore under another name with --as, or stop the broker and run `felix-uring log delete`";
 
 pub(super) fn handle_request(
-    cx: &mut Leading<impl Host>,
-    ticket: Ticket,
-    shard: &Arc<ShardId>,
-    request: &BackupRequest,
-) {
-    let outcome = match request.op {
-        BackupOp::Bounds | BackupOp::Read => read(cx, ticket, shard, request),
-        BackupOp::Route if cx.routes.shard(shard).is_some() => {
-            Ok(Some(Response::Backup(BackupAnswer::default())))
-        }
-        BackupOp::Route => refuse(
-            PeerCode::StaleRoute,
-            "its catalog does not have this name yet",
-        ),
-        BackupOp::Check | BackupOp::Open | BackupOp::Append => restore(cx, ticket, shard, request),
-    };
-    if let Some(reply) = outcome.transpose() {
-        cx.reply(ticket, reply);
-    }
-}
-
-fn answer(cx: &Context<impl Host>, log: LogRef, data: Bytes) -> Response {
-    let (base, end) = (cx.storage.base(log), cx.storage.durable_tail(log));
-    Response::Backup(BackupAnswer { base, end, data })
-}
-
-fn refuse(code: PeerCode, detail: &'static str) -> Outcome {
-    Ok(Some(Response::Replicated(ReplicateAnswer::refused(
-        code, detail,
-    ))))
-}
-
-fn read(
-    cx: &mut Leading<impl Host>,
-    ticket: Ticket,
-    shard: &Arc<ShardId>,
-    request: &BackupRequest,
-) -> Outcome {
-    let generation = request.shard.generation;
-    cx.check_leads(shard, generation)?;
-    let log = cx.open_log(shard, log_kind(request.log))?;
-    if cx.storage.damage(log).is_some() {
-        return Err(Failure::LogFailed);
-    }
-    let tail = cx.storage.durable_tail(log);
-    if request.op == BackupOp::Bounds {
-        let mut history = Vec::new();
-        if request.log == ReplicaLog::Stream && !cx.needs_quorum(log) {
-            for entry in cx.storage.state(log).history {
-                history.put_u64(entry.generation);
-                history.put_u64(entry.start);
-            }
-        }
-        // Answering once the tail is committed includes everything that an earlier leader acknowledged.
-        let bounds = answer(cx, log, history.into());
-        cx.acknowledge(log, tail, ticket, bounds, false);
-        return Ok(None);
-    }
-    let (from, end) = (request.offset, request.argument.min(tail));
-    if !(cx.storage.base(log)..end).contains(&from) {
-        return Ok(Some(answer(cx, log, Bytes::new())));
-    }
-    let max_bytes = if end - from == 1 { 1 } else { BLOCK_BYTES };
-    let read = BackupRead {
-        shard: Arc::clone(shard),
-        generation,
-        log,
-        end,
-    };
-    if let Some(batch) = cx.storage.read_recent(log, from, max_bytes) {
-        return read_reply(cx, &read, Ok(batch)).map(Some);
-    }
-    cx.read_disk(shard, log, from, max_bytes, Reader::Backup(ticket, read));
-    Ok(None)
-}
-
-/// The reply to a read. It has no data if the records were trimmed.
-pub(super) fn read_reply(cx: &Leading<impl Host>, read: &BackupRead, result: ReadResult) -> Reply {
-    // Another leader may have replaced the records while the disk was read.
-    cx.check_leads(&read.shard, read.generation)?;
-    match result {
-        Ok(batch) => Ok(answer(cx, read.log, encode_batch(clip(batch, read.end)))),
-        Err(ReadError::Trimmed { .. }) => Ok(answer(cx, read.log, Bytes::new())),
-        Err(_) => Err(Failure::ReadFailed),
-    }
-}
-
-fn restore(
     cx: &mut Context<impl Host>,
     ticket: Ticket,
     shard: &Arc<ShardId>,
@@ -204,7 +110,7 @@ fn append(
     Ok(None)
 }
 
-pub(super) fn handle_written(cx: &mut Context<impl Host>, ticket: Ticket, done: &Completion) {
+pub(crate) fn handle_written(cx: &mut Context<impl Host>, ticket: Ticket, done: &Completion) {
     // All replicas get the same records, so the first leader need not compare them.
     cx.storage
         .note_commit(done.log, cx.storage.durable_tail(done.log));
