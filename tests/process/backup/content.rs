@@ -1,34 +1,12 @@
 //! Tests what a stream or cache holds after it is restored from a backup.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
-
 use felix_uring::cluster::{ShardedSpec, CACHE};
 use serde_json::{json, Value};
 
-use super::{blob, call, read, Backups};
+use super::{blob, call, commit, next_second, poll, read, state_get, Backups, NEXT_USE};
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::replica_set::client;
 use crate::support::{within, PATIENCE};
-
-fn commit(key: &str, value: &str) -> Value {
-    let changes = [json!({"op": "put", "key": key, "value": blob(value)})];
-    json!({"type": "commit", "entity_key": "", "event": blob("event"), "changes": changes})
-}
-
-fn state_get(key: &str) -> Value {
-    json!({"type": "state_get", "entity_key": "", "key": key})
-}
-
-fn poll() -> Value {
-    json!({"type": "group_poll", "shard": 0, "group": "g", "max_records": 10})
-}
-
-/// Sleeps past the next whole second, and returns that second as Unix time.
-async fn next_second() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
-    tokio::time::sleep(Duration::from_millis(1100)).await;
-    now.as_secs() + 1
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn times_publishers_producers_state_and_versions_are_restored() {
@@ -147,7 +125,12 @@ async fn a_trimmed_stream_keeps_its_offsets_and_the_state_of_trimmed_commits() {
         call(&mut s, "whole", read(last)).await["records"][0]["payload"],
         blob("last")
     );
-    for name in ["whole", "older"] {
+    backups.run("restore @kept --as @moved --new-offsets");
+    assert_eq!(
+        call(&mut s, "moved", state_get("later")).await["version"],
+        NEXT_USE + 1
+    );
+    for name in ["whole", "older", "moved"] {
         assert_eq!(
             call(&mut s, name, state_get("k")).await["value"],
             blob("old")

@@ -216,6 +216,30 @@ fn trust_own_key(brokers: &Brokers) {
     Operator::of(brokers).change(&format!("set tenant/t1 --jwks-file {}", keys.display()));
 }
 
+/// Runs `felix-uring backup` on `dir`, and returns its report.
+fn backup(brokers: &Brokers, dir: &Path, line: &str) -> Value {
+    let mut command = felix(&["backup"]);
+    command.args(line.split(' ')).arg(dir).arg("--json");
+    let ran = run(command.envs(peer_settings(brokers)), PATIENCE);
+    assert_eq!(ran.code(), 0, "{line}: {}", ran.text());
+    ran.stdout.parse().unwrap()
+}
+
+/// Adds to the archive's backup of this cluster, if it has one.
+fn continue_backup(brokers: &Brokers) {
+    let dir = brokers.cluster.ca().with_file_name("backup");
+    if dir.exists() {
+        let report = backup(brokers, &dir, "create");
+        assert!(
+            report["written_bytes"].as_u64() < report["bytes"].as_u64(),
+            "{report}"
+        );
+        let pruned = backup(brokers, &dir, "prune --keep 1 --yes");
+        assert_eq!(pruned["backups"].as_array().unwrap().len(), 1);
+        backup(brokers, &dir, "verify --strict");
+    }
+}
+
 /// Starts an archived cluster on etcd twice, and reads everything each time.
 async fn check_cluster_on_etcd(archive: &str, cluster_id: &str, sharded_keys: u32) {
     let mut brokers = Brokers::prepare_with(3, |spec| {
@@ -250,6 +274,7 @@ async fn check_cluster_on_etcd(archive: &str, cluster_id: &str, sharded_keys: u3
         let mut clients = Clients::connect(&brokers).await;
         clients.check_all_and_append(events, sharded_keys).await;
         verify(&brokers, "--rate 0", 0);
+        continue_backup(&brokers);
         stop(&mut brokers);
     }
     assert!(stored(&brokers) == before, "a replica has changed");
@@ -281,15 +306,8 @@ async fn a_released_backup_is_restored_whole() {
     }
     let dir = scratch();
     untar("data-a9c7654-etcd-backup.tar.xz", dir.path(), &["backup"]);
-    for line in ["backup verify", "backup restore --yes --wait"] {
-        let mut command = felix(&Vec::from_iter(line.split(' ')));
-        let ran = run(
-            command
-                .arg(dir.path().join("backup"))
-                .envs(peer_settings(&brokers)),
-            PATIENCE,
-        );
-        assert_eq!(ran.code(), 0, "{line}: {}", ran.text());
+    for line in ["verify", "restore --yes --wait", "create", "verify"] {
+        backup(&brokers, &dir.path().join("backup"), line);
     }
     let mut clients = Clients::connect(&brokers).await;
     clients.check_all_and_append(700, 6000).await;

@@ -1,261 +1,335 @@
-//! `backup create`: reads from each shard's leader the committed records that the directory lacks.
-//!
-//! All logs of a shard are read from one leader at one generation. After a failover the shard starts over, and reuses
-//! the files whose last record the new leader confirms. A later backup finds what is new in the same way.
+//! `backup create`: saves every shard that can be read, and records in the manifest what could not.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::time::Instant;
 
-use bytes::{Buf, Bytes};
 use clap::Args;
 use serde_json::json;
 
-use super::directory::{files_in, Directory, LogWriter, Mode};
-use super::format::{Block, DataFile, Manifest, SavedLog, SavedShard};
-use super::{now_s, selector_text, size, CommandError, Common, Result, Transfer};
-use crate::catalog::engine::key::Name;
+use super::directory::{Directory, Stock};
+use super::download::Download;
+use super::findings::{refuse_faults, Findings};
+use super::format::{Gap, Manifest, Notes, SavedLog, SavedShard};
+use super::history::{History, Summary, CLOCK_SLACK_S};
+use super::lock::Mode;
+use super::survey::Survey;
+use super::{now_s, selector_text, size, CommandError, Common, Exit, Result, Selection, Transfer};
+use crate::catalog::engine::key::{Key, Name};
 use crate::catalog::engine::view::View;
+use crate::catalog::policy::format_time;
 use crate::cli::remote::cluster::Cluster;
-use crate::cli::remote::link::{Link, LogAt};
-use crate::cli::remote::workers::{Attempt, Fault, Pool, Worker};
-use crate::ids::{NodeId, ShardId};
+use crate::cli::remote::workers::Pool;
 use crate::proto::replication::types::logs_of;
-use crate::wire::internal::{BackupAnswer, BackupOp};
-
-/// How often retention or compaction may overtake the reading of one log.
-const MAX_RESTARTS: usize = 8;
 
 #[derive(Debug, Args)]
 pub(super) struct CreateArgs {
     #[command(flatten)]
     common: Common,
-    /// Bytes a second to read from all brokers together; 0 is no limit
-    #[arg(long, value_name = "SIZE", default_value = "16MiB", value_parser = crate::units::parse_size)]
-    rate: u64,
+    /// Bytes a second to read from all brokers together; 0 is no limit [default: what the brokers can spare]
+    #[arg(long, value_name = "SIZE", value_parser = crate::units::parse_size)]
+    rate: Option<u64>,
+    /// Do not read the files of earlier backups before reusing them; leave that to `verify`
+    #[arg(long)]
+    trust_files: bool,
     #[command(flatten)]
     transfer: Transfer,
 }
 
-struct Backup<'a> {
-    cluster: &'a Cluster,
-    directory: Directory,
+/// The default rate for brokers of an older release, which serve backups ahead of their clients.
+const UNSCHEDULED_RATE: u64 = 16 << 20;
+
+/// A backup before its manifest is written.
+struct Draft<'a> {
+    directory: &'a Directory,
+    history: &'a History,
     /// The selected part of the catalog when the backup began.
     catalog: View,
-    written_bytes: AtomicU64,
+    manifest: Manifest,
+    notes: Notes,
+    findings: Findings,
+    /// The earlier backups that have been read to fill gaps.
+    earlier: BTreeMap<&'a str, Option<Manifest>>,
 }
 
 pub(super) fn run(args: &CreateArgs, out: &mut dyn Write) -> Result<()> {
-    let (transfer, started_s, began) = (&args.transfer, now_s(), Instant::now());
+    let (transfer, began) = (&args.transfer, Instant::now());
     let cluster = Cluster::open(&transfer.peer)?;
-    let mut backup = Backup {
+    let survey = Survey::take(&cluster, &transfer.selection)?;
+    let _owner = Directory::act_as_owner(&args.common.dir);
+    let directory = Directory::open(&args.common.dir, Mode::Create)?;
+    let history = History::read(&directory)?;
+    let mut draft = Draft::begin(&directory, &history, &survey, &transfer.selection);
+
+    let catalog = draft.catalog.clone();
+    let download = Download {
         cluster: &cluster,
-        catalog: transfer.selection.served(&cluster.view())?,
-        directory: Directory::open(&args.common.dir, Mode::Create)?,
+        directory: &directory,
+        catalog: &catalog,
+        lost: &history.lost,
+        trusts_files: args.trust_files,
+        kept_free_bytes: kept_free_bytes(&survey, &args.common.dir),
+        id: rand::random(),
+        checked: Default::default(),
         written_bytes: 0.into(),
     };
-    let specs = backup.catalog.specs.iter();
-    let shards: Vec<_> = specs
-        .flat_map(|(name, spec)| (0..spec.shards).map(|it| name.shard(it)))
-        .collect();
-    let pool = Pool::new(transfer.jobs, args.rate);
-    let saved = pool.run("shards saved", &shards, |worker, shard| {
-        worker.retry(&cluster, shard, transfer.timeout, |worker| {
-            backup.save_shard(worker, shard)
-        })
-    })?;
-
-    let (mut names, mut removed) = (BTreeMap::<_, Vec<_>>::new(), BTreeSet::new());
-    for (name, saved) in shards.iter().map(Name::of).zip(saved) {
-        match saved {
-            Some(saved) => names.entry(name.to_string()).or_default().push(saved),
-            None => _ = removed.insert(name),
-        }
-    }
-    for name in &removed {
-        tracing::warn!("{name} was removed during the backup, and is left out");
-        names.remove(&name.to_string());
-        backup.catalog.specs.remove(name);
-    }
-    if let Some(name) = transfer.selection.missing_from(&backup.catalog) {
-        return Err(CommandError::failed(format!(
-            "no backup was made, because {name} is gone"
-        )));
-    }
-    let selection: BTreeSet<_> = transfer.selection.names.iter().map(selector_text).collect();
-    let manifest = Manifest {
-        started_s,
-        selection: selection.into_iter().collect(),
-        catalog: backup.catalog.snapshot(),
-        names,
+    let specs = catalog.specs.iter();
+    let shards =
+        Vec::from_iter(specs.flat_map(|(name, spec)| (0..spec.shards).map(|it| name.shard(it))));
+    let default_rate = if survey.has_older_brokers {
+        UNSCHEDULED_RATE
+    } else {
+        0
     };
-    let id = backup.directory.add_manifest(&manifest)?;
+    let pool = Pool::new(transfer.jobs, args.rate.unwrap_or(default_rate));
+    let saved = pool.run_shards(
+        (&cluster, transfer.timeout),
+        "shards saved",
+        &shards,
+        |it| it,
+        |worker, it| download.shard(worker, it),
+    )?;
+    let has_read_any = saved.iter().any(|it| matches!(it, Ok(Some(_))));
+    let mut saved = saved.into_iter();
+    for (name, spec) in &catalog.specs {
+        draft.add_name(name, saved.by_ref().take(spec.shards as usize).collect());
+    }
+    draft.note_absent(&transfer.selection);
+    if !has_read_any {
+        refuse_faults(&draft.findings.faults, "no backup was made")?;
+    }
+    let id = draft.finish()?;
 
+    let Draft {
+        manifest, findings, ..
+    } = draft;
     let (read, written, seconds) = (
         pool.bytes(),
-        backup.written_bytes.into_inner(),
+        download.written_bytes.into_inner(),
         began.elapsed().as_secs_f64(),
     );
-    let (count, bytes) = (manifest.names.len(), manifest.bytes());
-    let json = json!({"id": id, "names": count, "bytes": bytes, "read_bytes": read, "written_bytes": written, "seconds": seconds});
-    let [bytes, read, written] = [bytes, read, written].map(size);
-    let text = format!("backup {id} holds {count} streams and caches in {bytes}; read {read} and wrote {written} in {seconds:.1} s");
-    args.common.print(out, &json, &text)
+    let (count, bytes, is_whole) = (
+        manifest.names.len(),
+        manifest.bytes(),
+        findings.faults.is_empty(),
+    );
+    let json = json!({"id": id, "whole": is_whole, "names": count, "bytes": bytes, "read_bytes": read, "written_bytes": written, "seconds": seconds});
+    let ([bytes, read, written], kind) = (
+        [bytes, read, written].map(size),
+        if is_whole { "" } else { "partial " },
+    );
+    let text = format!("{kind}backup {id} holds {count} streams and caches in {bytes}; read {read} and wrote {written} in {seconds:.1} s");
+    findings.print_warnings();
+    args.common.print(out, &findings.added_to(json), &text)?;
+    refuse_faults(
+        &findings.faults,
+        "the rest is saved and can be restored; the next run reads what is missing",
+    )
 }
 
-impl Backup<'_> {
-    /// `None` if the name has been removed since the backup began.
-    fn save_shard(&self, worker: &mut Worker, shard: &ShardId) -> Attempt<Option<SavedShard>> {
-        let (view, name) = (self.cluster.view(), Name::of(shard));
-        let first_generation = |view: &View| view.specs.get(&name).map(|it| it.first_generation);
-        let is_same_use = first_generation(&view) == first_generation(&self.catalog);
-        let Some(state) = view.shards.get(shard).filter(|_| is_same_use) else {
-            return Ok(None);
-        };
-        // Positions come first, then dead letters, then records: each refers only to what was stored before it.
-        let (main, others) = logs_of(shard.kind).split_at(1);
-        let mut saved = Vec::new();
-        for &log in others.iter().chain(main) {
-            let at = LogAt {
-                shard,
-                log,
-                generation: state.generation,
-            };
-            saved.push(self.save_log(worker, &state.leader.node, at)?);
-        }
-        saved.rotate_right(1);
-        Ok(Some(saved))
-    }
+/// What must stay free on the directory's file system, because a broker of this host has its data there.
+fn kept_free_bytes(survey: &Survey, dir: &Path) -> u64 {
+    let device = |path: &Path| path.metadata().ok().map(|it| it.dev());
+    let is_shared = |data: &String| device(Path::new(data)) == device(dir);
+    let sharers = survey
+        .brokers
+        .values()
+        .filter(|it| it.data_dirs.iter().any(is_shared));
+    sharers.map(|it| it.kept_free_bytes).max().unwrap_or(0)
+}
 
-    fn save_log(&self, worker: &mut Worker, leader: &NodeId, at: LogAt) -> Attempt<SavedLog> {
-        let dir = self.directory.log_dir(at.shard, at.log);
-        // What is still needed of trimmed records has been copied to the log's tail, so a trim calls for new bounds.
-        for _ in 0..MAX_RESTARTS {
-            let link = worker.link(self.cluster, leader)?;
-            let BackupAnswer {
-                base,
-                end,
-                mut data,
-            } = link.call(at, BackupOp::Bounds, 0, 0)?;
-            let history =
-                std::iter::from_fn(|| data.try_get_u64().ok().zip(data.try_get_u64().ok()))
-                    .collect();
-            let kept = reusable_files(files_in(&dir)?, base..end, |file| {
-                link.send(at, BackupOp::Read, file.end - 1, file.end, Bytes::new())?;
-                Ok(receive_block(link)?.is_some_and(|it| it.fingerprint() == file.last))
-            })?;
-            let from = kept.last().map_or(base, |it| it.end);
-            let mut writer = LogWriter::new(dir.clone(), kept);
-            let is_whole = self.download(worker, leader, at, from..end, &mut writer);
-            let files = writer.finish()?;
-            if is_whole? {
-                return Ok(SavedLog {
-                    base,
-                    end,
-                    history,
-                    files,
-                });
+impl<'a> Draft<'a> {
+    fn begin(
+        directory: &'a Directory,
+        history: &'a History,
+        survey: &Survey,
+        selection: &Selection,
+    ) -> Self {
+        let (view, given) = (
+            &survey.view,
+            BTreeSet::from_iter(selection.names.iter().map(selector_text)),
+        );
+        let mut draft = Self {
+            directory,
+            history,
+            catalog: selection.served_part(view),
+            manifest: Manifest {
+                started_s: now_s(),
+                selection: given.into_iter().collect(),
+                ..Manifest::default()
+            },
+            notes: Notes::default(),
+            findings: Findings::default(),
+            earlier: BTreeMap::new(),
+        };
+        if let Some(time_s) = survey
+            .time_s()
+            .filter(|it| it.abs_diff(now_s()) > CLOCK_SLACK_S)
+        {
+            draft.findings.warn(
+                "this host's clock differs from the brokers', so the backup has their time",
+                format_time(time_s),
+            );
+            draft.manifest.started_s = time_s;
+        }
+        // A restore learns from the tombstones which offsets a name has used.
+        draft.catalog.gone = view.gone.clone();
+        draft.catalog.gone.retain(|name, _| selection.selects(name));
+        for name in view.specs.keys().filter(|it| selection.selects(it)) {
+            if !draft.catalog.specs.contains_key(name) {
+                draft
+                    .findings
+                    .warn("left out, because the brokers do not serve them yet", name);
             }
         }
-        Err(
-            CommandError::failed("its records are trimmed faster than they are read; raise --rate")
-                .into(),
-        )
-    }
-
-    /// False if some of the records were trimmed before they were read.
-    fn download(
-        &self,
-        worker: &mut Worker,
-        leader: &NodeId,
-        at: LogAt,
-        offsets: std::ops::Range<u64>,
-        writer: &mut LogWriter,
-    ) -> Attempt<bool> {
-        let request = |link: &mut Link, from| match from < offsets.end {
-            true => link.send(at, BackupOp::Read, from, offsets.end, Bytes::new()),
-            false => Ok(()),
-        };
-        let mut next = offsets.start;
-        request(worker.link(self.cluster, leader)?, next)?;
-        while next < offsets.end {
-            let link = worker.link(self.cluster, leader)?;
-            let Some(block) = receive_block(link)? else {
-                return Ok(false);
+        for gap in &survey.differences {
+            draft.add_gap(Exit::Failed, gap.clone());
+        }
+        for (key, why) in &view.unreadable {
+            let names = match key {
+                Key::Spec(name) => vec![name.clone()],
+                Key::Shard(shard) => vec![Name::of(shard)],
+                Key::Tenant(id) => view
+                    .specs
+                    .keys()
+                    .filter(|it| it.tenant == *id)
+                    .cloned()
+                    .collect(),
+                _ => continue,
             };
-            let first = next;
-            next += block.count();
-            // The broker reads the next block while this one is compressed and written.
-            request(link, next)?;
-            worker.pace(&block)?;
-            self.written_bytes
-                .fetch_add(writer.push(first, block)?, Relaxed);
-            worker.note_progress();
+            for name in names.iter().filter(|it| selection.selects(it)) {
+                draft.add_gap(
+                    Exit::Failed,
+                    Gap::new(name, None, format!("the catalog's key `{key}` {why}")),
+                );
+            }
         }
-        Ok(true)
+        draft
     }
-}
 
-fn receive_block(link: &mut Link) -> Attempt<Option<Block>> {
-    let data = Some(link.receive()?.data).filter(|it| !it.is_empty());
-    data.map(Block::decode)
-        .transpose()
-        .map_err(|error| Fault::transient(format!("the leader's answer {error}")))
-}
-
-/// The longest chain of files that covers the start of `offsets` and whose last record is in the leader's log.
-fn reusable_files(
-    mut files: Vec<DataFile>,
-    offsets: std::ops::Range<u64>,
-    mut is_in_log: impl FnMut(&DataFile) -> Attempt<bool>,
-) -> Attempt<Vec<DataFile>> {
-    files.retain(|it| offsets.contains(&(it.end - 1)));
-    files.sort_by_key(|it| it.end);
-    let mut chained = BTreeMap::new();
-    for file in files {
-        if file.first <= offsets.start || chained.contains_key(&(file.first, file.previous)) {
-            chained.insert((file.end, file.last), file);
-        }
+    fn add_gap(&mut self, exit: Exit, gap: Gap) {
+        self.findings.faults.push(CommandError::new(exit, &gap));
+        self.notes.gaps.push(gap);
     }
-    for last in chained.values().rev() {
-        if is_in_log(last)? {
-            let mut chain: Vec<_> =
-                std::iter::successors(Some(last), |it| chained.get(&(it.first, it.previous)))
-                    .copied()
-                    .collect();
-            chain.reverse();
-            return Ok(chain);
-        }
-    }
-    Ok(Vec::new())
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_an_unbroken_chain_of_the_leaders_history_is_reused() {
-        let file = |first, end, previous, last| DataFile {
-            first,
-            end,
-            previous,
-            last,
-            ..DataFile::default()
+    /// A shard that could not be read is taken from an earlier backup, or else saved as empty.
+    fn add_name(&mut self, name: &Name, results: Vec<Result<Option<SavedShard>>>) {
+        let Some(results) = results
+            .into_iter()
+            .map(Result::transpose)
+            .collect::<Option<Vec<_>>>()
+        else {
+            self.findings.warn(
+                "left out, because they were removed during the backup",
+                name,
+            );
+            self.catalog.specs.remove(name);
+            return;
         };
-        let [a, b, c] = [file(0, 10, 0, 1), file(10, 20, 1, 2), file(20, 30, 2, 3)];
-        let lost_in_failover = file(10, 40, 1, 9);
-        let reused = |files: &[DataFile], offsets| {
-            reusable_files(files.to_vec(), offsets, |it| Ok(it.last != 9))
+        let mut shards = Vec::new();
+        for (number, result) in (0..).zip(results) {
+            shards.push(result.map(Some).unwrap_or_else(|error| {
+                let (mut gap, logs) = (
+                    Gap::new(name, Some(number), &error),
+                    self.earlier_shard(name, number),
+                );
+                gap.filled_from = logs.as_ref().map(|it| it.0.clone());
+                self.add_gap(error.exit, gap);
+                logs.map(|it| it.1)
+            }));
+        }
+        if shards.iter().all(Option::is_none) {
+            self.catalog.specs.remove(name);
+            return;
+        }
+        let mut empty = vec![SavedLog::default(); logs_of(name.kind).len()];
+        empty[0].base = self.catalog.specs[name].first_offset;
+        empty[0].end = empty[0].base;
+        let shards = shards
+            .into_iter()
+            .map(|it| it.unwrap_or_else(|| empty.clone()));
+        self.manifest
+            .names
+            .insert(name.to_string(), shards.collect());
+    }
+
+    /// The shard as it was last saved in this use of its name, and the backup that read it.
+    fn earlier_shard(&mut self, name: &Name, number: u32) -> Option<(String, SavedShard)> {
+        let identity = |view: &View| {
+            let spec = view.specs.get(name)?;
+            Some((
+                view.cluster.as_ref().map(|it| it.id),
+                spec.first_generation,
+                spec.shards,
+            ))
+        };
+        let (history, directory) = (self.history, self.directory);
+        let is_usable = |it: &&Summary| {
+            identity(&it.catalog) == identity(&self.catalog) && !it.damaged.contains(name)
+        };
+        let backup = history.backups.iter().find(is_usable)?;
+        let read_by = match backup.gaps_of(name).find(|it| it.shard == Some(number)) {
+            Some(gap) => gap.filled_from.clone()?,
+            None => backup.id.clone(),
+        };
+        let load = || {
+            directory
+                .load(&backup.id, &mut Stock::default())
                 .ok()
-                .unwrap()
+                .map(|it| it.manifest)
         };
-        assert_eq!(reused(&[c, lost_in_failover, a, b], 0..50), [a, b, c]);
-        assert_eq!(reused(&[a, b, c], 15..50), [b, c], "the start was trimmed");
-        assert_eq!(reused(&[a, b, c], 0..25), [a, b], "the log is shorter");
-        assert_eq!(reused(&[a, c], 0..50), [a], "a file was deleted");
-        assert_eq!(reused(&[a, file(10, 20, 1, 9), c], 0..50), [a]);
-        assert_eq!(reused(&[a, b, c], 30..50), []);
+        let manifest = self
+            .earlier
+            .entry(&backup.id)
+            .or_insert_with(load)
+            .as_ref()?;
+        Some((read_by, manifest.shards(name)[number as usize].clone()))
+    }
+
+    /// Notes the names on the command line that the cluster does not have.
+    fn note_absent(&mut self, selection: &Selection) {
+        for key in &selection.names {
+            let name = selector_text(key);
+            if self.catalog.revision_of(key) == 0
+                && self.notes.gaps.iter().all(|it| it.name != name)
+            {
+                self.add_gap(
+                    Exit::Usage,
+                    Gap::new(name, None, "the cluster does not serve it"),
+                );
+            }
+        }
+    }
+
+    /// Writes the manifest, reads it back, and returns the backup's id.
+    fn finish(&mut self) -> Result<String> {
+        self.manifest.catalog = self.catalog.snapshot();
+        let mut summary = Summary::new(String::new(), &self.manifest, self.notes.clone());
+        summary.notes.lineage = self.history.lineage_of(&summary);
+        let mut earlier = self.history.backups.iter();
+        if let Some(before) = earlier.find(|it| it.selection.names == summary.selection.names) {
+            if before.origin() != summary.origin() {
+                self.findings.warn(
+                    "the backup before this one is of another cluster, and `prune` will keep it",
+                    &before.id,
+                );
+            }
+            for name in before.names.keys().filter(|it| summary.disowns(it)) {
+                self.findings.warn(
+                    &format!("in backup {}, but no longer served", before.id),
+                    name,
+                );
+            }
+        }
+        let id = self.directory.add_manifest(&self.manifest, summary.notes)?;
+        for (path, (shard, _)) in self.directory.load(&id, &mut Stock::default())?.lost {
+            let text = format!("{} was lost during the backup ({shard})", path.display());
+            self.findings
+                .faults
+                .push(CommandError::new(Exit::Damaged, text));
+        }
+        Ok(id)
     }
 }

@@ -1,123 +1,56 @@
-//! A backup directory: `manifests/ID.manifest` and `data/LOG/FILE`.
+//! A backup directory, whose layout `docs/backup-format.md` gives.
 //!
 //! Invariant: a file gets its name only when it is whole and durable, and a manifest only after all its data files.
 
-use std::fs::{self, DirBuilder, File, TryLockError};
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io::Write;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 
-use storage_uring::file_lock::FileLock;
-
-use super::format::{
-    log_directory, Block, DataFile, FileReader, FileWriter, FormatError, Manifest,
+use super::files::{
+    create_partial, entries, finish_partial, format_error, io_error, make_dir, sync_dir, PARTIAL,
 };
-use super::{CommandError, Exit, Result};
+use super::format::{log_directory, DataFile, Manifest, Notes};
+use super::history::CLOCK_SLACK_S;
+use super::lock::{open_or_create, Lock, Mode};
+use super::{CommandError, Result};
+use crate::catalog::engine::key::Name;
 use crate::catalog::policy::{format_time, parse_time};
+use crate::cli::owner::ActingAs;
+use crate::cli::remote::cluster::locked;
 use crate::ids::ShardId;
+use crate::proto::replication::types::logs_of;
 use crate::wire::internal::ReplicaLog;
 
 const MANIFEST_SUFFIX: &str = ".manifest";
-/// The name of a file while it is written.
-const PARTIAL: &str = "next.partial";
-/// A data file ends at this size. A killed backup reads at most one file of each job again.
-const FILE_BYTES: u64 = 64 << 20;
+/// The directory of *markers*: an empty file for each file that was found damaged.
+const DAMAGED: &str = "damaged";
+/// The list of the manifests that `prune` has deleted.
+const PRUNED: &str = "pruned";
 
-/// Readers run beside one `create`; `prune` runs alone.
-#[derive(Clone, Copy, PartialEq)]
-pub(super) enum Mode {
-    Read,
-    Create,
-    Prune,
-}
+/// Data files by path, each with its shard.
+pub(super) type Files = BTreeMap<PathBuf, (ShardId, DataFile)>;
+
+/// The usable files of each log that has been looked at, sorted.
+pub(super) type Stock = BTreeMap<PathBuf, Vec<DataFile>>;
 
 pub(super) struct Directory {
+    root: PathBuf,
     manifests: PathBuf,
     data: PathBuf,
-    _locks: Vec<FileLock>,
+    markers: Mutex<BTreeSet<String>>,
+    _lock: Lock,
 }
 
-pub(super) fn io_error(path: &Path) -> impl Fn(io::Error) -> CommandError + '_ {
-    move |error| CommandError::failed(format!("{}: {error}", path.display()))
-}
-
-pub(super) fn format_error(path: &Path) -> impl Fn(FormatError) -> CommandError + '_ {
-    move |error| {
-        let exit = match error {
-            FormatError::Io(_) | FormatError::Version(_) => Exit::Failed,
-            _ => Exit::Damaged,
-        };
-        CommandError::new(exit, format!("{} {error}", path.display()))
-    }
-}
-
-pub(super) fn sync_dir(dir: &Path) -> Result<()> {
-    File::open(dir)
-        .and_then(|it| it.sync_all())
-        .map_err(io_error(dir))
-}
-
-fn make_dir(dir: &Path) -> Result<()> {
-    DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(dir)
-        .map_err(io_error(dir))
-}
-
-/// The names in a directory, sorted; none if it does not exist.
-fn entries(dir: &Path) -> Result<Vec<String>> {
-    let listed = match fs::read_dir(dir) {
-        Err(error)
-            if matches!(
-                error.kind(),
-                io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
-            ) =>
-        {
-            Ok(Vec::new())
-        }
-        listed => listed.and_then(|all| {
-            all.map(|it| Ok(it?.file_name().to_string_lossy().into_owned()))
-                .collect()
-        }),
-    };
-    let mut names: Vec<String> = listed.map_err(io_error(dir))?;
-    names.sort();
-    Ok(names)
-}
-
-fn lock(dir: &Path, is_exclusive: bool) -> Result<FileLock> {
-    let file = File::open(dir).map_err(io_error(dir))?;
-    match if is_exclusive {
-        FileLock::exclusive(file)
-    } else {
-        FileLock::shared(file)
-    } {
-        Ok(lock) => Ok(lock),
-        Err(TryLockError::Error(error)) => Err(io_error(dir)(error)),
-        Err(TryLockError::WouldBlock) => Err(CommandError::failed(format!(
-            "another backup command is using {}; try again when it has ended",
-            dir.display()
-        ))),
-    }
-}
-
-fn create_partial(dir: &Path) -> Result<File> {
-    make_dir(dir)?;
-    let path = dir.join(PARTIAL);
-    File::options()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&path)
-        .map_err(io_error(&path))
-}
-
-fn finish_partial(file: &File, path: &Path) -> Result<()> {
-    file.sync_data()
-        .and_then(|()| fs::rename(path.with_file_name(PARTIAL), path))
-        .map_err(io_error(path))
+/// A backup as it can be read now.
+pub(super) struct Loaded {
+    /// In place of a lost file it names one with the same records, if there is one.
+    pub manifest: Manifest,
+    pub notes: Notes,
+    /// The files that are missing or known to be damaged, and have no such replacement.
+    pub lost: Files,
 }
 
 /// A backup's id is a time, without the colons that some file systems refuse.
@@ -126,30 +59,50 @@ fn time_of_id(id: &str) -> Option<u64> {
     parse_time(&format!("{date}T{}", time.replace('-', ":")))
 }
 
+fn marker_of(path: &Path) -> String {
+    let mut parts = path.iter().rev().map(|it| it.to_string_lossy());
+    let (file, dir) = (
+        parts.next().unwrap_or_default(),
+        parts.next().unwrap_or_default(),
+    );
+    format!("{dir}-{file}.damaged")
+}
+
 impl Directory {
+    /// While the result lives, root creates files for the user whose directory this is, or will be inside of.
+    pub(super) fn act_as_owner(root: &Path) -> Option<ActingAs> {
+        let (manifests, nearest) = (
+            root.join("manifests"),
+            root.ancestors().find(|it| it.exists())?,
+        );
+        let is_a_users = |path: &&Path| path.metadata().is_ok_and(|it| it.uid() != 0);
+        let owned = [&manifests, nearest].into_iter().find(is_a_users)?;
+        ActingAs::owner_of_file(owned)
+    }
+
     pub(super) fn open(root: &Path, mode: Mode) -> Result<Self> {
+        let _owner = Self::act_as_owner(root);
         let (manifests, data) = (root.join("manifests"), root.join("data"));
-        let mut locks = Vec::new();
         if mode == Mode::Create {
             make_dir(&manifests)?;
             make_dir(&data)?;
             sync_dir(root)?;
-            locks.push(lock(&data, true)?);
         } else if !manifests.try_exists().map_err(io_error(root))? {
             let root = root.display();
             return Err(CommandError::usage(format!(
                 "{root} has no backups; name the directory that `backup create` was given"
             )));
         }
-        locks.push(lock(&manifests, mode == Mode::Prune)?);
         Ok(Self {
+            _lock: Lock::take(root, mode)?,
+            markers: Mutex::new(entries(&root.join(DAMAGED))?.into_iter().collect()),
+            root: root.to_owned(),
             manifests,
             data,
-            _locks: locks,
         })
     }
 
-    /// The ids of all backups, oldest first; or only `wanted`.
+    /// The ids of all backups, sorted; or only `wanted`.
     pub(super) fn ids(&self, wanted: Option<&str>) -> Result<Vec<String>> {
         let names = entries(&self.manifests)?;
         let ids = names
@@ -165,40 +118,143 @@ impl Directory {
         }
     }
 
-    fn manifest_path(&self, id: &str) -> PathBuf {
+    pub(super) fn manifest_path(&self, id: &str) -> PathBuf {
         self.manifests.join(format!("{id}{MANIFEST_SUFFIX}"))
     }
 
-    pub(super) fn manifest(&self, id: &str) -> Result<Manifest> {
+    pub(super) fn load(&self, id: &str, stock: &mut Stock) -> Result<Loaded> {
         let path = self.manifest_path(id);
-        Manifest::decode(&fs::read(&path).map_err(io_error(&path))?).map_err(format_error(&path))
+        let bytes = fs::read(&path).map_err(io_error(&path))?;
+        let (mut manifest, notes) =
+            Manifest::decode_with_notes(&bytes).map_err(format_error(&path))?;
+        let mut lost = Files::new();
+        let names = manifest
+            .names
+            .iter_mut()
+            .filter_map(|(name, shards)| Some((Name::parse(name)?, shards)));
+        for (name, shards) in names {
+            for (shard, logs) in (0..).map(|it| name.shard(it)).zip(shards) {
+                for (log, saved) in logs_of(name.kind)
+                    .iter()
+                    .zip(logs)
+                    .filter(|it| !it.1.files.is_empty())
+                {
+                    let dir = self.log_dir(&shard, *log);
+                    let usable = &*stock
+                        .entry(dir.clone())
+                        .or_insert_with(|| self.usable_files(&dir).unwrap_or_default());
+                    for file in saved
+                        .files
+                        .iter_mut()
+                        .filter(|it| usable.binary_search(it).is_err())
+                    {
+                        match usable.iter().find(|it| it.is_equivalent(file)) {
+                            Some(replacement) => *file = *replacement,
+                            None => {
+                                _ = lost.insert(dir.join(file.to_string()), (shard.clone(), *file))
+                            }
+                        }
+                    }
+                }
+            }
+        }
+        Ok(Loaded {
+            manifest,
+            notes,
+            lost,
+        })
     }
 
-    /// Completes a backup, and returns its id. Ids grow even if the clock was set back.
-    pub(super) fn add_manifest(&self, manifest: &Manifest) -> Result<String> {
+    /// Every file that the backup needs.
+    pub(super) fn files_of(&self, id: &str, stock: &mut Stock) -> Result<Files> {
+        let mut files = Files::new();
+        for (shard, log, saved) in self.load(id, stock)?.manifest.logs() {
+            let dir = self.log_dir(&shard, log);
+            files.extend(
+                saved
+                    .files
+                    .iter()
+                    .map(|it| (dir.join(it.to_string()), (shard.clone(), *it))),
+            );
+        }
+        Ok(files)
+    }
+
+    /// The data files of a log that have the size that their names give and no marker, sorted.
+    pub(super) fn usable_files(&self, dir: &Path) -> Result<Vec<DataFile>> {
+        let mut files = Vec::from_iter(entries(dir)?.iter().filter_map(|it| DataFile::parse(it)));
+        files.retain(|file| {
+            let path = dir.join(file.to_string());
+            !self.is_marked(&path) && path.metadata().is_ok_and(|it| it.len() == file.bytes)
+        });
+        files.sort();
+        Ok(files)
+    }
+
+    pub(super) fn is_marked(&self, path: &Path) -> bool {
+        locked(&self.markers).contains(&marker_of(path))
+    }
+
+    /// Tells later commands whether a file is damaged. The file itself stays as it is.
+    pub(super) fn mark(&self, path: &Path, is_damaged: bool) {
+        if self.is_marked(path) == is_damaged {
+            return;
+        }
+        let _owner = Self::act_as_owner(&self.root);
+        let (dir, name) = (self.root.join(DAMAGED), marker_of(path));
+        let marker = dir.join(&name);
+        let stored = if is_damaged {
+            locked(&self.markers).insert(name);
+            make_dir(&dir)
+                .and_then(|()| open_or_create(&marker).map(drop).map_err(io_error(&marker)))
+        } else {
+            locked(&self.markers).remove(&name);
+            fs::remove_file(&marker).map_err(io_error(&marker))
+        };
+        if let Err(error) = stored.and_then(|()| sync_dir(&dir)) {
+            tracing::warn!("later commands will not know the state of this file: {error}");
+        }
+    }
+
+    /// Completes a backup, and returns its id. An id from a clock that was far ahead does not drag later ones along.
+    pub(super) fn add_manifest(&self, manifest: &Manifest, mut notes: Notes) -> Result<String> {
         sync_dir(&self.data)?;
-        let newest = self.ids(None)?.iter().filter_map(|it| time_of_id(it)).max();
-        let id =
-            format_time(manifest.started_s.max(newest.map_or(0, |it| it + 1))).replace(':', "-");
+        let ids = self.ids(None)?;
+        let time_s =
+            ids.iter()
+                .filter_map(|it| time_of_id(it))
+                .fold(manifest.started_s, |own, other| {
+                    if (own..own + CLOCK_SLACK_S).contains(&other) {
+                        other + 1
+                    } else {
+                        own
+                    }
+                });
+        let id = format_time(time_s).replace(':', "-");
+        notes.follows = ids.into_iter().filter(|it| *it > id).collect();
         let (mut file, path) = (create_partial(&self.manifests)?, self.manifest_path(&id));
-        file.write_all(&manifest.encode())
+        file.write_all(&manifest.encode_with(&notes))
             .map_err(io_error(&path))?;
         finish_partial(&file, &path)?;
         sync_dir(&self.manifests).map(|()| id)
     }
 
     /// Deletes manifests, and then data files, so that no backup is ever left without its files.
-    pub(super) fn delete(&self, ids: &[String], files: &[PathBuf]) -> Result<()> {
+    pub(super) fn delete(&self, ids: &[String], files: &[PathBuf]) -> Result<Vec<CommandError>> {
         let remove = |path: &Path| fs::remove_file(path).map_err(io_error(path));
         ids.iter()
             .try_for_each(|id| remove(&self.manifest_path(id)))?;
         sync_dir(&self.manifests)?;
+        let list = self.root.join(PRUNED);
+        let lines = String::from_iter(ids.iter().map(|id| format!("{id}{MANIFEST_SUFFIX}\n")));
+        let listed = open_or_create(&list).and_then(|mut it| it.write_all(lines.as_bytes()));
+        let mut faults = Vec::from_iter(listed.map_err(io_error(&list)).err());
         for path in files {
-            remove(path)?;
+            faults.extend(remove(path).map(|()| self.mark(path, false)).err());
             // This fails unless the file was the last one of its log.
             let _ = path.parent().map(fs::remove_dir);
         }
-        Ok(())
+        Ok(faults)
     }
 
     pub(super) fn log_dir(&self, shard: &ShardId, log: ReplicaLog) -> PathBuf {
@@ -216,118 +272,4 @@ impl Directory {
         }
         Ok(all)
     }
-}
-
-/// The data files of a log that have the size that their names give.
-pub(super) fn files_in(dir: &Path) -> Result<Vec<DataFile>> {
-    let whole = |name: &String| {
-        DataFile::parse(name).filter(|it| {
-            fs::metadata(dir.join(name)).is_ok_and(|on_disk| on_disk.len() == it.bytes)
-        })
-    };
-    Ok(entries(dir)?.iter().filter_map(whole).collect())
-}
-
-/// Checks a data file's checksums, and with `is_deep` also its records.
-pub(super) fn check_file(
-    path: &Path,
-    file: DataFile,
-    is_deep: bool,
-) -> std::result::Result<(), FormatError> {
-    let mut input = File::open(path)?;
-    let mut reader = FileReader::open(file, &mut input)?;
-    while is_deep && reader.next_block()?.is_some() {}
-    reader.check()
-}
-
-/// Passes a log's blocks from the offset `from` on to `visit`, each with its first offset, until that returns false.
-pub(super) fn read_blocks<E: From<CommandError>>(
-    dir: &Path,
-    files: &[DataFile],
-    from: u64,
-    mut visit: impl FnMut(u64, Block) -> std::result::Result<bool, E>,
-) -> std::result::Result<(), E> {
-    for file in files.iter().filter(|it| it.end > from) {
-        let path = dir.join(file.to_string());
-        let mut input = File::open(&path).map_err(io_error(&path))?;
-        let mut reader = FileReader::open(*file, &mut input).map_err(format_error(&path))?;
-        while let Some((first, block)) = reader.next_block().map_err(format_error(&path))? {
-            let block = block.skip(from.saturating_sub(first));
-            if !block.map_or(Ok(true), |it| visit(first.max(from), it))? {
-                return Ok(());
-            }
-        }
-    }
-    Ok(())
-}
-
-/// Appends blocks to a log's chain of data files.
-pub(super) struct LogWriter {
-    dir: PathBuf,
-    files: Vec<DataFile>,
-    open: Option<(File, FileWriter)>,
-}
-
-impl LogWriter {
-    pub(super) fn new(dir: PathBuf, files: Vec<DataFile>) -> Self {
-        Self {
-            dir,
-            files,
-            open: None,
-        }
-    }
-
-    /// Returns the bytes that the block at offset `first` took. A failed write drops the file that it was for.
-    pub(super) fn push(&mut self, first: u64, block: Block) -> Result<u64> {
-        let (mut file, mut writer) = match self.open.take() {
-            Some(open) => open,
-            None => (
-                create_partial(&self.dir)?,
-                FileWriter::new(first, self.files.last().map_or(0, |it| it.last)),
-            ),
-        };
-        let before = writer.bytes();
-        writer.push(block, &mut file).map_err(io_error(&self.dir))?;
-        start_writeback(&file, before, writer.bytes());
-        let after = writer.bytes();
-        self.open = Some((file, writer));
-        if after >= FILE_BYTES {
-            self.close_file()?;
-        }
-        Ok(after - before)
-    }
-
-    fn close_file(&mut self) -> Result<()> {
-        if let Some((file, Some(name))) = self
-            .open
-            .take()
-            .map(|(file, writer)| (file, writer.finish()))
-        {
-            finish_partial(&file, &self.dir.join(name.to_string()))?;
-            self.files.push(name);
-        }
-        Ok(())
-    }
-
-    pub(super) fn finish(mut self) -> Result<Vec<DataFile>> {
-        self.close_file()?;
-        if !self.files.is_empty() {
-            sync_dir(&self.dir)?;
-        }
-        Ok(self.files)
-    }
-}
-
-/// Spreads a file's writes over time: flushed at once, they would delay the commits of a broker on the same disk.
-fn start_writeback(file: &File, from: u64, to: u64) {
-    use std::os::fd::AsRawFd;
-    // SAFETY: the call takes no pointers. Its errors are reported again by the final sync.
-    unsafe {
-        libc::sync_file_range(
-            file.as_raw_fd(),
-            from as _,
-            (to - from) as _,
-            libc::SYNC_FILE_RANGE_WRITE,
-        )
-    };
 }

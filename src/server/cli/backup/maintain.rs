@@ -1,19 +1,21 @@
-//! `backup list`, `verify` and `prune`, which need no cluster.
+//! `backup list` and `verify`, which need no cluster.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io::Write;
 use std::path::PathBuf;
 
 use clap::Args;
-use serde_json::json;
+use serde_json::{json, Value};
 
-use super::directory::{check_file, format_error, Directory, Mode};
-use super::format::{DataFile, Manifest};
-use super::{now_s, seconds, size, CommandError, Common, Consent, Exit, Result};
-use crate::cli::manage::listing;
+use super::directory::{Directory, Files, Stock};
+use super::files::{check_file, format_error};
+use super::findings::{refuse_faults, Findings};
+use super::history::{History, Summary, CLOCK_SLACK_S};
+use super::lock::Mode;
+use super::{now_s, seconds, selector_text, size, CommandError, Common, Result};
 use crate::cli::remote::workers::Pool;
-use crate::ids::ShardId;
 
+const SUPERSEDED: &str = "older backups cannot be restored whole, but newer ones can";
 const CHECK_JOBS: u8 = 4;
 
 #[derive(Debug, Args)]
@@ -23,7 +25,7 @@ pub(super) struct ListArgs {
     /// List the streams and caches of this backup
     #[arg(long, value_name = "ID")]
     backup: Option<String>,
-    /// Exit with 1 unless a backup began within this time; if there are backups of everything, only those count
+    /// Exit with 1 unless a whole backup began within this time; if there are backups of everything, only those count
     #[arg(long, value_name = "TIME", value_parser = seconds)]
     max_age: Option<u64>,
 }
@@ -35,190 +37,199 @@ pub(super) struct VerifyArgs {
     /// Only this backup
     #[arg(long, value_name = "ID")]
     backup: Option<String>,
-}
-
-#[derive(Debug, Args)]
-pub(super) struct PruneArgs {
-    #[command(flatten)]
-    common: Common,
-    /// How many of the newest backups stay, of each cluster and list of names that `create` was given
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
-    keep: u32,
-    /// Also keep all that began within this time
-    #[arg(long, value_name = "TIME", value_parser = seconds)]
-    keep_within: Option<u64>,
-    #[command(flatten)]
-    consent: Consent,
-}
-
-/// Data files by path, each with its shard.
-pub(super) type Files = BTreeMap<PathBuf, (ShardId, DataFile)>;
-
-pub(super) fn files_of(directory: &Directory, manifest: &Manifest) -> Files {
-    let mut files = Files::new();
-    for (shard, log, saved) in manifest.logs() {
-        let dir = directory.log_dir(&shard, log);
-        files.extend(
-            saved
-                .files
-                .iter()
-                .map(|it| (dir.join(it.to_string()), (shard.clone(), *it))),
-        );
-    }
-    files
-}
-
-/// An error for each file that cannot be used.
-pub(super) fn check_files(files: &Files, is_deep: bool) -> Result<Vec<CommandError>> {
-    let pool = Pool::new(CHECK_JOBS, 0);
-    let faults = pool.run(
-        "files checked",
-        &Vec::from_iter(files),
-        |_, (path, (shard, file))| {
-            let fault = check_file(path, *file, is_deep)
-                .map_err(format_error(path))
-                .err();
-            pool.count(file.bytes);
-            Ok(fault.map(|it| CommandError::new(it.exit, format!("{it} ({shard})"))))
-        },
-    )?;
-    Ok(faults.into_iter().flatten().collect())
-}
-
-/// Fails with every fault and the remedy, unless there is no fault.
-pub(super) fn refuse_faults(faults: &[CommandError], remedy: &str) -> Result<()> {
-    let Some(worst) = faults.iter().max_by_key(|it| it.exit == Exit::Damaged) else {
-        return Ok(());
-    };
-    let lines: String = faults.iter().map(|it| format!("{it}\n")).collect();
-    Err(CommandError::new(worst.exit, lines + remedy))
-}
-
-/// Reads manifests one at a time, newest first. Returns an error for each that cannot be read.
-fn for_each_manifest(
-    directory: &Directory,
-    wanted: Option<&str>,
-    mut visit: impl FnMut(String, Manifest),
-) -> Result<Vec<CommandError>> {
-    let ids = directory.ids(wanted)?.into_iter().rev();
-    Ok(ids
-        .filter_map(|id| directory.manifest(&id).map(|it| visit(id, it)).err())
-        .collect())
+    /// Also fail for damage that was found before, and that newer backups do not share
+    #[arg(long)]
+    strict: bool,
 }
 
 pub(super) fn list(args: &ListArgs, out: &mut dyn Write) -> Result<()> {
     let directory = Directory::open(&args.common.dir, Mode::Read)?;
-    let mut text = format!("{:20}  {:>6}  {:>10}  SELECTION", "BACKUP", "NAMES", "SIZE");
-    let (mut backups, mut newest) = (Vec::new(), None);
-    let faults = for_each_manifest(&directory, args.backup.as_deref(), |id, manifest| {
-        let is_fresh = Some(now_s().abs_diff(manifest.started_s)) <= args.max_age;
-        // A backup of some names must not hide that those of everything have stopped.
-        newest = newest.max(Some((manifest.selection.is_empty(), is_fresh)));
-        let selection = Some(manifest.selection.join(" ")).filter(|it| !it.is_empty());
-        let (count, bytes) = (manifest.names.len(), manifest.bytes());
-        text += &format!(
-            "\n{id:20}  {count:6}  {:>10}  {}",
-            size(bytes),
-            selection.as_deref().unwrap_or("everything")
-        );
-        let mut names = Vec::new();
-        for (name, shards) in &manifest.names {
-            let (records, bytes) = super::format::totals(shards);
-            names.push(
-                json!({"name": name, "shards": shards.len(), "records": records, "bytes": bytes}),
-            );
-            if args.backup.is_some() {
-                text += &format!(
-                    "\n  {name}: {} shards, {records} records, {}",
-                    shards.len(),
-                    size(bytes)
-                );
-            }
+    let (ids, history) = (
+        directory.ids(args.backup.as_deref())?,
+        History::read(&directory)?,
+    );
+    let shown = Vec::from_iter(history.backups.iter().filter(|it| ids.contains(&it.id)));
+    let heading = format!(
+        "{:20}  {:>6}  {:>10}  {:7}  SELECTION",
+        "BACKUP", "NAMES", "SIZE", "STATE"
+    );
+    let (backups, text): (Vec<_>, String) = shown
+        .iter()
+        .map(|it| describe(it, args.backup.is_some()))
+        .unzip();
+    let mut findings = Findings::default();
+    for (id, error) in history.unreadable.iter().filter(|it| ids.contains(it.0)) {
+        match args.max_age.is_some() && history.whole_after(id) > 0 {
+            true => findings.warn(SUPERSEDED, error),
+            false => findings.faults.push(CommandError::new(error.exit, error)),
         }
-        backups.push(json!({"id": id, "started_s": manifest.started_s, "selection": manifest.selection, "bytes": bytes, "names": names}));
-    })?;
-    args.common
-        .print(out, &json!({"backups": backups}), &text)?;
+    }
+    findings.print_warnings();
+    args.common.print(
+        out,
+        &findings.added_to(json!({"backups": backups})),
+        &(heading + &text),
+    )?;
     refuse_faults(
-        &faults,
+        &findings.faults,
         "replace these manifests from another copy, or delete them",
     )?;
-    (args.max_age.is_none() || newest.is_some_and(|(_, is_fresh)| is_fresh))
-        .then_some(())
-        .ok_or_else(|| CommandError::failed("no backup began within --max-age"))
+    args.max_age.map_or(Ok(()), |it| check_age(&shown, it))
 }
 
+fn describe(backup: &Summary, with_names: bool) -> (Value, String) {
+    let (id, state, count) = (&backup.id, backup.state(), backup.names.len());
+    let bytes = backup
+        .names
+        .values()
+        .map(|it| it.bytes)
+        .fold(0, u64::saturating_add);
+    let selection = Vec::from_iter(backup.selection.names.iter().map(selector_text));
+    let given = if selection.is_empty() {
+        "everything".into()
+    } else {
+        selection.join(" ")
+    };
+    let (mut names, mut lines) = (Vec::new(), Vec::new());
+    for (name, it) in &backup.names {
+        let (shards, records, is_damaged) =
+            (it.ends.len(), it.records, backup.damaged.contains(name));
+        names.push(json!({"name": name.to_string(), "shards": shards, "records": records, "bytes": it.bytes, "damaged": is_damaged}));
+        let remark = if is_damaged { ", damaged" } else { "" };
+        lines.push(format!(
+            "\n  {name}: {shards} shards, {records} records, {}{remark}",
+            size(it.bytes)
+        ));
+    }
+    lines.extend(backup.notes.gaps.iter().map(|it| format!("\n  {it}")));
+    let mut text = format!(
+        "\n{id:20}  {count:6}  {:>10}  {state:7}  {given}",
+        size(bytes)
+    );
+    text.extend(lines.into_iter().filter(|_| with_names));
+    let json = json!({
+        "id": id, "started_s": backup.started_s, "selection": selection, "bytes": bytes, "names": names,
+        "state": state, "gaps": backup.notes.gaps,
+    });
+    (json, text)
+}
+
+fn check_age(backups: &[&Summary], max_age_s: u64) -> Result<()> {
+    // A backup of some names must not hide that those of everything have stopped.
+    let needs_everything = backups.iter().any(|it| it.is_of_everything());
+    let newest = backups
+        .iter()
+        .find(|it| it.is_whole() && it.is_of_everything() == needs_everything);
+    let cause = match newest {
+        None => "none is whole".to_owned(),
+        Some(it) if it.started_s > now_s() + CLOCK_SLACK_S => {
+            format!("{} is dated in the future; check the clocks", it.id)
+        }
+        Some(it) if now_s().saturating_sub(it.started_s) > max_age_s => {
+            format!("the newest whole one is {}", it.id)
+        }
+        Some(_) => return Ok(()),
+    };
+    Err(CommandError::failed(format!(
+        "no backup began within --max-age and is whole: {cause}"
+    )))
+}
+
+/// A file that cannot be used.
+struct Damage {
+    path: PathBuf,
+    error: CommandError,
+    was_known: bool,
+}
+
+/// Reads every record of the files, and leaves a marker on just those that are damaged.
+fn check_files(directory: &Directory, files: &Files) -> Result<Vec<Damage>> {
+    let pool = Pool::new(CHECK_JOBS, 0);
+    let found = pool.run(
+        "files checked",
+        &Vec::from_iter(files),
+        |_, (path, (shard, file))| {
+            let was_known = directory.is_marked(path);
+            let error = check_file(path, *file, true)
+                .map_err(format_error(path))
+                .err();
+            directory.mark(path, error.is_some());
+            pool.count(file.bytes);
+            Ok(error.map(|it| Damage {
+                path: path.to_path_buf(),
+                error: CommandError::new(it.exit, format!("{it} ({shard})")),
+                was_known,
+            }))
+        },
+    )?;
+    Ok(found.into_iter().flatten().collect())
+}
+
+/// Damage that no broker can mend any more fails one run. Were it to fail all, a nightly job would never reach the
+/// `prune` that ends it.
 pub(super) fn verify(args: &VerifyArgs, out: &mut dyn Write) -> Result<()> {
     let directory = Directory::open(&args.common.dir, Mode::Read)?;
-    let (mut files, mut backups) = (Files::new(), 0);
-    let mut faults = for_each_manifest(&directory, args.backup.as_deref(), |_, manifest| {
-        files.append(&mut files_of(&directory, &manifest));
-        backups += 1;
-    })?;
-    if backups == 0 && faults.is_empty() {
+    let ids = directory.ids(args.backup.as_deref())?;
+    if ids.is_empty() {
         return Err(CommandError::failed(
             "the directory has no manifest, so no backup was finished",
         ));
     }
-    faults.extend(check_files(&files, true)?);
-    let bytes: u64 = files.values().map(|(_, it)| it.bytes).sum();
-    let lines: Vec<_> = faults.iter().map(ToString::to_string).collect();
-    let json = json!({"backups": backups, "files": files.len(), "bytes": bytes, "faults": lines});
-    let text = format!(
-        "checked {backups} backups with {} files of {}: {} faults",
-        files.len(),
-        size(bytes),
-        faults.len()
-    );
-    args.common.print(out, &json, &text)?;
-    refuse_faults(
-        &faults,
-        "replace these files from another copy, or delete them and make a new backup",
-    )
-}
+    let (mut files, mut stock, mut backups) = (Files::new(), Stock::default(), 0);
+    for mut needed in ids.iter().flat_map(|id| directory.files_of(id, &mut stock)) {
+        files.append(&mut needed);
+        backups += 1;
+    }
+    let mut damage = check_files(&directory, &files)?;
 
-pub(super) fn prune(args: &PruneArgs, out: &mut dyn Write) -> Result<()> {
-    let directory = Directory::open(&args.common.dir, Mode::Prune)?;
-    let (mut counts, mut old, mut needed) = (BTreeMap::new(), Vec::new(), BTreeSet::new());
-    let faults = for_each_manifest(&directory, None, |id, manifest| {
-        // The backups of a new, empty cluster must not push out those of the cluster that it replaces.
-        let cluster = crate::catalog::engine::view::View::of(&manifest.catalog)
-            .cluster
-            .map(|it| it.id);
-        let count = counts
-            .entry((cluster, manifest.selection.clone()))
-            .or_insert(0);
-        *count += 1;
-        match *count <= args.keep
-            || Some(now_s().saturating_sub(manifest.started_s)) <= args.keep_within
-        {
-            true => needed.extend(files_of(&directory, &manifest).into_keys()),
-            false => old.push(id),
-        }
-    })?;
-    refuse_faults(&faults, "nothing was deleted, because these backups may need any file; replace or delete their manifests")?;
-    let mut files = directory.all_files()?;
-    // Without a manifest, the files are those of a first backup that was interrupted.
-    files.retain(|it| !counts.is_empty() && !needed.contains(it));
-    let bytes: u64 = files
+    let (history, mut findings) = (History::read(&directory)?, Findings::default());
+    // The files of the backups that no whole one has followed.
+    let mut current = BTreeSet::new();
+    for backup in history
+        .backups
         .iter()
-        .filter_map(|it| it.metadata().ok())
-        .map(|it| it.len())
-        .sum();
-    let change = listing(
-        &format!(
-            "delete {} backups and {} files of {}",
-            old.len(),
-            files.len(),
-            size(bytes)
-        ),
-        &old,
+        .filter(|it| ids.contains(&it.id) && !it.is_whole())
+    {
+        let covers =
+            |it: &Summary| it.is_of_everything() || it.selection.names == backup.selection.names;
+        if args.backup.is_some() || !history.after(backup).any(|it| it.is_whole() && covers(it)) {
+            current.extend(directory.files_of(&backup.id, &mut stock)?.into_keys());
+            let gaps = backup
+                .notes
+                .gaps
+                .iter()
+                .map(|it| format!("backup {}: {it}", backup.id));
+            findings.faults.extend(gaps.map(CommandError::failed));
+        }
+    }
+    for id in &ids {
+        let (path, error) = (directory.manifest_path(id), history.unreadable.get(id));
+        let was_known = directory.is_marked(&path);
+        directory.mark(&path, error.is_some());
+        if let Some(error) = error.map(|it| CommandError::new(it.exit, it)) {
+            current.extend((history.whole_after(id) == 0).then(|| path.clone()));
+            damage.push(Damage {
+                path,
+                error,
+                was_known,
+            });
+        }
+    }
+    let count = damage.len() + findings.faults.len();
+    for it in damage {
+        match it.was_known && !current.contains(&it.path) && !args.strict && args.backup.is_none() {
+            true => findings.warn(SUPERSEDED, it.error),
+            false => findings.faults.push(it.error),
+        }
+    }
+    let bytes: u64 = files.values().map(|(_, it)| it.bytes).sum();
+    let json = json!({"backups": backups, "files": files.len(), "bytes": bytes});
+    let text = format!(
+        "checked {backups} backups with {} files of {}: {count} faults",
+        files.len(),
+        size(bytes)
     );
-    let (outcome, opening) = match args.consent.confirm(&change)? {
-        true => directory.delete(&old, &files).map(|()| ("done", "done:"))?,
-        false => ("dry_run", "would"),
-    };
-    let json = json!({"outcome": outcome, "backups": old, "files": files.len(), "bytes": bytes});
-    args.common
-        .print(out, &json, &format!("{opening} {change}"))
+    findings.print_warnings();
+    args.common.print(out, &findings.added_to(json), &text)?;
+    refuse_faults(&findings.faults, "make a new backup, which reads again what the brokers still have, or replace the files from another copy")
 }

@@ -1,11 +1,16 @@
 //! `felix-uring backup`: copies the logs of a running cluster to a directory, and back. See `docs/backup.md`.
 
-mod catalog_file;
 mod create;
 mod directory;
+mod download;
+mod files;
+mod findings;
+mod history;
+mod lock;
 mod maintain;
+mod prune;
 mod restore;
-mod upload;
+mod survey;
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -50,7 +55,7 @@ enum Command {
     Verify(maintain::VerifyArgs),
     /// Delete old backups, and the files that only they need
     #[command(after_help = "Examples:\n  felix-uring backup prune /backups --keep 14 --yes")]
-    Prune(maintain::PruneArgs),
+    Prune(prune::PruneArgs),
 }
 
 #[derive(Debug, Args)]
@@ -71,7 +76,7 @@ struct Transfer {
     /// Shards that are copied at once
     #[arg(long, value_name = "N", default_value = "4", value_parser = clap::value_parser!(u8).range(1..=64))]
     jobs: u8,
-    /// How long a shard may be unavailable before the command fails
+    /// How long a shard may be unavailable before the command goes on without it
     #[arg(long, value_name = "TIME", default_value = "5m", value_parser = seconds)]
     timeout: u64,
     #[command(flatten)]
@@ -94,7 +99,7 @@ pub(super) fn run(args: &BackupArgs, out: &mut dyn Write) -> Result<Exit> {
         Command::Restore(args) => restore::run(args, out),
         Command::List(args) => maintain::list(args, out),
         Command::Verify(args) => maintain::verify(args, out),
-        Command::Prune(args) => maintain::prune(args, out),
+        Command::Prune(args) => prune::run(args, out),
     }
     .map(|()| Exit::Done)
 }
@@ -107,6 +112,14 @@ impl Common {
         }
         .and_then(|()| out.flush())
         .map_err(output_error)
+        // A closed pipe must not end the command with success before it has reported its faults.
+        .or_else(|it| {
+            if it.exit == Exit::Done {
+                Ok(())
+            } else {
+                Err(it)
+            }
+        })
     }
 }
 

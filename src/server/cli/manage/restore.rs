@@ -32,6 +32,47 @@ pub(crate) enum State {
     Restored,
 }
 
+/// A name as one restore declares it.
+#[derive(Clone)]
+pub(crate) struct Declaration<'a> {
+    pub name: &'a Name,
+    pub spec: &'a Spec,
+    pub id: String,
+}
+
+/// Where a name's logs are written.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Reservation {
+    pub generation: Generation,
+    /// The replicas of each shard, with the leader first.
+    pub placement: Vec<Vec<NodeId>>,
+}
+
+impl Declaration<'_> {
+    /// Fails if the name cannot be restored.
+    pub(crate) fn check(&self, view: &View) -> Result<State> {
+        check(view, self.name, self.spec, &self.id)
+    }
+
+    /// While brokers are down, shards begin with fewer replicas, and the planner adds the others later.
+    pub(crate) fn place(&self, view: &View) -> Vec<Vec<NodeId>> {
+        place(view, self.name, self.spec)
+    }
+}
+
+/// Fails unless the cluster can take all these tenants and names together.
+pub(crate) fn check_additions(view: &View, added: &View) -> Result<()> {
+    expect_state(view, ClusterState::Running)?;
+    for (id, keys) in &added.tenants {
+        tenant::step(view, id, Some(keys))?;
+    }
+    let new = added
+        .specs
+        .iter()
+        .filter(|it| !view.specs.contains_key(it.0));
+    expect_room(view, new.map(|it| it.1.shards).sum())
+}
+
 pub(crate) struct EtcdCatalog {
     store: Store,
     /// The specs as this process reserved them. Another run may have reserved a name for other disks since.
@@ -53,12 +94,6 @@ impl EtcdCatalog {
         Ok(view)
     }
 
-    /// Fails if the name cannot be restored, and changes nothing. A `quorum` name needs active brokers for a majority
-    /// of `spec.replicas`.
-    pub(crate) fn check(&self, name: &Name, spec: &Spec, id: &str) -> Result<State> {
-        check(&self.view()?, name, spec, id)
-    }
-
     /// Creates the tenant unless it exists.
     pub(crate) fn add_tenant(&self, id: &TenantId, keys: &TenantKeys) -> Result<()> {
         self.store
@@ -68,78 +103,92 @@ impl EtcdCatalog {
             })
     }
 
-    /// Declares the name as being restored. Returns the generation at which to
-    /// write the logs, and each shard's replicas with the leader first. Brokers learn of it a moment later.
-    pub(crate) fn reserve(
-        &self,
-        name: &Name,
-        spec: &Spec,
-        id: &str,
-    ) -> Result<(Generation, Vec<Vec<NodeId>>)> {
-        let is_fenced = |view: &View| view.fence(name).is_some().into();
+    /// Declares the names as being restored, in as few transactions as etcd allows. Brokers learn of it a moment later.
+    pub(crate) fn reserve(&self, names: &[Declaration]) -> Result<Vec<Result<Reservation>>> {
+        let fenced = |view: &View| {
+            names
+                .iter()
+                .filter(|it| view.fence(it.name).is_some())
+                .count()
+        };
         // After a timeout the next step names the brokers that are waited for.
-        let _ = self.store.wait(FENCE_PATIENCE_S, is_fenced);
-        let (mut marked, mut placement) = (spec.clone(), Vec::new());
+        let _ = self.store.wait(FENCE_PATIENCE_S, fenced);
+        let mut reservations = Vec::new();
         self.store.apply(|view| {
-            if let Some((_, fence)) = view.fence(name) {
-                return Err(CommandError::failed(fence.describe(name)));
+            let mut steps = Vec::new();
+            reservations = Vec::from_iter(names.iter().map(|it| {
+                let (step, reservation) = self.reservation(view, it)?;
+                steps.push(step);
+                Ok(reservation)
+            }));
+            // A transaction may write a key only once.
+            if let Some(first) = steps.first_mut() {
+                first.changes.extend(view.require(RESTORES));
             }
-            marked.first_generation = match check(view, name, spec, id)? {
-                State::Free => next_use(view, name)?.0.max(Generation(1)),
-                State::Restoring => view.specs[name].first_generation,
-                State::Restored => return Err(overtaken(name)),
-            };
-            let restore = Restore {
-                id: id.to_owned(),
-                brokers: targets(view, name),
-            };
-            marked.begin_restore(&restore);
-            placement = place(view, name, spec, &restore);
-            let (key, gone) = (Key::Spec(name.clone()), Key::Gone(name.clone()));
-            let owner = view.tenants.get(&name.tenant);
-            let owner = owner.ok_or_else(|| overtaken(name))?;
-            let mut step = Step::put(&key, view.revision_of(&key), &marked)
-                .if_unchanged(&Key::Tenant(name.tenant.clone()), owner.revision)
-                .if_unchanged(&gone, view.revision_of(&gone));
-            step.changes.extend(view.require(RESTORES));
-            Ok(vec![step])
+            Ok(steps)
         })?;
-        let generation = marked.first_generation;
-        self.reserved.borrow_mut().insert(name.clone(), marked);
-        Ok((generation, placement))
+        Ok(reservations)
     }
 
-    /// Makes the name visible. Since [`Self::reserve`] returned `placement`, every replica in it must have confirmed
-    /// that its logs are whole and durable.
-    pub(crate) fn publish(&self, name: &Name, id: &str, placement: &[Vec<NodeId>]) -> Result<()> {
-        self.store.apply(|view| {
-            let Some(spec) = self.unpublished(view, name, id)? else {
-                return Ok(Vec::new());
-            };
-            let steps = (0..).zip(placement).map(|(number, replicas)| {
-                let shard = name.shard(number);
-                let first = Generation(spec.first_generation.0 + 1);
-                // An interrupted run may have written the key, and a generation never goes down.
-                let generation = view.shards.get(&shard).map_or(first, |it| it.generation);
-                let leader = view.replica(&replicas[0]);
-                let state = ShardState {
-                    in_sync: replicas[1..].iter().map(|it| view.replica(it)).collect(),
-                    ..ShardState::new(generation, leader, replicas.clone())
-                };
-                let key = Key::Shard(shard);
-                Step::put(&key, view.revision_of(&key), &state)
-                    .if_unchanged(&Key::Spec(name.clone()), spec.revision)
-            });
-            Ok(steps.collect())
-        })?;
-        self.store.apply(|view| {
-            let step = self.unpublished(view, name, id)?.map(|old| {
-                let mut spec = Spec::clone(old);
-                spec.finish_restore(id);
-                Step::put(&Key::Spec(name.clone()), old.revision, &spec)
-            });
-            Ok(Vec::from_iter(step))
-        })
+    fn reservation(&self, view: &View, declared: &Declaration) -> Result<(Step, Reservation)> {
+        let (name, mut marked) = (declared.name, declared.spec.clone());
+        if let Some((_, fence)) = view.fence(name) {
+            return Err(CommandError::failed(fence.describe(name)));
+        }
+        marked.first_generation = match declared.check(view)? {
+            State::Free => next_use(view, name)?.0.max(Generation(1)),
+            State::Restoring => view.specs[name].first_generation,
+            State::Restored => return Err(overtaken(name)),
+        };
+        marked.begin_restore(&Restore {
+            id: declared.id.clone(),
+            brokers: targets(view, name),
+        });
+        let (key, gone) = (Key::Spec(name.clone()), Key::Gone(name.clone()));
+        let owner = view.tenants.get(&name.tenant);
+        let owner = owner.ok_or_else(|| overtaken(name))?;
+        let step = Step::put(&key, view.revision_of(&key), &marked)
+            .if_unchanged(&Key::Tenant(name.tenant.clone()), owner.revision)
+            .if_unchanged(&gone, view.revision_of(&gone));
+        let reservation = Reservation {
+            generation: marked.first_generation,
+            placement: declared.place(view),
+        };
+        self.reserved.borrow_mut().insert(name.clone(), marked);
+        Ok((step, reservation))
+    }
+
+    /// Makes the names visible, and returns why any of them is not. Since [`Self::reserve`], every replica must have
+    /// confirmed that its logs are whole and durable.
+    pub(crate) fn publish(
+        &self,
+        names: &[(Declaration, &Reservation)],
+    ) -> Result<BTreeMap<Name, CommandError>> {
+        let mut failed = BTreeMap::new();
+        for is_last in [false, true] {
+            self.store.apply(|view| {
+                let mut steps = Vec::new();
+                for (Declaration { name, id, .. }, reservation) in names {
+                    match self.unpublished(view, name, id) {
+                        _ if failed.contains_key(*name) => {}
+                        Err(error) => _ = failed.insert(Name::clone(name), error),
+                        Ok(None) => {}
+                        Ok(Some(old)) if is_last => {
+                            let mut spec = Spec::clone(old);
+                            spec.finish_restore(id);
+                            steps.push(Step::put(
+                                &Key::Spec(Name::clone(name)),
+                                old.revision,
+                                &spec,
+                            ));
+                        }
+                        Ok(Some(spec)) => steps.extend(shard_steps(view, name, spec, reservation)),
+                    }
+                }
+                Ok(steps)
+            })?;
+        }
+        Ok(failed)
     }
 
     /// `None` once the name is published. Fails unless the disks that were written to are still those of the brokers.
@@ -167,6 +216,29 @@ impl EtcdCatalog {
     }
 }
 
+fn shard_steps(
+    view: &View,
+    name: &Name,
+    spec: &Versioned<Spec>,
+    reservation: &Reservation,
+) -> Vec<Step> {
+    let steps = (0..).zip(&reservation.placement).map(|(number, replicas)| {
+        let shard = name.shard(number);
+        let first = Generation(spec.first_generation.0 + 1);
+        // An interrupted run may have written the key, and a generation never goes down.
+        let generation = view.shards.get(&shard).map_or(first, |it| it.generation);
+        let leader = view.replica(&replicas[0]);
+        let state = ShardState {
+            in_sync: replicas[1..].iter().map(|it| view.replica(it)).collect(),
+            ..ShardState::new(generation, leader, replicas.clone())
+        };
+        let key = Key::Shard(shard);
+        Step::put(&key, view.revision_of(&key), &state)
+            .if_unchanged(&Key::Spec(name.clone()), spec.revision)
+    });
+    steps.collect()
+}
+
 fn overtaken(name: &Name) -> CommandError {
     CommandError::failed(format!(
         "another command has changed {name} during its restore; see `felix-uring cluster list`"
@@ -191,7 +263,7 @@ fn check(view: &View, name: &Name, spec: &Spec, id: &str) -> Result<State> {
         Some(_) => {
             refuse_restoring(view, name)?;
             return Err(CommandError::usage(format!(
-                "{name} exists, and a restore never overwrites; choose another name with --as, or first delete it and its newer records with `felix-uring cluster remove {name} --now`"
+                "{name} exists, and a restore never overwrites; leave it out with --skip-existing, choose another name with --as, or first delete it and its newer records with `felix-uring cluster remove {name} --now`"
             )));
         }
         None if view.is_kept(name) => {
@@ -245,12 +317,12 @@ fn targets(view: &View, name: &Name) -> BTreeMap<NodeId, RestoreTarget> {
         .collect()
 }
 
-fn place(view: &View, name: &Name, spec: &Spec, restore: &Restore) -> Vec<Vec<NodeId>> {
+fn place(view: &View, name: &Name, spec: &Spec) -> Vec<Vec<NodeId>> {
     let mut at_start = View {
         nodes: view.nodes.clone(),
         ..View::default()
     };
-    for (node, target) in &restore.brokers {
+    for (node, target) in &targets(view, name) {
         let mut live = view.live[node].clone();
         Arc::make_mut(&mut live.value).disks = target.disks.clone();
         at_start.live.insert(node.clone(), live);
@@ -309,35 +381,46 @@ mod tests {
                 "all_in_sync": false, "first_generation": 0, "first_offset": 7,
             });
             let spec = &serde_json::from_value(spec).unwrap();
-            assert_eq!(first.check(name, spec, "x").unwrap(), State::Free);
+            let by = |id: &str| Declaration {
+                name,
+                spec,
+                id: id.into(),
+            };
+            let check = |id| by(id).check(&first.view().unwrap());
+            let reserve =
+                |catalog: &EtcdCatalog| catalog.reserve(&[by("x")]).unwrap().remove(0).unwrap();
+            assert_eq!(check("x").unwrap(), State::Free);
             first.add_tenant(&name.tenant, keys).unwrap();
-            let (generation, placement) = first.reserve(name, spec, "x").unwrap();
+            let reserved = reserve(&first);
+            let publish = |catalog: &EtcdCatalog| {
+                catalog
+                    .publish(&[(by("x"), &reserved)])
+                    .unwrap()
+                    .remove(name)
+            };
             assert_eq!(
                 first.view().unwrap().restoring(name),
                 Some(("x", Generation(1002)))
             );
-            assert!(first.check(name, spec, "y").is_err());
+            assert!(check("y").is_err());
 
             register(&first, "a", 2, 0);
             register(&first, "b", 1, 90);
             register(&first, "e", 1, 0);
-            let refusal = || first.publish(name, "x", &placement).unwrap_err().message;
+            let refusal = || publish(&first).unwrap().message;
             assert!(refusal().contains("was replaced"));
-            assert_eq!(
-                second.reserve(name, spec, "x").unwrap(),
-                (generation, placement.clone())
-            );
+            assert_eq!(reserve(&second), reserved);
             assert!(refusal().contains("another command"));
             for _ in 0..2 {
-                second.publish(name, "x", &placement).unwrap();
+                assert!(publish(&second).is_none());
             }
-            assert_eq!(first.check(name, spec, "x").unwrap(), State::Restored);
+            assert_eq!(check("x").unwrap(), State::Restored);
             let view = first.view().unwrap();
             assert_eq!(view.specs[name].first_offset, 7);
             let served = view
                 .served_shards()
-                .filter(|(_, it)| it.generation > generation);
-            assert!(served.map(|(_, it)| &it.replicas).eq(&placement));
+                .filter(|(_, it)| it.generation > reserved.generation);
+            assert!(served.map(|(_, it)| &it.replicas).eq(&reserved.placement));
         });
     }
 }

@@ -96,4 +96,11 @@ impl Cluster {
             *latest = (Instant::now(), view);
         }
     }
+
+    /// Reads the catalog again, and fails if it cannot.
+    pub(crate) fn reload(&self) -> Result<Arc<View>> {
+        let view = self.source.load()?;
+        *locked(&self.latest) = (Instant::now(), Arc::clone(&view));
+        Ok(view)
+    }
 }

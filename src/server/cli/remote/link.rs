@@ -16,7 +16,9 @@ use tokio::sync::mpsc;
 use super::cluster::locked;
 use super::workers::{Attempt, Fault};
 use super::{CommandError, Exit};
+use crate::backup::Inquiry;
 use crate::ids::{CorrelationId, Generation, NodeId, ShardId};
+use crate::proto::replication::types::logs_of;
 use crate::tls::PeerTls;
 use crate::wire::internal::{
     decode_body, encode, BackupAnswer, BackupOp, BackupRequest, ErrorCode, Extension, FetchAnswer,
@@ -48,6 +50,9 @@ pub(crate) struct Link {
     requests: mpsc::Sender<[Bytes; 3]>,
     answers: mpsc::Receiver<Frame>,
     next_id: u64,
+    /// Requests that have had no answer, or a refusal.
+    unanswered: usize,
+    last_refusal: Option<ErrorCode>,
 }
 
 /// One log of a shard at a generation.
@@ -58,7 +63,16 @@ pub(crate) struct LogAt<'a> {
     pub generation: Generation,
 }
 
-impl LogAt<'_> {
+impl<'a> LogAt<'a> {
+    /// The log of a stream's records or a cache's values.
+    pub(crate) fn main(shard: &'a ShardId, generation: Generation) -> Self {
+        Self {
+            shard,
+            log: logs_of(shard.kind)[0],
+            generation,
+        }
+    }
+
     fn shard_ref(&self) -> ShardRef {
         ShardRef {
             tenant: Text::from(&self.shard.tenant),
@@ -138,6 +152,8 @@ impl Dialler {
             requests,
             answers,
             next_id: 1,
+            unanswered: 0,
+            last_refusal: None,
         })
     }
 
@@ -236,6 +252,7 @@ impl Link {
 
     fn send_frame(&mut self, request: &Extension) -> Attempt<()> {
         self.next_id += 1;
+        self.unanswered += 1;
         let frame = request.parts().map_err(CommandError::failed)?;
         self.requests
             .blocking_send(frame)
@@ -269,7 +286,10 @@ impl Link {
         let refusal = match self.runtime.block_on(next) {
             Ok(Some(Frame::Extension { kind, body })) => {
                 match Extension::decode(kind, body).map(expected) {
-                    Ok(Some(answer)) => return Ok(answer),
+                    Ok(Some(answer)) => {
+                        self.unanswered = self.unanswered.saturating_sub(1);
+                        return Ok(answer);
+                    }
                     _ => None,
                 }
             }
@@ -287,6 +307,7 @@ impl Link {
             ErrorCode::Malformed,
             Text::shortened("its answer does not decode"),
         ));
+        self.last_refusal = Some(code);
         let text = format!(
             "{}: {}",
             self.node,
@@ -314,6 +335,26 @@ impl Link {
     ) -> Attempt<BackupAnswer> {
         self.send(at, op, offset, argument, Bytes::new())?;
         self.receive()
+    }
+
+    /// Asks the core that holds, or would hold, the shard. `None` from a release that does not know the question.
+    pub(crate) fn inquire<T: Inquiry>(&mut self, shard: &ShardId) -> Attempt<Option<T>> {
+        self.last_refusal = None;
+        match self.call(
+            LogAt::main(shard, Generation(0)),
+            BackupOp::Route,
+            0,
+            T::ARGUMENT,
+        ) {
+            Ok(answer) => Ok(serde_json::from_slice(&answer.data).ok()),
+            Err(_) if self.last_refusal == Some(ErrorCode::StaleRoute) => Ok(None),
+            Err(fault) => Err(fault),
+        }
+    }
+
+    /// Whether the link can be used for another task.
+    pub(super) fn is_idle(&self) -> bool {
+        self.unanswered == 0
     }
 
     fn closed(&self) -> Fault {

@@ -33,6 +33,17 @@ impl Selection {
                 "the catalog's key `{key}` {why}"
             )));
         }
+        let selected = self.served_part(view);
+        match self.missing_from(&selected) {
+            Some(name) => Err(CommandError::usage(format!(
+                "the cluster does not serve {name}"
+            ))),
+            None => Ok(selected),
+        }
+    }
+
+    /// The same without the checks: what is unreadable or absent is left out.
+    pub(crate) fn served_part(&self, view: &View) -> View {
         let mut selected = View {
             cluster: view.cluster.clone(),
             nodes: view.nodes.clone(),
@@ -47,16 +58,11 @@ impl Selection {
                 && view.tenants.contains_key(&name.tenant)
                 && view.shards_of(name).count() >= spec.shards as usize
         });
-        match self.missing_from(&selected) {
-            Some(name) => Err(CommandError::usage(format!(
-                "the cluster does not serve {name}"
-            ))),
-            None => Ok(selected),
-        }
+        selected
     }
 
     /// The first of the given names that a catalog lacks.
-    pub(crate) fn missing_from(&self, view: &View) -> Option<String> {
+    fn missing_from(&self, view: &View) -> Option<String> {
         self.names
             .iter()
             .find(|key| view.revision_of(key) == 0)

@@ -2,8 +2,9 @@
 
 use std::collections::VecDeque;
 
-use super::directory::{read_blocks, Directory};
-use super::format::{rebase_groups, Block, SavedLog, TimeLimit};
+use crate::backup::{rebase_groups, renumber, Block, SavedLog, TimeLimit};
+use crate::cli::backup::directory::Directory;
+use crate::cli::backup::files::read_blocks;
 use crate::cli::remote::cluster::Cluster;
 use crate::cli::remote::link::{LogAt, IN_FLIGHT};
 use crate::cli::remote::workers::{Attempt, Fault, Worker};
@@ -25,6 +26,8 @@ pub(super) struct Upload<'a> {
     pub generation: Generation,
     pub restore_id: u64,
     pub until_us: Option<u64>,
+    /// What is added to the offsets of the main log.
+    pub shift: u64,
 }
 
 impl Upload<'_> {
@@ -37,10 +40,19 @@ impl Upload<'_> {
         logs_of(self.target.kind).iter().map(at).zip(self.saved)
     }
 
+    /// What is added to the log's offsets on their way to the replicas. All other code here works with the saved ones.
+    fn shift_of(&self, at: LogAt) -> u64 {
+        if at.log == logs_of(self.target.kind)[0] {
+            self.shift
+        } else {
+            0
+        }
+    }
+
     /// Sends a request to every replica, and returns the lowest durable tail.
     fn call_all(&self, worker: &mut Worker, at: LogAt, op: BackupOp, base: u64) -> Attempt<u64> {
         self.send_all(worker, at, op, base, None)?;
-        self.receive_all(worker)
+        self.receive_all(worker, at)
     }
 
     fn send_all(
@@ -51,6 +63,7 @@ impl Upload<'_> {
         offset: u64,
         block: Option<&Block>,
     ) -> Attempt<()> {
+        let offset = offset + self.shift_of(at);
         let data = block.map(Block::bytes).cloned().unwrap_or_default();
         self.replicas.iter().try_for_each(|node| {
             worker
@@ -59,9 +72,10 @@ impl Upload<'_> {
         })
     }
 
-    fn receive_all(&self, worker: &mut Worker) -> Attempt<u64> {
+    fn receive_all(&self, worker: &mut Worker, at: LogAt) -> Attempt<u64> {
         self.replicas.iter().try_fold(u64::MAX, |tail, node| {
-            Ok(tail.min(worker.link(self.cluster, node)?.receive()?.end))
+            let end = worker.link(self.cluster, node)?.receive()?.end;
+            Ok(tail.min(end.saturating_sub(self.shift_of(at))))
         })
     }
 
@@ -119,7 +133,9 @@ impl Upload<'_> {
         let (mut next, mut in_flight) = (from, VecDeque::new());
         let dir = self.directory.log_dir(&self.source, at.log);
         read_blocks::<Fault>(&dir, &saved.files, from, |first, block| {
-            let Some(block) = rewrite(first, block) else {
+            let Some(block) =
+                rewrite(first, block).and_then(|it| renumber(it, at.log, first, self.shift))
+            else {
                 return Ok(true);
             };
             if next + block.count() > stored {
@@ -130,7 +146,7 @@ impl Upload<'_> {
             next += block.count();
             while in_flight.len() >= IN_FLIGHT || in_flight.iter().sum::<usize>() >= IN_FLIGHT_BYTES
             {
-                stored = self.receive_all(worker)?;
+                stored = self.receive_all(worker, at)?;
                 in_flight.pop_front();
                 worker.note_progress();
             }
@@ -138,7 +154,7 @@ impl Upload<'_> {
         })?;
         in_flight
             .iter()
-            .try_for_each(|_| self.receive_all(worker).map(drop))?;
+            .try_for_each(|_| self.receive_all(worker, at).map(drop))?;
         Ok(next)
     }
 }

@@ -5,14 +5,16 @@ use std::path::{Path, PathBuf};
 
 use toml::{Table, Value};
 
-use super::directory::io_error;
-use super::{CommandError, Result};
 use crate::catalog::engine::export;
 use crate::catalog::engine::key::Name;
 use crate::catalog::engine::view::View;
 use crate::catalog::{Catalog, CatalogFile};
+use crate::cli::backup::files::io_error;
+use crate::cli::backup::{CommandError, Result};
+use crate::cli::manage::restore::Reservation;
+use crate::cli::owner::ActingAs;
 use crate::cli::remote::cluster::view_of;
-use crate::ids::{Generation, NodeId};
+use crate::ids::Generation;
 
 /// The catalog file with the restored tenants and names added.
 pub(super) struct NextFile {
@@ -21,7 +23,7 @@ pub(super) struct NextFile {
     text: String,
     view: View,
     /// The generation at which logs are written. The names are declared at the one after it.
-    pub generation: Generation,
+    generation: Generation,
 }
 
 impl NextFile {
@@ -60,12 +62,20 @@ impl NextFile {
         })
     }
 
-    /// The replicas of each shard.
-    pub(super) fn placement(&self, name: &Name) -> Vec<Vec<NodeId>> {
-        self.view
-            .shards_of(name)
-            .map(|(_, state)| state.replicas.clone())
-            .collect()
+    pub(super) fn reservation(&self, name: &Name) -> Reservation {
+        let shards = self.view.shards_of(name);
+        Reservation {
+            generation: self.generation,
+            placement: shards.map(|(_, state)| state.replicas.clone()).collect(),
+        }
+    }
+
+    /// The file with only these of the planned declarations. A shard's placement does not depend on other names.
+    pub(super) fn reduced_to(self, added: &View) -> Result<Self> {
+        Ok(Self {
+            before: self.before,
+            ..Self::plan(&self.path, added)?
+        })
     }
 
     /// Fails if `to` holds a catalog that has yet to be installed, such as that of another restore.
@@ -76,6 +86,13 @@ impl NextFile {
                     "{} exists and is not the catalog in force; install or remove it first",
                     to.display()
                 )))
+            }
+            Err(error)
+                if to
+                    .parent()
+                    .is_some_and(|it| !Path::new(".").join(it).is_dir()) =>
+            {
+                Err(io_error(to)(error))
             }
             _ => Ok(()),
         }
@@ -93,7 +110,11 @@ impl NextFile {
             ));
         }
         let partial = to.with_added_extension("partial");
+        let _owner = ActingAs::owner_of_file(to);
+        let keep_mode =
+            |old: std::fs::Metadata| std::fs::set_permissions(&partial, old.permissions());
         std::fs::write(&partial, &self.text)
+            .and_then(|()| to.metadata().map_or(Ok(()), keep_mode))
             .and_then(|()| std::fs::File::open(&partial)?.sync_data())
             .and_then(|()| std::fs::rename(&partial, to))
             .map_err(io_error(to))
