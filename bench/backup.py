@@ -123,16 +123,31 @@ def measure_rates(args: argparse.Namespace, access: str, figures: Figures) -> An
     return runs["backup"][0]
 
 
-def measure_publishers(access: str, publish: str) -> float:
+def measure_publishers(flags: str, publish: str) -> float:
     """The share of their rate that publishers keep beside a backup."""
     alone = number("# records/s", publish)
-    backup = start(f"felix-uring backup create slow {STREAM} {access}")
+    backup = start(f"felix-uring backup create slow {STREAM} {flags}")
     beside = number("# records/s", publish)
     assert backup.poll() is None, "the backup ended too soon; raise --megabytes"
     backup.kill()
     backup.wait()
     shutil.rmtree("slow")
     return beside / alone
+
+
+def measure_beside_retention(access: str, publish: str) -> float:
+    """The seconds for a backup of a stream that is written at half the publishers' full rate, and trimmed."""
+    half = int(number("# records/s", f"{publish} --duration 3s") / 2)
+    publishers = start(f"{publish} --rate {half} --duration 600s")
+    try:
+        time.sleep(3)
+        seconds = measured(f"create busy stream/t1/default/events {access}")[1]
+        assert publishers.poll() is None, "the publishers ended before the backup"
+    finally:
+        publishers.kill()
+        publishers.wait()
+    shutil.rmtree("busy")
+    return seconds
 
 
 def measure(args: argparse.Namespace) -> Figures:
@@ -149,8 +164,12 @@ def measure(args: argparse.Namespace) -> Figures:
         shutil.rmtree("saved")
         for _ in range(3 * args.rounds):
             for name, shape in SHAPES.items():
-                kept = measure_publishers(access, f"{publish} --stream events --duration 1s {shape}")
-                figures[f"publishers of {name} keep"].append(kept)
+                for rate in ("", " --rate 16MiB"):
+                    kept = measure_publishers(access + rate, f"{publish} --stream events --duration 1s {shape}")
+                    figures[f"publishers of {name} keep{rate}"].append(kept)
+        for name, shape in list(SHAPES.items()) * args.rounds:
+            seconds = measure_beside_retention(access, f"{publish} --stream events {shape}")
+            figures[f"backup beside {name} at half their rate, s"].append(seconds)
     return figures
 
 

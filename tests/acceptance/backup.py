@@ -33,6 +33,7 @@ from runbooks import (
 
 CACHE, GROUP = ("t1", "default", "primary"), (*EVENTS, 0, "readers")
 NAMES = (("stream", "events", 1), ("stream", "logs", 3), ("cache", "primary", 3))
+NEXT_USE = 10**14
 DIRECTORY = "/var/lib/felix-backup"
 PAGE = {
     text.split("\n")[0]: [textwrap.dedent(it) for it in re.findall(r"(?ms)^ *```\w+\n(.*?)^ *```", text)]
@@ -146,29 +147,29 @@ class Acknowledged:
             self.position = record.offset + 1
         self.early_end, self.early_s = offset + 1, int(time.time()) + 1
         time.sleep(1.1)
-        # Enough that a backup at its default rate takes four seconds.
+        # Enough that a backup at 16 MiB/s takes four seconds.
         for _ in range(128):
             payload = os.urandom(256 << 10) + bytes(256 << 10)
             self.events[patiently(client.publish, *EVENTS, payload)] = payload
 
-    def compare(self, client):
+    def compare(self, client, shift):
         stored = {}
         with patiently(client.subscribe, *EVENTS, start="earliest") as events:
             while max(self.events) not in stored:
                 event = events.next_event(timeout=PATIENCE_S)
-                stored[event.offset] = bytes(event.payload)
+                stored[event.offset - shift] = bytes(event.payload)
         assert not [offset for offset, payload in self.events.items() if stored.get(offset) != payload]
         with patiently(client.subscribe_sharded, *LOGS, start="earliest") as events:
             records = [events.next_event(PATIENCE_S).event for _ in self.logs]
-        assert {bytes(it.payload): it.offset for it in records} == self.logs
+        assert {bytes(it.payload): it.offset - NEXT_USE for it in records} == self.logs
         for key, value in self.values.items():
             state = patiently(client.state_get, *EVENTS, b"", key)
-            assert (state.value, state.version) == self.state[key]
+            assert (state.value, state.version - shift) == self.state[key]
             assert patiently(client.cache_get, *CACHE, key) == value
             assert patiently(client.counter_get, *CACHE, key) == self.sums[key]
-        assert patiently(client.group_dead_letters, *GROUP) == [self.dead]
-        assert client.group_poll(*GROUP, max_records=1, wait=5)[0].offset == self.position
-        assert client.publish(*EVENTS, b"after the restore") > max(self.events)
+        assert patiently(client.group_dead_letters, *GROUP) == [self.dead + shift]
+        assert client.group_poll(*GROUP, max_records=1, wait=5)[0].offset == self.position + shift
+        assert client.publish(*EVENTS, b"after the restore") > max(self.events) + shift
         print(f"{len(self.events) + len(self.logs)} records and {3 * len(self.values)} values compared;", end=" ")
 
 
@@ -179,7 +180,7 @@ def back_up(site):
     for _ in range(10):
         publisher.wait_progress()
     written.events.update(publisher.acknowledged[:])
-    backup = site.start(*section("Making a backup"))
+    backup = site.start(section("Making a backup")[0].replace("create", "create --rate 16MiB"))
     while not shell("find host-1/lib -name '*.partial' -size +1M 2>/dev/null || true"):
         assert backup.poll() is None
     site.fail_over()
@@ -188,11 +189,23 @@ def back_up(site):
     publisher.is_ending = True
     publisher.join()
     # Only the backup that met the failover leaves the site.
-    site.run(*section("Copying to object storage"))
+    copy, free = section("Copying to object storage")
+    site.run(copy)
     service, _, alert = section("Every night")
-    site.run("\n".join([*re.findall(r"ExecStart=(.*)", service), alert]))
+    site.run("\n".join([*re.findall(r"Exec\w+=(.*)", service), alert]))
     assert len(json.loads(site.run(f"felix-uring backup list {DIRECTORY} --json"))["backups"]) == 2
+    free_space(site, copy, free)
     return written
+
+
+def free_space(site, copy, free):
+    """On a second bucket: pruned backups go, and those of a directory that was lost stay."""
+    copy, free = (it.replace("offsite:felix", "offsite:second") for it in (copy, free))
+    prune = f"felix-uring backup prune {DIRECTORY} --keep 1 --yes\n"
+    site.run(copy + free + prune + free)
+    lose = f"rm -r {DIRECTORY}/*; sleep 1; felix-uring backup create {DIRECTORY} cache/t1/default/primary\n"
+    site.run(f"{lose}{prune}{copy}if {free}then false; fi")
+    assert json.loads(shell("felix-uring backup verify bucket/second --strict --json"))["backups"] == 2
 
 
 def drill(catalog):
@@ -211,7 +224,7 @@ def drill(catalog):
     site = Site(catalog, hosts=4 if catalog == "etcd" else 2, cores=2, has_names=False)
     site.run(restore_cluster if site.on_etcd else f"{restore_cluster.splitlines()[0]}\n{restore_file}")
     with patiently(connect, site.numbers) as client:
-        written.compare(client)
+        written.compare(client, NEXT_USE)
     if not site.on_etcd:
         return
 
@@ -228,7 +241,7 @@ def drill(catalog):
     site.run(same_name)
     site.run(earlier.replace("2026-01-31T12:00:00Z", time.strftime("%FT%TZ", time.gmtime(written.early_s))))
     with connect() as client:
-        written.compare(client)
+        written.compare(client, 2 * NEXT_USE)
         assert client.publish(*EVENTS[:2], "events-before", b"next") == written.early_end
 
 
