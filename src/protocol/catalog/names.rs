@@ -67,9 +67,13 @@ impl Catalog {
             .sharded()
             .iter()
             .flat_map(|spec| [spec.namespace.as_str(), spec.name.as_str()]);
+        let revoked = self
+            .policies()
+            .flat_map(|(_, policy)| policy.revoked.keys());
         let warnings = tenants
             .chain(others)
             .filter_map(padding_warning)
+            .chain(revoked.filter_map(|it| super::policy::subject_warning(it)))
             .take(MAX_ERRORS);
         warnings.map(|warning| format!("{}: {warning}", self.source().display()))
     }

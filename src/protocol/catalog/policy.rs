@@ -103,13 +103,32 @@ impl RouteTable {
 }
 
 /// Parses an RFC 3339 time or a plain number into Unix seconds. A fraction of a second is rounded up, so that a
-/// revocation covers the tokens issued in that second.
+/// revocation covers the tokens issued in that second. Digits that are more likely a date, such as 20260304, are
+/// refused: as seconds they lie before 2001 or after 2286.
 pub fn parse_time(text: &str) -> Option<u64> {
     let from_date = || {
         let time = OffsetDateTime::parse(text, &Rfc3339).ok()?;
         u64::try_from(time.unix_timestamp() + i64::from(time.nanosecond() > 0)).ok()
     };
-    (text.parse().ok().or_else(from_date)).filter(|seconds| *seconds <= LATEST_TIME_S)
+    let number = text.parse().ok();
+    let number = number.filter(|it| matches!(it, ..1000 | 1_000_000_000..10_000_000_000));
+    (number.or_else(from_date)).filter(|seconds| *seconds <= LATEST_TIME_S)
+}
+
+/// A warning for a revoked subject that is valid, but probably not the one in any token.
+pub fn subject_warning(subject: &str) -> Option<String> {
+    let flaw = if subject.contains('*') {
+        "'*' is no wildcard; to end all tokens, replace the tenant's key or suspend it"
+    } else if subject != subject.trim()
+        || subject.contains(|c: char| c.is_control() || c == '\u{feff}')
+    {
+        "it has a space at one end or an invisible character"
+    } else {
+        return None;
+    };
+    Some(format!(
+        "revoking {subject:?} ends only the tokens with exactly that subject: {flaw}"
+    ))
 }
 
 /// RFC 3339, in UTC.
@@ -249,6 +268,9 @@ mod tests {
             "1_000_000_000",
         ] {
             assert_eq!(revoked(time), Ok(1_000_000_000), "{time}");
+        }
+        for date in ["2026", "20260304", "'20260304'", "202603041200"] {
+            assert!(revoked(date).is_err(), "{date}");
         }
         for time in ["2001-09-09T01:46:40", "'now'", "1000000000000", "-1"] {
             let error = revoked(time).unwrap_err();

@@ -28,12 +28,14 @@ pub fn client_config(ca_file: &Path) -> Result<Arc<ClientConfig>, String> {
     ))
 }
 
-/// One token a line; never empty. The error names the file and nothing in it.
+/// One token a line, apart from comments; never empty. The error names the file and nothing in it.
 pub fn read_tokens(path: &Path) -> Result<Vec<String>, String> {
     let text = std::fs::read_to_string(path)
         .map_err(|error| format!("{} cannot be read: {error}", path.display()))?;
     let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
-    let tokens: Vec<String> = lines.filter(|it| !it.is_empty()).map(Into::into).collect();
+    // Not `//`, with which a token in base64 can begin.
+    let lines = lines.filter(|it| !it.is_empty() && !it.starts_with(['#', ';']));
+    let tokens: Vec<String> = lines.map(Into::into).collect();
     let is_fit =
         |it: &String| it.len() >= MIN_TOKEN_CHARS && it.bytes().all(|b| b.is_ascii_graphic());
     match !tokens.is_empty() && tokens.iter().all(is_fit) {
@@ -48,4 +50,19 @@ pub fn read_tokens(path: &Path) -> Result<Vec<String>, String> {
 /// Compares digests, so that the time it takes says nothing about the token.
 pub fn is_same_token(known: &str, shown: &str) -> bool {
     digest(&SHA256, known.as_bytes()).as_ref() == digest(&SHA256, shown.as_bytes()).as_ref()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_comment_is_no_token() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let comments = "\u{feff}#0123456789abcdef\r\n  # the scraper\n;0123456789abcdef\n";
+        std::fs::write(&file, comments).unwrap();
+        assert!(read_tokens(file.path()).is_err());
+        std::fs::write(&file, format!("{comments}fedcba9876543210#")).unwrap();
+        assert_eq!(read_tokens(file.path()).unwrap(), ["fedcba9876543210#"]);
+    }
 }

@@ -43,6 +43,14 @@ fn single_keys_and_quotas_change_and_the_rest_stays() {
     operator.change("set tenant/t1 --remove-key k1");
     assert_eq!(tenant()["key_ids"], json!(["k2"]));
     operator.is_refused("set tenant/t1 --remove-key k2 --yes", 2, "last key");
+    for subject in ["*", "app-*", "app\r"] {
+        operator.is_refused(
+            &format!("revoke tenant/t1 --sub {subject} --yes"),
+            2,
+            "exactly that subject",
+        );
+    }
+    operator.change("revoke tenant/t1 --sub * --literal");
     operator.is_refused("create tenant/t2 --suspended --yes", 2, "--jwks-file");
     operator.is_refused("set stream/t1/default/s0 --suspended --yes", 2, "tenants");
 }

@@ -18,7 +18,7 @@ use crate::catalog::engine::values::{
     encode, Cluster, ClusterState, PublicKey, TenantKeys, TENANT_RESTRICTIONS,
 };
 use crate::catalog::engine::view::View;
-use crate::catalog::policy::{format_time, MAX_QUOTA, MAX_REVOKED_SUBJECTS};
+use crate::catalog::policy::{format_time, subject_warning, MAX_QUOTA, MAX_REVOKED_SUBJECTS};
 use crate::catalog::{parse_jwks, Quotas, MAX_KEYS_PER_TENANT};
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::since_epoch;
@@ -259,12 +259,20 @@ pub(in crate::cli) struct Revoke {
     /// Forget the revocation; tokens that have not expired are valid again
     #[arg(long)]
     undo: bool,
+    /// The subject really has a '*' in it, or a space at one end
+    #[arg(long)]
+    literal: bool,
     #[command(flatten)]
     consent: Consent,
 }
 
 impl Revoke {
     pub(crate) fn run(&self, out: &mut dyn Write) -> Result<()> {
+        if let Some(warning) = subject_warning(&self.sub).filter(|_| !self.literal && !self.undo) {
+            return Err(CommandError::usage(format!(
+                "{warning}\nadd --literal if that is the subject"
+            )));
+        }
         // Tokens tell their time in whole seconds, so all of this second is revoked.
         let next_second = Cell::new(0);
         let plan = |view: &View| {
