@@ -54,7 +54,7 @@ pub(super) fn token_of(tenant: usize, subject: Subject) -> &'static str {
 }
 
 fn mint_for(tenant: &str, sub: &str, namespace: &str) -> String {
-    let actions = "stream.publish:stream stream.subscribe:stream group.manage:stream cache.read:cache cache.write:cache";
+    let actions = "stream.publish:stream stream.subscribe:stream stream.trim:stream group.manage:stream cache.read:cache cache.write:cache";
     let perms = actions
         .split(' ')
         .map(|it| format!("{it}:{tenant}/{namespace}/*"));

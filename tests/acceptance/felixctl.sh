@@ -133,6 +133,15 @@ for client in "${clients[@]}"; do
     ok "bench cache" "P99" bench cache "$cache" --total 1000
 done
 
+# From 0.7 on. A record without a key goes to shard 0, and nothing above has used this stream.
+if "$felixctl" stream trim --help >/dev/null 2>&1; then
+    ok "pub to trim" "." pub sharded old --count 3
+    ok "pub to keep" "." pub sharded kept
+    not_ok "stream trim with a stale tail" "4" stream trim sharded --shard 0 --before 3 --expected-offset 3
+    ok "stream trim" "3" stream trim sharded --shard 0 --before 3 --expected-offset 4 --headers note
+    ok "sub after the trim" "kept" sub sharded --shard 0 --from earliest --count 1
+fi
+
 stop_cluster
 if [ "$failed" -ne 0 ]; then echo "felixctl: some answers were not the ones expected"; exit 1; fi
 echo "felixctl: all answers were the ones expected on ${#clients[@]} brokers"

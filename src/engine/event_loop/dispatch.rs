@@ -280,6 +280,9 @@ impl<H: Host> EventLoop<H> {
             return;
         };
         let (log, is_durable) = (done.log, done.result.is_ok());
+        if !is_durable {
+            cx.forget_trim_of(log, done.token);
+        }
         match writer {
             Writer::Publish(ticket, first) => {
                 logs::handle_appended(&mut leader.with(cx), ticket, first, done)
@@ -287,7 +290,7 @@ impl<H: Host> EventLoop<H> {
             Writer::Stream(write) => logs::handle_stream_write(&mut leader.with(cx), *write, done),
             // Their log goes on when it becomes readable, and starts over if they are undone.
             Writer::Copies => {}
-            Writer::Abandoned => {}
+            Writer::Abandoned | Writer::Floor => {}
             Writer::Piece { batch } => self.logs.handle_piece(cx, batch, done),
             Writer::Cache { write: id } => {
                 self.caches.handle_written(&mut leader.with(cx), id, done)
@@ -329,6 +332,13 @@ impl<H: Host> EventLoop<H> {
                 Reader::Index { log, serial } => {
                     self.logs
                         .handle_index_read(&mut leader.with(cx), log, serial, read)
+                }
+                Reader::Floor { log, serial } => {
+                    if cx.handle_floor_read(log, serial, read) {
+                        let cx = &mut leader.with(cx);
+                        self.logs.handle_readable(cx, log);
+                        self.groups.retry_waiting(cx, &mut self.caches);
+                    }
                 }
                 Reader::Cache { read: id } => {
                     self.caches.handle_read(&mut leader.with(cx), id, read)

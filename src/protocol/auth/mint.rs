@@ -7,7 +7,7 @@ use base64::Engine;
 use ring::signature::{Ed25519KeyPair, KeyPair};
 use serde::Serialize;
 
-use super::permission::{is_passed_over, Permission, PermissionError};
+use super::permission::{Permission, PermissionError};
 use super::{AUDIENCE, ISSUER};
 
 /// What precedes the 32 secret bytes in a PKCS#8 version 1 document of an Ed25519 key
@@ -149,7 +149,7 @@ struct Claims<'a> {
 
 /// Makes a token. Permissions no broker would accept are refused here already.
 pub fn mint(request: &MintRequest, key: &SigningKey) -> Result<String, MintError> {
-    for text in request.perms.iter().filter(|text| !is_passed_over(text)) {
+    for text in &request.perms {
         Permission::parse(text).map_err(|why| MintError::BadPermission {
             text: text.clone(),
             why,

@@ -2,10 +2,9 @@
 
 use super::pattern::Pattern;
 
-/// Whether a token's permission is for a request that this broker does not serve. It is accepted and grants nothing.
-pub(super) fn is_passed_over(text: &str) -> bool {
-    text.starts_with("stream.trim:")
-}
+/// [`Action`] is public and cannot grow. So `stream.trim:PATTERN` is held as `stream.manage` on the pattern with this
+/// prefix, which no other resource has.
+pub(super) const TRIM_PREFIX: &str = "trim:";
 
 named_enum! {
     /// What a permission allows. Some are for other services and only need to be known.
@@ -89,6 +88,9 @@ impl Permission {
     /// Parses `action:pattern`, split at the first colon.
     pub fn parse(text: &str) -> Result<Self, PermissionError> {
         let (action, pattern) = text.split_once(':').ok_or(PermissionError::NoColon)?;
+        if action == "stream.trim" {
+            return Self::parse(&format!("stream.manage:{TRIM_PREFIX}{pattern}"));
+        }
         let action = Action::from_text(action).ok_or(PermissionError::UnknownAction)?;
         Ok(Self {
             action,

@@ -19,7 +19,7 @@ use crate::limits::MAX_CREDENTIAL_BYTES;
 use super::denial::Denial;
 use super::error::AuthError;
 use super::grant::Grant;
-use super::permission::{is_passed_over, Permission};
+use super::permission::Permission;
 use super::refusals::RefusalLog;
 use super::remembered::Remembered;
 use super::{AUDIENCE, ISSUER, LEEWAY_S};
@@ -344,8 +344,7 @@ fn accept_claims(claims: Claims, tenant: &TenantId) -> Result<Grant, AuthError> 
     if claims.sub.is_empty() {
         return Err(AuthError::BadClaims);
     }
-    let perms = claims.perms.iter().filter(|text| !is_passed_over(text));
-    let perms = perms.map(|text| Permission::parse(text));
+    let perms = claims.perms.iter().map(|text| Permission::parse(text));
     let perms: Result<Vec<Permission>, _> = perms.collect();
     Ok(Grant {
         tenant: tenant.clone(),

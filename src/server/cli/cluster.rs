@@ -120,6 +120,7 @@ pub(super) fn run(args: &ClusterArgs, out: &mut dyn Write) -> Result<Exit, Comma
     }
     let mut perms = data_permissions(TENANT);
     perms.push("node.view:cluster:*".into());
+    perms.push(format!("stream.trim:stream:{TENANT}/*/*"));
     let token = cluster
         .token_with(perms, Duration::from_secs(args.token_hours * 3600))
         .map_err(cluster_error)?;

@@ -14,6 +14,7 @@ pub(super) fn stream(
     log: &[StreamRecord],
     has_leases: bool,
     has_copies: bool,
+    has_trims: bool,
 ) -> Result<u64, String> {
     let mut offsets = vec![Vec::new(); history.len()];
     // The index in `history` of the operation stored at each offset; `None` for a copy record.
@@ -110,7 +111,7 @@ pub(super) fn stream(
             }
             (Ask::Append { expected, .. }, &Outcome::Unmet(Some(tail))) => {
                 at.is_empty()
-                    && !meets(expected, tail)
+                    && (!meets(expected, tail) || has_trims && *expected != Some(tail))
                     && tail >= known_end(operation)
                     && is_sent(tail, operation)
             }

@@ -103,6 +103,8 @@ pub struct Applications {
     is_ending: bool,
     /// Whether retention or checkpoints are on, so that the log has copy records, whose offsets readers do not see.
     pub(super) has_copies: bool,
+    /// Whether some of those offsets hold trim records, which fail a conditional write.
+    pub(super) has_trims: bool,
     faults: Vec<String>,
 }
 
@@ -329,7 +331,13 @@ impl Applications {
         if let Some(fault) = self.faults.first() {
             return Err(fault.clone());
         }
-        let split = check::stream(&self.history, log, has_leases, self.has_copies)?;
+        let split = check::stream(
+            &self.history,
+            log,
+            has_leases,
+            self.has_copies,
+            self.has_trims,
+        )?;
         register::check(&self.history, has_leases)?;
         check::watched(&self.history, &self.watched)?;
         let outcomes = || self.history.iter().map(|it| &it.outcome);

@@ -26,6 +26,8 @@ scenarios! {
     checkpointed_histories_on_etcd: Setup::etcd(4) => |w| checkpointed(w, false),
     checkpointed_histories_on_a_file: Setup::quorum(3) => |w| checkpointed(w, false),
     checkpointed_trimmed_histories: Setup::etcd(4) => |w| checkpointed(w, true),
+    head_trimmed_histories_on_etcd: Setup::etcd(4) => head_trimmed,
+    head_trimmed_histories_on_a_file: Setup::quorum(3) => head_trimmed,
     conditions_on_leader_shards: Setup { replicas: 3, is_on_etcd: true, ..Setup::leader(4) } => |w| histories(w, false),
     conditions_on_two_replicas: Setup { replicas: 2, is_on_etcd: true, ..Setup::leader(4) } => |w| histories(w, false),
 }
@@ -48,6 +50,32 @@ struct Run<'w> {
     /// While this is set, the programs send no requests.
     is_quiet: bool,
     reader: Reader,
+    /// Takes the place of retention.
+    trimmer: Option<Trimmer>,
+}
+
+/// Trims what the reader has seen, and checks that it stays hidden (I84).
+#[derive(Default)]
+struct Trimmer {
+    connection: Option<(CoreAt, u32)>,
+    /// The floor of the trim in flight, and of the last one that was acknowledged.
+    requested: u64,
+    floor: u64,
+}
+
+impl Trimmer {
+    fn on_frame(&mut self, frame: &ToClient, floor_at_read: u64) {
+        match frame {
+            ToClient::Answer(Answer::StreamRecords(page)) => assert!(
+                page.records.iter().all(|it| it.offset >= floor_at_read),
+                "I84: a trimmed record is read"
+            ),
+            ToClient::Answer(answer) if answer.type_name() == "trim_ok" => {
+                self.floor = self.requested
+            }
+            _ => {}
+        }
+    }
 }
 
 /// Collects the stream's events.
@@ -102,9 +130,13 @@ impl Run<'_> {
             }
         }
         if self.has_retention {
-            self.trim();
+            match self.trimmer {
+                Some(_) => self.trim_head(),
+                None => self.trim(),
+            }
             self.read_on();
         }
+        let floor = self.trimmer.as_ref().map_or(0, |it| it.floor);
         self.w.pass(ms);
         let mut frames = self.w.take_unclaimed_frames();
         // A watch's answer and its events come on two QUIC streams. Handle the answer first, as a real client does.
@@ -112,6 +144,13 @@ impl Run<'_> {
             !matches!(frame, ToClient::Answer(Answer::CacheWatchStarted(_)))
         });
         for (conn, frame) in frames {
+            if let Some(trimmer) = self
+                .trimmer
+                .as_mut()
+                .filter(|it| it.connection.is_some_and(|it| it.1 == conn))
+            {
+                trimmer.on_frame(&frame, floor);
+            }
             if self.reader.connection.is_some_and(|it| it.1 == conn) {
                 self.reader.on_frame(frame);
                 continue;
@@ -173,6 +212,30 @@ impl Run<'_> {
         }
     }
 
+    /// Reads just below the floor, and now and then raises it to the reader's last event.
+    fn trim_head(&mut self) {
+        let Some(trimmer) = &mut self.trimmer else {
+            return;
+        };
+        self.w.disconnect(trimmer.connection.take());
+        trimmer.connection = self.w.connect(self.w.leader(STREAM));
+        trimmer.requested = self.reader.events.last().map_or(0, |it| it.offset);
+        let id = &self.w.env.catalog.shards[STREAM].id;
+        let [tenant, namespace, stream] = id.names();
+        let body = json!({"tenant_id": tenant, "namespace": namespace, "stream": stream, "shard": 0, "before": trimmer.requested, "request_id": 0});
+        let request = match self.choices.chance(300) {
+            true => {
+                json!({"type": "extension", "name": crate::wire::client::later::TRIM, "body": body})
+            }
+            false => {
+                json!({"type": "stream_read", "shard": 0, "from": trimmer.floor.saturating_sub(1), "request_id": 0})
+            }
+        };
+        if let Some((at, conn)) = trimmer.connection {
+            self.send(at, conn, request);
+        }
+    }
+
     /// Asks the leader for the next events. A new connection keeps a late answer to the previous read from arriving.
     fn read_on(&mut self) {
         self.w.disconnect(self.reader.connection.take());
@@ -217,7 +280,16 @@ fn checkpointed(w: &mut World, has_retention: bool) {
     histories(w, has_retention);
 }
 
+fn head_trimmed(w: &mut World) {
+    w.env.has_checkpoints = true;
+    run_histories(w, true, Some(Trimmer::default()));
+}
+
 fn histories(w: &mut World, has_retention: bool) {
+    run_histories(w, has_retention, None)
+}
+
+fn run_histories(w: &mut World, has_retention: bool, trimmer: Option<Trimmer>) {
     w.env.network.shares_batches = true;
     if w.env.etcd.is_on {
         w.env.draw_clock_rates();
@@ -242,7 +314,9 @@ fn histories(w: &mut World, has_retention: bool) {
         has_retention,
         is_quiet: false,
         reader: Reader::default(),
+        trimmer,
     };
+    run.programs.has_trims = run.trimmer.is_some();
     run.programs.has_copies = has_retention || run.w.env.has_checkpoints;
     for _ in 0..ROUNDS {
         // Enable random faults only in some rounds. Some make followers refuse valid batches, which soon makes the

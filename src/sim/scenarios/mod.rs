@@ -44,6 +44,7 @@ mod reuse;
 mod script;
 mod stalls;
 mod traffic;
+mod trims;
 
 pub(super) use script::{Tamper, Wiretap};
 
@@ -56,4 +57,5 @@ pub(super) fn all() -> impl Iterator<Item = &'static Scenario> {
         .chain(promises::ALL)
         .chain(reuse::ALL)
         .chain(stalls::ALL)
+        .chain(trims::ALL)
 }

@@ -9,6 +9,7 @@ mod harmless;
 mod model;
 mod pace;
 mod races;
+mod trim;
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};

@@ -8,3 +8,4 @@ mod keys;
 mod protocol;
 mod quotas;
 mod subscriptions;
+mod trim;

@@ -100,6 +100,20 @@ fn range(from: u64, max_bytes: usize) -> Work {
     Work::Read(ReadRequest::Range { from, max_bytes })
 }
 
+fn value(at: u64) -> Work {
+    Work::Read(ReadRequest::Value { at })
+}
+
+pub(super) fn mismatch(request_id: u64, tail: u64) -> PublishRefused {
+    let reason = RefusedReason::OffsetMismatch { tail };
+    let message = of_refused_batch(&reason).message.into_owned();
+    PublishRefused {
+        request_id,
+        reason,
+        message,
+    }
+}
+
 /// A limit of 0 is none.
 fn at_most(asked: u64, most: u64) -> usize {
     (if asked == 0 { most } else { asked.min(most) }) as usize
@@ -192,7 +206,9 @@ impl<H: Host> Stream<'_, H> {
                     .reserve_room(self.id.0, self.conn.usage.tenant, LIST_BYTES),
                 0,
             ),
-            Query::Publish { .. } | Query::Commit | Query::Time(..) => (Room::default(), 0),
+            Query::Publish { .. } | Query::Commit | Query::Trim | Query::Time(..) => {
+                (Room::default(), 0)
+            }
         };
         let waiter = Box::new(ClientQuery {
             origin: self.id,
@@ -221,7 +237,7 @@ fn ask_on(cx: &mut Context<impl Host>, request: Box<ClientQuery>, work: Work) {
 pub(super) fn ask_again(cx: &mut Context<impl Host>, request: Box<ClientQuery>) {
     let work = match &request.query {
         Query::Read(page) => range(page.next, page.bytes_left.min(READ_BYTES)),
-        Query::State(_, at) => range(at.and_then(|it| it.held_at).unwrap_or_default(), 1),
+        Query::State(_, at) => value(at.and_then(|it| it.held_at).unwrap_or_default()),
         _ => Work::Read(ReadRequest::Bounds),
     };
     ask_on(cx, request, work);
@@ -244,10 +260,22 @@ impl Clients {
         mut request: Box<ClientQuery>,
         reply: Reply,
     ) {
+        let (origin, request_id, bytes) = (request.origin, request.request_id, request.bytes);
+        if let Query::Trim = request.query {
+            return self.respond(cx, origin, bytes, |it| it.answer_trim(request_id, reply));
+        }
+        let note = match &reply {
+            Ok(Response::Read(Read::Trimmed { note, .. })) => note.clone(),
+            _ => None,
+        };
         let is_write = matches!(request.query, Query::Publish { .. } | Query::Commit);
         let result = match reply.and_then(|response| step(cx, &mut request, response)) {
             Ok(Step::Ask(work)) if self.owns(request.origin.0) => return ask_on(cx, request, work),
             Ok(Step::Ask(_)) => return cx.release_room(request.room),
+            Ok(Step::Answer(answer @ Answer::SubscribeCursorError(_))) if note.is_some() => {
+                cx.release_room(request.room);
+                return self.respond(cx, origin, bytes, |it| it.answer_noted(answer, note));
+            }
             Ok(Step::Answer(answer)) => Ok(answer),
             Err(Failure::NeedsRoom(bytes)) => {
                 return self.park(cx, Parked::Query(request), bytes as usize)
@@ -281,19 +309,10 @@ fn step(
             count(1);
             answer(CommitOk { request_id, offset })
         }
-        (_, Response::Stream(StreamReply::Mismatch { tail })) => {
-            let reason = RefusedReason::OffsetMismatch { tail };
-            let message = of_refused_batch(&reason).message.into_owned();
-            answer(PublishRefused {
-                request_id,
-                reason,
-                message,
-            })
-        }
+        (_, Response::Stream(StreamReply::Mismatch { tail })) => answer(mismatch(request_id, tail)),
         (Query::State(_, found), Response::Stream(StreamReply::State(at))) => {
             match found.insert(at).held_at {
-                // One byte asks for one record.
-                Some(offset) => Ok(Step::Ask(range(offset, 1))),
+                Some(offset) => Ok(Step::Ask(value(offset))),
                 None => state_value(request_id, at, None),
             }
         }
@@ -323,7 +342,7 @@ fn step(
                     search.on_records(&batch);
                     search
                 }
-                (Read::Trimmed { base }, Some(search)) => {
+                (Read::Trimmed { base, .. }, Some(search)) => {
                     search.on_trimmed(base);
                     search
                 }
@@ -372,7 +391,7 @@ impl Page {
                 false => None,
             },
             _ if !self.records.is_empty() => None,
-            Read::Trimmed { base } => Some(StartRefusal::TooOld {
+            Read::Trimmed { base, .. } => Some(StartRefusal::TooOld {
                 requested,
                 available: Offset(base),
             }),

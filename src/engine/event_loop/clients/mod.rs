@@ -22,6 +22,7 @@ mod requests;
 mod stream;
 mod subscribe;
 mod subscriptions;
+mod trim;
 mod usage;
 mod watch;
 

@@ -91,6 +91,7 @@ impl<H: Host> Stream<'_, H> {
                     producer_id,
                 });
             }
+            Request::Extension(m) => self.trim(routes, identity, m)?,
             Request::ShardInspect(m) => self.inspect_shard(routes, identity, &m)?,
             Request::SubscriptionsList(m) => self.list_subscriptions(routes, identity, m)?,
             Request::PublishIf(_)

@@ -23,8 +23,8 @@ use crate::proto::quota::Direction;
 use crate::proto::scheduler::Activity;
 use crate::transport::{ConnId, ReadEnd, StreamId};
 use crate::wire::client::{
-    Answer, EncodeError, ErrorCode, FatalReason, FrameError, FrameReader, HeaderError, ReadEvent,
-    ReadLimits, Refusal, ToBroker, WireCode, HEADER_BYTES,
+    encode_message, later, Answer, EncodeError, ErrorCode, FatalReason, FrameError, FrameReader,
+    HeaderError, Message, ReadEvent, ReadLimits, Refusal, ToBroker, WireCode, HEADER_BYTES,
 };
 
 /// Bytes of incomplete frames that a connection may hold whatever others hold.
@@ -178,7 +178,7 @@ impl<H: Host> Stream<'_, H> {
             ReadEvent::Frame(frame) => {
                 frame_bytes += frame.body.len();
                 self.cx.metrics.client_frames_in.inc();
-                ToBroker::decode(frame).map_err(|it| (frame_fault(&it), classify_error(&it)))
+                later::decode(frame).map_err(|it| (frame_fault(&it), classify_error(&it)))
             }
             ReadEvent::Oversize(it) => Err((FrameFault::ClientTooLarge, classify_oversize(&it))),
             ReadEvent::Fatal(reason) => {
@@ -296,6 +296,17 @@ impl<H: Host> Stream<'_, H> {
 
     pub(super) fn answer(&mut self, answer: impl Into<Answer>) {
         self.state.session.answer(answer.into());
+    }
+
+    /// Answers with a message of [`later`].
+    pub(super) fn answer_later(&mut self, answer: &impl Message) {
+        if self.state.session.can_answer() {
+            let frame = encode_message(answer);
+            let bytes = frame.as_ref().map_or(0, Bytes::len);
+            self.cx.count_unread(self.id, self.conn.usage.tenant, bytes);
+            send(self.cx, self.id, frame);
+        }
+        self.state.session.on_answered();
     }
 
     pub(super) fn refuse(&mut self, class: Requested, refusal: Refusal) {

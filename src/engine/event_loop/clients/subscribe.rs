@@ -109,22 +109,33 @@ impl<H: Host> Stream<'_, H> {
         request: &ClientSubscribe,
         bounds: Result<Read, Failure>,
     ) -> Result<(), Refusal> {
-        let log = match bounds {
+        let (log, note) = match bounds {
             Ok(Read::Bounds {
                 base,
                 readable_end,
                 durable_tail,
-            }) => Readable {
-                oldest: Offset(base),
-                end: Offset(readable_end),
-                held_end: Offset(durable_tail),
-            },
+                note,
+            }) => (
+                Readable {
+                    oldest: Offset(base),
+                    end: Offset(readable_end),
+                    held_end: Offset(durable_tail),
+                },
+                note,
+            ),
             Err(why @ (Failure::Moved | Failure::NotReady)) => return Err(why.to_client(false)),
             Ok(_) | Err(_) => {
                 let refusal = Refusal::new(ErrorCode::Storage, "the log cannot be read");
                 return Err(refusal.with_class(RetryClass::Retry));
             }
         };
+        if note.is_some() {
+            let opened = Subscription::open(request.start, log, self.cx.limits.subscriptions);
+            if let Some(answer) = opened.err().and_then(cursor_error) {
+                self.answer_noted(answer, note);
+                return Ok(());
+            }
+        }
         let offer = *self.state.session.offer();
         self.start_subscriber(request, (request.start, log), None, |id, opened| {
             subscribed(id, opened, &offer)

@@ -535,7 +535,7 @@ impl Subscriber {
                     Delivery::Discard => cx.metrics.internal_faults.inc(),
                 }
             }
-            Ok(Read::Trimmed { base }) => self.cursor.on_trimmed(Offset(base)),
+            Ok(Read::Trimmed { base, .. }) => self.cursor.on_trimmed(Offset(base)),
             Err(Failure::Moved) => self.cursor.end(match cx.routes.shard(&self.shard) {
                 Some(_) => EndReason::ShardMoved { owner: None },
                 None => EndReason::StreamDeleted,

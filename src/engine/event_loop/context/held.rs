@@ -78,6 +78,9 @@ impl<H: Host> Context<H> {
             // Compaction and retention copy a little in order to free more.
             (LogKind::Cache, _) if records.all(is_copy) => Some(ReserveUse::Limited),
             (_, Writer::Copies) => Some(ReserveUse::Limited),
+            (_, Writer::Stream(it)) if matches!(it.reply, super::StreamReply::Trim(_)) => {
+                Some(ReserveUse::Limited)
+            }
             // A shard can change its leader only if a follower takes what the leader already has.
             (_, Writer::Replica { .. })
                 if self.is_on_etcd() && self.held.full_rounds >= LEADERS_KNOW_AFTER =>

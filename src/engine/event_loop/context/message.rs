@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use storage_uring::ReadBatch;
 
 use super::event_run::EventRun;
@@ -162,6 +163,23 @@ pub enum StreamOp {
     State {
         key: Arc<str>,
     },
+    Trim(Box<TrimOp>),
+}
+
+/// A head trim; with `expected` only if that is the log's next offset.
+pub struct TrimOp {
+    pub before: u64,
+    pub expected: Option<u64>,
+    pub note: Bytes,
+}
+
+pub enum TrimReply {
+    /// With the offset of the trim record, if one was needed.
+    Done {
+        offset: Option<u64>,
+        oldest: u64,
+    },
+    PastTail,
 }
 
 impl StreamOp {
@@ -170,6 +188,7 @@ impl StreamOp {
             Self::Produce(it) => it.batches.iter().map(|it| it.as_wire().len()).sum(),
             Self::Append { payloads, .. } => payloads.as_wire().len(),
             Self::State { key } => key.len(),
+            Self::Trim(it) => it.note.len(),
         }
     }
 }
@@ -184,12 +203,16 @@ pub enum StreamReply {
         tail: u64,
     },
     State(StateAt),
+    Trim(TrimReply),
 }
 
 impl StreamReply {
     /// Whether it says that something is stored.
     pub(crate) fn is_write(&self) -> bool {
-        matches!(self, Self::Produced(_) | Self::Appended { .. })
+        matches!(
+            self,
+            Self::Produced(_) | Self::Appended { .. } | Self::Trim(TrimReply::Done { .. })
+        )
     }
 }
 
@@ -243,6 +266,8 @@ pub enum ReadRequest {
     Batch { from: u64, max_bytes: usize },
     /// The same without waiting: [`Read::Bounds`] if there is no record.
     Range { from: u64, max_bytes: usize },
+    /// The same for the one record that holds a value of the state, which a head trim does not hide.
+    Value { at: u64 },
 }
 
 pub(crate) type Reply = Result<Response, Failure>;
@@ -269,6 +294,8 @@ pub enum Read {
         /// One past the last record readers may see.
         readable_end: u64,
         durable_tail: u64,
+        /// Of the head trim that has put `base` where it is.
+        note: Option<Bytes>,
     },
     /// Records shared by the subscribers at the same offset.
     Run {
@@ -278,7 +305,7 @@ pub enum Read {
     /// As stored: a commit is not reduced to its event yet.
     Batch(ReadBatch),
     /// The offset lies below the start of the log.
-    Trimmed { base: u64 },
+    Trimmed { base: u64, note: Option<Bytes> },
 }
 
 /// Control thread to core.

@@ -8,6 +8,7 @@ mod answers;
 mod disk_reads;
 mod event_run;
 mod exchange;
+mod floors;
 mod former;
 mod held;
 mod message;
@@ -39,7 +40,7 @@ pub(super) use exchange::Ticket;
 pub use message::{Control, CoreMessage};
 pub(super) use message::{
     Failure, Inspection, Listing, Read, ReadRequest, Reply, Request, Response, StreamOp,
-    StreamReply, WatchRead, Work,
+    StreamReply, TrimOp, TrimReply, WatchRead, Work,
 };
 pub(super) use meters::{Admission, Meter, Throttled};
 pub use retention::shard_of;
@@ -83,6 +84,7 @@ pub struct Context<H: Host> {
     disk_reads: disk_reads::DiskReads,
     tenants: tenants::Tenants,
     exchange: exchange::Exchange,
+    floors: floors::Floors,
     held: held::Held,
     io: storage::LogIo,
     retention: retention::State,
@@ -128,6 +130,7 @@ impl<H: Host> Context<H> {
             disk_reads: disk_reads::DiskReads::default(),
             tenants: tenants::Tenants::of(&setup.catalog, busy_percent),
             exchange: exchange::Exchange::new(settings.cores),
+            floors: floors::Floors::default(),
             held: held::Held::default(),
             io: storage::LogIo::default(),
             settings,

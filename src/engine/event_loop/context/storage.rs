@@ -17,7 +17,7 @@ use crate::ids::{Generation, Offset, ShardId, ShardKind};
 use crate::proto::digest::Digester;
 use crate::proto::replication::ReplicaLogKey;
 use crate::proto::shares::{Pool, Tenant};
-use crate::proto::stream::{Labels, PlainRun};
+use crate::proto::stream::{HeadTrim, Labels, PlainRun};
 use crate::shared::ShardFailure;
 use crate::wire::internal::FetchAnswer;
 
@@ -27,6 +27,8 @@ pub(crate) enum Writer {
     Stream(Box<StreamWrite>),
     /// Copies of a stream's state and producers.
     Copies,
+    /// The records below the floor of a stream are deleted.
+    Floor,
     /// An earlier piece of a large batch.
     Piece {
         batch: u64,
@@ -88,6 +90,11 @@ pub(crate) enum Reader {
     },
     /// For the producers and the state of a stream.
     Index {
+        log: LogRef,
+        serial: u64,
+    },
+    /// For the newest head trim of a stream.
+    Floor {
         log: LogRef,
         serial: u64,
     },
@@ -171,6 +178,11 @@ impl<H: Host> Context<H> {
         };
         let log = self.open_log(shard, kind)?;
         self.apply_retention(shard, log);
+        let is_used =
+            self.storage.tail(log) > self.storage.base(log) || self.storage.damage(log).is_some();
+        if kind == LogKind::Stream && is_used {
+            self.owe_search(log);
+        }
         self.io.shards.insert(log, Arc::clone(shard));
         self.io.main_logs.insert(Arc::clone(shard), log);
         Ok(log)
@@ -250,6 +262,7 @@ impl<H: Host> Context<H> {
         if matches!(writer, Writer::Replica { .. }) {
             self.io.replicated_bytes.take(tenant, bytes);
         }
+        let is_own = matches!(writer, Writer::Stream(_));
         let token = self.io.writes.insert((writer, log, tenant, bytes));
         self.write_counts.begin();
         let mut run = (!labels.is_empty()).then(|| std::mem::take(self.plain_run(log)));
@@ -277,6 +290,9 @@ impl<H: Host> Context<H> {
         };
         if let Some(run) = run {
             *self.plain_run(log) = run;
+            if let Some(trim) = HeadTrim::among(records, labels).filter(|_| queued.is_ok()) {
+                self.note_trim(log, trim, token, is_own);
+            }
         }
         queued.inspect_err(|_| self.cancel_write(token))
     }
@@ -320,6 +336,11 @@ impl<H: Host> Context<H> {
         let token = self.io.writes.insert((writer, log, Tenant::NONE, 0));
         self.write_counts.begin();
         let queued = self.storage.control(log, event, self.wall_us, token);
+        match (event, &queued) {
+            (ControlEvent::Truncate(tail), Ok(())) => self.forget_trims_from(log, tail),
+            (ControlEvent::Place(_), Ok(())) => self.forget_trims_from(log, 0),
+            _ => {}
+        }
         queued.inspect_err(|_| self.cancel_write(token))
     }
 

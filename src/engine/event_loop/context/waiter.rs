@@ -155,6 +155,7 @@ pub(crate) enum Query {
         records: usize,
     },
     Commit,
+    Trim,
     /// The key, and then where its value is.
     State(Arc<str>, Option<StateAt>),
     Read(Page),

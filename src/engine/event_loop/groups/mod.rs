@@ -145,6 +145,12 @@ impl Groups {
             // Nobody can say yet which records of the shard will stay.
             return Err(Failure::NotReady);
         }
+        if !cx.find_floor(log) {
+            return Ok(None);
+        }
+        if cx.is_floor_in_doubt(log) {
+            return Err(Failure::NotReady);
+        }
         if self.get_mut(key).is_some() {
             return Ok(Some(log));
         }
@@ -185,7 +191,7 @@ impl Groups {
         if is_poll {
             self.polls.insert(ticket, (key.clone(), number));
         }
-        let (base, end) = (cx.storage.base(log), cx.readable(log).end());
+        let (base, end) = (cx.oldest(log), cx.readable(log).end());
         let is_draining = cx.is_draining;
         self.drive(cx, &key, |group, now| {
             group.on_bounds(now, base, end);
@@ -276,7 +282,7 @@ impl Groups {
                 continue;
             };
             running.generation = generation;
-            let (base, end) = (cx.storage.base(log), cx.readable(log).end());
+            let (base, end) = (cx.oldest(log), cx.readable(log).end());
             if running.machine.is_awaited() {
                 self.drive(cx, &key, |group, now| group.on_bounds(now, base, end));
             }
@@ -358,7 +364,7 @@ fn restore_group(
     if let entries @ 1.. = restored.stale.len() {
         tracing::warn!(%shard, %group, entries, "dead letters past the group's position may be about records that a failover lost: deleted");
     }
-    let (base, end) = (cx.storage.base(log), cx.readable(log).end());
+    let (base, end) = (cx.oldest(log), cx.readable(log).end());
     let (limits, progress) = (cx.limits.groups, Progress::decode(cursor, &ends));
     Ok(Group::resume(
         limits, cx.mono, restored, progress, base, end,

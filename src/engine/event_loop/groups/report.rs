@@ -73,7 +73,7 @@ impl Groups {
             if cx.check_leads(shard, route.generation).is_err() {
                 continue;
             }
-            let (base, end) = (cx.storage.base(log), cx.readable(log).end());
+            let (base, end) = (cx.oldest(log), cx.readable(log).end());
             lag.ends.push((Arc::clone(shard), end));
             let key = (Arc::clone(shard), CacheLog::Cursors);
             if cx.storage.holds(&log_name(shard, LogKind::Cursors))

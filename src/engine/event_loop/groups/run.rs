@@ -11,7 +11,7 @@ use super::{Caches, Groups};
 use crate::event_loop::context::{
     Context, GroupKey, GroupWrite, Read, ReadRequest, Reply, Request, Response, Timer, Waiter, Work,
 };
-use crate::event_loop::host::{Decision, Host, Storage};
+use crate::event_loop::host::{Decision, Host};
 use crate::event_loop::replication::Leading;
 use crate::proto::cache::{CacheLog, CacheRequest, Operation};
 use crate::proto::group::entry::{dead_key, DeadEntry};
@@ -113,7 +113,7 @@ impl Groups {
                     Label::of_each(&batch),
                 )
             }
-            Ok(Response::Read(Read::Trimmed { base })) => group.on_trimmed(now, base),
+            Ok(Response::Read(Read::Trimmed { base, .. })) => group.on_trimmed(now, base),
             Ok(_) | Err(_) => group.on_read_failed(now),
         });
     }
@@ -149,7 +149,7 @@ impl Groups {
         let Some(shard) = cx.shard_of(log).filter(|it| self.shards.contains_key(*it)) else {
             return;
         };
-        let (base, end) = (cx.storage.base(log), cx.readable(log).end());
+        let (base, end) = (cx.oldest(log), cx.readable(log).end());
         for key in self.wakeups.due(shard, base) {
             self.drive(cx, &key, |group, now| group.on_bounds(now, base, end));
         }

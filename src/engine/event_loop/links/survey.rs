@@ -9,7 +9,7 @@ use crate::catalog::RouteTable;
 use crate::event_loop::context::{key_of_stream, Context};
 use crate::event_loop::host::Host;
 use crate::ids::{NodeId, ShardKind};
-use crate::proto::agreement::{Concern, LimitTable, Report, Survey};
+use crate::proto::agreement::{Concern, LimitTable, Report, Survey, OBEYS_TRIMS};
 use crate::proto::convert::PeerReply;
 use crate::proto::outcome::SendResult;
 use crate::proto::peer::{Request, StreamSlot};
@@ -48,7 +48,7 @@ impl Links {
         if is_widened || !before.is_some_and(|it| Arc::ptr_eq(&it, &cx.routes)) {
             let streams = cx.routes.catalog().streams();
             let streams = streams.map(|it| (key_of_stream(&it.shard_id(0)), it.retention.into()));
-            let own = LimitTable::new(cx.default_limits(), streams.collect());
+            let own = LimitTable::new(cx.default_limits(), streams.chain([OBEYS_TRIMS]).collect());
             surveyor
                 .machine
                 .on_catalog(own, peers(cx, all), cx.agreed.now);

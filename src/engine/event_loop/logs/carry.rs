@@ -15,7 +15,7 @@ use super::Logs;
 use crate::event_loop::context::{Context, Failure, ReadResult, Reader, Writer};
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::Leading;
-use crate::ids::{Generation, ShardId};
+use crate::ids::{Generation, NodeId, ShardId};
 use crate::proto::stream::{CarryStep, CarryView, Labels, Obstacle, COPY_MARK};
 
 /// How often a core says that retention is held back.
@@ -39,10 +39,16 @@ impl Written {
     }
 }
 
+/// Retention or a head trim would delete the records below this offset.
+fn due(cx: &Leading<impl Host>, log: LogRef) -> u64 {
+    let floor = cx.floor(log).map_or(0, |_| cx.oldest(log));
+    cx.storage.retention_due(log).max(floor)
+}
+
 fn view(cx: &Leading<impl Host>, log: LogRef) -> CarryView {
     CarryView {
         base: cx.storage.base(log),
-        due: cx.storage.retention_due(log),
+        due: due(cx, log),
         tail: cx.storage.tail(log),
         readable: cx.readable(log).end(),
         replicated: cx.replicated_end(log),
@@ -51,16 +57,24 @@ fn view(cx: &Leading<impl Host>, log: LogRef) -> CarryView {
     }
 }
 
-/// An older follower would be halted by a copy. One that has never been reached is risked if it is not
-/// needed for a majority, or a dead broker would stop retention.
-fn followers_keep_copies(cx: &Leading<impl Host>, shard: &ShardId, log: LogRef) -> bool {
+pub(super) fn followers<'a>(
+    cx: &'a Context<impl Host>,
+    shard: &ShardId,
+) -> impl Iterator<Item = &'a NodeId> {
     let replicas = cx
         .routes
         .shard(shard)
         .into_iter()
         .flat_map(|it| it.replicas.iter());
-    let nodes = replicas.map(|it| &cx.routes.node(*it).node_id);
-    let followers = nodes.filter(|it| **it != cx.me);
+    replicas
+        .map(|it| &cx.routes.node(*it).node_id)
+        .filter(|it| **it != cx.me)
+}
+
+/// An older follower would be halted by a copy. One that has never been reached is risked if it is not
+/// needed for a majority, or a dead broker would stop retention.
+fn followers_keep_copies(cx: &Leading<impl Host>, shard: &ShardId, log: LogRef) -> bool {
+    let followers = followers(cx, shard);
     cx.agreed.latest.policy.are_current(followers) && !cx.has_old_follower(log)
 }
 
@@ -84,7 +98,7 @@ fn copy_generation(
     }
 }
 
-fn append(
+pub(super) fn append(
     cx: &mut Leading<impl Host>,
     shard: &ShardId,
     log: LogRef,
@@ -114,7 +128,7 @@ impl Logs {
     /// Lets retention go on wherever it is due.
     pub(super) fn carry_all(&mut self, cx: &mut Leading<impl Host>) {
         let is_due = |&(shard, log): &(_, LogRef)| {
-            cx.storage.retention_due(log) > cx.storage.base(log)
+            due(cx, log) > cx.storage.base(log)
                 && !self.indexes.by_log.contains_key(&log)
                 // Writes of an earlier role must have ended.
                 && (cx.open_generation(shard).is_some() || cx.storage.is_settled(log))

@@ -146,7 +146,7 @@ impl Indexed {
     fn is_behind_another(&self, op: &StreamOp) -> bool {
         let producer = |op: &StreamOp| match op {
             StreamOp::Produce(batches) => Some(batches.producer),
-            StreamOp::Append { .. } | StreamOp::State { .. } => None,
+            StreamOp::Append { .. } | StreamOp::State { .. } | StreamOp::Trim(_) => None,
         };
         producer(op).is_some()
             && self
@@ -166,6 +166,7 @@ impl Indexed {
         let (base, tail) = (cx.storage.base(log), cx.storage.tail(log));
         match &request.op {
             StreamOp::Produce(batches) => return self.produce(cx, log, request, batches),
+            StreamOp::Trim(op) => return self.trim(cx, log, request, op),
             StreamOp::State { key } => match self.index.state(key, base)? {
                 Some(at) => answer(
                     cx,
@@ -243,7 +244,7 @@ impl Indexed {
     }
 }
 
-fn writer(request: &StreamRequest, end: u64, reply: StreamReply) -> Writer {
+pub(super) fn writer(request: &StreamRequest, end: u64, reply: StreamReply) -> Writer {
     let ticket = request.ticket;
     Writer::Stream(Box::new(StreamWrite { ticket, end, reply }))
 }
@@ -277,7 +278,7 @@ fn append(
 }
 
 /// Replies once the log is committed up to `end`, without writing.
-fn answer(
+pub(super) fn answer(
     cx: &mut Leading<impl Host>,
     log: LogRef,
     request: &StreamRequest,
@@ -431,6 +432,16 @@ impl Logs {
 
     /// Refuses requests that have waited too long, frees deleted keys if memory is short, and lets retention go on.
     pub(crate) fn housekeep(&mut self, cx: &mut Leading<impl Host>) {
+        // Nothing wakes a trim that waits for the survey of its followers.
+        let is_trim = |it: &StreamRequest| matches!(it.op, StreamOp::Trim(_));
+        let trimming = self
+            .indexes
+            .by_log
+            .iter()
+            .filter(|it| it.1.waiting.iter().any(is_trim));
+        for log in Vec::from_iter(trimming.map(|it| *it.0)) {
+            self.retry_stream_requests(cx, log);
+        }
         let Indexes { by_log, memory, .. } = &mut self.indexes;
         for (log, indexed) in by_log {
             // All together, so that no batch overtakes a refused one.
@@ -458,6 +469,7 @@ impl Logs {
             .stream_state_bytes
             .set(memory.state_bytes.total() as u64);
         self.carry_all(cx);
+        self.delete_trimmed(cx);
     }
 }
 

@@ -8,6 +8,7 @@ mod bulk;
 mod carry;
 mod indexed;
 mod read;
+mod trim;
 mod watch;
 
 use std::ops::Range;

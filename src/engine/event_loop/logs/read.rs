@@ -48,12 +48,30 @@ impl Logs {
         log: LogRef,
         request: ReadRequest,
     ) {
+        let needs_floor = !matches!(request, ReadRequest::Latest | ReadRequest::Value { .. });
+        if needs_floor && (!cx.find_floor(log) || cx.is_floor_in_doubt(log)) {
+            // A search ends soon, while a doubt can last as long as an outage.
+            match request {
+                ReadRequest::Bounds | ReadRequest::Range { .. } if cx.is_floor_in_doubt(log) => {
+                    cx.reply(ticket, Err(Failure::NotReady))
+                }
+                _ => _ = self.waiting.entry(log).or_default().insert(ticket, request),
+            }
+            return;
+        }
+        let base = match needs_floor {
+            true => cx.oldest(log),
+            false => cx.storage.base(log),
+        };
         let readable = cx.readable(log);
-        let (base, end) = (cx.storage.base(log), readable.end());
+        let end = readable.end();
         let (from, max_bytes, is_shared) = match request {
             ReadRequest::Records { from, max_bytes } => (from, max_bytes, true),
             ReadRequest::Batch { from, max_bytes } => (from, max_bytes, false),
             ReadRequest::Range { from, max_bytes } if from < end => (from, max_bytes, false),
+            // One byte asks for one record.
+            ReadRequest::Value { at } if at < end => (at, 1, false),
+            ReadRequest::Value { .. } => return cx.reply(ticket, Err(Failure::NotReady)),
             ReadRequest::Bounds | ReadRequest::Latest | ReadRequest::Range { .. }
                 if readable == Readable::NoMark =>
             {
@@ -64,6 +82,7 @@ impl Logs {
                     base,
                     readable_end: end,
                     durable_tail: cx.storage.durable_tail(log),
+                    note: cx.trim_note(log),
                 };
                 return cx.reply(ticket, Ok(Response::Read(bounds)));
             }
@@ -73,7 +92,10 @@ impl Logs {
             return;
         }
         let read = if from < base {
-            Read::Trimmed { base }
+            Read::Trimmed {
+                base,
+                note: cx.trim_note(log),
+            }
         } else if let Some(run) = self.runs.find(log, from, max_bytes).filter(|_| is_shared) {
             Read::Run {
                 run,
@@ -156,7 +178,9 @@ pub(crate) fn disk_reply(read: ReadResult, end: u64, is_shared: bool) -> Reply {
         // The log was cut below the read meanwhile, which only another leader does.
         Ok(batch) if is_shared && batch.records.is_empty() => Err(Failure::Moved),
         Ok(batch) => Ok(Response::Read(records(batch, end, is_shared))),
-        Err(ReadError::Trimmed { base, .. }) => Ok(Response::Read(Read::Trimmed { base })),
+        Err(ReadError::Trimmed { base, .. }) => {
+            Ok(Response::Read(Read::Trimmed { base, note: None }))
+        }
         Err(_) => Err(Failure::ReadFailed),
     }
 }

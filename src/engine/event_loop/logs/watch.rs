@@ -150,7 +150,9 @@ pub(crate) fn watch_reply(request: &WatchRead, read: ReadResult, end: u64) -> Re
         (Ok(batch), _) if batch.records.is_empty() => Err(Failure::Moved),
         (Ok(batch), WatchRead::Changes { filter, .. }) => run(&changes_for(filter, &batch)),
         (Ok(batch), WatchRead::Values { snapshot, at }) => run(&values(snapshot, *at, &batch)),
-        (Err(ReadError::Trimmed { base, .. }), _) => Ok(Response::Read(Read::Trimmed { base })),
+        (Err(ReadError::Trimmed { base, .. }), _) => {
+            Ok(Response::Read(Read::Trimmed { base, note: None }))
+        }
         (Err(_), _) => Err(Failure::ReadFailed),
     }
 }
@@ -209,7 +211,10 @@ impl Logs {
         };
         let base = cx.storage.base(log);
         if from < base {
-            return cx.reply(ticket, Ok(Response::Read(Read::Trimmed { base })));
+            return cx.reply(
+                ticket,
+                Ok(Response::Read(Read::Trimmed { base, note: None })),
+            );
         }
         let Some(batch) = cx.storage.read_recent(log, from, max_bytes) else {
             return cx.read_disk(

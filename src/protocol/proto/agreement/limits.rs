@@ -45,6 +45,16 @@ impl Limits {
     }
 }
 
+/// A row of a broker's table that stands for no stream, and says that the broker obeys head trims. Older releases take it
+/// for a stream that they do not have.
+pub const OBEYS_TRIMS: (u64, Limits) = (
+    1,
+    Limits {
+        bytes: None,
+        age_us: None,
+    },
+);
+
 /// A broker's default retention limits, and the limits that its catalog sets for each stream.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LimitTable {

@@ -15,7 +15,7 @@ use crate::ids::NodeId;
 use crate::proto::MonoTime;
 
 pub use clock::Time;
-pub use limits::{stream_key, LimitTable, Limits};
+pub use limits::{stream_key, LimitTable, Limits, OBEYS_TRIMS};
 pub use report::Report;
 pub use survey::{Concern, Survey};
 
@@ -35,6 +35,8 @@ pub struct Policy {
     older_peers: Vec<NodeId>,
     /// The peers that have answered the survey.
     current_peers: Vec<NodeId>,
+    /// Those of them that have answered lately, and whether each obeys head trims.
+    trimming_peers: Vec<(NodeId, bool)>,
     /// A majority of brokers has answered the survey, refused it, or been silent for `grace_us`.
     pub is_informed: bool,
     grace_us: u64,
@@ -103,6 +105,20 @@ impl Policy {
             current += usize::from(self.current_peers.contains(node));
         }
         2 * current > replicas
+    }
+
+    /// Whether a shard's `followers` obey head trims. `None` until, with this broker, a majority is known to.
+    pub fn obey_trims<'a>(&self, followers: impl Iterator<Item = &'a NodeId>) -> Option<bool> {
+        let (mut replicas, mut obeying) = (1, 1);
+        for node in followers {
+            let known = self.trimming_peers.iter().find(|it| it.0 == *node);
+            if self.is_older(node) || known.is_some_and(|it| !it.1) {
+                return Some(false);
+            }
+            replicas += 1;
+            obeying += usize::from(known.is_some());
+        }
+        (2 * obeying > replicas).then_some(true)
     }
 
     pub fn has_older(&self) -> bool {

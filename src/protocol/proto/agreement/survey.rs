@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::clock::Clock;
-use super::{Agreement, LimitTable, Limits, Policy, Report, Time};
+use super::{Agreement, LimitTable, Limits, Policy, Report, Time, OBEYS_TRIMS};
 use crate::ids::NodeId;
 use crate::proto::MonoTime;
 
@@ -151,6 +151,10 @@ impl Survey {
             }
             settled += usize::from(is_silent || peer.is_older || peer.limits.is_some());
             policy.peers.extend(peer.limits.clone());
+            if let Some(table) = peer.limits.as_ref().filter(|_| !is_silent) {
+                let obeys = table.streams.first() == Some(&OBEYS_TRIMS);
+                policy.trimming_peers.push((node.clone(), obeys));
+            }
             let is_current = peer.limits.is_some();
             policy
                 .current_peers

@@ -240,3 +240,34 @@ fn a_new_broker_keeps_to_the_grace_period_of_its_peers_but_not_of_dead_ones() {
     cluster.run(20);
     assert_eq!(cluster.deletes_at_s(0), Some(1));
 }
+
+#[test]
+fn trims_wait_for_a_majority_and_are_off_beside_an_older_follower() {
+    let (followers, now) = (
+        ["a", "b"].map(|it| NodeId::new(it).unwrap()),
+        MonoTime::ZERO,
+    );
+    let mut survey = Survey::new(Time::default(), Duration::from_secs(60));
+    survey.on_catalog(LimitTable::default(), followers.to_vec(), now);
+    assert_eq!(
+        survey.conclude(now, 0).policy.obey_trims(followers.iter()),
+        None
+    );
+    for (node, obeys) in followers.iter().zip([true, false]) {
+        let table = LimitTable::new(
+            Limits::default(),
+            Vec::from_iter(obeys.then_some(OBEYS_TRIMS)),
+        );
+        let report = Report {
+            wall_us: 0,
+            steady_us: 0,
+            is_confirmed: false,
+            limits: Some(Arc::new(table)),
+        };
+        survey.on_report(node, report, now);
+        assert_eq!(
+            survey.conclude(now, 0).policy.obey_trims(followers.iter()),
+            Some(obeys)
+        );
+    }
+}

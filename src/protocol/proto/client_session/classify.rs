@@ -2,7 +2,7 @@
 //!
 //! Every request type of the client protocol is listed here.
 
-use crate::wire::client::{ClientOffer, FrameError, Oversize, Request, ToBroker};
+use crate::wire::client::{later, ClientOffer, FrameError, Oversize, Request, ToBroker};
 
 /// The form in which a publish is answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -123,6 +123,9 @@ fn classify_request(request: &Request) -> Incoming {
         | Request::GroupDescribe(_)
         | Request::GroupDelete(_) => Incoming::Request(Requested::OneShotAtLeader),
         Request::PublishWidth(_) => Incoming::Width,
+        Request::Extension(it) if later::is_served(&it.name) => {
+            Incoming::Request(Requested::OneShotAtLeader)
+        }
         Request::Extension(extension) => Incoming::Unserved {
             request_type: request.type_name().to_owned(),
             extension: Some(extension.name.clone()),

@@ -13,6 +13,7 @@ use bytes::{Buf, BufMut};
 
 use super::checkpoint::Checkpoint;
 use super::commit::CommitRecord;
+use super::floor::HeadTrim;
 use super::producers::Snapshot;
 use crate::wire::internal::{Mark, RecordRole};
 
@@ -35,19 +36,25 @@ pub(super) struct CopyRecord<K> {
     pub keys: Vec<(K, u64)>,
     pub producers: Vec<Snapshot>,
     pub checkpoint: Option<Checkpoint>,
+    /// Stored in place of the event, which older releases ignore.
+    pub trim: Option<HeadTrim>,
 }
 
 impl<K> CopyRecord<K> {
     /// Whether this is an [`empty_copy`], which stands for a lost record.
     pub(super) fn is_placeholder(&self) -> bool {
-        self.keys.is_empty() && self.producers.is_empty() && self.checkpoint.is_none()
+        self.keys.is_empty()
+            && self.producers.is_empty()
+            && self.checkpoint.is_none()
+            && self.trim.is_none()
     }
 }
 
 impl CopyRecord<&str> {
     /// Encodes the copy record. `values` holds the value of each of `keys`, in the same order.
     pub(super) fn encode(&self, values: &[&[u8]]) -> Vec<u8> {
-        let mut out = CommitRecord::encode(&[], &[]);
+        let trim = self.trim.as_ref().map(HeadTrim::encode);
+        let mut out = CommitRecord::encode(&trim.unwrap_or_default(), &[]);
         for ((key, _), value) in self.keys.iter().zip(values) {
             CommitRecord::encode_put(&mut out, key, value);
         }
@@ -77,6 +84,7 @@ impl<'a, K: From<&'a str>> CopyRecord<K> {
             keys: Vec::with_capacity(keys.len()),
             producers: Vec::new(),
             checkpoint: None,
+            trim: HeadTrim::decode(commit.event),
         };
         for key in keys {
             copy.keys.push((key.into(), number()?));
@@ -93,7 +101,7 @@ impl<'a, K: From<&'a str>> CopyRecord<K> {
 }
 
 /// A copy record of nothing, for a run of them that starts at `events_end`.
-pub(crate) fn empty_copy(events_end: u64) -> Vec<u8> {
+pub fn empty_copy(events_end: u64) -> Vec<u8> {
     let copy = CopyRecord::<&str> {
         events_end,
         ..CopyRecord::default()
@@ -139,6 +147,11 @@ pub(crate) fn shifted_copy(record: &[u8], shift: u64) -> Option<Vec<u8>> {
         .chain(copy.keys.iter_mut().map(|it| &mut it.1))
         .chain(copy.producers.iter_mut().flat_map(Snapshot::offsets_mut))
         .chain(of_checkpoint)
+        .chain(
+            copy.trim
+                .iter_mut()
+                .flat_map(|it| [&mut it.at, &mut it.before]),
+        )
         .try_for_each(|it| {
             it.checked_add(shift)
                 .filter(|sum| *sum < u64::MAX)

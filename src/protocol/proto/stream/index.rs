@@ -16,6 +16,7 @@ use storage_uring::ReadBatch;
 use super::checkpoint::{Backlog, Copies};
 use super::commit::CommitRecord;
 use super::copy::CopyRecord;
+use super::floor::HeadTrim;
 use super::keys::{copy_size, Keys, Place};
 use super::label::{Label, Labels};
 use super::limits::IndexLimits;
@@ -50,6 +51,8 @@ pub struct StreamIndex {
     /// Only plain records have been seen: no commit, producer batch or copy record.
     is_plain: bool,
     last_commit: Option<u64>,
+    /// The newest head trim, which checkpoints repeat.
+    trim: Option<HeadTrim>,
     /// The index is incomplete: it ran out of memory for keys while reading the log.
     lacks_keys: bool,
     /// The offsets that the forward replay has yet to read, once it has begun.
@@ -201,6 +204,12 @@ impl StreamIndex {
         (self.last_commit, self.end, self.is_plain) = (Some(offset), offset + 1, false);
     }
 
+    /// The record of `trim` was appended.
+    pub fn on_head_trim(&mut self, trim: HeadTrim) {
+        self.end = trim.at + 1;
+        self.trim = Some(trim);
+    }
+
     /// Looks up `key`; `Ok(None)` until more of the log has been read. Fails if the key may have been left
     /// out for lack of memory.
     pub fn state(&self, key: &str, base: u64) -> Result<Option<StateAt>, CacheFailure> {
@@ -275,7 +284,10 @@ impl StreamIndex {
     }
 
     fn on_found_copy(&mut self, at: u64, bytes: usize, copy: &CopyRecord<Box<str>>) {
-        if self.scan.floor.is_some_and(|floor| at < floor) {
+        self.trim = self.trim.take().or_else(|| copy.trim.clone());
+        // A trim record is a client's write, so a conditional write must not pass over it.
+        let is_trim_record = copy.trim.as_ref().is_some_and(|it| it.at == at);
+        if is_trim_record || self.scan.floor.is_some_and(|floor| at < floor) {
             return;
         }
         self.copies.note(copy.events_end, at, bytes);
@@ -451,6 +463,7 @@ impl StreamIndex {
             .into_iter()
             .chain(self.first_producer(now_us));
         let mut copy = self.empty_copy(tail);
+        copy.trim.clone_from(&self.trim);
         copy.checkpoint = Some(self.copies.checkpoint(base, needed.fold(tail, u64::min)));
         copy.encode(&[])
     }

@@ -8,11 +8,13 @@
 //! * STREAM-3: retention trims a key's current value, or the state of a producer that the leader still tracks, only
 //!   after the copy record that preserves it is replicated.
 //! * STREAM-4: a checkpoint or a skip hint describes only records below its own, so no truncation makes it false.
+//! * STREAM-5: a trim hides records exactly from when its record is committed, whoever leads.
 
 mod carry;
 mod checkpoint;
 mod commit;
 mod copy;
+mod floor;
 mod hint;
 mod index;
 mod keys;
@@ -28,8 +30,9 @@ mod tests;
 
 pub use carry::{Carry, CarryStep, CarryView, Obstacle};
 pub use commit::{CommitRecord, COMMIT_VERSION};
-pub(crate) use copy::{copy_of_trimmed_state, empty_copy, shifted_copy};
-pub use copy::{is_valid_commit, COPY_MARK};
+pub(crate) use copy::{copy_of_trimmed_state, shifted_copy};
+pub use copy::{empty_copy, is_valid_commit, COPY_MARK};
+pub use floor::{Floor, HeadTrim, TrimSearch, MAX_TRIM_NOTE_BYTES};
 pub use hint::PlainRun;
 pub use index::{StateAt, StreamIndex};
 pub use label::{into_events, marks_of, plain_label, Label, Labels, PLAIN_LABEL_BYTES};

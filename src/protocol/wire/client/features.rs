@@ -100,6 +100,8 @@ features! {
     PUBLISH_WIDTH = 34;
     /// Obeys `shard` on publishes.
     EXPLICIT_SHARD = 35;
+    /// Serves `trim_before`; reads `trim_headers`.
+    HEAD_TRIM = 36;
 }
 
 impl Features {

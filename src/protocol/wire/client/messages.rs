@@ -201,7 +201,7 @@ impl Malformed {
 }
 
 /// A reader's explanation may quote the body, which may be long.
-fn short(mut why: String) -> String {
+pub(super) fn short(mut why: String) -> String {
     why.truncate(why.floor_char_boundary(MAX_WHY_BYTES));
     why
 }

@@ -17,6 +17,8 @@ pub mod flags;
 pub mod frame;
 mod inspect;
 pub mod json;
+#[doc(hidden)]
+pub mod later;
 pub mod messages;
 pub mod publish;
 pub mod reader;

@@ -120,9 +120,11 @@ async fn main() -> Result<()> {
         soon(caches::run(site)).await??;
         soon(groups::run(site)).await??;
         #[cfg(feature = "preview")]
-        soon(preview::run(site)).await??;
+        soon(preview::watch_status(site)).await??;
         println!("ok every method of the Rust client by way of {}", site.seed);
     }
+    #[cfg(feature = "preview")]
+    soon(preview::trim(site.as_ref().context("a broker")?)).await??;
     match site {
         Some(site) if facts["catalog"].is_string() => failover::run(&site).await,
         _ => Ok(()),

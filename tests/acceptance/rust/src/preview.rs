@@ -3,19 +3,13 @@
 
 use anyhow::{Context, Result};
 use felix_client::AckMode::PerMessage;
-use felix_client::{CacheWatchFilter, CacheWatchItem, ShardKind, TrimError};
+use felix_client::{CacheWatchFilter, CacheWatchItem, ShardKind};
 pub use felix_client::{Client as ClusterClient, Connection as Client};
 
 use crate::{Site, NAMESPACE, TENANT};
 
-pub async fn run(site: &Site) -> Result<()> {
-    trim_is_refused(site).await?;
-    watch_status(site).await
-}
-
-/// Checks, on a direct connection and on a cluster client, that `trim_before` fails with `TrimError::Unsupported`,
-/// removes no record, and leaves the client usable.
-async fn trim_is_refused(site: &Site) -> Result<()> {
+/// Trims on a direct connection and on a cluster client. The other tests need the records, so this one comes last.
+pub async fn trim(site: &Site) -> Result<()> {
     let (s, cluster) = (&site.stream[..], site.cluster().await?);
     let seed = cluster.client().await;
     let leader = site.leader(&seed, s, ShardKind::Stream).await?;
@@ -24,20 +18,19 @@ async fn trim_is_refused(site: &Site) -> Result<()> {
         call!(cluster.publish_keyed_at_least_once(s, key, payload, PerMessage)).context("an offset")
     };
     let last = publish().await?;
-    let direct = leader.trim_before(TENANT, NAMESPACE, s, 0, last, last + 1, None);
-    let routed = cluster.trim_before(TENANT, NAMESPACE, s, 0, last, last + 1, None);
-    for outcome in [direct.await, routed.await] {
-        let refusal = outcome.err().context("a refusal")?.downcast()?;
-        assert!(matches!(refusal, TrimError::Unsupported));
-    }
-    assert_eq!(call!(leader.read(s, 0, 0, None, 1)).records[0].offset, 0);
+    call!(leader.trim_before(s, 0, last, last + 1, Some("note".into())));
+    // The trim record has moved the tail, so this one must leave the last event.
+    let stale = cluster.trim_before(TENANT, NAMESPACE, s, 0, last + 1, last + 1, None);
+    println!("a trim with a stale tail: {:?}", stale.await);
+    let trimmed = leader.read(TENANT, NAMESPACE, s, 0, last - 1, None, 1);
+    assert!(trimmed.await.is_err());
     let page = call!(leader.read(s, 0, last, None, 1));
     assert_eq!(page.records[0].payload, "kept");
-    assert_eq!(publish().await?, last + 1);
+    assert!(publish().await? >= last + 2);
     Ok(())
 }
 
-async fn watch_status(site: &Site) -> Result<()> {
+pub async fn watch_status(site: &Site) -> Result<()> {
     let (c, cluster) = (&site.cache[..], site.cluster().await?);
     let (key, seed) = (format!("{}/status", site.run), cluster.client().await);
     let leader = site.leader(&seed, c, ShardKind::Cache).await?;

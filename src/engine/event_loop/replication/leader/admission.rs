@@ -47,7 +47,9 @@ impl Need {
             Work::Append(..) | Work::Stream(StreamOp::Produce(_), _) if is_quorum => {
                 Some(Self::Open)
             }
-            Work::Read(ReadRequest::Bounds | ReadRequest::Range { .. }) => Some(Self::CommitOffset),
+            Work::Read(
+                ReadRequest::Bounds | ReadRequest::Range { .. } | ReadRequest::Value { .. },
+            ) => Some(Self::CommitOffset),
             // Cache writes and commits too: an earlier leader may still answer with the old value.
             Work::Append(..)
             | Work::Stream(..)
@@ -81,6 +83,7 @@ fn is_write(work: &Work) -> bool {
 /// Whether a full disk refuses it.
 fn takes_space(work: &Work) -> bool {
     match work {
+        Work::Stream(StreamOp::Trim(_), _) => false,
         Work::Append(..) | Work::Stream(..) => is_write(work),
         Work::Cache(op, _) => matches!(
             op.operation,
@@ -92,7 +95,7 @@ fn takes_space(work: &Work) -> bool {
 
 fn is_conditional_write(work: &Work) -> bool {
     match work {
-        Work::Stream(op, _) => matches!(op, StreamOp::Append { .. }),
+        Work::Stream(op, _) => matches!(op, StreamOp::Append { .. } | StreamOp::Trim(_)),
         Work::Cache(op, _) => op.condition().is_some(),
         _ => false,
     }

@@ -25,11 +25,14 @@ impl Leader {
             return;
         };
         let (shard, log, epoch) = (Arc::clone(&led.shard), led.main_log(), led.epoch);
+        if !cx.find_floor(log) {
+            return;
+        }
         let limits = cx.cluster_limits(&shard);
         // The same records take up to twice the bytes on another replica, and the limit is met there.
         let is_surplus = |limit| limit > 0 && cx.storage.bytes_from(log, start) >= limit / 2;
         match (
-            limits.bytes.is_some_and(is_surplus),
+            start <= cx.newest_floor(log) || limits.bytes.is_some_and(is_surplus),
             limits.age_us > Some(0),
         ) {
             (false, true) => {
