@@ -21,6 +21,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 PATIENCE_S = 120
 CONFIG = "/etc/felix-uring/broker.toml"
+FIRST_PUBLISH = "published 1 record to stream/t1/default/events\nhello\n"
 STAND_INS = {
     "cargo": """
         case "$*" in
@@ -68,10 +69,6 @@ def finish(process):
 
 def shell(script, host=()):
     return finish(start(script, host))
-
-
-def python(program):
-    return finish(subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE, text=True))
 
 
 def interrupt(process):
@@ -123,7 +120,7 @@ def setup_blocks():
 
 
 def leader():
-    """The number of the host that leads the shard to which the manual's program publishes."""
+    """The number of the host that leads the shard to which the manual publishes."""
     status = shell("felix-uring cluster status --shard stream/t1/default/events/0")
     return int(re.search(r"leader broker-(\d)", status)[1])
 
@@ -143,7 +140,7 @@ def run_setup():
     in_own_shell(init)
     on_each(hosts, enable)
     in_own_shell(create + token)
-    assert python(publish) == "0\nb'hello'\n"
+    assert shell(publish) == FIRST_PUBLISH
 
     frozen = leader()
     shell(freeze, hosts[frozen - 1])
@@ -151,7 +148,7 @@ def run_setup():
     while leader() == frozen:
         assert time.monotonic() < deadline, "no failover"
         time.sleep(0.5)
-    assert python(publish) == "1\nb'hello'\n"
+    assert shell(publish) == FIRST_PUBLISH + "hello\n"
     shell(thaw, hosts[frozen - 1])
     in_own_shell("felix-uring cluster status --wait")
 
@@ -164,7 +161,7 @@ def run_with_file():
     in_own_shell(certificates + settings + token + "sed -i s/127.0.0.1:5002/0.0.0.0:5002/ pki/*/broker.toml")
     hosts = install_hosts(install)
     on_each(hosts, enable_and_wait)
-    assert python(publish) == "0\nb'hello'\n"
+    assert shell(publish) == FIRST_PUBLISH
 
     on_each(hosts, etcd)
     used = "etcd://10.0.0.1:2379/felix-uring/prod"
@@ -183,19 +180,15 @@ def run_with_file():
         shell(f"sed -i 's|^catalog =.*|catalog = \"{os.environ['FELIX_CATALOG']}\"|' {CONFIG}; {enable}", host)
         shell(f"felix-uring status --ready --wait 10.0.0.{number}:5002")
     in_own_shell(finish_import + "felix-uring cluster status --wait")
-    assert python(publish) == "1\nb'hello'\n"
+    assert shell(publish) == FIRST_PUBLISH + "hello\n"
 
 
 def first_publish(commands, program):
     directory = os.path.abspath("first")
     cluster = start(commands.replace("/tmp/felix", directory))
-    printed = ""
-    while "ca_file" not in printed:
-        printed += next(cluster.stdout)
-    program = program.replace("/tmp/felix", directory)
-    program = program.replace("127.0.0.1:5000", re.search(r"Client\(\W*([\d.:]+)", printed)[1])
-    program = program.replace("…printed by cluster up…", re.search(r"eyJ[\w.-]+", printed)[0])
-    assert python(program) == "0\nb'and again'\n"
+    while "Ctrl-C" not in next(cluster.stdout):
+        pass
+    assert shell(program.replace("/tmp/felix", directory)) == FIRST_PUBLISH
     interrupt(cluster)
 
 

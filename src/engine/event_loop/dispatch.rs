@@ -145,6 +145,10 @@ impl<H: Host> EventLoop<H> {
                 let key = (shard, request.log());
                 caches.submit(cx, &key, admitted(request, room))
             }
+            Work::ListGroups(after) => {
+                let reply = self.groups.list(cx, caches, &shard, &after);
+                return cx.reply(ticket, reply);
+            }
             Work::GroupWrite(log, request) => {
                 caches.handle_request(cx, &(shard, log), admitted(request, usize::MAX))
             }

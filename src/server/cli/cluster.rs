@@ -1,7 +1,8 @@
 //! `cluster up`: a local cluster in one command.
 
 use std::io::Write;
-use std::path::PathBuf;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::Arc;
 use std::time::Duration;
@@ -124,7 +125,10 @@ pub(super) fn run(args: &ClusterArgs, out: &mut dyn Write) -> Result<Exit, Comma
     let token = cluster
         .token_with(perms, Duration::from_secs(args.token_hours * 3600))
         .map_err(cluster_error)?;
-    let report = cluster.report(&token);
+    let mut report = cluster.report(&token);
+    let env = write_env(&cluster, &token)
+        .map_err(|error| CommandError::failed(format!("{}/env: {error}", args.dir.display())))?;
+    report["env"] = env.into();
     if args.json {
         writeln!(out, "{report}").map_err(output_error)?;
     } else {
@@ -299,43 +303,64 @@ fn page(report: &Value) -> String {
         let form = "clients <client>  brokers <internal>  admin http://<admin>  pid <pid>";
         page += &format!("{:<10} {}\n", fill(node, "<node_id>"), fill(node, form));
     }
-    let first = fill(&report["nodes"][0], "<client>");
-    let form = format!(
-        "\nCA           <ca>\nsigning key  <signing_key>\ntenant       <tenant>\n\n\
-         A first publish (pip install felix-client==0.6.2):\n\n\
-         import felix\n\
-         token = \"<token>\"\n\
-         with felix.Client(\"{first}\", tenant_id=\"<tenant>\", token=token,\n\
-         {pad}server_name=\"localhost\", ca_file=\"<ca>\") as client:\n\
-         {pad}print(client.publish(\"<tenant>\", \"<namespace>\", \"<stream>\", b\"hello\"))\n\n\
-         Ctrl-C stops the cluster.\n",
-        pad = "    "
+    let program = std::env::current_exe().unwrap_or_else(|_| "felix-uring".into());
+    let (program, env) = (
+        quoted(&program.to_string_lossy()),
+        quoted(&fill(report, "<env>")),
     );
-    page + &fill(report, &form)
+    let stream = format!("stream/{TENANT}/{NAMESPACE}/{STREAM}");
+    page += &fill(report, "\nCA           <ca>\nsigning key  <signing_key>\ntenant       <tenant>\ntoken        <token>\n");
+    page + &format!(
+        "\nA first publish, from a second shell:\n\n\
+         . {env}\n\
+         echo hello | {program} publish {stream}\n\
+         {program} consume {stream}\n\n\
+         Ctrl-C stops the cluster.\n"
+    )
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use serde_json::json;
-
-    #[test]
-    fn the_page_is_python_that_names_everything() {
-        let report = json!({
-            "ca": "/c/ca.pem", "signing_key": "/c/k1.pem", "tenant": "t1", "token": "a.b.c",
-            "namespace": "default", "stream": "events",
-            "nodes": [{ "node_id": "node-1", "client": "127.0.0.1:5000",
-                        "internal": "127.0.0.1:5001", "admin": "127.0.0.1:5002", "pid": 7 }],
-        });
-        let page = page(&report);
-        for part in [
-            "pip install felix-client==0.6.2",
-            "felix.Client(\"127.0.0.1:5000\", tenant_id=\"t1\", token=token,\n    server_name",
-            "ca_file=\"/c/ca.pem\") as client:\n    print(",
-            "publish(\"t1\", \"default\", \"events\", b\"hello\")",
-            "admin http://127.0.0.1:5002  pid 7",
-        ] {
-            assert!(page.contains(part), "{part:?} not in:\n{page}");
-        }
+/// One word for a shell.
+fn quoted(text: &str) -> String {
+    match text
+        .chars()
+        .all(|c| c.is_ascii_alphanumeric() || "/.,:_-".contains(c))
+    {
+        true => text.to_owned(),
+        false => format!("'{}'", text.replace('\'', r"'\''")),
     }
+}
+
+/// Writes the variables of the commands and of felixctl, for a shell to source. Returns the file's path.
+fn write_env(cluster: &Cluster, token: &str) -> std::io::Result<String> {
+    let full = |path: &Path| std::path::absolute(path).map(|it| it.display().to_string());
+    let brokers = Vec::from_iter(
+        cluster
+            .nodes()
+            .iter()
+            .map(|it| it.client_addr().to_string()),
+    );
+    let variables = [
+        ("BROKERS", brokers.join(",")),
+        ("CA_FILE", full(cluster.ca())?),
+        ("SERVER_NAME", "localhost".into()),
+        ("AUTH_TENANT", TENANT.into()),
+        ("AUTH_TOKEN", token.into()),
+        (
+            "CATALOG",
+            cluster
+                .etcd()
+                .map_or(full(cluster.catalog())?, |it| it.url()),
+        ),
+    ];
+    let path = cluster.dir().join("env");
+    let mut file = std::fs::File::options()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(&path)?;
+    for (name, value) in variables {
+        writeln!(file, "export FELIX_{name}={}", quoted(&value))?;
+    }
+    full(&path)
 }

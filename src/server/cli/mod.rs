@@ -10,6 +10,7 @@ mod catalog;
 mod certs;
 mod check;
 mod cluster;
+mod data;
 mod exit;
 mod frame;
 mod generate;
@@ -64,6 +65,8 @@ enum Command {
     Serve(crate::config::ServeArgs),
     /// Run a local cluster, or manage a cluster on etcd
     Cluster(Box<cluster::ClusterArgs>),
+    #[command(flatten)]
+    Data(Box<data::Command>),
     /// Check a catalog, see what an edit would move, keep shards in place
     Catalog(catalog::CatalogArgs),
     /// Back up a running cluster, and restore streams and caches
@@ -140,6 +143,7 @@ fn dispatch(cli: &Cli) -> Result<Exit, CommandError> {
     let exit = match &cli.command {
         Command::Serve(args) => serve::run(args, &cli.log, &mut out),
         Command::Cluster(args) => cluster::run(args, &mut out),
+        Command::Data(command) => data::run(command, &mut out),
         Command::Catalog(args) => catalog::run(args, &mut out),
         Command::Backup(args) => backup::run(args, &mut out),
         Command::Token(args) => token::run(args, &mut out),

@@ -96,6 +96,13 @@ fn parse_tenant(text: &str) -> Result<String, String> {
     }
 }
 
+/// A token as it is pasted, or read from a file.
+pub(super) fn credential(text: &str) -> Result<crate::auth::Credential, String> {
+    let text = text.trim_start_matches('\u{feff}').trim();
+    not_empty(text.strip_prefix("Bearer ").unwrap_or(text))
+        .map(|it| crate::auth::Credential::new(&it))
+}
+
 fn not_empty(text: &str) -> Result<String, String> {
     match text.trim().is_empty() {
         true => Err("must not be empty".to_owned()),

@@ -12,6 +12,18 @@ use super::{crypto_provider, files};
 /// A shorter token could be guessed.
 const MIN_TOKEN_CHARS: usize = 16;
 
+/// Trusts the host's authorities, or those of `SSL_CERT_FILE` and `SSL_CERT_DIR`.
+pub(crate) fn system_client_config() -> Result<Arc<ClientConfig>, String> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    let builder = ClientConfig::builder_with_provider(crypto_provider())
+        .with_safe_default_protocol_versions()
+        .map_err(|error| error.to_string())?;
+    Ok(Arc::new(
+        builder.with_root_certificates(roots).with_no_client_auth(),
+    ))
+}
+
 /// The error names the file.
 pub fn client_config(ca_file: &Path) -> Result<Arc<ClientConfig>, String> {
     let read = || files::certificates(ca_file, &files::read(ca_file)?);

@@ -206,9 +206,11 @@ impl<H: Host> Stream<'_, H> {
                     .reserve_room(self.id.0, self.conn.usage.tenant, LIST_BYTES),
                 0,
             ),
-            Query::Publish { .. } | Query::Commit | Query::Trim | Query::Time(..) => {
-                (Room::default(), 0)
-            }
+            Query::Publish { .. }
+            | Query::Commit
+            | Query::Trim
+            | Query::Groups
+            | Query::Time(..) => (Room::default(), 0),
         };
         let waiter = Box::new(ClientQuery {
             origin: self.id,
@@ -263,6 +265,9 @@ impl Clients {
         let (origin, request_id, bytes) = (request.origin, request.request_id, request.bytes);
         if let Query::Trim = request.query {
             return self.respond(cx, origin, bytes, |it| it.answer_trim(request_id, reply));
+        }
+        if let Query::Groups = request.query {
+            return self.respond(cx, origin, bytes, |it| it.answer_groups(&request, reply));
         }
         let note = match &reply {
             Ok(Response::Read(Read::Trimmed { note, .. })) => note.clone(),

@@ -13,14 +13,17 @@ use super::stream::Stream;
 use super::Clients;
 use crate::auth::{Action, Resource};
 use crate::catalog::RouteTable;
-use crate::event_loop::context::{self, ClientGroup, Context, Failure, Room, Waiter, Work};
+use crate::event_loop::context::{
+    self, ClientGroup, ClientQuery, Context, Failure, Query, Reply, Response, Room, Waiter, Work,
+};
 use crate::event_loop::host::Host;
 use crate::limits::{MAX_GROUP_MEMBER_BYTES, MAX_GROUP_NAME_BYTES, USUAL_ANSWER_BYTES};
 use crate::proto::client_code::invalid;
 use crate::proto::client_session::Requested;
 use crate::proto::group::{Delivered, GroupOp, GroupRefusal, GroupReply, Member, Poll, SeekTo};
+use crate::wire::client::later::{self, GroupList, GroupPage};
 use crate::wire::client::messages::{
-    CacheOk, GroupDeadLetterList, GroupDeleted, GroupExtended, GroupInfo, GroupPosition,
+    CacheOk, Extension, GroupDeadLetterList, GroupDeleted, GroupExtended, GroupInfo, GroupPosition,
     GroupRecord, GroupRecords, StartAt,
 };
 use crate::wire::client::{Answer, Blob, Features, Refusal, Request};
@@ -171,6 +174,58 @@ impl<H: Host> Stream<'_, H> {
             taken_at: self.cx.now,
         }));
         Ok(())
+    }
+
+    pub(super) fn list_groups(
+        &mut self,
+        routes: &RouteTable,
+        identity: &Identity,
+        request: Extension,
+    ) -> Result<(), Refusal> {
+        let m: GroupList = later::unwrap(request).map_err(invalid)?;
+        identity.authorize(
+            Action::GroupConsume,
+            Resource::stream(&m.tenant_id, &m.namespace, &m.stream),
+        )?;
+        let shard = shard_at(
+            found(routes.stream(&m.tenant_id, &m.namespace, &m.stream))?,
+            m.shard,
+        )?;
+        if m.after.len() > MAX_GROUP_NAME_BYTES {
+            return Err(invalid("after is longer than any group's name"));
+        }
+        if !self.redirect(Requested::OneShotAtLeader, shard) {
+            self.ask(
+                shard,
+                m.request_id,
+                Work::ListGroups(m.after),
+                Query::Groups,
+            );
+        }
+        Ok(())
+    }
+
+    pub(super) fn answer_groups(&mut self, request: &ClientQuery, reply: Reply) {
+        let Ok(Response::Groups(mut groups, next)) = reply else {
+            let failure = reply.err().unwrap_or(Failure::StorageFailed);
+            return self.refuse(Requested::OneShotAtLeader, failure.to_client(false));
+        };
+        let [tenant, namespace, stream] = request.shard.names();
+        let who = self.state.identity.as_ref();
+        groups.retain(|it| {
+            let resource = Resource::Group {
+                tenant,
+                namespace,
+                stream,
+                group: &it.group,
+            };
+            who.is_some_and(|who| who.grant.allows(Action::GroupConsume, &resource))
+        });
+        self.answer_later(&GroupPage {
+            groups,
+            next,
+            request_id: request.request_id,
+        });
     }
 
     pub(super) fn send_group(&mut self, taken: Box<ClientGroup>) {

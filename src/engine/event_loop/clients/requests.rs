@@ -15,11 +15,12 @@ use crate::proto::convert::PeerReply;
 use crate::proto::forward::ForwardOp;
 use crate::proto::outcome::{IndeterminateCause, Outcome, Target, UnknownCause};
 use crate::proto::ownership::{route_local, Load, LocalRoute, RouteRefusal};
+use crate::wire::client::later::GroupList;
 use crate::wire::client::messages::{
     BrokerAddress, CacheShardsView, OwnedKind, ProducerInitOk, RoutingMode, ShardOwnerView,
     ShardOwnersView, StreamShardsView, TopologyView,
 };
-use crate::wire::client::{ErrorCode, Refusal, Request, ShardOwner};
+use crate::wire::client::{ErrorCode, Message, Refusal, Request, ShardOwner};
 use crate::wire::routing::Routing;
 
 impl<H: Host> Stream<'_, H> {
@@ -90,6 +91,9 @@ impl<H: Host> Stream<'_, H> {
                     request_id,
                     producer_id,
                 });
+            }
+            Request::Extension(m) if m.name == GroupList::TYPE => {
+                self.list_groups(routes, identity, m)?
             }
             Request::Extension(m) => self.trim(routes, identity, m)?,
             Request::ShardInspect(m) => self.inspect_shard(routes, identity, &m)?,

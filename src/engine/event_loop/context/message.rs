@@ -18,6 +18,7 @@ use crate::proto::outcome::Appended;
 use crate::proto::replication::{ReplicateAnswer, ReplicateBody};
 use crate::proto::stream::{Produced, Sequenced, StateAt};
 use crate::transport::{EndpointId, StrayDatagram};
+use crate::wire::client::later::ListedGroup;
 use crate::wire::client::messages::{
     InspectedSubscription, ShardInspection, SubscriptionCursor, SubscriptionFilter,
 };
@@ -110,6 +111,8 @@ pub enum Work {
         /// Bytes that its answer has room for.
         room: usize,
     },
+    /// The shard's consumer groups whose names sort after this one.
+    ListGroups(String),
     /// A consumer group's write to one of its two logs.
     GroupWrite(CacheLog, CacheRequest),
     /// A leader's request to this broker's replica.
@@ -142,6 +145,7 @@ impl Work {
             | Self::Watch(_)
             | Self::Inspect(_)
             | Self::Group { .. }
+            | Self::ListGroups(_)
             | Self::Replicate { .. }
             | Self::Fence
             | Self::Backup(_)
@@ -280,6 +284,8 @@ pub enum Response {
     Read(Read),
     Cache(CacheReply),
     Group(Result<GroupReply, GroupRefusal>),
+    /// With the name after which more follow.
+    Groups(Vec<ListedGroup>, Option<String>),
     Replicated(ReplicateAnswer),
     Stream(StreamReply),
     Inspected(Inspection),

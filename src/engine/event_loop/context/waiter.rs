@@ -156,6 +156,7 @@ pub(crate) enum Query {
     },
     Commit,
     Trim,
+    Groups,
     /// The key, and then where its value is.
     State(Arc<str>, Option<StateAt>),
     Read(Page),

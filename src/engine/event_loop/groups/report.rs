@@ -1,18 +1,20 @@
 //! The lag of every consumer group, also of those whose consumers have gone.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use storage_uring::LogKind;
 
 use super::{Caches, Groups, Host, Leading, Storage};
-use crate::event_loop::context::log_name;
+use crate::event_loop::context::{log_name, Failure, Reply, Response};
 use crate::ids::{ShardId, ShardKind};
 use crate::proto::cache::CacheLog;
 use crate::proto::group::entry::of_position_value;
 use crate::shared::lag::{CoreLag, GroupLag};
+use crate::wire::client::later::ListedGroup;
 
+/// Groups in one answer to a client, which then needs no reserved room.
+const PAGE_GROUPS: usize = 100;
 /// Logs of positions that one listing starts to read.
 const MAX_LOADS: usize = 256;
 
@@ -82,19 +84,67 @@ impl Groups {
                 lag.shards_loading += 1;
                 continue;
             }
-            let running = self.shards.get(shard).into_iter().flat_map(BTreeMap::keys);
-            let stored = caches.index(&key).and_then(|index| index.values());
-            let new = running.filter(|group| stored.is_none_or(|it| !it.contains(group)));
-            let stored = stored.into_iter().flat_map(|index| index.iter());
-            for (group, value) in stored.chain(new.map(|group| (&**group, None))) {
-                let offset = value.and_then(|value| Some(of_position_value(value).ok()?.0));
-                each(
-                    shard,
-                    group,
-                    offset,
-                    end.saturating_sub(offset.unwrap_or(0).max(base)),
-                );
+            for (group, offset) in self.positions(caches, shard) {
+                each(shard, group, offset, lag_of(offset, base, end));
             }
         }
     }
+
+    /// The shard's groups that have a stored position or a member. Any request loads a machine, also for a name that
+    /// is no group.
+    fn positions<'a>(
+        &'a self,
+        caches: &'a Caches,
+        shard: &Arc<ShardId>,
+    ) -> impl Iterator<Item = (&'a str, Option<u64>)> {
+        let stored = caches
+            .index(&(Arc::clone(shard), CacheLog::Cursors))
+            .and_then(|index| index.values());
+        let running = self.shards.get(shard).into_iter().flatten();
+        let new = running.filter(move |(group, it)| {
+            it.machine.has_members() && stored.is_none_or(|it| !it.contains(group))
+        });
+        let stored = stored.into_iter().flat_map(|index| index.iter());
+        stored
+            .map(|(group, value)| {
+                (
+                    group,
+                    value.and_then(|it| Some(of_position_value(it).ok()?.0)),
+                )
+            })
+            .chain(new.map(|(group, _)| (&**group, None)))
+    }
+
+    /// The first groups of a shard whose names sort after `after`.
+    pub(crate) fn list(
+        &self,
+        cx: &mut Leading<impl Host>,
+        caches: &mut Caches,
+        shard: &Arc<ShardId>,
+        after: &str,
+    ) -> Reply {
+        cx.open_generation(shard).ok_or(Failure::Moved)?;
+        let log = cx.main_log(shard)?;
+        if !cx.find_floor(log) || !caches.load(cx, &(Arc::clone(shard), CacheLog::Cursors))? {
+            return Err(Failure::NotReady);
+        }
+        let mut page = Vec::from_iter(self.positions(caches, shard).filter(|it| it.0 > after));
+        let next = (page.len() > PAGE_GROUPS)
+            .then(|| page.select_nth_unstable(PAGE_GROUPS - 1).1 .0.to_owned());
+        page.truncate(PAGE_GROUPS);
+        page.sort_unstable();
+        let (base, end) = (cx.oldest(log), cx.readable(log).end());
+        let listed = |(group, offset): (&str, _)| ListedGroup {
+            group: group.to_owned(),
+            lag: lag_of(offset, base, end),
+        };
+        Ok(Response::Groups(
+            page.into_iter().map(listed).collect(),
+            next,
+        ))
+    }
+}
+
+fn lag_of(position: Option<u64>, base: u64, end: u64) -> u64 {
+    end.saturating_sub(position.unwrap_or(0).max(base))
 }

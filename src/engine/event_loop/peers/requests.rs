@@ -418,6 +418,7 @@ impl<H: Host> PeerStream<'_, H> {
             Ok(
                 Response::Read(_)
                 | Response::Group(_)
+                | Response::Groups(..)
                 | Response::Stream(_)
                 | Response::Inspected(_),
             ) => self.cx.metrics.internal_faults.inc(),

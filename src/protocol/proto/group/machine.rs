@@ -283,6 +283,11 @@ impl Group {
         }
     }
 
+    /// Whether anybody has polled since the group was loaded or deleted.
+    pub fn has_members(&self) -> bool {
+        self.has_members
+    }
+
     pub(super) fn unsettled(&self) -> usize {
         self.open.len() + self.redriven.len()
     }

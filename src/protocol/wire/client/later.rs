@@ -2,6 +2,7 @@
 //! grow: these requests reach the broker as an [`Extension`], and the answers are encoded by themselves.
 
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 use super::blob::Blob;
 use super::messages::{message, CursorErrorReason, Extension, Message, Request};
@@ -42,9 +43,35 @@ message! {
     }
 }
 
+message! {
+    /// The body of the extension of this name: asks for a shard's consumer groups whose names sort after `after`.
+    scoped "felix-uring.group_list" GroupList {
+        stream: String,
+        shard: u32,
+        after~: String,
+        request_id: u64,
+    }
+}
+
+message! {
+    /// Some groups in order, and the `after` for the next ones.
+    "felix-uring.groups" GroupPage {
+        groups: Vec<ListedGroup>,
+        next?: String,
+        request_id: u64,
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListedGroup {
+    pub group: String,
+    /// The readable offsets from its position on.
+    pub lag: u64,
+}
+
 /// Whether the broker serves the extension of this name. Only a shard's leader does.
 pub fn is_served(name: &str) -> bool {
-    [TrimBefore::TYPE, TRIM].contains(&name)
+    [TrimBefore::TYPE, TRIM, GroupList::TYPE].contains(&name)
 }
 
 /// `message` as the body of the extension `name`.

@@ -55,6 +55,7 @@ impl Need {
             | Work::Stream(..)
             | Work::Cache(..)
             | Work::Group { .. }
+            | Work::ListGroups(_)
             | Work::Read(ReadRequest::Latest) => Some(Self::Lease),
             Work::Backup(it) if it.op == BackupOp::Bounds => Some(Self::Lease),
             Work::GroupWrite(..) => Some(Self::Writable),

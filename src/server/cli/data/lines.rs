@@ -1,0 +1,181 @@
+//! Cuts the input of `publish` into records, and sorts them into a batch for each shard.
+
+use std::collections::BTreeMap;
+use std::io::{BufRead, ErrorKind, Read};
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use crate::limits::MAX_RECORD_BYTES;
+use crate::wire::internal::Payloads;
+use crate::wire::routing::{shard_for_key, Routing};
+
+/// The most that one read takes, and so about the size of a batch.
+pub(super) const READ_BYTES: usize = 256 << 10;
+const MAX_LINES: usize = 4096;
+const MAX_KEY_BYTES: usize = u16::MAX as usize;
+
+pub(super) enum Keys {
+    Fixed(Option<Vec<u8>>),
+    /// Each line up to this delimiter.
+    Before(Vec<u8>),
+}
+
+pub(super) struct Batch {
+    pub shard: u32,
+    /// That of its first record. Keys are not stored, so it routes the others too.
+    pub key: Option<Bytes>,
+    pub payloads: Payloads,
+    /// The numbers of its lines, from 1.
+    pub lines: Vec<Range<u64>>,
+}
+
+pub(super) struct Splitter {
+    pub keys: Keys,
+    pub shards: u32,
+    pub routing: Routing,
+    pub lines_done: u64,
+}
+
+/// Adds ascending line numbers to a list of ranges.
+pub(super) fn add_lines(ranges: &mut Vec<Range<u64>>, more: Range<u64>) {
+    match ranges.last_mut().filter(|last| last.end == more.start) {
+        Some(last) => last.end = more.end,
+        None => ranges.push(more),
+    }
+}
+
+/// All of `input`, if that fits a record.
+pub(super) fn read_whole(input: impl Read) -> Result<Vec<u8>, String> {
+    let mut record = Vec::new();
+    match input
+        .take(u64::from(MAX_RECORD_BYTES) + 1)
+        .read_to_end(&mut record)
+    {
+        Ok(bytes) if bytes <= MAX_RECORD_BYTES as usize => Ok(record),
+        Ok(_) => Err(format!(
+            "is longer than the {MAX_RECORD_BYTES} bytes of a record"
+        )),
+        Err(error) => Err(format!("cannot be read: {error}")),
+    }
+}
+
+impl Splitter {
+    /// The batches of the next lines, without waiting for more than one; none at the end of the input.
+    pub(super) fn read(&mut self, input: &mut impl BufRead) -> Result<Vec<Batch>, String> {
+        let number = self.lines_done + 1;
+        let unreadable = |error| format!("line {number} cannot be read: {error}");
+        let mut first = Vec::new();
+        let buffer = loop {
+            let buffer = match input.fill_buf() {
+                Err(error) if error.kind() == ErrorKind::Interrupted => continue,
+                buffer => buffer.map_err(unreadable)?,
+            };
+            let end = memchr::memchr(b'\n', buffer);
+            let taken = end.unwrap_or(buffer.len());
+            first.extend_from_slice(&buffer[..taken]);
+            if first.len() > MAX_RECORD_BYTES as usize {
+                return Err(format!(
+                    "line {number} is longer than the {MAX_RECORD_BYTES} bytes of a record"
+                ));
+            }
+            match end {
+                Some(_) => break buffer,
+                None if taken > 0 => input.consume(taken),
+                None if first.is_empty() => return Ok(Vec::new()),
+                None => return self.sort(&[&first]),
+            }
+        };
+        let (mut lines, mut start) = (Vec::new(), 0);
+        for end in memchr::memchr_iter(b'\n', buffer).take(MAX_LINES) {
+            let line = if start == 0 {
+                &first
+            } else {
+                &buffer[start..end]
+            };
+            // A line that may be refused comes first in its read, so that all before it are published.
+            if start > 0 && line.len() > MAX_KEY_BYTES {
+                break;
+            }
+            lines.push(line);
+            start = end + 1;
+        }
+        let batches = self.sort(&lines);
+        input.consume(start);
+        batches
+    }
+
+    fn key_of<'a>(&'a self, line: &'a [u8]) -> Option<&'a [u8]> {
+        match &self.keys {
+            Keys::Fixed(key) => key.as_deref(),
+            Keys::Before(delimiter) => Some(
+                match line.windows(delimiter.len()).position(|it| it == delimiter) {
+                    Some(end) => &line[..end],
+                    None => line.strip_suffix(b"\r").unwrap_or(line),
+                },
+            ),
+        }
+    }
+
+    pub(super) fn sort(&mut self, records: &[&[u8]]) -> Result<Vec<Batch>, String> {
+        let mut by_shard = BTreeMap::new();
+        for (number, &record) in (self.lines_done + 1..).zip(records) {
+            let key = self.key_of(record);
+            if key.is_some_and(|it| it.len() > MAX_KEY_BYTES) {
+                return Err(format!(
+                    "the key of line {number} is longer than {MAX_KEY_BYTES} bytes"
+                ));
+            }
+            let shard = shard_for_key(key, self.shards, self.routing);
+            let (_, records, lines) =
+                by_shard
+                    .entry(shard)
+                    .or_insert((key, Vec::new(), Vec::new()));
+            records.push(record);
+            add_lines(lines, number..number + 1);
+        }
+        let mut batches = Vec::new();
+        for (shard, (key, records, lines)) in by_shard {
+            let payloads =
+                Payloads::from_slices(records.iter().copied()).map_err(|it| it.to_string())?;
+            batches.push(Batch {
+                shard,
+                key: key.map(Bytes::copy_from_slice),
+                payloads,
+                lines,
+            });
+        }
+        self.lines_done += records.len() as u64;
+        Ok(batches)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn every_line_keeps_its_number_and_shard_however_reads_cut_it(text in "[ab,\r\n]{0,60}", capacity in 1..20usize) {
+            let (shards, routing) = (3, Routing::Modulo);
+            let mut splitter = Splitter { keys: Keys::Before(b",".into()), shards, routing, lines_done: 0 };
+            let mut input = std::io::BufReader::with_capacity(capacity, text.as_bytes());
+            let mut found = Vec::new();
+            while let batches @ [_, ..] = &splitter.read(&mut input).unwrap()[..] {
+                for batch in batches {
+                    let shard = shard_for_key(batch.key.as_deref(), shards, routing);
+                    let lines = batch.lines.iter().cloned().flatten().zip(batch.payloads.iter());
+                    found.extend(lines.map(|(number, line)| (number, shard, line.to_vec())));
+                }
+            }
+            found.sort();
+            let expected = (1..).zip(text.split_terminator('\n')).map(|(number, line)| {
+                let key = line.strip_suffix('\r').unwrap_or(line).split(',').next();
+                (number, shard_for_key(key.map(str::as_bytes), shards, routing), line.into())
+            });
+            prop_assert_eq!(found, Vec::from_iter(expected));
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! The commands that read and write records as any client does: with a token, over the client port.
+
+mod cache;
+mod client;
+mod connection;
+mod consume;
+mod group;
+mod lines;
+mod position;
+mod print;
+mod publish;
+mod target;
+mod trim;
+
+use std::io::Write;
+
+use clap::Subcommand;
+
+use super::exit::{CommandError, Exit};
+use crate::catalog::engine::key::Name;
+use crate::ids::ShardKind;
+
+type Result<T> = std::result::Result<T, CommandError>;
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Command {
+    /// Publish the lines of standard input, or a file
+    #[command(after_help = publish::HELP)]
+    Publish(publish::Publish),
+    /// Print the records of a stream
+    #[command(after_help = consume::HELP)]
+    Consume(consume::Consume),
+    /// List, describe, move and delete consumer groups
+    #[command(subcommand, after_help = group::HELP)]
+    Group(group::Group),
+    /// Read and write the keys of a cache
+    #[command(subcommand, after_help = cache::HELP)]
+    Cache(cache::Cache),
+    /// Delete the oldest records of a stream, or all
+    #[command(after_help = trim::HELP)]
+    Trim(trim::Trim),
+}
+
+pub(super) fn run(command: &Command, out: &mut dyn Write) -> Result<Exit> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(CommandError::failed)?;
+    let handle = runtime.handle().clone();
+    // QUIC has a thread of its own, so that connections stay alive while a pager or a prompt blocks this one.
+    let thread = std::thread::Builder::new().name("quic".into());
+    thread
+        .spawn(move || runtime.block_on(std::future::pending::<()>()))
+        .map_err(CommandError::failed)?;
+    handle.block_on(async {
+        match command {
+            Command::Publish(args) => args.run(out).await,
+            Command::Consume(args) => args.run(out).await,
+            Command::Group(args) => args.run(out).await,
+            Command::Cache(args) => args.run(out).await,
+            Command::Trim(args) => args.run(out).await,
+        }
+    })?;
+    Ok(Exit::Done)
+}
+
+fn name_of(kind: ShardKind, text: &str) -> std::result::Result<Name, String> {
+    let name = Name::parse(text).filter(|it| it.kind == kind);
+    name.ok_or_else(|| format!("write {}/TENANT/NAMESPACE/NAME", kind.word()))
+}
+
+fn stream_name(text: &str) -> std::result::Result<Name, String> {
+    name_of(ShardKind::Stream, text)
+}

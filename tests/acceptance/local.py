@@ -1,0 +1,65 @@
+"""A cluster from `felix-uring cluster up`, and a shell that has sourced its variables."""
+
+import contextlib
+import json
+import os
+import subprocess
+import tempfile
+import time
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+PATIENCE_S = 300
+
+
+def until(holds, what):
+    deadline = time.monotonic() + PATIENCE_S
+    while not holds():
+        assert time.monotonic() < deadline, f"timed out: {what}"
+        time.sleep(0.1)
+
+
+class Local:
+    def __init__(self, programs, work):
+        self.work = Path(work)
+        self.env = {name: value for name, value in os.environ.items() if not name.startswith("FELIX_")}
+        self.env["PATH"] = f"{Path(programs).resolve()}:{self.env['PATH']}"
+        self.children = []
+
+    def up(self, flags):
+        command = ["felix-uring", "cluster", "up", "--dir", "it's here", "--json", *flags.split()]
+        self.process = subprocess.Popen(command, cwd=self.work, env=self.env, stdout=subprocess.PIPE)
+        self.children.append(self.process)
+        self.facts = json.loads(self.process.stdout.readline())
+
+    def start(self, script, **pipes):
+        command = ["bash", "-eo", "pipefail", "-c", f'. "$0"; {script}', self.facts["env"]]
+        pipes = dict.fromkeys(["stdin", "stdout", "stderr"], subprocess.PIPE) | pipes
+        self.children.append(subprocess.Popen(command, cwd=self.work, env=self.env, **pipes))
+        return self.children[-1]
+
+    def run(self, script, given=b"", status=0, says=""):
+        """Returns standard output. Standard error must contain `says`."""
+        process = self.start(script)
+        printed, errors = process.communicate(given, timeout=PATIENCE_S)
+        assert process.returncode == status and says in errors.decode(), (script, process.returncode, printed, errors)
+        return printed
+
+    def client(self, node=0, token=None, tenant="t1"):
+        import felix
+
+        address, token = self.facts["nodes"][node]["client"], token or self.facts["token"]
+        return felix.Client(address, tenant_id=tenant, token=token, server_name="localhost", ca_file=self.facts["ca"])
+
+
+@contextlib.contextmanager
+def local(programs):
+    # Not /tmp, which may be in memory.
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as work:
+        site = Local(programs, work)
+        try:
+            yield site
+        finally:
+            for child in reversed(site.children):
+                child.terminate()
+                child.wait(PATIENCE_S)
