@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use crate::ids::{Namespace, ShardId, ShardKind, StreamName, TenantId};
+use crate::ids::{Generation, Namespace, ShardId, ShardKind, StreamName, TenantId};
 use crate::limits::{MAX_RETENTION_AGE_S, MAX_RETENTION_BYTES};
 use crate::wire::routing::Routing;
 
 use super::fault::Faults;
-use super::model::{Consistency, ShardedSpec, StreamRetention};
+use super::model::{Assignment, Consistency, ShardedSpec, StreamRetention};
 use super::names::plain;
 use super::section::{Located, Section};
 
@@ -24,6 +24,20 @@ pub(super) struct Declared {
     pub spec: ShardedSpec,
     pub shards: u32,
     pub generation: Option<u64>,
+}
+
+impl Declared {
+    /// With an assignment to no node for each shard.
+    pub(super) fn unplaced(self) -> ShardedSpec {
+        let nowhere = Assignment {
+            replicas: [].into(),
+            generation: Generation(0),
+        };
+        ShardedSpec {
+            assignments: vec![nowhere; self.shards as usize].into(),
+            ..self.spec
+        }
+    }
 }
 
 /// The name of a shard's stream or cache for error messages, such as `stream t1/default/events`.

@@ -31,6 +31,22 @@ pub fn parse_catalog(
     text: &str,
     read: &mut dyn FnMut(&Path) -> std::io::Result<String>,
 ) -> Result<Catalog, CatalogErrors> {
+    parse_for(Purpose::Serving, path, text, read)
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Purpose {
+    Serving,
+    /// Tenants, streams and caches for a cluster on etcd, which has its own nodes and placement.
+    Declaring,
+}
+
+pub(super) fn parse_for(
+    purpose: Purpose,
+    path: &Path,
+    text: &str,
+    read: &mut dyn FnMut(&Path) -> std::io::Result<String>,
+) -> Result<Catalog, CatalogErrors> {
     let mut faults = Faults::new(path, "");
     let document = Document::split(text, &mut faults);
     let mut catalog = None;
@@ -38,7 +54,7 @@ pub fn parse_catalog(
         faults.within(&document.rest, 0, |faults| {
             if let Some(table) = parse(&document.rest, faults) {
                 let mut root = Section::new("the catalog", 1, &table);
-                catalog = Some(read_root(&document, &mut root, path, faults, read));
+                catalog = Some(read_root(purpose, &document, &mut root, path, faults, read));
                 root.finish(faults);
             }
         });
@@ -49,6 +65,7 @@ pub fn parse_catalog(
 }
 
 fn read_root(
+    purpose: Purpose,
     document: &Document,
     root: &mut Section,
     path: &Path,
@@ -66,7 +83,7 @@ fn read_root(
             "give the cluster a name of its own",
         );
     }
-    let (nodes, node_index) = read_nodes(root, faults);
+    let (nodes, node_index) = read_nodes(purpose, root, faults);
     let mut policies = NameMap::default();
     let (tenants, tenant_index) = read_tenants(root, path, faults, read, &mut policies);
     let mut declared: Vec<Declared> = Vec::new();
@@ -109,6 +126,8 @@ fn read_root(
             format!("use at most {MAX_SHARDS_IN_ALL}"),
         );
         Vec::new()
+    } else if purpose == Purpose::Declaring {
+        declared.into_iter().map(Declared::unplaced).collect()
     } else if faults.is_empty() {
         place(declared, &nodes, &by_hand, default_generation)
     } else {
@@ -149,6 +168,7 @@ fn address(faults: &mut Faults, text: Option<Located<&str>>) -> Option<Located<H
 }
 
 fn read_nodes(
+    purpose: Purpose,
     root: &mut Section,
     faults: &mut Faults,
 ) -> (Vec<NodeInfo>, HashMap<NodeId, NodeIdx>) {
@@ -156,7 +176,7 @@ fn read_nodes(
     let mut index = HashMap::new();
     let mut addresses: HashMap<HostPort, u32> = HashMap::new();
     let sections = root.tables(faults, "node", "[[node]]");
-    if sections.is_empty() {
+    if sections.is_empty() && purpose == Purpose::Serving {
         faults.whole("there is no [[node]]", "add one for every broker");
     }
     if sections.len() > MAX_NODES {

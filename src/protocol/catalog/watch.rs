@@ -37,13 +37,18 @@ struct Content {
     key_sets: Vec<(PathBuf, Option<String>)>,
 }
 
-fn read_text(path: &Path) -> io::Result<String> {
+pub(super) fn read_text(path: &Path) -> io::Result<String> {
     let size = std::fs::metadata(path)?.len();
     if size > MAX_FILE_BYTES {
         let why = format!("{size} bytes are more than {MAX_FILE_BYTES}, the limit");
         return Err(io::Error::new(io::ErrorKind::InvalidData, why));
     }
-    std::fs::read_to_string(path)
+    String::from_utf8(std::fs::read(path)?).map_err(|_| {
+        io::Error::new(
+            io::ErrorKind::InvalidData,
+            "it is not valid UTF-8; save it with that encoding",
+        )
+    })
 }
 
 fn unreadable(path: &Path, error: &io::Error) -> CatalogErrors {

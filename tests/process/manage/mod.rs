@@ -1,5 +1,6 @@
 //! The `cluster` commands, against real brokers and a real etcd.
 
+mod apply;
 mod checks;
 mod drills;
 mod migration;

@@ -1,13 +1,18 @@
 //! Imports a catalog file as keys in etcd.
 
+use std::collections::BTreeMap;
+use std::path::Path;
+
 use base64::prelude::{Engine, BASE64_URL_SAFE_NO_PAD};
 
 use super::key::{Key, Name};
 use super::shard::{Replica, ShardState};
 use super::store::Step;
 use super::values::{Node, PublicKey, Spec, TenantKeys, Unknown};
-use crate::catalog::{Catalog, NodeIdx, TenantKey};
-use crate::ids::Generation;
+use crate::catalog::parse::{parse_for, Purpose};
+use crate::catalog::watch::read_text;
+use crate::catalog::{Catalog, NodeIdx, ShardedSpec, Tenant, TenantKey};
+use crate::ids::{Generation, TenantId};
 
 pub fn tenant_keys(keys: &[TenantKey]) -> Vec<PublicKey> {
     let public = |key: &TenantKey| PublicKey {
@@ -38,15 +43,7 @@ pub fn steps_with_slots(catalog: &Catalog, slots: &[Vec<u32>]) -> Vec<Step> {
         steps.push(Step::put(&Key::Node(info.node_id.clone()), 0, &node));
     }
     for tenant in catalog.tenants() {
-        let policy = catalog.policy(tenant.id.as_str());
-        let keys = TenantKeys {
-            keys: tenant_keys(&tenant.keys),
-            quotas: policy.quotas,
-            suspended: policy.is_suspended,
-            operator: policy.is_operator,
-            revoked: policy.revoked.clone(),
-            unknown: Unknown::new(),
-        };
+        let keys = tenant_of(catalog, tenant);
         steps.push(Step::put(&Key::Tenant(tenant.id.clone()), 0, &keys));
     }
     for (at, declared) in catalog.sharded().iter().enumerate() {
@@ -66,18 +63,7 @@ pub fn steps_with_slots(catalog: &Catalog, slots: &[Vec<u32>]) -> Vec<Step> {
             }
             steps.push(Step::put(&Key::Shard(declared.shard_id(shard)), 0, &state));
         }
-        let spec = Spec {
-            shards: declared.shards(),
-            replicas: declared.replicas,
-            routing: declared.routing,
-            consistency: declared.consistency,
-            retention_bytes: declared.retention.bytes,
-            retention_age_s: declared.retention.age.map(|age| age.as_secs()),
-            all_in_sync: false,
-            first_generation: Generation(0),
-            first_offset: 0,
-            unknown: Unknown::new(),
-        };
+        let spec = spec_of(declared);
         steps.push(Step::put(
             &Key::Spec(Name::of(&declared.shard_id(0))),
             0,
@@ -85,4 +71,65 @@ pub fn steps_with_slots(catalog: &Catalog, slots: &[Vec<u32>]) -> Vec<Step> {
         ));
     }
     steps
+}
+
+fn tenant_of(catalog: &Catalog, tenant: &Tenant) -> TenantKeys {
+    let policy = catalog.policy(tenant.id.as_str());
+    TenantKeys {
+        keys: tenant_keys(&tenant.keys),
+        quotas: policy.quotas,
+        suspended: policy.is_suspended,
+        operator: policy.is_operator,
+        revoked: policy.revoked.clone(),
+        unknown: Unknown::new(),
+    }
+}
+
+fn spec_of(declared: &ShardedSpec) -> Spec {
+    Spec {
+        shards: declared.shards(),
+        replicas: declared.replicas,
+        routing: declared.routing,
+        consistency: declared.consistency,
+        retention_bytes: declared.retention.bytes,
+        retention_age_s: declared.retention.age.map(|age| age.as_secs()),
+        all_in_sync: false,
+        first_generation: Generation(0),
+        first_offset: 0,
+        unknown: Unknown::new(),
+    }
+}
+
+/// What a file in the catalog's syntax declares, apart from nodes and placement.
+pub struct Declarations {
+    pub cluster: Option<String>,
+    pub tenants: BTreeMap<TenantId, TenantKeys>,
+    pub specs: BTreeMap<Name, Spec>,
+    pub warnings: Vec<String>,
+}
+
+impl Declarations {
+    /// The error names the file, and every mistake in it.
+    pub fn load(path: &Path) -> Result<Self, String> {
+        let text = read_text(path)
+            .map_err(|error| format!("{} cannot be read: {error}", path.display()))?;
+        let catalog = parse_for(Purpose::Declaring, path, &text, &mut read_text)
+            .map_err(|it| it.to_string())?;
+        let ignored = "[[node]] and [[assignment]] are ignored: brokers join by themselves, and the planner places shards";
+        let ignored = (!catalog.nodes().is_empty()).then(|| ignored.to_owned());
+        Ok(Self {
+            cluster: catalog.cluster().map(str::to_owned),
+            tenants: catalog
+                .tenants()
+                .iter()
+                .map(|it| (it.id.clone(), tenant_of(&catalog, it)))
+                .collect(),
+            specs: catalog
+                .sharded()
+                .iter()
+                .map(|it| (Name::of(&it.shard_id(0)), spec_of(it)))
+                .collect(),
+            warnings: catalog.name_warnings().chain(ignored).collect(),
+        })
+    }
 }

@@ -1,28 +1,23 @@
 //! `init`, `create` and `set`: what the cluster consists of.
 
-use std::cell::OnceCell;
-use std::collections::BTreeMap;
 use std::io::Write;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{value_parser, Args};
 
-use super::moves::{aim, is_moving};
 use super::nesting::refuse_nested;
-use super::removal;
 use super::restore::refuse_restoring;
 use super::session::{expect_state, seconds, size_up_to, Consent, Plan};
+use super::sharded::{change, create, pending, Outdated};
 use super::tenant::TenantSettings;
 use super::Result;
 use crate::catalog::engine::key::{Key, Name};
-use crate::catalog::engine::shard::Goal;
 use crate::catalog::engine::store::Step;
 use crate::catalog::engine::values::{Cluster, ClusterState, Id, Spec, Unknown, MAX_SHARDS};
 use crate::catalog::engine::view::View;
 use crate::catalog::{self, Consistency};
-use crate::cli::catalog::risk;
 use crate::cli::exit::CommandError;
-use crate::ids::{Generation, ShardId, ShardKind, TenantId};
+use crate::ids::{Generation, ShardKind, TenantId};
 use crate::limits::MAX_RETENTION_BYTES;
 use crate::units::parse_size;
 use crate::wire::routing::Routing;
@@ -180,32 +175,8 @@ impl Declaration {
         let Subject::Sharded(name) = &self.name else {
             return 0;
         };
-        if view.fence(name).is_some() {
-            return removal::pending(view, |it| it == name);
-        }
-        view.specs.get(name).map_or(0, |spec| {
-            let ready = view.shards_of(name).filter(|(_, state)| {
-                !is_moving(state) && state.replicas.len() >= spec.replicas.into()
-            });
-            (spec.shards as usize).saturating_sub(ready.count())
-        })
+        pending(view, name)
     }
-}
-
-fn describe(spec: &Spec) -> String {
-    format!(
-        "shards {}, replicas {}, consistency {}",
-        spec.shards,
-        spec.replicas,
-        spec.consistency.as_str()
-    )
-}
-
-fn plan_of(verb: &str, name: &Name, spec: &Spec, step: Step) -> Plan {
-    let mut plan = Plan::new(format!("{verb} {name} ({})", describe(spec)), vec![step]);
-    plan.details
-        .extend(risk(spec.replicas.into(), spec.consistency, true));
-    plan
 }
 
 #[derive(Debug, Args)]
@@ -259,17 +230,14 @@ impl Create {
             let unknown = old.unknown.clone();
             return unchanged(Spec { unknown, ..spec } == **old, &name.to_string());
         }
-        let (tenant, gone) = (Key::Tenant(name.tenant.clone()), Key::Gone(name.clone()));
+        let tenant = Key::Tenant(name.tenant.clone());
         usage_unless(
             view.revision_of(&tenant) > 0,
             format!("there is no {tenant}; create it first"),
         )?;
         expect_room(view, self.shards)?;
         let spec = self.spec(view, name, next_use(view, name)?)?;
-        let step = Step::put(&Key::Spec(name.clone()), 0, &spec)
-            .if_unchanged(&tenant, view.revision_of(&tenant))
-            .if_unchanged(&gone, view.revision_of(&gone));
-        let mut plan = plan_of("create", name, &spec, step);
+        let mut plan = create(view, name, &spec);
         if view.is_kept(name) {
             plan.steps[0].changes.extend(view.end_grace(name).changes);
             plan.is_final = true;
@@ -364,9 +332,8 @@ pub(in crate::cli) struct Set {
     limits: Limits,
     #[command(flatten)]
     consent: Consent,
-    /// The generations at which shards were `leader`. A plan that is made again finds the name `quorum` already.
     #[arg(skip)]
-    outdated: OnceCell<BTreeMap<ShardId, Generation>>,
+    outdated: Outdated,
 }
 
 impl Set {
@@ -427,73 +394,15 @@ impl Set {
     }
 
     fn sharded(&self, view: &View, name: &Name) -> Result<Plan> {
-        refuse_restoring(view, name)?;
-        let old = &view.specs[name];
-        let spec = self.declaration.applied_to(view, name, Spec::clone(old))?;
-        let step = Step::put(&Key::Spec(name.clone()), old.revision, &spec);
-        let mut plan = plan_of("change", name, &spec, step);
-        let is_quorum = spec.consistency == Consistency::Quorum;
-        let alone = view
-            .shards_of(name)
-            .filter(|(_, it)| it.replicas.len() == 1);
-        if let (true, 2.., shards @ 1..) = (is_quorum, spec.replicas, alone.count()) {
-            plan.details.push(format!("writes to {shards} of its shards wait until a second replica is filled; to avoid that, add the replicas with consistency leader first"));
-        }
-        // Only a shard that opens again shows that its leader no longer acknowledges alone.
-        let outdated = self.outdated.get_or_init(|| {
-            let shards = view
-                .shards_of(name)
-                .filter(|_| is_quorum && old.consistency != spec.consistency);
-            shards.map(|(id, it)| (id.clone(), it.generation)).collect()
-        });
-        // Without a limit of its own a stream has the brokers', which is not known here.
-        let is_lowered = |old: Option<u64>, new: Option<u64>| {
-            new.is_some_and(|new| new > 0 && old.is_none_or(|old| old == 0 || new < old))
-        };
-        for (old, new, unit) in [
-            (old.retention_bytes, spec.retention_bytes, "bytes"),
-            (old.retention_age_s, spec.retention_age_s, "seconds"),
-        ] {
-            if is_lowered(old, new) {
-                plan.details.push(format!(
-                    "all but the newest {} {unit} of each shard are deleted after the brokers' retention-grace-s",
-                    new.unwrap_or(0)
-                ));
-                plan.password = Some(name.to_string());
-            }
-        }
-        if usize::from(spec.replicas) < 3 && old.replicas >= 3 {
-            plan.details.push(
-                "with fewer than 3 replicas its shards have no majority once a broker is lost"
-                    .to_owned(),
-            );
-        }
-        // The planner adds replicas by itself, but never takes any away.
-        let count = self
+        let spec = self
             .declaration
-            .sharding
-            .replicas
-            .map_or(usize::MAX, usize::from);
-        for (id, state) in view.shards_of(name) {
-            if state.target().len() > count {
-                let replicas = view.narrowed(id, state, count);
-                aim(
-                    &mut plan,
-                    id,
-                    state,
-                    Goal {
-                        replicas,
-                        first_leads: false,
-                    },
-                );
-            } else if outdated.get(id) == Some(&state.generation)
-                && state.is_open()
-                && state.replicas.len() > 1
-            {
-                let (key, next) = (Key::Shard(id.clone()), state.next_generation());
-                plan.steps.push(Step::put(&key, state.revision, &next));
-            }
-        }
-        Ok(plan)
+            .applied_to(view, name, Spec::clone(&view.specs[name]))?;
+        change(
+            view,
+            name,
+            &spec,
+            self.declaration.sharding.replicas,
+            &self.outdated,
+        )
     }
 }

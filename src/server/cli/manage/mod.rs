@@ -1,5 +1,6 @@
 //! The commands that look at and change a cluster whose catalog is on etcd.
 
+mod apply;
 mod brokers;
 mod client_ports;
 mod declare;
@@ -12,6 +13,7 @@ mod recover;
 mod removal;
 pub(crate) mod restore;
 mod session;
+mod sharded;
 mod status;
 mod tenant;
 mod undo;
@@ -54,6 +56,11 @@ pub(super) enum Command {
         after_help = "Examples:\n  felix-uring cluster set stream/t1/default/orders --replicas 5 --wait\n  felix-uring cluster set tenant/t1 --add-key k2.jwks.json --in-bytes-per-s 50MiB\n  felix-uring cluster set tenant/t1 --suspended true\n  felix-uring cluster set cluster --replace-after 1h"
     )]
     Set(declare::Set),
+    /// Make the tenants, streams and caches equal to a file in the catalog's syntax
+    #[command(
+        after_help = "Examples:\n  felix-uring cluster apply streams.toml --dry-run\n  felix-uring cluster apply streams.toml --prune --yes --wait"
+    )]
+    Apply(apply::Apply),
     /// End the tokens that one subject of a tenant has been issued so far
     #[command(
         after_help = "Example:\n  felix-uring cluster revoke tenant/t1 --sub billing --wait"
@@ -111,6 +118,7 @@ pub(super) fn run(command: &Command, out: &mut dyn Write) -> Result<Exit> {
         Command::Init(args) => args.run(out),
         Command::Create(args) => args.run(out),
         Command::Set(args) => args.run(out),
+        Command::Apply(args) => args.run(out),
         Command::Revoke(args) => args.run(out),
         Command::Remove(args) => args.run(out),
         Command::Drain(args) => args.run(out),

@@ -37,7 +37,13 @@ pub(in crate::cli) struct Remove {
     pub(super) admins: Admins,
     #[command(flatten)]
     pub(super) consent: Consent,
-    #[arg(skip)]
+}
+
+/// Plans removals, also for `apply`.
+pub(super) struct Remover<'a> {
+    now: bool,
+    accept_loss: bool,
+    admins: &'a Admins,
     logs: OnceCell<Logs>,
 }
 
@@ -53,6 +59,11 @@ impl Remove {
         let pending = |view: &View| pending(view, |name| self.name.includes(name));
         // Steps apply one by one, so a plan that is made again may find the tenant removed already.
         let keys = OnceCell::new();
+        let remover = Remover {
+            now: self.now,
+            accept_loss: self.accept_loss,
+            ..Remover::new(&self.admins)
+        };
         let plan = |view: &View| {
             expect_state(view, ClusterState::Running)?;
             match &self.name {
@@ -60,12 +71,24 @@ impl Remove {
                 Subject::Tenant(id) => {
                     let now = view.tenants.get(id);
                     let first = keys.get_or_init(|| now.cloned()).as_ref();
-                    self.tenant(view, id, now.or(first).map(|it| &**it))
+                    remover.tenant(view, id, now.or(first).map(|it| &**it))
                 }
-                Subject::Sharded(name) => self.sharded(view, name),
+                Subject::Sharded(name) => remover.sharded(view, name),
             }
         };
         self.consent.run(out, plan, pending)
+    }
+}
+
+impl<'a> Remover<'a> {
+    /// For removals with a grace period, which wait for every broker.
+    pub(super) fn new(admins: &'a Admins) -> Self {
+        Self {
+            now: false,
+            accept_loss: false,
+            admins,
+            logs: OnceCell::new(),
+        }
     }
 
     fn logs(&self, view: &View) -> &Logs {
@@ -76,7 +99,12 @@ impl Remove {
         self.logs(view).contents(view, name) + "; they are deleted"
     }
 
-    fn tenant(&self, view: &View, id: &TenantId, keys: Option<&TenantKeys>) -> Result<Plan> {
+    pub(super) fn tenant(
+        &self,
+        view: &View,
+        id: &TenantId,
+        keys: Option<&TenantKeys>,
+    ) -> Result<Plan> {
         let owned = view.specs.keys().filter(|name| name.tenant == *id);
         let owned = Vec::from_iter(owned.map(Name::to_string));
         refuse_any(Exit::Usage, "first remove what the tenant owns:", &owned)?;
@@ -104,7 +132,7 @@ impl Remove {
         Ok(plan)
     }
 
-    fn sharded(&self, view: &View, name: &Name) -> Result<Plan> {
+    pub(super) fn sharded(&self, view: &View, name: &Name) -> Result<Plan> {
         let mut plan = match view.specs.get(name) {
             Some(spec) => self.declared(view, name, spec)?,
             None => self.removed(view, name)?,

@@ -105,10 +105,14 @@ pub(super) fn set_state(cluster: &Versioned<Cluster>, state: ClusterState) -> St
 
 /// A heading, and the first lines of a list under it.
 pub(in crate::cli) fn listing(heading: &str, lines: &[String]) -> String {
-    let more = (lines.len() > LISTED).then(|| format!("and {} more", lines.len() - LISTED));
+    listing_up_to(LISTED, heading, lines)
+}
+
+fn listing_up_to(most: usize, heading: &str, lines: &[String]) -> String {
+    let more = (lines.len() > most).then(|| format!("and {} more", lines.len() - most));
     lines
         .iter()
-        .take(LISTED)
+        .take(most)
         .chain(&more)
         .fold(heading.to_owned(), |text, line| {
             text + "\n  " + &one_line(line)
@@ -150,6 +154,8 @@ pub(super) struct Plan {
     pub password: Option<String>,
     /// It deletes records at once. A plan that was confirmed without that must not turn into this.
     pub is_final: bool,
+    /// The details are the change itself, so the text leaves none out.
+    pub lists_all: bool,
     /// The moves that must have been made for the command to be done.
     pub goals: Vec<(ShardId, Goal)>,
 }
@@ -165,6 +171,11 @@ impl Plan {
 
     pub(super) fn empty(summary: impl Into<String>) -> Self {
         Self::new(summary, Vec::new())
+    }
+
+    fn text(&self, opening: &str) -> String {
+        let most = if self.lists_all { usize::MAX } else { LISTED };
+        listing_up_to(most, &format!("{opening} {}", self.summary), &self.details)
     }
 
     /// The moves that have ended otherwise than planned.
@@ -373,7 +384,7 @@ impl Consent {
         if self.dry_run || self.yes {
             return Ok(!self.dry_run);
         }
-        let would = listing(&format!("this would {}", plan.summary), &plan.details);
+        let would = plan.text("this would");
         ask(&would, plan.password.as_deref().unwrap_or("yes"))
     }
 
@@ -405,11 +416,7 @@ impl Consent {
             ("started", "started:".to_owned())
         };
         let json = json!({ "outcome": outcome, "change": plan.summary, "details": plan.details });
-        self.access.print(
-            out,
-            &json,
-            &listing(&format!("{opening} {}", plan.summary), &plan.details),
-        )
+        self.access.print(out, &json, &plan.text(&opening))
     }
 
     /// Reads the catalog, and fails if the brokers no longer follow it.

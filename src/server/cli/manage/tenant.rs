@@ -165,7 +165,7 @@ pub(in crate::cli) fn describe_quotas(quotas: &Quotas) -> String {
     names(limits.into_iter().flatten())
 }
 
-fn differences(old: &TenantKeys, new: &TenantKeys) -> Vec<String> {
+pub(super) fn differences(old: &TenantKeys, new: &TenantKeys) -> Vec<String> {
     let is_removed = |key: &&PublicKey| new.keys.iter().all(|it| it.x != key.x);
     let removed = key_names(old.keys.iter().filter(is_removed));
     let mut lines = Vec::new();
@@ -186,6 +186,23 @@ fn differences(old: &TenantKeys, new: &TenantKeys) -> Vec<String> {
             true => "its node.view tokens see every tenant".into(),
             false => "its node.view tokens see only itself".into(),
         });
+    }
+    for (subject, time) in new
+        .revoked
+        .iter()
+        .filter(|it| old.revoked.get(it.0) != Some(it.1))
+    {
+        lines.push(format!(
+            "tokens of {subject:?} from before {} are revoked",
+            format_time(*time)
+        ));
+    }
+    for subject in old
+        .revoked
+        .keys()
+        .filter(|it| !new.revoked.contains_key(*it))
+    {
+        lines.push(format!("tokens of {subject:?} are no longer revoked"));
     }
     if old.quotas != new.quotas {
         lines.push(match new.quotas.is_unlimited() {
