@@ -50,6 +50,7 @@ pub mod catalog;
 pub mod home;
 pub mod ids;
 pub mod limits;
+mod permission;
 #[doc(hidden)]
 #[allow(
     rustdoc::private_intra_doc_links,

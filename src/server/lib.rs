@@ -19,6 +19,7 @@ pub mod dump;
 pub mod etcd;
 #[doc(hidden)]
 pub mod host;
+mod key_fetch;
 #[doc(hidden)]
 pub mod lifecycle;
 #[doc(hidden)]

@@ -252,6 +252,7 @@ metrics! {
         counter catalog_reload_errors "catalog_reload_errors_total" "Changed catalog files refused; the running one was kept.";
         counter tls_reloads "tls_reloads_total" "Certificates installed after a change.";
         counter tls_reload_errors "tls_reload_errors_total" "Changed certificates refused; the running ones were kept.";
+        gauge key_sources_failing "key_sources_failing" "Issuers and key URLs of tenants whose last fetch has failed.";
         counter admin_requests "admin_requests_total" "Requests to the admin listener.";
         counter admin_requests_refused "admin_requests_refused_total" "Requests to the admin listener that were not served.";
         counter log_lines_dropped "log_lines_dropped_total" "Log lines that standard error did not take.";

@@ -4,9 +4,10 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
+use crate::auth::key_ring::KeyRing;
 use crate::proto::agreement::Agreement;
 use crate::proto::client_session::Isolation;
 
@@ -19,6 +20,8 @@ pub struct SharedAgreement {
     pub streams_outlive_tokens: OnceLock<bool>,
     /// The setting `busy-tenant-percent`.
     pub busy_tenant_percent: OnceLock<u32>,
+    /// The keys of identity providers. Core 0 tells it their sources.
+    pub keys: Arc<KeyRing>,
     /// When the first core started, and its wall clock then.
     pub(crate) start: OnceLock<(Instant, u64)>,
     pub(crate) version: AtomicU64,

@@ -3,8 +3,8 @@
 use crate::ids::TenantId;
 
 use super::error::AuthError;
-use super::permission::{Action, Permission, TRIM_PREFIX};
 use super::LEEWAY_S;
+use crate::permission::{Action, Permission, TRIM_PREFIX};
 
 /// What an operation touches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,8 +7,8 @@ use base64::Engine;
 use ring::signature::{Ed25519KeyPair, KeyPair};
 use serde::Serialize;
 
-use super::permission::{Permission, PermissionError};
 use super::{AUDIENCE, ISSUER};
+use crate::permission::{Permission, PermissionError};
 
 /// What precedes the 32 secret bytes in a PKCS#8 version 1 document of an Ed25519 key
 /// (RFC 8410). Version 1, because common tools do not read ring's version 2.

@@ -3,11 +3,11 @@
 //! Duty: decide whether a token is genuine and current ([`Verifier`]) and what its holder may
 //! do ([`Grant`]).
 //!
-//! Not its duty: fetching keys (the catalog has them), remembering who is connected, telling
+//! Not its duty: fetching keys (it only says when), remembering who is connected, telling
 //! whether a stream exists.
 //!
 //! Invariants:
-//! * The algorithm is Ed25519 by construction; nothing in a token selects it.
+//! * The key decides the algorithm, and the catalog where keys come from; a token selects neither.
 //! * A token is never logged: it travels as a [`Credential`], whose `Debug` hides it, and no
 //!   error carries a part of it.
 //! * A remembered token is compared in full and its times are checked at every use. A change to a tenant's
@@ -18,26 +18,34 @@ mod credential;
 mod denial;
 mod error;
 mod grant;
+#[doc(hidden)]
+pub mod jwt;
+#[doc(hidden)]
+pub mod key_ring;
 mod mint;
-mod pattern;
-mod permission;
+mod oidc;
 mod refusals;
 mod remembered;
+mod tenant;
+#[cfg(test)]
+mod tests;
 mod verify;
 
+pub use crate::permission::{Action, Pattern, Permission, PermissionError};
 pub use credential::Credential;
 #[doc(hidden)]
 pub use denial::Denial;
 pub use error::AuthError;
 pub use grant::{Grant, Resource};
 pub use mint::{mint, MintError, MintRequest, SigningKey};
-pub use pattern::Pattern;
-pub use permission::{Action, Permission, PermissionError};
 #[doc(hidden)]
 pub use refusals::Refused;
-#[doc(hidden)]
-pub use verify::{Issue, Verified};
 pub use verify::{Verifier, VerifierStats};
+#[doc(hidden)]
+pub use {
+    tenant::{source_for, Issue},
+    verify::Verified,
+};
 
 /// The issuer every token names.
 pub const ISSUER: &str = "felix-auth";

@@ -1,28 +1,18 @@
-//! Checking a token: a compact JWT with an Ed25519 signature of one of the tenant's keys.
-//!
-//! The format is taken apart here, on top of the signature check of `ring`, because the rules
-//! are narrower than a general JWT library's: whole-number times, `aud` as one string, no
-//! algorithm but one, no duplicate claims.
+//! Checking tokens on one core, and remembering those that have verified.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
-
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use base64::Engine;
-use ring::signature::{UnparsedPublicKey, ED25519};
-use serde::Deserialize;
-
-use crate::catalog::{Catalog, NameMap, Tenant, TenantKey};
-use crate::ids::TenantId;
-use crate::limits::MAX_CREDENTIAL_BYTES;
 
 use super::denial::Denial;
 use super::error::AuthError;
 use super::grant::Grant;
-use super::permission::Permission;
+use super::jwt::Jwt;
+use super::key_ring::KeyRing;
 use super::refusals::RefusalLog;
 use super::remembered::Remembered;
-use super::{AUDIENCE, ISSUER, LEEWAY_S};
+use super::tenant::{Issue, TenantAccess};
+use super::LEEWAY_S;
+use crate::catalog::{Catalog, NameMap, Tenant};
+use crate::ids::TenantId;
 
 /// Bytes of tokens one verifier remembers at most.
 const MAX_REMEMBERED_BYTES: usize = 4 << 20;
@@ -46,25 +36,13 @@ pub struct Verifier {
     version: u64,
     /// The setting `streams-outlive-tokens`.
     streams_outlive_tokens: bool,
+    ring: Arc<KeyRing>,
+    ring_version: u64,
+    lacked_key: bool,
     remembered: Remembered,
     stats: VerifierStats,
     #[doc(hidden)]
     pub refusals: RefusalLog,
-}
-
-#[derive(Debug)]
-struct TenantAccess {
-    keys: Vec<TenantKey>,
-    is_suspended: bool,
-    revoked: BTreeMap<String, u64>,
-}
-
-/// When and with which key a token was issued: by these the catalog can withdraw it.
-#[derive(Debug, Clone, Copy)]
-#[doc(hidden)]
-pub struct Issue {
-    at_s: u64,
-    key: [u8; 32],
 }
 
 #[derive(Debug, Clone)]
@@ -74,36 +52,10 @@ pub struct Verified {
     pub issue: Issue,
 }
 
-#[derive(Deserialize)]
-struct Header {
-    alg: String,
-    kid: Option<String>,
-    /// Extensions a verifier must understand; this one understands none.
-    crit: Option<serde::de::IgnoredAny>,
-}
-
-#[derive(Deserialize)]
-struct Claims {
-    iss: String,
-    aud: String,
-    sub: String,
-    tid: String,
-    exp: u64,
-    iat: u64,
-    nbf: Option<u64>,
-    #[serde(rename = "jti")]
-    _jti: Option<String>,
-    perms: Vec<String>,
-}
-
-fn tenants_of(catalog: &Catalog) -> NameMap<TenantId, TenantAccess> {
+fn tenants_of(catalog: &Catalog, ring: &KeyRing) -> NameMap<TenantId, TenantAccess> {
     let entry = |tenant: &Tenant| {
         let policy = catalog.policy(tenant.id.as_str());
-        let access = TenantAccess {
-            keys: tenant.keys.clone(),
-            is_suspended: policy.is_suspended,
-            revoked: policy.revoked.clone(),
-        };
+        let access = TenantAccess::new(&tenant.keys, policy, ring);
         (tenant.id.clone(), access)
     };
     catalog.tenants().iter().map(entry).collect()
@@ -112,8 +64,12 @@ fn tenants_of(catalog: &Catalog) -> NameMap<TenantId, TenantAccess> {
 impl Verifier {
     /// A verifier with the keys of the catalog that remembers up to `max_remembered` tokens.
     pub fn new(catalog: &Catalog, max_remembered: usize) -> Self {
+        let ring = Arc::default();
         Self {
-            tenants: tenants_of(catalog),
+            tenants: tenants_of(catalog, &ring),
+            ring,
+            ring_version: 0,
+            lacked_key: false,
             version: 0,
             streams_outlive_tokens: false,
             refusals: RefusalLog::default(),
@@ -128,19 +84,45 @@ impl Verifier {
         self
     }
 
+    /// Also uses the keys that have been fetched.
+    #[doc(hidden)]
+    pub fn with_key_ring(mut self, ring: Arc<KeyRing>) -> Self {
+        self.ring = ring;
+        self.load_fetched_keys();
+        self
+    }
+
+    /// Takes over the keys of the ring, if they have changed.
+    #[doc(hidden)]
+    #[inline]
+    pub fn load_fetched_keys(&mut self) {
+        let version = self.ring.version();
+        if std::mem::replace(&mut self.ring_version, version) != version {
+            self.tenants
+                .values_mut()
+                .for_each(|it| it.load_keys(&self.ring));
+            self.version += 1;
+            self.remembered.clear();
+        }
+    }
+
+    /// Whether the last token was refused for a key that a fetch may yet bring.
+    #[doc(hidden)]
+    pub fn lacked_key(&self) -> bool {
+        self.lacked_key
+    }
+
     /// Takes over the keys, revocations and suspensions of a new catalog. If they differ, tokens are verified again.
     pub fn replace_keys(&mut self, catalog: &Catalog) {
         let is_known = |tenant: &Tenant| {
             let policy = catalog.policy(tenant.id.as_str());
-            self.tenants.get(&tenant.id).is_some_and(|known| {
-                known.keys == tenant.keys
-                    && known.is_suspended == policy.is_suspended
-                    && known.revoked == policy.revoked
-            })
+            self.tenants
+                .get(&tenant.id)
+                .is_some_and(|known| known.is_same(&tenant.keys, policy))
         };
         if catalog.tenants().len() != self.tenants.len() || !catalog.tenants().iter().all(is_known)
         {
-            self.tenants = tenants_of(catalog);
+            self.tenants = tenants_of(catalog, &self.ring);
             self.version += 1;
             self.remembered.clear();
         }
@@ -162,9 +144,11 @@ impl Verifier {
         match self.judge(token, tenant, |grant| grant.check_time(now_s)) {
             Ok(verified) => Ok(verified.grant),
             Err(Denial::Token(error)) => Err(error),
-            Err(Denial::KeyRemoved | Denial::Revoked | Denial::Suspended) => {
-                Err(AuthError::Expired)
-            }
+            Err(Denial::UnknownKey | Denial::FetchingKey) => Err(AuthError::BadSignature),
+            Err(Denial::MissingClaim | Denial::NoRule) => Err(AuthError::BadClaims),
+            Err(
+                Denial::KeyRemoved | Denial::RulesChanged | Denial::Revoked | Denial::Suspended,
+            ) => Err(AuthError::Expired),
         }
     }
 
@@ -209,15 +193,9 @@ impl Verifier {
     #[doc(hidden)]
     pub fn check_standing(&self, grant: &Grant, issue: &Issue) -> Result<(), Denial> {
         let tenant = self.tenants.get(&grant.tenant);
-        let has_key = |it: &&TenantAccess| it.keys.iter().any(|key| key.x == issue.key);
-        let tenant = tenant.filter(has_key).ok_or(Denial::KeyRemoved)?;
-        if tenant.is_suspended {
-            return Err(Denial::Suspended);
-        }
-        match tenant.revoked.get(&grant.sub) {
-            Some(issued_before) if issue.at_s < *issued_before => Err(Denial::Revoked),
-            Some(_) | None => Ok(()),
-        }
+        tenant
+            .ok_or(Denial::KeyRemoved)?
+            .check_standing(grant, issue)
     }
 
     fn judge(
@@ -227,6 +205,7 @@ impl Verifier {
         check_time: impl Fn(&Grant) -> Result<(), AuthError>,
     ) -> Result<Verified, Denial> {
         let verdict = self.recall_or_verify(token, tenant, check_time);
+        self.lacked_key = matches!(verdict, Err(Denial::UnknownKey | Denial::FetchingKey));
         if verdict.is_err() {
             self.stats.refused += 1;
         }
@@ -239,7 +218,12 @@ impl Verifier {
         tenant: &str,
         check_time: impl Fn(&Grant) -> Result<(), AuthError>,
     ) -> Result<Verified, Denial> {
-        if let Some(verified) = self.remembered.get(token) {
+        // Several tenants may trust the issuer of one token, each by its own rules.
+        let known = self
+            .remembered
+            .get(token)
+            .filter(|it| !it.issue.is_foreign() || it.grant.tenant.as_str() == tenant);
+        if let Some(verified) = known {
             if verified.grant.tenant.as_str() != tenant {
                 return Err(AuthError::WrongTenant.into());
             }
@@ -258,44 +242,20 @@ impl Verifier {
         Ok(verified)
     }
 
-    fn verify_uncached(&self, token: &str, tenant: &str) -> Result<Verified, AuthError> {
-        if token.len() > MAX_CREDENTIAL_BYTES {
-            return Err(AuthError::TooLong);
-        }
-        let (signed, signature) = token.rsplit_once('.').ok_or(AuthError::Malformed)?;
-        let (header, claims) = signed.split_once('.').ok_or(AuthError::Malformed)?;
-        let decode = |part: &str| {
-            URL_SAFE_NO_PAD
-                .decode(part)
-                .map_err(|_| AuthError::Malformed)
-        };
-        let header = decode(header)?;
-        let header: Header = serde_json::from_slice(&header).map_err(|_| AuthError::Malformed)?;
-        if header.alg != "EdDSA" {
-            return Err(AuthError::WrongAlgorithm);
-        }
-        if header.crit.is_some() {
-            return Err(AuthError::Malformed);
-        }
-        let claims = decode(claims)?;
-        let signature = decode(signature)?;
-        let (tenant_id, access) = self
+    fn verify_uncached(&self, token: &str, tenant: &str) -> Result<Verified, Denial> {
+        let token = Jwt::parse(token)?;
+        let (id, access) = self
             .tenants
             .get_key_value(tenant)
             .ok_or(AuthError::UnknownTenant)?;
-        let key = check_signature(
-            &access.keys,
-            header.kid.as_deref(),
-            signed.as_bytes(),
-            &signature,
-        )?;
-        let claims: Claims = serde_json::from_slice(&claims).map_err(|_| AuthError::BadClaims)?;
-        let issue = Issue {
-            at_s: claims.iat,
-            key,
-        };
-        let grant = Arc::new(accept_claims(claims, tenant_id)?);
-        Ok(Verified { grant, issue })
+        let is_coming =
+            |source| self.ring.want(&source) || self.ring.version() != self.ring_version;
+        match access.verify(&token, id) {
+            Err(Denial::UnknownKey) if access.source_for(&token).is_some_and(is_coming) => {
+                Err(Denial::FetchingKey)
+            }
+            verdict => verdict,
+        }
     }
 
     /// Counts since the start.
@@ -311,46 +271,4 @@ impl Verifier {
 
 fn expiry_s(grant: &Grant) -> u64 {
     grant.exp.saturating_add(LEEWAY_S)
-}
-
-/// Returns the key that verifies. The key the token names comes first; an unknown or missing key id is no refusal.
-fn check_signature(
-    keys: &[TenantKey],
-    kid: Option<&str>,
-    signed: &[u8],
-    signature: &[u8],
-) -> Result<[u8; 32], AuthError> {
-    let is_named = |key: &&TenantKey| kid == Some(key.kid.as_str());
-    let named = keys.iter().filter(is_named);
-    let others = keys.iter().filter(|key| !is_named(key));
-    let verifies = |key: &&TenantKey| {
-        let key = UnparsedPublicKey::new(&ED25519, key.x);
-        key.verify(signed, signature).is_ok()
-    };
-    let found = named.chain(others).find(verifies);
-    found.map(|key| key.x).ok_or(AuthError::BadSignature)
-}
-
-fn accept_claims(claims: Claims, tenant: &TenantId) -> Result<Grant, AuthError> {
-    if claims.iss != ISSUER {
-        return Err(AuthError::WrongIssuer);
-    }
-    if claims.aud != AUDIENCE {
-        return Err(AuthError::WrongAudience);
-    }
-    if claims.tid != tenant.as_str() {
-        return Err(AuthError::WrongTenant);
-    }
-    if claims.sub.is_empty() {
-        return Err(AuthError::BadClaims);
-    }
-    let perms = claims.perms.iter().map(|text| Permission::parse(text));
-    let perms: Result<Vec<Permission>, _> = perms.collect();
-    Ok(Grant {
-        tenant: tenant.clone(),
-        sub: claims.sub,
-        exp: claims.exp,
-        nbf: claims.nbf,
-        perms: perms.map_err(|_| AuthError::BadPermission)?,
-    })
 }

@@ -61,10 +61,10 @@ impl Inquiry for ShardRoom {
     const ARGUMENT: u64 = 2;
 }
 
-/// A digest of a tenant's keys, suspension and revocations.
+/// A digest of a tenant's keys, issuers, suspension and revocations.
 pub fn access_digest(keys: &[PublicKey], policy: &TenantPolicy) -> u64 {
     let mut keys = Vec::from_iter(keys.iter().map(|it| &it.x));
     keys.sort();
-    let access = json!([keys, policy.is_suspended, policy.revoked]);
+    let access = json!([keys, policy.is_suspended, policy.revoked, policy.trust]);
     digest(&[access.to_string().as_bytes()])
 }

@@ -65,7 +65,11 @@ fn policy_changes(old: &TenantPolicy, new: &TenantPolicy) -> Vec<String> {
         .filter(|sub| !new.revoked.contains_key(*sub))
         .map(|sub| format!("the revocation of {sub:?} removed"));
     let settings = settings.into_iter().flatten();
-    settings.chain(revoked).chain(forgotten).collect()
+    settings
+        .chain(revoked)
+        .chain(forgotten)
+        .chain(new.trust.changes_since(&old.trust))
+        .collect()
 }
 
 fn node_changes(old: &Catalog, new: &Catalog, lines: &mut Vec<String>) {

@@ -24,6 +24,7 @@ mod route_builder;
 mod routes;
 mod section;
 pub mod transition;
+pub mod trust;
 mod watch;
 
 pub use changes::describe_changes;

@@ -128,7 +128,7 @@ pub struct TenantKey {
 pub struct Tenant {
     /// Its id.
     pub id: TenantId,
-    /// The keys that verify its tokens; never empty.
+    /// The keys that verify its tokens. Empty only if all its keys are fetched.
     pub keys: Vec<TenantKey>,
 }
 

@@ -241,8 +241,12 @@ fn read_tenants(
         let text = section.required_text(faults, "id", "\"t1\"");
         let id = plain(faults, text, TenantId::new);
         let line = section.line;
-        let keys = read_keys(&mut section, path, faults, read);
-        let policy = read_policy(&mut section, faults);
+        let policy = read_policy(
+            &mut section,
+            id.as_ref().map_or("", TenantId::as_str),
+            faults,
+        );
+        let keys = read_keys(&mut section, &policy, path, faults, read);
         section.finish(faults);
         let Some(id) = id else { continue };
         if index.contains_key(&id) {
@@ -261,6 +265,7 @@ fn read_tenants(
 
 fn read_keys(
     tenant: &mut Section,
+    policy: &TenantPolicy,
     path: &Path,
     faults: &mut Faults,
     read: &mut dyn FnMut(&Path) -> std::io::Result<String>,
@@ -301,11 +306,11 @@ fn read_keys(
             ),
         }
     }
-    if keys.is_empty() && faults_before == faults.count() {
+    if keys.is_empty() && policy.trust.is_empty() && faults_before == faults.count() {
         faults.at(
             tenant.line,
             "[[tenant]] has no key, so no token of it can ever verify",
-            "add [[tenant.key]] or jwks_file",
+            "add [[tenant.key]] or jwks_file, or else jwks_url or [[tenant.issuer]]",
         );
     }
     if keys.len() > MAX_KEYS_PER_TENANT {

@@ -11,6 +11,7 @@ use super::fault::Faults;
 use super::model::Catalog;
 use super::routes::RouteTable;
 use super::section::Section;
+use super::trust::{read_trust, Trust};
 use crate::ids::TenantId;
 
 /// The largest quota. It is TOML's largest integer, so that every quota can be exported to a catalog file.
@@ -54,6 +55,7 @@ pub struct TenantPolicy {
     pub is_operator: bool,
     /// For each token subject, a Unix time in seconds. Its tokens that were issued before then are refused.
     pub revoked: BTreeMap<String, u64>,
+    pub trust: Trust,
 }
 
 impl TenantPolicy {
@@ -73,6 +75,7 @@ static NO_POLICY: TenantPolicy = TenantPolicy {
     is_suspended: false,
     is_operator: false,
     revoked: BTreeMap::new(),
+    trust: Trust::NONE,
 };
 
 #[doc(hidden)]
@@ -138,7 +141,7 @@ pub fn format_time(seconds: u64) -> String {
         .unwrap_or_else(|| seconds.to_string())
 }
 
-pub(super) fn read_policy(tenant: &mut Section, faults: &mut Faults) -> TenantPolicy {
+pub(super) fn read_policy(tenant: &mut Section, id: &str, faults: &mut Faults) -> TenantPolicy {
     let mut size = |key| tenant.size(faults, key, MAX_QUOTA).filter(|it| *it > 0);
     let quotas = Quotas {
         in_bytes_per_s: size("in_bytes_per_s"),
@@ -154,6 +157,7 @@ pub(super) fn read_policy(tenant: &mut Section, faults: &mut Faults) -> TenantPo
         is_suspended: flag("suspended"),
         is_operator: flag("operator"),
         revoked: read_revoked(tenant, faults),
+        trust: read_trust(tenant, id, faults),
     }
 }
 
@@ -210,7 +214,8 @@ mod tests {
 
     const WHOLE: &str = "in_bytes_per_s = '1MiB'\nout-bytes-per-s = 5\nstored_bytes = 0\n\
         connections = 7\nsuspended = true\noperator = true\n\
-        [[tenant.revoked]]\nsub = 'a \"b\"'\nissued_before = 2001-09-09T01:46:40Z";
+        [[tenant.revoked]]\nsub = 'a \"b\"'\nissued_before = 2001-09-09T01:46:40Z\n\
+        [[tenant.issuer]]\nurl = 'https://a.invalid'\naudience = 'a'\nrule = [{ subject = '*', permissions = ['cache.read:*'] }]";
 
     #[test]
     fn routes_have_the_quotas_of_the_file() {

@@ -147,6 +147,7 @@ fn show_policy(policy: &TenantPolicy, lines: &mut Vec<String>) {
     if !policy.quotas.is_unlimited() {
         lines.push(format!("  quotas: {}", describe_quotas(&policy.quotas)));
     }
+    lines.extend(policy.trust.describe().iter().map(|it| format!("  {it}")));
     for (subject, time) in &policy.revoked {
         let time = format_time(*time);
         lines.push(format!(

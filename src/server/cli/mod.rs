@@ -73,7 +73,7 @@ enum Command {
     Backup(Box<backup::BackupArgs>),
     /// Make a certificate authority, certificates and a token signing key
     Certs(certs::CertsArgs),
-    /// Make a signed token for a client
+    /// Make a signed token for a client, or inspect one
     Token(token::TokenArgs),
     /// Check whether this host can run a broker
     Check(check::CheckArgs),

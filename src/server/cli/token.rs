@@ -1,10 +1,12 @@
 //! `token`: a signed token for a client.
 
+mod inspect;
+
 use std::io::Write;
 use std::path::PathBuf;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use clap::Args;
+use clap::{Args, Subcommand};
 use serde_json::json;
 
 use super::exit::{output_error, CommandError, Exit};
@@ -21,7 +23,23 @@ use crate::ids::TenantId;
         --perm stream.publish:stream:t1/default/events\n\n\
     A permission is ACTION:PATTERN; '*' in a pattern stands for anything, '/' too. The token goes\n\
     to standard output. Brokers accept it when the public half of the key is in their catalog.")]
+#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 pub(super) struct TokenArgs {
+    #[command(subcommand)]
+    command: Option<Command>,
+    #[command(flatten)]
+    mint: Option<MintArgs>,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Say what a token allows, or why brokers refuse it
+    #[command(after_help = inspect::HELP)]
+    Inspect(Box<inspect::Inspect>),
+}
+
+#[derive(Debug, Args)]
+struct MintArgs {
     /// Tenant the token is for
     #[arg(long, value_name = "TENANT", value_parser = parse_tenant)]
     tenant: String,
@@ -45,8 +63,15 @@ pub(super) struct TokenArgs {
     json: bool,
 }
 
-/// Mints the token and prints it.
 pub(super) fn run(args: &TokenArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
+    match (&args.command, &args.mint) {
+        (Some(Command::Inspect(args)), _) => args.run(out),
+        (None, Some(args)) => print_new(args, out),
+        (None, None) => Err(CommandError::usage("give --tenant and --key-file")),
+    }
+}
+
+fn print_new(args: &MintArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
     let pem = std::fs::read_to_string(&args.key_file)
         .map_err(|e| CommandError::usage(format!("{}: {e}", args.key_file.display())))?;
     let key = SigningKey::from_pem(&pem)

@@ -140,9 +140,7 @@ pub(crate) struct EtcdArgs {
 }
 
 impl EtcdArgs {
-    /// Resolves the etcd settings as a broker does (flag over environment over file), and those for
-    /// reaching the admin ports.
-    pub(crate) fn settings(&self) -> Result<(Settings, AdminArgs), ConfigErrors> {
+    fn values(&self, errors: &mut Vec<ConfigError>) -> Values {
         let flags = [
             ("catalog", &self.catalog),
             ("catalog-ca", &self.catalog_ca),
@@ -159,8 +157,21 @@ impl EtcdArgs {
             given: given.collect(),
             ..ServeArgs::default()
         };
+        gather(&args, &Config::process_environment(), errors)
+    }
+
+    /// The catalog, if it is a file.
+    pub(crate) fn file(&self) -> Option<PathBuf> {
+        let values = self.values(&mut Vec::new());
+        let path = ValueReader::new(&values).path("catalog");
+        path.filter(|_| url(&values).is_none())
+    }
+
+    /// Resolves the etcd settings as a broker does (flag over environment over file), and those for
+    /// reaching the admin ports.
+    pub(crate) fn settings(&self) -> Result<(Settings, AdminArgs), ConfigErrors> {
         let mut errors = Vec::new();
-        let values = gather(&args, &Config::process_environment(), &mut errors);
+        let values = self.values(&mut errors);
         if is_file_unread(&errors) {
             return Err(ConfigErrors(errors));
         }

@@ -5,6 +5,7 @@ mod dir_writer;
 mod disk_watch;
 pub(crate) mod disks;
 pub(crate) mod identity;
+mod key_fetcher;
 mod member;
 pub(crate) mod recover;
 mod resolver;

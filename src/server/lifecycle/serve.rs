@@ -257,6 +257,8 @@ impl Broker {
         };
         assign_logs(&config, &recovered, &in_force, &state);
         origin.store(&config.data_dir);
+        super::key_fetcher::start(&state, &in_force, &config.data_dir)
+            .map_err(|error| start_error("cannot start the key fetcher", &error))?;
         (state.agreement.streams_outlive_tokens).get_or_init(|| config.streams_outlive_tokens);
         (state.agreement.busy_tenant_percent).get_or_init(|| config.busy_tenant_percent);
         let settings = Arc::new(settings::core_settings(&config));

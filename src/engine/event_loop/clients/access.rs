@@ -100,8 +100,8 @@ impl Schedule {
 
 fn refusal_of(denial: Denial) -> Refusal {
     let code = match denial {
-        Denial::Token(_) => ErrorCode::Unauthenticated,
         Denial::KeyRemoved | Denial::Revoked | Denial::Suspended => ErrorCode::Revoked,
+        _ => ErrorCode::Unauthenticated,
     };
     Refusal::new(code, denial.client_text())
 }

@@ -2,15 +2,30 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::stream::Stream;
+use crate::auth::key_ring::FETCH_TIMEOUT;
 use crate::auth::{Action, AuthError, Denial, Grant, Issue, Refused, Resource, Verified};
+use crate::event_loop::context::Timer;
 use crate::event_loop::host::Host;
 use crate::metrics::ClientCode;
 use crate::proto::client_code::of_route_refusal;
 use crate::proto::ownership::RouteRefusal;
+use crate::proto::MonoTime;
 use crate::wire::client::{ErrorCode, Features, Flags, Refusal, Request, ServerOffer};
 use crate::wire::internal::Credential;
+
+/// Streams of a core that wait for the key of their token; further ones are refused.
+const MAX_AWAITING_KEYS: usize = 1024;
+const KEY_POLL: Duration = Duration::from_millis(100);
+
+/// An `auth` that is repeated until a fetch of keys has ended.
+pub(super) struct AwaitingKey {
+    request: Request,
+    until: MonoTime,
+    _counted: Rc<()>,
+}
 
 /// Who a stream authenticated as.
 pub(super) struct Identity {
@@ -57,6 +72,16 @@ fn server_offer(publish_window: usize) -> ServerOffer {
 
 impl<H: Host> Stream<'_, H> {
     pub(super) fn authenticate(&mut self, request: &Request) {
+        self.authenticate_until(request, self.cx.mono + FETCH_TIMEOUT)
+    }
+
+    pub(super) fn retry_authentication(&mut self) {
+        if let Some(waiting) = self.state.awaiting_key.take() {
+            self.authenticate_until(&waiting.request, waiting.until);
+        }
+    }
+
+    fn authenticate_until(&mut self, request: &Request, until: MonoTime) {
         let Request::Auth(auth) = request else {
             return self.cx.metrics.internal_faults.inc();
         };
@@ -84,6 +109,21 @@ impl<H: Host> Stream<'_, H> {
                 self.conn.last_identity = Some(Rc::clone(&identity));
                 self.state.identity = Some(identity);
             }),
+            Err(Denial::FetchingKey)
+                if cx.mono < until
+                    && Rc::strong_count(&self.shared.awaiting_keys) <= MAX_AWAITING_KEYS =>
+            {
+                let (request, _counted) = (request.clone(), Rc::clone(&self.shared.awaiting_keys));
+                self.state.awaiting_key = Some(Box::new(AwaitingKey {
+                    request,
+                    until,
+                    _counted,
+                }));
+                let (conn, stream) = self.id;
+                return cx
+                    .timers
+                    .push(cx.mono + KEY_POLL, Timer::ClientStream { conn, stream });
+            }
             Err(denial) => {
                 let who = Refused {
                     remote: self.conn.remote,

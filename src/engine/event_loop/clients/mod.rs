@@ -61,6 +61,8 @@ pub(super) struct Clients {
 struct Shared {
     access: access::Schedule,
     acks: acks::AckScratch,
+    /// Its clones count the streams that wait for the key of their token.
+    awaiting_keys: Rc<()>,
     subscriptions: Subscriptions,
     answers: answers::Answers,
     usage: usage::Usage,
@@ -205,6 +207,7 @@ impl Clients {
     ) {
         self.respond(cx, id, 0, |stream| {
             stream.state.has_timer = false;
+            stream.retry_authentication();
             stream.state.session.on_time(stream.cx.mono);
         });
     }

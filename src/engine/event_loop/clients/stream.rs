@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::acks::count_refused_frame;
-use super::auth::Identity;
+use super::auth::{AwaitingKey, Identity};
 use super::batch::OpenBatches;
 use super::quota::{stores_more, StreamQuota};
 use super::usage::StreamUsage;
@@ -41,6 +41,7 @@ pub(super) struct StreamState {
     pub widths: Option<Box<DeclaredWidths>>,
     /// The request id of a group poll that may be waiting.
     pub poll: Option<u64>,
+    pub awaiting_key: Option<Box<AwaitingKey>>,
     pub has_timer: bool,
     pub usage: StreamUsage,
     pub quota: StreamQuota,
@@ -66,6 +67,7 @@ impl StreamState {
             identity: None,
             widths: None,
             poll: None,
+            awaiting_key: None,
             has_timer: false,
             usage: StreamUsage::default(),
             quota: StreamQuota::default(),

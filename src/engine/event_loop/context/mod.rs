@@ -112,7 +112,8 @@ impl<H: Host> Context<H> {
             limits: host.limits(),
             routes: Arc::new(routes),
             verifier: Verifier::new(&setup.catalog, settings.token_cache_entries)
-                .with_streams_outliving_tokens(outlive),
+                .with_streams_outliving_tokens(outlive)
+                .with_key_ring(Arc::clone(&setup.agreement.keys)),
             metrics: setup.metrics,
             write_counts: pace.map(|it| Arc::clone(&it.writes)).unwrap_or_default(),
             state: setup.state,
@@ -147,6 +148,7 @@ impl<H: Host> Context<H> {
         self.mono = MonoTime::from_micros(self.elapsed_us(self.started));
         self.wall_us = self.host.wall_us();
         self.tick_agreement();
+        self.verifier.load_fetched_keys();
     }
 
     pub(super) fn routes_of(&self, catalog: &Arc<Catalog>) -> RouteTable {
@@ -159,6 +161,9 @@ impl<H: Host> Context<H> {
     pub(super) fn handle_routes(&mut self, routes: RouteTable) -> Arc<RouteTable> {
         let earlier = std::mem::replace(&mut self.routes, Arc::new(routes));
         let catalog = self.routes.catalog();
+        if self.index == 0 {
+            self.state.agreement.keys.on_catalog(catalog);
+        }
         self.verifier.replace_keys(catalog);
         self.tenants.add(catalog);
         self.reset_retention(&earlier);

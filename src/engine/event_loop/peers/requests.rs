@@ -178,15 +178,27 @@ impl<H: Host> PeerStream<'_, H> {
             now: cx.now,
             wall_s: cx.wall_us / 1_000_000,
         };
-        let mut allowed = None;
+        let (mut allowed, mut lacks_key) = (None, false);
         let admission = admit_forward(&cx.me, view, generation, load, || {
             match verify(&mut cx.verifier, arrival).map(|it| allowed = Some(it)) {
                 Ok(()) => CredentialVerdict::Allowed,
-                Err(verdict) => verdict,
+                Err(verdict) => {
+                    lacks_key = verdict == CredentialVerdict::Invalid && cx.verifier.lacked_key();
+                    verdict
+                }
             }
         });
         match admission {
             ForwardAdmission::NotLeader(owner) => self.redirect(id, &owner),
+            // The forwarder has the token's key, so this broker is about to have it too.
+            ForwardAdmission::Refuse { .. } if lacks_key => self.refuse(
+                kind,
+                id,
+                (
+                    PeerCode::Unavailable,
+                    "the owner has yet to fetch the token's key",
+                ),
+            ),
             ForwardAdmission::Refuse { code, detail } => self.refuse(kind, id, (code, detail)),
             ForwardAdmission::Serve => match route.zip(allowed.map(work)) {
                 Some((route, Ok(work))) => {

@@ -5,6 +5,7 @@ use serde::Serialize;
 use super::values::{PublicKey, TenantKeys};
 use super::view::View;
 use crate::catalog::policy::format_time;
+use crate::catalog::trust::Trust;
 use crate::catalog::{DraftAssignment, DraftNode, DraftSharded, Quotas};
 use crate::ids::ShardKind;
 use crate::wire::routing::Routing;
@@ -37,6 +38,8 @@ struct Tenant<'a> {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     operator: bool,
     key: &'a [PublicKey],
+    #[serde(flatten)]
+    trust: &'a Trust,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     revoked: Vec<Revoked<'a>>,
 }
@@ -59,6 +62,7 @@ impl<'a> Tenant<'a> {
             suspended: tenant.suspended,
             operator: tenant.operator,
             key: &tenant.keys,
+            trust: &tenant.trust,
             revoked: revoked.collect(),
         }
     }

@@ -81,6 +81,7 @@ fn tenant_of(catalog: &Catalog, tenant: &Tenant) -> TenantKeys {
         suspended: policy.is_suspended,
         operator: policy.is_operator,
         revoked: policy.revoked.clone(),
+        trust: policy.trust.clone(),
         unknown: Unknown::new(),
     }
 }

@@ -37,7 +37,7 @@ impl View {
                 id: id.clone(),
                 keys: tenant.keys.iter().filter_map(tenant_key).collect(),
             })
-            .filter(|tenant| !tenant.keys.is_empty())
+            .filter(|tenant| !tenant.keys.is_empty() || !self.tenants[&tenant.id].trust.is_empty())
             .collect();
         let specs = self.specs.iter().filter(|(name, _)| !self.is_dormant(name));
         Catalog {

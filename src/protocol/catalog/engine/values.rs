@@ -14,6 +14,7 @@ use super::dormant::{REMOVAL_GRACE, RESTORES};
 use super::removal::Fence;
 use super::slots::CORE_SLOTS;
 use super::store::Revision;
+use crate::catalog::trust::Trust;
 use crate::catalog::{Consistency, Quotas, TenantPolicy};
 use crate::ids::{Generation, NodeId};
 use crate::wire::routing::Routing;
@@ -28,6 +29,8 @@ pub const SHORT_LEASES: &str = "short-leases";
 /// Feature flag: the broker enforces tenants' token revocations, suspensions and quotas. While a tenant has any of
 /// these, brokers without the feature cannot join.
 pub const TENANT_RESTRICTIONS: &str = "tenant-restrictions";
+/// Feature flag: the broker fetches keys and accepts the tokens of issuers. Others refuse such tokens.
+pub const IDENTITY_PROVIDERS: &str = "identity-providers";
 /// The features that this release supports. They are checked against [`Cluster::needs`] and registered in
 /// [`Node::features`].
 pub(crate) const FEATURES: &[&str] = &[
@@ -38,6 +41,7 @@ pub(crate) const FEATURES: &[&str] = &[
     TENANT_RESTRICTIONS,
     RESTORES,
     REMOVAL_GRACE,
+    IDENTITY_PROVIDERS,
 ];
 /// The most shards in one cluster.
 pub const MAX_SHARDS: usize = 100_000;
@@ -286,6 +290,8 @@ pub struct TenantKeys {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub revoked: BTreeMap<String, u64>,
     #[serde(flatten)]
+    pub trust: Trust,
+    #[serde(flatten)]
     pub unknown: Unknown,
 }
 
@@ -296,6 +302,7 @@ impl TenantKeys {
             is_suspended: self.suspended,
             is_operator: self.operator,
             revoked: self.revoked.clone(),
+            trust: self.trust.clone(),
         }
     }
 }

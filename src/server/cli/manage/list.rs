@@ -48,6 +48,13 @@ impl List {
                 },
             }));
         }
+        for (json, tenant) in tenants
+            .iter_mut()
+            .zip(view.tenants.values())
+            .filter(|it| !it.1.trust.is_empty())
+        {
+            json["trusts"] = json!(tenant.trust);
+        }
         let (mut declared, mut rows) = (Vec::new(), Vec::new());
         for (name, spec) in &view.specs {
             let is_heard = |node| sizes.capacities.contains_key(node);
@@ -123,7 +130,11 @@ fn access(tenant: &TenantKeys) -> String {
         tenant.operator.then(|| "operator".to_owned()),
         (!tenant.revoked.is_empty()).then(|| format!("{} revoked", tenant.revoked.len())),
     ];
-    names(notes.into_iter().flatten())
+    let sources = tenant
+        .trust
+        .sources()
+        .map(|it| format!("trusts {}", it.url()));
+    names(notes.into_iter().flatten().chain(sources))
 }
 
 /// A limit that is not declared is that of the brokers.

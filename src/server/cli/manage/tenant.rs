@@ -15,10 +15,11 @@ use crate::catalog::engine::import::tenant_keys;
 use crate::catalog::engine::key::Key;
 use crate::catalog::engine::store::{Change, Step};
 use crate::catalog::engine::values::{
-    encode, Cluster, ClusterState, PublicKey, TenantKeys, TENANT_RESTRICTIONS,
+    encode, Cluster, ClusterState, PublicKey, TenantKeys, IDENTITY_PROVIDERS, TENANT_RESTRICTIONS,
 };
 use crate::catalog::engine::view::View;
 use crate::catalog::policy::{format_time, subject_warning, MAX_QUOTA, MAX_REVOKED_SUBJECTS};
+use crate::catalog::trust::KeyUrl;
 use crate::catalog::{parse_jwks, Quotas, MAX_KEYS_PER_TENANT};
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::since_epoch;
@@ -32,6 +33,9 @@ pub(super) struct TenantSettings {
     /// A JSON Web Key Set with all the keys that verify a tenant's tokens
     #[arg(long, value_name = "FILE")]
     jwks_file: Option<PathBuf>,
+    /// Where brokers fetch more such keys: HTTPS, or HTTP on loopback; "" is nowhere
+    #[arg(long, value_name = "URL", value_parser = key_url)]
+    jwks_url: Option<String>,
     /// Add the keys of this JSON Web Key Set to those of a tenant; may be repeated
     #[arg(long, value_name = "FILE", conflicts_with = "jwks_file")]
     add_key: Vec<PathBuf>,
@@ -58,6 +62,13 @@ pub(super) struct TenantSettings {
     connections: Option<u64>,
 }
 
+fn key_url(text: &str) -> std::result::Result<String, &'static str> {
+    if !text.is_empty() {
+        KeyUrl::parse(text)?;
+    }
+    Ok(text.to_owned())
+}
+
 fn read_keys(path: &Path) -> Result<Vec<PublicKey>> {
     let fault =
         |why: &dyn std::fmt::Display| CommandError::usage(format!("{}: {why}", path.display()));
@@ -73,8 +84,15 @@ impl TenantSettings {
 
     pub(super) fn applied_to(&self, old: &TenantKeys) -> Result<TenantKeys> {
         let limit = |given: Option<u64>, old| given.or(old).filter(|limit| *limit > 0);
+        let mut trust = old.trust.clone();
+        trust.jwks_url = self
+            .jwks_url
+            .clone()
+            .or(trust.jwks_url)
+            .filter(|it| !it.is_empty());
         Ok(TenantKeys {
-            keys: self.keys(&old.keys)?,
+            keys: self.keys(&old.keys, !trust.is_empty())?,
+            trust,
             quotas: Quotas {
                 in_bytes_per_s: limit(self.in_bytes_per_s, old.quotas.in_bytes_per_s),
                 out_bytes_per_s: limit(self.out_bytes_per_s, old.quotas.out_bytes_per_s),
@@ -88,7 +106,7 @@ impl TenantSettings {
     }
 
     /// Keys are removed first, so that one command can replace a key under the same id.
-    fn keys(&self, old: &[PublicKey]) -> Result<Vec<PublicKey>> {
+    fn keys(&self, old: &[PublicKey], fetches_keys: bool) -> Result<Vec<PublicKey>> {
         let mut keys = match &self.jwks_file {
             Some(path) => read_keys(path)?,
             None => old.to_vec(),
@@ -122,7 +140,10 @@ impl TenantSettings {
         }
         match keys.len() {
             1..=MAX_KEYS_PER_TENANT => Ok(keys),
-            0 if old.is_empty() => Err(CommandError::usage("a new tenant needs --jwks-file")),
+            0 if fetches_keys => Ok(keys),
+            0 if old.is_empty() => Err(CommandError::usage(
+                "a tenant needs --jwks-file or --jwks-url",
+            )),
             0 => Err(CommandError::usage(
                 "that is the tenant's last key; add another with --add-key, or use --suspended",
             )),
@@ -168,7 +189,7 @@ pub(in crate::cli) fn describe_quotas(quotas: &Quotas) -> String {
 pub(super) fn differences(old: &TenantKeys, new: &TenantKeys) -> Vec<String> {
     let is_removed = |key: &&PublicKey| new.keys.iter().all(|it| it.x != key.x);
     let removed = key_names(old.keys.iter().filter(is_removed));
-    let mut lines = Vec::new();
+    let mut lines = new.trust.changes_since(&old.trust);
     if !removed.is_empty() {
         lines.push(format!("tokens signed with {removed} end"));
     }
@@ -222,6 +243,10 @@ pub(super) fn step(view: &View, id: &TenantId, new: Option<&TenantKeys>) -> Resu
         Some(new) => Step::put(&key, view.revision_of(&key), new),
         None => Step::delete(&key, view.revision_of(&key)),
     };
+    let fetches = |it: &TenantKeys| !it.trust.is_empty();
+    if new.is_some_and(fetches) && !view.tenants.get(id).is_some_and(|old| fetches(old)) {
+        refuse_older_brokers(view, IDENTITY_PROVIDERS, "jwks_url and issuers")?;
+    }
     let is_restricted = |tenant: &TenantKeys| tenant.policy().is_restrictive();
     let was = view.tenants.get(id).is_some_and(|old| is_restricted(old));
     let is = new.is_some_and(is_restricted);
@@ -229,7 +254,11 @@ pub(super) fn step(view: &View, id: &TenantId, new: Option<&TenantKeys>) -> Resu
         return Ok(step);
     }
     if is {
-        refuse_older_brokers(view)?;
+        refuse_older_brokers(
+            view,
+            TENANT_RESTRICTIONS,
+            "revocations, suspensions and quotas",
+        )?;
     }
     let mut others = view.tenants.iter().filter(|(other, _)| *other != id);
     let cluster = cluster_of(view)?;
@@ -240,13 +269,13 @@ pub(super) fn step(view: &View, id: &TenantId, new: Option<&TenantKeys>) -> Resu
     Ok(step.if_unchanged(&Key::Cluster, cluster.revision))
 }
 
-fn refuse_older_brokers(view: &View) -> Result<()> {
+fn refuse_older_brokers(view: &View, feature: &str, what: &str) -> Result<()> {
     let older = view.nodes.iter().filter(|(id, node)| {
-        view.live.contains_key(*id) && !node.features.iter().any(|it| it == TENANT_RESTRICTIONS)
+        view.live.contains_key(*id) && !node.features.iter().any(|it| it == feature)
     });
     refuse_any(
         Exit::Failed,
-        "these brokers run a release that ignores revocations, suspensions and quotas; upgrade or stop them first:",
+        &format!("these brokers run a release that ignores {what}; upgrade or stop them first:"),
         &Vec::from_iter(older.map(|(id, _)| id.to_string())),
     )
 }

@@ -1,10 +1,12 @@
-//! `action:pattern`.
+//! Permissions, `action:pattern`, as tokens and the rules of the catalog have them.
 
-use super::pattern::Pattern;
+mod pattern;
+
+pub use pattern::Pattern;
 
 /// [`Action`] is public and cannot grow. So `stream.trim:PATTERN` is held as `stream.manage` on the pattern with this
 /// prefix, which no other resource has.
-pub(super) const TRIM_PREFIX: &str = "trim:";
+pub(crate) const TRIM_PREFIX: &str = "trim:";
 
 named_enum! {
     /// What a permission allows. Some are for other services and only need to be known.
@@ -55,7 +57,7 @@ impl Action {
     }
 
     /// The other action that grants this one as well.
-    pub(super) fn implied_by(self) -> Option<Self> {
+    pub(crate) fn implied_by(self) -> Option<Self> {
         match self {
             Self::GroupConsume => Some(Self::StreamSubscribe),
             Self::GroupManage => Some(Self::StreamManage),
@@ -85,6 +87,18 @@ pub struct Permission {
 }
 
 impl Permission {
+    /// Whether it can cover anything that a token of `tenant` may use.
+    pub(crate) fn concerns(&self, tenant: &str) -> bool {
+        let covers = |kind: &&str| {
+            self.pattern
+                .could_match_below(format!("{kind}:{tenant}/").as_bytes())
+        };
+        self.action == Action::NodeView
+            || ["stream", "group", "cache", "trim:stream"]
+                .iter()
+                .any(covers)
+    }
+
     /// Parses `action:pattern`, split at the first colon.
     pub fn parse(text: &str) -> Result<Self, PermissionError> {
         let (action, pattern) = text.split_once(':').ok_or(PermissionError::NoColon)?;
@@ -96,5 +110,14 @@ impl Permission {
             action,
             pattern: Pattern::new(pattern),
         })
+    }
+}
+
+impl std::fmt::Display for Permission {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match (self.action, self.pattern.as_str().strip_prefix(TRIM_PREFIX)) {
+            (Action::StreamManage, Some(pattern)) => write!(f, "stream.trim:{pattern}"),
+            (action, _) => write!(f, "{}:{}", action.as_str(), self.pattern.as_str()),
+        }
     }
 }
