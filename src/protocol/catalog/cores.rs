@@ -172,8 +172,10 @@ impl Catalog {
     /// A hash that differs between two catalogs if they may give a shard to different cores.
     pub fn digest_of_cores(&self, cores: u16) -> u64 {
         let mut digest = mix(cores.into());
-        // The slots in etcd never change.
-        if self.view().is_none() {
+        // The slots in etcd change only when the cluster's keys are written again.
+        if let Some(cluster) = self.view().and_then(|it| it.cluster.as_ref()) {
+            digest = mix(mix(digest ^ cluster.id.0) ^ cluster.epoch);
+        } else {
             for (spec, cores) in self.sharded.iter().zip(self.cores_of_shards(cores)) {
                 digest ^= hash_of(&spec.shard_id(0));
                 digest = cores

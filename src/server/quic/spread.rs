@@ -4,7 +4,7 @@
 //! So the core that receives a client's first packets passes them on. All later packets name their core.
 //!
 //! Bounds: [`MAX_CHOICES`] in [`MEMORY`], of [`MAX_PACKETS`] each. Others stay where the kernel put them, so a flood
-//! cannot fill the lanes, and so many connections are even by chance.
+//! cannot fill the lanes.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
