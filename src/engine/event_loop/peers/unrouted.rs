@@ -105,10 +105,12 @@ impl<H: Host> PeerStream<'_, H> {
             return self.refuse(KIND, correlation, (PeerCode::Malformed, "not a name"));
         };
 
-        let core = match work {
-            // A fence opens no new log, and needs no certificate.
-            Work::Fence => self.cx.core_of(&id),
-            _ => self.cx.pin_core(&id),
+        let core = match &work {
+            // Only a restore creates logs of a shard without a route.
+            Work::Backup(it) if matches!(it.op, BackupOp::Open | BackupOp::Append) => {
+                self.cx.pin_core(&id)
+            }
+            _ => self.cx.core_of(&id),
         };
         let request = Request::new(Arc::new(id), shard.generation, work);
         self.submit((KIND, correlation, false), core, request, replication_bytes);
