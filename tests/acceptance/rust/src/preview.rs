@@ -18,10 +18,10 @@ pub async fn trim(site: &Site) -> Result<()> {
         call!(cluster.publish_keyed_at_least_once(s, key, payload, PerMessage)).context("an offset")
     };
     let last = publish().await?;
-    call!(leader.trim_before(s, 0, last, last + 1, Some("note".into())));
+    call!(leader.trim_before(s, 0, last, last + 1, Some(b"note")));
     // The trim record has moved the tail, so this one must leave the last event.
     let stale = cluster.trim_before(TENANT, NAMESPACE, s, 0, last + 1, last + 1, None);
-    println!("a trim with a stale tail: {:?}", stale.await);
+    assert!(format!("{:?}", stale.await?).starts_with("Refused"));
     let trimmed = leader.read(TENANT, NAMESPACE, s, 0, last - 1, None, 1);
     assert!(trimmed.await.is_err());
     let page = call!(leader.read(s, 0, last, None, 1));
