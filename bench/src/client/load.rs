@@ -20,6 +20,7 @@ use felix_uring_server::quic::{
 };
 use shard_executor::rt;
 
+use super::alternation::{Next, TURN};
 use super::connection::{Conn, Op, Phase, Slot};
 use super::cores::Cores;
 use super::encode::Encoder;
@@ -74,6 +75,13 @@ pub(super) struct Retry {
     pub op: Op,
 }
 
+/// Where a thread stands in the alternation with another load.
+#[derive(Clone, Copy)]
+enum Turn {
+    Until(Instant),
+    Paused { since: Instant, last: Option<Instant>, look_at: Instant },
+}
+
 pub(super) struct Load {
     pub(super) spec: LoadSpec,
     pub(super) progress: Arc<Progress>,
@@ -99,7 +107,9 @@ pub(super) struct Load {
     pub(super) next_writer: u32,
     pub(super) acked_records: u64,
     pub(super) born: Instant,
+    /// When the load's clock showed zero. Each pause moves it forward.
     pub(super) started: Option<Instant>,
+    turn: Turn,
     pub(super) cpu_at: [Option<f64>; 2],
     pub(super) measure_from_ns: u64,
     pub(super) end_ns: u64,
@@ -145,6 +155,7 @@ impl Load {
             acked_records: 0,
             born: Instant::now(),
             started: None,
+            turn: Turn::Until(Instant::now()),
             cpu_at: [None; 2],
             measure_from_ns,
             end_ns,
@@ -167,7 +178,9 @@ impl Load {
                 self.on_tick(now)?;
             }
             if self.started.is_some() {
-                self.issue(now);
+                if self.has_turn(now) {
+                    self.issue(now);
+                }
                 self.sample_cpu(now);
             } else if let Some(&start) = self.cores.start.get().filter(|start| **start <= now) {
                 self.started = Some(start);
@@ -184,13 +197,36 @@ impl Load {
             if self.is_done(now) {
                 break;
             }
-            self.park(self.wake_at(next_tick));
+            self.park(self.wake_at(now, next_tick));
+        }
+        if let Some(seat) = &self.progress.seat {
+            seat.finish(Instant::now());
         }
         let paths = self.by_id.keys().filter_map(|&id| self.pump.conn_stats(id));
         self.meter.packet_bytes = paths.map(|path| path.mtu_bytes).max();
         self.abandon_in_flight();
         self.leave();
         Ok(self.into_report())
+    }
+
+    /// Whether the load may send. Pauses it once its turn is over and nothing is in flight, and resumes it.
+    fn has_turn(&mut self, now: Instant) -> bool {
+        let Some(seat) = &self.progress.seat else {
+            return true;
+        };
+        self.turn = match self.turn {
+            Turn::Until(end) if now < end || self.schedule.is_over(self.at_ns(now)) => return true,
+            Turn::Until(_) if self.conns.iter().any(|it| it.outstanding() > 0) => return false,
+            Turn::Until(_) => Turn::Paused { since: now, last: seat.pause(now), look_at: now },
+            Turn::Paused { since, last, .. } => match seat.next(last, now) {
+                Next::WaitUntil(look_at) => Turn::Paused { since, last, look_at },
+                Next::Send { began, clock } => {
+                    self.started = Some(began - clock);
+                    Turn::Until(began + TURN)
+                }
+            },
+        };
+        matches!(self.turn, Turn::Until(_))
     }
 
     /// Blocks the thread until a datagram arrives, a QUIC timer is due, or `until`. Blocking is safe because the core
@@ -206,6 +242,10 @@ impl Load {
     /// to schedule connection attempts.
     pub(super) fn at_ns(&self, now: Instant) -> u64 {
         let zero = self.started.unwrap_or(self.born);
+        let now = match self.turn {
+            Turn::Paused { since, .. } => since,
+            Turn::Until(_) => now,
+        };
         now.saturating_duration_since(zero).as_nanos() as u64
     }
 
@@ -219,13 +259,19 @@ impl Load {
         none_left || now_ns >= self.end_ns + timeout_ns
     }
 
-    fn wake_at(&self, tick: Instant) -> Instant {
+    fn wake_at(&self, now: Instant, tick: Instant) -> Instant {
         let Some(started) = self.started else {
             return self
                 .cores
                 .start
                 .get()
                 .map_or(tick, |start| tick.min(*start));
+        };
+        let tick = match self.turn {
+            _ if self.progress.seat.is_none() => tick,
+            Turn::Paused { look_at, .. } => return tick.min(look_at),
+            Turn::Until(end) if end > now => tick.min(end),
+            Turn::Until(_) => return tick,
         };
         // While every connection is at its `in_flight` limit, the next batch waits for an answer, not for a timer.
         let due = (!self.free.is_empty())

@@ -1,5 +1,6 @@
 //! The load-generating client, and the subscriber that reads its records back from a running cluster to verify them.
 
+mod alternation;
 mod connection;
 mod consumer;
 mod cores;
@@ -20,6 +21,7 @@ pub use {
     reader::{ask_owners, ask_width},
 };
 
+pub(crate) use alternation::Seat;
 pub(crate) use consumer::{Consumer, Subscription};
 pub(crate) use cores::run_load_on;
 pub(crate) use gaps::Gaps;

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::alternation::Seat;
 use super::gaps::Gaps;
 use super::protocol::Protocol;
 use super::tap::Tap;
@@ -185,6 +186,7 @@ pub struct Progress {
     is_ending: AtomicBool,
     pub(super) gaps: Option<Arc<Gaps>>,
     pub(super) tap: Option<Arc<Tap>>,
+    pub(super) seat: Option<Seat>,
 }
 
 impl Progress {
@@ -201,6 +203,19 @@ impl Progress {
         Self {
             tap,
             ..Self::default()
+        }
+    }
+
+    /// With a `seat`, the load takes turns with another one.
+    pub(crate) fn alternating(self, seat: Option<Seat>) -> Self {
+        Self { seat, ..self }
+    }
+
+    /// How long the load has run, without the turns of another load.
+    pub(crate) fn elapsed(&self) -> Option<Duration> {
+        match &self.seat {
+            Some(seat) => seat.elapsed(Instant::now()),
+            None => Some(self.started()?.elapsed()),
         }
     }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-use crate::client::{run_load_on, LoadError, LoadReport, LoadSpec, Progress, Tap};
+use crate::client::{run_load_on, LoadError, LoadReport, LoadSpec, Progress};
 use crate::report::count;
 
 /// How often the load's progress is polled. Kept long, because each wake-up takes CPU from the measurement.
@@ -30,19 +30,19 @@ pub fn drive(
     at_edge: impl FnMut(Edge) -> anyhow::Result<()>,
     watch: impl FnMut() -> anyhow::Result<()>,
 ) -> Result<LoadReport, LoadError> {
-    drive_on(label, spec, Vec::new(), None, at_edge, watch)
+    drive_on(label, spec, Vec::new(), Progress::default(), at_edge, watch)
 }
 
-/// Like [`drive`], but the load generator runs on `more_cpus` as well as on `spec.cpu`, and reports to `tap`.
+/// Like [`drive`], but the load generator runs on `more_cpus` as well as on `spec.cpu`, and reports to `progress`.
 pub(super) fn drive_on(
     label: &str,
     spec: LoadSpec,
     more_cpus: Vec<usize>,
-    tap: Option<Arc<Tap>>,
+    progress: Progress,
     mut at_edge: impl FnMut(Edge) -> anyhow::Result<()>,
     mut watch: impl FnMut() -> anyhow::Result<()>,
 ) -> Result<LoadReport, LoadError> {
-    let progress = Arc::new(Progress::with_tap(tap));
+    let progress = Arc::new(progress);
     let stop = Arc::new(AtomicBool::new(false));
     let (warmup, duration) = (spec.warmup, spec.duration);
     let load = {
@@ -65,13 +65,12 @@ pub(super) fn drive_on(
     let mut redraw_at = Instant::now();
     let mut is_finished = false;
     while !is_finished {
-        let next_edge = progress.started().zip(edges.peek());
-        std::thread::sleep(next_edge.map_or(STEP, |(started, (_, at))| {
-            at.saturating_sub(started.elapsed()).min(STEP)
+        let next_edge = progress.elapsed().zip(edges.peek());
+        std::thread::sleep(next_edge.map_or(STEP, |(elapsed, (_, at))| {
+            at.saturating_sub(elapsed).clamp(STEP / 20, STEP)
         }));
         is_finished = load.is_finished();
-        if let Some(started) = progress.started() {
-            let elapsed = started.elapsed();
+        if let Some(elapsed) = progress.elapsed() {
             while let Some((edge, _)) = edges.next_if(|(_, at)| *at <= elapsed) {
                 failed = failed.or(at_edge(edge).err());
             }
@@ -99,7 +98,7 @@ pub(super) fn drive_on(
 }
 
 fn draw(bar: &ProgressBar, progress: &Progress, rate: f64) {
-    let elapsed = progress.started().map_or(Duration::ZERO, |s| s.elapsed());
+    let elapsed = progress.elapsed().unwrap_or_default();
     bar.set_position(elapsed.as_millis() as u64);
     let mut message = format!("{} records/s", count(rate));
     if progress.unknown() + progress.failed() > 0 {

@@ -6,6 +6,7 @@ use clap::Args;
 
 use super::args::ForwardArgs;
 use super::sustained::Scene;
+use crate::client::Seat;
 use crate::cpu::{plan_cpus, CpuPlan};
 
 #[derive(Debug, Clone, Default, Args)]
@@ -16,8 +17,8 @@ pub(crate) struct Launch {
     /// Run the brokers from this felix-uring program, to measure another build
     #[arg(long, value_name = "FILE")]
     pub broker_program: Option<PathBuf>,
-    /// Alternate with brokers run from this felix-uring program, one pair of runs for each of --rounds, and report
-    /// throughput, p99 and CPU time divided by those of that program
+    /// Also start brokers from this felix-uring program, load the two clusters in turns of 50 ms, and report throughput,
+    /// p99 and CPU time divided by those of that program; each of --rounds has new clusters
     #[arg(long, value_name = "FILE", conflicts_with = "addr")]
     pub baseline_program: Option<PathBuf>,
     /// Replay up to eight shards from their start during every other round, and report the drop in publish rate; needs
@@ -30,6 +31,9 @@ pub(crate) struct Launch {
     /// CPUs.
     #[arg(skip)]
     pub is_confined: bool,
+    /// Makes the load take turns with that of another run.
+    #[arg(skip)]
+    pub seat: Option<Seat>,
 }
 
 pub(crate) struct Placement {
@@ -41,6 +45,7 @@ pub(crate) struct Placement {
     pub program: Option<PathBuf>,
     /// Subscribers replay the stream during every other round.
     pub replays: bool,
+    pub seat: Option<Seat>,
     pub scene: Scene,
 }
 
@@ -89,6 +94,7 @@ impl Placement {
             load,
             program: launch.broker_program.clone(),
             replays: launch.replay,
+            seat: launch.seat.clone(),
             scene: launch.scene.clone(),
         }
     }

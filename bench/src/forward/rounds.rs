@@ -14,7 +14,7 @@ use super::path::{one_outstanding, PathProbe, PathSample};
 use super::placement::Placement;
 use super::replay::{self, Replay};
 use super::sustained::Monitor;
-use crate::client::{trust, LoadError, LoadReport, LoadSpec, Protocol, Tally, Target};
+use crate::client::{trust, LoadError, LoadReport, LoadSpec, Progress, Protocol, Tally, Target};
 use crate::meter::{Latency, Spread};
 use crate::place::{random_u64, WorkDir};
 use crate::relay::{RelayPair, RelayPlan};
@@ -117,6 +117,9 @@ impl<'a> Rounds<'a> {
             }
             self.relay_round(destination)?;
         }
+        if let Some(seat) = &self.placed.seat {
+            seat.await_end();
+        }
         // Stop the probes' processes, so that they do not disturb later measurements.
         self.relay = None;
         self.path = None;
@@ -169,7 +172,7 @@ impl<'a> Rounds<'a> {
             "relay probe",
             spec,
             self.placed.load[1..].to_vec(),
-            None,
+            Progress::default(),
             |edge| {
                 cpu[usize::from(edge == Edge::End)] = pair.borrow().cpu_seconds();
                 Ok(())
@@ -204,7 +207,7 @@ impl<'a> Rounds<'a> {
             self.args.mode(),
             spec,
             self.placed.load[1..].to_vec(),
-            tap,
+            Progress::with_tap(tap).alternating(self.placed.seat.clone()),
             |edge| {
                 if let (Some(monitor), destination) = &mut *watched.borrow_mut() {
                     monitor.on_edge(edge, destination)?;

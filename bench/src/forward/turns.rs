@@ -3,16 +3,19 @@
 
 use std::io::Write;
 use std::path::Path;
+use std::time::Instant;
 
 use felix_uring_server::cli::{CommandError, Exit};
 use serde::Serialize;
 
-use super::{files, measure, ForwardArgs, Launch};
+use super::{files, measure, ForwardArgs, Launch, Placement};
+use crate::client::Seat;
+use crate::cpu::usable_cpus;
 use crate::meter::Spread;
 use crate::report::{count, write_json, Described, RunReport, SCHEMA};
 use crate::run_args::failed;
 
-/// Two runs, one right after the other.
+/// Two runs that took turns.
 #[derive(Serialize)]
 struct Pair {
     baseline: Described<RunReport>,
@@ -50,20 +53,16 @@ pub(super) fn run(
         broker_program: Some(baseline.into()),
         ..launch.clone()
     };
-    let run_with = |launch| measure(&one_round, launch);
     let mut pairs = Vec::new();
     for nth in 1..=args.rounds {
-        // Alternate which program goes first, because a run leaves background file system work that slows the next run.
-        let pair = match nth % 2 {
-            1 => Pair {
-                baseline: run_with(&baseline)?,
-                measured: run_with(launch)?,
-            },
-            _ => Pair {
-                measured: run_with(launch)?,
-                baseline: run_with(&baseline)?,
-            },
-        };
+        // Alternate which program goes first, so that neither is favoured.
+        let shift = usize::from(nth % 2 == 0);
+        let mut launches = [&baseline, launch];
+        launches.rotate_left(shift);
+        let mut runs = measure_both(&one_round, launches)?;
+        runs.rotate_left(shift);
+        let [baseline, measured] = runs;
+        let pair = Pair { baseline, measured };
         let [before, after] = [&pair.baseline, &pair.measured].map(summary);
         writeln!(out, "pair {nth:<8} {after}; baseline {before}").map_err(CommandError::failed)?;
         pairs.push(pair);
@@ -80,10 +79,48 @@ pub(super) fn run(
     Ok(Exit::Done)
 }
 
+fn measure_both(
+    args: &ForwardArgs,
+    launches: [&Launch; 2],
+) -> Result<[Described<RunReport>; 2], CommandError> {
+    let [first, second] = launches;
+    if first.scene.has_retention(args) {
+        // In short turns, each cluster would trim and rewrite its segments at the other's expense.
+        return Ok([measure(args, first)?, measure(args, second)?]);
+    }
+    let threads = Placement::new(args, first, &usable_cpus()).load.len();
+    let seats = Seat::pair(threads, args.rate.is_some());
+    let run = |side: usize| {
+        let seated = Launch {
+            seat: Some(seats[side].clone()),
+            ..launches[side].clone()
+        };
+        let run = measure(args, &seated);
+        seats[side].leave(Instant::now());
+        run
+    };
+    std::thread::scope(|scope| {
+        let second = scope.spawn(|| run(1));
+        let first = run(0);
+        let second = second
+            .join()
+            .map_err(|_| CommandError::failed("a run panicked"));
+        Ok([first?, second??])
+    })
+}
+
+fn cpu_us_per_record(run: &RunReport) -> f64 {
+    run.brokers
+        .iter()
+        .map(|it| it.cpu_s_per_million_records)
+        .sum()
+}
+
 fn summary(run: &Described<RunReport>) -> String {
     format!(
-        "{} records/s, {} verified, packets of {} bytes",
+        "{} records/s, {:.1} us of CPU each, {} verified, packets of {} bytes",
         count(run.report.result.records_per_s),
+        cpu_us_per_record(&run.report),
         count(run.report.verify.checked as f64),
         run.packet_bytes.unwrap_or(0)
     )
@@ -98,10 +135,7 @@ impl Ratios {
         Self {
             records_per_s: ratio(|run| run.result.records_per_s),
             p99: ratio(|run| run.result.latency_us.p99),
-            cpu_per_record: ratio(|run| {
-                let brokers = run.brokers.iter();
-                brokers.map(|it| it.cpu_s_per_million_records).sum()
-            }),
+            cpu_per_record: ratio(cpu_us_per_record),
         }
     }
 
