@@ -370,7 +370,7 @@ show_isolation() {
     echo "note    for the steadiest latency, give the data cores to the broker alone. Kernel command line"
     echo "        (edit the boot loader yourself; reboot): nohz_full=$list rcu_nocbs=$list \\"
     echo "        isolcpus=managed_irq,domain,$list irqaffinity=$(commas "$quiet_cpus")"
-    echo "        Less drastic and without a reboot: AllowedCPUs= for all other slices of systemd."
+    echo "        Less drastic and without a reboot: Slice=felix.slice for the broker, AllowedCPUs= for all other slices."
 }
 
 # ---- run ----------------------------------------------------------------------------------------

@@ -3,11 +3,12 @@
 use std::future::Future;
 use std::path::PathBuf;
 use std::pin::Pin;
+use std::rc::Rc;
 use std::sync::mpsc::{sync_channel, RecvTimeoutError, SyncSender};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use glommio::{CpuSet, ExecutorJoinHandle, LocalExecutorBuilder, Placement, PoolPlacement};
+use glommio::{ExecutorJoinHandle, LocalExecutorBuilder, Placement};
 
 use super::error::{CoreError, StartError};
 use super::reactor::Reactor;
@@ -15,7 +16,7 @@ use super::wake::tracked;
 use crate::memlock::{self, DEFAULT_IO_MEMORY_BYTES, EXECUTOR_MINIMUM_BYTES, GLOMMIO_RING_DEPTH};
 use crate::panic_exit::mark_core;
 use crate::stall::Heartbeat;
-use crate::topology::control_cpus;
+use crate::topology::PinnedThread;
 
 /// When glommio's preemption timer fires before it has run a task, it parks with tasks ready. So that timer
 /// is set to a century, and the reactor keeps the time slices.
@@ -88,6 +89,7 @@ pub struct CoreHandle<R: Send + 'static> {
     core: usize,
     heartbeat: Arc<Heartbeat>,
     join: ExecutorJoinHandle<()>,
+    pinned: Option<PinnedThread>,
     /// Empty only after a core that never reported to be ready.
     result: Arc<Mutex<Option<R>>>,
 }
@@ -101,6 +103,11 @@ impl<R: Send + 'static> CoreHandle<R> {
     /// The core's heartbeat, for a [`crate::StallMonitor`].
     pub fn heartbeat(&self) -> Arc<Heartbeat> {
         self.heartbeat.clone()
+    }
+
+    /// The core's thread and CPU, for [`crate::topology::restore_affinity`]; `None` if it is not pinned.
+    pub fn pinned(&self) -> Option<PinnedThread> {
+        self.pinned
     }
 
     /// Waits for the core to end; blocks the calling thread.
@@ -140,9 +147,11 @@ where
             *slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(value);
         })
     });
+    let (join, pinned) = start(spec, Arc::clone(&heartbeat), main)?;
     Ok(CoreHandle {
         core,
-        join: start(spec, Arc::clone(&heartbeat), main)?,
+        join,
+        pinned,
         heartbeat,
         result,
     })
@@ -155,16 +164,16 @@ fn start(
     spec: CoreSpec,
     pulse: Arc<Heartbeat>,
     main: CoreMain,
-) -> Result<ExecutorJoinHandle<()>, StartError> {
+) -> Result<(ExecutorJoinHandle<()>, Option<PinnedThread>), StartError> {
     spec.validate()?;
     let core = spec.core_index;
     require_locked_memory(core)?;
-    let (ready, readied) = sync_channel::<Result<(), StartError>>(1);
+    let (ready, readied) = sync_channel(1);
     let join = builder(&spec)
         .spawn(move || run_core(spec, pulse, ready, main))
         .map_err(|error| StartError::from_glommio(core, error))?;
     match readied.recv_timeout(START_TIMEOUT) {
-        Ok(Ok(())) => Ok(join),
+        Ok(Ok(pinned)) => Ok((join, pinned)),
         Ok(Err(error)) => {
             // The executor ends by itself right after this message.
             drop(join.join());
@@ -199,40 +208,48 @@ fn require_locked_memory(core: usize) -> Result<(), StartError> {
     }
 }
 
+/// The core pins itself, because glommio reads the topology of the whole host for every CPU that a placement names.
+/// glommio's thread for blocking calls keeps the CPUs of the thread that starts the core.
 fn builder(spec: &CoreSpec) -> LocalExecutorBuilder {
-    let placement = spec.cpu.map_or(Placement::Unbound, Placement::Fixed);
-    let builder = LocalExecutorBuilder::new(placement)
+    LocalExecutorBuilder::new(Placement::Unbound)
         .name(&spec.name)
         .io_memory(DEFAULT_IO_MEMORY_BYTES)
         .ring_depth(GLOMMIO_RING_DEPTH)
-        .preempt_timer(NEVER);
-    // glommio would put its thread for blocking calls on the executor's own CPU.
-    let Some((control, Ok(online))) = control_cpus().map(|cpus| (cpus, CpuSet::online())) else {
-        return builder;
+        .preempt_timer(NEVER)
+}
+
+/// Pins the calling thread and then makes its reactor, whose memory so lies on the CPU's NUMA node.
+fn prepare(spec: &CoreSpec) -> Result<(Option<PinnedThread>, Rc<Reactor>), StartError> {
+    let core = spec.core_index;
+    let failed = |cause| StartError::Executor { core, cause };
+    let pin = |cpu| {
+        PinnedThread::pin_current(cpu).map_err(|error| match error.raw_os_error() {
+            Some(libc::EINVAL) => StartError::NoSuchCpu { core, cpu },
+            _ => failed(format!("it cannot be pinned to CPU {cpu}: {error}")),
+        })
     };
-    let cpus = online.filter(|location| control.contains(&location.cpu));
-    builder.blocking_thread_pool_placement(PoolPlacement::Fenced(1, cpus))
+    let pinned = spec.cpu.map(pin).transpose()?;
+    let reactor = Reactor::install().map_err(|error| failed(error.to_string()))?;
+    Ok((pinned, reactor))
 }
 
 async fn run_core(
     spec: CoreSpec,
     pulse: Arc<Heartbeat>,
-    ready: SyncSender<Result<(), StartError>>,
+    ready: SyncSender<Result<Option<PinnedThread>, StartError>>,
     main: CoreMain,
 ) {
-    let core = spec.core_index;
-    mark_core(core);
+    mark_core(spec.core_index);
     pulse.beat();
-    let reactor = match Reactor::install() {
-        Ok(reactor) => reactor,
+    let (pinned, reactor) = match prepare(&spec) {
+        Ok(prepared) => prepared,
         Err(error) => {
-            let cause = error.to_string();
             // The send fails only if `spawn_core` has timed out.
-            let _ = ready.send(Err(StartError::Executor { core, cause }));
+            let _ = ready.send(Err(error));
             return;
         }
     };
-    if ready.send(Ok(())).is_err() {
+    if ready.send(Ok(pinned)).is_err() {
         return;
     }
     let slice = Duration::from_millis(spec.preempt_ms);

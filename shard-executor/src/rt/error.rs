@@ -91,9 +91,6 @@ pub enum CoreError {
 impl StartError {
     pub(super) fn from_glommio(core: usize, error: GlommioError<()>) -> Self {
         match error {
-            GlommioError::BuilderError(BuilderErrorKind::NonExistentCpus { cpu }) => {
-                Self::NoSuchCpu { core, cpu }
-            }
             GlommioError::BuilderError(BuilderErrorKind::ThreadPanic(cause)) => {
                 Self::Executor { core, cause }
             }

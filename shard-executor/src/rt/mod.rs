@@ -1,6 +1,6 @@
 //! The seam over glommio: executors, tasks, timers and readiness.
 //!
-//! glommio starts and pins a core's thread and schedules its tasks, in one task queue. Waiting for
+//! glommio starts a core's thread and schedules its tasks, in one task queue. Waiting for
 //! timers, descriptors and other threads is done here; glommio's own timers, files and sockets never
 //! complete on a core. `docs/decisions/0002-executor.md` gives the reasons.
 //!

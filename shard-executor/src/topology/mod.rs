@@ -12,8 +12,7 @@ mod place;
 mod request;
 mod sys;
 
-pub(crate) use control::control_cpus;
-pub use control::{leave_data_cpus, use_control_cpus};
+pub use control::{leave_data_cpus, restore_affinity, use_control_cpus, PinnedThread};
 pub use place::{place, place_oversubscribed, Placement, PlacementError};
 pub use request::{parse_cpu_list, CoreRequest, CoreRequestError};
 pub use sys::{allowed_cpus, pin_current_thread, usable_cpus, Topology};

@@ -180,6 +180,17 @@ pub(super) fn pin_thread(thread: libc::pid_t, cpus: &[usize]) -> io::Result<()> 
     }
 }
 
+/// Whether `thread` may run on a CPU outside `cpus`, which must be distinct. False for a thread that has ended.
+pub(super) fn may_run_outside(thread: libc::pid_t, cpus: &[usize]) -> bool {
+    let cpus = cpus.iter().filter(|&&cpu| cpu < libc::CPU_SETSIZE as usize);
+    // SAFETY: all zeros are a valid set, which is live and of the size given. The numbers are below that size.
+    unsafe {
+        let mut set: libc::cpu_set_t = std::mem::zeroed();
+        libc::sched_getaffinity(thread, size_of_val(&set), &raw mut set);
+        libc::CPU_COUNT(&set) as usize > cpus.filter(|&&cpu| libc::CPU_ISSET(cpu, &set)).count()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -284,6 +284,8 @@ metrics! {
         gauge storage_damaged_segments "storage_damaged_segments" "Segments that the scrub found damaged.";
         counter repaired_records "repaired_records_total" "Damaged records that were replaced by another replica's copy.";
         gauge lost_records "lost_records" "Damaged records of which no replica has a good copy.";
+        counter core_repins "core_repins_total" "Times that a core had lost its pinning and was pinned again.";
+        gauge cores_unpinned "unpinned_cores" "Cores whose CPU is offline or no longer in the broker's cpuset.";
         histogram storage_commit_us "storage_commit_seconds" "From a commit's write to its durability.";
     }
 }

@@ -54,6 +54,7 @@ pub(crate) fn own_problems(status: &Value) -> Vec<String> {
             "shards not open",
         ),
         (gauge("data_dir_lost"), "lost data directories"),
+        (gauge("cores_unpinned"), "cores that have lost their CPU"),
         (
             gauge("upkeep_lagging_cores"),
             "cores that free disk space more slowly than it expires",

@@ -7,6 +7,7 @@ pub(crate) mod disks;
 pub(crate) mod identity;
 mod key_fetcher;
 mod member;
+mod pinning;
 pub(crate) mod recover;
 mod resolver;
 mod secret;

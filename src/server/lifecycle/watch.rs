@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use shard_executor::rt::CoreHandle;
 
+use super::pinning::PinWatch;
 use super::serve::{Broker, CatalogSource, ServeError, ServeSummary};
 use super::signals::Signals;
 use crate::event_loop::Control;
@@ -24,6 +25,8 @@ impl Broker {
         mut self,
         signals: &Signals,
     ) -> Result<ServeSummary, ServeError> {
+        let pinned = self.cores.iter().map_while(CoreHandle::pinned);
+        let mut pinning = PinWatch::new(pinned.collect(), Instant::now());
         while signals.received() == 0 {
             if let Ok(core) = self.ended.try_recv() {
                 return Err(ServeError::Start(format!("core {core} ended by itself")));
@@ -34,6 +37,7 @@ impl Broker {
             self.watch_certificates(now);
             self.watch_data_dir(now);
             self.resolve_peers(now);
+            pinning.poll(now, self.state.metrics());
             std::thread::sleep(CONTROL_PERIOD);
         }
         let served_for = self.ready_since.elapsed();

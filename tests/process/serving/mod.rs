@@ -5,6 +5,7 @@ mod access;
 mod admin_access;
 mod capacity;
 mod clock;
+mod cores;
 mod disks;
 mod files;
 mod health;
