@@ -246,17 +246,54 @@ impl Draft {
 
 /// A slab whose pages the kernel has not provided yet. The first write to a huge page waits while the kernel finds and
 /// zeroes it, which takes milliseconds on a virtual machine.
-pub(crate) struct Unfaulted(Arc<Slab>);
+pub(crate) struct Unfaulted {
+    slab: Arc<Slab>,
+    /// The NUMA node of the core that will write to the slab.
+    node: usize,
+}
+
+/// The NUMA node of the CPU that the calling thread runs on.
+fn current_node() -> usize {
+    let (mut cpu, mut node) = (0_u32, 0_u32);
+    // SAFETY: both pointers are to live values, and the third argument is unused.
+    unsafe { libc::syscall(libc::SYS_getcpu, &raw mut cpu, &raw mut node, 0_usize) };
+    node as usize
+}
 
 impl Unfaulted {
+    /// Asks for pages on the core's node. By default they lie on the node of the thread that faults them in.
+    fn prefer_node(&self) -> bool {
+        const BITS: usize = libc::c_ulong::BITS as usize;
+        let mut mask: Vec<libc::c_ulong> = vec![0; self.node / BITS];
+        mask.push(1 << (self.node % BITS));
+        let (start, len) = (self.slab.start.as_ptr(), self.slab.len);
+        let (mode, bits) = (libc::MPOL_PREFERRED as usize, mask.len() * BITS + 1);
+        // SAFETY: the range is a live mapping, whose contents do not change. The kernel reads `bits - 1` bits of `mask`.
+        unsafe {
+            libc::syscall(
+                libc::SYS_mbind,
+                start,
+                len,
+                mode,
+                mask.as_ptr(),
+                bits,
+                0_u32,
+            ) == 0
+        }
+    }
+
     /// Faults the pages in, which blocks. A kernel before 5.14 refuses; the first write then faults them in.
     pub(crate) fn fault_in(self) {
+        // Containers may forbid `mbind`. One slow first write is then better than far memory for good.
+        if !self.prefer_node() && current_node() != self.node {
+            return;
+        }
         // SAFETY: the mapping lives as long as `self`. `MADV_POPULATE_WRITE` changes no contents, so a writer may use
         // the slab meanwhile.
         unsafe {
             libc::madvise(
-                self.0.start.as_ptr().cast(),
-                self.0.len,
+                self.slab.start.as_ptr().cast(),
+                self.slab.len,
                 libc::MADV_POPULATE_WRITE,
             )
         };
@@ -317,7 +354,10 @@ impl SlabPool {
         (is_wanted && Slab::is_huge(self.slab_bytes)).then(|| {
             let slab = Arc::new(Slab::new(self.slab_bytes));
             self.prepared.push_back(Arc::clone(&slab));
-            Unfaulted(slab)
+            Unfaulted {
+                slab,
+                node: current_node(),
+            }
         })
     }
 
@@ -373,5 +413,22 @@ mod tests {
         drop(region);
         let mut again = pool.take();
         assert_eq!(again.split(1).freeze().as_ptr(), address);
+    }
+
+    #[test]
+    fn another_thread_faults_a_slab_in_on_the_node_of_its_core() {
+        let mut pool = SlabPool::new(HUGE_PAGE, 4);
+        pool.is_growing = true;
+        let [probe, slab] = [(); 2].map(|()| pool.poll_unfaulted().unwrap());
+        if !probe.prefer_node() {
+            return eprintln!("SKIPPED: this host has no NUMA policies");
+        }
+        let (start, node) = (slab.slab.start.as_ptr() as usize, slab.node);
+        std::thread::spawn(|| slab.fault_in()).join().unwrap();
+        let maps = std::fs::read_to_string("/proc/self/numa_maps").unwrap();
+        let mappings = maps.lines().filter_map(|line| line.split_once(' '));
+        let below = mappings.take_while(|it| usize::from_str_radix(it.0, 16).unwrap() <= start);
+        let policy = below.last().unwrap().1;
+        assert!(policy.starts_with(&format!("prefer:{node}")), "{policy}");
     }
 }
