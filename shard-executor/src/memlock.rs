@@ -1,7 +1,7 @@
 //! How much lockable memory the executors need.
 //!
 //! Duty: the arithmetic, and reading the limit; judging is the caller's. Each executor has three small rings and
-//! registers the same I/O memory with each of them; the storage adds one ring. Registered memory is
+//! registers the same I/O memory with each of them; the reactor adds one ring. Registered memory is
 //! charged to the user on every kernel; the rings themselves on kernels before 5.12 and again on
 //! recent ones, so they are always counted here.
 
@@ -17,7 +17,7 @@ pub(crate) const GLOMMIO_RING_DEPTH: usize = 8;
 const RINGS_PER_EXECUTOR: u64 = 3;
 const PAGE_BYTES: u64 = 4096;
 
-/// Bytes that `executors` cores of one process lock, as an upper bound, when the ring of their storage has
+/// Bytes that `executors` cores of one process lock, as an upper bound, when the ring of their reactor has
 /// `ring_depth` entries. The second argument has no effect.
 pub fn required_bytes(executors: usize, _io_memory_bytes: usize, ring_depth: usize) -> u64 {
     let glommio_ring = DEFAULT_IO_MEMORY_BYTES as u64 + ring_bytes(GLOMMIO_RING_DEPTH);

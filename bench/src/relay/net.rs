@@ -197,6 +197,7 @@ pub(crate) async fn wait(
         }
     })
     .await;
+    rt::yield_if_needed().await;
 }
 
 /// The longest time that the event loop of a probe's server process sleeps when it has no I/O.

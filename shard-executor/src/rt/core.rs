@@ -37,9 +37,9 @@ pub struct CoreSpec {
     /// Has no effect.
     #[deprecated(since = "0.2.0", note = "no I/O goes through the executor's memory")]
     pub io_memory_bytes: usize,
-    /// Submission entries of the storage's ring on this core (`--queue-depth`); only checked here.
+    /// Submission entries of the core's io_uring (`--queue-depth`).
     pub ring_depth: usize,
-    /// Length of a time slice in ms. A busy core polls the descriptors that its tasks wait for this often.
+    /// Length of a time slice in ms. A busy core looks for the events of its other tasks at least this often.
     pub preempt_ms: u64,
     /// How long to look for work before sleeping, in us. Only for CPUs the process owns.
     pub spin_us: u64,
@@ -229,7 +229,7 @@ fn prepare(spec: &CoreSpec) -> Result<(Option<PinnedThread>, Rc<Reactor>), Start
         })
     };
     let pinned = spec.cpu.map(pin).transpose()?;
-    let reactor = Reactor::install().map_err(|error| failed(error.to_string()))?;
+    let reactor = Reactor::install(spec.ring_depth).map_err(|error| failed(error.to_string()))?;
     Ok((pinned, reactor))
 }
 

@@ -13,8 +13,11 @@ mod core;
 #[allow(deprecated)]
 mod deprecated;
 mod error;
+mod io_queue;
+mod poller;
 mod reactor;
 mod read_ready;
+mod ring;
 mod task;
 mod wake;
 
@@ -23,6 +26,8 @@ pub use self::core::{spawn_core, CoreHandle, CoreSpec};
 #[doc(hidden)]
 pub use self::deprecated::*;
 pub use self::error::{CoreError, StartError};
+#[doc(hidden)]
+pub use self::io_queue::IoQueue;
 pub use self::read_ready::{EventFd, ReadReady};
 pub use self::task::{
     sleep, sleep_until, spawn_local, yield_if_needed, yield_now, Task, TaskEnded, TaskHandle,

@@ -1,26 +1,23 @@
-//! The task that waits for a core's timers, descriptors and wakes from other threads.
+//! The task that waits for a core's timers, descriptors, disk operations and wakes from other threads.
 //!
 //! The reactor is always ready and glommio runs tasks in order, so it runs once after every round of
-//! the other tasks. After a round in which no task ran or was woken, it blocks the thread in `ppoll`.
+//! the other tasks. After a round in which no task ran or was woken, it blocks the thread.
 //! glommio therefore never parks, which would call `membarrier` and interrupt every other core.
 
-use std::cell::{Cell, OnceCell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell, RefMut};
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::RawFd;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::task::Waker;
 use std::time::{Duration, Instant};
 
-use slab::Slab;
-
+use super::poller::{Key, Poller, Source};
+use super::ring::{Mode, Ring};
 use super::task::yield_now;
 use super::wake::Tasks;
 use crate::stall::Heartbeat;
-
-/// While `ppoll` fails (the kernel is short of memory), every descriptor counts as readable this often.
-const FAILED_POLL_PAUSE: Duration = Duration::from_millis(1);
 
 thread_local! {
     static CURRENT: OnceCell<Rc<Reactor>> = const { OnceCell::new() };
@@ -29,30 +26,24 @@ thread_local! {
 /// A deadline, and a serial number that tells timers with the same deadline apart.
 pub(super) type TimerKey = (Instant, u64);
 
-struct Watched {
-    fd: RawFd,
-    /// What `ppoll` reported and the task has not taken yet.
-    events: libc::c_short,
-    /// The descriptor is polled only while a task waits for it.
-    waker: Option<Waker>,
-}
-
 pub(super) struct Reactor {
     pub tasks: Tasks,
     timers: RefCell<BTreeMap<TimerKey, Waker>>,
     timer_serial: Cell<u64>,
-    watched: RefCell<Slab<Watched>>,
+    poller: RefCell<Poller>,
     slice_end: Cell<Instant>,
 }
 
 impl Reactor {
     /// Makes the reactor of the calling thread.
-    pub(super) fn install() -> io::Result<Rc<Self>> {
+    pub(super) fn install(ring_depth: usize) -> io::Result<Rc<Self>> {
+        let tasks = Tasks::new()?;
+        let poller = Poller::new(Ring::new(ring_depth, Mode::Sleeps)?, tasks.interrupt_fd());
         let reactor = Rc::new(Self {
-            tasks: Tasks::new()?,
+            tasks,
             timers: RefCell::default(),
             timer_serial: Cell::new(0),
-            watched: RefCell::default(),
+            poller: RefCell::new(poller),
             slice_end: Cell::new(Instant::now()),
         });
         // By default the kernel ends a sleep up to 50 us late, which is as long as a short commit delay.
@@ -83,41 +74,36 @@ impl Reactor {
         self.timers.borrow_mut().remove(&key)
     }
 
-    /// The caller keeps `fd` open until [`Reactor::unwatch`].
-    pub(super) fn watch(&self, fd: RawFd) -> usize {
-        self.watched.borrow_mut().insert(Watched {
-            fd,
-            events: 0,
-            waker: None,
-        })
+    pub(super) fn poller(&self) -> RefMut<'_, Poller> {
+        self.poller.borrow_mut()
     }
 
-    pub(super) fn unwatch(&self, key: usize) {
-        let removed = self.watched.borrow_mut().remove(key);
-        drop(removed);
+    /// Wakes the tasks for which the ring has completions.
+    pub(super) fn reap(&self) {
+        self.poller().reap();
+        self.wake_tasks();
     }
 
-    /// Takes the `poll` events of a watched descriptor, or registers the task for the next ones.
-    pub(super) fn poll_events(&self, key: usize, cx: &mut Context<'_>) -> Poll<libc::c_short> {
-        let watched = &mut self.watched.borrow_mut()[key];
-        if watched.events != 0 {
-            return Poll::Ready(std::mem::take(&mut watched.events));
+    fn wait(&self, timeout: Option<Duration>) {
+        if self.poller().wait(timeout) {
+            self.tasks.clear_interrupt();
         }
-        if !(watched.waker.as_ref()).is_some_and(|it| it.will_wake(cx.waker())) {
-            watched.waker = Some(cx.waker().clone());
-        }
-        Poll::Pending
+        self.wake_tasks();
     }
 
-    /// Runs until it is cancelled. A busy core polls its descriptors once a `slice`; an idle one polls them
-    /// for `spin` and then sleeps.
+    /// A waker may run any code, also code that uses the poller, which therefore is not borrowed meanwhile.
+    fn wake_tasks(&self) {
+        std::iter::from_fn(|| self.poller().woken.pop()).for_each(Waker::wake);
+    }
+
+    /// Runs until it is cancelled. An idle core looks for events for `spin` and then sleeps. Where the ring does not
+    /// poll the descriptors, a busy core does so once a `slice`.
     pub(super) async fn run(
         self: Rc<Self>,
         slice: Duration,
         spin: Duration,
         heartbeat: Arc<Heartbeat>,
     ) {
-        let mut poller = Poller::default();
         let mut last_active = Instant::now();
         loop {
             yield_now().await;
@@ -125,18 +111,22 @@ impl Reactor {
             let now = Instant::now();
             let next_timer = self.fire_timers(now);
             self.tasks.take_remote_wakes();
-            if self.tasks.take_activity() {
+            self.reap();
+            let is_active = self.tasks.take_activity();
+            if is_active {
                 last_active = now;
                 if now < self.slice_end.get() {
                     continue;
                 }
-                poller.poll(&self, Some(Duration::ZERO));
-            } else if now < last_active + spin {
-                poller.poll(&self, Some(Duration::ZERO));
+            }
+            if is_active || now < last_active + spin {
+                if !self.poller().ring_polls() {
+                    self.wait(Some(Duration::ZERO));
+                }
             } else {
                 heartbeat.sleep_until(next_timer);
                 let timeout = next_timer.map(|deadline| deadline - now);
-                self.tasks.park(|| poller.poll(&self, timeout));
+                self.tasks.park(|| self.wait(timeout));
                 heartbeat.wake_up();
             }
             self.slice_end.set(Instant::now() + slice);
@@ -155,60 +145,29 @@ impl Reactor {
     }
 }
 
-/// The arguments of `ppoll`, kept from call to call.
-#[derive(Default)]
-struct Poller {
-    fds: Vec<libc::pollfd>,
-    keys: Vec<usize>,
-    wakers: Vec<Waker>,
+/// A source of events that the reactor of this core knows, until this is dropped.
+pub(super) struct Registered {
+    pub reactor: Rc<Reactor>,
+    pub key: Key,
 }
 
-impl Poller {
-    /// Waits for at most `timeout`, and wakes the tasks whose descriptors are readable.
-    fn poll(&mut self, reactor: &Reactor, timeout: Option<Duration>) {
-        let readable = |fd| libc::pollfd {
-            fd,
-            events: libc::POLLIN,
-            revents: 0,
-        };
-        let mut watched = reactor.watched.borrow_mut();
-        self.fds.clear();
-        self.keys.clear();
-        for (key, awaited) in watched.iter().filter(|(_, it)| it.waker.is_some()) {
-            self.fds.push(readable(awaited.fd));
-            self.keys.push(key);
-        }
-        self.fds.push(readable(reactor.tasks.interrupt_fd()));
-        if ppoll(&mut self.fds, timeout).is_err_and(|it| it.kind() != io::ErrorKind::Interrupted) {
-            std::thread::sleep(FAILED_POLL_PAUSE);
-            self.fds.iter_mut().for_each(|fd| fd.revents = libc::POLLIN);
-        }
-        if self.fds.pop().is_some_and(|it| it.revents != 0) {
-            reactor.tasks.clear_interrupt();
-        }
-        for (fd, key) in self.fds.iter().zip(&self.keys) {
-            if fd.revents != 0 {
-                watched[*key].events = fd.revents;
-                self.wakers.extend(watched[*key].waker.take());
-            }
-        }
-        // A waker may run any code, also code that uses the reactor.
-        drop(watched);
-        self.wakers.drain(..).for_each(Waker::wake);
+impl Registered {
+    /// `fd` must stay open for as long as the result lives.
+    pub(super) fn new(fd: Option<RawFd>) -> Self {
+        let reactor = Reactor::current();
+        let key = reactor.poller().add(fd);
+        Self { reactor, key }
+    }
+
+    pub(super) fn source(&self) -> RefMut<'_, Source> {
+        RefMut::map(self.reactor.poller(), |poller| poller.source(self.key))
     }
 }
 
-fn ppoll(fds: &mut [libc::pollfd], timeout: Option<Duration>) -> io::Result<()> {
-    let timeout = timeout.map(|timeout| libc::timespec {
-        tv_sec: timeout.as_secs() as _,
-        tv_nsec: timeout.subsec_nanos() as _,
-    });
-    let timeout = timeout
-        .as_ref()
-        .map_or(std::ptr::null(), std::ptr::from_ref);
-    // SAFETY: the descriptors and the timeout are live for the call; no signal mask is given.
-    match unsafe { libc::ppoll(fds.as_mut_ptr(), fds.len() as _, timeout, std::ptr::null()) } {
-        0.. => Ok(()),
-        _ => Err(io::Error::last_os_error()),
+impl Drop for Registered {
+    fn drop(&mut self) {
+        let removed = self.reactor.poller().remove(self.key);
+        // Its waker may run any code when it is dropped.
+        drop(removed);
     }
 }

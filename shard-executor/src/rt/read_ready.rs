@@ -4,37 +4,27 @@ use std::fs::File;
 use std::future::poll_fn;
 use std::io::{self, Read};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::rc::Rc;
 use std::task::{ready, Context, Poll};
 
-use super::reactor::Reactor;
+use super::reactor::Registered;
 
 /// A descriptor that the reactor of this core knows.
 struct Watch {
+    /// Declared first, so that it is dropped while the file is open.
+    registered: Registered,
     file: File,
-    reactor: Rc<Reactor>,
-    key: usize,
 }
 
 impl Watch {
     fn new(fd: OwnedFd) -> Self {
-        let reactor = Reactor::current();
-        let key = reactor.watch(fd.as_raw_fd());
         Self {
+            registered: Registered::new(Some(fd.as_raw_fd())),
             file: fd.into(),
-            reactor,
-            key,
         }
     }
 
     fn poll_events(&self, cx: &mut Context<'_>) -> Poll<libc::c_short> {
-        self.reactor.poll_events(self.key, cx)
-    }
-}
-
-impl Drop for Watch {
-    fn drop(&mut self) {
-        self.reactor.unwatch(self.key);
+        self.registered.source().poll_events(cx)
     }
 }
 
@@ -103,6 +93,15 @@ impl ReadReady {
             _ => self.socket_errors += 1,
         }
         Poll::Ready(Ok(()))
+    }
+
+    /// Whether a datagram may have arrived since the last call, or since [`Self::poll_ready`] was last ready. Makes no
+    /// system call if nothing has happened on this core. Always true before Linux 6.0.
+    pub fn take_ready(&mut self) -> bool {
+        let registered = &self.watch.registered;
+        registered.reactor.reap();
+        let events = std::mem::take(&mut registered.source().events);
+        events != 0 || !registered.reactor.poller().ring_polls()
     }
 
     /// Times the socket was found ready.

@@ -71,7 +71,7 @@ pub async fn sleep_until(deadline: Instant) {
     poll_fn(|cx| alarm.poll_expired(cx)).await;
 }
 
-/// Lets the other ready tasks of this core run once. Descriptors are polled when the time slice ends.
+/// Lets the other ready tasks of this core run once. Descriptors are polled by the end of the time slice.
 pub async fn yield_now() {
     let mut has_yielded = false;
     poll_fn(|cx| {

@@ -1,6 +1,6 @@
 //! The sockets a core dials from, one for each address family.
 //!
-//! The second is opened when a peer needs it: every socket costs a system call a turn.
+//! The second is opened when a peer needs it: before Linux 6.0, every socket costs a system call a turn.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Instant;

@@ -25,7 +25,7 @@ pub trait DatagramIo {
     /// Receives without waiting into `buffers`; each may get several datagrams of `stride` bytes.
     fn recv(&mut self, buffers: &mut [IoSliceMut<'_>], meta: &mut [RecvMeta]) -> io::Result<usize>;
 
-    /// Ready when `recv` would return a datagram. After `Pending`, later calls reuse the poll submitted to io_uring.
+    /// Ready when `recv` may return a datagram.
     fn poll_readable(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>>;
 
     /// Datagrams one send may carry.
@@ -47,6 +47,8 @@ pub struct UdpIo {
     max_gso_segments: usize,
     // Created at the first poll, because a `ReadReady` is tied to the executor of the core that polls it.
     ready: Option<ReadReady>,
+    /// The last receive emptied the socket, and `ready` has reported nothing since.
+    is_drained: bool,
 }
 
 impl UdpIo {
@@ -58,6 +60,7 @@ impl UdpIo {
             max_gso_segments: state.max_gso_segments(),
             state,
             ready: None,
+            is_drained: false,
         })
     }
 
@@ -87,8 +90,16 @@ impl DatagramIo for UdpIo {
     }
 
     fn recv(&mut self, buffers: &mut [IoSliceMut<'_>], meta: &mut [RecvMeta]) -> io::Result<usize> {
-        self.state
-            .recv(UdpSockRef::from(&self.socket), buffers, meta)
+        let has_arrivals = self.ready.as_mut().is_none_or(ReadReady::take_ready);
+        if self.is_drained && !has_arrivals {
+            return Err(io::ErrorKind::WouldBlock.into());
+        }
+        let received = self.state.recv(UdpSockRef::from(&self.socket), buffers, meta);
+        self.is_drained = match &received {
+            Ok(count) => *count < buffers.len().min(quinn_udp::BATCH_SIZE),
+            Err(error) => error.kind() == io::ErrorKind::WouldBlock,
+        };
+        received
     }
 
     fn poll_readable(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -96,7 +107,12 @@ impl DatagramIo for UdpIo {
             Some(ready) => ready,
             none => none.insert(ReadReady::new(&self.socket)?),
         };
-        ready.poll_ready(cx)
+        // Only arrivals are reported, not what an earlier receive has left.
+        if self.is_drained {
+            std::task::ready!(ready.poll_ready(cx))?;
+            self.is_drained = false;
+        }
+        Poll::Ready(Ok(()))
     }
 
     fn max_gso_segments(&self) -> usize {

@@ -1,7 +1,4 @@
 //! Waiting for the next input of a `Pump`, a core's QUIC driver: datagrams, a timer, or room in a send buffer.
-//!
-//! Invariant: the futures for socket readiness and the timer are kept between turns, because dropping one costs a
-//! cancellation in io_uring.
 
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};

@@ -1,7 +1,7 @@
-//! The driver: one core's storage over a private io_uring, on the core's executor.
+//! The driver: one core's storage over the io_uring of the core's executor.
 //!
 //! Carries out the commit machine's actions, feeds the results back, and serves reads. The machine alone decides what
-//! goes into each commit group. A task of the executor watches the ring's eventfd.
+//! goes into each commit group. Tasks of the executor wait for results and for the helper threads.
 //!
 //! Invariants: single-threaded; no call blocks on the device; I/O results are processed in `turn`, which every public
 //! method that depends on them calls.
@@ -18,14 +18,14 @@ mod retired;
 mod rewriting;
 mod ring;
 
-use std::cell::{Ref, RefCell, RefMut};
+use std::cell::{OnceCell, Ref, RefCell, RefMut};
 use std::ops::Range;
 use std::rc::{Rc, Weak};
 use std::sync::atomic::Ordering;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use shard_executor::rt::{spawn_local, yield_now, EventFd, Task};
+use shard_executor::rt::{spawn_local, yield_if_needed, yield_now, EventFd, IoQueue, Task};
 use shard_executor::Signal;
 
 use crate::config::StorageConfig;
@@ -46,9 +46,11 @@ struct Shared {
     core: RefCell<Core>,
     /// Set when *completions*, the outcomes of appends and control events, are waiting to be polled.
     completions: Signal,
-    /// Set after the eventfd or a timer has caused a `turn`. `open` and `close` wait on it.
+    /// Set after a result, a helper thread or a timer has caused a `turn`. `open` and `close` wait on it.
     progress: Signal,
     watcher: RefCell<Option<Task<()>>>,
+    /// Cancelled when the storage is dropped.
+    reaper: OnceCell<Task<()>>,
 }
 
 /// One core's storage. Clones share it, and it cannot leave its core.
@@ -69,14 +71,19 @@ impl Storage {
         core.adopt_logs();
         let eventfd = core.ring.clone_eventfd().and_then(EventFd::new);
         let eventfd = eventfd.map_err(StorageError::Ring)?;
+        let queue = Rc::clone(&core.ring.queue);
         let shared = Rc::new(Shared {
             core: RefCell::new(core),
             completions: Signal::new(),
             progress: Signal::new(),
             watcher: RefCell::new(None),
+            reaper: OnceCell::new(),
         });
         let watcher = spawn_local(watch(eventfd, Rc::downgrade(&shared)));
         *shared.watcher.borrow_mut() = Some(watcher);
+        shared
+            .reaper
+            .get_or_init(|| spawn_local(reap(queue, Rc::downgrade(&shared))));
         spawn_local(reclaim(Rc::downgrade(&shared))).detach();
         let storage = Self { shared };
         loop {
@@ -536,11 +543,28 @@ async fn reclaim(shared: Weak<Shared>) {
     }
 }
 
-/// Calls `turn` whenever the ring or a helper thread signals the eventfd.
+/// Calls `turn` for the results that no caller of the storage has taken.
+async fn reap(queue: Rc<IoQueue>, shared: Weak<Shared>) {
+    loop {
+        queue.completed().await;
+        let Some(shared) = shared.upgrade() else {
+            break;
+        };
+        if queue.has_completions() {
+            turn(&shared);
+        }
+        shared.progress.set();
+        // A fast device always has another result.
+        drop(shared);
+        yield_if_needed().await;
+    }
+}
+
+/// Calls `turn` whenever a helper thread signals the eventfd.
 async fn watch(mut eventfd: EventFd, shared: Weak<Shared>) {
     loop {
         if let Err(error) = eventfd.wait().await {
-            tracing::error!(%error, "the eventfd of the storage's io_uring cannot be read");
+            tracing::error!(%error, "the storage's eventfd cannot be read");
             break;
         }
         let Some(shared) = shared.upgrade() else {

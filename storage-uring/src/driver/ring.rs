@@ -1,7 +1,6 @@
-//! An io_uring that only the storage of one core uses, separate from the io_uring of the core's executor.
+//! The storage's operations in the io_uring of its core.
 //!
-//! Submits writes, flushes and reads, and returns their results. Completions signal an eventfd, which the core's
-//! executor watches; a busy core may also poll for them. Knows nothing of commit groups or logs.
+//! Submits writes, flushes and reads, and returns their results. Knows nothing of commit groups or logs.
 //!
 //! Invariants: this module owns the memory of an operation until the kernel has completed it, even if the requester is
 //! gone; dropping the ring waits for that.
@@ -14,11 +13,15 @@ use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 
-use io_uring::{cqueue, opcode, types, IoUring};
+use io_uring::{opcode, squeue, types};
+use shard_executor::rt::IoQueue;
 
 use crate::faults::{FaultOp, FaultState};
 use crate::machine::{Action, IoId};
 use crate::slab::Draft;
+
+/// The most entries of an io_uring. The index of an operation therefore fits its tag.
+const MAX_DEPTH: u32 = 32_768;
 
 /// Hands the result of a read to the task that waits for it.
 pub(super) struct Slot<T> {
@@ -87,9 +90,10 @@ pub(super) struct Done {
     pub result: i32,
 }
 
-/// An io_uring, with the operations that are in the kernel or waiting to be submitted.
+/// The operations that are in the kernel or waiting to be submitted.
 pub(super) struct Ring {
-    ring: IoUring,
+    pub queue: Rc<IoQueue>,
+    /// Helper threads wake the core with it.
     eventfd: OwnedFd,
     ops: Vec<Option<Op>>,
     free: Vec<usize>,
@@ -97,16 +101,12 @@ pub(super) struct Ring {
     in_kernel: usize,
     /// The most operations that may be in the kernel at once.
     pub depth: usize,
-    unsubmitted: bool,
-    /// A scratch list, kept to avoid an allocation on each call of `reap`.
-    entries: Vec<cqueue::Entry>,
+    unsubmitted: Vec<(u16, squeue::Entry)>,
 }
 
 impl Ring {
-    /// A ring with its eventfd.
     pub(super) fn new(depth: u32) -> io::Result<Self> {
-        let ring = IoUring::builder().setup_clamp().build(depth)?;
-        let depth = depth.min(ring.params().sq_entries()) as usize;
+        let depth = depth.min(MAX_DEPTH) as usize;
         // SAFETY: plain system call without pointers.
         let raw = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) };
         if raw < 0 {
@@ -114,17 +114,15 @@ impl Ring {
         }
         // SAFETY: the descriptor was just made and is owned by nobody else.
         let eventfd = unsafe { OwnedFd::from_raw_fd(raw) };
-        ring.submitter().register_eventfd(eventfd.as_raw_fd())?;
         Ok(Self {
-            ring,
+            queue: Rc::new(IoQueue::on_this_core()),
             eventfd,
             ops: Vec::with_capacity(depth),
             free: Vec::with_capacity(depth),
             backlog: VecDeque::new(),
             in_kernel: 0,
             depth,
-            unsubmitted: false,
-            entries: Vec::new(),
+            unsubmitted: Vec::new(),
         })
     }
 
@@ -169,57 +167,37 @@ impl Ring {
                     .build()
             }
         };
-        // SAFETY: file and buffer live in `ops` until the completion is reaped.
-        let pushed = unsafe { self.ring.submission().push(&entry.user_data(slot as u64)) };
-        assert!(
-            pushed.is_ok(),
-            "INV: the submission queue holds as many entries as operations are let in"
-        );
+        self.unsubmitted.push((slot as u16, entry));
         self.in_kernel += 1;
-        self.unsubmitted = true;
     }
 
-    /// Whether the submission queue holds entries that the kernel has not taken. The backlog does not count.
+    /// Whether `submit` has operations to hand over. The backlog does not count.
     pub(super) fn has_unsubmitted(&self) -> bool {
-        self.unsubmitted
+        !self.unsubmitted.is_empty()
     }
 
-    /// Hands queued operations to the kernel. Operations that the kernel has no room for stay queued for the next call.
-    pub(super) fn submit(&mut self, mut faults: Option<&mut FaultState>) -> io::Result<()> {
-        if !self.unsubmitted {
+    /// Hands queued operations to the kernel. After an injected fault they stay queued for the next call.
+    pub(super) fn submit(&mut self, faults: Option<&mut FaultState>) -> io::Result<()> {
+        if self.unsubmitted.is_empty() {
             return Ok(());
         }
-        loop {
-            let fault = faults
-                .as_mut()
-                .map_or(Ok(()), |it| it.error_of_next(FaultOp::Submit));
-            match fault.and_then(|()| self.ring.submit()) {
-                Ok(_) => break,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) if is_transient(&error) => return Ok(()),
-                Err(error) => return Err(error),
-            }
+        match faults.map_or(Ok(()), |it| it.error_of_next(FaultOp::Submit)) {
+            // SAFETY: file and buffer live in `ops` until the completion is reaped.
+            Ok(()) => unsafe { self.queue.submit(self.unsubmitted.drain(..)) },
+            Err(error) if IoQueue::is_transient(&error) => Ok(()),
+            Err(error) => Err(error),
         }
-        self.unsubmitted = !self.ring.submission().is_empty();
-        Ok(())
     }
 
-    /// Moves all completed operations to `out`, and refills the ring from the backlog.
+    /// Moves the operations that were found completed to `out`, and refills the ring from the backlog.
     pub(super) fn reap(&mut self, out: &mut Vec<Done>) {
-        let mut entries = std::mem::take(&mut self.entries);
-        entries.extend(self.ring.completion());
-        for entry in entries.drain(..) {
-            let slot = usize::try_from(entry.user_data()).unwrap_or(usize::MAX);
-            if let Some(op) = self.ops.get_mut(slot).and_then(Option::take) {
-                self.free.push(slot);
+        while let Some((slot, result)) = self.queue.pop() {
+            if let Some(op) = self.ops[usize::from(slot)].take() {
+                self.free.push(slot.into());
                 self.in_kernel -= 1;
-                out.push(Done {
-                    op,
-                    result: entry.result(),
-                });
+                out.push(Done { op, result });
             }
         }
-        self.entries = entries;
         while self.in_kernel < self.depth {
             let Some(op) = self.backlog.pop_front() else {
                 break;
@@ -228,9 +206,9 @@ impl Ring {
         }
     }
 
-    /// Whether completions are waiting, without a system call.
+    /// Whether completions are waiting. Makes no system call if nothing has happened.
     pub(super) fn has_completions(&mut self) -> bool {
-        !self.ring.completion().is_empty()
+        self.in_kernel > 0 && self.queue.has_completions()
     }
 
     /// Makes the eventfd readable, which wakes the core's executor as a completion would.
@@ -246,26 +224,16 @@ pub(super) fn ring_bell(eventfd: &OwnedFd) {
     let _written = unsafe { libc::write(eventfd.as_raw_fd(), one.as_ptr().cast(), one.len()) };
 }
 
-/// The completion queue is full, or the kernel is short of memory for requests.
-fn is_transient(error: &io::Error) -> bool {
-    matches!(
-        error.raw_os_error(),
-        Some(libc::EBUSY | libc::EAGAIN | libc::ENOMEM)
-    )
-}
-
 impl Drop for Ring {
     fn drop(&mut self) {
         let mut done = Vec::new();
         self.backlog.clear();
         while self.in_kernel > 0 {
-            if let Err(error) = self.ring.submit_and_wait(1) {
-                if error.kind() != io::ErrorKind::Interrupted && !is_transient(&error) {
-                    // The kernel may still write to the buffers: keep them for ever rather than free them.
-                    tracing::error!(%error, "cannot wait for pending io_uring operations; their buffers are leaked");
-                    std::mem::forget(std::mem::take(&mut self.ops));
-                    return;
-                }
+            if let Err(error) = self.submit(None).and_then(|()| self.queue.block()) {
+                // The kernel may still write to the buffers: keep them for ever rather than free them.
+                tracing::error!(%error, "cannot wait for pending io_uring operations; their buffers are leaked");
+                std::mem::forget(std::mem::take(&mut self.ops));
+                return;
             }
             self.reap(&mut done);
             done.clear();

@@ -37,18 +37,44 @@ async fn a_core_sleeps_without_a_membarrier() {
     let dir = scratch();
     let trace = dir.path().join("trace");
     let brokers = Brokers::start_with(1, |spec| {
-        under_strace(spec, "-e trace=membarrier,ppoll".split(' '), &trace);
+        under_strace(
+            spec,
+            "-e trace=membarrier,ppoll,io_uring_enter".split(' '),
+            &trace,
+        );
     });
     let (_client, mut stream) = client(&brokers, 0).await;
     let read_trace = || std::fs::read_to_string(&trace).expect("the trace");
-    let (before, deadline) = (
-        read_trace().matches("ppoll(").count(),
-        Instant::now() + PATIENCE,
-    );
-    while read_trace().matches("ppoll(").count() < before + 50 {
+    let sleeps = || {
+        let trace = read_trace();
+        trace.matches("ppoll(").count() + trace.matches(", 1, IORING_ENTER_GETEVENTS").count()
+    };
+    let (before, deadline) = (sleeps(), Instant::now() + PATIENCE);
+    while sleeps() < before + 50 {
         assert!(Instant::now() < deadline, "the core never sleeps");
         stream.must_publish(FIRST, "record").await;
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     assert!(!read_trace().contains("(MEMBARRIER_CMD_PRIVATE_EXPEDITED"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_core_reads_only_sockets_at_which_something_has_arrived() {
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").expect("the release");
+    if !has_strace() || release.starts_with("5.") {
+        return eprintln!("SKIPPED: needs strace and Linux 6.0");
+    }
+    let dir = scratch();
+    let trace = dir.path().join("trace");
+    let brokers = Brokers::start_with(1, |spec| {
+        under_strace(spec, "-e trace=recvmmsg -e verbose=none".split(' '), &trace);
+    });
+    let (_client, mut stream) = client(&brokers, 0).await;
+    for _ in 0..100 {
+        stream.must_publish(FIRST, "record").await;
+    }
+    let trace = std::fs::read_to_string(trace).expect("the trace");
+    let [all, empty] = ["recvmmsg(", "EAGAIN"].map(|it| trace.matches(it).count());
+    // A datagram that arrives during a receive call may cause an empty one. Reading all three sockets would cause two.
+    assert!(all >= 100 && 3 * empty < 2 * all, "{empty} of {all}");
 }
