@@ -79,6 +79,7 @@ impl Heartbeat {
             Ok(libc::SYS_mmap) => "mmap",
             Ok(libc::SYS_munmap) => "munmap",
             Ok(libc::SYS_sendmsg) => "sendmsg",
+            Ok(libc::SYS_sendmmsg) => "sendmmsg",
             Ok(libc::SYS_recvmmsg) => "recvmmsg",
             Ok(libc::SYS_ppoll) => "ppoll",
             Ok(libc::SYS_io_uring_enter) => "io_uring_enter",

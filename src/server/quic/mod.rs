@@ -13,6 +13,7 @@ mod conn;
 mod handshakes;
 mod hello;
 mod keys;
+mod mmsg;
 mod outbox;
 pub mod probe;
 mod pump;

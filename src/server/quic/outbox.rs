@@ -1,5 +1,8 @@
 //! Sends the datagrams of one socket, with fallbacks for what the kernel refuses.
 //!
+//! Single datagrams, such as the answers of one commit to many clients, are queued until the end of the turn and share
+//! a system call.
+//!
 //! Some kernels accept segmentation offload on the socket and refuse it on the first *batch* (several datagrams in one
 //! send call), or refuse the ECN mark. A refused batch is sent again at once as single datagrams, and a refused
 //! datagram without its ECN mark. A feature is switched off only when the send succeeds without it, because an
@@ -8,8 +11,10 @@
 //! Invariants: every error but `WouldBlock` is counted by reason; at most one warning per socket; datagrams
 //! held back by `WouldBlock` go out before any newer one.
 
+use std::collections::VecDeque;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::ops::Range;
 
 use super::socket::DatagramIo;
 
@@ -20,6 +25,8 @@ const BATCHES_PER_WINDOW: u64 = 4;
 const MIN_BATCH_PACKETS: usize = 10;
 /// The largest UDP payload over IPv4. The kernel applies this limit to a whole batch as well.
 const MAX_BATCH_BYTES: usize = 65_507;
+/// The most single datagrams that wait for one system call. The first waits while the others are encrypted.
+const MAX_QUEUED: usize = 32;
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct SendCounters {
@@ -81,9 +88,10 @@ impl SendCounters {
     }
 }
 
-struct HeldBack {
-    contents: Vec<u8>,
-    sent_bytes: usize,
+/// A datagram, or the unsent rest of a batch.
+struct Queued {
+    /// Where it is in `Outbox::queued_bytes`.
+    range: Range<usize>,
     address: Address,
     segment_bytes: usize,
 }
@@ -95,11 +103,13 @@ struct Address {
     src_ip: Option<IpAddr>,
 }
 
-/// One socket, and the datagrams that are held back because its send buffer was full.
+/// One socket, and the datagrams that wait for the end of the turn or for room in its send buffer.
 pub(super) struct Outbox {
     pub(super) io: Box<dyn DatagramIo>,
     pub(super) counters: SendCounters,
-    held_back: Option<HeldBack>,
+    queue: VecDeque<Queued>,
+    queued_bytes: Vec<u8>,
+    is_blocked: bool,
     warned: bool,
 }
 
@@ -108,7 +118,9 @@ impl Outbox {
         Self {
             io,
             counters: SendCounters::default(),
-            held_back: None,
+            queue: VecDeque::new(),
+            queued_bytes: Vec::new(),
+            is_blocked: false,
             warned: false,
         }
     }
@@ -124,12 +136,12 @@ impl Outbox {
     }
 
     pub(super) fn is_blocked(&self) -> bool {
-        self.held_back.is_some()
+        self.is_blocked
     }
 
-    /// Sends `transmit`, and holds back the datagrams that would block. Must not be called while `is_blocked`.
+    /// Sends `transmit`, or queues it for `flush`. Must not be called while `is_blocked`.
     pub(super) fn send(&mut self, transmit: &quinn_proto::Transmit, buffer: &[u8]) {
-        debug_assert!(self.held_back.is_none());
+        debug_assert!(!self.is_blocked);
         let contents = &buffer[..transmit.size];
         let address = Address {
             destination: transmit.destination,
@@ -139,13 +151,23 @@ impl Outbox {
             src_ip: transmit.src_ip,
         };
         let segment_bytes = transmit.segment_size.unwrap_or(transmit.size).max(1);
-        if let Some(sent_bytes) = self.send_from(contents, 0, address, segment_bytes) {
-            self.held_back = Some(HeldBack {
-                contents: contents.to_vec(),
-                sent_bytes,
-                address,
-                segment_bytes,
-            });
+        let mut from = 0;
+        // A batch is too large to be copied for the sake of one system call.
+        if contents.len() > segment_bytes && self.flush() {
+            let Some(unsent) = self.send_from(contents, 0, address, segment_bytes) else {
+                return;
+            };
+            (from, self.is_blocked) = (unsent, true);
+        }
+        let start = self.queued_bytes.len();
+        self.queued_bytes.extend_from_slice(&contents[from..]);
+        self.queue.push_back(Queued {
+            range: start..self.queued_bytes.len(),
+            address,
+            segment_bytes,
+        });
+        if self.queue.len() >= MAX_QUEUED {
+            self.flush();
         }
     }
 
@@ -154,17 +176,64 @@ impl Outbox {
     pub(super) fn send_or_drop(&mut self, transmit: &quinn_proto::Transmit, buffer: &[u8]) {
         if !self.is_blocked() {
             self.send(transmit, buffer);
+            self.flush();
         }
     }
 
-    /// Retries the datagrams that were held back. Returns true if the socket is no longer blocked.
-    pub(super) fn retry(&mut self) -> bool {
-        if let Some(held) = self.held_back.take() {
-            let (contents, from) = (&held.contents, held.sent_bytes);
-            let stopped_at = self.send_from(contents, from, held.address, held.segment_bytes);
-            self.held_back = stopped_at.map(|sent_bytes| HeldBack { sent_bytes, ..held });
+    /// Sends what is queued. Returns false if the socket is blocked.
+    pub(super) fn flush(&mut self) -> bool {
+        let mut bytes = std::mem::take(&mut self.queued_bytes);
+        self.is_blocked = loop {
+            self.send_queued_singles(&bytes);
+            let Some(mut next) = self.queue.pop_front() else {
+                bytes.clear();
+                break false;
+            };
+            let Range { start, end } = next.range;
+            if let Some(unsent) =
+                self.send_from(&bytes[..end], start, next.address, next.segment_bytes)
+            {
+                next.range.start = unsent;
+                self.queue.push_front(next);
+                break true;
+            }
+        };
+        self.queued_bytes = bytes;
+        !self.is_blocked
+    }
+
+    /// Sends the single datagrams at the front of the queue with one call, as far as the kernel takes them.
+    fn send_queued_singles(&mut self, bytes: &[u8]) {
+        if self.queue.len() < 2 {
+            return;
         }
-        !self.is_blocked()
+        let singles = self
+            .queue
+            .iter()
+            .take_while(|it| it.range.len() <= it.segment_bytes);
+        let singles = singles.map(|it| self.transmit(&bytes[it.range.clone()], it.address, None));
+        let singles = Vec::from_iter(singles);
+        let sent = self.io.send_many(&singles);
+        self.counters.calls += u64::from(sent > 0);
+        for datagram in self.queue.drain(..sent) {
+            self.counters.datagrams += 1;
+            self.counters.bytes += datagram.range.len() as u64;
+        }
+    }
+
+    fn transmit<'a>(
+        &self,
+        contents: &'a [u8],
+        address: Address,
+        segment_size: Option<usize>,
+    ) -> quinn_udp::Transmit<'a> {
+        quinn_udp::Transmit {
+            destination: address.destination,
+            ecn: address.ecn.filter(|_| !self.counters.ecn_off),
+            contents,
+            segment_size,
+            src_ip: address.src_ip,
+        }
     }
 
     /// Sends `contents[from..]`. If the socket would block, returns the offset of the first unsent byte.
@@ -235,13 +304,8 @@ impl Outbox {
         address: Address,
         segment_size: Option<usize>,
     ) -> io::Result<()> {
-        let result = self.io.send(&quinn_udp::Transmit {
-            destination: address.destination,
-            ecn: address.ecn.filter(|_| !self.counters.ecn_off),
-            contents,
-            segment_size,
-            src_ip: address.src_ip,
-        });
+        let transmit = self.transmit(contents, address, segment_size);
+        let result = self.io.send(&transmit);
         match &result {
             Ok(()) => {
                 self.counters.calls += 1;
@@ -304,5 +368,37 @@ mod tests {
             [10, 20, 45, 45]
         );
         assert_eq!(windows.map(|bytes| packets_for_path(8_952, bytes)), [7; 4]);
+    }
+
+    #[test]
+    fn single_datagrams_share_a_call_and_a_refused_one_costs_no_other() {
+        let receiver = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        receiver
+            .set_read_timeout(Some(std::time::Duration::from_secs(60)))
+            .unwrap();
+        let no_port = SocketAddr::from(([127, 0, 0, 1], 0));
+        let mut outbox = Outbox::new(Box::new(crate::quic::UdpIo::bind(no_port).unwrap()));
+        for number in 0..9 {
+            let transmit = quinn_proto::Transmit {
+                destination: if number == 4 {
+                    no_port
+                } else {
+                    receiver.local_addr().unwrap()
+                },
+                ecn: None,
+                size: 1,
+                segment_size: None,
+                src_ip: None,
+            };
+            outbox.send(&transmit, &[number]);
+        }
+        assert!(outbox.flush());
+        let sent = outbox.counters;
+        assert_eq!((sent.calls, sent.datagrams, sent.errors()), (2, 8, 1));
+        for number in [0, 1, 2, 3, 5, 6, 7, 8] {
+            let mut byte = [0];
+            receiver.recv(&mut byte).unwrap();
+            assert_eq!(byte, [number]);
+        }
     }
 }

@@ -259,11 +259,9 @@ impl Pump {
     /// Sends what the turn produced. Returns true if a per-turn limit left output unsent.
     pub fn flush(&mut self, now: Instant) -> bool {
         for endpoint in &mut self.endpoints {
-            if endpoint.outbox.is_blocked() && endpoint.outbox.retry() {
+            if endpoint.outbox.is_blocked() && endpoint.outbox.flush() {
                 endpoint.retry_at = None;
                 self.dirty.extend(endpoint.waiting.drain(..));
-            } else if endpoint.outbox.is_blocked() {
-                endpoint.retry_at = Some(now + SEND_RETRY);
             }
         }
         for _ in 0..self.dirty.len() {
@@ -271,6 +269,12 @@ impl Pump {
                 break;
             };
             self.flush_connection(index, now);
+        }
+        // The clients' socket is the first. It goes last, because a packet to a broker carries the requests of many.
+        for endpoint in self.endpoints.iter_mut().rev() {
+            if endpoint.outbox.is_blocked() || !endpoint.outbox.flush() {
+                endpoint.retry_at = Some(now + SEND_RETRY);
+            }
         }
         !self.dirty.is_empty()
     }
@@ -316,7 +320,6 @@ impl Pump {
         let mut calls_left = self.config.send_calls_per_turn.max(1);
         loop {
             if endpoint.outbox.is_blocked() {
-                endpoint.retry_at.get_or_insert(now + SEND_RETRY);
                 conn.dirty = true;
                 endpoint.waiting.push(index);
                 break;

@@ -22,6 +22,12 @@ pub trait DatagramIo {
     /// Sends one datagram, or several of `segment_size`. Every error is reported, `WouldBlock` included.
     fn send(&mut self, transmit: &Transmit<'_>) -> io::Result<()>;
 
+    /// Sends single datagrams with one call, and returns how many went out. The caller passes the next one to `send`,
+    /// which reports its error.
+    fn send_many(&mut self, _datagrams: &[Transmit<'_>]) -> usize {
+        0
+    }
+
     /// Receives without waiting into `buffers`; each may get several datagrams of `stride` bytes.
     fn recv(&mut self, buffers: &mut [IoSliceMut<'_>], meta: &mut [RecvMeta]) -> io::Result<usize>;
 
@@ -89,12 +95,18 @@ impl DatagramIo for UdpIo {
         sent
     }
 
+    fn send_many(&mut self, datagrams: &[Transmit<'_>]) -> usize {
+        super::mmsg::send(&self.socket, datagrams)
+    }
+
     fn recv(&mut self, buffers: &mut [IoSliceMut<'_>], meta: &mut [RecvMeta]) -> io::Result<usize> {
         let has_arrivals = self.ready.as_mut().is_none_or(ReadReady::take_ready);
         if self.is_drained && !has_arrivals {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        let received = self.state.recv(UdpSockRef::from(&self.socket), buffers, meta);
+        let received = self
+            .state
+            .recv(UdpSockRef::from(&self.socket), buffers, meta);
         self.is_drained = match &received {
             Ok(count) => *count < buffers.len().min(quinn_udp::BATCH_SIZE),
             Err(error) => error.kind() == io::ErrorKind::WouldBlock,
