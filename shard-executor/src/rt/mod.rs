@@ -30,5 +30,6 @@ pub use self::error::{CoreError, StartError};
 pub use self::io_queue::IoQueue;
 pub use self::read_ready::{EventFd, ReadReady};
 pub use self::task::{
-    sleep, sleep_until, spawn_local, yield_if_needed, yield_now, Task, TaskEnded, TaskHandle,
+    sleep, sleep_until, spawn_local, time_asleep, yield_if_needed, yield_now, Task, TaskEnded,
+    TaskHandle,
 };

@@ -32,6 +32,7 @@ pub(super) struct Reactor {
     timer_serial: Cell<u64>,
     poller: RefCell<Poller>,
     slice_end: Cell<Instant>,
+    pub slept: Cell<Duration>,
 }
 
 impl Reactor {
@@ -45,6 +46,7 @@ impl Reactor {
             timer_serial: Cell::new(0),
             poller: RefCell::new(poller),
             slice_end: Cell::new(Instant::now()),
+            slept: Cell::default(),
         });
         // By default the kernel ends a sleep up to 50 us late, which is as long as a short commit delay.
         // SAFETY: a system call without pointers.
@@ -128,6 +130,7 @@ impl Reactor {
                 let timeout = next_timer.map(|deadline| deadline - now);
                 self.tasks.park(|| self.wait(timeout));
                 heartbeat.wake_up();
+                self.slept.set(self.slept.get() + now.elapsed());
             }
             self.slice_end.set(Instant::now() + slice);
         }

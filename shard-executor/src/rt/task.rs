@@ -91,3 +91,8 @@ pub async fn yield_if_needed() {
         yield_now().await;
     }
 }
+
+/// How long this core has slept since its start, for lack of a task that was ready.
+pub fn time_asleep() -> Duration {
+    Reactor::current().slept.get()
+}

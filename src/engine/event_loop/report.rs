@@ -95,6 +95,8 @@ impl<H: Host> EventLoop<H> {
         health
             .storage_damaged_segments
             .set(scrub.damaged_segments.len() as u64);
+        let held = self.cx.routes.shards_on(self.cx.index);
+        health.core_shards.set(held.count() as u64);
         health.stream_records.set(records.sum());
         health.shard_failures.set(snapshot.failures.len() as u64);
         let stats = storage.stats();

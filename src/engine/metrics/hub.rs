@@ -260,7 +260,11 @@ impl Column<'_> {
         match &self.cores[0] {
             SampleValue::Number(Kind::CounterPerCore | Kind::GaugePerCore, _) => {
                 for (core, n) in self.numbers().enumerate() {
-                    let _ = writeln!(out, "{name}{{core=\"{core}\"}} {n}");
+                    // Times are counted in microseconds.
+                    let _ = match name.ends_with("_seconds_total") {
+                        true => writeln!(out, "{name}{{core=\"{core}\"}} {}", n as f64 / 1e6),
+                        false => writeln!(out, "{name}{{core=\"{core}\"}} {n}"),
+                    };
                 }
             }
             SampleValue::Number(kind, _) => {

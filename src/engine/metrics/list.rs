@@ -267,7 +267,7 @@ metrics! {
 }
 
 metrics! {
-    /// What is wrong with one core's shards, and how its disk does.
+    /// What is wrong with one core's shards, how busy it is, and how its disk does.
     HealthMetrics {
         gauge shards_under_replicated "shards_under_replicated" "Shards led here with a follower that is not caught up.";
         gauge shards_without_quorum "shards_without_quorum" "Shards led here without a working majority.";
@@ -284,6 +284,10 @@ metrics! {
         gauge storage_damaged_segments "storage_damaged_segments" "Segments that the scrub found damaged.";
         counter repaired_records "repaired_records_total" "Damaged records that were replaced by another replica's copy.";
         gauge lost_records "lost_records" "Damaged records of which no replica has a good copy.";
+        counter_per_core storage_busy_us "storage_busy_seconds_total" "Time in which a commit was in flight.";
+        counter_per_core core_busy_us "core_busy_seconds_total" "Time in which a core neither slept nor polled in vain.";
+        gauge_per_core core_busy_percent "core_busy_percent" "That time's share of the last second or two.";
+        gauge_per_core core_shards "core_shards" "Shards that a core leads or follows.";
         counter core_repins "core_repins_total" "Times that a core had lost its pinning and was pinned again.";
         gauge cores_unpinned "unpinned_cores" "Cores whose CPU is offline or no longer in the broker's cpuset.";
         histogram storage_commit_us "storage_commit_seconds" "From a commit's write to its durability.";

@@ -93,6 +93,8 @@ pub struct SharedState {
     /// By core, about how many client connections it has.
     pub client_counts: Arc<[AtomicU32]>,
     pub disks: OnceLock<DiskLayout>,
+    /// By core, the CPU that it belongs on.
+    pub cpus: OnceLock<Vec<usize>>,
     pub agreement: Arc<super::SharedAgreement>,
     accepted: Mutex<HashMap<ShardId, Generation>>,
 }
@@ -130,6 +132,7 @@ impl SharedState {
             inquiries: Mutex::default(),
             lag: Mutex::default(),
             disks: OnceLock::new(),
+            cpus: OnceLock::new(),
             agreement: Arc::default(),
             accepted: Mutex::new(HashMap::new()),
         })
@@ -456,6 +459,7 @@ impl SharedState {
             let age_ms = now.saturating_duration_since(published.at).as_millis() as u64;
             let mut core = with_core(index, &published.snapshot);
             core["age_ms"] = json!(age_ms);
+            self.add_load(index, &mut core);
             cores.push(core);
             followers.extend_from_slice(&published.followers);
             for peer in &published.snapshot.peers {
@@ -491,6 +495,22 @@ impl SharedState {
             "metrics": totals,
             "config": self.info.config,
         })
+    }
+
+    /// Adds to a core's status where it runs and how busy it is.
+    fn add_load(&self, index: usize, core: &mut Value) {
+        if self.metrics.core(index).is_none() {
+            return;
+        }
+        let health = self.metrics.health(index);
+        let cpu = self.cpus.get().and_then(|cpus| cpus.get(index));
+        if let Some(cpu) = cpu.filter(|_| health.cores_unpinned.get() == 0) {
+            core["cpu"] = json!(cpu);
+        }
+        core["shard_count"] = json!(health.core_shards.get());
+        core["busy_percent"] = json!(health.core_busy_percent.get());
+        core["busy_s"] = json!(health.core_busy_us.get() as f64 / 1e6);
+        core["storage"]["busy_s"] = json!(health.storage_busy_us.get() as f64 / 1e6);
     }
 
     fn latency_summary(&self) -> Value {

@@ -2,11 +2,12 @@
 
 use std::sync::mpsc::Sender;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use shard_executor::rt::{spawn_core, CoreHandle, CoreSpec, StartError};
 use storage_uring::{RecoveredSet, Storage, StorageConfig};
 
+use super::busy::DiskBusy;
 use super::{Core, CoreEnd, CoreParts};
 use crate::proto::group::GroupLimits;
 
@@ -46,8 +47,12 @@ impl Launch {
             Ok(storage) => {
                 storage.regroup_after(self.regroup_after);
                 let metrics = parts.state.metrics().clone();
+                let (opened, disk) = (Instant::now(), DiskBusy::default());
                 storage.observe_commits(Box::new(move |us| {
-                    metrics.health(index.into()).storage_commit_us.record_us(us)
+                    let health = metrics.health(index.into());
+                    health.storage_commit_us.record_us(us);
+                    let now_us = opened.elapsed().as_micros() as u64;
+                    health.storage_busy_us.add(disk.on_commit(now_us, us));
                 }));
                 Core::new(parts, storage).map_err(|error| format!("core {index}: {error}"))
             }

@@ -1,5 +1,6 @@
 //! The event loop on glommio: real sockets, disk and clock, sleeping between turns, and stopping.
 
+mod busy;
 pub mod catalog_outbox;
 pub mod dial_sockets;
 mod launch;
@@ -145,8 +146,16 @@ impl Core {
         self.inner.start();
         let mut alarm = Alarm::new();
         let mut cpu = shared_cpu::SharedCpu::of_this_thread(self.inner.cx.now);
+        let cx = &self.inner.cx;
+        let mut busy = busy::CoreBusy::new(
+            cx.host.state.metrics().clone(),
+            cx.index.into(),
+            cx.now,
+            rt::time_asleep(),
+        );
         loop {
             let is_busy = self.inner.turn();
+            busy.publish(self.inner.cx.now, rt::time_asleep());
             if self.inner.is_finished() {
                 break;
             }
@@ -155,24 +164,29 @@ impl Core {
                 rt::yield_now().await;
                 continue;
             }
-            if self.finds_work_soon(cpu.is_shared(self.inner.cx.now)) {
+            if self.finds_work_soon(cpu.is_shared(self.inner.cx.now), &mut busy.polled) {
                 rt::yield_if_needed().await;
                 continue;
             }
             self.wait(&mut alarm).await;
+            // Under load the wait may end at once, time after time.
+            rt::yield_if_needed().await;
         }
         self.stop().await
     }
 
     /// Looks for work for as long as the operator allows before the core sleeps: being woken costs
-    /// more than a short look, when there is something to come.
-    fn finds_work_soon(&mut self, is_cpu_shared: bool) -> bool {
+    /// more than a short look, when there is something to come. Adds the time that it looked in vain to `polled`.
+    fn finds_work_soon(&mut self, is_cpu_shared: bool, polled: &mut Duration) -> bool {
         let cx = &mut self.inner.cx;
         let budget = match is_cpu_shared {
             true => Duration::ZERO,
             false => cx.settings.spin,
         };
+        let mut last_poll = None;
         let found = cx.pump.pump.spin(budget, || {
+            let now = Instant::now();
+            *polled += now - last_poll.replace(now).unwrap_or(now);
             cx.storage.logs.kick();
             self.signal.is_set() || cx.port.0.is_readable()
         });

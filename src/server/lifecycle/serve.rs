@@ -228,6 +228,7 @@ impl Broker {
                 )
             })?;
         let placement = placement(&config)?;
+        state.cpus.get_or_init(|| placement.data.clone());
         let mut sockets = bind(&config)?;
         let keys = secret::load_or_create(&config.data_dir).map_err(|error| {
             start_error(

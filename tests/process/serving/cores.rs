@@ -3,11 +3,13 @@
 use std::path::PathBuf;
 use std::process::Command;
 
+use felix_uring::cluster::ShardedSpec;
 use shard_executor::topology::{allowed_cpus, parse_cpu_list};
 
 use super::eventually;
-use crate::support::brokers::{has_strace, scratch, under_strace, Brokers};
-use crate::support::command::run;
+use crate::support::brokers::{has_strace, scratch, under_strace, Brokers, FIRST};
+use crate::support::command::{felix, run};
+use crate::support::replica_set::client;
 use crate::support::PATIENCE;
 
 /// The name and CPUs of the thread whose directory in /proc is `task`.
@@ -27,16 +29,23 @@ fn threads_that_lose_their_affinity_get_it_back() {
     let brokers = Brokers::start(1);
     let pid = brokers.cluster.node(0).pid().unwrap();
     let threads = || {
-        let tasks = std::fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten();
+        let tasks = std::fs::read_dir(format!("/proc/{pid}/task"))
+            .unwrap()
+            .flatten();
         tasks.filter_map(|task| Some((task.file_name(), affinity(task.path())?)))
     };
     let is_confined = |(name, own): &(String, Vec<usize>)| name.starts_with("iou-") || *own != cpus;
     assert!(threads().all(|(_, it)| is_confined(&it)));
     let all = Vec::from_iter(cpus.iter().map(usize::to_string)).join(",");
     for (thread, _) in threads() {
-        run(Command::new("taskset").args(["-pc", &all]).arg(thread), PATIENCE);
+        run(
+            Command::new("taskset").args(["-pc", &all]).arg(thread),
+            PATIENCE,
+        );
     }
-    eventually("every thread is back", || threads().all(|(_, it)| is_confined(&it)));
+    eventually("every thread is back", || {
+        threads().all(|(_, it)| is_confined(&it))
+    });
     brokers.wait_metric(0, "felix_core_repins_total", 1.0);
 }
 
@@ -53,7 +62,41 @@ fn further_cores_do_not_read_the_topology_again() {
             spec.extra_args.push("--oversubscribe".into());
             under_strace(spec, "-e trace=openat".split(' '), &trace);
         });
-        std::fs::read_to_string(trace).unwrap().matches("/topology/").count()
+        std::fs::read_to_string(trace)
+            .unwrap()
+            .matches("/topology/")
+            .count()
     });
     assert!(reads[0] > 0 && reads[1] == reads[0], "{reads:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn status_shows_the_cpu_shards_connections_and_load_of_a_core() {
+    let cpu = allowed_cpus().unwrap()[0];
+    let brokers = Brokers::start_with(1, |spec| {
+        spec.cpus = vec![vec![cpu]];
+        // More shards than a status lists by name.
+        spec.streams = vec![ShardedSpec::new(FIRST, 1), ShardedSpec::new("wide", 300)];
+    });
+    let (_client, mut stream) = client(&brokers, 0).await;
+    stream.must_publish(FIRST, "record").await;
+    let node = brokers.cluster.node(0);
+    eventually("a fresh status", || {
+        node.status().unwrap()["cores"][0]["client_connections"] == 1
+    });
+    let shards = &node.status().unwrap()["catalog"]["shards_led"];
+    let page = run(
+        &mut felix(&["status", &node.admin_addr().to_string()]),
+        PATIENCE,
+    )
+    .stdout;
+    assert!(
+        page.contains(&format!("CPU {cpu}  busy "))
+            && page.contains(&format!(" %  shards {shards}  clients 1")),
+        "{page}"
+    );
+    let busy =
+        ["core", "storage"].map(|it| brokers.metric(0, &format!("felix_{it}_busy_seconds_total")));
+    let uptime = node.status().unwrap()["uptime_s"].as_f64().unwrap();
+    assert!(busy.iter().all(|it| *it > 0.0 && *it < uptime), "{busy:?}");
 }

@@ -117,12 +117,9 @@ pub(super) fn status_text(status: &Value) -> String {
         }
     }
     for core in list("cores") {
-        let listed = core["shards"].as_array().map_or(0, Vec::len);
-        let form = format!(
-            "<phase>  clients <client_connections>  brokers <peer_connections>  \
-             publishes in flight <publishes_in_flight>  logs listed {listed}"
-        );
-        line(&fill(core, "core <core>"), fill(core, &form));
+        let form = "<phase>  CPU <cpu>  busy <busy_percent> %  shards <shard_count>  clients <client_connections>  \
+                    brokers <peer_connections>  publishes in flight <publishes_in_flight>";
+        line(&fill(core, "core <core>"), fill(core, form));
     }
     for peer in list("peers") {
         let mut value = fill(peer, "<node_id> (<address>) from core <core>: <state>");
