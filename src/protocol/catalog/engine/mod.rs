@@ -4,6 +4,7 @@
 //! store, registers the broker, stores changes to the state of the shards that the broker leads and, if elected, runs
 //! the planner. Every write is a compare-and-swap on revisions, so a stale or repeated write does nothing.
 
+mod balance;
 #[doc(hidden)]
 pub mod disks;
 #[doc(hidden)]

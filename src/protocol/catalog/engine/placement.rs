@@ -1,8 +1,10 @@
-//! Chooses the brokers for a shard's replicas: by rendezvous hashing as with a catalog file, but weighted, and spread
-//! over zones and racks.
+//! Chooses the brokers for a shard's replicas: by rendezvous hashing as with a catalog file, but weighted, spread
+//! over zones and racks, and evened out for each new stream or cache.
 
 use std::cmp::Reverse;
 
+use super::balance::Balancer;
+use super::key::Name;
 use super::shard::ShardState;
 use super::view::View;
 use crate::catalog::placement::weighted_score;
@@ -158,10 +160,49 @@ impl View {
     }
 }
 
+/// Places new streams and caches, one after another.
+#[doc(hidden)]
+pub struct Placer<'a>(Balancer<'a>);
+
+impl<'a> Placer<'a> {
+    pub fn new(view: &'a View) -> Self {
+        let mut balancer = Balancer::new(view);
+        for (name, spec) in view.specs.iter().filter(|it| !view.is_dormant(it.0)) {
+            // A name that is partly created is left out, so that its other shards are placed as they were planned.
+            if view.shards_of(name).count() >= spec.shards as usize {
+                view.shards_of(name)
+                    .for_each(|(_, it)| drop(balancer.count(it.target())));
+            }
+        }
+        Self(balancer)
+    }
+
+    /// The replicas of each shard, leader first; fewer than `replicas` if there are too few brokers.
+    pub fn place(&mut self, name: &Name, shards: u32, replicas: usize) -> Vec<Vec<NodeId>> {
+        let (view, nodes) = (self.0.view, self.0.nodes.clone());
+        let ids = (0..shards).map(|shard| name.shard(shard));
+        let hashed = ids.map(|id| (id.clone(), view.place(&id, Vec::new(), replicas)));
+        let mut stream = [self.0.stream(hashed)];
+        let trouble = |id: &ShardId, node| {
+            (
+                view.is_stalled(node, id),
+                view.is_full(node, id),
+                view.is_tight(node),
+            )
+        };
+        self.0.spread_replicas(&mut stream, |id, from, to| {
+            trouble(id, nodes[to]) <= trouble(id, nodes[from])
+        });
+        self.0
+            .spread_leaders(&mut stream, |id, to| !view.is_full(nodes[to], id));
+        stream[0].shards.iter().map(|it| self.0.names(it)).collect()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::engine::key::{Key, Name};
+    use crate::catalog::engine::key::Key;
     use crate::catalog::engine::store::Entry;
     use crate::catalog::engine::values::{encode, Id, Live, Node};
     use crate::catalog::rank_nodes;
@@ -346,5 +387,122 @@ mod tests {
         let total: u64 = nodes.iter().map(stored).sum();
         assert!(stored(&nodes[3]) <= 10 * GB);
         assert!(nodes.iter().all(|node| stored(node) <= total * 2 / 5));
+    }
+
+    /// Brokers `n0`, `n1` and so on.
+    fn cluster(brokers: usize) -> View {
+        let mut view = View::default();
+        (0..brokers).for_each(|it| join(&mut view, &[&format!("n{it}")], 1));
+        view
+    }
+
+    fn name(number: usize) -> Name {
+        Name::parse(&format!("stream/t/n/s{number}")).unwrap()
+    }
+
+    /// The difference between the busiest and the idlest broker, in replicas and in leaders.
+    fn unevenness(view: &View, shards: &[Vec<NodeId>]) -> [usize; 2] {
+        [usize::MAX, 1].map(|places| {
+            let held = || shards.iter().flat_map(|it| it.iter().take(places));
+            let counts = view
+                .nodes
+                .keys()
+                .map(|node| held().filter(|it| *it == node).count());
+            counts.clone().max().unwrap() - counts.min().unwrap()
+        })
+    }
+
+    const WIDTHS: [u32; 18] = [12, 3, 3, 3, 6, 6, 64, 7, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1];
+    /// Brokers and replicas.
+    const CLUSTERS: [(usize, usize); 7] = [(3, 1), (3, 3), (4, 2), (5, 3), (6, 2), (7, 1), (12, 3)];
+
+    fn assert_even(view: &View, streams: &[Vec<Vec<NodeId>>], in_all: usize) {
+        for (shards, most) in streams
+            .iter()
+            .map(|it| (it, 1))
+            .chain([(&streams.concat(), in_all)])
+        {
+            let found = unevenness(view, shards);
+            assert!(
+                found.iter().all(|it| *it <= most),
+                "{found:?}: {} shards, {} brokers",
+                shards.len(),
+                view.nodes.len()
+            );
+        }
+    }
+
+    #[test]
+    fn new_streams_are_even_each_and_together() {
+        for (brokers, replicas) in CLUSTERS {
+            let view = cluster(brokers);
+            let mut placer = Placer::new(&view);
+            let streams = (0..)
+                .zip(WIDTHS)
+                .map(|(at, width)| placer.place(&name(at), width, replicas));
+            // A shard's replicas are chosen first, and need not include the broker that leads least.
+            assert_even(&view, &Vec::from_iter(streams), 2);
+        }
+    }
+
+    #[test]
+    fn a_rebalance_evens_out_each_stream_and_all_together() {
+        for (brokers, replicas) in CLUSTERS {
+            let mut view = cluster(brokers);
+            for id in (0..)
+                .zip(WIDTHS)
+                .flat_map(|(at, width)| (0..width).map(move |it| name(at).shard(it)))
+            {
+                let hashed = view.place(&id, Vec::new(), replicas);
+                assign(&mut view, id, hashed);
+            }
+            for (id, goal) in view.rebalance() {
+                assign(&mut view, id, goal.replicas);
+            }
+            assert_eq!(view.rebalance(), []);
+            let stream = |at| {
+                view.shards_of(&name(at))
+                    .map(|it| it.1.replicas.clone())
+                    .collect()
+            };
+            assert_even(&view, &Vec::from_iter((0..WIDTHS.len()).map(stream)), 1);
+        }
+    }
+
+    #[test]
+    fn a_new_broker_gets_its_share_and_little_else_is_copied() {
+        let mut view = cluster(4);
+        for (id, replicas) in shards().zip(Placer::new(&view).place(&name(0), 60, 3)) {
+            assign(&mut view, id, replicas);
+        }
+        assert_eq!(view.rebalance(), []);
+        join(&mut view, &["big"], 2);
+        let mut copies = Vec::new();
+        for (id, goal) in view.rebalance() {
+            copies.extend(
+                goal.replicas
+                    .into_iter()
+                    .filter(|it| !view.shards[&id].replicas.contains(it)),
+            );
+        }
+        assert_eq!(copies.iter().filter(|it| it.as_str() == "big").count(), 60);
+        // Its share is one replica of every shard, so the last donor cannot choose what it gives.
+        assert!(copies.len() <= 66, "{copies:?}");
+    }
+
+    #[test]
+    fn evenness_yields_to_zones_and_to_nearly_full_disks() {
+        let mut view = View::default();
+        join(&mut view, &["a-x-1", "b-x-1", "b-x-2", "b-x-3"], 1);
+        let nodes = named(&["a-x-1", "b-x-3"]);
+        let mut live = Live::clone(&view.live[&nodes[1]]);
+        live.disks.used_percent = 85;
+        put(&mut view, Key::Live(nodes[1].clone()), &live);
+        for replicas in Placer::new(&view).place(&name(0), 24, 2) {
+            assert!(
+                replicas.contains(&nodes[0]) && !replicas.contains(&nodes[1]),
+                "{replicas:?}"
+            );
+        }
     }
 }

@@ -4,6 +4,8 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use super::balance::{Balancer, Stream};
+use super::key::Name;
 use super::shard::Goal;
 use super::view::View;
 use crate::ids::{NodeId, ShardId};
@@ -21,161 +23,165 @@ pub struct Sizes {
     pub capacities: BTreeMap<NodeId, u64>,
 }
 
-type Placed<'a> = (&'a ShardId, Vec<NodeId>);
-
 impl View {
-    /// The moves that put every shard on the active brokers that rendezvous hashing ranks highest for it, with no
-    /// broker above 110 % of its share of replicas or leaderships, as far as zones and racks allow.
+    /// The moves that give every active broker its share of the replicas and leaders of each stream and cache, and of
+    /// all together, as far as zones and racks allow. What is even already stays where it is.
     pub fn rebalance(&self) -> Vec<(ShardId, Goal)> {
         self.rebalance_with(&Sizes::default())
     }
 
-    /// [`Self::rebalance`] that then moves large shards off brokers with over 110 % of their share of the bytes, or
+    /// [`Self::rebalance`] that also moves large shards off brokers with over 110 % of their share of the bytes, or
     /// over nine tenths of their capacity.
     #[doc(hidden)]
     pub fn rebalance_with(&self, sizes: &Sizes) -> Vec<(ShardId, Goal)> {
-        let mut placed: Vec<Placed> = Vec::new();
+        let mut balancer = Balancer::new(self);
+        let mut by_name: BTreeMap<Name, Vec<_>> = BTreeMap::new();
         for (id, state) in self.served_shards() {
-            // Choose brokers regardless of how full their disks are, since the moves will change that.
-            let mut replicas = Vec::new();
-            for _ in state.target() {
-                let free = self.active().filter(|node| !replicas.contains(*node));
-                let rank = |node: &&NodeId| {
-                    (
-                        self.crowding(node, &replicas),
-                        Reverse(self.score(id, node)),
-                    )
-                };
-                replicas.extend(free.min_by_key(rank).cloned());
-            }
+            let active = state.target().iter().filter(|it| self.is_active(it));
+            let replicas = self.place(id, active.cloned().collect(), state.target().len());
             if replicas.len() == state.target().len() {
-                placed.push((id, replicas));
+                by_name
+                    .entry(Name::of(id))
+                    .or_default()
+                    .push((id.clone(), replicas));
             }
         }
-        self.even_out(&mut placed, usize::MAX, |replicas, at, to| {
-            self.exchange(replicas, at, to)
-        });
-        self.even_out_bytes(&mut placed, sizes);
-        self.even_out(&mut placed, 1, |replicas, at, to| {
-            let found = replicas.iter().position(|node| node == to);
-            found.map(|other| replicas.swap(at, other)).is_some()
-        });
-        placed.retain(|(id, replicas)| {
-            let state = &self.shards[*id];
-            let is_same_set = replicas.iter().all(|node| state.target().contains(node));
-            !is_same_set || replicas[0] != state.target()[0] || replicas[0] != state.leader.node
-        });
-        let goal = |replicas| Goal {
-            replicas,
-            first_leads: true,
-        };
-        placed
-            .into_iter()
-            .map(|(id, replicas)| (id.clone(), goal(replicas)))
+        let mut streams = Vec::from_iter(by_name.into_values().map(|it| balancer.stream(it)));
+        // Zones and racks rank above bytes, and bytes above counts. No step harms what ranks above it, so this ends.
+        let mut before = None;
+        while before.replace(balancer.moves) != Some(balancer.moves) {
+            streams
+                .iter_mut()
+                .for_each(|it| separate(&mut balancer, it));
+            let mut bytes = Stored::new(&balancer, &streams, sizes);
+            balancer.spread_replicas(&mut streams, |id, from, to| {
+                bytes.move_if_room(id, from, to)
+            });
+            bytes.even_out(&mut balancer, &mut streams);
+        }
+        balancer.spread_leaders(&mut streams, |_, _| true);
+        let shards = streams.into_iter().flat_map(|it| it.shards);
+        shards
+            .filter_map(|shard| {
+                let (state, replicas) = (&self.shards[&shard.id], balancer.names(&shard));
+                let is_same_set = replicas.iter().all(|node| state.target().contains(node));
+                let is_same_leader =
+                    replicas[0] == state.target()[0] && replicas[0] == state.leader.node;
+                let goal = Goal {
+                    replicas,
+                    first_leads: true,
+                };
+                (!is_same_set || !is_same_leader).then_some((shard.id, goal))
+            })
             .collect()
     }
+}
 
-    /// Balances how often each broker is among a shard's first `places` replicas; with 1, that balances leaders. An
-    /// overloaded broker first loses the shards for which its rendezvous hash score is lowest. `give(replicas, at, to)`
-    /// tries to put broker `to` at index `at`.
-    fn even_out(
-        &self,
-        placed: &mut [Placed],
-        places: usize,
-        give: impl Fn(&mut [NodeId], usize, &NodeId) -> bool,
-    ) {
-        let mut load: BTreeMap<NodeId, usize> =
-            self.active().map(|node| (node.clone(), 0)).collect();
-        let mut held = Vec::new();
-        for (index, (id, replicas)) in placed.iter().enumerate() {
-            for (at, node) in replicas.iter().enumerate().take(places) {
-                *load.entry(node.clone()).or_default() += 1;
-                held.push((self.score(id, node), index, at));
-            }
-        }
-        held.sort_unstable();
-        let weight = |node: &NodeId| usize::from(self.weight(node));
-        let total: usize = load.keys().map(weight).sum();
-        let limit = |node: &NodeId| {
-            let share = held.len() * weight(node);
-            (share * 11 / (total * 10)).max(share.div_ceil(total))
-        };
-        for &(_, index, at) in &held {
-            let replicas = &mut placed[index].1;
-            let from = replicas[at].clone();
-            if load[&from] <= limit(&from) {
-                continue;
-            }
-            let mut free: Vec<_> = self
-                .active()
-                .filter(|node| load[*node] < limit(node))
-                .collect();
-            free.sort_by_key(|node| load[*node] * 16 / weight(node));
-            if let Some(to) = free.into_iter().find(|to| give(replicas, at, to)) {
-                *load.entry(from).or_default() -= 1;
-                *load.entry(to.clone()).or_default() += 1;
+/// Moves replicas that share a zone or rack apart, followers first.
+fn separate(balancer: &mut Balancer, stream: &mut Stream) {
+    for at in 0..stream.shards.len() {
+        for from in stream.shards[at].replicas.clone().into_iter().rev() {
+            let shard = &stream.shards[at];
+            let crowding = |to| balancer.crowding(shard, from, to);
+            let score = |to: usize| Reverse(balancer.view.score(&shard.id, balancer.nodes[to]));
+            let better = (0..balancer.nodes.len())
+                .filter(|to| !shard.replicas.contains(to) && crowding(*to) < crowding(from));
+            if let Some(to) = better.min_by_key(|to| (crowding(*to), score(*to))) {
+                balancer.exchange(stream, at, from, to);
             }
         }
     }
+}
 
-    /// Moves the replica at index `at` to broker `to`, unless that worsens the spread over zones and racks.
-    fn exchange(&self, replicas: &mut [NodeId], at: usize, to: &NodeId) -> bool {
-        let others = || replicas.iter().filter(|node| **node != replicas[at]);
-        let fits = !replicas.contains(to)
-            && self.crowding(to, others()) <= self.crowding(&replicas[at], others());
-        if fits {
-            replicas[at] = to.clone();
-        }
-        fits
+/// A broker's bytes in thousandths of its two limits. The space limit comes first, since running out of space is worse
+/// than any imbalance.
+type Pressure = [u128; 2];
+const AT_LIMITS: Pressure = [1000; 2];
+
+/// The bytes that each broker would store.
+struct Stored<'a> {
+    sizes: &'a Sizes,
+    bytes: Vec<u64>,
+    /// Each broker's space limit (90 % of its capacity) and balance limit (110 % of its share, plus `SLACK_BYTES`).
+    limits: Vec<[u64; 2]>,
+}
+
+impl Sizes {
+    fn of(&self, shard: &ShardId) -> u64 {
+        self.shards.get(shard).copied().unwrap_or(0)
     }
+}
 
-    /// Balances stored bytes, largest shards first. A shard moves only if its new broker ends up less loaded than
-    /// its old one was.
-    fn even_out_bytes(&self, placed: &mut [Placed], sizes: &Sizes) {
-        let size = |id: &ShardId| sizes.shards.get(id).copied().unwrap_or(0);
-        let mut load: BTreeMap<NodeId, u64> = self.active().map(|node| (node.clone(), 0)).collect();
-        for (id, replicas) in &*placed {
-            for node in replicas {
-                *load.entry(node.clone()).or_default() += size(id);
-            }
+impl<'a> Stored<'a> {
+    fn new(balancer: &Balancer, streams: &[Stream], sizes: &'a Sizes) -> Self {
+        let mut bytes = vec![0; balancer.nodes.len()];
+        for shard in streams.iter().flat_map(|it| &it.shards) {
+            shard
+                .replicas
+                .iter()
+                .for_each(|it| bytes[*it] += sizes.of(&shard.id));
         }
-        let weights: u64 = load.keys().map(|node| u64::from(self.weight(node))).sum();
-        let share = load.values().sum::<u64>() / weights.max(1);
-        // A broker's load if it held `bytes`, as a pair: in thousandths of its space limit (90 % of its capacity), and
-        // in thousandths of its balance limit (110 % of its share, plus `SLACK_BYTES`).
-        let pressure = |node: &NodeId, bytes: u64| {
-            let fair = share * u64::from(self.weight(node)) / 10 * 11 + SLACK_BYTES;
+        let weight = |node: &&NodeId| u64::from(balancer.view.weight(node));
+        let share =
+            bytes.iter().sum::<u64>() / balancer.nodes.iter().map(weight).sum::<u64>().max(1);
+        let limits = balancer.nodes.iter().map(|node| {
             let room = sizes
                 .capacities
-                .get(node)
+                .get(*node)
                 .map_or(u64::MAX, |it| it / 10 * 9);
-            // The space limit comes first in the pair, since running out of space is worse than any imbalance.
-            // `max(1000)` makes all brokers within that limit tie on it.
-            let of = |limit: u64| u128::from(bytes) * 1000 / u128::from(limit.max(1));
-            (of(room).max(1000), of(fair))
-        };
-        let mut by_size: Vec<_> = placed.iter_mut().filter(|(id, _)| size(id) > 0).collect();
-        by_size.sort_by_key(|(id, _)| Reverse(size(id)));
-        for (id, replicas) in by_size {
-            for at in (0..replicas.len()).rev() {
-                let (from, bytes) = (replicas[at].clone(), size(id));
-                let before = pressure(&from, load[&from]);
-                if before <= (1000, 1000) {
+            [room, share * weight(node) / 10 * 11 + SLACK_BYTES]
+        });
+        Self {
+            sizes,
+            bytes,
+            limits: limits.collect(),
+        }
+    }
+
+    fn pressure(&self, broker: usize, more: u64) -> Pressure {
+        let bytes = u128::from(self.bytes[broker] + more);
+        let [space, balance] = self.limits[broker].map(|it| bytes * 1000 / u128::from(it.max(1)));
+        // All brokers within the space limit tie on it.
+        [space.max(1000), balance]
+    }
+
+    fn shift(&mut self, size: u64, from: usize, to: usize) {
+        self.bytes[from] -= size;
+        self.bytes[to] += size;
+    }
+
+    /// Counts the move of a replica, unless it would take `to` beyond its limits.
+    fn move_if_room(&mut self, shard: &ShardId, from: usize, to: usize) -> bool {
+        let size = self.sizes.of(shard);
+        let has_room = size == 0 || self.pressure(to, size) <= AT_LIMITS;
+        if has_room {
+            self.shift(size, from, to);
+        }
+        has_room
+    }
+
+    /// Relieves the brokers beyond their limits, largest shards first. A shard moves only if its new broker ends up
+    /// less loaded than its old one was.
+    fn even_out(&mut self, balancer: &mut Balancer, streams: &mut [Stream]) {
+        let mut by_size = Vec::new();
+        for (stream, it) in streams.iter().enumerate() {
+            let shards = it.shards.iter().enumerate();
+            by_size.extend(shards.map(|(at, it)| (self.sizes.of(&it.id), stream, at)));
+        }
+        by_size.sort_by_key(|it| Reverse(it.0));
+        for (size, stream, at) in by_size.into_iter().take_while(|it| it.0 > 0) {
+            let stream = &mut streams[stream];
+            for from in stream.shards[at].replicas.clone().into_iter().rev() {
+                let before = self.pressure(from, 0);
+                if before <= AT_LIMITS {
                     continue;
                 }
-                let after = |node| (pressure(node, load[node] + bytes), node);
-                let mut free: Vec<_> = self
-                    .active()
-                    .map(after)
-                    .filter(|it| it.0 < before)
-                    .collect();
-                free.sort_unstable();
-                if let Some((_, to)) = free
-                    .into_iter()
-                    .find(|(_, to)| self.exchange(replicas, at, to))
-                {
-                    *load.entry(from).or_default() -= bytes;
-                    *load.entry(to.clone()).or_default() += bytes;
+                let fitting =
+                    (0..self.bytes.len()).filter(|to| balancer.fits(&stream.shards[at], from, *to));
+                let best = fitting.map(|to| (self.pressure(to, size), to)).min();
+                if let Some((_, to)) = best.filter(|it| it.0 < before) {
+                    balancer.exchange(stream, at, from, to);
+                    self.shift(size, from, to);
                 }
             }
         }

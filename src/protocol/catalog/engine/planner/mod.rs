@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::key::{Key, Name};
+use super::placement::Placer;
 use super::shard::{min_in_sync, Replica, ShardState};
 use super::slots::NewSlots;
 use super::store::Step;
@@ -65,6 +66,7 @@ impl Planner {
         let (mut first, mut second, mut rest) = (Vec::new(), Vec::new(), Vec::new());
         let mut slots = None;
         let mut deposed: BTreeMap<_, usize> = BTreeMap::new();
+        let mut placer = None;
         for (name, spec) in view.specs.iter().filter(|it| !view.is_dormant(it.0)) {
             let mut existing = 0;
             for (id, state) in view.shards_of(name) {
@@ -93,11 +95,8 @@ impl Planner {
             }
             // A name that is declared again after a removal gets no shards while a broker may still serve the old ones.
             if existing < spec.shards && view.fence(name).is_none() {
-                rest.extend(facts.create(
-                    name,
-                    spec,
-                    slots.get_or_insert_with(|| NewSlots::new(view)),
-                ));
+                let slots = slots.get_or_insert_with(|| NewSlots::new(view));
+                rest.extend(facts.create(name, spec, &mut placer, slots));
             }
         }
         for ((leader, reason), shards) in deposed {
@@ -134,7 +133,7 @@ impl Planner {
     }
 }
 
-impl Facts<'_> {
+impl<'v> Facts<'v> {
     fn reaches_majority(&self, state: &ShardState, from: &NodeId) -> bool {
         let is_up = |node| {
             self.view.live.contains_key::<NodeId>(node)
@@ -220,14 +219,24 @@ impl Facts<'_> {
         })
     }
 
-    fn create(&self, name: &Name, spec: &Versioned<Spec>, slots: &mut NewSlots<'_>) -> Vec<Step> {
+    /// `placer` is made at its first use, because it counts all shards.
+    fn create(
+        &self,
+        name: &Name,
+        spec: &Versioned<Spec>,
+        placer: &mut Option<Placer<'v>>,
+        slots: &mut NewSlots<'_>,
+    ) -> Vec<Step> {
         let view = self.view;
         slots.begin(name);
         let wanted = usize::from(spec.replicas);
         let ids = (0..spec.shards).map(|shard| name.shard(shard));
         let missing = ids.filter(|id| !view.shards.contains_key(id) && view.is_writable(id));
+        let mut placed = None;
         let create = |id: ShardId| {
-            let replicas = view.place(&id, Vec::new(), wanted);
+            let placer = placer.get_or_insert_with(|| Placer::new(view));
+            let placed = placed.get_or_insert_with(|| placer.place(name, spec.shards, wanted));
+            let replicas = std::mem::take(&mut placed[id.shard as usize]);
             // Create a `quorum` shard only if a majority of its declared replicas can be placed, or acknowledged writes
             // would be on too few disks.
             let needed = match spec.consistency {

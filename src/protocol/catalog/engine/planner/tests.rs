@@ -171,3 +171,22 @@ fn a_move_ends_although_its_target_never_joins_or_leads() {
         assert_eq!(rig.after(60).goal, None);
     }
 }
+
+#[test]
+fn streams_of_one_shard_are_led_by_each_broker_in_turn() {
+    let (mut rig, _) = Rig::new();
+    let spec = Spec {
+        replicas: 5,
+        ..Spec::clone(&rig.view.specs[&Name::of(&shard())])
+    };
+    for number in 1..20 {
+        let name = Name::parse(&format!("stream/t/n/s{number}")).unwrap();
+        rig.put(&Key::Spec(name), &spec);
+        // Several are created in one round.
+        rig.after(u64::from(number % 3 == 1));
+    }
+    for node in rig.view.nodes.keys() {
+        let shards = rig.view.shards.values();
+        assert_eq!(shards.filter(|it| it.leader.node == *node).count(), 4);
+    }
+}

@@ -1,0 +1,328 @@
+//! Evens out replicas and leaders over the active brokers: first those of each stream or cache, then those of all.
+//!
+//! A broker's *share* is proportional to its weight, and may be rounded either way. Every move lowers the sum of the
+//! squared distances from the shares, so balancing ends, and leaves an even placement as it is. Brokers are named by
+//! their index in [`Balancer::nodes`].
+
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+
+use super::view::View;
+use crate::ids::{NodeId, ShardId};
+
+#[derive(Clone, Copy)]
+enum Role {
+    Replica,
+    Leader,
+}
+
+/// How many replicas, or how many leaders, each broker has.
+#[derive(Clone)]
+struct Tally {
+    weights: Rc<[i64]>,
+    total_weight: i64,
+    counts: Vec<i64>,
+    sum: i64,
+}
+
+impl Tally {
+    fn add(&mut self, broker: usize, step: i64) {
+        self.counts[broker] += step;
+        self.sum += step;
+    }
+
+    /// How much the broker's squared distance from its share grows if its count changes by `step`.
+    fn cost(&self, broker: usize, step: i64) -> i64 {
+        let share = self.sum * self.weights[broker];
+        let least = share / self.total_weight;
+        let most = least + i64::from(share % self.total_weight > 0);
+        let distance = |count: i64| (count - count.clamp(least, most)).pow(2);
+        distance(self.counts[broker] + step) - distance(self.counts[broker])
+    }
+
+    fn cost_of_move(&self, from: usize, to: usize) -> i64 {
+        self.cost(from, -1) + self.cost(to, 1)
+    }
+}
+
+pub(super) struct Placed {
+    pub id: ShardId,
+    /// The leader is first.
+    pub replicas: Vec<usize>,
+}
+
+/// The shards of one stream or cache.
+pub(super) struct Stream {
+    pub shards: Vec<Placed>,
+    /// By [`Role`].
+    tallies: [Tally; 2],
+}
+
+/// What a move does for its two brokers. The better kinds go first, so that few shards move.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Gain {
+    HelpsBoth,
+    HarmsNeither,
+    HelpsOverall,
+}
+
+pub(super) struct Balancer<'a> {
+    pub view: &'a View,
+    /// The active brokers, in order.
+    pub nodes: Vec<&'a NodeId>,
+    /// [`View::crowding`] of each pair of brokers.
+    crowding: Vec<Vec<(usize, usize)>>,
+    empty: Tally,
+    totals: [Tally; 2],
+    /// The moves so far.
+    pub moves: usize,
+}
+
+impl<'a> Balancer<'a> {
+    pub(super) fn new(view: &'a View) -> Self {
+        let nodes = Vec::from_iter(view.active());
+        let weights: Rc<[i64]> = nodes.iter().map(|it| view.weight(it).into()).collect();
+        let empty = Tally {
+            total_weight: weights.iter().sum(),
+            weights,
+            counts: vec![0; nodes.len()],
+            sum: 0,
+        };
+        let row = |node: &&NodeId| nodes.iter().map(|it| view.crowding(node, [*it])).collect();
+        Self {
+            view,
+            crowding: nodes.iter().map(row).collect(),
+            nodes,
+            totals: [empty.clone(), empty.clone()],
+            empty,
+            moves: 0,
+        }
+    }
+
+    /// Counts a shard towards the totals, and returns those of its replicas that are on active brokers.
+    pub(super) fn count(&mut self, replicas: &[NodeId]) -> Vec<usize> {
+        let active = replicas
+            .iter()
+            .filter_map(|it| self.nodes.binary_search(&it).ok());
+        let replicas = Vec::from_iter(active);
+        add_shard(&mut self.totals, &replicas, 1);
+        replicas
+    }
+
+    /// Counts the shards of a stream or cache, and returns them for balancing.
+    pub(super) fn stream(
+        &mut self,
+        shards: impl IntoIterator<Item = (ShardId, Vec<NodeId>)>,
+    ) -> Stream {
+        let mut tallies = [self.empty.clone(), self.empty.clone()];
+        let shards = Vec::from_iter(shards.into_iter().map(|(id, replicas)| {
+            let replicas = self.count(&replicas);
+            add_shard(&mut tallies, &replicas, 1);
+            Placed { id, replicas }
+        }));
+        Stream { shards, tallies }
+    }
+
+    pub(super) fn names(&self, shard: &Placed) -> Vec<NodeId> {
+        shard
+            .replicas
+            .iter()
+            .map(|it| self.nodes[*it].clone())
+            .collect()
+    }
+
+    /// The crowding of broker `to` if it had the shard's replica in place of `from`.
+    pub(super) fn crowding(&self, shard: &Placed, from: usize, to: usize) -> (usize, usize) {
+        let others = shard.replicas.iter().filter(|it| **it != from);
+        others
+            .map(|it| self.crowding[to][*it])
+            .fold((0, 0), |sum, it| (sum.0 + it.0, sum.1 + it.1))
+    }
+
+    /// Whether `to` can take the replica of `from` without worsening the spread over zones and racks.
+    pub(super) fn fits(&self, shard: &Placed, from: usize, to: usize) -> bool {
+        !shard.replicas.contains(&to)
+            && self.crowding(shard, from, to) <= self.crowding(shard, from, from)
+    }
+
+    /// Gives `to` the place of `from` among a shard's replicas. If `to` has a replica already, they swap places.
+    pub(super) fn exchange(&mut self, stream: &mut Stream, shard: usize, from: usize, to: usize) {
+        let replicas = &mut stream.shards[shard].replicas;
+        add_shard(&mut stream.tallies, replicas, -1);
+        add_shard(&mut self.totals, replicas, -1);
+        for broker in replicas.iter_mut().filter(|it| [from, to].contains(it)) {
+            *broker = if *broker == from { to } else { from };
+        }
+        add_shard(&mut stream.tallies, replicas, 1);
+        add_shard(&mut self.totals, replicas, 1);
+        self.moves += 1;
+    }
+
+    /// Moves replicas. `accept(shard, from, to)` has the last word on each move.
+    pub(super) fn spread_replicas(
+        &mut self,
+        streams: &mut [Stream],
+        mut accept: impl FnMut(&ShardId, usize, usize) -> bool,
+    ) {
+        self.spread(streams, Role::Replica, &mut |balancer, shard, from, to| {
+            balancer.fits(shard, from, to) && accept(&shard.id, from, to)
+        });
+    }
+
+    /// Chooses the leaders among each shard's replicas.
+    pub(super) fn spread_leaders(
+        &mut self,
+        streams: &mut [Stream],
+        may_lead: impl Fn(&ShardId, usize) -> bool,
+    ) {
+        loop {
+            self.spread(streams, Role::Leader, &mut |_, shard, _, to| {
+                shard.replicas.contains(&to) && may_lead(&shard.id, to)
+            });
+            let before = self.moves;
+            for stream in streams.iter_mut().filter(|it| it.shards.len() > 1) {
+                let helps = |from, to| self.gain(stream, Role::Leader, from, to).is_some();
+                for (from, to, shard) in find_chain(hand_overs(stream, &may_lead), helps) {
+                    self.exchange(stream, shard, from, to);
+                }
+            }
+            let harmless = streams.iter().enumerate().flat_map(|(at, stream)| {
+                hand_overs(stream, &may_lead)
+                    .filter(|it| {
+                        stream.tallies[Role::Leader as usize].cost_of_move(it.0, it.1) <= 0
+                    })
+                    .map(move |(from, to, shard)| (from, to, (at, shard)))
+            });
+            let helps = |from, to| self.totals[Role::Leader as usize].cost_of_move(from, to) < 0;
+            for (from, to, (at, shard)) in find_chain(harmless, helps) {
+                self.exchange(&mut streams[at], shard, from, to);
+            }
+            if self.moves == before {
+                return;
+            }
+        }
+    }
+
+    fn gain(&self, stream: &Stream, role: Role, from: usize, to: usize) -> Option<Gain> {
+        let tallies = [&stream.tallies, &self.totals].map(|it| &it[role as usize]);
+        let (giver, taker) = (
+            tallies.map(|it| it.cost(from, -1)),
+            tallies.map(|it| it.cost(to, 1)),
+        );
+        let gain = match giver.max(taker).cmp(&[0, 0]) {
+            std::cmp::Ordering::Less => Gain::HelpsBoth,
+            std::cmp::Ordering::Equal => Gain::HarmsNeither,
+            std::cmp::Ordering::Greater => Gain::HelpsOverall,
+        };
+        ([giver[0] + taker[0], giver[1] + taker[1]] < [0, 0]).then_some(gain)
+    }
+
+    /// Makes single moves until none helps.
+    fn spread(&mut self, streams: &mut [Stream], role: Role, accept: &mut Accept<'_, 'a>) {
+        for least in [Gain::HelpsBoth, Gain::HarmsNeither, Gain::HelpsOverall] {
+            let mut before = None;
+            while before.replace(self.moves) != Some(self.moves) {
+                for stream in streams.iter_mut() {
+                    (0..self.nodes.len())
+                        .for_each(|from| self.shed(stream, role, from, least, accept));
+                }
+            }
+        }
+    }
+
+    /// Moves what `from` has too much of.
+    fn shed(
+        &mut self,
+        stream: &mut Stream,
+        role: Role,
+        from: usize,
+        least: Gain,
+        accept: &mut Accept<'_, 'a>,
+    ) {
+        if stream.tallies[role as usize].counts[from] == 0 {
+            return;
+        }
+        let helps = |balancer: &Self, stream: &Stream, to| {
+            balancer
+                .gain(stream, role, from, to)
+                .is_some_and(|it| it <= least)
+        };
+        let mut takers =
+            Vec::from_iter((0..self.nodes.len()).filter(|to| helps(self, stream, *to)));
+        takers.sort_by_key(|to| self.totals[role as usize].cost(*to, 1));
+        for at in 0..stream.shards.len() {
+            if takers.is_empty() {
+                return;
+            }
+            let shard = &stream.shards[at];
+            let has_role = match role {
+                Role::Replica => shard.replicas.contains(&from),
+                Role::Leader => shard.replicas.first() == Some(&from),
+            };
+            if !has_role {
+                continue;
+            }
+            if let Some(&to) = takers.iter().find(|to| accept(self, shard, from, **to)) {
+                self.exchange(stream, at, from, to);
+                takers.retain(|to| helps(self, stream, *to));
+            }
+        }
+    }
+}
+
+type Accept<'f, 'a> = dyn FnMut(&Balancer<'a>, &Placed, usize, usize) -> bool + 'f;
+
+fn add_shard([holds, leads]: &mut [Tally; 2], replicas: &[usize], step: i64) {
+    replicas.iter().for_each(|it| holds.add(*it, step));
+    replicas.iter().take(1).for_each(|it| leads.add(*it, step));
+}
+
+/// A leader, a follower that could take over, and their shard.
+type HandOver<Shard> = (usize, usize, Shard);
+
+fn hand_overs<'s>(
+    stream: &'s Stream,
+    may_lead: &'s impl Fn(&ShardId, usize) -> bool,
+) -> impl Iterator<Item = HandOver<usize>> + 's {
+    stream
+        .shards
+        .iter()
+        .enumerate()
+        .flat_map(move |(at, shard)| {
+            let followers = shard
+                .replicas
+                .iter()
+                .skip(1)
+                .filter(|it| may_lead(&shard.id, **it));
+            followers.map(move |to| (shard.replicas[0], *to, at))
+        })
+}
+
+/// Finds an augmenting path: hand-overs in which each broker passes another shard on, so that only the counts of the
+/// first and the last change, and for which `helps(first, last)`. Those two need not share a shard.
+fn find_chain<Shard: Copy>(
+    hand_overs: impl Iterator<Item = HandOver<Shard>>,
+    helps: impl Fn(usize, usize) -> bool,
+) -> Vec<HandOver<Shard>> {
+    let mut edges: BTreeMap<usize, BTreeMap<usize, Shard>> = BTreeMap::new();
+    for (from, to, shard) in hand_overs {
+        edges.entry(from).or_default().insert(to, shard);
+    }
+    for &first in edges.keys() {
+        let (mut reached_by, mut queue) = (BTreeMap::new(), VecDeque::from([first]));
+        while let Some(from) = queue.pop_front() {
+            for (&to, &shard) in edges.get(&from).into_iter().flatten() {
+                if to == first || reached_by.contains_key(&to) {
+                    continue;
+                }
+                if helps(first, to) {
+                    let earlier = |it: &HandOver<Shard>| reached_by.get(&it.0).copied();
+                    return std::iter::successors(Some((from, to, shard)), earlier).collect();
+                }
+                reached_by.insert(to, (from, to, shard));
+                queue.push_back(to);
+            }
+        }
+    }
+    Vec::new()
+}
