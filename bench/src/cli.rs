@@ -65,7 +65,7 @@ enum Command {
         #[command(flatten)]
         args: Box<ForwardArgs>,
         #[command(flatten)]
-        launch: Launch,
+        launch: Box<Launch>,
         /// The addresses of `--addr` after the first.
         #[arg(skip)]
         more_addrs: Vec<SocketAddr>,
@@ -199,6 +199,14 @@ fn parse_and_record(args: Vec<OsString>) -> Result<Cli, clap::Error> {
         cli.mtu = loopback::mtu_of(matches);
         if let Some(command) = Cli::command().find_subcommand(name) {
             invocation::record(command, matches);
+        }
+        let access = match &cli.command {
+            Command::Forward { launch, .. } => Some(&launch.admin_access),
+            Command::Cache { remote, .. } | Command::Subscribe { remote, .. } => Some(&remote.admin_access),
+            _ => None,
+        };
+        if let Some(Err(why)) = access.map(|it| crate::admin::configure(it, matches)) {
+            return Err(clap::Error::raw(clap::error::ErrorKind::Io, why + "\n"));
         }
         if let Command::Forward { more_addrs, .. } = &mut cli.command {
             more_addrs.extend(

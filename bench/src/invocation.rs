@@ -10,7 +10,7 @@ static SETTINGS: OnceLock<Map<String, Value>> = OnceLock::new();
 
 /// `(flag, is_given, ignored)`: the flags in `ignored` have no effect with `flag` (if `is_given` is true) or without it
 /// (if false).
-const IGNORED: [(&str, bool, &str); 10] = [
+const IGNORED: [(&str, bool, &str); 11] = [
     (
         "addr",
         true,
@@ -41,6 +41,7 @@ const IGNORED: [(&str, bool, &str); 10] = [
     ),
     ("watchers", false, "changes_per_s"),
     ("no_probe", true, "probe_duration"),
+    ("admin", false, "admin_ca admin_token_file"),
     ("rates", true, "loads"),
 ];
 

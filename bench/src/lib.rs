@@ -29,6 +29,7 @@
 
 #![warn(unreachable_pub, missing_docs)]
 
+mod admin;
 #[doc(hidden)]
 pub mod append;
 #[doc(hidden)]

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::Args;
 use felix_uring_protocol::wire::client::messages::OwnedKind;
-use felix_uring_server::admin;
+use felix_uring_server::config::AdminArgs;
 use serde_json::Value;
 
 use crate::client::{fetch_layout, trust, FelixNames, LoadError, ReadPlan, Target};
@@ -38,6 +38,8 @@ pub(crate) struct RemoteArgs {
     /// Admin addresses of the running brokers, from which their settings are read
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = resolve)]
     pub admin: Vec<SocketAddr>,
+    #[command(flatten)]
+    pub admin_access: AdminArgs,
     /// Tenant of the token
     #[arg(long, default_value = "t1", value_name = "NAME")]
     pub tenant: String,
@@ -220,7 +222,7 @@ impl Remote {
             let answer = (0..100)
                 .map_while(|_| {
                     std::thread::sleep(Duration::from_millis(100));
-                    admin::get(*addr, &path, Duration::from_secs(5)).ok()
+                    crate::admin::get(*addr, &path).ok()
                 })
                 .find(|answer| answer.status != 202)?;
             let log = &serde_json::from_str::<Value>(&answer.body).ok()?["log"];

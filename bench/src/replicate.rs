@@ -13,9 +13,10 @@ use clap::Args;
 use felix_uring_server::cli::{CommandError, Exit};
 use serde::Serialize;
 
+use crate::admin::status;
 use crate::client::LoadSpec;
 use crate::cpu::{plan_cpus, usable_cpus, CpuPlan};
-use crate::forward::{compare_replicas, drive, status, Destination, ForwardArgs};
+use crate::forward::{compare_replicas, drive, Destination, ForwardArgs};
 use crate::limits;
 use crate::meter::{LatencySummary, Spread};
 use crate::place::{random_u64, WorkDir};

@@ -1,15 +1,12 @@
 //! Resource usage as the brokers report it, sampled at the start and end of the measured time.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
-use anyhow::{bail, Context, Result};
-use felix_uring_server::admin;
+use anyhow::Result;
 use serde_json::Value;
 
+use crate::admin::status;
 use crate::report::BrokerAccount;
-
-const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A broker's resource usage: since its start, or summed over the measured rounds.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -20,15 +17,6 @@ pub(super) struct Usage {
     appended_bytes: u64,
     /// Records in all commit groups.
     group_records: u64,
-}
-
-/// Fetches `/status` from a broker's admin port.
-pub(crate) fn status(addr: SocketAddr) -> Result<Value> {
-    let answer = admin::get(addr, "/status", TIMEOUT)?;
-    if answer.status != 200 {
-        bail!("{addr} answered /status with {}", answer.status);
-    }
-    serde_json::from_str(&answer.body).context("/status is not JSON")
 }
 
 /// Sums a metric over all cores in the `/metrics` output `text`. `name` may select by label: `a_total{why="x"}`.

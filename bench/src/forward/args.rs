@@ -259,6 +259,7 @@ impl ForwardArgs {
             namespace: self.namespace.clone(),
             stream: self.stream.clone(),
             server_name: self.server_name.clone(),
+            ..RemoteArgs::default()
         }
     }
 

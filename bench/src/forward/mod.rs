@@ -18,7 +18,6 @@ mod tail;
 mod turns;
 
 pub use accounts::metric;
-pub(crate) use accounts::status;
 pub use args::{broker_spin_us, Ack, Durability, ForwardArgs, Verify, BROKER_SPIN_US};
 pub use beside::{run_beside, BesideArgs, BesideReport};
 pub use cluster::{keys_for, spec_of_own, Destination};

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use felix_uring_server::config::AdminArgs;
 
 use super::args::ForwardArgs;
 use super::sustained::Scene;
@@ -25,6 +26,8 @@ pub(crate) struct Launch {
     /// at least three --rounds
     #[arg(long, conflicts_with_all = ["addr", "baseline_program"])]
     pub replay: bool,
+    #[command(flatten)]
+    pub admin_access: AdminArgs,
     #[command(flatten)]
     pub scene: Scene,
     /// Confines each broker's helper threads to the CPUs of that broker's cores. Otherwise they may also run on unused

@@ -1,10 +1,8 @@
 //! Wraps a benchmark report with the brokers' settings and versions, read from their `/status`.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use anyhow::{Context, Result};
-use felix_uring_server::admin;
 use felix_uring_server::cluster::Cluster;
 use serde::Serialize;
 use serde_json::Value;
@@ -24,8 +22,7 @@ pub(crate) struct BrokerFacts {
 
 impl BrokerFacts {
     pub(crate) fn fetch(addr: SocketAddr) -> Result<Self> {
-        let answer = admin::get(addr, "/status", Duration::from_secs(10))?;
-        let status: Value = serde_json::from_str(&answer.body).unwrap_or_default();
+        let status = crate::admin::status(addr)?;
         let node_id = status["node_id"]
             .as_str()
             .with_context(|| format!("{addr} is not a broker's admin port"))?;

@@ -24,7 +24,7 @@ pub struct HttpResponse {
 
 impl HttpResponse {
     /// The body of the answer, if access was denied.
-    pub(crate) fn refusal(&self) -> Option<&str> {
+    pub fn refusal(&self) -> Option<&str> {
         matches!(self.status, 401 | 403).then(|| self.body.trim())
     }
 }
@@ -50,13 +50,13 @@ pub fn get(addr: SocketAddr, path: &str, timeout: Duration) -> Result<HttpRespon
 
 /// The commands' client for admin ports. It uses TLS if it has a CA, and sends a bearer token if it has one.
 #[derive(Default)]
-pub(crate) struct AdminClient {
+pub struct AdminClient {
     tls: Option<Arc<ClientConfig>>,
     token: Option<String>,
 }
 
 impl AdminClient {
-    pub(crate) fn new(args: &AdminArgs) -> Result<Self, String> {
+    pub fn new(args: &AdminArgs) -> Result<Self, String> {
         let tokens = args
             .admin_token_file
             .as_deref()
@@ -88,7 +88,7 @@ impl AdminClient {
     }
 
     /// `host` is the `host:port` that resolved to `addr`; the certificate must carry its name.
-    pub(crate) fn get(
+    pub fn get(
         &self,
         host: &str,
         addr: SocketAddr,

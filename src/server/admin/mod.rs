@@ -16,9 +16,11 @@ pub(crate) mod health;
 mod routes;
 mod server;
 
+#[doc(hidden)]
+pub use client::AdminClient;
 pub use client::{get, HttpError, HttpResponse};
+pub(crate) use guard::Guard;
 pub use server::{AdminServer, MAX_HEAD_BYTES, REQUEST_DEADLINE};
-pub(crate) use {client::AdminClient, guard::Guard};
 
 #[doc(inline)]
 pub use crate::shared::{

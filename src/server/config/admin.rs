@@ -71,7 +71,7 @@ pub(super) fn check(
 
 /// How a command reaches protected admin ports.
 #[derive(Debug, Clone, Default, clap::Args)]
-pub(crate) struct AdminArgs {
+pub struct AdminArgs {
     /// Authorities that issue the certificates of admin ports; if given, the command connects over TLS
     #[arg(long, value_name = "PATH", env = "FELIX_ADMIN_CA")]
     pub admin_ca: Option<PathBuf>,

@@ -31,7 +31,8 @@ mod variables;
 
 pub(crate) use crate::home;
 
-pub(crate) use admin::AdminArgs;
+#[doc(hidden)]
+pub use admin::AdminArgs;
 pub(crate) use args::HostArgs;
 pub use args::ServeArgs;
 pub use cores::{CoreSelection, CoreSelectionError};
