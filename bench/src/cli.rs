@@ -208,7 +208,8 @@ fn parse_and_record(args: Vec<OsString>) -> Result<Cli, clap::Error> {
         if let Some(Err(why)) = access.map(|it| crate::admin::configure(it, matches)) {
             return Err(clap::Error::raw(clap::error::ErrorKind::Io, why + "\n"));
         }
-        if let Command::Forward { more_addrs, .. } = &mut cli.command {
+        if let Command::Forward { more_addrs, launch, .. } = &mut cli.command {
+launch.reaches_every_core = matches.value_source("connections") == Some(clap::parser::ValueSource::DefaultValue);
             more_addrs.extend(
                 matches
                     .get_many::<SocketAddr>("addr")

@@ -111,6 +111,7 @@ fn is_detail(path: &str) -> bool {
         "latency_curve.",
         "host.",
         "cluster.",
+        "bottleneck.cores.",
         "settings.json",
         "rounds.",
         "result.per_shard.",

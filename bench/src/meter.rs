@@ -140,6 +140,8 @@ pub struct Meter {
     point_index: u64,
     /// The largest UDP payload that path MTU discovery had allowed any connection by the end of the run.
     pub(crate) packet_bytes: Option<u16>,
+    /// How much of the measured time the load's thread waited; of several threads, the least.
+    waited_ns: u64,
 }
 
 impl Meter {
@@ -156,6 +158,7 @@ impl Meter {
             point_records: 0,
             point_index: 0,
             packet_bytes: None,
+            waited_ns: 0,
         }
     }
 
@@ -182,6 +185,16 @@ impl Meter {
         self.point_records += if in_time { records } else { 0 };
     }
 
+    /// Records that the load's thread had nothing to do between two times.
+    pub(crate) fn on_waited(&mut self, from_ns: u64, to_ns: u64) {
+        self.waited_ns += to_ns.min(self.end_ns).saturating_sub(from_ns.max(self.measure_from_ns));
+    }
+
+    /// The share of the measured time in which the busiest thread did not wait.
+    pub(crate) fn busy(&self) -> f64 {
+        (1.0 - self.waited_ns as f64 / 1e9 / self.seconds()).max(0.0)
+    }
+
     /// Merges in another load thread's meter of the same period. For each interval of the time series, adds the record
     /// counts and keeps the higher percentiles.
     pub(crate) fn absorb(&mut self, other: &Self) {
@@ -189,6 +202,7 @@ impl Meter {
         self.records += other.records;
         self.bytes += other.bytes;
         self.packet_bytes = self.packet_bytes.max(other.packet_bytes);
+        self.waited_ns = self.waited_ns.min(other.waited_ns);
         self.close_point();
         self.series.extend(other.series());
         self.series.sort_by(|a, b| a.t_s.total_cmp(&b.t_s));
@@ -303,6 +317,9 @@ mod tests {
         meter.on_acked(1_500, 1_200, 1, 10);
         meter.on_acked(2_500, 1_900, 1, 10);
         assert_eq!((meter.records(), meter.bytes()), (2, 20));
+        meter.on_waited(0, 1_100);
+        meter.on_waited(1_850, 3_000);
+        assert!((meter.busy() - 0.75).abs() < 1e-9);
         // The third and fourth batches were due in the measured time, although the fourth was answered after it.
         assert_eq!(meter.latency().count(), 2);
         assert_eq!(meter.latency().at(1.0), 0.6);

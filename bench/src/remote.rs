@@ -88,6 +88,37 @@ impl Layout {
         Some(paths)
     }
 
+    /// Targets among at most `most` of `addrs`, each with the shards that it has to forward. A shard goes to its owner
+    /// only if there is no other address.
+    fn forwarding(&self, addrs: &[SocketAddr], most: usize) -> Vec<Target> {
+        let foreign = |&addr| {
+            let shards = (0..)
+                .zip(self.owner_addrs())
+                .filter(|it| it.1 != Some(addr));
+            Target {
+                addr,
+                shards: shards.map(|it| it.0).collect(),
+            }
+        };
+        let mut targets = Vec::from_iter(addrs.iter().map(foreign));
+        targets.retain(|it| !it.shards.is_empty());
+        let targets = connected(&targets, most);
+        let addr = targets.first().map_or(addrs[0], |it| it.addr);
+        match targets.iter().all(|it| it.addr == addr) {
+            true => vec![Target {
+                addr,
+                shards: (0..self.owners.len() as u32).collect(),
+            }],
+            false => targets.to_vec(),
+        }
+    }
+
+    /// The share of the publishes that are forwarded, if each target gets equally many for each of its shards.
+    pub(crate) fn forwarded_share(&self, targets: &[Target]) -> Option<f64> {
+        let paths = self.paths(targets)?;
+        Some(paths.iter().filter(|it| it.1).count() as f64 / paths.len() as f64)
+    }
+
     pub(crate) fn mode(&self, targets: &[Target]) -> &'static str {
         match self.paths(targets) {
             None => "unknown",
@@ -201,6 +232,11 @@ impl Remote {
         Ok(direct_targets(self.layout.owner_addrs().flatten()))
     }
 
+    /// The brokers to which `connections` connections send so that every publish is forwarded.
+    pub(crate) fn forwarding_targets(&self, connections: usize) -> Vec<Target> {
+        self.layout.forwarding(&self.addrs, connections)
+    }
+
     /// The number of cores of each broker; 0 unless all queried brokers report the same number.
     pub(crate) fn cores_per_broker(&self) -> u64 {
         let cores = self.admins.iter().map(|(facts, _)| facts.cores);
@@ -304,6 +340,30 @@ mod tests {
                 (layout.mode(&targets), layout.role("b", &targets)),
                 (mode, role)
             );
+        }
+    }
+
+    #[test]
+    fn every_shard_is_reached_and_through_its_owner_only_if_there_is_no_other_address() {
+        let [a, b, c] = [1, 2, 3].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+        let layout = Layout {
+            brokers: [("a", a), ("b", b), ("c", c)]
+                .map(|(name, addr)| (name.into(), Some(addr)))
+                .into(),
+            owners: ["a", "b", "c", "a"].map(|it| Some(it.into())).into(),
+        };
+        for (addrs, most, shards, share) in [
+            (&[a, b, c][..], 9, "[[1, 2], [0, 2, 3], [0, 1, 3]]", 1.0),
+            (&[a, b, c], 2, "[[1, 2], [0, 2, 3]]", 1.0),
+            (&[b, c], 1, "[[0, 1, 2, 3]]", 0.75),
+            (&[a, a], 9, "[[0, 1, 2, 3]]", 0.5),
+        ] {
+            let targets = layout.forwarding(addrs, most);
+            assert_eq!(
+                format!("{:?}", Vec::from_iter(targets.iter().map(|it| &it.shards))),
+                shards
+            );
+            assert_eq!(layout.forwarded_share(&targets), Some(share));
         }
     }
 }

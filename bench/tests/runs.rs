@@ -580,6 +580,7 @@ fn a_running_cluster_is_reported_as_it_is() {
         consistency: Some("quorum".into()),
         ..ShardedSpec::new("q", 2).led_by(&[0])
     }];
+    spec.streams.push(ShardedSpec::new("spread", 3).led_by(&[0, 1, 2]));
     let cluster = Cluster::start(&spec).unwrap();
     let token = cluster.token(Duration::from_secs(3600)).unwrap();
     let [owner, other] =
@@ -618,7 +619,7 @@ fn a_running_cluster_is_reported_as_it_is() {
     assert!(blind["settings"].get("replicas").is_none() && !blind.to_string().contains(&token));
 
     let asked = command_to_json(&format!(
-        "forward {publish} --addr {owner},{other} --admin {admins}"
+        "forward {publish} --addr {owner},{other} --admin {admins} --mixed"
     ));
     assert_eq!(workload(&asked), json!(["mixed", 3, 3, "quorum"]));
     assert_eq!(
@@ -626,6 +627,15 @@ fn a_running_cluster_is_reported_as_it_is() {
         ["owner", "ingress", "follower"]
     );
     assert_eq!(asked["cluster"][0]["queue_depth"], 256);
+
+    assert!(asked["forwarded_share"].as_f64().is_some_and(|it| it < 1.0));
+
+    let spread = format!("forward {common} --stream spread --rounds 1 --batch 1 --addr {owner},{other} --admin {admins}");
+    let spread = command_to_json(&spread);
+    assert_eq!(spread["forwarded_share"], 1.0);
+    for core in (0..3).map(|it| &spread["bottleneck"]["cores"][it]) {
+        assert!(["busy", "disk_busy"].iter().all(|it| core[it].as_f64() > Some(0.0)), "{core}");
+    }
 
     // Two runs share the cluster. Neither may mistake the other's records, keys or counters for its own.
     for command in [

@@ -234,7 +234,11 @@ impl Load {
     fn park(&mut self, until: Instant) {
         if !self.pump.has_work() {
             let until = self.pump.next_timeout().map_or(until, |at| at.min(until));
+            let from_ns = self.at_ns(Instant::now());
             sys::wait(&mut self.sockets, until);
+            if self.started.is_some() {
+                self.meter.on_waited(from_ns, self.at_ns(Instant::now()));
+            }
         }
     }
 

@@ -5,11 +5,12 @@ use std::net::SocketAddr;
 use anyhow::Result;
 use serde_json::Value;
 
+use super::bottleneck::CoreLoad;
 use crate::admin::status;
 use crate::report::BrokerAccount;
 
 /// A broker's resource usage: since its start, or summed over the measured rounds.
-#[derive(Debug, Clone, Copy, Default, PartialEq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Usage {
     cpu_s: f64,
     max_rss_bytes: u64,
@@ -17,6 +18,28 @@ pub(super) struct Usage {
     appended_bytes: u64,
     /// Records in all commit groups.
     group_records: u64,
+    /// Acknowledged publishes of clients: those stored here, and those forwarded.
+    pub publishes: [u64; 2],
+    seconds: f64,
+    /// Empty for a release that does not report how busy its cores are.
+    cores: Vec<CoreUsage>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+struct CoreUsage {
+    busy_s: f64,
+    disk_busy_s: f64,
+    clients: u64,
+}
+
+impl CoreUsage {
+    fn read(core: &Value) -> Option<Self> {
+        Some(Self {
+            busy_s: core["busy_s"].as_f64()?,
+            disk_busy_s: core["storage"]["busy_s"].as_f64()?,
+            clients: core["client_connections"].as_u64()?,
+        })
+    }
 }
 
 /// Sums a metric over all cores in the `/metrics` output `text`. `name` may select by label: `a_total{why="x"}`.
@@ -49,6 +72,15 @@ impl Usage {
             fsyncs: number(storage, "fsyncs"),
             appended_bytes: number(storage, "appended_bytes"),
             group_records: number(&status["metrics"], "storage_group_records_sum"),
+            publishes: ["publishes_acked.local", "publishes_acked.forwarded"]
+                .map(|key| number(&status["metrics"], key)),
+            seconds: status["uptime_s"].as_f64().unwrap_or(0.0),
+            cores: status["cores"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .map_while(CoreUsage::read)
+                .collect(),
         }
     }
 
@@ -59,6 +91,29 @@ impl Usage {
         self.fsyncs += to.fsyncs.saturating_sub(from.fsyncs);
         self.appended_bytes += to.appended_bytes.saturating_sub(from.appended_bytes);
         self.group_records += to.group_records.saturating_sub(from.group_records);
+        for (at, sum) in self.publishes.iter_mut().enumerate() {
+            *sum += to.publishes[at].saturating_sub(from.publishes[at]);
+        }
+        self.seconds += (to.seconds - from.seconds).max(0.0);
+        self.cores.resize(to.cores.len(), CoreUsage::default());
+        for ((sum, from), to) in self.cores.iter_mut().zip(&from.cores).zip(&to.cores) {
+            sum.busy_s += (to.busy_s - from.busy_s).max(0.0);
+            sum.disk_busy_s += (to.disk_busy_s - from.disk_busy_s).max(0.0);
+            sum.clients = sum.clients.max(from.clients).max(to.clients);
+        }
+    }
+
+    /// How busy each core was. `loaded_s` replaces the broker's own time if the load paused in between.
+    pub(super) fn cores(&self, node_id: &str, loaded_s: Option<f64>) -> Vec<CoreLoad> {
+        let share = |busy_s: f64| (busy_s / loaded_s.unwrap_or(self.seconds).max(1e-9)).min(1.0);
+        let load = |(core, it): (usize, &CoreUsage)| CoreLoad {
+            node_id: node_id.to_owned(),
+            core,
+            busy: share(it.busy_s),
+            disk_busy: share(it.disk_busy_s),
+            clients: it.clients,
+        };
+        self.cores.iter().enumerate().map(load).collect()
     }
 
     /// Mean bytes per commit group; `None` if none was written.

@@ -94,7 +94,7 @@ pub struct ForwardArgs {
     /// Records of a batch
     #[arg(long, default_value_t = 64, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub batch: u32,
-    /// Client connections
+    /// Client connections; the default is raised until every core that takes connections has equally many
     #[arg(long, default_value_t = 4, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=4096))]
     pub connections: u16,
     /// QUIC streams on which each connection publishes
@@ -151,7 +151,7 @@ pub struct ForwardArgs {
     /// CPU of the load generator
     #[arg(long, value_name = "CPU")]
     pub client_cpu: Option<usize>,
-    /// Client addresses of a running cluster, separated by commas; connections are spread over them
+    /// Client addresses of a running cluster, separated by commas; each publish goes to one that does not own its shard
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', action = clap::ArgAction::Append, value_parser = resolve, requires_all = ["ca", "token"])]
     pub addr: Option<SocketAddr>,
     /// CA file of the running cluster

@@ -4,6 +4,7 @@
 mod accounts;
 mod args;
 mod beside;
+mod bottleneck;
 mod cluster;
 mod drive;
 mod path;
@@ -20,6 +21,7 @@ mod turns;
 pub use accounts::metric;
 pub use args::{broker_spin_us, Ack, Durability, ForwardArgs, Verify, BROKER_SPIN_US};
 pub use beside::{run_beside, BesideArgs, BesideReport};
+pub(crate) use bottleneck::Bottleneck;
 pub use cluster::{keys_for, spec_of_own, Destination};
 pub(crate) use cluster::{manage, stop_cleanly, OWN_STREAM};
 pub use drive::{drive, Edge};
@@ -97,22 +99,22 @@ pub(crate) fn run_launched(
 ) -> Result<Exit, CommandError> {
     args.check()?;
     launch.scene.check(args)?;
-    let placed = Placement::new(args, launch, &usable_cpus());
-    if launch.load_cores > Some(args.connections) {
-        eprintln!("felix-bench: warning: --load-cores above --connections has no effect");
-    }
     if launch.replay && args.rounds < 3 {
         eprintln!("felix-bench: warning: --replay reports nothing with fewer than three --rounds");
     }
     if args.addr.is_none() && args.ack == Ack::Quorum && args.replicas == 1 {
         eprintln!("felix-bench: warning: --ack quorum has no effect with one replica");
     }
-    if let Some(baseline) = &launch.baseline_program {
-        return turns::run(args, launch, baseline, out);
-    }
-    let report = match args.addr {
-        None => on_own_cluster(args, &placed)?,
-        Some(_) => on_running_cluster(args, more_addrs, &placed)?,
+    let report = if args.addr.is_some() {
+        on_running_cluster(args, more_addrs, launch)?
+    } else {
+        let owners = usize::from(args.brokers - 1).clamp(1, args.shards as usize);
+        let entries = if args.direct { owners } else { 1 };
+        let args = &launch.fitted(args, entries, args.cores_per_broker.into());
+        if let Some(baseline) = &launch.baseline_program {
+            return turns::run(args, launch, baseline, out);
+        }
+        on_own_cluster(args, &Placement::new(args, launch, &usable_cpus()))?
     };
     write!(out, "{}", report.render(report::render)).map_err(CommandError::failed)?;
     for path in files(args) {
@@ -204,6 +206,8 @@ fn on_own_cluster(
     complete(args, placed, &mut report, dir.path().to_path_buf());
     Ok(Described {
         packet_bytes: rounds.packet_bytes(),
+        forwarded_share: rounds.forwarded_share(),
+        bottleneck: Some(rounds.bottleneck(&destination)),
         tail,
         replay: rounds.replay(),
         sustained,
@@ -235,11 +239,20 @@ fn least_bytes(args: &ForwardArgs, has_retention: bool) -> u64 {
 fn on_running_cluster(
     args: &ForwardArgs,
     more_addrs: &[SocketAddr],
-    placed: &Placement,
+    launch: &Launch,
 ) -> Result<Described<RunReport>, CommandError> {
     let remote =
         Remote::connect(&args.remote(more_addrs), OwnedKind::Stream).map_err(load_failed)?;
     let mut destination = Destination::of_remote(&remote, args.direct).map_err(load_failed)?;
+    let cores = remote.admins.iter().fold(1, |most, it| it.0.cores.max(most));
+    let args = &launch.fitted(args, destination.targets.len(), cores as usize);
+    let placed = &Placement::new(args, launch, &usable_cpus());
+    if !args.direct && !launch.mixed {
+        destination.targets = remote.forwarding_targets(args.connections.into());
+        if matches!(remote.layout.mode(&destination.targets), "mixed" | "direct") {
+            eprintln!("felix-bench: warning: to forward every publish, name a second broker in --addr and allow two --connections");
+        }
+    }
     let targets = connected(&destination.targets, args.connections.into()).to_vec();
     let mut rounds = Rounds::new(args, placed, None).map_err(failed)?;
     rounds.run(&mut destination).map_err(load_failed)?;
@@ -260,8 +273,13 @@ fn on_running_cluster(
         0 => &["workload.replicas", "workload.ack"],
         _ => &[],
     };
+    // The brokers' counters also know of a load balancer, and of leaders that changed during the run.
+    let has_all = remote.admins.len() >= remote.layout.brokers.len();
+    let counted = rounds.forwarded_share().filter(|_| has_all);
     Ok(Described {
         packet_bytes: rounds.packet_bytes(),
+        forwarded_share: counted.or_else(|| remote.layout.forwarded_share(&targets)),
+        bottleneck: Some(rounds.bottleneck(&destination)),
         ..remote.describe(report, unknown)
     })
 }

@@ -26,6 +26,12 @@ pub(crate) struct Launch {
     /// at least three --rounds
     #[arg(long, conflicts_with_all = ["addr", "baseline_program"])]
     pub replay: bool,
+    /// Send the publishes of every shard to every address, whether or not it owns the shard
+    #[arg(long, requires = "addr", conflicts_with = "direct")]
+    pub mixed: bool,
+    /// `--connections` was not given, so there are as many as it takes to reach every core.
+    #[arg(skip)]
+    pub reaches_every_core: bool,
     #[command(flatten)]
     pub admin_access: AdminArgs,
     #[command(flatten)]
@@ -37,6 +43,21 @@ pub(crate) struct Launch {
     /// Makes the load take turns with that of another run.
     #[arg(skip)]
     pub seat: Option<Seat>,
+}
+
+impl Launch {
+    /// `args` with the connections for a load that goes to `brokers` brokers of `cores` cores each.
+    pub(super) fn fitted(&self, args: &ForwardArgs, brokers: usize, cores: usize) -> ForwardArgs {
+        let mut args = args.clone();
+        if self.reaches_every_core {
+            let even = usize::from(args.connections).next_multiple_of(brokers * cores);
+            args.connections = even.min(4096) as u16;
+        }
+        if self.load_cores > Some(args.connections) {
+            eprintln!("felix-bench: warning: --load-cores above --connections has no effect");
+        }
+        args
+    }
 }
 
 pub(crate) struct Placement {
@@ -141,5 +162,15 @@ mod tests {
             place(&["--client-cpu=3"], Some(2), &[0, 1, 2, 3]),
             "[[2], [0]] [3, 1]"
         );
+    }
+
+    #[test]
+    fn by_default_every_core_gets_equally_many_connections() {
+        let connections = |reaches_every_core, brokers, cores| {
+            let launch = Launch { reaches_every_core, ..Launch::default() };
+            launch.fitted(&ForwardArgs::of(&[]).unwrap(), brokers, cores).connections
+        };
+        assert_eq!([(1, 1), (3, 1), (3, 16)].map(|it| connections(true, it.0, it.1)), [4, 6, 48]);
+        assert_eq!(connections(false, 3, 16), 4);
     }
 }

@@ -8,6 +8,7 @@ use anyhow::Result;
 
 use super::accounts::Usage;
 use super::args::{Ack, ForwardArgs};
+use super::bottleneck::Bottleneck;
 use super::cluster::Destination;
 use super::drive::{drive_on, Edge};
 use super::path::{one_outstanding, PathProbe, PathSample};
@@ -254,6 +255,20 @@ impl<'a> Rounds<'a> {
         let rate = |it: &LoadReport| it.meter.records() as f64 / it.meter.seconds();
         let rates: Vec<f64> = self.broker_rounds.iter().map(rate).collect();
         Replay::of(&rates, &self.replayed_mb_per_s)
+    }
+
+    /// The share of all clients' acknowledged publishes that the brokers forwarded.
+    pub(super) fn forwarded_share(&self) -> Option<f64> {
+        let [local, forwarded] = [0, 1].map(|at| self.accounts.iter().map(|it| it.publishes[at]).sum::<u64>());
+        (local + forwarded > 0).then(|| forwarded as f64 / (local + forwarded) as f64)
+    }
+
+    pub(super) fn bottleneck(&self, destination: &Destination) -> Bottleneck {
+        let meters = || self.broker_rounds.iter().map(|it| &it.meter);
+        let loaded_s = self.placed.seat.as_ref().map(|_| meters().map(|it| it.seconds()).sum());
+        let brokers = destination.admins.iter().zip(&self.accounts);
+        let cores = brokers.flat_map(|((node_id, _), account)| account.cores(node_id, loaded_s));
+        Bottleneck::new(Spread::of(meters().map(|it| it.busy())).median, cores.collect())
     }
 
     /// The highest mean commit group size of any broker, in bytes.

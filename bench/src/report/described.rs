@@ -67,6 +67,11 @@ pub(crate) struct Described<R> {
     /// For a run with retention: its timeline, and the figures after the retained data has turned over.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sustained: Option<crate::forward::Sustained>,
+    /// The share of the publishes that went through a broker which does not own their shard.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub forwarded_share: Option<f64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bottleneck: Option<crate::forward::Bottleneck>,
     /// The paths of report fields whose value could not be determined. Such a field is 0 if it is numeric.
     pub unknown: Vec<&'static str>,
 }
@@ -80,6 +85,8 @@ impl<R> Described<R> {
             tail: None,
             replay: None,
             sustained: None,
+            forwarded_share: None,
+            bottleneck: None,
             unknown: Vec::new(),
         }
     }
@@ -89,6 +96,12 @@ impl<R> Described<R> {
         let mut out = own(&self.report) + "\n";
         if let Some(sustained) = &self.sustained {
             out += &format!("{sustained}\n");
+        }
+        if let Some(share) = self.forwarded_share {
+            out += &format!("forwarded     {:.1} % of the publishes\n", 100.0 * share);
+        }
+        if let Some(bottleneck) = &self.bottleneck {
+            out += &format!("{bottleneck}\n");
         }
         if let Some(replay) = self.replay {
             out += &format!("replay        {replay}\n");
