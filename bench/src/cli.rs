@@ -19,6 +19,7 @@ use crate::invocation;
 use crate::limits::{run_limits, LimitsArgs};
 use crate::loopback::{self, ETHERNET_MTU};
 use crate::lose::{run_lose, LoseArgs};
+use crate::merge::{run_merge, MergeArgs};
 use crate::peers::{run_peers, PeersArgs};
 use crate::plot::{run_overlay, PlotArgs};
 use crate::relay::{run_ingress, run_owner, IngressArgs, ListenerArgs, OwnerArgs};
@@ -113,6 +114,8 @@ enum Command {
     Limits(LimitsArgs),
     /// Two reports: throughput, p99, and whether they differ beyond the noise
     Compare(CompareArgs),
+    /// Add up the reports of loads that ran together on several hosts
+    Merge(MergeArgs),
     /// Draw a report as SVG
     Plot {
         #[command(flatten)]
@@ -202,14 +205,20 @@ fn parse_and_record(args: Vec<OsString>) -> Result<Cli, clap::Error> {
         }
         let access = match &cli.command {
             Command::Forward { launch, .. } => Some(&launch.admin_access),
-            Command::Cache { remote, .. } | Command::Subscribe { remote, .. } => Some(&remote.admin_access),
+            Command::Cache { remote, .. } | Command::Subscribe { remote, .. } => {
+                Some(&remote.admin_access)
+            }
             _ => None,
         };
         if let Some(Err(why)) = access.map(|it| crate::admin::configure(it, matches)) {
             return Err(clap::Error::raw(clap::error::ErrorKind::Io, why + "\n"));
         }
-        if let Command::Forward { more_addrs, launch, .. } = &mut cli.command {
-launch.reaches_every_core = matches.value_source("connections") == Some(clap::parser::ValueSource::DefaultValue);
+        if let Command::Forward {
+            more_addrs, launch, ..
+        } = &mut cli.command
+        {
+            launch.reaches_every_core = matches.value_source("connections")
+                == Some(clap::parser::ValueSource::DefaultValue);
             more_addrs.extend(
                 matches
                     .get_many::<SocketAddr>("addr")
@@ -246,6 +255,7 @@ fn dispatch(command: &Command, out: &mut dyn Write) -> Result<Exit, CommandError
             more_addrs,
         } => run_launched(args, launch, more_addrs, out),
         Command::Sweep(args) => run_sweep(args, out),
+        Command::Merge(args) => run_merge(args, out),
         Command::Peers(args) => run_peers(args, out),
         Command::Generate(args) => args.run(Cli::command()),
         Command::Beside(args) => run_beside(args, out),

@@ -82,7 +82,11 @@ fn leaves(path: &str, value: &Value, out: &mut Vec<(String, Value)>) {
         path => format!("{path}.{key}"),
     };
     match value {
-        Value::Object(map) => map.iter().for_each(|(k, v)| leaves(&join(k), v, out)),
+        Value::Object(map) => {
+            // The buckets of two histograms do not correspond.
+            let fields = map.iter().filter(|(key, _)| *key != "mergeable");
+            fields.for_each(|(k, v)| leaves(&join(k), v, out));
+        }
         Value::Array(list) => (0..)
             .zip(list)
             .for_each(|(i, v): (usize, _)| leaves(&join(&i.to_string()), v, out)),

@@ -54,6 +54,7 @@ pub mod limits;
 mod loopback;
 #[doc(hidden)]
 pub mod lose;
+mod merge;
 pub mod meter;
 mod peers;
 #[doc(hidden)]

@@ -39,6 +39,22 @@ impl Latency {
         all
     }
 
+    /// Each latency in nanoseconds that was recorded, and how often.
+    pub(crate) fn buckets(&self) -> Vec<(u64, u64)> {
+        self.0
+            .iter_recorded()
+            .map(|it| (it.value_iterated_to(), it.count_at_value()))
+            .collect()
+    }
+
+    pub(crate) fn of_buckets(buckets: &[(u64, u64)]) -> Self {
+        let mut all = Self::new();
+        buckets
+            .iter()
+            .for_each(|it| all.0.saturating_record_n(it.0, it.1));
+        all
+    }
+
     /// Records one latency.
     pub fn record(&mut self, latency_ns: u64) {
         self.0.saturating_record(latency_ns.max(1));
@@ -126,6 +142,21 @@ pub struct SeriesPoint {
     pub max_us: f64,
 }
 
+/// For each interval, adds the record counts and keeps the higher percentiles.
+pub(crate) fn merge_series(series: &mut Vec<SeriesPoint>, more: Vec<SeriesPoint>) {
+    series.extend(more);
+    series.sort_by(|a, b| a.t_s.total_cmp(&b.t_s));
+    series.dedup_by(|next, kept| {
+        if next.t_s == kept.t_s {
+            kept.records += next.records;
+            kept.p50_us = kept.p50_us.max(next.p50_us);
+            kept.p99_us = kept.p99_us.max(next.p99_us);
+            kept.max_us = kept.max_us.max(next.max_us);
+        }
+        next.t_s == kept.t_s
+    });
+}
+
 /// Collects the latencies and throughput of one benchmark run.
 #[derive(Debug, Clone)]
 pub struct Meter {
@@ -187,7 +218,9 @@ impl Meter {
 
     /// Records that the load's thread had nothing to do between two times.
     pub(crate) fn on_waited(&mut self, from_ns: u64, to_ns: u64) {
-        self.waited_ns += to_ns.min(self.end_ns).saturating_sub(from_ns.max(self.measure_from_ns));
+        self.waited_ns += to_ns
+            .min(self.end_ns)
+            .saturating_sub(from_ns.max(self.measure_from_ns));
     }
 
     /// The share of the measured time in which the busiest thread did not wait.
@@ -195,8 +228,7 @@ impl Meter {
         (1.0 - self.waited_ns as f64 / 1e9 / self.seconds()).max(0.0)
     }
 
-    /// Merges in another load thread's meter of the same period. For each interval of the time series, adds the record
-    /// counts and keeps the higher percentiles.
+    /// Merges in another load thread's meter of the same period.
     pub(crate) fn absorb(&mut self, other: &Self) {
         self.latency.absorb(&other.latency);
         self.records += other.records;
@@ -204,17 +236,7 @@ impl Meter {
         self.packet_bytes = self.packet_bytes.max(other.packet_bytes);
         self.waited_ns = self.waited_ns.min(other.waited_ns);
         self.close_point();
-        self.series.extend(other.series());
-        self.series.sort_by(|a, b| a.t_s.total_cmp(&b.t_s));
-        self.series.dedup_by(|next, kept| {
-            if next.t_s == kept.t_s {
-                kept.records += next.records;
-                kept.p50_us = kept.p50_us.max(next.p50_us);
-                kept.p99_us = kept.p99_us.max(next.p99_us);
-                kept.max_us = kept.max_us.max(next.max_us);
-            }
-            next.t_s == kept.t_s
-        });
+        merge_series(&mut self.series, other.series());
     }
 
     fn close_point(&mut self) {

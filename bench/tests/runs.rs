@@ -565,6 +565,21 @@ fn open_shards(cluster: &Cluster) -> f64 {
         .sum()
 }
 
+/// Two real runs would begin together only on a host that is not busy.
+fn check_merge_with_a_twin(dir: &Path, mut report: Value) {
+    let [first, twin, merged] = ["first", "twin", "merged"].map(|it| dir.join(it).display().to_string());
+    std::fs::write(&first, report.to_string()).unwrap();
+    report["mergeable"]["runs"][0] = "twin".into();
+    std::fs::write(&twin, report.to_string()).unwrap();
+    let output = bench(&["merge", &first, &twin, "--json", &merged]);
+    assert!(output.status.success(), "{}", text(&output));
+    let merged: Value = serde_json::from_slice(&std::fs::read(merged).unwrap()).unwrap();
+    for (path, factor) in [("/records_per_s", 2.0), ("/latency_us/count", 2.0), ("/latency_us/p50", 1.0)] {
+        let of = |it: &Value| it["result"].pointer(path).unwrap().as_f64().unwrap();
+        assert_eq!(of(&merged), factor * of(&report), "{path}");
+    }
+}
+
 #[test]
 fn a_running_cluster_is_reported_as_it_is() {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
@@ -631,7 +646,10 @@ fn a_running_cluster_is_reported_as_it_is() {
     assert!(asked["forwarded_share"].as_f64().is_some_and(|it| it < 1.0));
 
     let spread = format!("forward {common} --stream spread --rounds 1 --batch 1 --addr {owner},{other} --admin {admins}");
-    let spread = command_to_json(&spread);
+    let start_s = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() + 2;
+    let spread = command_to_json(&format!("{spread} --start-at {start_s}"));
+    assert!(spread["mergeable"]["rounds"][0]["started_s"].as_f64() >= Some(start_s as f64));
+    check_merge_with_a_twin(dir.path(), spread.clone());
     assert_eq!(spread["forwarded_share"], 1.0);
     for core in (0..3).map(|it| &spread["bottleneck"]["cores"][it]) {
         assert!(["busy", "disk_busy"].iter().all(|it| core[it].as_f64() > Some(0.0)), "{core}");

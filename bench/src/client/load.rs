@@ -79,7 +79,11 @@ pub(super) struct Retry {
 #[derive(Clone, Copy)]
 enum Turn {
     Until(Instant),
-    Paused { since: Instant, last: Option<Instant>, look_at: Instant },
+    Paused {
+        since: Instant,
+        last: Option<Instant>,
+        look_at: Instant,
+    },
 }
 
 pub(super) struct Load {
@@ -217,9 +221,17 @@ impl Load {
         self.turn = match self.turn {
             Turn::Until(end) if now < end || self.schedule.is_over(self.at_ns(now)) => return true,
             Turn::Until(_) if self.conns.iter().any(|it| it.outstanding() > 0) => return false,
-            Turn::Until(_) => Turn::Paused { since: now, last: seat.pause(now), look_at: now },
+            Turn::Until(_) => Turn::Paused {
+                since: now,
+                last: seat.pause(now),
+                look_at: now,
+            },
             Turn::Paused { since, last, .. } => match seat.next(last, now) {
-                Next::WaitUntil(look_at) => Turn::Paused { since, last, look_at },
+                Next::WaitUntil(look_at) => Turn::Paused {
+                    since,
+                    last,
+                    look_at,
+                },
                 Next::Send { began, clock } => {
                     self.started = Some(began - clock);
                     Turn::Until(began + TURN)
@@ -306,7 +318,8 @@ impl Load {
             _ if self.is_connected => {}
             None => {
                 self.is_connected = true;
-                self.cores.on_connected(now);
+                self.cores
+                    .on_connected(self.progress.not_before.map_or(now, |at| at.max(now)));
             }
             Some(conn) if now > self.born + START_TIMEOUT => {
                 let reason = conn.last_end.clone();

@@ -187,6 +187,7 @@ pub struct Progress {
     pub(super) gaps: Option<Arc<Gaps>>,
     pub(super) tap: Option<Arc<Tap>>,
     pub(super) seat: Option<Seat>,
+    pub(super) not_before: Option<Instant>,
 }
 
 impl Progress {
@@ -209,6 +210,11 @@ impl Progress {
     /// With a `seat`, the load takes turns with another one.
     pub(crate) fn alternating(self, seat: Option<Seat>) -> Self {
         Self { seat, ..self }
+    }
+
+    /// The load connects at once, but does not start before `not_before`.
+    pub(crate) fn starting_at(self, not_before: Option<Instant>) -> Self {
+        Self { not_before, ..self }
     }
 
     /// How long the load has run, without the turns of another load.

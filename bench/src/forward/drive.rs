@@ -30,7 +30,7 @@ pub fn drive(
     at_edge: impl FnMut(Edge) -> anyhow::Result<()>,
     watch: impl FnMut() -> anyhow::Result<()>,
 ) -> Result<LoadReport, LoadError> {
-    drive_on(label, spec, Vec::new(), Progress::default(), at_edge, watch)
+    drive_on(label, spec, Vec::new(), Arc::default(), at_edge, watch)
 }
 
 /// Like [`drive`], but the load generator runs on `more_cpus` as well as on `spec.cpu`, and reports to `progress`.
@@ -38,11 +38,10 @@ pub(super) fn drive_on(
     label: &str,
     spec: LoadSpec,
     more_cpus: Vec<usize>,
-    progress: Progress,
+    progress: Arc<Progress>,
     mut at_edge: impl FnMut(Edge) -> anyhow::Result<()>,
     mut watch: impl FnMut() -> anyhow::Result<()>,
 ) -> Result<LoadReport, LoadError> {
-    let progress = Arc::new(progress);
     let stop = Arc::new(AtomicBool::new(false));
     let (warmup, duration) = (spec.warmup, spec.duration);
     let load = {

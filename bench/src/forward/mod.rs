@@ -244,7 +244,10 @@ fn on_running_cluster(
     let remote =
         Remote::connect(&args.remote(more_addrs), OwnedKind::Stream).map_err(load_failed)?;
     let mut destination = Destination::of_remote(&remote, args.direct).map_err(load_failed)?;
-    let cores = remote.admins.iter().fold(1, |most, it| it.0.cores.max(most));
+    let cores = remote
+        .admins
+        .iter()
+        .fold(1, |most, it| it.0.cores.max(most));
     let args = &launch.fitted(args, destination.targets.len(), cores as usize);
     let placed = &Placement::new(args, launch, &usable_cpus());
     if !args.direct && !launch.mixed {
@@ -280,6 +283,7 @@ fn on_running_cluster(
         packet_bytes: rounds.packet_bytes(),
         forwarded_share: counted.or_else(|| remote.layout.forwarded_share(&targets)),
         bottleneck: Some(rounds.bottleneck(&destination)),
+        mergeable: launch.start_at.map(|_| rounds.mergeable()),
         ..remote.describe(report, unknown)
     })
 }

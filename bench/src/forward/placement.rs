@@ -1,6 +1,7 @@
 //! Which program runs the brokers of `forward`, and on which CPUs they and the load run.
 
 use std::path::PathBuf;
+use std::time::SystemTime;
 
 use clap::Args;
 use felix_uring_server::config::AdminArgs;
@@ -29,6 +30,9 @@ pub(crate) struct Launch {
     /// Send the publishes of every shard to every address, whether or not it owns the shard
     #[arg(long, requires = "addr", conflicts_with = "direct")]
     pub mixed: bool,
+    /// Start at this time, in seconds since 1970 or as in RFC 3339, together with tools on other hosts; see `merge`
+    #[arg(long, value_name = "TIME", requires = "addr", value_parser = crate::merge::parse_time)]
+    pub start_at: Option<SystemTime>,
     /// `--connections` was not given, so there are as many as it takes to reach every core.
     #[arg(skip)]
     pub reaches_every_core: bool,
@@ -69,6 +73,7 @@ pub(crate) struct Placement {
     pub program: Option<PathBuf>,
     /// Subscribers replay the stream during every other round.
     pub replays: bool,
+    pub start_at: Option<SystemTime>,
     pub seat: Option<Seat>,
     pub scene: Scene,
 }
@@ -118,6 +123,7 @@ impl Placement {
             load,
             program: launch.broker_program.clone(),
             replays: launch.replay,
+            start_at: launch.start_at,
             seat: launch.seat.clone(),
             scene: launch.scene.clone(),
         }

@@ -3,6 +3,8 @@
 
 use std::cell::RefCell;
 use std::path::Path;
+use std::sync::Arc;
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::Result;
 
@@ -16,6 +18,7 @@ use super::placement::Placement;
 use super::replay::{self, Replay};
 use super::sustained::Monitor;
 use crate::client::{trust, LoadError, LoadReport, LoadSpec, Progress, Protocol, Tally, Target};
+use crate::merge::{Mergeable, RoundDetail, ROUND_GAP};
 use crate::meter::{Latency, Spread};
 use crate::place::{random_u64, WorkDir};
 use crate::relay::{RelayPair, RelayPlan};
@@ -45,6 +48,8 @@ pub(super) struct Rounds<'a> {
     path_samples: Vec<PathSample>,
     relay_rounds: Vec<RelayRound>,
     broker_rounds: Vec<LoadReport>,
+    /// When each of those began.
+    starts: Vec<Instant>,
     replayed_mb_per_s: Vec<f64>,
     accounts: Vec<Usage>,
     next_writer: u32,
@@ -94,6 +99,7 @@ impl<'a> Rounds<'a> {
             path_samples: Vec::new(),
             relay_rounds: Vec::new(),
             broker_rounds: Vec::new(),
+            starts: Vec::new(),
             replayed_mb_per_s: Vec::new(),
             accounts: Vec::new(),
             next_writer: 0,
@@ -173,7 +179,7 @@ impl<'a> Rounds<'a> {
             "relay probe",
             spec,
             self.placed.load[1..].to_vec(),
-            Progress::default(),
+            Arc::default(),
             |edge| {
                 cpu[usize::from(edge == Edge::End)] = pair.borrow().cpu_seconds();
                 Ok(())
@@ -203,12 +209,14 @@ impl<'a> Rounds<'a> {
         let mut snapshots: [Vec<Usage>; 2] = Default::default();
         let tap = self.monitor.as_mut().map(|it| it.start_round(destination));
         let tap = tap.transpose().map_err(setup)?;
+        let progress = Progress::with_tap(tap).alternating(self.placed.seat.clone());
+        let progress = Arc::new(progress.starting_at(self.next_start()));
         let watched = RefCell::new((&mut self.monitor, destination));
         let load = drive_on(
             self.args.mode(),
             spec,
             self.placed.load[1..].to_vec(),
-            Progress::with_tap(tap).alternating(self.placed.seat.clone()),
+            Arc::clone(&progress),
             |edge| {
                 if let (Some(monitor), destination) = &mut *watched.borrow_mut() {
                     monitor.on_edge(edge, destination)?;
@@ -232,7 +240,30 @@ impl<'a> Rounds<'a> {
         }
         self.next_writer = load.next_writer;
         self.broker_rounds.push(load);
+        self.starts.extend(progress.started());
         Ok(())
+    }
+
+    /// With `--start-at`, when the next round is due.
+    fn next_start(&self) -> Option<Instant> {
+        let period = self.args.warmup + self.args.duration + ROUND_GAP;
+        let due = self.placed.start_at? + period * self.broker_rounds.len() as u32;
+        let left = due.duration_since(SystemTime::now()).inspect_err(|late| {
+            let late_s = late.duration().as_secs_f64();
+            eprintln!("felix-bench: warning: a round begins {late_s:.1} s later than --start-at asks");
+        });
+        Some(Instant::now() + left.ok()?)
+    }
+
+    pub(super) fn mergeable(&self) -> Mergeable {
+        let detail = |(round, started): (&LoadReport, &Instant)| RoundDetail {
+            started_s: UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64() - started.elapsed().as_secs_f64(),
+            histogram: round.meter.latency().buckets(),
+        };
+        Mergeable {
+            runs: vec![format!("{:016x}", self.run)],
+            rounds: self.broker_rounds.iter().zip(&self.starts).map(detail).collect(),
+        }
     }
 
     /// Merges all rounds' ledgers, which record whether each batch was acknowledged or refused.

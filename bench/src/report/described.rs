@@ -72,6 +72,9 @@ pub(crate) struct Described<R> {
     pub forwarded_share: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bottleneck: Option<crate::forward::Bottleneck>,
+    /// For a run with `--start-at`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mergeable: Option<crate::merge::Mergeable>,
     /// The paths of report fields whose value could not be determined. Such a field is 0 if it is numeric.
     pub unknown: Vec<&'static str>,
 }
@@ -87,6 +90,7 @@ impl<R> Described<R> {
             sustained: None,
             forwarded_share: None,
             bottleneck: None,
+            mergeable: None,
             unknown: Vec::new(),
         }
     }
@@ -97,9 +101,7 @@ impl<R> Described<R> {
         if let Some(sustained) = &self.sustained {
             out += &format!("{sustained}\n");
         }
-        if let Some(share) = self.forwarded_share {
-            out += &format!("forwarded     {:.1} % of the publishes\n", 100.0 * share);
-        }
+        out.extend(self.forwarded_share.map(super::forwarded));
         if let Some(bottleneck) = &self.bottleneck {
             out += &format!("{bottleneck}\n");
         }

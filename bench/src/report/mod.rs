@@ -15,7 +15,7 @@ pub use model::{
 };
 pub use record::{record_dir, write_json};
 pub(crate) use row::Row;
-pub(crate) use text::checked;
+pub(crate) use text::{checked, forwarded};
 pub use text::{count, micros, percentiles, render};
 
 #[doc(hidden)]

@@ -240,6 +240,10 @@ pub fn count(n: f64) -> String {
     out
 }
 
+pub(crate) fn forwarded(share: f64) -> String {
+    format!("forwarded     {:.1} % of the publishes\n", 100.0 * share)
+}
+
 pub(crate) fn checked(records: u64, is_clean: bool) -> String {
     let verdict = if is_clean { "all" } else { "NOT" };
     format!("{records} records checked, {verdict} as acknowledged")

@@ -1,0 +1,283 @@
+//! Loads from several hosts: `forward --start-at` starts them together, and `merge` adds up their reports.
+
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use clap::Args;
+use felix_uring_server::cli::{CommandError, Exit};
+use serde::{Deserialize, Serialize};
+use time::format_description::well_known::Rfc3339;
+
+use crate::forward::Bottleneck;
+use crate::meter::{merge_series, Latency, Spread};
+use crate::report::{self, RunReport, RunResult};
+use crate::run_args::OutputArgs;
+
+/// The time between two rounds that start by the clock, in which a load ends and connects again.
+pub(crate) const ROUND_GAP: Duration = Duration::from_secs(3);
+/// Rates are added only if their rounds began within this share of their duration.
+const MAX_SKEW: f64 = 0.1;
+
+#[derive(Debug, Clone, Args)]
+#[command(after_help = "Examples:\n  \
+    # On each host, with the same time\n  \
+    felix-bench forward --addr a:5000,b:5000 --ca ca.pem --start-at \"$TIME\" --json \"$(hostname).json\"\n\n  \
+    # Then, with all the files\n  \
+    felix-bench merge load1.json load2.json --json all.json\n\n\
+    Rates are added, and percentiles come from the sum of the histograms. The hosts' clocks must agree.")]
+pub(crate) struct MergeArgs {
+    /// Reports of `forward --start-at`
+    #[arg(required = true, num_args = 2.., value_name = "REPORT")]
+    reports: Vec<PathBuf>,
+    /// Write the merged report to a file
+    #[arg(long, value_name = "FILE")]
+    json: Option<PathBuf>,
+}
+
+/// Parses seconds since 1970, or a time as in RFC 3339.
+pub(crate) fn parse_time(text: &str) -> Result<SystemTime, String> {
+    match text.parse::<u32>() {
+        Ok(seconds) => Ok(UNIX_EPOCH + Duration::from_secs(seconds.into())),
+        Err(_) => time::OffsetDateTime::parse(text, &Rfc3339)
+            .map(SystemTime::from)
+            .map_err(|_| "write seconds since 1970, or a time like 2030-01-31T12:00:00Z".into()),
+    }
+}
+
+/// What a report must hold to be merged.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Mergeable {
+    /// The ids of the runs in the report, so that none counts twice.
+    pub runs: Vec<String>,
+    pub rounds: Vec<RoundDetail>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct RoundDetail {
+    /// Seconds since 1970.
+    pub started_s: f64,
+    /// Each latency in nanoseconds that occurred, and how often.
+    pub histogram: Vec<(u64, u64)>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Part {
+    #[serde(flatten)]
+    report: RunReport,
+    mergeable: Mergeable,
+    forwarded_share: Option<f64>,
+    bottleneck: Bottleneck,
+}
+
+pub(crate) fn run_merge(args: &MergeArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
+    let mut all = read(&args.reports[0])?;
+    for path in &args.reports[1..] {
+        let refused =
+            |why| CommandError::usage(format!("{} cannot be merged: {why}", path.display()));
+        all.absorb(read(path)?).map_err(refused)?;
+    }
+    let mut text = report::render(&all.report) + "\n";
+    text.extend(all.forwarded_share.map(report::forwarded));
+    text += &format!("{}\n", all.bottleneck);
+    let output = OutputArgs {
+        data_dir: None,
+        json: args.json.clone(),
+    };
+    output.finish(out, &text, &all, all.report.verify.is_clean())
+}
+
+fn read(path: &Path) -> Result<Part, CommandError> {
+    let (text, path) = (std::fs::read_to_string(path), path.display());
+    let text = text.map_err(|error| CommandError::usage(format!("{path}: {error}")))?;
+    serde_json::from_str(&text).map_err(|error| {
+        CommandError::usage(format!(
+            "{path} is no report of `forward --start-at`: {error}"
+        ))
+    })
+}
+
+impl Part {
+    fn check(&self, other: &Self) -> Result<(), String> {
+        let shape = |it: &Self| {
+            let load = &it.report.workload;
+            let times = (load.warmup_s, load.duration_s, it.mergeable.rounds.len());
+            (
+                load.payload_bytes,
+                load.batch,
+                load.in_flight,
+                load.shards,
+                load.rate.is_some(),
+                times,
+            )
+        };
+        if shape(self) != shape(other) {
+            return Err(
+                "its workload differs in more than the number of connections and the rate".into(),
+            );
+        }
+        if other
+            .mergeable
+            .runs
+            .iter()
+            .any(|it| self.mergeable.runs.contains(it))
+        {
+            return Err("its run is in an earlier report already".into());
+        }
+        let rounds = self.mergeable.rounds.iter().zip(&other.mergeable.rounds);
+        let skew_s = rounds
+            .map(|(a, b)| (a.started_s - b.started_s).abs())
+            .fold(0.0, f64::max);
+        match skew_s > MAX_SKEW * self.report.workload.duration_s {
+            true => Err(format!("its rounds began up to {skew_s:.1} s apart from the others; give all the same --start-at, with time to connect")),
+            false => Ok(()),
+        }
+    }
+
+    fn absorb(&mut self, other: Self) -> Result<(), String> {
+        self.check(&other)?;
+        let (all, more) = (&mut self.report, other.report);
+        let weight =
+            more.result.records as f64 / (all.result.records + more.result.records).max(1) as f64;
+        self.forwarded_share = self
+            .forwarded_share
+            .zip(other.forwarded_share)
+            .map(|(a, b)| a + (b - a) * weight);
+        // Each tool saw the brokers' whole work, so one account is kept.
+        if more.brokers.len() > all.brokers.len() {
+            (all.brokers, self.bottleneck.cores) = (more.brokers, other.bottleneck.cores);
+        }
+        let load_busy = self.bottleneck.load_busy.max(other.bottleneck.load_busy);
+        self.bottleneck = Bottleneck::new(load_busy, std::mem::take(&mut self.bottleneck.cores));
+        if all.workload.mode != more.workload.mode {
+            all.workload.mode = "mixed".into();
+        }
+        all.workload.connections += more.workload.connections;
+        all.workload.rate = sum(all.workload.rate, more.workload.rate);
+        add_counts(&mut all.result, more.result);
+        all.verify.absorb(more.verify);
+        merge_series(&mut all.series, more.series);
+        for (round, more) in all.rounds.iter_mut().zip(more.rounds) {
+            round.records_per_s += more.records_per_s;
+            round.mb_per_s += more.mb_per_s;
+        }
+        self.mergeable.runs.extend(other.mergeable.runs);
+        for (round, more) in self.mergeable.rounds.iter_mut().zip(other.mergeable.rounds) {
+            round.histogram.extend(more.histogram);
+        }
+        self.summarise();
+        Ok(())
+    }
+
+    /// Computes again the figures that cannot be added.
+    fn summarise(&mut self) {
+        let (report, mut all) = (&mut self.report, Latency::new());
+        for (round, detail) in report.rounds.iter_mut().zip(&mut self.mergeable.rounds) {
+            let latency = Latency::of_buckets(&detail.histogram);
+            (round.latency_us, detail.histogram) = (latency.summary(), latency.buckets());
+            all.absorb(&latency);
+        }
+        let result = &mut report.result;
+        (result.latency_us, report.latency_curve) = (all.summary(), all.curve());
+        result.records_per_s_spread = Spread::of(report.rounds.iter().map(|it| it.records_per_s));
+        result.records_per_s = result.records_per_s_spread.median;
+        result.mb_per_s = Spread::of(report.rounds.iter().map(|it| it.mb_per_s)).median;
+        for broker in &mut report.brokers {
+            broker.cpu_s_per_million_records = broker.cpu_s * 1e6 / result.records.max(1) as f64;
+            broker.cpu_s_per_gb = broker.cpu_s * 1e9 / result.bytes.max(1) as f64;
+        }
+    }
+}
+
+fn sum(a: Option<f64>, b: Option<f64>) -> Option<f64> {
+    Some(a? + b?)
+}
+
+fn add_counts(all: &mut RunResult, more: RunResult) {
+    all.records += more.records;
+    all.bytes += more.bytes;
+    all.failed += more.failed;
+    all.unknown += more.unknown;
+    all.retried += more.retried;
+    all.offered_per_s = sum(all.offered_per_s, more.offered_per_s);
+    all.unsent += more.unsent;
+    all.schedule_kept &= more.schedule_kept;
+    all.self_late += more.self_late;
+    all.self_late_max_us = all.self_late_max_us.max(more.self_late_max_us);
+    all.connections_lost += more.connections_lost;
+    all.client_cpu_s += more.client_cpu_s;
+    for (sum, records) in all.per_shard.iter_mut().zip(more.per_shard) {
+        *sum += records;
+    }
+    for (reason, count) in more.reasons {
+        *all.reasons.entry(reason).or_default() += count;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::report::Round;
+
+    /// A run of one second whose records all took equally long.
+    fn part(started_s: f64, records: u64, latency_ns: u64) -> Part {
+        let mut report = RunReport::default();
+        (report.workload.duration_s, report.result.records) = (1.0, records);
+        report.rounds = vec![Round {
+            records_per_s: records as f64,
+            ..Round::default()
+        }];
+        let rounds = vec![RoundDetail {
+            started_s,
+            histogram: vec![(latency_ns, records)],
+        }];
+        Part {
+            report,
+            mergeable: Mergeable {
+                runs: vec![records.to_string()],
+                rounds,
+            },
+            forwarded_share: None,
+            bottleneck: Bottleneck::new(0.0, Vec::new()),
+        }
+    }
+
+    #[test]
+    fn rates_are_added_and_percentiles_are_those_of_all_records() {
+        let (mut all, mut slow) = (part(5.0, 950, 1000), part(5.01, 50, 2000));
+        slow.report.verify.missing = 1;
+        all.absorb(slow).unwrap();
+        let RunResult {
+            records_per_s,
+            latency_us,
+            ..
+        } = all.report.result;
+        assert_eq!(
+            (records_per_s, latency_us.p90, latency_us.p99),
+            (1000.0, 1.0, 2.0)
+        );
+        assert!(!all.report.verify.is_clean());
+    }
+
+    #[test]
+    fn runs_whose_sum_would_mislead_are_refused() {
+        let (mut all, mut larger) = (part(5.0, 1, 1), part(5.0, 2, 1));
+        larger.report.workload.batch += 1;
+        for (other, why) in [
+            (all.clone(), "already"),
+            (part(5.5, 2, 1), "0.5 s apart"),
+            (larger, "differs"),
+        ] {
+            assert!(all.absorb(other).unwrap_err().contains(why), "{why}");
+        }
+    }
+
+    #[test]
+    fn a_time_has_two_spellings() {
+        assert_eq!(
+            parse_time("1970-01-01T02:00:00+01:00").unwrap(),
+            parse_time("3600").unwrap()
+        );
+        assert!(parse_time("noon").is_err());
+    }
+}
