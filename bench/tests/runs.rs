@@ -679,7 +679,9 @@ fn a_running_cluster_is_reported_as_it_is() {
 #[test]
 fn a_sweep_recommends_one_of_the_configurations_it_measured() {
     let report =
-        command_to_json("sweep --cores 1 --queue-depths 64 --rates 200 --rounds 1 --warmup 0");
+        command_to_json("sweep --cores 1 --queue-depths 64 --rates 200 --rounds 1 --warmup 0 --forwarded --replicas 2 --readers 9");
+    assert!(report["shape"].as_str().unwrap().contains("forward, replicas 2"));
+    assert!(report["lagging"][0]["read_mb_per_s"].as_f64() > Some(0.0), "{report}");
     assert_eq!(report["recommended"], "--cores 1 --queue-depth 64");
     let rate = report["curves"][0]["points"][0]["records_per_s"]["median"]
         .as_f64()

@@ -31,7 +31,7 @@ pub(crate) use protocol::next_frame;
 pub use protocol::{
     auth_message, key_of_put, FelixNames, Protocol, Response, ResponseDecoder, KEYS_OF_A_WRITER,
 };
-pub(crate) use reader::{fetch_layout, follow_shard, replay_shard};
+pub(crate) use reader::{fetch_layout, follow_shard, replay_shards};
 pub use reader::{fetch_owners, fetch_width, read_shard, ReadPlan, StreamWidth};
 pub use spec::{LoadError, LoadReport, LoadSpec, Progress, Tally, Target};
 pub(crate) use tap::{StreamShard, Tap};

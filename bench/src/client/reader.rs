@@ -146,25 +146,39 @@ pub fn read_shard<S: Send + 'static>(
     })
 }
 
-/// Reads a shard from offset 0 to its current tail, again and again, until `is_over`. Returns the bytes of payload,
-/// which are those of one record at least.
-pub(crate) fn replay_shard(
+/// Reads each of `shards` from offset 0 to its current tail, again and again, until `is_over`. Returns the bytes of
+/// payload, which are those of one record of each at least.
+pub(crate) fn replay_shards(
+    plan: ReadPlan,
+    shards: Vec<u32>,
+    is_over: Arc<AtomicBool>,
+) -> Result<u64, LoadError> {
+    on_core("replay", None, async move || {
+        let start =
+            |shard| rt::spawn_local(replay_shard(plan.clone(), shard, Arc::clone(&is_over)));
+        let mut bytes = 0;
+        for reader in Vec::from_iter(shards.into_iter().map(start)) {
+            bytes += reader.await?;
+        }
+        Ok(bytes)
+    })
+}
+
+async fn replay_shard(
     plan: ReadPlan,
     shard: u32,
     is_over: Arc<AtomicBool>,
 ) -> Result<u64, LoadError> {
-    on_core("replay", None, async move || {
-        let mut bytes = 0;
+    let mut bytes = 0;
+    let (mut session, end) = subscribe(&plan, shard, 0, PATIENCE).await?;
+    let mut count = |_, payload: &[u8]| bytes += payload.len() as u64;
+    session.read_events(0, end.min(1), &mut count).await?;
+    while !is_over.load(Ordering::Relaxed) {
         let (mut session, end) = subscribe(&plan, shard, 0, PATIENCE).await?;
-        let mut count = |_, payload: &[u8]| bytes += payload.len() as u64;
-        session.read_events(0, end.min(1), &mut count).await?;
-        while !is_over.load(Ordering::Relaxed) {
-            let (mut session, end) = subscribe(&plan, shard, 0, PATIENCE).await?;
-            session.is_cancelled = Some(Arc::clone(&is_over));
-            session.read_events(0, end, &mut count).await?;
-        }
-        Ok(bytes)
-    })
+        session.is_cancelled = Some(Arc::clone(&is_over));
+        session.read_events(0, end, &mut count).await?;
+    }
+    Ok(bytes)
 }
 
 /// Reads a shard from `next` on, across changes of leader, and passes each record's arrival time to `gaps`, which

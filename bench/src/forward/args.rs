@@ -34,7 +34,7 @@ pub enum Ack {
 }
 
 impl Ack {
-    pub(super) fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Leader => "leader",
             Self::Quorum => "quorum",

@@ -23,10 +23,13 @@ pub(crate) struct Launch {
     /// p99 and CPU time divided by those of that program; each of --rounds has new clusters
     #[arg(long, value_name = "FILE", conflicts_with = "addr")]
     pub baseline_program: Option<PathBuf>,
-    /// Replay up to eight shards from their start during every other round, and report the drop in publish rate; needs
+    /// Replay shards from their start during every other round, and report the drop in publish rate; needs
     /// at least three --rounds
     #[arg(long, conflicts_with_all = ["addr", "baseline_program"])]
     pub replay: bool,
+    /// Shards that --replay reads at once, each with one subscriber [default: 8]
+    #[arg(long, value_name = "N", requires = "replay", value_parser = clap::value_parser!(u32).range(1..=4096))]
+    pub readers: Option<u32>,
     /// Send the publishes of every shard to every address, whether or not it owns the shard
     #[arg(long, requires = "addr", conflicts_with = "direct")]
     pub mixed: bool,
@@ -73,6 +76,7 @@ pub(crate) struct Placement {
     pub program: Option<PathBuf>,
     /// Subscribers replay the stream during every other round.
     pub replays: bool,
+    pub readers: u32,
     pub start_at: Option<SystemTime>,
     pub seat: Option<Seat>,
     pub scene: Scene,
@@ -123,6 +127,7 @@ impl Placement {
             load,
             program: launch.broker_program.clone(),
             replays: launch.replay,
+            readers: launch.readers.unwrap_or(super::replay::READERS),
             start_at: launch.start_at,
             seat: launch.seat.clone(),
             scene: launch.scene.clone(),
@@ -173,10 +178,18 @@ mod tests {
     #[test]
     fn by_default_every_core_gets_equally_many_connections() {
         let connections = |reaches_every_core, brokers, cores| {
-            let launch = Launch { reaches_every_core, ..Launch::default() };
-            launch.fitted(&ForwardArgs::of(&[]).unwrap(), brokers, cores).connections
+            let launch = Launch {
+                reaches_every_core,
+                ..Launch::default()
+            };
+            launch
+                .fitted(&ForwardArgs::of(&[]).unwrap(), brokers, cores)
+                .connections
         };
-        assert_eq!([(1, 1), (3, 1), (3, 16)].map(|it| connections(true, it.0, it.1)), [4, 6, 48]);
+        assert_eq!(
+            [(1, 1), (3, 1), (3, 16)].map(|it| connections(true, it.0, it.1)),
+            [4, 6, 48]
+        );
         assert_eq!(connections(false, 3, 16), 4);
     }
 }

@@ -6,11 +6,13 @@ use std::time::Instant;
 
 use serde::Serialize;
 
-use crate::client::{replay_shard, LoadError, ReadPlan};
+use crate::client::{replay_shards, LoadError, ReadPlan};
 use crate::meter::Spread;
 
-/// The most shards that are replayed at once, each by one subscriber.
-const READERS: u32 = 8;
+/// By default, the most shards that are replayed at once, each by one subscriber.
+pub(super) const READERS: u32 = 8;
+/// The most threads that the subscribers share.
+const THREADS: u32 = 8;
 
 /// The effect of a replay on the publishers.
 #[derive(Debug, Clone, Copy, Serialize)]
@@ -18,7 +20,7 @@ pub(crate) struct Replay {
     /// The publish rate of each round with a replay, divided by the mean rate of the rounds before and after it.
     publish_ratio: Spread,
     /// Payload that the subscribers received, in 10^6 bytes a second.
-    replay_mb_per_s: Spread,
+    pub replay_mb_per_s: Spread,
 }
 
 impl Replay {
@@ -41,7 +43,7 @@ impl std::fmt::Display for Replay {
     }
 }
 
-/// Runs `round` while subscribers replay the stream. Returns its result and the subscribers' MB/s.
+/// Runs `round` while subscribers replay the first `shards` shards. Returns its result and the subscribers' MB/s.
 pub(super) fn beside<T>(
     plan: &ReadPlan,
     shards: u32,
@@ -49,11 +51,12 @@ pub(super) fn beside<T>(
 ) -> Result<(T, f64), LoadError> {
     let (is_over, started) = (std::sync::Arc::new(AtomicBool::new(false)), Instant::now());
     std::thread::scope(|scope| {
-        let start = |shard| {
+        let start = |first| {
+            let own = (first..shards).step_by(THREADS as usize).collect();
             let is_over = is_over.clone();
-            scope.spawn(move || replay_shard(plan.clone(), shard, is_over))
+            scope.spawn(move || replay_shards(plan.clone(), own, is_over))
         };
-        let readers: Vec<_> = (0..shards.min(READERS)).map(start).collect();
+        let readers: Vec<_> = (0..shards.min(THREADS)).map(start).collect();
         let result = round();
         is_over.store(true, Ordering::Relaxed);
         let (seconds, mut bytes) = (started.elapsed().as_secs_f64(), 0);

@@ -113,7 +113,10 @@ impl<'a> Rounds<'a> {
         self.relay_round(destination)?;
         for round in 0..self.args.rounds {
             if self.placed.replays && round % 2 == 1 {
-                let (plan, shards) = (destination.read_plan(), destination.shards);
+                let (plan, shards) = (
+                    destination.read_plan(),
+                    destination.shards.min(self.placed.readers),
+                );
                 let ((), rate) = replay::beside(&plan, shards, || self.broker_round(destination))?;
                 self.replayed_mb_per_s.push(rate);
             } else {
@@ -250,19 +253,27 @@ impl<'a> Rounds<'a> {
         let due = self.placed.start_at? + period * self.broker_rounds.len() as u32;
         let left = due.duration_since(SystemTime::now()).inspect_err(|late| {
             let late_s = late.duration().as_secs_f64();
-            eprintln!("felix-bench: warning: a round begins {late_s:.1} s later than --start-at asks");
+            eprintln!(
+                "felix-bench: warning: a round begins {late_s:.1} s later than --start-at asks"
+            );
         });
         Some(Instant::now() + left.ok()?)
     }
 
     pub(super) fn mergeable(&self) -> Mergeable {
         let detail = |(round, started): (&LoadReport, &Instant)| RoundDetail {
-            started_s: UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64() - started.elapsed().as_secs_f64(),
+            started_s: UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64()
+                - started.elapsed().as_secs_f64(),
             histogram: round.meter.latency().buckets(),
         };
         Mergeable {
             runs: vec![format!("{:016x}", self.run)],
-            rounds: self.broker_rounds.iter().zip(&self.starts).map(detail).collect(),
+            rounds: self
+                .broker_rounds
+                .iter()
+                .zip(&self.starts)
+                .map(detail)
+                .collect(),
         }
     }
 
@@ -290,16 +301,24 @@ impl<'a> Rounds<'a> {
 
     /// The share of all clients' acknowledged publishes that the brokers forwarded.
     pub(super) fn forwarded_share(&self) -> Option<f64> {
-        let [local, forwarded] = [0, 1].map(|at| self.accounts.iter().map(|it| it.publishes[at]).sum::<u64>());
+        let [local, forwarded] =
+            [0, 1].map(|at| self.accounts.iter().map(|it| it.publishes[at]).sum::<u64>());
         (local + forwarded > 0).then(|| forwarded as f64 / (local + forwarded) as f64)
     }
 
     pub(super) fn bottleneck(&self, destination: &Destination) -> Bottleneck {
         let meters = || self.broker_rounds.iter().map(|it| &it.meter);
-        let loaded_s = self.placed.seat.as_ref().map(|_| meters().map(|it| it.seconds()).sum());
+        let loaded_s = self
+            .placed
+            .seat
+            .as_ref()
+            .map(|_| meters().map(|it| it.seconds()).sum());
         let brokers = destination.admins.iter().zip(&self.accounts);
         let cores = brokers.flat_map(|((node_id, _), account)| account.cores(node_id, loaded_s));
-        Bottleneck::new(Spread::of(meters().map(|it| it.busy())).median, cores.collect())
+        Bottleneck::new(
+            Spread::of(meters().map(|it| it.busy())).median,
+            cores.collect(),
+        )
     }
 
     /// The highest mean commit group size of any broker, in bytes.

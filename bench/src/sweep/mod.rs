@@ -1,4 +1,4 @@
-//! The `sweep` command: benchmarks one broker with varying core counts, io_uring queue depths and offered rates.
+//! The `sweep` command: benchmarks brokers with varying core counts, io_uring queue depths and offered rates.
 
 mod report;
 
@@ -11,11 +11,11 @@ use felix_uring_server::cli::{CommandError, Exit};
 
 use crate::chart;
 use crate::cpu::usable_cpus;
-use crate::forward::{measure, ForwardArgs, Launch, Placement};
+use crate::forward::{measure, Ack, ForwardArgs, Launch, Placement};
 use crate::report::{count, describe_host};
 use crate::run_args::{failed, OutputArgs, ServeArgs};
 use crate::units::{parse_bytes, parse_duration, parse_rate};
-use report::{best, Config, Curve, Point};
+use report::{best, best_with_readers, Config, Curve, Point};
 pub(crate) use report::{SweepReport, SCHEMA};
 
 #[derive(Debug, Clone, Args)]
@@ -24,12 +24,15 @@ pub(crate) use report::{SweepReport, SCHEMA};
     felix-bench sweep --data-dir /mnt/nvme --plot sweep.svg\n\n  \
     # A large host and large batches\n  \
     felix-bench sweep --cores 4,8,16 --load-cores 8 --payload-bytes 1KiB --batch 64 --in-flight 4\n\n\
-    It saturates a fresh broker with each number of cores and each queue depth, then offers fixed\n\
+    # Through a forwarding broker, to a majority of three replicas\n  \
+    felix-bench sweep --forwarded --replicas 3 --ack quorum\n\n\
+    It saturates fresh brokers with each number of cores and each queue depth, then offers fixed\n\
     rates at the best depth. The knee is the highest rate that is served with a p99 of at most three\n\
-    times the lowest. It recommends the fewest cores within 5 % of the highest throughput, and the\n\
-    depth nearest the default. If --cores has 1 and more, it also shows what crossing cores costs.")]
+    times the lowest. It recommends the fewest cores within 5 % of the highest throughput. With those\n\
+    it tries each depth beside lagging readers, and recommends the one that serves both publishers\n\
+    and readers best. If --cores has 1 and more, it also shows what crossing cores costs.")]
 pub(crate) struct SweepArgs {
-    /// Numbers of data cores [default: powers of two, up to two thirds of the CPUs]
+    /// Numbers of data cores [default: powers of two, until the brokers have two thirds of the CPUs]
     #[arg(long, value_name = "N", value_delimiter = ',', value_parser = value_parser!(u16).range(1..=64))]
     cores: Vec<u16>,
     /// Queue depths
@@ -41,6 +44,18 @@ pub(crate) struct SweepArgs {
     /// Offered rates in records a second, in place of --loads
     #[arg(long, value_name = "R/s", value_delimiter = ',', value_parser = parse_rate)]
     rates: Vec<f64>,
+    /// Publish through a broker that has to forward
+    #[arg(long)]
+    forwarded: bool,
+    /// Replicas of each shard, each on a broker of its own
+    #[arg(long, default_value_t = 1, value_name = "N", value_parser = value_parser!(u16).range(1..=9))]
+    replicas: u16,
+    /// When a record is acknowledged
+    #[arg(long, value_enum, default_value = "leader")]
+    ack: Ack,
+    /// Lagging readers, each of which reads a shard of its own from the disk; 0 for none [default: 48 a core]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(0..=4096))]
+    readers: Option<u32>,
     /// Size of a record
     #[arg(long, default_value = "100", value_name = "BYTES", value_parser = parse_bytes)]
     payload_bytes: u64,
@@ -77,6 +92,10 @@ pub(crate) struct SweepArgs {
     serve: ServeArgs,
 }
 
+/// More than the reads that a core may have in flight at the default queue depth, so that a deeper queue can show.
+const READERS_PER_CORE: u32 = 48;
+
+#[derive(Clone)]
 struct Sweep {
     /// The core counts to measure, ascending.
     cores: Vec<u16>,
@@ -88,12 +107,13 @@ struct Sweep {
 impl Sweep {
     fn new(args: &SweepArgs) -> Result<Self, CommandError> {
         let cpus = usable_cpus().len().clamp(1, 4096) as u16;
+        let brokers = args.replicas.max(1 + u16::from(args.forwarded));
         let mut cores = args.cores.clone();
         if cores.is_empty() {
             cores.extend(
                 (0..=6)
                     .map(|n| 1 << n)
-                    .filter(|n| *n <= (2 * cpus).div_ceil(3)),
+                    .filter(|n| *n == 1 || *n * brokers <= (2 * cpus).div_ceil(3)),
             );
         }
         cores.sort_unstable();
@@ -106,6 +126,10 @@ impl Sweep {
         }
         let connections = args.connections.unwrap_or(8 * most);
         let load = ForwardArgs {
+            brokers,
+            direct: !args.forwarded,
+            replicas: args.replicas,
+            ack: args.ack,
             cores_per_broker: most,
             payload_bytes: args.payload_bytes,
             batch: args.batch,
@@ -116,11 +140,12 @@ impl Sweep {
             warmup: args.warmup,
             output: args.output.clone(),
             serve: args.serve.clone(),
-            ..ForwardArgs::of(&["--direct", "--brokers=1", "--rounds=1", "--no-probe"])
-                .map_err(CommandError::failed)?
+            ..ForwardArgs::of(&["--rounds=1", "--no-probe"]).map_err(CommandError::failed)?
         };
         load.check()?;
-        let load_cores = args.load_cores.or(Some((cpus - most).clamp(1, most)));
+        let load_cores = args
+            .load_cores
+            .or(Some(cpus.saturating_sub(most * brokers).clamp(1, most)));
         Ok(Self {
             cores,
             load,
@@ -130,6 +155,24 @@ impl Sweep {
             },
             rounds: args.rounds,
         })
+    }
+
+    /// Gives the brokers a flag, unless the user has.
+    fn suggest(&mut self, name: &str, value: &str) {
+        let flags = &mut self.load.serve.serve_flags;
+        if !flags.iter().any(|flag| flag.starts_with(name)) {
+            flags.push(format!("{name}={value}"));
+        }
+    }
+
+    /// This sweep with subscribers that read in a run's second round what its first has written.
+    fn with_readers(&self, readers: u32) -> Self {
+        let mut sweep = self.clone();
+        (sweep.launch.replay, sweep.launch.readers) = (true, Some(readers));
+        (sweep.load.rounds, sweep.load.shards) = (3, self.load.shards.max(readers));
+        // A short run would otherwise be read from memory.
+        sweep.suggest("--recent-bytes", "4MiB");
+        sweep
     }
 
     /// Interleaves the runs of the configurations, so that a change in the host's speed affects all alike.
@@ -144,11 +187,11 @@ impl Sweep {
                     ..self.load.clone()
                 };
                 load.output.work_dir(1)?.sync().map_err(failed)?;
-                let run = measure(&load, &self.launch)?.report;
+                let run = measure(&load, &self.launch)?;
                 eprintln!(
                     "round {round}, {}: {} records/s",
                     config.flags(),
-                    count(run.result.records_per_s)
+                    count(run.report.result.records_per_s)
                 );
                 runs.push(run);
             }
@@ -192,13 +235,21 @@ pub(crate) fn run_sweep(args: &SweepArgs, out: &mut dyn Write) -> Result<Exit, C
         });
         curves.push(Curve::new(peak.config, sweep.measure(configs)?));
     }
+    let fastest = best(&saturated).map_or(peaks[0].config, |it| it.config);
+    let readers = args
+        .readers
+        .unwrap_or(READERS_PER_CORE * u32::from(fastest.cores));
+    let depths = args.queue_depths.iter().filter(|_| readers > 0);
+    let lagging = sweep
+        .with_readers(readers)
+        .measure(depths.map(|&queue_depth| Config {
+            queue_depth,
+            ..fastest
+        }))?;
     let mut crossing = Vec::new();
     if let [1, _, ..] = sweep.cores[..] {
         // These runs compare CPU time per record across core counts. Turn off busy-polling, which would inflate it.
-        let flags = &mut sweep.load.serve.serve_flags;
-        if !flags.iter().any(|flag| flag.starts_with("--spin-us")) {
-            flags.push("--spin-us=0".into());
-        }
+        sweep.suggest("--spin-us", "0");
         let offered_per_s = peaks
             .iter()
             .map(|peak| peak.records_per_s.median * 0.7)
@@ -213,12 +264,21 @@ pub(crate) fn run_sweep(args: &SweepArgs, out: &mut dyn Write) -> Result<Exit, C
     let report = SweepReport {
         schema: SCHEMA.into(),
         shape: format!(
-            "{} B x batch {}, {} x {} in flight, {} shards",
-            load.payload_bytes, load.batch, load.connections, load.in_flight, load.shards
+            "{} B x batch {}, {} x {} in flight, {} shards, {}, replicas {}, ack {}",
+            load.payload_bytes,
+            load.batch,
+            load.connections,
+            load.in_flight,
+            load.shards,
+            load.mode(),
+            load.replicas,
+            load.ack.name()
         ),
-        recommended: best(&saturated)
-            .map(|point| point.config.flags())
-            .unwrap_or_default(),
+        recommended: best_with_readers(&lagging)
+            .map_or(fastest, |it| it.config)
+            .flags(),
+        readers,
+        lagging,
         saturated,
         curves,
         crossing,

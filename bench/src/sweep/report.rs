@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::chart::{self, Line, Lines};
 use crate::meter::Spread;
-use crate::report::{count, micros, Host, RunReport};
+use crate::report::{count, micros, Described, Host, Round, RunReport};
 
 pub(crate) const SCHEMA: &str = "felix-bench-sweep/1";
 const DEFAULT_DEPTH: u32 = 128;
@@ -43,21 +43,43 @@ pub(crate) struct Point {
     /// How busy the load generator's cores were, from 0 to 1.
     load_busy: f64,
     load_shares_cpu: bool,
+    /// What limited the last run.
+    #[serde(default)]
+    limit: String,
+    /// What the lagging readers received, if there were any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    read_mb_per_s: Option<f64>,
 }
 
 impl Point {
-    pub(crate) fn new(config: Config, runs: &[RunReport]) -> Self {
-        let spread = |of: fn(&RunReport) -> f64| Spread::of(runs.iter().map(of));
-        let (broker, load) = (&runs[0].host.placement[0], &runs[0].host.placement[1]);
+    pub(crate) fn new(config: Config, runs: &[Described<RunReport>]) -> Self {
+        let spread = |of: fn(&RunReport) -> f64| Spread::of(runs.iter().map(|it| of(&it.report)));
+        let placement = &runs[0].report.host.placement;
+        let (brokers, load) = placement.split_at(placement.len() - 1);
+        let (brokers, load) = (brokers.concat(), &load[0]);
+        let replays = runs
+            .iter()
+            .filter_map(|it| Some(it.replay?.replay_mb_per_s.median));
+        let bottleneck = runs.last().and_then(|it| it.bottleneck.as_ref());
         Self {
             config,
-            records_per_s: spread(|run| run.result.records_per_s),
-            p50_us: spread(|run| run.result.latency_us.p50).median,
-            p99_us: spread(|run| run.result.latency_us.p99).median,
-            cpu_us_per_record: spread(|run| run.brokers[0].cpu_s_per_million_records),
-            load_busy: spread(|run| run.result.client_cpu_s / run.workload.duration_s).median
+            records_per_s: spread(|run| middle(run).records_per_s),
+            p50_us: spread(|run| middle(run).latency_us.p50).median,
+            p99_us: spread(|run| middle(run).latency_us.p99).median,
+            cpu_us_per_record: spread(|run| {
+                run.brokers
+                    .iter()
+                    .map(|it| it.cpu_s_per_million_records)
+                    .sum()
+            }),
+            load_busy: spread(|run| {
+                run.result.client_cpu_s / run.workload.duration_s / run.rounds.len() as f64
+            })
+            .median
                 / load.len() as f64,
-            load_shares_cpu: load.iter().any(|cpu| broker.contains(cpu)),
+            limit: bottleneck.map(|it| it.verdict()).unwrap_or_default(),
+            read_mb_per_s: runs[0].replay.map(|_| Spread::of(replays).median),
+            load_shares_cpu: load.iter().any(|cpu| brokers.contains(cpu)),
         }
     }
 
@@ -91,15 +113,28 @@ impl Point {
     }
 }
 
-/// Picks, among the points near the highest throughput, the fewest cores and then the queue depth nearest the default.
+/// A run's only round, or the one with readers.
+fn middle(run: &RunReport) -> &Round {
+    &run.rounds[run.rounds.len() / 2]
+}
+
 pub(super) fn best(points: &[Point]) -> Option<&Point> {
-    let top = points
-        .iter()
-        .map(|point| point.records_per_s.median)
-        .fold(0.0, f64::max);
+    best_by(points, |point| point.records_per_s.median)
+}
+
+/// Judges by the geometric mean of both rates, so that neither publishers nor readers are served at the others' expense.
+pub(super) fn best_with_readers(points: &[Point]) -> Option<&Point> {
+    best_by(points, |point| {
+        (point.records_per_s.median * point.read_mb_per_s.unwrap_or(0.0)).sqrt()
+    })
+}
+
+/// Picks, among the points near the highest `rate`, the fewest cores and then the queue depth nearest the default.
+fn best_by(points: &[Point], rate: fn(&Point) -> f64) -> Option<&Point> {
+    let top = points.iter().map(rate).fold(0.0, f64::max);
     points
         .iter()
-        .filter(|point| point.records_per_s.median >= NEARLY * top)
+        .filter(|point| rate(point) >= NEARLY * top)
         .min_by_key(|point| {
             (
                 point.config.cores,
@@ -159,6 +194,11 @@ pub(crate) struct SweepReport {
     pub recommended: String,
     pub saturated: Vec<Point>,
     pub curves: Vec<Curve>,
+    #[serde(default)]
+    pub readers: u32,
+    /// Each queue depth at the recommended cores, saturated, beside that many lagging readers.
+    #[serde(default)]
+    pub lagging: Vec<Point>,
     /// Runs at the same rate with one core and with more, which show the CPU cost of passing records between cores.
     pub crossing: Vec<Point>,
     pub host: Host,
@@ -183,9 +223,18 @@ impl SweepReport {
             let note = match (point.load_shares_cpu, point.load_busy > 0.9) {
                 (true, _) => "understated: the load shares a CPU with the broker",
                 (false, true) => "understated: raise --load-cores",
-                (false, false) => "",
+                (false, false) => &format!("limit: {}", point.limit),
             };
             point.print(note, out)?;
+        }
+        if !self.lagging.is_empty() {
+            writeln!(out, "saturated, beside {} lagging readers", self.readers)?;
+        }
+        for point in &self.lagging {
+            point.print(
+                &format!("they read {:.1} MB/s", point.read_mb_per_s.unwrap_or(0.0)),
+                out,
+            )?;
         }
         for curve in &self.curves {
             writeln!(out, "at fixed rates")?;
@@ -295,5 +344,22 @@ mod tests {
             Some(1)
         );
         assert_eq!(knee(&[(2.0, 1.0, 10.0)]), None);
+    }
+
+    #[test]
+    fn a_deeper_queue_is_recommended_if_readers_gain_more_than_publishers_lose() {
+        for (published, read, depth) in
+            [(95.0, 150.0, 512), (100.0, 104.0, 128), (50.0, 150.0, 128)]
+        {
+            let points =
+                [(128, 100.0, 100.0), (512, published, read)].map(|(depth, rate, read)| Point {
+                    read_mb_per_s: Some(read),
+                    ..point(1, depth, rate)
+                });
+            assert_eq!(
+                best_with_readers(&points).unwrap().config.queue_depth,
+                depth
+            );
+        }
     }
 }
