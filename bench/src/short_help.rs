@@ -5,7 +5,7 @@ use clap::Command;
 const COMMANDS: &str = "forward peers sweep failover cache subscribe compare plot";
 
 /// The flags that `-h` shows, in this order, for each command that has too many to read at once.
-const FLAGS: [(&str, &str); 3] = [
+const FLAGS: [(&str, &str); 4] = [
     (
         "forward",
         "cores-per-broker queue-depth brokers shards replicas ack payload-bytes batch connections in-flight rate \
@@ -19,6 +19,11 @@ const FLAGS: [(&str, &str); 3] = [
     (
         "subscribe",
         "cores-per-broker subscribers payload-bytes batch in-flight rounds duration mtu data-dir json addr",
+    ),
+    (
+        "sweep",
+        "cores queue-depths forwarded replicas ack readers payload-bytes batch in-flight load-cores duration mtu \
+        data-dir plot json",
     ),
 ];
 

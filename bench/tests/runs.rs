@@ -554,6 +554,52 @@ fn what_cannot_work_or_has_no_effect_is_said_before_the_run() {
     }
 }
 
+fn cluster_spec(dir: &Path, brokers: usize) -> ClusterSpec {
+    let program = BrokerProgram {
+        path: env!("CARGO_BIN_EXE_felix-bench").into(),
+        args: vec!["broker".into()],
+    };
+    let mut spec = ClusterSpec::new(dir.join("cluster"), brokers, program);
+    spec.extra_args = SERVE_FLAGS.map(String::from).into();
+    spec
+}
+
+#[test]
+fn a_protected_admin_port_is_asked_with_its_token_and_ca() {
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let mut cluster = Cluster::prepare(&cluster_spec(dir.path(), 1)).unwrap();
+    let secret = dir.path().join("admin-token");
+    std::fs::write(&secret, "0123456789abcdef\n").unwrap();
+    let token = cluster.token(Duration::from_secs(3600)).unwrap();
+    let ca = cluster.ca().display().to_string();
+    let node = cluster.node_mut(0);
+    node.set_flag("--admin-token-file", &secret);
+    node.set_flag(
+        "--admin-cert",
+        node.data_dir().with_file_name("client-cert.pem"),
+    );
+    node.set_flag(
+        "--admin-key",
+        node.data_dir().with_file_name("client-key.pem"),
+    );
+    node.start().and_then(|()| node.wait_ready()).unwrap();
+    let mut line = format!(
+        "forward --direct --addr {} --ca {ca} --token {token} --admin localhost:{} --rate 100 --batch 1 --rounds 1 \
+         --warmup 0 --duration 2s",
+        node.client_addr(),
+        node.admin_addr().port()
+    );
+    for (flag, value) in [
+        ("--admin-ca", &*ca),
+        ("--admin-token-file", secret.to_str().unwrap()),
+    ] {
+        let (status, said) = outcome(&line);
+        assert!(status == Some(1) && said.contains(flag), "{said}");
+        line += &format!(" {flag} {value}");
+    }
+    assert_eq!(command_to_json(&line)["workload"]["replicas"], 1);
+}
+
 /// The replicated shards that the first broker leads and has opened.
 fn open_shards(cluster: &Cluster) -> f64 {
     let metrics = cluster.node(0).metrics().unwrap();
@@ -567,14 +613,19 @@ fn open_shards(cluster: &Cluster) -> f64 {
 
 /// Two real runs would begin together only on a host that is not busy.
 fn check_merge_with_a_twin(dir: &Path, mut report: Value) {
-    let [first, twin, merged] = ["first", "twin", "merged"].map(|it| dir.join(it).display().to_string());
+    let [first, twin, merged] =
+        ["first", "twin", "merged"].map(|it| dir.join(it).display().to_string());
     std::fs::write(&first, report.to_string()).unwrap();
     report["mergeable"]["runs"][0] = "twin".into();
     std::fs::write(&twin, report.to_string()).unwrap();
     let output = bench(&["merge", &first, &twin, "--json", &merged]);
     assert!(output.status.success(), "{}", text(&output));
     let merged: Value = serde_json::from_slice(&std::fs::read(merged).unwrap()).unwrap();
-    for (path, factor) in [("/records_per_s", 2.0), ("/latency_us/count", 2.0), ("/latency_us/p50", 1.0)] {
+    for (path, factor) in [
+        ("/records_per_s", 2.0),
+        ("/latency_us/count", 2.0),
+        ("/latency_us/p50", 1.0),
+    ] {
         let of = |it: &Value| it["result"].pointer(path).unwrap().as_f64().unwrap();
         assert_eq!(of(&merged), factor * of(&report), "{path}");
     }
@@ -583,19 +634,15 @@ fn check_merge_with_a_twin(dir: &Path, mut report: Value) {
 #[test]
 fn a_running_cluster_is_reported_as_it_is() {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let program = BrokerProgram {
-        path: env!("CARGO_BIN_EXE_felix-bench").into(),
-        args: vec!["broker".into()],
-    };
-    let mut spec = ClusterSpec::new(dir.path().join("cluster"), 3, program);
+    let mut spec = cluster_spec(dir.path(), 3);
     spec.queue_depth = Some(256);
-    spec.extra_args = SERVE_FLAGS.map(String::from).into();
     spec.streams = vec![ShardedSpec {
         replicas: 3,
         consistency: Some("quorum".into()),
         ..ShardedSpec::new("q", 2).led_by(&[0])
     }];
-    spec.streams.push(ShardedSpec::new("spread", 3).led_by(&[0, 1, 2]));
+    spec.streams
+        .push(ShardedSpec::new("spread", 3).led_by(&[0, 1, 2]));
     let cluster = Cluster::start(&spec).unwrap();
     let token = cluster.token(Duration::from_secs(3600)).unwrap();
     let [owner, other] =
@@ -652,7 +699,12 @@ fn a_running_cluster_is_reported_as_it_is() {
     check_merge_with_a_twin(dir.path(), spread.clone());
     assert_eq!(spread["forwarded_share"], 1.0);
     for core in (0..3).map(|it| &spread["bottleneck"]["cores"][it]) {
-        assert!(["busy", "disk_busy"].iter().all(|it| core[it].as_f64() > Some(0.0)), "{core}");
+        assert!(
+            ["busy", "disk_busy"]
+                .iter()
+                .all(|it| core[it].as_f64() > Some(0.0)),
+            "{core}"
+        );
     }
 
     // Two runs share the cluster. Neither may mistake the other's records, keys or counters for its own.
@@ -680,8 +732,14 @@ fn a_running_cluster_is_reported_as_it_is() {
 fn a_sweep_recommends_one_of_the_configurations_it_measured() {
     let report =
         command_to_json("sweep --cores 1 --queue-depths 64 --rates 200 --rounds 1 --warmup 0 --forwarded --replicas 2 --readers 9");
-    assert!(report["shape"].as_str().unwrap().contains("forward, replicas 2"));
-    assert!(report["lagging"][0]["read_mb_per_s"].as_f64() > Some(0.0), "{report}");
+    assert!(report["shape"]
+        .as_str()
+        .unwrap()
+        .contains("forward, replicas 2"));
+    assert!(
+        report["lagging"][0]["read_mb_per_s"].as_f64() > Some(0.0),
+        "{report}"
+    );
     assert_eq!(report["recommended"], "--cores 1 --queue-depth 64");
     let rate = report["curves"][0]["points"][0]["records_per_s"]["median"]
         .as_f64()
