@@ -16,7 +16,7 @@ pub(super) fn try_in(dir: &Path) -> Result<(), Failure> {
     if !dir.is_dir() {
         return Err(("look up the directory", libc::ENOTDIR));
     }
-    let path = dir.join(format!(".preflight-{}", std::process::id()));
+    let path = dir.join(format!(".preflight-{:016x}", rand::random::<u64>()));
     let file = OpenOptions::new()
         .read(true)
         .write(true)
