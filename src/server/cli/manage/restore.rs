@@ -12,6 +12,7 @@ use super::session::{cluster_of, expect_state, refuse_any, Store};
 use super::{tenant, Result};
 use crate::catalog::engine::dormant::{Restore, RestoreTarget, RESTORES};
 use crate::catalog::engine::key::{Key, Name};
+use crate::catalog::engine::placement::Placer;
 use crate::catalog::engine::shard::{min_in_sync, ShardState};
 use crate::catalog::engine::store::Step;
 use crate::catalog::engine::values::{ClusterState, Spec, TenantKeys};
@@ -327,8 +328,7 @@ fn place(view: &View, name: &Name, spec: &Spec) -> Vec<Vec<NodeId>> {
         Arc::make_mut(&mut live.value).disks = target.disks.clone();
         at_start.live.insert(node.clone(), live);
     }
-    let place = |number| at_start.place(&name.shard(number), Vec::new(), spec.replicas.into());
-    (0..spec.shards).map(place).collect()
+    Placer::new(&at_start).place(name, spec.shards, spec.replicas.into())
 }
 
 #[cfg(test)]
