@@ -750,7 +750,7 @@ fn a_sweep_recommends_one_of_the_configurations_it_measured() {
 #[test]
 fn a_replay_runs_beside_publishers_and_many_shards_are_read_back_together() {
     let report = command_to_json(
-        "forward --replay --no-probe --shards 20 --batch 2 --payload-bytes 100 --rounds 3 --duration 500ms --warmup 100ms \
+        "forward --replay --no-probe --shards 20 --batch 2 --payload-bytes 100 --rounds 3 --duration 2s --warmup 100ms \
          --verify subscribe",
     );
     let of = |path: &str| report.pointer(path).and_then(Value::as_f64).unwrap_or(-1.0);
