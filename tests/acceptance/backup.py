@@ -241,7 +241,8 @@ def drill(catalog):
     site.run(same_name)
     site.run(earlier.replace("2026-01-31T12:00:00Z", time.strftime("%FT%TZ", time.gmtime(written.early_s))))
     with connect() as client:
-        written.compare(client, 2 * NEXT_USE)
+        # The abandoned restore counts as a use of the name.
+        written.compare(client, 3 * NEXT_USE)
         assert client.publish(*EVENTS[:2], "events-before", b"next") == written.early_end
 
 
