@@ -184,6 +184,14 @@ impl<'a> Draft<'a> {
                     .warn("left out, because the brokers do not serve them yet", name);
             }
         }
+        for node in view
+            .nodes
+            .keys()
+            .filter(|it| !survey.brokers.contains_key(*it))
+        {
+            let warning = "the catalog was not compared with what these brokers serve, because they are down or run an older release";
+            draft.findings.warn(warning, node);
+        }
         for gap in &survey.differences {
             draft.add_gap(Exit::Failed, gap.clone());
         }
