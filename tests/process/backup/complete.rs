@@ -24,7 +24,7 @@ async fn the_backups_of_a_replacement_cluster_neither_stand_in_nor_push_out() {
         for line in ["create", "create", "prune --keep 1 --yes"] {
             backups.run(line);
         }
-        for line in ["restore --skip-existing", "restore @s0 --as @again"] {
+        for line in ["restore @s0 --as @again", "restore --skip-existing"] {
             backups.is_refused(line, 2, &format!("s0 has 1 records in backup {id}"));
         }
         backups.run(&format!("restore @s0 --as @again --backup {id}"));

@@ -65,7 +65,7 @@ async fn damage_is_mended_if_the_brokers_have_the_records_and_is_outlived_if_not
         }
         s.must_publish(FIRST, "more").await;
         backups.create(flags);
-        backups.run("verify --strict");
+        assert_eq!(backups.run("verify")["warnings"], json!([]));
     }
 
     flip(&file);
