@@ -34,7 +34,6 @@ pub(crate) struct Expiry {
     pub due: u64,
     exempt_bytes: u64,
     held_from: u64,
-    pinned_from: u64,
     /// Boxed to keep an idle log small.
     trim: Option<Box<Trim>>,
 }
@@ -47,7 +46,6 @@ impl Default for Expiry {
             due: 0,
             exempt_bytes: 0,
             held_from: u64::MAX,
-            pinned_from: u64::MAX,
             trim: None,
         }
     }
@@ -112,7 +110,11 @@ impl CommitMachine {
 
     /// Like [`Self::hold_retention`], for a reader. The lower of the two offsets applies.
     pub fn pin_retention(&mut self, log: LogRef, from: u64) {
-        if std::mem::replace(&mut self.logs.get_mut(log).expiry.pinned_from, from) < from {
+        let before = match from {
+            u64::MAX => self.pins.remove(&log),
+            _ => self.pins.insert(log, from),
+        };
+        if before.is_some_and(|it| it < from) {
             self.on_bound_raised(log);
             self.reclaim.note_change();
         }
@@ -129,7 +131,8 @@ impl CommitMachine {
     /// The offset from which retention may not trim a log.
     pub fn retention_bound(&self, log: LogRef) -> u64 {
         let state = self.logs.get(log);
-        let held_from = state.expiry.held_from.min(state.expiry.pinned_from);
+        let pinned_from = self.pins.get(&log).copied().unwrap_or(u64::MAX);
+        let held_from = state.expiry.held_from.min(pinned_from);
         held_from.min(state.retention.below).min(state.durable_tail)
     }
 

@@ -33,7 +33,7 @@ mod rewriting;
 mod trimming;
 mod writes;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 pub use batch::{ReadBatch, Stamp};
@@ -269,6 +269,8 @@ pub struct CommitMachine {
     reclaim: reclaim::Reclaim,
     backpressure: backpressure::Backpressure,
     trims: trimming::TrimQueue,
+    /// The offsets of `pin_retention`. Few logs have one, so it is no part of their state.
+    pins: BTreeMap<LogRef, u64>,
     repairs: repair::Repairs,
     moved: moved::MovedLogs,
     /// Where `expire_newest_segment` resumes checking age limits: an index into the newest segment's list of logs.
@@ -325,6 +327,7 @@ impl CommitMachine {
             reclaim: reclaim::Reclaim::default(),
             backpressure: backpressure::Backpressure::default(),
             trims: trimming::TrimQueue::default(),
+            pins: BTreeMap::new(),
             repairs: repair::Repairs::default(),
             moved: moved::MovedLogs::default(),
             newest_entry: 0,
