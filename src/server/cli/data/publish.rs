@@ -102,7 +102,7 @@ impl Publish {
         let mut lines = 0;
         let (fed, _) = join(
             feed(input, queues, &room, &mut stops, &mut lines),
-            join_all(producers.iter_mut().map(|it| produce(it))),
+            join_all(producers.iter_mut().map(produce)),
         )
         .await;
         let unread_from = fed.is_err().then_some(lines + 1);
