@@ -26,8 +26,10 @@ pub(super) const HELP: &str = "Examples:\n  \
 #[derive(Debug, Subcommand)]
 pub(in crate::cli) enum Cache {
     /// Print a key's value; the status is 1 if it has none
+    #[command(after_help = HELP)]
     Get(Entry),
     /// Set a key's value
+    #[command(after_help = HELP)]
     Put {
         /// [default: all of standard input]
         #[arg(index = 3)]
@@ -39,6 +41,7 @@ pub(in crate::cli) enum Cache {
         entry: Entry,
     },
     /// Delete a key, if it exists
+    #[command(after_help = HELP)]
     Delete(Entry),
 }
 

@@ -26,10 +26,13 @@ pub(super) const HELP: &str = "Examples:\n  \
 #[derive(Debug, Subcommand)]
 pub(in crate::cli) enum Group {
     /// List the groups of a stream with their lag
+    #[command(after_help = HELP)]
     List(Target),
     /// Show a group's position, lag and dead letters in each shard
+    #[command(after_help = HELP)]
     Describe(Named),
     /// Move a group, or create it at a position
+    #[command(after_help = HELP)]
     Seek {
         /// earliest, latest, an offset, a time with its zone, or an age such as 15m
         #[arg(long, value_name = "POSITION")]
@@ -40,6 +43,7 @@ pub(in crate::cli) enum Group {
         named: Named,
     },
     /// Forget a group's position and dead letters
+    #[command(after_help = HELP)]
     Delete {
         #[command(flatten)]
         consent: Consent,
