@@ -181,7 +181,7 @@ impl EtcdArgs {
             reader.wrong(
                 "catalog",
                 "must be an etcd URL, from --catalog, FELIX_CATALOG or --config",
-                URL_REMEDY,
+                &format!("{URL_REMEDY}; `cluster up` has one only with --catalog etcd"),
             );
         }
         let given = self.admin.clone();
