@@ -233,6 +233,11 @@ mod tests {
             let mut batch = ReadBatch::empty_at(from);
             batch.records = vec![Bytes::from_static(&[0; 1000]); bytes.div_ceil(1000)];
             batch.next_offset += batch.records.len() as u64;
+            batch.stamps.push(storage_uring::Stamp {
+                first_offset: from,
+                time_us: 0,
+                label: Bytes::new(),
+            });
             assert_eq!(search.on_records(&batch), None);
             read += bytes as u64;
             assert!(read < 2 * UNHINTED_BYTES);
