@@ -312,10 +312,14 @@ fn idle_connections_and_subscriptions_are_counted_and_still_there_at_the_end() {
     // The run ends with one publish. Every subscription must get the record, although a core needs several turns of its
     // event loop to serve them all.
     assert_eq!(report["verify"]["checked"], 2100, "{report}");
+    // So few connections can take less memory than the broker gives back meanwhile.
+    let number = |key: &str| report[key].as_f64().unwrap();
+    let growth = (number("rss_connected_bytes") - number("rss_start_bytes")).max(0.0);
     assert!(
-        report["bytes_per_connection"].as_f64().unwrap() > 0.0,
+        (number("bytes_per_connection") - growth / 21.0).abs() < 1.0,
         "{report}"
     );
+    assert!(number("bytes_per_subscription") > 0.0, "{report}");
     assert!(
         report["rss_subscribed_bytes"].as_u64().unwrap() > 1 << 20,
         "{report}"
