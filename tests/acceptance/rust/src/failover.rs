@@ -56,15 +56,16 @@ pub async fn run(site: &Site) -> Result<()> {
     ensure!(Command::new("kill").args(["-9", &pid]).status()?.success());
     soon(handed.done()).await??;
 
-    let mut next = 0u32;
+    // Some offsets hold no event, such as that of a checkpoint.
+    let (mut next, mut offset) = (0u32, first);
     loop {
-        let records = retry(async || stored(first + u64::from(next)).await).await?;
+        let records = retry(async || stored(offset).await).await?;
         if records.is_empty() {
             break;
         }
         for record in records {
             assert_eq!(record.payload[..], next.to_be_bytes());
-            next += 1;
+            (next, offset) = (next + 1, record.offset + 1);
         }
     }
     assert_eq!(next, BATCHES);
