@@ -81,7 +81,7 @@ impl KeyRing {
         good.map(|it| Arc::clone(&it.1)).unwrap_or_default()
     }
 
-    /// `fetcher` is woken when [`Self::poll_due`] has news that time alone has not brought.
+    /// `fetcher` is woken when [`Self::poll_due`] must be called before its next deadline.
     pub fn set_waker(&self, fetcher: Waker) {
         self.lock().fetcher = Some(fetcher);
     }

@@ -40,7 +40,7 @@ impl Upload<'_> {
         logs_of(self.target.kind).iter().map(at).zip(self.saved)
     }
 
-    /// What is added to the log's offsets on their way to the replicas. All other code here works with the saved ones.
+    /// The amount added to each saved offset when it is sent to a replica. All other offsets here are saved offsets.
     fn shift_of(&self, at: LogAt) -> u64 {
         if at.log == logs_of(self.target.kind)[0] {
             self.shift
