@@ -1,5 +1,9 @@
 //! The broker and its tools; everything is in the library.
 
+/// Cores free what other cores have allocated, for which glibc would take the lock of the other core's arena.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> std::process::ExitCode {
     shard_executor::install_panic_exit();
     shard_executor::register_membarrier();

@@ -1,5 +1,9 @@
 //! The entry point of the load tool, which the `felix_bench` library implements.
 
+/// That of `felix-uring`, because this program also runs the brokers of a local cluster.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> std::process::ExitCode {
     shard_executor::install_panic_exit();
     felix_uring_protocol::version::set_commit(git_version::git_version!(

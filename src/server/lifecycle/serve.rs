@@ -81,24 +81,10 @@ pub fn serve(mut loaded: Loaded) -> Result<ServeSummary, ServeError> {
     let disks = Disks::open(&config.data_dirs(), config.executor.cores.count())?;
     config.data_dir = disks.main().to_owned();
     match Broker::start(loaded, &disks, &signals)? {
-        Some(broker) => {
-            keep_freed_memory();
-            broker.watch_until_stopped(&signals)
-        }
+        Some(broker) => broker.watch_until_stopped(&signals),
         None => Ok(ServeSummary {
             served_for: Duration::ZERO,
         }),
-    }
-}
-
-/// glibc returns the memory of large frames to the kernel as they are freed, and the next ones fault
-/// it in again. With this a thread keeps up to 32 MiB.
-fn keep_freed_memory() {
-    #[cfg(target_env = "gnu")]
-    // SAFETY: sets two thresholds under the allocator's own lock.
-    unsafe {
-        libc::mallopt(libc::M_MMAP_THRESHOLD, 32 << 20);
-        libc::mallopt(libc::M_TRIM_THRESHOLD, 32 << 20);
     }
 }
 
