@@ -97,6 +97,12 @@ text_id!(/// A broker. Always a valid DNS name, because its certificate must car
     NodeId);
 
 impl NodeId {
+    /// A copy with a reference count of its own.
+    #[doc(hidden)]
+    pub fn unshared(&self) -> Self {
+        Self(Arc::from(self.as_str()))
+    }
+
     /// Accepts a DNS name of up to 253 bytes.
     pub fn new(text: &str) -> Result<Self, NameError> {
         if text.is_empty() {

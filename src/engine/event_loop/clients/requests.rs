@@ -150,7 +150,7 @@ impl<H: Host> Stream<'_, H> {
             let (node, generation) = (self.cx.me.clone(), shard.generation);
             return Ok(Some(Target { node, generation }));
         }
-        let view = router.leader.view(self.cx, &self.cx.routes, shard);
+        let view = router.leader.view(self.cx, &self.cx.node_ids, shard);
         match route_local(Some(view), Load::Normal, true) {
             LocalRoute::Serve { .. } => Ok(None),
             LocalRoute::Remote(target) => Ok(Some(target)),

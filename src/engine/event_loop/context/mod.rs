@@ -63,6 +63,8 @@ pub struct Context<H: Host> {
     pub settings: Arc<Settings>,
     pub limits: Limits,
     pub routes: Arc<RouteTable>,
+    /// The ids of the brokers in `routes`, by their index.
+    pub(crate) node_ids: Vec<NodeId>,
     pub verifier: Verifier,
     pub metrics: Arc<CoreMetrics>,
     pub state: Arc<SharedState>,
@@ -90,6 +92,15 @@ pub struct Context<H: Host> {
     retention: retention::State,
 }
 
+/// Each forward clones its target's id. With the catalog's own ids, all cores would contend for one reference count.
+fn unshared_node_ids(catalog: &Catalog) -> Vec<NodeId> {
+    catalog
+        .nodes()
+        .iter()
+        .map(|it| it.node_id.unshared())
+        .collect()
+}
+
 impl<H: Host> Context<H> {
     pub(super) fn new(
         setup: Setup,
@@ -110,6 +121,7 @@ impl<H: Host> Context<H> {
             index: setup.index,
             me: settings.node_id.clone(),
             limits: host.limits(),
+            node_ids: unshared_node_ids(routes.catalog()),
             routes: Arc::new(routes),
             verifier: Verifier::new(&setup.catalog, settings.token_cache_entries)
                 .with_streams_outliving_tokens(outlive)
@@ -164,6 +176,7 @@ impl<H: Host> Context<H> {
         if self.index == 0 {
             self.state.agreement.keys.on_catalog(catalog);
         }
+        self.node_ids = unshared_node_ids(catalog);
         self.verifier.replace_keys(catalog);
         self.tenants.add(catalog);
         self.reset_retention(&earlier);

@@ -171,8 +171,8 @@ impl<H: Host> PeerStream<'_, H> {
             true => Load::Shedding,
             false => Load::Normal,
         };
-        let routes = &cx.routes;
-        let view = route.map(|route| leader.view(cx, routes, route));
+        let node_ids = &cx.node_ids;
+        let view = route.map(|route| leader.view(cx, node_ids, route));
         let arrival = Arrival {
             from: self.conn.remote,
             now: cx.now,

@@ -31,7 +31,7 @@ use std::sync::Arc;
 use storage_uring::LogRef;
 
 use crate::catalog::engine::disks::CoreDisk;
-use crate::catalog::{NameMap, NameSet, RouteTable, ShardRoute};
+use crate::catalog::{NameMap, NameSet, ShardRoute};
 use crate::event_loop::context::{Context, Slots, Timer};
 use crate::event_loop::host::{Decision, Host, Storage};
 use crate::ids::{Generation, NodeId, ShardId};
@@ -178,10 +178,10 @@ impl Leader {
     pub(crate) fn view<'r, H: Host>(
         &self,
         cx: &Context<H>,
-        routes: &'r RouteTable,
+        node_ids: &'r [NodeId],
         route: &ShardRoute,
     ) -> ShardView<'r> {
-        let node = &routes.node(route.leader).node_id;
+        let node = &node_ids[usize::from(route.leader.0)];
         ShardView {
             owner: match route.is_local {
                 true => Owner::Me,
