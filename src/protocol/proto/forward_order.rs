@@ -15,6 +15,8 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use super::rewind::Rewind;
+
 /// Whether a request may be sent without breaking the order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Turn {
@@ -158,6 +160,7 @@ impl OrderChain {
         }
         if self.entries.is_empty() {
             self.last_found = 0;
+            self.entries.rewind();
         }
     }
 

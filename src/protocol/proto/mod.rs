@@ -38,6 +38,7 @@ pub mod peer;
 pub mod quota;
 pub mod repair;
 pub mod replication;
+mod rewind;
 pub mod scheduler;
 pub mod shares;
 pub mod stream;

@@ -7,6 +7,7 @@ use super::{
 };
 use crate::proto::outcome::PeerCode;
 use crate::proto::replication::types::ReplicateAnswer;
+use crate::proto::rewind::Rewind;
 
 impl FollowerLog {
     /// Starts disk work and applies it to the in-memory state of the log.
@@ -111,6 +112,8 @@ impl FollowerLog {
             self.outbox
                 .push_back(FollowerAction::Answer { request, answer });
         }
+        self.pending.rewind();
+        self.owed.rewind();
     }
 
     fn answer_now(&self, owed: &Owed) -> ReplicateAnswer {

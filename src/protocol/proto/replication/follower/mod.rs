@@ -38,6 +38,7 @@ use bytes::Bytes;
 use crate::ids::{Generation, NodeId};
 use crate::limits::{FOLLOWER_OWED_ANSWERS, FOLLOWER_WAITING_BYTES, FOLLOWER_WAITING_REQUESTS};
 use crate::proto::outcome::PeerCode;
+use crate::proto::rewind::Rewind;
 use crate::proto::stream::Label;
 
 use super::types::{is_a_state, is_main, LogState, ReplicaLog, ReplicaView, ReplicateAnswer};
@@ -428,6 +429,7 @@ impl FollowerLog {
     pub fn poll_action(&mut self) -> Option<FollowerAction> {
         loop {
             if let Some(action) = self.outbox.pop_front() {
+                self.outbox.rewind();
                 return Some(action);
             }
             if !self.advance() {
@@ -457,6 +459,7 @@ impl FollowerLog {
         let Some(request) = self.waiting.pop_front() else {
             return false;
         };
+        self.waiting.rewind();
         self.waiting_bytes -= request.body.wire_bytes();
         self.decide(request);
         true

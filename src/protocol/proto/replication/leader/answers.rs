@@ -6,6 +6,7 @@ use super::limits::ShipLimits;
 use crate::ids::Generation;
 use crate::proto::outcome::PeerCode;
 use crate::proto::replication::types::{ReplicaStatus, DUPLICATE_LEADER};
+use crate::proto::rewind::Rewind;
 use crate::proto::MonoTime;
 
 /// The outcome of a request to a follower.
@@ -98,6 +99,7 @@ impl Cursor {
         let Some((_, sent)) = place.and_then(|place| self.window.remove(place)) else {
             return;
         };
+        self.window.rewind();
         if let Sent::Records { bytes, .. } = sent {
             self.window_bytes -= bytes;
         }

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 
+use crate::proto::rewind::Rewind;
 use crate::proto::MonoTime;
 
 /// The writes of one shard that wait for the commit offset, in log order. `W` identifies the writer
@@ -34,6 +35,7 @@ impl<W> QuorumWaits<W> {
     /// Queues a write whose records lie below `end`; it expires at `deadline`. Writes must be pushed in the order in
     /// which they became durable, with deadlines that never decrease.
     pub fn push(&mut self, end: u64, deadline: MonoTime, who: W) {
+        self.waiting.rewind();
         self.waiting.push_back(Wait { end, deadline, who });
     }
 

@@ -23,6 +23,7 @@ use super::opening::{LeadRefusal, LogStart, Opening, OpeningPhase};
 use super::verify::{Dispute, OwnLog};
 use crate::proto::replication::types::{is_a_state, ReplicateBody};
 use crate::proto::replication::violation::Violation;
+use crate::proto::rewind::Rewind;
 use crate::proto::MonoTime;
 use crate::wire::internal::ReplicaLog;
 
@@ -148,6 +149,7 @@ impl<G: ReportGate> ShardLeader<G> {
 
     /// The next event for the driver. Call until `None` after every input.
     pub fn poll_event(&mut self) -> Option<ShardEvent> {
+        self.events.rewind();
         self.events.pop_front()
     }
 
