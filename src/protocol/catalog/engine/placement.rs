@@ -166,12 +166,12 @@ pub struct Placer<'a>(Balancer<'a>);
 
 impl<'a> Placer<'a> {
     pub fn new(view: &'a View) -> Self {
-        let mut balancer = Balancer::new(view);
+        let mut balancer = Balancer::ignoring_cores(view);
         for (name, spec) in view.specs.iter().filter(|it| !view.is_dormant(it.0)) {
             // A name that is partly created is left out, so that its other shards are placed as they were planned.
             if view.shards_of(name).count() >= spec.shards as usize {
                 view.shards_of(name)
-                    .for_each(|(_, it)| drop(balancer.count(it.target())));
+                    .for_each(|(id, it)| drop(balancer.count(id.clone(), it.target())));
             }
         }
         Self(balancer)

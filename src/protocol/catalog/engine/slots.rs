@@ -32,7 +32,7 @@ impl Node {
         self
     }
 
-    fn cores(&self) -> Option<u16> {
+    pub(super) fn cores(&self) -> Option<u16> {
         let cores = self.unknown.get(CORES)?.as_u64()?;
         (1..=256).contains(&cores).then_some(cores as u16)
     }

@@ -93,6 +93,24 @@ impl Store {
         assert_eq!(self.0.shards_of(&name(text)).count(), shards);
     }
 
+    /// Completes the moves of a rebalance. Returns how many replicas they copy.
+    fn rebalance(&mut self) -> usize {
+        let mut copies = 0;
+        for (id, goal) in self.0.rebalance() {
+            let mut state = ShardState::clone(&self.0.shards[&id]);
+            copies += goal
+                .replicas
+                .iter()
+                .filter(|it| !state.replicas.contains(it))
+                .count();
+            state.leader = self.0.replica(&goal.replicas[0]);
+            state.in_sync.clear();
+            state.replicas = goal.replicas;
+            self.apply(Step::put(&Key::Shard(id), 0, &state));
+        }
+        copies
+    }
+
     /// The routes of a broker that has just started.
     fn routes(&self, broker: usize, cores: u16) -> RouteTable {
         RouteTable::build(
@@ -202,4 +220,28 @@ fn a_new_stream_changes_only_its_own_routes_and_a_new_broker_all() {
     assert_eq!(changed(&store), 1);
     store.register(1, CORE_SLOTS, Disks::default());
     assert_eq!(changed(&store), 101);
+}
+
+#[test]
+fn a_rebalance_onto_new_brokers_keeps_the_cores_even() {
+    for (before, after, streams, shards, replicas, slack) in [
+        (1, 2, 1, 32, 1, 0),
+        (2, 4, 1, 64, 1, 0),
+        (3, 4, 1, 64, 3, 0),
+        (3, 5, 1, 256, 3, 0),
+        (5, 8, 2, 256, 3, 3),
+        (3, 4, 128, 1, 3, 0),
+    ] {
+        let mut store = Store::of(before);
+        (0..streams).for_each(|it| store.create(&format!("s{it}"), shards, replicas));
+        (before..after).for_each(|it| store.register(it, CORE_SLOTS, Disks::default()));
+        let copies = store.rebalance();
+        let excess = Vec::from_iter((0..after).map(|it| store.excess(it, CORES)));
+        let case = format!("{streams} x {shards} onto {after}: {excess:?}, {copies} copies");
+
+        assert!(excess.iter().flatten().all(|it| *it <= slack), "{case}");
+        let share = (streams * shards * usize::from(replicas)).div_ceil(after);
+        assert!(copies <= share * (after - before), "{case}");
+        assert_eq!(store.0.rebalance(), [], "{case}");
+    }
 }

@@ -1,14 +1,19 @@
 //! Evens out replicas and leaders over the active brokers: first those of each stream or cache, then those of all.
+//! The spread over each broker's cores ranks last.
 //!
 //! A broker's *share* is proportional to its weight, and may be rounded either way. Every move lowers the sum of the
 //! squared distances from the shares, so balancing ends, and leaves an even placement as it is. Brokers are named by
 //! their index in [`Balancer::nodes`].
 
+mod cores;
+mod tally;
+
 use std::collections::{BTreeMap, VecDeque};
-use std::rc::Rc;
 
 use super::view::View;
 use crate::ids::{NodeId, ShardId};
+use cores::CoreFit;
+use tally::{BrokerSize, Tally};
 
 #[derive(Clone, Copy)]
 enum Role {
@@ -16,39 +21,12 @@ enum Role {
     Leader,
 }
 
-/// How many replicas, or how many leaders, each broker has.
-#[derive(Clone)]
-struct Tally {
-    weights: Rc<[i64]>,
-    total_weight: i64,
-    counts: Vec<i64>,
-    sum: i64,
-}
-
-impl Tally {
-    fn add(&mut self, broker: usize, step: i64) {
-        self.counts[broker] += step;
-        self.sum += step;
-    }
-
-    /// How much the broker's squared distance from its share grows if its count changes by `step`.
-    fn cost(&self, broker: usize, step: i64) -> i64 {
-        let share = self.sum * self.weights[broker];
-        let least = share / self.total_weight;
-        let most = least + i64::from(share % self.total_weight > 0);
-        let distance = |count: i64| (count - count.clamp(least, most)).pow(2);
-        distance(self.counts[broker] + step) - distance(self.counts[broker])
-    }
-
-    fn cost_of_move(&self, from: usize, to: usize) -> i64 {
-        self.cost(from, -1) + self.cost(to, 1)
-    }
-}
-
 pub(super) struct Placed {
     pub id: ShardId,
     /// The leader is first.
     pub replicas: Vec<usize>,
+    /// Its core on each broker.
+    cores: Vec<u16>,
 }
 
 /// The shards of one stream or cache.
@@ -79,15 +57,25 @@ pub(super) struct Balancer<'a> {
 }
 
 impl<'a> Balancer<'a> {
+    /// For shards that exist.
     pub(super) fn new(view: &'a View) -> Self {
+        Self::with_cores(view, |node| {
+            view.nodes.get(node).and_then(|it| it.cores()).unwrap_or(1)
+        })
+    }
+
+    /// For new shards, whose cores are chosen after their brokers.
+    pub(super) fn ignoring_cores(view: &'a View) -> Self {
+        Self::with_cores(view, |_| 1)
+    }
+
+    fn with_cores(view: &'a View, cores: impl Fn(&NodeId) -> u16) -> Self {
         let nodes = Vec::from_iter(view.active());
-        let weights: Rc<[i64]> = nodes.iter().map(|it| view.weight(it).into()).collect();
-        let empty = Tally {
-            total_weight: weights.iter().sum(),
-            weights,
-            counts: vec![0; nodes.len()],
-            sum: 0,
+        let size = |it: &&NodeId| BrokerSize {
+            weight: view.weight(it).into(),
+            cores: cores(it),
         };
+        let empty = Tally::new(nodes.iter().map(size).collect());
         let row = |node: &&NodeId| nodes.iter().map(|it| view.crowding(node, [*it])).collect();
         Self {
             view,
@@ -99,14 +87,18 @@ impl<'a> Balancer<'a> {
         }
     }
 
-    /// Counts a shard towards the totals, and returns those of its replicas that are on active brokers.
-    pub(super) fn count(&mut self, replicas: &[NodeId]) -> Vec<usize> {
+    /// Counts a shard towards the totals, with those of its replicas that are on active brokers.
+    pub(super) fn count(&mut self, id: ShardId, replicas: &[NodeId]) -> Placed {
         let active = replicas
             .iter()
             .filter_map(|it| self.nodes.binary_search(&it).ok());
-        let replicas = Vec::from_iter(active);
-        add_shard(&mut self.totals, &replicas, 1);
-        replicas
+        let shard = Placed {
+            replicas: active.collect(),
+            cores: self.cores_of(&id),
+            id,
+        };
+        add_shard(&mut self.totals, &shard, 1);
+        shard
     }
 
     /// Counts the shards of a stream or cache, and returns them for balancing.
@@ -116,9 +108,9 @@ impl<'a> Balancer<'a> {
     ) -> Stream {
         let mut tallies = [self.empty.clone(), self.empty.clone()];
         let shards = Vec::from_iter(shards.into_iter().map(|(id, replicas)| {
-            let replicas = self.count(&replicas);
-            add_shard(&mut tallies, &replicas, 1);
-            Placed { id, replicas }
+            let shard = self.count(id, &replicas);
+            add_shard(&mut tallies, &shard, 1);
+            shard
         }));
         Stream { shards, tallies }
     }
@@ -147,14 +139,18 @@ impl<'a> Balancer<'a> {
 
     /// Gives `to` the place of `from` among a shard's replicas. If `to` has a replica already, they swap places.
     pub(super) fn exchange(&mut self, stream: &mut Stream, shard: usize, from: usize, to: usize) {
-        let replicas = &mut stream.shards[shard].replicas;
-        add_shard(&mut stream.tallies, replicas, -1);
-        add_shard(&mut self.totals, replicas, -1);
-        for broker in replicas.iter_mut().filter(|it| [from, to].contains(it)) {
+        let shard = &mut stream.shards[shard];
+        add_shard(&mut stream.tallies, shard, -1);
+        add_shard(&mut self.totals, shard, -1);
+        for broker in shard
+            .replicas
+            .iter_mut()
+            .filter(|it| [from, to].contains(it))
+        {
             *broker = if *broker == from { to } else { from };
         }
-        add_shard(&mut stream.tallies, replicas, 1);
-        add_shard(&mut self.totals, replicas, 1);
+        add_shard(&mut stream.tallies, shard, 1);
+        add_shard(&mut self.totals, shard, 1);
         self.moves += 1;
     }
 
@@ -198,6 +194,9 @@ impl<'a> Balancer<'a> {
                 self.exchange(&mut streams[at], shard, from, to);
             }
             if self.moves == before {
+                self.trade_leaders(streams, &may_lead);
+            }
+            if self.moves == before {
                 return;
             }
         }
@@ -219,7 +218,14 @@ impl<'a> Balancer<'a> {
 
     /// Makes single moves until none helps.
     fn spread(&mut self, streams: &mut [Stream], role: Role, accept: &mut Accept<'_, 'a>) {
-        for least in [Gain::HelpsBoth, Gain::HarmsNeither, Gain::HelpsOverall] {
+        let (gains, fits) = (
+            [Gain::HelpsBoth, Gain::HarmsNeither, Gain::HelpsOverall],
+            self.core_fits(),
+        );
+        for least in gains
+            .into_iter()
+            .flat_map(|gain| fits.iter().map(move |fit| (gain, *fit)))
+        {
             let mut before = None;
             while before.replace(self.moves) != Some(self.moves) {
                 for stream in streams.iter_mut() {
@@ -236,7 +242,7 @@ impl<'a> Balancer<'a> {
         stream: &mut Stream,
         role: Role,
         from: usize,
-        least: Gain,
+        (least, least_fit): (Gain, CoreFit),
         accept: &mut Accept<'_, 'a>,
     ) {
         if stream.tallies[role as usize].counts[from] == 0 {
@@ -262,7 +268,11 @@ impl<'a> Balancer<'a> {
             if !has_role {
                 continue;
             }
-            if let Some(&to) = takers.iter().find(|to| accept(self, shard, from, **to)) {
+            let fits = |to| self.core_fit(stream, role, at, from, to) <= least_fit;
+            if let Some(&to) = takers
+                .iter()
+                .find(|to| fits(**to) && accept(self, shard, from, **to))
+            {
                 self.exchange(stream, at, from, to);
                 takers.retain(|to| helps(self, stream, *to));
             }
@@ -272,9 +282,20 @@ impl<'a> Balancer<'a> {
 
 type Accept<'f, 'a> = dyn FnMut(&Balancer<'a>, &Placed, usize, usize) -> bool + 'f;
 
-fn add_shard([holds, leads]: &mut [Tally; 2], replicas: &[usize], step: i64) {
-    replicas.iter().for_each(|it| holds.add(*it, step));
-    replicas.iter().take(1).for_each(|it| leads.add(*it, step));
+fn add_shard(
+    [holds, leads]: &mut [Tally; 2],
+    Placed {
+        replicas, cores, ..
+    }: &Placed,
+    step: i64,
+) {
+    replicas
+        .iter()
+        .for_each(|it| holds.add(*it, cores[*it], step));
+    replicas
+        .iter()
+        .take(1)
+        .for_each(|it| leads.add(*it, cores[*it], step));
 }
 
 /// A leader, a follower that could take over, and their shard.
