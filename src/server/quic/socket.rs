@@ -28,6 +28,11 @@ pub trait DatagramIo {
         0
     }
 
+    /// False if `recv` would surely find nothing, which saves preparing its buffers.
+    fn may_receive(&mut self) -> bool {
+        true
+    }
+
     /// Receives without waiting into `buffers`; each may get several datagrams of `stride` bytes.
     fn recv(&mut self, buffers: &mut [IoSliceMut<'_>], meta: &mut [RecvMeta]) -> io::Result<usize>;
 
@@ -99,9 +104,13 @@ impl DatagramIo for UdpIo {
         super::mmsg::send(&self.socket, datagrams)
     }
 
+    fn may_receive(&mut self) -> bool {
+        self.is_drained &= !self.ready.as_mut().is_none_or(ReadReady::take_ready);
+        !self.is_drained
+    }
+
     fn recv(&mut self, buffers: &mut [IoSliceMut<'_>], meta: &mut [RecvMeta]) -> io::Result<usize> {
-        let has_arrivals = self.ready.as_mut().is_none_or(ReadReady::take_ready);
-        if self.is_drained && !has_arrivals {
+        if !self.may_receive() {
             return Err(io::ErrorKind::WouldBlock.into());
         }
         let received = self
