@@ -10,6 +10,7 @@ use std::time::Instant;
 
 use quinn_proto::{Connection, ConnectionHandle, StreamId};
 
+use super::delayed_ack::DelayedAck;
 use super::send_queue::{self, Progress, SendQueue, QUANTUM_BYTES};
 use super::{ConnId, EndpointId, StreamError, StreamMap};
 
@@ -31,6 +32,7 @@ pub(super) struct Conn {
     /// delaying it.
     pub(super) close_unsent: bool,
     pub(super) handshake_deadline: Option<Instant>,
+    pub(super) ack: DelayedAck,
     /// The deadline under which the connection is in the deadline set.
     armed: Option<Instant>,
     /// The connection is in the pump's list of those with events to collect.
@@ -158,6 +160,7 @@ impl Conn {
         let mut send = self.proto.send_stream(stream);
         let progress = queue.push_into(&mut send, QUANTUM_BYTES);
         self.queued_bytes -= before - queue.queued_bytes();
+        self.ack.on_written(before - queue.queued_bytes());
         queue.listed = progress == Progress::More;
         match progress {
             Progress::More => {}
@@ -179,7 +182,11 @@ impl Conn {
 
     pub(super) fn deadline(&mut self) -> Option<Instant> {
         let of_proto = self.proto.poll_timeout();
-        of_proto.into_iter().chain(self.handshake_deadline).min()
+        of_proto
+            .into_iter()
+            .chain(self.handshake_deadline)
+            .chain(self.ack.due)
+            .min()
     }
 }
 
@@ -224,6 +231,7 @@ impl ConnTable {
             phase: Phase::Handshaking,
             close_unsent: false,
             handshake_deadline: Some(handshake_deadline),
+            ack: DelayedAck::default(),
             armed: None,
             touched: false,
             dirty: false,

@@ -214,3 +214,54 @@ fn a_turn_sends_more_on_one_connection_than_it_receives_of_a_flood() {
         "{sent} and {received} bytes"
     );
 }
+
+/// Sends each request in a turn of its own over a settled link. Returns the datagrams that the receiver has sent by the
+/// last one, and by the time a delayed acknowledgement is due.
+fn datagrams_sent_for(requests: &[usize], is_answered: bool) -> [u64; 2] {
+    let inboxes = Rc::default();
+    let (mut dialler, mut owner, link, mut now) = connect_over(|side| {
+        Box::new(WireEnd {
+            side,
+            inboxes: Rc::clone(&inboxes),
+        })
+    });
+    owner.client_endpoint = Some(EndpointId(1));
+    let turn = |pump: &mut Pump, now| {
+        pump.poll_io(now);
+        pump.flush(now);
+        pump.send_counters(EndpointId(0)).datagrams
+    };
+    let mut before = 0;
+    for _ in 0..500 {
+        now += Duration::from_millis(1);
+        turn(&mut dialler, now);
+        before = turn(&mut owner, now);
+    }
+    let (stream, mut at_once) = (dialler.open_bi(link).unwrap(), 0);
+    for bytes in requests {
+        dialler.send(link, stream, vec![7; *bytes].into()).unwrap();
+        turn(&mut dialler, now);
+        at_once = turn(&mut owner, now);
+    }
+    if is_answered {
+        let conn = owner.conns.iter().next().unwrap().id;
+        owner.send(conn, stream, "ok".into()).unwrap();
+        assert_eq!(turn(&mut owner, now), at_once + 1);
+    }
+    [
+        at_once - before,
+        turn(&mut owner, now + delayed_ack::MAX_DELAY) - before,
+    ]
+}
+
+#[test]
+fn small_requests_are_acknowledged_with_their_answer_or_after_a_short_delay() {
+    assert_eq!(datagrams_sent_for(&[700; 6], true), [0, 1]);
+    assert_eq!(datagrams_sent_for(&[700; 6], false), [0, 1]);
+}
+
+#[test]
+fn a_sender_that_may_be_short_of_window_is_acknowledged_at_once() {
+    assert_eq!(datagrams_sent_for(&[700, 1300], false), [1, 1]);
+    assert_eq!(datagrams_sent_for(&[700; 12], false), [1, 1]);
+}

@@ -10,6 +10,7 @@
 mod buffers;
 mod commands;
 mod conn;
+mod delayed_ack;
 mod handshakes;
 mod hello;
 mod keys;

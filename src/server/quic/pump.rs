@@ -247,7 +247,7 @@ impl Pump {
             more |= self.receive(index, now);
         }
         self.run_timers(now);
-        self.collect_events();
+        self.collect_events(now);
         more
     }
 
@@ -293,6 +293,8 @@ impl Pump {
                 continue;
             };
             conn.proto.handle_timeout(now);
+            conn.ack.due = None;
+            mark_dirty(conn, &mut self.dirty);
             touch(conn, &mut self.touched);
             if conn.handshake_deadline.is_some_and(|at| at <= now) {
                 conn.handshake_deadline = None;
@@ -311,6 +313,7 @@ impl Pump {
             return;
         };
         conn.dirty = false;
+        conn.ack.due = None;
         let (id, events) = (conn.id, &mut self.events);
         let queued = conn.queued_bytes();
         self.counters.dropped_after_reset_bytes +=
@@ -339,6 +342,7 @@ impl Pump {
                 Some(transmit) => {
                     // If the connection is closed, this transmit can only be its CONNECTION_CLOSE frame.
                     conn.close_unsent = false;
+                    conn.ack.on_sent(transmit.size);
                     endpoint.outbox.send(&transmit, &self.send_buffer);
                 }
                 None => break,

@@ -24,10 +24,21 @@ pub(super) const BULK_BATCHES_PER_TURN: usize = 4;
 /// A batch of this size is part of a bulk transfer.
 const BULK_BYTES: usize = 32 << 10;
 /// A packet of this size, QUIC's minimum MTU, suggests a bulk sender. Smaller packets get no ECN marks.
-const FULL_PACKET_BYTES: usize = 1200;
+pub(super) const FULL_PACKET_BYTES: usize = 1200;
 
 impl Pump {
     pub(super) fn receive(&mut self, index: usize, now: Instant) -> bool {
+        let full =
+            self.endpoints[index].outbox.io.may_receive() && self.receive_batches(index, now);
+        self.endpoints[index].more_to_receive = full;
+        if !full {
+            self.endpoints[index].backlog_bytes = 0;
+        }
+        full
+    }
+
+    /// Returns true if the socket may hold more.
+    fn receive_batches(&mut self, index: usize, now: Instant) -> bool {
         let mut meta = [RecvMeta::default(); SLOTS];
         let mut full = false;
         for _ in 0..self.config.receive_calls_per_turn.max(1) {
@@ -65,10 +76,6 @@ impl Pump {
                 break;
             }
             self.buffers.grow();
-        }
-        self.endpoints[index].more_to_receive = full;
-        if !full {
-            self.endpoints[index].backlog_bytes = 0;
         }
         full
     }
@@ -140,12 +147,14 @@ impl Pump {
     pub(super) fn feed(&mut self, endpoint: EndpointId, now: Instant, got: StrayDatagram) {
         let ep = &mut self.endpoints[endpoint.index()];
         self.response.clear();
+        let bytes = got.data.len();
         let (proto, response) = (&mut ep.proto, &mut self.response);
         match proto.handle(now, got.remote, got.local_ip, got.ecn, got.data, response) {
             Some(DatagramEvent::ConnectionEvent(handle, event)) => {
                 let index = ep.by_handle[handle.0];
                 if let Some(conn) = self.conns.at(index) {
                     conn.proto.handle_event(event);
+                    conn.ack.on_received(bytes);
                     touch(conn, &mut self.touched);
                 }
             }

@@ -3,6 +3,8 @@
 //! Invariants: a connection's end is reported exactly once, as its last event; a readable stream is reported once per
 //! turn; a connection leaves `Pump::conns` only after its end was reported.
 
+use std::time::Instant;
+
 use bytes::Bytes;
 use quinn_proto::crypto::rustls::HandshakeData;
 use quinn_proto::{Dir, Event, StreamEvent};
@@ -13,16 +15,21 @@ use super::pump::{mark_dirty, Pump};
 use super::{CloseReason, PumpEvent};
 
 impl Pump {
-    pub(super) fn collect_events(&mut self) {
+    pub(super) fn collect_events(&mut self, now: Instant) {
         let mut touched = std::mem::take(&mut self.touched);
         for index in touched.drain(..) {
             let drained = self.exchange_endpoint_events(index);
-            self.collect_connection_events(index);
+            let has_data = self.collect_connection_events(index);
             if drained {
                 self.release(index);
             } else if let Some(conn) = self.conns.at(index) {
                 conn.touched = false;
-                mark_dirty(conn, &mut self.dirty);
+                let is_link = self.client_endpoint.is_some_and(|it| it != conn.endpoint);
+                let has_output = conn.dirty || conn.queued_bytes() > 0;
+                match is_link && has_data && !has_output && conn.ack.try_delay(now) {
+                    true => self.conns.arm(index),
+                    false => mark_dirty(conn, &mut self.dirty),
+                }
             }
         }
         // Put the emptied list back, to reuse its allocation.
@@ -46,9 +53,10 @@ impl Pump {
         drained
     }
 
-    fn collect_connection_events(&mut self, index: u32) {
+    /// Returns whether a stream has become readable.
+    fn collect_connection_events(&mut self, index: u32) -> bool {
         let Some(conn) = self.conns.at(index) else {
-            return;
+            return false;
         };
         let id = conn.id;
         let mut readable = std::mem::take(&mut self.readable);
@@ -116,6 +124,7 @@ impl Pump {
         }
         readable.sort_unstable();
         readable.dedup();
+        let has_data = !readable.is_empty();
         for stream in readable.drain(..) {
             self.events
                 .push_back(PumpEvent::Readable { conn: id, stream });
@@ -124,6 +133,7 @@ impl Pump {
         if let Some(reason) = end {
             self.report_end(index, reason);
         }
+        has_data
     }
 
     /// Reports the end of a connection once.
