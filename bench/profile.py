@@ -1,30 +1,24 @@
-"""Turns samples of both brokers into microseconds a record by part of the broker.
+"""Turns samples of the brokers into microseconds a record by part of the broker.
 
-A sample in user space counts for the innermost source file of its address that belongs to a part, inlined
-functions included; one in the kernel for the system call it was taken in. The sum over the parts is the
-CPU time the brokers themselves report for the run, so that the samples only have to say how it is divided.
+A sample in user space counts for the part of its function, with whatever is inlined there; one in the kernel for
+the system call it was taken in. The sum over the parts is the CPU time the brokers themselves report for the run,
+so that the samples only have to say how it is divided.
 """
 
 import collections
 import json
-import os
 import re
-import subprocess
 import sys
 
-# The first that matches the path of the source file, or the name of the function where there is no file.
+# The first that matches the name of the function.
 PARTS = [
-    ("encryption", r"/ring-|aes|gcm|ghash|chacha|poly1305|ring_core"),
-    ("QUIC", r"/quinn-proto-|/quinn-udp-|/rustls-|src/server/quic/"),
-    ("decode and encode", r"src/protocol/wire/|/crc32fast-"),
-    ("route and permission", r"src/protocol/catalog/|src/protocol/auth/|src/protocol/ids\.rs|src/protocol/proto/ownership|src/engine/event_loop/client/|"
-     r"src/protocol/proto/client_session|src/engine/event_loop/peer_(server|forwards|bounds|admission)"),
-    ("slots and retries", r"src/protocol/proto/(forward|forward_order|correlation|convert|outcome|backoff|peer)|"
-     r"src/engine/event_loop/(forward|link|slots|timers)"),
-    ("append", r"storage-uring/|src/engine/event_loop/append|/crc32c-|crc32c"),
-    ("event loop", r"/glommio-|shard-executor/|src/engine/event_loop/(turn|mod|reads|report)|src/engine/metrics|/io-uring-|"
-     r"src/engine/event_loop/|src/server/host/"),
-    ("memory", r"malloc|calloc|realloc|cfree|_int_free|memcpy|memmove|memset|memcmp|/libc\.so|ld-linux"),
+    ("event loop, polling, clocks", r"::turn::|::dispatch::|::context::|finds_work_soon|clock_gettime|Timespec|Instant|"
+     r"glommio|shard_executor|crossbeam|may_receive"),
+    ("QUIC and encryption", r"\bring::|ring_core|aes|gcm|quinn_|rustls|::quic::"),
+    ("replication", r"::replication::|::peers::batches"),
+    ("storage", r"storage_uring|host::storage|::logs::|crc32c"),
+    ("frames, routes, forwarding", r"felix_uring_|crc32fast"),
+    ("memory and collections", r"^_?mi_|alloc|memcpy|memmove|memset|memcmp|bytes::|hashbrown|drop_in_place"),
 ]
 KERNEL_PARTS = [
     ("kernel: UDP send", r"sendmsg|sendmmsg|sendto|udp_send|ip_send|loopback_xmit"),
@@ -61,61 +55,22 @@ def read_samples(path):
     return samples
 
 
-def code_segments(binary):
-    """Offset in the file, address and size of each segment with code."""
-    text = subprocess.run(["readelf", "-lW", binary], capture_output=True, text=True, check=True).stdout
-    fields = (line.split() for line in text.splitlines())
-    return [(int(f[1], 16), int(f[2], 16), int(f[4], 16)) for f in fields
-            if len(f) > 7 and f[0] == "LOAD" and "E" in f[6:-1]]
-
-
-def source_files(binary, addresses):
-    """The source files of each address, innermost inlined function first."""
-    addresses = sorted(addresses)
-    text = "".join(f"0x{address:x}\n" for address in addresses)
-    try:
-        tool = ["llvm-symbolizer", f"--obj={binary}", "--inlines", "--functions=none", "--no-demangle"]
-        out = subprocess.run(tool, input=text, capture_output=True, text=True, check=True).stdout
-        blocks = out.strip().split("\n\n")
-    except FileNotFoundError:
-        tool = ["addr2line", "-e", binary, "-i", "-a"]
-        out = subprocess.run(tool, input=text, capture_output=True, text=True, check=True).stdout
-        blocks = [block.split("\n", 1)[-1] for block in re.split(r"(?m)^(?=0x)", out) if block]
-    return dict(zip(addresses, (block.splitlines() for block in blocks)))
-
-
 def main():
-    run, samples_path, binary, brokers = sys.argv[1:5]
+    run, samples_path, brokers = sys.argv[1:4]
     run = json.load(open(run))
     samples = read_samples(samples_path)
     if not samples:
         sys.exit("profile.py: perf took no samples")
-    segments, name = code_segments(binary), os.path.basename(binary)
-
-    def own_address(entry):
-        """The address in the binary of a sample in it, whose place perf gives as an offset in the file."""
-        at, _, dso = entry
-        inside = os.path.basename(dso) == name
-        places = (at - start + address for start, address, size in segments if start <= at < start + size)
-        return next(places, None) if inside else None
 
     def is_kernel(entry):
         return entry[2].startswith("[k") or entry[2].startswith("[guest") or entry[2] == "[unknown]" and entry[0] >> 63
-
-    wanted = {own_address(chain[0]) for _, chain in samples if not is_kernel(chain[0])} - {None}
-    files = source_files(binary, wanted)
 
     def part(chain):
         leaf = chain[0]
         if is_kernel(leaf):
             names = " ".join(entry[1] for entry in chain if is_kernel(entry))
             return part_of(names, KERNEL_PARTS) or "kernel: other"
-        address = own_address(leaf)
-        for line in files.get(address, []):
-            found = part_of(line, PARTS)
-            if found:
-                return found
-        return part_of(leaf[1], PARTS) or part_of(leaf[2], PARTS) or "other"
+        return part_of(leaf[1], PARTS) or "other"
 
     counts = collections.defaultdict(collections.Counter)
     for pid, chain in samples:
