@@ -71,7 +71,7 @@ pub(super) fn check_huge_pages(facts: &dyn HostFacts) -> Check {
     match facts.huge_pages() {
         None => Check::ok("huge-pages", "not exposed", needed),
         Some(mode) if mode == "always" => Check::ok("huge-pages", mode, needed).warn(
-            "the kernel may stop a core to assemble huge pages for memory that gains nothing",
+            "the kernel may stop a core to assemble huge pages, and each core takes more memory",
             Remedy::new(
                 "echo madvise > /sys/kernel/mm/transparent_hugepage/enabled, or tuning/tune.sh \
                  --apply",
