@@ -93,3 +93,26 @@ async fn a_broker_of_64_cores_starts_small_and_takes_the_largest_record_and_256_
     let exit = brokers.cluster.node_mut(0).stop().unwrap();
     assert!(exit.is_clean(), "{exit}");
 }
+
+/// By default mimalloc asks for huge pages for the whole heap, and some of its versions can only refuse them for the
+/// whole process.
+#[test]
+fn the_allocator_leaves_huge_pages_to_the_log_buffers() {
+    let brokers = Brokers::start_with(1, |_| {});
+    let read = |path: String| std::fs::read_to_string(path).unwrap();
+    let is_enabled =
+        |process: &str| read(format!("/proc/{process}/status")).contains("THP_enabled:\t1");
+    let pid = brokers.cluster.node(0).pid().unwrap().to_string();
+    assert_eq!(is_enabled(&pid), is_enabled("self"));
+
+    let (mut size_kib, mut advised_kib) = (0, 0);
+    for line in read(format!("/proc/{pid}/smaps")).lines() {
+        let mut words = line.split_whitespace();
+        match words.next() {
+            Some("Size:") => size_kib = words.next().unwrap().parse::<u64>().unwrap(),
+            Some("VmFlags:") if words.any(|it| it == "hg") => advised_kib += size_kib,
+            _ => {}
+        }
+    }
+    assert!(advised_kib < 128 << 10, "{advised_kib} KiB");
+}
