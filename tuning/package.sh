@@ -1,8 +1,9 @@
 #!/bin/sh
 # Builds a .deb and a tarball of felix-uring for this host's architecture and C library.
 #
-#   package.sh [--programs DIR] [--out DIR]
+#   package.sh [--pgo | --programs DIR] [--out DIR]
 #
+#   --pgo            also optimise by a profile, as for a release; `pgo.sh --help` says what that needs
 #   --programs DIR   take felix-uring and felix-bench from DIR instead of building them with link-time optimisation
 #   --out DIR        where the two files go (default: target/dist)
 #
@@ -11,11 +12,12 @@
 set -eu
 umask 022
 project=$(cd "$(dirname "$0")/.." && pwd)
-programs=''
+programs='' pgo=''
 out=$project/target/dist
 
 while [ $# -gt 0 ]; do
     case "$1" in
+        --pgo) pgo=yes ;;
         --programs) programs=${2:?needs a directory}; shift ;;
         --out) out=${2:?needs a directory}; shift ;;
         -h | --help) sed -n '2,/^$/s/^# \{0,1\}//p' "$0"; exit 0 ;;
@@ -24,10 +26,18 @@ while [ $# -gt 0 ]; do
     shift
 done
 
+if [ -n "$pgo" ] && [ -n "$programs" ]; then
+    echo "package.sh: --pgo builds the programs; leave out --programs" >&2
+    exit 2
+fi
+
 for tool in cargo python3 strip dpkg-deb dpkg-shlibdeps; do
     command -v "$tool" >/dev/null || { echo "package.sh: no $tool; see --help for what is needed" >&2; exit 1; }
 done
-if [ -z "$programs" ]; then
+if [ -n "$pgo" ]; then
+    sh "$project/tuning/pgo.sh"
+    programs=$project/target/pgo
+elif [ -z "$programs" ]; then
     (cd "$project" && cargo build --profile lto --locked --target-dir target \
         -p felix-uring -p felix-bench --bin felix-uring --bin felix-bench)
     programs=$project/target/lto
