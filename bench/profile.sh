@@ -7,6 +7,8 @@
 #   bench/profile.sh FLAG...                  the load of `felix-bench forward FLAG...` instead
 #   BENCH=path/to/felix-bench bench/profile.sh     a program that is built already
 set -euo pipefail
+case "${1:-}" in -h | --help) sed -n '2,/^set /s/^# \?//p' "$0"; exit 0 ;; esac
+command -v perf >/dev/null || { echo "profile.sh: perf is needed (linux-perf on Debian)" >&2; exit 1; }
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 rate=${RATE:-100000} bytes=${BYTES:-100} batch=${BATCH:-64} seconds=${SECONDS_SAMPLED:-10}
@@ -15,7 +17,6 @@ if [ -z "${BENCH:-}" ]; then
     cargo build --release -p felix-bench
     BENCH=target/release/felix-bench
 fi
-command -v perf >/dev/null || { echo "profile.sh: perf is needed (linux-perf on Debian)" >&2; exit 1; }
 work=$(mktemp -d)
 trap '[ -n "${KEEP:-}" ] || rm -rf "$work"' EXIT
 
