@@ -227,7 +227,7 @@ tune_cpu() {
 
 tune_thp() {
     set_knob /sys/kernel/mm/transparent_hugepage/enabled madvise \
-        "assembling huge pages stops a core for milliseconds; buffers here gain nothing from them"
+        "assembling huge pages stops a core for milliseconds; the log buffers get them with madvise too"
     set_knob /sys/kernel/mm/transparent_hugepage/defrag madvise \
         "the same for memory compaction on a page fault"
 }
