@@ -1,6 +1,7 @@
 //! A ring of the newest durable commit groups, kept in memory for readers at the tail.
 
 use std::collections::VecDeque;
+use std::sync::OnceLock;
 
 use bytes::Bytes;
 
@@ -83,6 +84,8 @@ impl RecentExtents {
 
 struct RecentGroup {
     region: Region,
+    /// The region as `Bytes`, made by the first read, so that a group costs at most one allocation.
+    bytes: OnceLock<Bytes>,
     /// The log of each record extent in the group; a log may appear several times.
     logs: Vec<LogRef>,
 }
@@ -138,6 +141,7 @@ impl RecentRing {
         self.held_bytes += region.len();
         self.groups.push_back(RecentGroup {
             region,
+            bytes: OnceLock::new(),
             logs: self.spare.pop().unwrap_or_default(),
         });
     }
@@ -158,11 +162,10 @@ impl RecentRing {
         });
     }
 
-    /// The bytes of a group. The `Bytes` handle is created only here, so that unread groups cost no allocation.
-    fn group(&self, number: u32) -> Option<Bytes> {
+    fn group(&self, number: u32) -> Option<&Bytes> {
         let at = number.wrapping_sub(self.first) as usize;
-        let group = self.groups.get(at)?;
-        Some(Bytes::from_owner(group.region.clone()))
+        let RecentGroup { region, bytes, .. } = self.groups.get(at)?;
+        Some(bytes.get_or_init(|| Bytes::from_owner(region.clone())))
     }
 
     /// The records in `from..tail` that are in memory, up to `max_bytes` but at least one.
@@ -184,19 +187,14 @@ impl RecentRing {
         };
         let mut batch = ReadBatch::empty_at(from);
         let mut taken_bytes = 0;
-        let mut held: Option<(u32, Bytes)> = None;
         for extent in extents.range(first..) {
             let end = (extent.first_offset + u64::from(extent.record_count)).min(tail);
             if extent.first_offset > batch.next_offset || end <= batch.next_offset {
                 break;
             }
-            if held
-                .as_ref()
-                .is_none_or(|(group, _)| *group != extent.group)
-            {
-                held = self.group(extent.group).map(|bytes| (extent.group, bytes));
-            }
-            let Some((_, group)) = &held else { break };
+            let Some(group) = self.group(extent.group) else {
+                break;
+            };
             if !take_records(group, extent, end, max_bytes, &mut taken_bytes, &mut batch) {
                 break;
             }
