@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use bytes::{BufMut, Bytes};
+use bytes::{BufMut, Bytes, BytesMut};
 use storage_uring::{ReadBatch, Stamp};
 
 use super::commit::CommitRecord;
@@ -114,14 +114,24 @@ impl Labels {
 
     /// The labels of a replicated batch, without its first `skip` records.
     pub fn of_marks(marks: &Marks, skip: usize) -> Self {
-        let (mut labels, mut last) = (Self::default(), (Mark::default(), None));
+        let mut labels = Self::default();
+        labels.set_marks(Some(marks), skip);
+        labels
+    }
+
+    /// Replaces the labels by [those of a replicated batch](Self::of_marks), in the same memory.
+    pub fn set_marks(&mut self, marks: Option<&Marks>, skip: usize) {
+        self.bytes.clear();
+        self.runs.clear();
+        self.latest_time_us = None;
+        let Some(marks) = marks else { return };
+        let mut last = (Mark::default(), None);
         for (index, label) in marks.iter().skip(skip).enumerate() {
             if label != last {
-                labels.push(index, label.0, label.1);
+                self.push(index, label.0, label.1);
                 last = label;
             }
         }
-        labels
     }
 
     /// Sets the label of the records from `index` on.
@@ -142,32 +152,54 @@ impl Labels {
 
     /// The labels in the form that storage takes: each label with the index of the first record that it applies to.
     pub fn runs(&self) -> Vec<(usize, &[u8])> {
+        self.iter().collect()
+    }
+
+    /// Calls `then` with [`Self::runs`], without an allocation if they are few.
+    pub fn with_runs<T>(&self, then: impl FnOnce(&[(usize, &[u8])]) -> T) -> T {
+        let mut few = [(0, &[][..]); 8];
+        let Some(runs) = few.get_mut(..self.runs.len()) else {
+            return then(&self.runs());
+        };
+        for (place, run) in runs.iter_mut().zip(self.iter()) {
+            *place = run;
+        }
+        then(runs)
+    }
+
+    fn iter(&self) -> impl Iterator<Item = (usize, &[u8])> {
         let runs = self.runs.iter();
         runs.map(|(index, at)| (*index, &self.bytes[at.clone()]))
-            .collect()
     }
 }
 
 /// Encodes the metadata and timestamps of stored records for replication.
 pub fn marks_of(batch: &ReadBatch) -> Marks {
-    // One buffer holds all timestamps (8 bytes per record), then all metadata (estimated at 32 bytes per record).
+    marks_in(batch, &mut BytesMut::with_capacity(marks_bytes(batch)))
+}
+
+/// An upper bound on the size of [`marks_of`].
+pub fn marks_bytes(batch: &ReadBatch) -> usize {
+    // A label begins with its mark, and an empty one stands for a mark of one byte.
+    let runs = batch.runs();
+    let marks = runs.map(|(records, stamp)| records.len() * stamp.label.len().max(1));
+    8 * batch.records.len() + marks.sum::<usize>()
+}
+
+/// [`marks_of`] in the spare capacity of `buffer`, whose content is discarded.
+pub fn marks_in(batch: &ReadBatch, buffer: &mut BytesMut) -> Marks {
+    // All timestamps come first, then all metadata.
     let times_bytes = 8 * batch.records.len();
-    let mut bytes = Vec::with_capacity(5 * times_bytes);
-    bytes.resize(times_bytes, 0);
+    buffer.clear();
+    buffer.resize(times_bytes, 0);
     for (records, stamp) in batch.runs() {
-        let (label, at) = (Label::of(stamp), bytes.len());
-        let mut mark = at..at;
+        let label = Label::of(stamp);
         for record in records {
-            bytes[8 * record..][..8].copy_from_slice(&label.time_us.to_be_bytes());
-            if mark.is_empty() {
-                label.mark.put(&mut bytes);
-                mark.end = bytes.len();
-            } else {
-                bytes.extend_from_within(mark.clone());
-            }
+            buffer[8 * record..][..8].copy_from_slice(&label.time_us.to_be_bytes());
+            label.mark.put(buffer);
         }
     }
-    let mut section = Bytes::from(bytes);
+    let mut section = buffer.split().freeze();
     let times = Some(section.split_to(times_bytes));
     Marks {
         is_hashed: section.iter().any(|byte| *byte != 0),

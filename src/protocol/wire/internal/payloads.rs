@@ -55,20 +55,31 @@ impl Payloads {
         I: IntoIterator,
         I::Item: AsRef<[u8]>,
     {
-        Self::collect(payloads, BytesMut::with_capacity(64))
+        let mut section = BytesMut::with_capacity(64);
+        let count = Self::put_section(payloads, &mut section)?;
+        Ok(Self::unmarked(section.freeze(), count))
     }
 
-    /// [`Self::from_slices`] with one allocation.
+    /// The size of the section that holds these records.
     #[doc(hidden)]
-    pub fn from_records(records: &[Bytes]) -> Result<Self, EncodeError> {
+    pub fn section_bytes(records: &[Bytes]) -> usize {
         let bytes: usize = records.iter().map(|it| PREFIX_BYTES + it.len()).sum();
-        Self::collect(records, BytesMut::with_capacity(COUNT_BYTES + bytes))
+        COUNT_BYTES + bytes
     }
 
-    fn collect(
+    /// [`Self::from_slices`] in the spare capacity of `buffer`, whose content is discarded.
+    #[doc(hidden)]
+    pub fn from_records(records: &[Bytes], buffer: &mut BytesMut) -> Result<Self, EncodeError> {
+        buffer.clear();
+        let count = Self::put_section(records, buffer)?;
+        Ok(Self::unmarked(buffer.split().freeze(), count))
+    }
+
+    /// Writes a section into an empty buffer, and returns its count.
+    fn put_section(
         payloads: impl IntoIterator<Item = impl AsRef<[u8]>>,
-        mut section: BytesMut,
-    ) -> Result<Self, EncodeError> {
+        section: &mut BytesMut,
+    ) -> Result<u32, EncodeError> {
         section.put_u32(0);
         let mut count = 0usize;
         for payload in payloads {
@@ -85,7 +96,7 @@ impl Payloads {
             section.put_slice(payload);
         }
         section[..COUNT_BYTES].copy_from_slice(&(count as u32).to_be_bytes());
-        Ok(Self::unmarked(section.freeze(), count as u32))
+        Ok(count as u32)
     }
 
     /// Validates bytes that are one section and nothing else. No copy.

@@ -40,6 +40,8 @@ pub(crate) struct Follower {
     requests: Slots<Ticket>,
     /// The one by which the replicas have their retention bounds.
     policy: Arc<Policy>,
+    /// Those of the last append, whose memory the next one uses.
+    labels: Labels,
 }
 
 struct Replica {
@@ -67,14 +69,14 @@ impl Follower {
         generation: Generation,
         body: ReplicateBody,
     ) {
-        let shard = &key.shard;
-        if !follows(&cx.routes, shard) {
+        // `by_key` holds only shards that are followed, so most requests need no look at the routes.
+        let (shard, known) = (&key.shard, self.by_key.get(&key).copied());
+        if known.is_none() && !follows(&cx.routes, shard) {
             let (view, accepted) = (view(&cx.routes, shard), cx.state.accepted(shard));
             let sent = (&*sender, generation);
             let answer = answer_of_outsider(&cx.me, view.as_ref(), accepted, sent, &body);
             return cx.reply(ticket, Ok(Response::Replicated(answer)));
         }
-        let known = self.by_key.get(&key).copied();
         if known.is_none() && self.is_in_former_role(cx, &key) {
             let answer =
                 ReplicateAnswer::refused(PeerCode::Unavailable, "the assignment is changing");
@@ -164,7 +166,7 @@ impl Follower {
                         replica: id,
                         work: ticket,
                     };
-                    if let Err(error) = replica.write(cx, &work, writer) {
+                    if let Err(error) = replica.write(cx, &work, writer, &mut self.labels) {
                         replica.machine.on_disk_done(ticket, Err(error));
                     }
                 }
@@ -326,6 +328,7 @@ impl Replica {
         cx: &mut Context<impl Host>,
         work: &DiskWork,
         writer: Writer,
+        labels: &mut Labels,
     ) -> Result<(), DiskError> {
         let log = self.log.ok_or(DiskError::Damaged)?;
         let event = match work {
@@ -341,18 +344,11 @@ impl Replica {
                 let marks = payloads
                     .marks()
                     .filter(|_| self.key.log == ReplicaLog::Stream);
-                let labels = marks
-                    .map(|it| Labels::of_marks(it, *skip))
-                    .unwrap_or_default();
+                labels.set_marks(marks, *skip);
                 // Retention goes by the leader's time, however late the records are copied.
                 let time_us = labels.latest_time_us().unwrap_or_else(|| cx.stamp_us());
-                let queued = cx.write_at(
-                    log,
-                    (*generation, time_us),
-                    payloads.iter().skip(*skip),
-                    &labels.runs(),
-                    writer,
-                );
+                let (stamp, records) = ((*generation, time_us), payloads.iter().skip(*skip));
+                let queued = labels.with_runs(|it| cx.write_at(log, stamp, records, it, writer));
                 let offsets = queued.map_err(disk_error)?;
                 cx.metrics.follower_records.add(offsets.end - offsets.start);
                 return Ok(());

@@ -2,16 +2,20 @@
 
 use std::collections::VecDeque;
 
+use bytes::BytesMut;
 use storage_uring::{LogRef, ReadBatch};
 
 use crate::catalog::NameMap;
 use crate::proto::cache::record::copied_version;
 use crate::proto::replication::types::is_main;
-use crate::proto::stream::{marks_of, Label};
+use crate::proto::stream::{marks_bytes, marks_in, Label};
 use crate::wire::internal::{EncodeError, Payloads, RecordRole, ReplicaLog};
 
 /// Batches kept beyond their turn, for a follower that is a little behind.
 const RECENT_BATCHES: usize = 4;
+/// Small batches share an allocation of this size. One in flight keeps all of it alive, so it must not be much larger
+/// than what a frame counts for in the window.
+const BUFFER_BYTES: usize = 8 << 10;
 
 /// Records in the form in which they travel.
 #[derive(Clone)]
@@ -23,9 +27,24 @@ pub(super) struct Batch {
 }
 
 impl Batch {
-    pub(super) fn of(log: ReplicaLog, read: &ReadBatch) -> Result<Self, EncodeError> {
-        let marks = is_main(log).then(|| marks_of(read));
-        let payloads = Payloads::from_records(&read.records)?.with_marks(marks);
+    /// Encodes the records into `shared`, unless they are too large for it.
+    pub(super) fn of(
+        log: ReplicaLog,
+        read: &ReadBatch,
+        shared: &mut BytesMut,
+    ) -> Result<Self, EncodeError> {
+        let bytes = Payloads::section_bytes(&read.records) + marks_bytes(read);
+        let buffer = match bytes > BUFFER_BYTES / 2 {
+            true => &mut BytesMut::with_capacity(bytes),
+            false => {
+                if shared.capacity() < bytes {
+                    *shared = BytesMut::with_capacity(BUFFER_BYTES);
+                }
+                shared
+            }
+        };
+        let marks = is_main(log).then(|| marks_in(read, buffer));
+        let payloads = Payloads::from_records(&read.records, buffer)?.with_marks(marks);
         let needs_marks = match log {
             ReplicaLog::Cache => read.records.iter().any(|it| copied_version(it).is_some()),
             _ => read
@@ -89,5 +108,49 @@ impl RecentBatches {
     pub(super) fn forget(&mut self, log: LogRef) {
         self.of_turn.remove(&log);
         self.kept.retain(|(of, _, _)| *of != log);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use storage_uring::Stamp;
+
+    use super::*;
+    use crate::proto::stream::{marks_of, plain_label, PLAIN_LABEL_BYTES};
+
+    fn read_of(payload: Vec<u8>, publisher: &str) -> ReadBatch {
+        let label = Bytes::copy_from_slice(plain_label(publisher, &mut [0; PLAIN_LABEL_BYTES]));
+        ReadBatch {
+            records: vec![payload.into()],
+            stamps: vec![Stamp {
+                first_offset: 0,
+                time_us: 7,
+                label,
+            }],
+            ..ReadBatch::default()
+        }
+    }
+
+    #[test]
+    fn small_batches_share_allocations_also_around_large_ones() {
+        let mut shared = BytesMut::new();
+        let size = |it: u8| if it % 10 == 9 { BUFFER_BYTES } else { 100 };
+        let reads =
+            Vec::from_iter((0..200).map(|it| read_of(vec![it; size(it)], &format!("p{it}"))));
+        let encode = |it| Batch::of(ReplicaLog::Stream, it, &mut shared).unwrap();
+        let batches = Vec::from_iter(reads.iter().map(encode));
+
+        let (mut allocations, mut end) = (0, std::ptr::null());
+        for (read, Batch { payloads, .. }) in reads.iter().zip(&batches) {
+            let alone = Payloads::from_slices(&read.records).unwrap();
+            assert_eq!(*payloads, alone.with_marks(Some(marks_of(read))));
+            if read.records[0].len() == 100 {
+                let times = payloads.marks().unwrap().times.as_ref().unwrap();
+                allocations += usize::from(times.as_ptr() != end);
+                end = payloads.as_wire().as_ptr_range().end;
+            }
+        }
+        assert!(allocations <= 3, "{allocations}");
     }
 }

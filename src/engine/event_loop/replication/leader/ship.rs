@@ -4,6 +4,7 @@
 //! lagging shard never holds up the others. While the link is down nothing is fetched, and the queue
 //! has one timer however many shards wait in it.
 
+use bytes::BytesMut;
 use storage_uring::{LogRef, ReadBatch, ReadError};
 
 use super::batch::{Batch, RecentBatches};
@@ -52,6 +53,8 @@ pub(super) struct Shipping {
     /// Fetches from the disk.
     fetches: Slots<Fetch>,
     pub batches: RecentBatches,
+    /// Where the next small batch is encoded.
+    buffer: BytesMut,
 }
 
 pub(super) struct Broker {
@@ -351,7 +354,7 @@ impl Leader {
         let batch = match read {
             Ok(mut read) if read.first_offset == of.from && !read.records.is_empty() => {
                 read.records.truncate(of.max_records);
-                Batch::of(of.origin.log, &read).map_err(|error| {
+                Batch::of(of.origin.log, &read, &mut self.shipping.buffer).map_err(|error| {
                     cx.metrics.internal_faults.inc();
                     tracing::error!(%error, "records of a log do not fit a batch");
                     Fetched::Failed

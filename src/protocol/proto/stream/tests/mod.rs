@@ -360,6 +360,26 @@ fn a_follower_stores_and_ships_the_leaders_marks_and_times() {
         ..shard.read(0, 6)
     };
     assert_eq!(marks_of(&stored), marks);
+    assert!(marks.wire_bytes() <= marks_bytes(&stored));
+}
+
+#[test]
+fn reused_labels_keep_nothing_of_an_earlier_batch() {
+    let mut shard = Shard::new();
+    for sequence in 0..12 {
+        shard.produce(&batch(1, sequence, 1)).unwrap();
+    }
+    let (marks, mut labels) = (marks_of(&shard.read(0, 12)), Labels::default());
+    for skip in 0..=12 {
+        labels.set_marks(Some(&marks), skip);
+        let fresh = Labels::of_marks(&marks, skip);
+        assert_eq!(fresh.runs().len(), 12 - skip);
+        labels.with_runs(|it| assert_eq!(it, fresh.runs()));
+        assert_eq!(labels.latest_time_us(), fresh.latest_time_us());
+    }
+    labels.set_marks(Some(&marks), 0);
+    labels.set_marks(None, 0);
+    assert_eq!((labels.runs(), labels.latest_time_us()), (vec![], None));
 }
 
 #[test]
