@@ -40,7 +40,7 @@ pub(crate) struct Follower {
     requests: Slots<Ticket>,
     /// The one by which the replicas have their retention bounds.
     policy: Arc<Policy>,
-    /// Those of the last append, whose memory the next one uses.
+    /// The labels of the last append. The next append reuses their memory, which stays as large as the largest batch needed.
     labels: Labels,
 }
 
