@@ -1,7 +1,7 @@
 //! The paths under which earlier releases exported the broker's internals.
 
 pub use felix_uring_engine::metrics;
-pub use felix_uring_protocol::proto;
+pub use felix_uring_protocol::machines as proto;
 pub use felix_uring_server::{admin, cli, cluster, config, preflight};
 pub use felix_uring_sim as sim;
 

@@ -28,4 +28,6 @@ pub mod throttle;
 #[doc(hidden)]
 pub mod transport;
 
-use felix_uring_protocol::{auth, backup, catalog, ids, limits, proto, tls_refusal, version, wire};
+use felix_uring_protocol::{
+    auth, backup, catalog, ids, limits, machines, tls_refusal, version, wire,
+};

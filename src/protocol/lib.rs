@@ -50,13 +50,13 @@ pub mod catalog;
 pub mod home;
 pub mod ids;
 pub mod limits;
-mod permission;
 #[doc(hidden)]
 #[allow(
     rustdoc::private_intra_doc_links,
     reason = "read with `--document-private-items`"
 )]
-pub mod proto;
+pub mod machines;
+mod permission;
 mod time;
 pub mod tls_refusal;
 pub mod units;

@@ -1,7 +1,7 @@
 //! Every bound of the broker in one place; their relations are asserted at compile time.
 //!
 //! Units are in the names. A bound that an operator may change has its default here and its
-//! range in `config`. Where tenants share a bound, each may hold only its share: see `proto::shares`.
+//! range in `config`. Where tenants share a bound, each may hold only its share: see `machines::shares`.
 
 /// Longest tenant, namespace, stream or cache name, in bytes: the `str` bound of the internal wire.
 pub const MAX_NAME_BYTES: usize = 512;

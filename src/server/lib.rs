@@ -31,4 +31,6 @@ pub mod quic;
 pub mod tls;
 
 use felix_uring_engine::{event_loop, metrics, shared, throttle, transport};
-use felix_uring_protocol::{auth, backup, catalog, home, ids, limits, proto, units, version, wire};
+use felix_uring_protocol::{
+    auth, backup, catalog, home, ids, limits, machines, units, version, wire,
+};

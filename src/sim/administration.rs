@@ -13,7 +13,7 @@ use std::time::Duration;
 use super::random::Choices;
 use crate::home::{expand_in, relative_data_dir};
 use crate::ids::{Generation, NodeId, ShardId};
-use crate::proto::MonoTime;
+use crate::machines::MonoTime;
 use felix_uring_protocol::catalog::guard::{Grace, Guard, Identity, Limits};
 use felix_uring_protocol::catalog::layout::Layout;
 use felix_uring_protocol::catalog::pin::pin;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use super::log::SimLog;
 use super::workload::REVOCABLE;
 use crate::ids::{Namespace, NodeId, ShardId, ShardKind, StreamName, TenantId};
-use crate::proto::replication::ReplicaView;
+use crate::machines::replication::ReplicaView;
 use crate::wire::internal::ShardRef;
 use felix_uring_protocol::catalog::policy::Quotas;
 use felix_uring_protocol::catalog::{

@@ -11,13 +11,13 @@ use bytes::Bytes;
 use super::random::Choices;
 use super::successions::replica::Disk;
 use crate::ids::{Generation, NodeId, Offset};
-use crate::proto::replication::follower::FollowerRequest;
-use crate::proto::replication::leader::{
+use crate::machines::replication::follower::FollowerRequest;
+use crate::machines::replication::leader::{
     Answered, Ask, AskId, Fetched, FollowerIdx, LogStart, MajorityAlone, RebuildSlots, ShardEvent,
     ShardLeader, ShardSpec, ShipLimits,
 };
-use crate::proto::replication::{FollowerLog, LogState, ReplicaLog, ReplicaView, ReplicateBody};
-use crate::proto::MonoTime;
+use crate::machines::replication::{FollowerLog, LogState, ReplicaLog, ReplicaView, ReplicateBody};
+use crate::machines::MonoTime;
 use crate::wire::internal::Payloads;
 use felix_uring_protocol::catalog::Consistency;
 

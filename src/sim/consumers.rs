@@ -10,7 +10,7 @@ use super::core::CoreInput;
 use super::env::{CoreAt, Env};
 use super::random::Choices;
 use super::world::World;
-use crate::proto::group::{GroupOp, GroupRefusal, GroupReply, Poll};
+use crate::machines::group::{GroupOp, GroupRefusal, GroupReply, Poll};
 
 /// Groups of each stream shard.
 const GROUPS: [&str; 2] = ["g0", "g1"];

@@ -8,7 +8,7 @@ use super::core::{CoreInput, Work};
 use super::env::{CoreAt, Env};
 use super::random::Choices;
 use super::workload::{RecordMark, Request};
-use crate::proto::cache::Operation;
+use crate::machines::cache::Operation;
 use crate::wire::internal::Payloads;
 
 const ALPHABET: [&[u8]; 3] = [b"a", b"b", b""];

@@ -11,7 +11,7 @@ use super::core::CoreInput;
 use super::env::CoreAt;
 use super::random::Choices;
 use super::world::World;
-use crate::proto::MonoTime;
+use crate::machines::MonoTime;
 use felix_uring_protocol::catalog::engine::stall::{DiskPace, StallDetector};
 use felix_uring_protocol::catalog::engine::values::Intent;
 

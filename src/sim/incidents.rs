@@ -12,7 +12,7 @@ use super::disk::{LogImage, LogKey};
 use super::env::{Event, Fault};
 use super::random::Choices;
 use super::world::World;
-use crate::proto::replication::leader::HaltReason;
+use crate::machines::replication::leader::HaltReason;
 
 const RUNS_PER_MILLE: u64 = 400;
 const LOOK_GAP_US: u64 = 700_000;

@@ -62,7 +62,7 @@ use std::collections::BTreeMap;
 use std::panic::{catch_unwind, AssertUnwindSafe};
 
 use felix_uring_engine::{event_loop, metrics, shared, transport};
-use felix_uring_protocol::{auth, home, ids, proto, wire};
+use felix_uring_protocol::{auth, home, ids, machines, wire};
 
 pub use check::readings::ReadingCounts;
 pub use env::Fault;

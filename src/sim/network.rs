@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 
 use super::env::{CoreAt, Env, Event, Fault};
-use crate::proto::handshake::CloseCause;
+use crate::machines::handshake::CloseCause;
 
 /// An end closes its connection after this long without a packet.
 pub const IDLE_TIMEOUT_US: u64 = 2_000_000;

@@ -9,7 +9,7 @@ use super::catalog::Acknowledge;
 use super::core::CoreInput;
 use super::env::{CoreAt, Env, Event, Fault};
 use super::world::World;
-use crate::proto::replication::leader::{Report, ReportGate, ReportId, Submitted};
+use crate::machines::replication::leader::{Report, ReportGate, ReportId, Submitted};
 
 /// The probability, in thousandths, that `plan_reports` enables the simulated catalog for a run.
 const RUNS_PER_MILLE: u64 = 300;

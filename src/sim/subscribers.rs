@@ -7,7 +7,7 @@ use super::env::{CoreAt, Event};
 use super::workload::Subject;
 use super::world::World;
 use crate::ids::Offset;
-use crate::proto::subscription::{EndReason, Ended, StartRefusal};
+use crate::machines::subscription::{EndReason, Ended, StartRefusal};
 use crate::wire::client::messages::{CursorErrorReason, StartAt};
 use crate::wire::client::{Answer, ToClient};
 

@@ -11,9 +11,9 @@ use super::core::Work;
 use super::env::{Env, Fault};
 use super::random::Choices;
 use crate::auth::{mint, MintRequest, SigningKey};
-use crate::proto::cache::{CacheRequest, Operation};
-use crate::proto::forward::ForwardOp;
-use crate::proto::stream::COMMIT_VERSION;
+use crate::machines::cache::{CacheRequest, Operation};
+use crate::machines::forward::ForwardOp;
+use crate::machines::stream::COMMIT_VERSION;
 use crate::wire::internal::{Credential, Payloads};
 
 pub const GOOD_CREDENTIAL: &str = "good";

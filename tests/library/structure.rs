@@ -177,9 +177,9 @@ fn every_module_is_on_the_map_and_uses_only_those_below_it() {
 fn an_import_against_the_map_is_found() {
     let map = documented_order("## Modules");
     for (module, path, count) in [
-        ("catalog::guard", "crate::proto::MonoTime", 1),
-        ("proto::quota", "crate::catalog::Quotas", 0),
-        ("proto::quota", "crate::auth::Grant", 1),
+        ("catalog::guard", "crate::machines::MonoTime", 1),
+        ("machines::quota", "crate::catalog::Quotas", 0),
+        ("machines::quota", "crate::auth::Grant", 1),
         ("event_loop::turn", "crate::admin::SharedState", 1),
         ("event_loop::turn", "super::super::quic::ConnId", 1),
         ("host", "crate::quic::Pump", 0),

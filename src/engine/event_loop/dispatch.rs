@@ -11,8 +11,8 @@ use super::logs::StreamRequest;
 use super::repair::Input;
 use super::replication::LinkState;
 use super::{backup, logs, EventLoop};
-use crate::proto::group::GroupRefusal;
-use crate::proto::replication::ReplicaLogKey;
+use crate::machines::group::GroupRefusal;
+use crate::machines::replication::ReplicaLogKey;
 
 impl<H: Host> EventLoop<H> {
     /// Delivers what the parts have queued for each other. It runs after every input, so nothing

@@ -14,9 +14,9 @@ use super::replication::log_kind;
 use super::EventLoop;
 use crate::backup::{encode_batch, BLOCK_BYTES, BLOCK_RECORDS};
 use crate::ids::{Generation, ShardId};
-use crate::proto::digest::Digester;
-use crate::proto::replication::leader::OpeningPhase;
-use crate::proto::replication::ReplicaLogKey;
+use crate::machines::digest::Digester;
+use crate::machines::replication::leader::OpeningPhase;
+use crate::machines::replication::ReplicaLogKey;
 use crate::wire::internal::{FetchAnswer, FetchForm, FetchRequest};
 
 /// The payload bytes that are hashed in one turn of the loop.

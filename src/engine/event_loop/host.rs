@@ -17,14 +17,14 @@ use storage_uring::{
 use super::context::{Control, CoreMessage};
 use crate::catalog::engine::notice::Notice;
 use crate::ids::{Generation, NodeId, ShardId};
+use crate::machines::cache::{CacheLog, CompactionLimits, CompactionStep, Served, Staged};
+use crate::machines::group::{GroupAction, GroupLimits, Restored};
+use crate::machines::replication::follower::{FollowerAction, FollowerLog, FollowerRequest};
+use crate::machines::replication::leader::{Answered, ShardEvent, ShardLeader, ShardSpec};
+use crate::machines::replication::ReplicaLogKey;
+use crate::machines::stream::IndexLimits;
+use crate::machines::subscription::SubscriptionLimits;
 use crate::metrics::CoreMetrics;
-use crate::proto::cache::{CacheLog, CompactionLimits, CompactionStep, Served, Staged};
-use crate::proto::group::{GroupAction, GroupLimits, Restored};
-use crate::proto::replication::follower::{FollowerAction, FollowerLog, FollowerRequest};
-use crate::proto::replication::leader::{Answered, ShardEvent, ShardLeader, ShardSpec};
-use crate::proto::replication::ReplicaLogKey;
-use crate::proto::stream::IndexLimits;
-use crate::proto::subscription::SubscriptionLimits;
 use crate::transport::{
     ConnId, ConnStats, EndpointId, PumpEvent, ReadEnd, StrayDatagram, StreamError, StreamId,
 };

@@ -7,7 +7,7 @@ use super::host::{Host, Storage};
 use super::replication::log_kind;
 use super::EventLoop;
 use crate::ids::ShardId;
-use crate::proto::replication::types::logs_of;
+use crate::machines::replication::types::logs_of;
 use crate::wire::client::messages::ShardInspection;
 
 impl<H: Host> EventLoop<H> {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::host::Host;
 use super::EventLoop;
-use crate::proto::client_session::Isolation;
+use crate::machines::client_session::Isolation;
 
 /// The hold on readiness.
 const HOLD: &str = "isolation";

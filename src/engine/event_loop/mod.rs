@@ -37,8 +37,8 @@ use std::time::Instant;
 use storage_uring::{Completion, LogRef};
 
 use crate::ids::ShardId;
-use crate::proto::client_session::IsolationDetector;
-use crate::proto::replication::leader::ShardLeader;
+use crate::machines::client_session::IsolationDetector;
+use crate::machines::replication::leader::ShardLeader;
 use context::Context;
 use host::Host;
 
@@ -69,7 +69,7 @@ pub struct EventLoop<H: Host> {
     completions: Vec<Completion>,
     moved_logs: Vec<LogRef>,
     report_at: Instant,
-    debt: crate::proto::debt::DebtWatch,
+    debt: crate::machines::debt::DebtWatch,
     handshake_lines: events::HandshakeLines,
 }
 

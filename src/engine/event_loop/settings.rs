@@ -8,11 +8,11 @@ use storage_uring::Retention;
 
 use crate::catalog::Catalog;
 use crate::ids::NodeId;
+use crate::machines::client_session::StreamLimits;
+use crate::machines::forward::ForwardLimits;
+use crate::machines::peer::LinkLimits;
+use crate::machines::replication::leader::{RebuildSlots, ShipLimits};
 use crate::metrics::CoreMetrics;
-use crate::proto::client_session::StreamLimits;
-use crate::proto::forward::ForwardLimits;
-use crate::proto::peer::LinkLimits;
-use crate::proto::replication::leader::{RebuildSlots, ShipLimits};
 use crate::shared::{SharedAgreement, SharedState};
 use crate::transport::TransportSettings;
 

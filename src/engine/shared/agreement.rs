@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use crate::auth::key_ring::KeyRing;
-use crate::proto::agreement::Agreement;
-use crate::proto::client_session::Isolation;
+use crate::machines::agreement::Agreement;
+use crate::machines::client_session::Isolation;
 
 /// One for the cores of a broker.
 #[derive(Debug, Default)]

@@ -12,8 +12,8 @@ use super::lag::Inquiry;
 use super::state::lock;
 use crate::catalog::Quotas;
 use crate::ids::{ShardId, TenantId};
-use crate::proto::quota::{Direction, Ledger, Totals, Use};
-use crate::proto::MonoTime;
+use crate::machines::quota::{Direction, Ledger, Totals, Use};
+use crate::machines::MonoTime;
 
 /// Streams and caches in one answer; the busiest come first.
 const MAX_ROWS: usize = 20_000;

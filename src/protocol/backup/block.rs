@@ -4,7 +4,7 @@ use bytes::{BufMut, Bytes};
 use storage_uring::ReadBatch;
 
 use super::{digest, FormatError};
-use crate::proto::stream::{marks_of, Label};
+use crate::machines::stream::{marks_of, Label};
 use crate::wire::internal::{Marks, Payloads};
 
 /// The payload bytes that a broker reads for one block, unless the first record is larger.

@@ -6,7 +6,7 @@ use std::ops::{AddAssign, Range};
 use storage_uring::format::record::RECORD_HEADER_BYTES;
 
 use super::Block;
-use crate::proto::cache::record::{CounterRecord, ValueRecord};
+use crate::machines::cache::record::{CounterRecord, ValueRecord};
 use crate::wire::internal::ReplicaLog;
 use crate::wire::routing::{fnv1a, FNV_OFFSET};
 

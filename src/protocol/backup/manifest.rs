@@ -9,7 +9,7 @@ use super::{digest, DataFile, FormatError, VERSION};
 use crate::catalog::engine::key::Name;
 use crate::catalog::engine::view::{Snapshot, View};
 use crate::ids::ShardId;
-use crate::proto::replication::types::logs_of;
+use crate::machines::replication::types::logs_of;
 use crate::wire::internal::ReplicaLog;
 
 const TITLE: &str = "felix-uring backup ";

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::proto::MonoTime;
+use crate::machines::MonoTime;
 
 /// The offset that ends a pin.
 pub const UNPINNED: u64 = u64::MAX;

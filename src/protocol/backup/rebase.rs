@@ -5,10 +5,10 @@ use bytes::Bytes;
 
 use super::{Block, SavedLog};
 use crate::ids::Generation;
-use crate::proto::cache::record::ValueRecord;
-use crate::proto::group::entry::{of_dead_key, of_position_value, DeadEntry, KnownEnds};
-use crate::proto::group::progress::Progress;
-use crate::proto::stream::copy_of_trimmed_state;
+use crate::machines::cache::record::ValueRecord;
+use crate::machines::group::entry::{of_dead_key, of_position_value, DeadEntry, KnownEnds};
+use crate::machines::group::progress::Progress;
+use crate::machines::stream::copy_of_trimmed_state;
 use crate::wire::internal::ReplicaLog;
 
 /// Ends a stream's log before its first record that was appended at or after a time.

@@ -7,10 +7,10 @@ use bytes::Bytes;
 
 use super::Block;
 use crate::catalog::engine::removal::{MAX_FIRST_OFFSET, OFFSETS_PER_USE};
-use crate::proto::cache::record::{copied_version, copy_of, ValueRecord};
-use crate::proto::group::entry::{dead_key, of_dead_key, of_position_value, KnownEnds};
-use crate::proto::group::progress::Progress;
-use crate::proto::stream::shifted_copy;
+use crate::machines::cache::record::{copied_version, copy_of, ValueRecord};
+use crate::machines::group::entry::{dead_key, of_dead_key, of_position_value, KnownEnds};
+use crate::machines::group::progress::Progress;
+use crate::machines::stream::shifted_copy;
 use crate::wire::internal::ReplicaLog;
 
 /// The first offset of the use of a name to which `offset` belongs.

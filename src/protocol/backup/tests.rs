@@ -2,11 +2,11 @@ use bytes::{BufMut, Bytes};
 
 use super::*;
 use crate::ids::Generation;
-use crate::proto::cache::record::ValueRecord;
-use crate::proto::group::entry::{dead_key, position_value, DeadEntry};
-use crate::proto::group::progress::Progress;
-use crate::proto::stream::{CommitRecord, Label, COPY_MARK};
-use crate::proto::MonoTime;
+use crate::machines::cache::record::ValueRecord;
+use crate::machines::group::entry::{dead_key, position_value, DeadEntry};
+use crate::machines::group::progress::Progress;
+use crate::machines::stream::{CommitRecord, Label, COPY_MARK};
+use crate::machines::MonoTime;
 use crate::wire::client::messages::StateChange;
 use crate::wire::client::Blob;
 use crate::wire::internal::{Mark, ReplicaLog};

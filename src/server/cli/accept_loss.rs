@@ -14,7 +14,7 @@ use super::remote::selection::Selection;
 use super::remote::workers::{Fault, Pool, Worker};
 use crate::config::PeerArgs;
 use crate::ids::ShardId;
-use crate::proto::replication::types::logs_of;
+use crate::machines::replication::types::logs_of;
 use crate::wire::internal::{FetchAnswer, FetchForm, ReplicaLog};
 
 pub(super) const HELP: &str = "Examples:\n  \

@@ -18,7 +18,7 @@ use crate::catalog::transition::{faults, shard_fault};
 use crate::catalog::{Catalog, CatalogErrors, CatalogFile, Consistency};
 use crate::lifecycle::disks::Disks;
 use crate::lifecycle::identity::{files, inspect};
-use crate::proto::MonoTime;
+use crate::machines::MonoTime;
 
 #[derive(Debug, Args)]
 pub(super) struct CatalogArgs {

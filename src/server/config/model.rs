@@ -195,7 +195,7 @@ pub struct Config {
     /// Set if `catalog` is an etcd URL.
     pub(crate) etcd: Option<crate::etcd::Settings>,
     pub(crate) member: super::etcd::MemberSettings,
-    pub(crate) groups: crate::proto::group::GroupLimits,
+    pub(crate) groups: crate::machines::group::GroupLimits,
     /// The age at which a segment is rewritten with its records sorted by log; `None` is never.
     pub(crate) regroup_after: Option<Duration>,
     /// With a catalog file: how long the logs of a shard no longer assigned here are kept; `None` is for ever.

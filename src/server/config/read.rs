@@ -9,7 +9,7 @@ use std::time::Duration;
 use tracing_subscriber::filter::{EnvFilter, LevelFilter};
 
 use crate::ids::NodeId;
-use crate::proto::group::GroupLimits;
+use crate::machines::group::GroupLimits;
 use crate::tls::PeerTlsPaths;
 
 use super::cores::CoreSelection;

@@ -9,7 +9,7 @@ use storage_uring::{RecoveredSet, Storage, StorageConfig};
 
 use super::busy::DiskBusy;
 use super::{Core, CoreEnd, CoreParts};
-use crate::proto::group::GroupLimits;
+use crate::machines::group::GroupLimits;
 
 /// What the thread of a core needs besides its [`CoreParts`].
 pub struct Launch {

@@ -15,7 +15,7 @@ use crossbeam_channel::{bounded, Receiver, RecvTimeoutError, Sender};
 
 use crate::admin::SharedState;
 use crate::catalog::engine::stall::{DiskPace, StallDetector};
-use crate::proto::MonoTime;
+use crate::machines::MonoTime;
 
 const SAMPLE_PERIOD: Duration = Duration::from_millis(100);
 

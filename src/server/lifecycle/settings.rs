@@ -9,11 +9,11 @@ use crate::catalog::MAX_SHARDS;
 use crate::config::{self, ClientSettings, Config, FAULTS_VARIABLE};
 use crate::event_loop::{bulk_queued_bytes, RebuildBudget, Settings};
 use crate::limits::{FOLLOWER_OWED_ANSWERS, MAX_CLIENT_FRAME_BYTES};
-use crate::proto::backoff::BackoffLimits;
-use crate::proto::client_session::StreamLimits;
-use crate::proto::forward::ForwardLimits;
-use crate::proto::peer::LinkLimits;
-use crate::proto::replication::leader::ShipLimits;
+use crate::machines::backoff::BackoffLimits;
+use crate::machines::client_session::StreamLimits;
+use crate::machines::forward::ForwardLimits;
+use crate::machines::peer::LinkLimits;
+use crate::machines::replication::leader::ShipLimits;
 use crate::quic::TransportSettings;
 
 /// Publish bytes of one client connection in work before its streams are not read, and as much again

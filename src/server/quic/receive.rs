@@ -16,7 +16,7 @@ use super::handshakes::Admission;
 use super::keys::{foreign_core, undirected_id};
 use super::pump::{touch, Pump};
 use super::{CloseReason, ConnId, EndpointId, PumpEvent, Side, StrayDatagram};
-use crate::proto::scheduler::IN_FLIGHT_BYTES;
+use crate::machines::scheduler::IN_FLIGHT_BYTES;
 
 /// Most batches of coalesced (GRO) datagrams that one turn takes from a socket during a bulk transfer, so that they are
 /// still in the CPU cache when they are read.

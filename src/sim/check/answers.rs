@@ -5,10 +5,10 @@ use super::readings::{fold, KeyState};
 use super::{CacheEffect, Ended, Judge, Watched};
 use crate::core::Work;
 use crate::disk::{Journal, LogKey, SimLog};
-use crate::proto::cache::CacheReply;
-use crate::proto::convert::PeerReply;
-use crate::proto::forward::ForwardOp;
-use crate::proto::outcome::Appended;
+use crate::machines::cache::CacheReply;
+use crate::machines::convert::PeerReply;
+use crate::machines::forward::ForwardOp;
+use crate::machines::outcome::Appended;
 
 /// The result of a leader's cache lookup, with the log end offset at which that result was true.
 #[derive(Debug)]

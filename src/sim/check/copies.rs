@@ -5,8 +5,8 @@ use bytes::Bytes;
 use super::Judge;
 use crate::catalog::SimCatalog;
 use crate::disk::{Change, Journal, LogImage, LogKey};
-use crate::proto::outcome::PeerCode;
-use crate::proto::replication::ReplicateAnswer;
+use crate::machines::outcome::PeerCode;
+use crate::machines::replication::ReplicateAnswer;
 
 impl Judge {
     /// Checks a change that a follower is about to make to its log.

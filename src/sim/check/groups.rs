@@ -13,10 +13,10 @@ use crate::core::{GroupLife, GROUP_LIMITS};
 use crate::disk::{Journal, LogImage, LogKey, SimLog};
 use crate::env::CoreAt;
 use crate::ids::Generation;
-use crate::proto::cache::record::ValueRecord;
-use crate::proto::group::entry::{of_dead_key, of_position_value, DeadEntry, KnownEnds};
-use crate::proto::group::progress::Progress;
-use crate::proto::group::{Delivered, GroupOp, GroupRefusal, GroupReply, Restored};
+use crate::machines::cache::record::ValueRecord;
+use crate::machines::group::entry::{of_dead_key, of_position_value, DeadEntry, KnownEnds};
+use crate::machines::group::progress::Progress;
+use crate::machines::group::{Delivered, GroupOp, GroupRefusal, GroupReply, Restored};
 
 /// The checker's state for one group.
 #[derive(Debug, Default)]

@@ -6,7 +6,7 @@ use super::{Ended, Judge};
 use crate::catalog::{Acknowledge, SimCatalog};
 use crate::core::Core;
 use crate::disk::{LogImage, LogKey, SimLog};
-use crate::proto::replication::types::logs_of;
+use crate::machines::replication::types::logs_of;
 
 impl Judge {
     /// Runs the final checks on every broker's disks and on every request.

@@ -3,7 +3,7 @@
 use super::Judge;
 use crate::disk::{LogImage, LogKey, SimLog};
 use crate::env::Fault;
-use crate::proto::stream::Label;
+use crate::machines::stream::Label;
 use crate::world::World;
 
 impl Judge {

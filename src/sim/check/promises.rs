@@ -8,7 +8,7 @@ use super::{Ended, Judge};
 use crate::catalog::SimCatalog;
 use crate::consumers::GroupAt;
 use crate::disk::{Journal, LogKey, SimLog};
-use crate::proto::forward::ForwardOp;
+use crate::machines::forward::ForwardOp;
 
 #[derive(Debug, Default)]
 pub(crate) struct Promises {

@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::Judge;
 use crate::disk::{Journal, LogImage, LogKey, SimLog};
-use crate::proto::cache::record::{CounterRecord, ValueRecord};
+use crate::machines::cache::record::{CounterRecord, ValueRecord};
 
 /// A leader's full log, including the records that compaction has trimmed. `base` is 0 unless the leader opened with a
 /// log that was still being rebuilt.

@@ -7,8 +7,8 @@
 use super::Judge;
 use crate::disk::LogKey;
 use crate::ids::{Generation, NodeId};
-use crate::proto::replication::follower::{FollowerAction, FollowerLog, FollowerRequest};
-use crate::proto::replication::ReplicaView;
+use crate::machines::replication::follower::{FollowerAction, FollowerLog, FollowerRequest};
+use crate::machines::replication::ReplicaView;
 
 /// Why a follower must refuse a request without any effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -10,11 +10,11 @@ use bytes::Bytes;
 use super::Judge;
 use crate::catalog::Acknowledge;
 use crate::disk::{Journal, LogImage, LogKey, SimLog};
-use crate::proto::convert::PeerReply;
-use crate::proto::outcome::PeerCode;
-use crate::proto::replication::follower::FollowerNote;
-use crate::proto::replication::leader::{Answered, HaltReason};
-use crate::proto::replication::ReplicateBody;
+use crate::machines::convert::PeerReply;
+use crate::machines::outcome::PeerCode;
+use crate::machines::replication::follower::FollowerNote;
+use crate::machines::replication::leader::{Answered, HaltReason};
+use crate::machines::replication::ReplicateBody;
 use crate::ReplicationCounts;
 
 /// The log of one generation's leader, from `base` on.

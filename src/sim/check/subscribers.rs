@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::Judge;
 use crate::core::stream_of;
 use crate::disk::{Journal, LogKey};
-use crate::proto::subscription::{EndReason, Ended, StartRefusal};
+use crate::machines::subscription::{EndReason, Ended, StartRefusal};
 
 /// Identifies one subscription.
 #[derive(Debug, Clone, Copy)]

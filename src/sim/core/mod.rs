@@ -25,8 +25,8 @@ use super::faults::DiskCrash;
 use super::random::Choices;
 use crate::event_loop::{Control, EventLoop, Setup};
 use crate::ids::{Generation, ShardId};
+use crate::machines::outcome::Target;
 use crate::metrics::{CoreMetrics, FrameFault, MetricsHub};
-use crate::proto::outcome::Target;
 use crate::shared::{NodeInfo, SharedState};
 use host::{Io, SimHost};
 

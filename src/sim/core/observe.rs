@@ -16,15 +16,15 @@ use crate::disk::{Change, Done, LogKey, SimLog};
 use crate::env::Env;
 use crate::event_loop::host::Decision;
 use crate::ids::ShardId;
-use crate::proto::cache::record::ValueRecord;
-use crate::proto::cache::{CacheLog, CompactionStep, Lookup, Served, NO_OP_KEY};
-use crate::proto::group::{GroupAction, GroupReply};
-use crate::proto::replication::follower::{
+use crate::machines::cache::record::ValueRecord;
+use crate::machines::cache::{CacheLog, CompactionStep, Lookup, Served, NO_OP_KEY};
+use crate::machines::group::{GroupAction, GroupReply};
+use crate::machines::replication::follower::{
     DiskWork, FollowerAction, FollowerLog, FollowerNote, FollowerRequest,
 };
-use crate::proto::replication::leader::{FollowerIdx, HaltReason, ShardEvent, ShardLeader};
-use crate::proto::replication::types::logs_of;
-use crate::proto::replication::ReplicateBody;
+use crate::machines::replication::leader::{FollowerIdx, HaltReason, ShardEvent, ShardLeader};
+use crate::machines::replication::types::logs_of;
+use crate::machines::replication::ReplicateBody;
 
 /// What this module remembers of an event loop's earlier decisions, to interpret its later ones.
 #[derive(Default)]

@@ -1,8 +1,8 @@
 //! Converts the answers that clients get into the outcomes that the checkers know.
 
 use crate::check::Ended;
-use crate::proto::cache::{CacheFailure, CacheReply};
-use crate::proto::group::{Delivered, GroupInfo, GroupRefusal, GroupReply};
+use crate::machines::cache::{CacheFailure, CacheReply};
+use crate::machines::group::{Delivered, GroupInfo, GroupRefusal, GroupReply};
 use crate::wire::client::{Answer, Refusal, RetryClass};
 
 pub(super) fn failed(refusal: &Refusal) -> Ended {

@@ -6,10 +6,10 @@ use super::Core;
 use crate::disk::{LogKey, SimLog};
 use crate::env::Env;
 use crate::ids::Offset;
-use crate::proto::replication::leader::{
+use crate::machines::replication::leader::{
     HaltedReplica, HeldBackBy, Readable, ShardLeader, ShownMark,
 };
-use crate::proto::subscription::Readable as Bounds;
+use crate::machines::subscription::Readable as Bounds;
 
 /// The outcome of a subscriber's read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -181,7 +181,7 @@ pub fn stream_of(shard: usize) -> LogKey {
 
 /// The logs a shard has.
 pub fn logs_of_shard(env: &Env, shard: usize) -> Vec<LogKey> {
-    let logs = crate::proto::replication::types::logs_of(env.catalog.shards[shard].id.kind);
+    let logs = crate::machines::replication::types::logs_of(env.catalog.shards[shard].id.kind);
     logs.iter()
         .map(|log| LogKey::new(shard, SimLog::of(*log)))
         .collect()

@@ -5,7 +5,7 @@ use crate::catalog::node_index;
 use crate::core::logs_of_shard;
 use crate::disk::Journal;
 use crate::env::{Env, Fault};
-use crate::proto::MonoTime;
+use crate::machines::MonoTime;
 use crate::world::World;
 use felix_uring_protocol::catalog::engine::key::Key;
 use felix_uring_protocol::catalog::engine::planner::{Planner, Presence};

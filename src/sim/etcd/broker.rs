@@ -9,7 +9,7 @@ use super::{Due, EtcdEvent};
 use crate::core::{CoreInput, MemberMsg};
 use crate::env::{Env, Event};
 use crate::event_loop::Control;
-use crate::proto::MonoTime;
+use crate::machines::MonoTime;
 use crate::world::World;
 use felix_uring_protocol::catalog::engine::member::{Member, MemberConfig, Output, Task};
 use felix_uring_protocol::catalog::engine::notice::Notice;

@@ -8,7 +8,7 @@ use crate::core::{CoreInput, MemberMsg};
 use crate::disk::SimLog::{Cache, Stream};
 use crate::etcd::Fate;
 use crate::event_loop::Control;
-use crate::proto::cache::Operation;
+use crate::machines::cache::Operation;
 use crate::world::World;
 use felix_uring_protocol::catalog::engine::member::{Task, Trouble};
 use felix_uring_protocol::catalog::engine::store::StoreError;

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::script::{Setup, CACHE, STREAM};
 use crate::disk::SimLog::{Cache, Stream};
-use crate::proto::group::GroupOp;
+use crate::machines::group::GroupOp;
 use crate::wire::client::{Answer, ToClient};
 use crate::world::World;
 

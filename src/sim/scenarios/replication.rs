@@ -4,11 +4,11 @@ use super::script::{key, Setup, Tamper, CACHE, STREAM};
 use crate::core::CoreInput;
 use crate::disk::SimLog::{self, Cache, Counters, GroupCursors, GroupDeadLetters, Stream};
 use crate::disk::{Change, GroupEnd};
-use crate::proto::cache::Operation;
-use crate::proto::group::GroupOp;
-use crate::proto::outcome::PeerCode;
-use crate::proto::replication::leader::FollowerIdx;
-use crate::proto::replication::ReplicateBody;
+use crate::machines::cache::Operation;
+use crate::machines::group::GroupOp;
+use crate::machines::outcome::PeerCode;
+use crate::machines::replication::leader::FollowerIdx;
+use crate::machines::replication::ReplicateBody;
 use crate::wire::internal::Payloads;
 use crate::world::World;
 

@@ -8,13 +8,13 @@ use bytes::Bytes;
 use super::{Choose, Cluster, Record, Variant};
 use crate::clones::{nodes, AnySlot};
 use crate::ids::{Generation, NodeId, Offset};
-use crate::proto::replication::follower::FollowerRequest;
-use crate::proto::replication::leader::{
+use crate::machines::replication::follower::FollowerRequest;
+use crate::machines::replication::leader::{
     Answered, Ask, Asked, Fetched, FollowerFacts, FollowerIdx, InSyncSpec, LogStart, ShardEvent,
     ShardLeader, ShardSpec, ShipLimits,
 };
-use crate::proto::replication::{FollowerLog, ReplicaLog, ReplicaView, ReplicateBody};
-use crate::proto::MonoTime;
+use crate::machines::replication::{FollowerLog, ReplicaLog, ReplicaView, ReplicateBody};
+use crate::machines::MonoTime;
 use crate::wire::internal::{Marks, Payloads};
 use felix_uring_protocol::catalog::engine::notice::Proposed;
 use felix_uring_protocol::catalog::Consistency;

@@ -2,10 +2,12 @@
 
 use bytes::Bytes;
 
-use crate::proto::replication::follower::{DiskWork, FollowerRequest};
-use crate::proto::replication::leader::Answered;
-use crate::proto::replication::{FollowerAction, FollowerLog, History, LogState, ReplicateAnswer};
-use crate::proto::stream::Label;
+use crate::machines::replication::follower::{DiskWork, FollowerRequest};
+use crate::machines::replication::leader::Answered;
+use crate::machines::replication::{
+    FollowerAction, FollowerLog, History, LogState, ReplicateAnswer,
+};
+use crate::machines::stream::Label;
 use crate::wire::internal::Marks;
 
 /// A payload, and its time if it has one.

@@ -8,7 +8,7 @@ use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::log_kind;
 use crate::ids::ShardId;
 use crate::limits::CACHE_INDEX_BYTES_PER_CORE;
-use crate::proto::replication::types::logs_of;
+use crate::machines::replication::types::logs_of;
 
 /// Half as much again as the free space at which publishes are refused.
 pub(super) fn kept_free_bytes(cx: &Context<impl Host>) -> u64 {

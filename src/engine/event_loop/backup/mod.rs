@@ -20,9 +20,9 @@ use super::host::{Host, Storage};
 use super::replication::{log_kind, Leading};
 use crate::backup::{encode_batch, BrokerFacts, Inquiry, Pins, ShardRoom, BLOCK_BYTES, UNPINNED};
 use crate::ids::ShardId;
-use crate::proto::outcome::PeerCode;
-use crate::proto::replication::ReplicateAnswer;
-use crate::proto::scheduler::BACKGROUND;
+use crate::machines::outcome::PeerCode;
+use crate::machines::replication::ReplicateAnswer;
+use crate::machines::scheduler::BACKGROUND;
 use crate::wire::internal::{BackupAnswer, BackupOp, BackupRequest, ReplicaLog};
 
 pub(super) use restore::handle_written;

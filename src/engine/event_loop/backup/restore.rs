@@ -16,8 +16,8 @@ use crate::event_loop::context::{log_name, Context, Failure, Response, Ticket, W
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::{log_kind, refusal};
 use crate::ids::ShardId;
-use crate::proto::outcome::PeerCode;
-use crate::proto::stream::Labels;
+use crate::machines::outcome::PeerCode;
+use crate::machines::stream::Labels;
 use crate::wire::internal::{BackupAnswer, BackupOp, BackupRequest, ReplicaLog};
 
 const HAS_RECORDS: &str =

@@ -13,7 +13,7 @@ use super::{Admitted, CacheKey, Caches};
 use crate::event_loop::context::Failure;
 use crate::event_loop::host::Host;
 use crate::event_loop::replication::Leading;
-use crate::proto::cache::record::HEAD_BYTES;
+use crate::machines::cache::record::HEAD_BYTES;
 
 #[derive(Default)]
 pub(super) struct HeldWrites {

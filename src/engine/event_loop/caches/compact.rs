@@ -14,8 +14,8 @@ use crate::event_loop::context::{Context, ReadResult, Reader, Slots, Timer, Wait
 use crate::event_loop::host::{Decision, Host, Storage};
 use crate::event_loop::replication::Leading;
 use crate::ids::Generation;
-use crate::proto::cache::{CacheLog, Compaction, CompactionStep};
-use crate::proto::MonoTime;
+use crate::machines::cache::{CacheLog, Compaction, CompactionStep};
+use crate::machines::MonoTime;
 
 /// Records the followers may lag by when a pass starts.
 const MAX_LAG: u64 = 16 << 10;

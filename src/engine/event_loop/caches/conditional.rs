@@ -13,7 +13,7 @@ use storage_uring::LogRef;
 use super::{Admitted, Cache, Caches, Done};
 use crate::event_loop::host::Host;
 use crate::event_loop::replication::Leading;
-use crate::proto::cache::CacheRequest;
+use crate::machines::cache::CacheRequest;
 
 /// By key. A key has a queue only while a write to it is in flight.
 pub(super) type KeyQueues = HashMap<Arc<str>, VecDeque<Admitted>>;

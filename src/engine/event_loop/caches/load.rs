@@ -13,8 +13,8 @@ use crate::event_loop::context::{log_name, Context, Failure, ReadResult, Reader}
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::Leading;
 use crate::ids::{ShardId, ShardKind};
-use crate::proto::cache::record::ValueRecord;
-use crate::proto::cache::{CacheLog, CacheReply, LogIndex};
+use crate::machines::cache::record::ValueRecord;
+use crate::machines::cache::{CacheLog, CacheReply, LogIndex};
 
 const CHUNK_BYTES: usize = 1 << 20;
 /// Requests that wait for one index, and the bytes they hold.

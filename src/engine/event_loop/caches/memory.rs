@@ -6,8 +6,8 @@ use super::{Cache, Caches};
 use crate::event_loop::context::Context;
 use crate::event_loop::host::Host;
 use crate::limits::{CACHE_INDEX_BYTES_PER_CORE, MAX_STORED_GROUPS_PER_CORE};
-use crate::proto::cache::CacheLog;
-use crate::proto::shares::{Pool, Tenant};
+use crate::machines::cache::CacheLog;
+use crate::machines::shares::{Pool, Tenant};
 
 /// Finding another tenant's cache to evict from looks at all caches, so this part of the limit is freed at once.
 const EVICTED_PART: usize = 256;

@@ -1,4 +1,4 @@
-//! Caches and counters on the core that owns their shard; [`proto::cache`](crate::proto::cache) decides.
+//! Caches and counters on the core that owns their shard; [`machines::cache`](crate::machines::cache) decides.
 //!
 //! A get is answered from the index. A write is staged, appended, applied to the index when it is
 //! durable, and answered when it is committed.
@@ -27,11 +27,11 @@ use super::host::{Decision, Host, Storage};
 use super::replication::Leading;
 use crate::catalog::NameMap;
 use crate::ids::{Generation, ShardId};
-use crate::proto::cache::{
+use crate::machines::cache::{
     Applied, CacheLog, CacheReply, CacheRequest, LogIndex, Lookup, Served, Staged, Versioned,
     Written,
 };
-use crate::proto::shares::{Queues, Tenant};
+use crate::machines::shares::{Queues, Tenant};
 use memory::Memory;
 
 /// One log of one shard.

@@ -15,8 +15,8 @@ use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::Leading;
 use crate::ids::{ShardId, ShardKind};
 use crate::limits::CACHE_INDEX_BYTES_PER_CORE;
-use crate::proto::cache::CacheLog;
-use crate::proto::shares::Tenant;
+use crate::machines::cache::CacheLog;
+use crate::machines::shares::Tenant;
 
 const MAX_PRELOADS: usize = 2;
 

@@ -11,8 +11,8 @@ use super::{Cache, Caches, Done};
 use crate::event_loop::context::{Context, Failure, Ticket};
 use crate::event_loop::host::{Decision, Host};
 use crate::event_loop::replication::Leading;
-use crate::proto::cache::{CacheReply, CacheRequest, Operation, Prefixes, Staged, WatchStart};
-use crate::proto::scheduler::Activity;
+use crate::machines::cache::{CacheReply, CacheRequest, Operation, Prefixes, Staged, WatchStart};
+use crate::machines::scheduler::Activity;
 
 /// Waiting watches that are considered for one pass.
 const WATCHES_PER_PASS: usize = 1024;

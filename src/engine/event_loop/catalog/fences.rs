@@ -127,7 +127,7 @@ fn accept(cx: &mut Context<impl Host>, view: &View, name: &Name, at: Generation)
 mod tests {
     use crate::catalog::engine::removal::LEASES_END_AFTER;
     use crate::event_loop::host::Limits;
-    use crate::proto::replication::leader::takeover_wait;
+    use crate::machines::replication::leader::takeover_wait;
 
     #[test]
     fn a_removal_waits_as_long_for_a_lease_as_a_new_leader() {

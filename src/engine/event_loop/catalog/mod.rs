@@ -20,8 +20,8 @@ use crate::catalog::engine::key::{Key, Name};
 use crate::catalog::engine::view::View;
 use crate::catalog::{Catalog, RouteTable};
 use crate::ids::{Generation, ShardId};
-use crate::proto::replication::types::logs_of;
-use crate::proto::replication::ReplicateAnswer;
+use crate::machines::replication::types::logs_of;
+use crate::machines::replication::ReplicateAnswer;
 
 #[derive(Default)]
 pub(super) struct ReusedNames {

@@ -16,7 +16,7 @@ use crate::catalog::engine::key::Name;
 use crate::catalog::engine::shard::min_in_sync;
 use crate::catalog::engine::view::View;
 use crate::ids::{Generation, NodeId, ShardId};
-use crate::proto::MonoTime;
+use crate::machines::MonoTime;
 
 /// With etcd: lets reads in progress end.
 const GRACE_ON_ETCD: Duration = Duration::from_secs(2);

@@ -9,12 +9,12 @@ use crate::catalog::RouteTable;
 use crate::event_loop::context::{ClientBatch, Context, Failure, StreamReply};
 use crate::event_loop::host::{Host, Network};
 use crate::ids::Offset;
+use crate::machines::client_code::of_refused_batch;
+use crate::machines::client_session::{OwedId, RefusedFrame};
+use crate::machines::convert::PeerReply;
+use crate::machines::forward::ForwardOp;
+use crate::machines::outcome::{Appended, Outcome, Target};
 use crate::metrics::{AckOutcome, ClientCode, CoreMetrics, UnackedDrop};
-use crate::proto::client_code::of_refused_batch;
-use crate::proto::client_session::{OwedId, RefusedFrame};
-use crate::proto::convert::PeerReply;
-use crate::proto::forward::ForwardOp;
-use crate::proto::outcome::{Appended, Outcome, Target};
 use crate::wire::client::messages::RefusedReason;
 use crate::wire::client::{ErrorCode, Refusal, RetryClass, ShardOwner};
 

@@ -14,10 +14,10 @@ use crate::event_loop::context::{
 };
 use crate::event_loop::host::Host;
 use crate::limits::{Limit, MAX_CLIENT_FRAME_BYTES, USUAL_ANSWER_BYTES};
-use crate::proto::client_session::{LargeAnswer, Requested};
-use crate::proto::quota::Direction;
-use crate::proto::scheduler::Activity;
-use crate::proto::shares::{Queues, Tenant};
+use crate::machines::client_session::{LargeAnswer, Requested};
+use crate::machines::quota::Direction;
+use crate::machines::scheduler::Activity;
+use crate::machines::shares::{Queues, Tenant};
 use crate::transport::{ConnId, StreamId};
 use crate::wire::client::{Answer, ErrorCode, Refusal};
 

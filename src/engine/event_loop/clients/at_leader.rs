@@ -24,11 +24,11 @@ use crate::event_loop::context::{
 use crate::event_loop::host::Host;
 use crate::ids::Offset;
 use crate::limits::USUAL_ANSWER_BYTES;
+use crate::machines::client_code::{invalid, of_refused_batch};
+use crate::machines::client_session::{cursor_error, Requested};
+use crate::machines::stream::{into_events, CommitRecord, Label, StateAt, TimeSearch};
+use crate::machines::subscription::StartRefusal;
 use crate::metrics::AckOutcome;
-use crate::proto::client_code::{invalid, of_refused_batch};
-use crate::proto::client_session::{cursor_error, Requested};
-use crate::proto::stream::{into_events, CommitRecord, Label, StateAt, TimeSearch};
-use crate::proto::subscription::StartRefusal;
 use crate::wire::client::messages::{
     Commit, CommitOk, OffsetValue, PublishOk, PublishRefused, RefusedReason, StateChange,
     StateValue, StreamRecord, StreamRecords,

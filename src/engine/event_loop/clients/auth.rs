@@ -9,10 +9,10 @@ use crate::auth::key_ring::FETCH_TIMEOUT;
 use crate::auth::{Action, AuthError, Denial, Grant, Issue, Refused, Resource, Verified};
 use crate::event_loop::context::Timer;
 use crate::event_loop::host::Host;
+use crate::machines::client_code::of_route_refusal;
+use crate::machines::ownership::RouteRefusal;
+use crate::machines::MonoTime;
 use crate::metrics::ClientCode;
-use crate::proto::client_code::of_route_refusal;
-use crate::proto::ownership::RouteRefusal;
-use crate::proto::MonoTime;
 use crate::wire::client::{ErrorCode, Features, Flags, Refusal, Request, ServerOffer};
 use crate::wire::internal::Credential;
 

@@ -11,9 +11,9 @@ use crate::catalog::{RouteTable, ShardRoute, StreamRoute};
 use crate::event_loop::context::{ClientBatch, ClientPublish, StreamOp, Waiter, Work};
 use crate::event_loop::forwarding::ForwardWork;
 use crate::event_loop::host::Host;
-use crate::proto::client_session::Written;
-use crate::proto::outcome::Target;
-use crate::proto::stream::Sequenced;
+use crate::machines::client_session::Written;
+use crate::machines::outcome::Target;
+use crate::machines::stream::Sequenced;
 use crate::wire::client::{ProducerSequence, Refusal};
 use crate::wire::internal::Payloads;
 

@@ -17,12 +17,12 @@ use crate::event_loop::context::{ClientCache, Context, Failure, Room, Waiter, Wo
 use crate::event_loop::forwarding::ForwardWork;
 use crate::event_loop::host::Host;
 use crate::limits::{MAX_CACHE_KEY_BYTES, MAX_RECORD_BYTES};
-use crate::proto::cache::{CacheReply, CacheRequest, Operation};
-use crate::proto::client_code::invalid;
-use crate::proto::client_session::Requested;
-use crate::proto::convert::PeerReply;
-use crate::proto::forward::ForwardOp;
-use crate::proto::outcome::{Outcome, PeerCode, Refused, Target};
+use crate::machines::cache::{CacheReply, CacheRequest, Operation};
+use crate::machines::client_code::invalid;
+use crate::machines::client_session::Requested;
+use crate::machines::convert::PeerReply;
+use crate::machines::forward::ForwardOp;
+use crate::machines::outcome::{Outcome, PeerCode, Refused, Target};
 use crate::wire::client::messages::{
     CacheConditionResult, CacheOk, CacheValue, CounterValue, PlainOk,
 };

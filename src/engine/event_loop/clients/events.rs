@@ -8,7 +8,7 @@
 use crate::catalog::NameSet;
 use crate::event_loop::context::Context;
 use crate::event_loop::host::{Host, Network};
-use crate::proto::shares::{Pool, Tenant};
+use crate::machines::shares::{Pool, Tenant};
 use crate::transport::{ConnId, StreamId};
 
 /// Bytes queued on one connection past which its subscribers get small batches, and none if their tenant is past its share.

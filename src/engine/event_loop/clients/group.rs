@@ -18,9 +18,9 @@ use crate::event_loop::context::{
 };
 use crate::event_loop::host::Host;
 use crate::limits::{MAX_GROUP_MEMBER_BYTES, MAX_GROUP_NAME_BYTES, USUAL_ANSWER_BYTES};
-use crate::proto::client_code::invalid;
-use crate::proto::client_session::Requested;
-use crate::proto::group::{Delivered, GroupOp, GroupRefusal, GroupReply, Member, Poll, SeekTo};
+use crate::machines::client_code::invalid;
+use crate::machines::client_session::Requested;
+use crate::machines::group::{Delivered, GroupOp, GroupRefusal, GroupReply, Member, Poll, SeekTo};
 use crate::wire::client::later::{self, GroupList, GroupPage};
 use crate::wire::client::messages::{
     CacheOk, Extension, GroupDeadLetterList, GroupDeleted, GroupExtended, GroupInfo, GroupPosition,

@@ -7,8 +7,8 @@ use super::Clients;
 use crate::catalog::{RouteTable, ShardRoute};
 use crate::event_loop::context::{Context, Timer};
 use crate::event_loop::host::Host;
-use crate::proto::client_code;
-use crate::proto::client_session::Isolation;
+use crate::machines::client_code;
+use crate::machines::client_session::Isolation;
 use crate::wire::client::{Refusal, ShardOwner};
 
 /// For the answers of shards that still work, before their connection is closed.

@@ -36,12 +36,14 @@ use super::host::{Host, Network};
 use super::links::Links;
 use super::replication::Leader;
 use crate::catalog::{NameMap, NameSet};
+use crate::machines::client_session::{
+    CacheRoutes, ConnectionClose, ConnectionSession, WatchResumes,
+};
+use crate::machines::convert::PeerReply;
+use crate::machines::outcome::Outcome;
+use crate::machines::quota::Direction;
+use crate::machines::scheduler::Activity;
 use crate::metrics::{CloseReason as ClosedBy, ConnectionRole};
-use crate::proto::client_session::{CacheRoutes, ConnectionClose, ConnectionSession, WatchResumes};
-use crate::proto::convert::PeerReply;
-use crate::proto::outcome::Outcome;
-use crate::proto::quota::Direction;
-use crate::proto::scheduler::Activity;
 use crate::transport::{ConnId, StreamId, StreamMap};
 use crate::wire::client::messages::GroupRecords;
 use auth::Identity;

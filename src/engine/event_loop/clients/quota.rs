@@ -12,7 +12,7 @@ use crate::catalog::RouteTable;
 use crate::event_loop::context::{Context, Meter, Throttled};
 use crate::event_loop::host::Host;
 use crate::ids::{ShardId, ShardKind, TenantId};
-use crate::proto::quota::Direction;
+use crate::machines::quota::Direction;
 use crate::wire::client::{ErrorCode, Refusal, Request, ToBroker};
 
 /// Quotas are looked at again once a second.

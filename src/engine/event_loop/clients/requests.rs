@@ -9,12 +9,12 @@ use crate::catalog::{RouteTable, ShardRoute, StreamRoute};
 use crate::event_loop::context::{self, Waiter, Work};
 use crate::event_loop::forwarding::{ForwardBody, ForwardWork};
 use crate::event_loop::host::Host;
-use crate::proto::client_code::{invalid, of_indeterminate, of_refused, of_route_refusal};
-use crate::proto::client_session::{Requested, Width};
-use crate::proto::convert::PeerReply;
-use crate::proto::forward::ForwardOp;
-use crate::proto::outcome::{IndeterminateCause, Outcome, Target, UnknownCause};
-use crate::proto::ownership::{route_local, Load, LocalRoute, RouteRefusal};
+use crate::machines::client_code::{invalid, of_indeterminate, of_refused, of_route_refusal};
+use crate::machines::client_session::{Requested, Width};
+use crate::machines::convert::PeerReply;
+use crate::machines::forward::ForwardOp;
+use crate::machines::outcome::{IndeterminateCause, Outcome, Target, UnknownCause};
+use crate::machines::ownership::{route_local, Load, LocalRoute, RouteRefusal};
 use crate::wire::client::later::GroupList;
 use crate::wire::client::messages::{
     BrokerAddress, CacheShardsView, OwnedKind, ProducerInitOk, RoutingMode, ShardOwnerView,

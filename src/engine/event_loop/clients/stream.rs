@@ -14,13 +14,13 @@ use super::{Connection, Router, Shared};
 use crate::event_loop::context::Context;
 use crate::event_loop::host::{Host, Network};
 use crate::limits::Limit;
-use crate::metrics::{ClientCode, FrameFault};
-use crate::proto::client_session::{
+use crate::machines::client_session::{
     classify, classify_error, classify_oversize, DeclaredWidths, Incoming, Reply, Requested,
     StreamAction, StreamDirection, StreamSession, Verdict,
 };
-use crate::proto::quota::Direction;
-use crate::proto::scheduler::Activity;
+use crate::machines::quota::Direction;
+use crate::machines::scheduler::Activity;
+use crate::metrics::{ClientCode, FrameFault};
 use crate::transport::{ConnId, ReadEnd, StreamId};
 use crate::wire::client::{
     encode_message, later, Answer, EncodeError, ErrorCode, FatalReason, FrameError, FrameReader,

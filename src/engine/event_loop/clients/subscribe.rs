@@ -16,8 +16,8 @@ use crate::event_loop::context::{
 use crate::event_loop::host::{Host, Network};
 use crate::ids::Offset;
 use crate::limits::Limit;
-use crate::proto::client_session::{cursor_error, subscribed, Requested};
-use crate::proto::subscription::{Opened, Readable, StartPosition, Subscription};
+use crate::machines::client_session::{cursor_error, subscribed, Requested};
+use crate::machines::subscription::{Opened, Readable, StartPosition, Subscription};
 use crate::wire::client::messages::{EventStreamHello, StartAt, Subscribe};
 use crate::wire::client::{encode_message, Answer, ErrorCode, Refusal, RetryClass};
 

@@ -20,16 +20,16 @@ use crate::event_loop::context::{
 use crate::event_loop::host::{Host, Network};
 use crate::ids::{Generation, Offset, ShardId};
 use crate::limits::SNAPSHOT_KEYS_PER_CORE;
-use crate::metrics::SubscriberEnd;
-use crate::proto::cache::watch::{Held, WatchFilter};
-use crate::proto::client_session::{event_stream_end, watch_end, EventStreamEnd};
-use crate::proto::quota::Direction;
-use crate::proto::scheduler::Activity;
-use crate::proto::shares::{Pool, Queues, Tenant};
-use crate::proto::subscription::{
+use crate::machines::cache::watch::{Held, WatchFilter};
+use crate::machines::client_session::{event_stream_end, watch_end, EventStreamEnd};
+use crate::machines::quota::Direction;
+use crate::machines::scheduler::Activity;
+use crate::machines::shares::{Pool, Queues, Tenant};
+use crate::machines::subscription::{
     Delivery, EndReason, Ended, Subscription, SubscriptionLimits, SubscriptionStep,
 };
-use crate::proto::MonoTime;
+use crate::machines::MonoTime;
+use crate::metrics::SubscriberEnd;
 use crate::shared::lag::SubscriberCursor;
 use crate::transport::{ConnId, StreamId, StreamMap};
 use crate::wire::client::answers::ErrorAnswer;

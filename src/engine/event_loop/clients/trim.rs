@@ -12,10 +12,10 @@ use crate::event_loop::context::{
     Failure, Query, Reply, Response, StreamOp, StreamReply, TrimOp, TrimReply, Work,
 };
 use crate::event_loop::host::Host;
-use crate::proto::client_code::{invalid, of_route_refusal};
-use crate::proto::client_session::Requested;
-use crate::proto::ownership::RouteRefusal;
-use crate::proto::stream::MAX_TRIM_NOTE_BYTES;
+use crate::machines::client_code::{invalid, of_route_refusal};
+use crate::machines::client_session::Requested;
+use crate::machines::ownership::RouteRefusal;
+use crate::machines::stream::MAX_TRIM_NOTE_BYTES;
 use crate::wire::client::later::{self, NotedCursorError, TrimBefore, TrimOk};
 use crate::wire::client::messages::{CursorErrorReason, Extension, PublishErrorAnswer};
 use crate::wire::client::{Answer, Blob, ErrorCode, Features, Refusal, WireCode};

@@ -6,8 +6,8 @@ use super::stream::Stream;
 use super::{Clients, Connection};
 use crate::event_loop::context::Context;
 use crate::event_loop::host::{Host, Network};
-use crate::proto::scheduler::Activity;
-use crate::proto::shares::{Pool, Queues, Tenant};
+use crate::machines::scheduler::Activity;
+use crate::machines::shares::{Pool, Queues, Tenant};
 use crate::transport::{ConnId, StreamId};
 
 /// Requests in flight get as much as `client-buffered-bytes`, and at least this.

@@ -15,11 +15,11 @@ use crate::event_loop::context::{ClientSubscribe, Context, Failure, Waiter, Work
 use crate::event_loop::host::Host;
 use crate::ids::Offset;
 use crate::limits::Limit;
-use crate::proto::cache::watch::WatchFilter;
-use crate::proto::cache::{CacheReply, CacheRequest, Operation, WatchStart};
-use crate::proto::client_code::invalid;
-use crate::proto::client_session::Requested;
-use crate::proto::subscription::{Readable, StartPosition};
+use crate::machines::cache::watch::WatchFilter;
+use crate::machines::cache::{CacheReply, CacheRequest, Operation, WatchStart};
+use crate::machines::client_code::invalid;
+use crate::machines::client_session::Requested;
+use crate::machines::subscription::{Readable, StartPosition};
 use crate::wire::client::messages::{CacheWatch, CacheWatchStarted, WatchTarget};
 use crate::wire::client::Refusal;
 use crate::wire::routing::{shard_for_key, Routing};

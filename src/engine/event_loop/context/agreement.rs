@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 
 use super::Context;
 use crate::event_loop::host::{Host, Storage};
-use crate::proto::agreement::{Agreement, Time};
-use crate::proto::client_session::Isolation;
-use crate::proto::MonoTime;
+use crate::machines::agreement::{Agreement, Time};
+use crate::machines::client_session::Isolation;
+use crate::machines::MonoTime;
 use crate::shared::SharedAgreement;
 
 /// A core's copy.

@@ -7,8 +7,8 @@ use super::{Context, Meter};
 use crate::catalog::NameMap;
 use crate::event_loop::host::{Host, Network};
 use crate::limits::USUAL_ANSWER_BYTES;
-use crate::proto::scheduler::IN_FLIGHT_BYTES;
-use crate::proto::shares::{Pool, Tenant};
+use crate::machines::scheduler::IN_FLIGHT_BYTES;
+use crate::machines::shares::{Pool, Tenant};
 use crate::transport::{ConnId, StreamId, StreamMap};
 
 /// A connection that holds less is read whatever others hold.

@@ -9,8 +9,8 @@ use storage_uring::{LogRef, ReadError};
 use super::{clip, Context, ReadResult, Reader, Slots};
 use crate::event_loop::host::{Host, Storage};
 use crate::ids::ShardId;
-use crate::proto::scheduler::{Activity, IN_FLIGHT_BYTES};
-use crate::proto::shares::{Pool, Queues, Tenant};
+use crate::machines::scheduler::{Activity, IN_FLIGHT_BYTES};
+use crate::machines::shares::{Pool, Queues, Tenant};
 
 /// Disk reads of one core in flight at once, however deep the queue: each holds a buffer.
 const MAX_DISK_READS: usize = 192;

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use storage_uring::ReadBatch;
 
 use super::clip;
-use crate::proto::stream::{into_events, Label};
+use crate::machines::stream::{into_events, Label};
 use crate::wire::client::{EncodeError, EventBatch};
 
 /// Payloads from this size on are shared with the log's memory, not copied into the frame.

@@ -14,7 +14,7 @@ use super::{Context, CoreMessage, Failure, Reply, Request, Slots, Waiter, Work};
 use crate::event_loop::host::{Host, Mesh};
 use crate::ids::{Generation, ShardId};
 use crate::limits::Limit;
-use crate::proto::shares::{Pool, Tenant};
+use crate::machines::shares::{Pool, Tenant};
 
 /// Requests that wait for a full queue to another core, of all tenants together.
 const BACKLOG_REQUESTS: usize = 4096;

@@ -9,8 +9,8 @@ use storage_uring::{LogRef, ReadError};
 
 use super::{Context, ReadResult, Reader};
 use crate::event_loop::host::{Host, Storage};
-use crate::proto::stream::{Floor, HeadTrim, TrimSearch};
-use crate::proto::MonoTime;
+use crate::machines::stream::{Floor, HeadTrim, TrimSearch};
+use crate::machines::MonoTime;
 
 /// How long a search that no reader waits for is put off: after the start, and after a read has failed.
 const SEARCH_DELAY: Duration = Duration::from_secs(30);

@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use super::event_run::EventRun;
 use crate::ids::{Generation, ShardId};
-use crate::proto::cache::CacheRequest;
-use crate::proto::group::GroupOp;
-use crate::proto::outcome::Appended;
-use crate::proto::replication::{ReplicaLogKey, ReplicateBody};
+use crate::machines::cache::CacheRequest;
+use crate::machines::group::GroupOp;
+use crate::machines::outcome::Appended;
+use crate::machines::replication::{ReplicaLogKey, ReplicateBody};
 use crate::wire::internal::Payloads;
 
 pub struct LaneAppend {

@@ -8,8 +8,8 @@ use super::{Context, Writer};
 use crate::catalog::NameMap;
 use crate::event_loop::host::{Host, Storage};
 use crate::ids::ShardId;
-use crate::proto::cache::record::{is_copy, is_delete};
-use crate::proto::shares::Tenant;
+use crate::machines::cache::record::{is_copy, is_delete};
+use crate::machines::shares::Tenant;
 
 /// Rounds of housekeeping for which a disk refuses publishes until it is reported as full. Retention may be about
 /// to make room.

@@ -11,12 +11,12 @@ use crate::auth::Grant;
 use crate::catalog::engine::notice::ProposalId;
 use crate::catalog::Catalog;
 use crate::ids::{Generation, NodeId, ShardId};
-use crate::proto::cache::watch::{Held, WatchFilter};
-use crate::proto::cache::{CacheFailure, CacheLog, CacheReply, CacheRequest};
-use crate::proto::group::{GroupOp, GroupRefusal, GroupReply};
-use crate::proto::outcome::Appended;
-use crate::proto::replication::{ReplicateAnswer, ReplicateBody};
-use crate::proto::stream::{Produced, Sequenced, StateAt};
+use crate::machines::cache::watch::{Held, WatchFilter};
+use crate::machines::cache::{CacheFailure, CacheLog, CacheReply, CacheRequest};
+use crate::machines::group::{GroupOp, GroupRefusal, GroupReply};
+use crate::machines::outcome::Appended;
+use crate::machines::replication::{ReplicateAnswer, ReplicateBody};
+use crate::machines::stream::{Produced, Sequenced, StateAt};
 use crate::transport::{EndpointId, StrayDatagram};
 use crate::wire::client::later::ListedGroup;
 use crate::wire::client::messages::{

@@ -9,9 +9,9 @@ use super::{Context, Timer};
 use crate::catalog::{NameMap, Quotas};
 use crate::event_loop::host::Host;
 use crate::ids::{ShardId, TenantId};
-use crate::proto::quota::{Allowance, CoreUse, Direction, Limiter, Totals, Use};
-use crate::proto::scheduler::Activity;
-use crate::proto::MonoTime;
+use crate::machines::quota::{Allowance, CoreUse, Direction, Limiter, Totals, Use};
+use crate::machines::scheduler::Activity;
+use crate::machines::MonoTime;
 use crate::shared::usage::Sample;
 use crate::transport::{ConnId, StreamId};
 

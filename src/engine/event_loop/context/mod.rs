@@ -29,8 +29,8 @@ use super::settings::{Settings, Setup};
 use crate::auth::Verifier;
 use crate::catalog::{Catalog, Consistency, RouteTable};
 use crate::ids::{NodeId, ShardId};
+use crate::machines::MonoTime;
 use crate::metrics::CoreMetrics;
-use crate::proto::MonoTime;
 use crate::shared::{SharedState, WriteCounts};
 use crate::transport::{ConnId, StreamId};
 
@@ -221,7 +221,7 @@ impl<H: Host> Context<H> {
 }
 
 /// The label a refusal of the internal protocol is counted under.
-pub(super) fn peer_code(code: crate::proto::outcome::PeerCode) -> crate::metrics::PeerCode {
+pub(super) fn peer_code(code: crate::machines::outcome::PeerCode) -> crate::metrics::PeerCode {
     crate::metrics::PeerCode::from_number(code.code())
         .unwrap_or(crate::metrics::PeerCode::Unavailable)
 }

@@ -1,6 +1,6 @@
 //! How long the streams of this core keep their records: tells the storage, and logs what it trimmed.
 //!
-//! The limits are the cluster's ([`Agreement::limits`](crate::proto::agreement::Agreement::limits)). Beside them each
+//! The limits are the cluster's ([`Agreement::limits`](crate::machines::agreement::Agreement::limits)). Beside them each
 //! log has a bound, which starts at 0.
 //!
 //! Invariant INV-10: the leader of a `Quorum` stream raises its bound to the commit offset, and a follower to the base
@@ -18,7 +18,7 @@ use storage_uring::{LogKind, LogName, LogRef, Retention, Trim};
 use crate::catalog::RouteTable;
 use crate::event_loop::host::{Host, Storage};
 use crate::ids::{Namespace, ShardId, ShardKind, StreamName, TenantId};
-use crate::proto::agreement::{stream_key, Limits};
+use crate::machines::agreement::{stream_key, Limits};
 
 use super::storage::log_name;
 use super::Context;

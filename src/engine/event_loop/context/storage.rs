@@ -14,10 +14,10 @@ use super::{Context, Failure, Slots, StreamReply, Ticket, WatchRead};
 use crate::catalog::NameMap;
 use crate::event_loop::host::{Host, Storage};
 use crate::ids::{Generation, Offset, ShardId, ShardKind};
-use crate::proto::digest::Digester;
-use crate::proto::replication::ReplicaLogKey;
-use crate::proto::shares::{Pool, Tenant};
-use crate::proto::stream::{HeadTrim, Labels, PlainRun};
+use crate::machines::digest::Digester;
+use crate::machines::replication::ReplicaLogKey;
+use crate::machines::shares::{Pool, Tenant};
+use crate::machines::stream::{HeadTrim, Labels, PlainRun};
 use crate::shared::ShardFailure;
 use crate::wire::internal::FetchAnswer;
 

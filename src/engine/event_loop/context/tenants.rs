@@ -7,9 +7,9 @@ use super::{Context, Request, StreamOp, Ticket, Work};
 use crate::catalog::{Catalog, NameMap};
 use crate::event_loop::host::Host;
 use crate::ids::TenantId;
-use crate::proto::scheduler::{Activity, Scheduler};
-use crate::proto::shares::{Cap, Queues, Tenant};
-use crate::proto::MonoTime;
+use crate::machines::scheduler::{Activity, Scheduler};
+use crate::machines::shares::{Cap, Queues, Tenant};
+use crate::machines::MonoTime;
 
 pub(super) struct Tenants {
     /// A tenant keeps its number when it leaves the catalog, since it may still hold something.

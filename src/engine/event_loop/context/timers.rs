@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use super::{Context, GroupKey, Host};
 use crate::ids::{NodeId, TenantId};
-use crate::proto::quota::Direction;
-use crate::proto::MonoTime;
+use crate::machines::quota::Direction;
+use crate::machines::MonoTime;
 use crate::transport::{ConnId, StreamId};
 
 /// What to do.

@@ -8,9 +8,9 @@ use crate::auth::Grant;
 use crate::event_loop::context::{ClientBatch, ClientCache};
 use crate::ids::{CorrelationId, ShardId};
 use crate::limits::MAX_STR_BYTES;
-use crate::proto::cache::{CacheRequest, Operation};
-use crate::proto::forward::ForwardOp;
-use crate::proto::outcome::{ForwardKind, Target};
+use crate::machines::cache::{CacheRequest, Operation};
+use crate::machines::forward::ForwardOp;
+use crate::machines::outcome::{ForwardKind, Target};
 use crate::transport::{ConnId, StreamId};
 use crate::wire::internal::{
     encode_into, forward_publish_parts_in, AckMode, CacheOp, Credential, EncodeError, Extension,

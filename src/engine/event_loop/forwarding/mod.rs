@@ -23,16 +23,16 @@ use super::links::{ForwardEvent, LinkPlace, Links, Publish, Requester};
 use super::replication::Leader;
 use crate::catalog::{NameSet, RouteTable, ShardRoute};
 use crate::ids::{NodeId, ShardId};
-use crate::metrics::{self, CoreMetrics};
-use crate::proto::cache::CacheReply;
-use crate::proto::convert::{family_of_op, PeerReply};
-use crate::proto::forward::{Forward, Step};
-use crate::proto::forward_order::Turn;
-use crate::proto::outcome::{
+use crate::machines::cache::CacheReply;
+use crate::machines::convert::{family_of_op, PeerReply};
+use crate::machines::forward::{Forward, Step};
+use crate::machines::forward_order::Turn;
+use crate::machines::outcome::{
     ForwardKind, IndeterminateCause, NotSentCause, Outcome, PeerCode, PeerError, Refused,
     SendResult, Target, UnknownCause,
 };
-use crate::proto::peer::{self, Streams};
+use crate::machines::peer::{self, Streams};
+use crate::metrics::{self, CoreMetrics};
 use crate::transport::{ConnId, StreamId};
 use order::{ChainId, ForwardOrders};
 

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use crate::catalog::{NameHasher, NameMap};
 use crate::ids::{NodeId, ShardId};
-use crate::proto::forward_order::{OrderChain, Turn};
-use crate::proto::peer::StreamSlot;
+use crate::machines::forward_order::{OrderChain, Turn};
+use crate::machines::peer::StreamSlot;
 use crate::transport::{ConnId, StreamId};
 
 /// A client stream and a shard: what is forwarded for it stays in order.

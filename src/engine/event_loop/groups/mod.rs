@@ -1,4 +1,4 @@
-//! Consumer groups on the core that owns their shard; [`proto::group`](crate::proto::group) decides.
+//! Consumer groups on the core that owns their shard; [`machines::group`](crate::machines::group) decides.
 //!
 //! This file finds a group's machine, or restores it from the shard's cursor and dead-letter logs,
 //! which are caches. [`run`] carries out what the machine wants.
@@ -27,13 +27,13 @@ use super::replication::Leading;
 use crate::catalog::NameMap;
 use crate::ids::{Generation, ShardId};
 use crate::limits::{Limit, MAX_GROUPS_PER_CORE, MAX_GROUP_HELD_PER_CORE};
-use crate::proto::cache::CacheLog;
-use crate::proto::group::entry::{restore, KnownEnds};
-use crate::proto::group::progress::Progress;
-use crate::proto::group::{Group, GroupAction, GroupOp, GroupRefusal};
-use crate::proto::replication::leader::Readable;
-use crate::proto::shares::{Pool, Tenant};
-use crate::proto::MonoTime;
+use crate::machines::cache::CacheLog;
+use crate::machines::group::entry::{restore, KnownEnds};
+use crate::machines::group::progress::Progress;
+use crate::machines::group::{Group, GroupAction, GroupOp, GroupRefusal};
+use crate::machines::replication::leader::Readable;
+use crate::machines::shares::{Pool, Tenant};
+use crate::machines::MonoTime;
 
 /// Requests of one core that wait for the logs of their groups, and for how long.
 const MAX_WAITING: usize = 1024;
@@ -42,7 +42,7 @@ const MAX_WAIT: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub(crate) struct Groups {
     /// When the gauge of the largest lag is updated next.
-    lag_due: crate::proto::MonoTime,
+    lag_due: crate::machines::MonoTime,
     shards: NameMap<Arc<ShardId>, BTreeMap<Arc<str>, Running>>,
     wakeups: wakeups::Wakeups,
     running: Pool,

@@ -8,8 +8,8 @@ use storage_uring::LogKind;
 use super::{Caches, Groups, Host, Leading, Storage};
 use crate::event_loop::context::{log_name, Failure, Reply, Response};
 use crate::ids::{ShardId, ShardKind};
-use crate::proto::cache::CacheLog;
-use crate::proto::group::entry::of_position_value;
+use crate::machines::cache::CacheLog;
+use crate::machines::group::entry::of_position_value;
 use crate::shared::lag::{CoreLag, GroupLag};
 use crate::wire::client::later::ListedGroup;
 

@@ -13,11 +13,11 @@ use crate::event_loop::context::{
 };
 use crate::event_loop::host::{Decision, Host};
 use crate::event_loop::replication::Leading;
-use crate::proto::cache::{CacheLog, CacheRequest, Operation};
-use crate::proto::group::entry::{dead_key, DeadEntry};
-use crate::proto::group::{Group, GroupAction, GroupRefusal, GroupReply};
-use crate::proto::stream::{into_events, Label};
-use crate::proto::MonoTime;
+use crate::machines::cache::{CacheLog, CacheRequest, Operation};
+use crate::machines::group::entry::{dead_key, DeadEntry};
+use crate::machines::group::{Group, GroupAction, GroupRefusal, GroupReply};
+use crate::machines::stream::{into_events, Label};
+use crate::machines::MonoTime;
 
 impl Groups {
     /// Gives a machine an input and does what it wants.

@@ -7,7 +7,7 @@ use super::GroupKey;
 use crate::catalog::NameMap;
 use crate::ids::ShardId;
 
-/// Each shard's groups by their [`Group::wakes_at_base`](crate::proto::group::Group::wakes_at_base).
+/// Each shard's groups by their [`Group::wakes_at_base`](crate::machines::group::Group::wakes_at_base).
 #[derive(Default)]
 pub(super) struct Wakeups(NameMap<Arc<ShardId>, BTreeSet<(u64, Arc<str>)>>);
 

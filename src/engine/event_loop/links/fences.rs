@@ -15,10 +15,10 @@ use crate::catalog::NameMap;
 use crate::event_loop::context::{Context, Slots};
 use crate::event_loop::host::Host;
 use crate::ids::{CorrelationId, Generation, NodeId};
-use crate::proto::convert::PeerReply;
-use crate::proto::outcome::SendResult;
-use crate::proto::peer::REPLICATION_SLOT;
-use crate::proto::replication::types::logs_of;
+use crate::machines::convert::PeerReply;
+use crate::machines::outcome::SendResult;
+use crate::machines::peer::REPLICATION_SLOT;
+use crate::machines::replication::types::logs_of;
 use crate::wire::internal::{Extension, ShardRef};
 
 /// About the size of a request, for the link's bound on bytes.

@@ -8,10 +8,10 @@ use super::{own_request, Links, Requester};
 use crate::event_loop::context::{Context, Slots};
 use crate::event_loop::host::Host;
 use crate::ids::{CorrelationId, NodeId};
-use crate::proto::convert::PeerReply;
-use crate::proto::outcome::{PeerCode, SendResult};
-use crate::proto::peer::REPLICATION_SLOT;
-use crate::proto::replication::leader::Answered;
+use crate::machines::convert::PeerReply;
+use crate::machines::outcome::{PeerCode, SendResult};
+use crate::machines::peer::REPLICATION_SLOT;
+use crate::machines::replication::leader::Answered;
 use crate::wire::internal::{Extension, ExtensionKind, FetchAnswer, FetchRequest};
 
 /// About the size of a request, for the link's bound on bytes.

@@ -12,13 +12,13 @@ use super::Requester;
 use crate::event_loop::context::{Context, Timer};
 use crate::event_loop::host::{Host, Network};
 use crate::ids::{CorrelationId, NodeId};
-use crate::metrics::{ConnectionRole, FrameFault};
-use crate::proto::convert::{decode_answer, PeerReply};
-use crate::proto::handshake::CloseCause;
-use crate::proto::peer::{
+use crate::machines::convert::{decode_answer, PeerReply};
+use crate::machines::handshake::CloseCause;
+use crate::machines::peer::{
     ConnectionEpoch, LinkClose, LinkPhase, PeerLink, StreamSlot, ALL_STREAMS, MAX_STREAMS,
 };
-use crate::proto::MonoTime;
+use crate::machines::MonoTime;
+use crate::metrics::{ConnectionRole, FrameFault};
 use crate::transport::{CloseReason, ConnId, ReadEnd, StreamId};
 use crate::wire::internal::{encode, FrameReader, Hello, Message, Text};
 

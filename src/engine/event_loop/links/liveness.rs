@@ -11,7 +11,7 @@ use crate::catalog::engine::view::View;
 use crate::event_loop::context::{Context, Timer};
 use crate::event_loop::host::{Host, Network};
 use crate::ids::NodeId;
-use crate::proto::peer::{Heartbeat, LinkPhase, PINGS_TO_SILENCE};
+use crate::machines::peer::{Heartbeat, LinkPhase, PINGS_TO_SILENCE};
 
 #[derive(Default)]
 pub(super) struct Liveness {

@@ -23,10 +23,12 @@ use super::host::Host;
 use super::replication::{batch_answers, Leader, LinkState, Outgoing};
 use crate::catalog::NameMap;
 use crate::ids::{CorrelationId, NodeId};
-use crate::proto::convert::PeerReply;
-use crate::proto::correlation::Family;
-use crate::proto::outcome::{ForwardKind, NotSentCause, SendResult};
-use crate::proto::peer::{ConnectionEpoch, LinkAction, LinkPhase, LinkReport, Request, StreamSlot};
+use crate::machines::convert::PeerReply;
+use crate::machines::correlation::Family;
+use crate::machines::outcome::{ForwardKind, NotSentCause, SendResult};
+use crate::machines::peer::{
+    ConnectionEpoch, LinkAction, LinkPhase, LinkReport, Request, StreamSlot,
+};
 use crate::shared::PeerSnapshot;
 use crate::transport::{CloseReason, ConnId, StreamId};
 use crate::wire::internal::Extension;

@@ -13,9 +13,9 @@ use super::{LinkId, Links, Requester};
 use crate::event_loop::context::Context;
 use crate::event_loop::host::Host;
 use crate::ids::{CorrelationId, Generation, ShardId};
-use crate::proto::correlation::Family;
-use crate::proto::outcome::ForwardKind;
-use crate::proto::peer::{Request, StreamSlot};
+use crate::machines::correlation::Family;
+use crate::machines::outcome::ForwardKind;
+use crate::machines::peer::{Request, StreamSlot};
 use crate::wire::internal::{Credential, MultiPublishWriter, Payloads};
 
 /// A larger publish gains too little to be worth a copy, and travels alone.

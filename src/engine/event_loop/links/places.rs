@@ -6,8 +6,8 @@ use crate::event_loop::host::Host;
 use crate::event_loop::replication::FRAME_COST_BYTES;
 use crate::event_loop::settings::Settings;
 use crate::limits::MAX_INTERNAL_BODY_BYTES;
-use crate::proto::peer::LinkLimits;
-use crate::proto::shares::{Pool, Tenant};
+use crate::machines::peer::LinkLimits;
+use crate::machines::shares::{Pool, Tenant};
 
 /// Places for surveys, fences and probes, and for the reads from the disk that end when the window is full.
 const OTHER_REQUESTS: usize = 512;

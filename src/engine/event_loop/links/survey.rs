@@ -9,10 +9,10 @@ use crate::catalog::RouteTable;
 use crate::event_loop::context::{key_of_stream, Context};
 use crate::event_loop::host::Host;
 use crate::ids::{NodeId, ShardKind};
-use crate::proto::agreement::{Concern, LimitTable, Report, Survey, OBEYS_TRIMS};
-use crate::proto::convert::PeerReply;
-use crate::proto::outcome::SendResult;
-use crate::proto::peer::{Request, StreamSlot};
+use crate::machines::agreement::{Concern, LimitTable, Report, Survey, OBEYS_TRIMS};
+use crate::machines::convert::PeerReply;
+use crate::machines::outcome::SendResult;
+use crate::machines::peer::{Request, StreamSlot};
 
 const QUESTION_BYTES: u32 = 28;
 

@@ -9,10 +9,10 @@ use super::{survey, Links, Requester};
 use crate::event_loop::context::Context;
 use crate::event_loop::host::Host;
 use crate::ids::NodeId;
-use crate::proto::agreement::Report;
-use crate::proto::convert::PeerReply;
-use crate::proto::outcome::SendResult;
-use crate::proto::quota::decode_report;
+use crate::machines::agreement::Report;
+use crate::machines::convert::PeerReply;
+use crate::machines::outcome::SendResult;
+use crate::machines::quota::decode_report;
 
 /// The brokers with a question in flight.
 #[derive(Default)]

@@ -16,7 +16,7 @@ use crate::event_loop::context::{Context, Failure, ReadResult, Reader, Writer};
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::Leading;
 use crate::ids::{Generation, NodeId, ShardId};
-use crate::proto::stream::{CarryStep, CarryView, Labels, Obstacle, COPY_MARK};
+use crate::machines::stream::{CarryStep, CarryView, Labels, Obstacle, COPY_MARK};
 
 /// How often a core says that retention is held back.
 const WARNING_PERIOD: Duration = Duration::from_secs(60);

@@ -5,7 +5,7 @@
 //! those are committed, and fails with them.
 //!
 //! Bounds: requests wait for the log to be read within bounds of number, bytes and time, and are then
-//! refused as not ready. Memory is bounded by [`crate::proto::stream::IndexLimits`].
+//! refused as not ready. Memory is bounded by [`crate::machines::stream::IndexLimits`].
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,8 +23,8 @@ use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::Leading;
 use crate::ids::{Generation, ShardId};
 use crate::limits::Limit;
-use crate::proto::shares::{Pool, Tenant};
-use crate::proto::stream::{Carry, Labels, Sequenced, StreamIndex};
+use crate::machines::shares::{Pool, Tenant};
+use crate::machines::stream::{Carry, Labels, Sequenced, StreamIndex};
 use crate::wire::internal::{Mark, Payloads, RecordRole};
 
 pub(super) const CHUNK_BYTES: usize = 1 << 20;

@@ -22,9 +22,9 @@ use super::replication::Leading;
 use crate::auth::Grant;
 use crate::catalog::NameMap;
 use crate::ids::{Generation, Offset, ShardId};
-use crate::proto::cache::watch::WatchFilter;
-use crate::proto::outcome::Appended;
-use crate::proto::stream::{plain_label, PLAIN_LABEL_BYTES};
+use crate::machines::cache::watch::WatchFilter;
+use crate::machines::outcome::Appended;
+use crate::machines::stream::{plain_label, PLAIN_LABEL_BYTES};
 use crate::throttle::Throttle;
 use crate::wire::internal::Payloads;
 

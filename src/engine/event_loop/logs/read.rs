@@ -15,7 +15,7 @@ use crate::event_loop::context::{
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::Leading;
 use crate::ids::ShardId;
-use crate::proto::replication::leader::Readable;
+use crate::machines::replication::leader::Readable;
 
 impl Logs {
     /// Records of the log were replaced, so its state and producers are read again.

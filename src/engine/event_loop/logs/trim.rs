@@ -13,7 +13,7 @@ use super::Logs;
 use crate::event_loop::context::{Failure, StreamReply, TrimOp, TrimReply, Writer};
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::Leading;
-use crate::proto::stream::{empty_copy, HeadTrim, Labels, COPY_MARK};
+use crate::machines::stream::{empty_copy, HeadTrim, Labels, COPY_MARK};
 
 impl<H: Host> Leading<'_, H> {
     /// The committed trim, unless retention has gone further.

@@ -17,7 +17,7 @@ use crate::event_loop::context::{
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::Leading;
 use crate::ids::{Generation, ShardId};
-use crate::proto::cache::watch::{changed_key, event_of, Held, WatchFilter};
+use crate::machines::cache::watch::{changed_key, event_of, Held, WatchFilter};
 use crate::wire::client::encode_message;
 
 /// A snapshot's values are scattered, so much of a longer read would be in vain.

@@ -12,11 +12,11 @@ use crate::catalog::StreamRoute;
 use crate::event_loop::context::{peer_code, Context, Reply, Request, Response, Waiter, Work};
 use crate::event_loop::host::Host;
 use crate::ids::CorrelationId;
-use crate::proto::outcome::PeerCode;
-use crate::proto::replication::types::kind_of;
-use crate::proto::replication::{ReplicateAnswer, ReplicateBody};
-use crate::proto::shares::Tenant;
-use crate::proto::MonoTime;
+use crate::machines::outcome::PeerCode;
+use crate::machines::replication::types::kind_of;
+use crate::machines::replication::{ReplicateAnswer, ReplicateBody};
+use crate::machines::shares::Tenant;
+use crate::machines::MonoTime;
 use crate::transport::{ConnId, StreamId};
 use crate::wire::internal::{BatchAnswer, Extension, Kind, LogBatch, ShardRef, Text};
 

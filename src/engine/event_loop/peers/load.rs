@@ -7,7 +7,7 @@ use super::stream::StreamState;
 use crate::catalog::NameSet;
 use crate::event_loop::context::Context;
 use crate::event_loop::host::Host;
-use crate::proto::shares::{Pool, Tenant};
+use crate::machines::shares::{Pool, Tenant};
 use crate::transport::{ConnId, StreamId};
 
 /// How much larger the limit is that several tenants share. A refusal costs more than a pause.

@@ -16,18 +16,18 @@ use crate::event_loop::host::Host;
 use crate::event_loop::replication::Leader;
 use crate::ids::{CorrelationId, Generation, Offset, ShardKind};
 use crate::limits::Limit;
-use crate::metrics::{self, FrameFault, InternalKind};
-use crate::proto::cache::{CacheReply, CacheRequest};
-use crate::proto::convert::forward_op_of;
-use crate::proto::outcome::{PeerCode, Target};
-use crate::proto::ownership::{
+use crate::machines::cache::{CacheReply, CacheRequest};
+use crate::machines::convert::forward_op_of;
+use crate::machines::outcome::{PeerCode, Target};
+use crate::machines::ownership::{
     admit_forward, names_are_complete, CredentialVerdict, ForwardAdmission, Load,
 };
-use crate::proto::replication::frames::RequestFrame;
-use crate::proto::replication::types::kind_of;
-use crate::proto::replication::ReplicateAnswer;
-use crate::proto::shares::Tenant;
-use crate::proto::stream::is_valid_commit;
+use crate::machines::replication::frames::RequestFrame;
+use crate::machines::replication::types::kind_of;
+use crate::machines::replication::ReplicateAnswer;
+use crate::machines::shares::Tenant;
+use crate::machines::stream::is_valid_commit;
+use crate::metrics::{self, FrameFault, InternalKind};
 use crate::wire::internal::{
     correlation_of, publish_ok_frame, refusal, replicate_ok_frame, CacheOk, CacheOp, ConditionalOk,
     Credential, Extension, ExtensionKind, Kind, Message, MultiPublish, NotLeader, Payloads,
@@ -245,7 +245,7 @@ impl<H: Host> PeerStream<'_, H> {
                 let report = agreed.latest.report(agreed.now, self.cx.wall_us);
                 let mut report = Vec::from(report.encode(known));
                 let usage = self.cx.state.usage.ledger().report();
-                crate::proto::quota::encode_report(&usage, &mut report);
+                crate::machines::quota::encode_report(&usage, &mut report);
                 let report = report.into();
                 let answer = Extension::SurveyOk {
                     correlation,

@@ -8,10 +8,10 @@ use crate::event_loop::context::{peer_code, Context, Slots, Timer};
 use crate::event_loop::host::{Host, Network};
 use crate::event_loop::replication::Leader;
 use crate::ids::{CorrelationId, Offset};
+use crate::machines::convert::greeting_of;
+use crate::machines::handshake::{Incoming, ListenerAction, StreamPlace};
+use crate::machines::outcome::PeerCode;
 use crate::metrics::{FrameFault, HandshakeFault, InternalKind};
-use crate::proto::convert::greeting_of;
-use crate::proto::handshake::{Incoming, ListenerAction, StreamPlace};
-use crate::proto::outcome::PeerCode;
 use crate::transport::{ConnId, ReadEnd, StreamId};
 use crate::wire::internal::{
     correlation_of, encode, refusal, FatalReason, Frame, FrameReader, Hello, Inbound, Kind,

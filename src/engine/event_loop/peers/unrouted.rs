@@ -7,8 +7,8 @@ use crate::backup::BLOCK_BYTES;
 use crate::event_loop::context::{Request, Work};
 use crate::event_loop::host::{Host, Network};
 use crate::ids::{CorrelationId, Namespace, ShardId, ShardKind, StreamName, TenantId};
-use crate::proto::outcome::PeerCode;
-use crate::proto::replication::types::kind_of;
+use crate::machines::outcome::PeerCode;
+use crate::machines::replication::types::kind_of;
 use crate::wire::internal::{
     BackupOp, BackupRequest, Extension, FetchForm, FetchRequest, Kind, ReplicaLog, ShardRef,
 };

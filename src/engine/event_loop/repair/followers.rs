@@ -7,7 +7,7 @@ use super::{Input, Job, Task};
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::links::NoAnswer;
 use crate::event_loop::EventLoop;
-use crate::proto::replication::leader::Stuck;
+use crate::machines::replication::leader::Stuck;
 use crate::wire::internal::FetchForm;
 
 const READ_BYTES: usize = 256 << 10;

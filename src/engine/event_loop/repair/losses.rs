@@ -11,10 +11,10 @@ use crate::event_loop::context::{Failure, ReadResult, Reader, Response, Ticket, 
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::refusal;
 use crate::event_loop::EventLoop;
-use crate::proto::repair::placeholders;
-use crate::proto::replication::types::log_word;
-use crate::proto::replication::ReplicaLogKey;
-use crate::proto::stream::Label;
+use crate::machines::repair::placeholders;
+use crate::machines::replication::types::log_word;
+use crate::machines::replication::ReplicaLogKey;
+use crate::machines::stream::Label;
 use crate::shared::ShardFailure;
 use crate::wire::internal::FetchAnswer;
 

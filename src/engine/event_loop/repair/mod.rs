@@ -1,4 +1,4 @@
-//! Repairs this core's damaged logs from other replicas. [`crate::proto::repair`] decides.
+//! Repairs this core's damaged logs from other replicas. [`crate::machines::repair`] decides.
 //!
 //! * this file: which logs need a job, and the inputs of jobs;
 //! * [`records`]: fetches unreadable records;
@@ -26,11 +26,11 @@ use super::links::{FetchResult, NoAnswer};
 use super::replication::{held_log, log_kind};
 use super::EventLoop;
 use crate::ids::{CorrelationId, Generation, NodeId};
-use crate::proto::repair::Pass;
-use crate::proto::replication::leader::{ShardLeader, Stuck};
-use crate::proto::replication::types::logs_of;
-use crate::proto::replication::ReplicaLogKey;
-use crate::proto::MonoTime;
+use crate::machines::repair::Pass;
+use crate::machines::replication::leader::{ShardLeader, Stuck};
+use crate::machines::replication::types::logs_of;
+use crate::machines::replication::ReplicaLogKey;
+use crate::machines::MonoTime;
 use crate::wire::internal::{FetchForm, FetchRequest, ShardRef};
 
 const MAX_RUNNING: usize = 8;

@@ -10,8 +10,8 @@ use crate::event_loop::links::{FetchResult, NoAnswer};
 use crate::event_loop::replication::state_of;
 use crate::event_loop::EventLoop;
 use crate::ids::Generation;
-use crate::proto::repair::{same_below, Pass, Step, Supply};
-use crate::proto::stream::Labels;
+use crate::machines::repair::{same_below, Pass, Step, Supply};
+use crate::machines::stream::Labels;
 use crate::wire::internal::{FetchForm, ReplicaLog};
 
 impl<H: Host> EventLoop<H> {

@@ -11,9 +11,9 @@ use crate::event_loop::links::{FetchResult, NoAnswer};
 use crate::event_loop::replication::{log_kind, state_of};
 use crate::event_loop::EventLoop;
 use crate::ids::Generation;
-use crate::proto::repair::{judge_end, EndVerdict, Role};
-use crate::proto::replication::types::logs_of;
-use crate::proto::replication::ReplicaLogKey;
+use crate::machines::repair::{judge_end, EndVerdict, Role};
+use crate::machines::replication::types::logs_of;
+use crate::machines::replication::ReplicaLogKey;
 use crate::wire::internal::FetchForm;
 
 impl<H: Host> EventLoop<H> {

@@ -1,6 +1,6 @@
 //! Replication: the shards this broker leads, and its replicas of shards that others lead.
 //!
-//! The machines of [`proto::replication`](crate::proto::replication) decide; this part carries it out.
+//! The machines of [`machines::replication`](crate::machines::replication) decide; this part carries it out.
 
 mod follower;
 mod leader;
@@ -11,7 +11,7 @@ use storage_uring::{LogKind, LogRef};
 use super::context::{log_name, Context};
 use super::host::{Host, Storage};
 use crate::ids::{Generation, NodeId};
-use crate::proto::replication::{History, HistoryEntry, LogState, ReplicaLogKey};
+use crate::machines::replication::{History, HistoryEntry, LogState, ReplicaLogKey};
 use crate::wire::internal::ReplicaLog;
 
 pub(super) use follower::Follower;

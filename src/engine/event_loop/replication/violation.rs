@@ -3,7 +3,7 @@
 use crate::event_loop::context::Context;
 use crate::event_loop::host::{Decision, Host};
 use crate::ids::ShardId;
-use crate::proto::replication::violation::Violation;
+use crate::machines::replication::violation::Violation;
 use crate::shared::ShardFailure;
 
 pub(super) fn report(cx: &mut Context<impl Host>, shard: &ShardId, violation: Violation) {

@@ -22,7 +22,7 @@ use crate::catalog::engine::view::View;
 use crate::catalog::policy::format_time;
 use crate::cli::remote::cluster::Cluster;
 use crate::cli::remote::workers::Pool;
-use crate::proto::replication::types::logs_of;
+use crate::machines::replication::types::logs_of;
 
 #[derive(Debug, Args)]
 pub(super) struct CreateArgs {

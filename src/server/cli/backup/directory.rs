@@ -21,7 +21,7 @@ use crate::catalog::policy::{format_time, parse_time};
 use crate::cli::owner::ActingAs;
 use crate::cli::remote::cluster::locked;
 use crate::ids::ShardId;
-use crate::proto::replication::types::logs_of;
+use crate::machines::replication::types::logs_of;
 use crate::wire::internal::ReplicaLog;
 
 const MANIFEST_SUFFIX: &str = ".manifest";

@@ -22,7 +22,7 @@ use crate::cli::remote::cluster::{locked, Cluster};
 use crate::cli::remote::link::{Link, LogAt};
 use crate::cli::remote::workers::{Attempt, Fault, Worker};
 use crate::ids::{NodeId, ShardId};
-use crate::proto::replication::types::logs_of;
+use crate::machines::replication::types::logs_of;
 use crate::wire::internal::{BackupAnswer, BackupOp, ReplicaLog};
 
 /// How often retention or compaction may overtake the reading of one log.

@@ -18,7 +18,7 @@ use super::workers::{Attempt, Fault};
 use super::{CommandError, Exit};
 use crate::backup::Inquiry;
 use crate::ids::{CorrelationId, Generation, NodeId, ShardId};
-use crate::proto::replication::types::logs_of;
+use crate::machines::replication::types::logs_of;
 use crate::tls::PeerTls;
 use crate::wire::internal::{
     decode_body, encode, BackupAnswer, BackupOp, BackupRequest, ErrorCode, Extension, FetchAnswer,

@@ -10,7 +10,7 @@ use std::ops::Range;
 
 use crate::cli::exit::{CommandError, Exit};
 use crate::ids::{Generation, NodeId};
-use crate::proto::digest::RangeDigest;
+use crate::machines::digest::RangeDigest;
 use crate::wire::internal::FetchAnswer;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

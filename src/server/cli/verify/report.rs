@@ -11,7 +11,7 @@ use crate::cli::remote::cluster::Source;
 use crate::cli::remote::size;
 use crate::event_loop::log_kind;
 use crate::ids::{NodeId, ShardId};
-use crate::proto::replication::types::{is_main, log_word, logs_of};
+use crate::machines::replication::types::{is_main, log_word, logs_of};
 use crate::wire::internal::ReplicaLog;
 
 const DAMAGE_REMEDY: &str = "Brokers repair damage from other replicas. Run this again once `felix-uring status --check` passes.";

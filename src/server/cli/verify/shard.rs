@@ -15,8 +15,8 @@ use crate::cli::remote::cluster::{locked, Cluster};
 use crate::cli::remote::link::LogAt;
 use crate::cli::remote::workers::{Fault, Worker, RETRY_PAUSE};
 use crate::ids::{NodeId, ShardId};
-use crate::proto::digest::RangeDigest;
-use crate::proto::replication::types::logs_of;
+use crate::machines::digest::RangeDigest;
+use crate::machines::replication::types::logs_of;
 use crate::wire::internal::{FetchAnswer, FetchForm, ReplicaLog};
 
 /// The wait for a broker that has used up the timeout once, so that it does not cost a timeout for each of its logs.

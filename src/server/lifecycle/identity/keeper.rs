@@ -22,7 +22,7 @@ use crate::ids::NodeId;
 use crate::lifecycle::dir_writer::DirWriter;
 use crate::lifecycle::serve::{catalog_snapshot, start_error};
 use crate::lifecycle::ServeError;
-use crate::proto::MonoTime;
+use crate::machines::MonoTime;
 use crate::tls::PeerTls;
 
 /// The hold on readiness of a broker that has not joined.

@@ -25,7 +25,7 @@ use crate::catalog::{check_accepted, Catalog, CatalogErrors};
 use crate::config::Config;
 use crate::event_loop::shard_of;
 use crate::ids::{Generation, ShardId};
-use crate::proto::MonoTime;
+use crate::machines::MonoTime;
 
 pub(super) use keeper::CatalogKeeper;
 

@@ -16,7 +16,7 @@ use crate::config::Config;
 use crate::lifecycle::identity::origin::DETACHED_HOST;
 use crate::lifecycle::identity::{check_node, open_guard, tick_retention, warn_lowered};
 use crate::lifecycle::ServeError;
-use crate::proto::MonoTime;
+use crate::machines::MonoTime;
 
 pub(super) struct Admission {
     pub config: Config,

@@ -23,7 +23,7 @@ use crate::etcd::{Client, Settings};
 use crate::event_loop::Control;
 use crate::host::wall_us;
 use crate::lifecycle::serve::catalog_snapshot;
-use crate::proto::MonoTime;
+use crate::machines::MonoTime;
 
 /// Timers stand still while the host is suspended, and the member's clock does not.
 const LONGEST_SLEEP: Duration = Duration::from_millis(250);

@@ -21,16 +21,16 @@ use crate::event_loop::context::{
 };
 use crate::event_loop::host::{Decision, Host, Storage};
 use crate::ids::{Generation, ShardId};
-use crate::proto::agreement::Policy;
-use crate::proto::outcome::PeerCode;
-use crate::proto::replication::follower::{
+use crate::machines::agreement::Policy;
+use crate::machines::outcome::PeerCode;
+use crate::machines::replication::follower::{
     answer_of_outsider, DiskError, DiskWork, FollowerAction, FollowerLog, FollowerRequest,
     StoredReadError,
 };
-use crate::proto::replication::types::{is_main, ReplicaLog};
-use crate::proto::replication::{ReplicaLogKey, ReplicaView, ReplicateAnswer, ReplicateBody};
-use crate::proto::stream::{Label, Labels};
-use crate::proto::MonoTime;
+use crate::machines::replication::types::{is_main, ReplicaLog};
+use crate::machines::replication::{ReplicaLogKey, ReplicaView, ReplicateAnswer, ReplicateBody};
+use crate::machines::stream::{Label, Labels};
+use crate::machines::MonoTime;
 
 #[derive(Default)]
 pub(crate) struct Follower {

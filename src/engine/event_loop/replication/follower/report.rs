@@ -9,9 +9,9 @@ use super::Follower;
 use crate::event_loop::context::Context;
 use crate::event_loop::host::{Host, Storage};
 use crate::ids::{Generation, ShardId};
-use crate::proto::replication::follower::FollowerNote;
-use crate::proto::replication::types::{logs_of, ReplicaLog};
-use crate::proto::replication::ReplicaLogKey;
+use crate::machines::replication::follower::FollowerNote;
+use crate::machines::replication::types::{logs_of, ReplicaLog};
+use crate::machines::replication::ReplicaLogKey;
 use crate::shared::{ShardFailure, ShardSnapshot};
 
 impl Follower {

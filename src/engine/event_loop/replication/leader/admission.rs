@@ -15,10 +15,10 @@ use crate::catalog::{NameMap, RouteTable};
 use crate::event_loop::context::{Context, Failure, ReadRequest, Request, StreamOp, Ticket, Work};
 use crate::event_loop::host::Host;
 use crate::ids::{NodeId, ShardId};
-use crate::proto::cache::Operation;
-use crate::proto::replication::leader::{takeover_wait, OpeningPhase};
-use crate::proto::shares::{Pool, Tenant};
-use crate::proto::MonoTime;
+use crate::machines::cache::Operation;
+use crate::machines::replication::leader::{takeover_wait, OpeningPhase};
+use crate::machines::shares::{Pool, Tenant};
+use crate::machines::MonoTime;
 use crate::wire::internal::BackupOp;
 
 const MAX_HELD: usize = 65_536;

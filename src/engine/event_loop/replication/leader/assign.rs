@@ -13,10 +13,10 @@ use crate::catalog::{Consistency, RouteTable};
 use crate::event_loop::context::Context;
 use crate::event_loop::host::{Decision, Host, Storage};
 use crate::ids::{Generation, NodeId, ShardId};
-use crate::proto::replication::leader::{
+use crate::machines::replication::leader::{
     takeover_wait, HaltReason, LogStart, OpeningPhase, ShardLeader, ShardSpec, ShownMark,
 };
-use crate::proto::replication::types::{log_word, logs_of};
+use crate::machines::replication::types::{log_word, logs_of};
 use crate::shared::ShardFailure;
 use crate::wire::internal::ShardRef;
 

@@ -6,9 +6,9 @@ use bytes::BytesMut;
 use storage_uring::{LogRef, ReadBatch};
 
 use crate::catalog::NameMap;
-use crate::proto::cache::record::copied_version;
-use crate::proto::replication::types::is_main;
-use crate::proto::stream::{marks_bytes, marks_in, Label};
+use crate::machines::cache::record::copied_version;
+use crate::machines::replication::types::is_main;
+use crate::machines::stream::{marks_bytes, marks_in, Label};
 use crate::wire::internal::{EncodeError, Payloads, RecordRole, ReplicaLog};
 
 /// Batches kept beyond their turn, for a follower that is a little behind.
@@ -117,7 +117,7 @@ mod tests {
     use storage_uring::Stamp;
 
     use super::*;
-    use crate::proto::stream::{marks_of, plain_label, PLAIN_LABEL_BYTES};
+    use crate::machines::stream::{marks_of, plain_label, PLAIN_LABEL_BYTES};
 
     fn read_of(payload: Vec<u8>, publisher: &str) -> ReadBatch {
         let label = Bytes::copy_from_slice(plain_label(publisher, &mut [0; PLAIN_LABEL_BYTES]));

@@ -18,11 +18,11 @@ use super::{Leader, LedShard};
 use crate::event_loop::context::{Context, Failure, Response, StreamReply, Ticket, Writer};
 use crate::event_loop::host::{Host, Storage};
 use crate::ids::{Generation, ShardId};
-use crate::metrics::CoreMetrics;
-use crate::proto::replication::leader::{
+use crate::machines::replication::leader::{
     HeldBackBy, OpeningPhase, QuorumWaits, Readable, ShownMark,
 };
-use crate::proto::MonoTime;
+use crate::machines::MonoTime;
+use crate::metrics::CoreMetrics;
 
 /// A shard's queues of replies: one for each of its logs, and these two for I64. Plain writes to a `leader`
 /// shard never wait behind them.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::Leader;
 use crate::event_loop::context::{Context, ReadResult, Reader};
 use crate::event_loop::host::{Host, Storage};
-use crate::proto::stream::Label;
+use crate::machines::stream::Label;
 
 /// Allows for the difference between clocks that agree.
 const AGE_MARGIN_US: u64 = 5_000_000;

@@ -6,8 +6,8 @@ use super::Leader;
 use crate::event_loop::context::Context;
 use crate::event_loop::host::Host;
 use crate::ids::ShardId;
-use crate::proto::replication::leader::{ShardLeader, Stuck};
-use crate::proto::MonoTime;
+use crate::machines::replication::leader::{ShardLeader, Stuck};
+use crate::machines::MonoTime;
 
 impl Leader {
     pub(crate) fn stuck_replicas(&self, now: MonoTime) -> Vec<(Arc<ShardId>, Stuck)> {

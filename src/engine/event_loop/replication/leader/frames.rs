@@ -13,13 +13,13 @@ use super::{Leader, LedShard};
 use crate::event_loop::context::{Context, Slots};
 use crate::event_loop::host::{Decision, Host};
 use crate::ids::{CorrelationId, NodeId};
-use crate::proto::convert::PeerReply;
-use crate::proto::correlation::Family;
-use crate::proto::outcome::SendResult;
-use crate::proto::replication::frames::RequestFrame;
-use crate::proto::replication::leader::{Answered, OpeningPhase};
-use crate::proto::replication::types::is_main;
-use crate::proto::shares::Tenant;
+use crate::machines::convert::PeerReply;
+use crate::machines::correlation::Family;
+use crate::machines::outcome::SendResult;
+use crate::machines::replication::frames::RequestFrame;
+use crate::machines::replication::leader::{Answered, OpeningPhase};
+use crate::machines::replication::types::is_main;
+use crate::machines::shares::Tenant;
 use crate::wire::internal::{
     BatchAnswer, EncodeError, Extension, ExtensionKind, MAX_SHARED_BATCHES,
 };

@@ -12,7 +12,7 @@ use super::Leader;
 use crate::event_loop::context::{Context, Failure, Writer};
 use crate::event_loop::host::{Host, Storage};
 use crate::ids::Generation;
-use crate::proto::replication::types::log_word;
+use crate::machines::replication::types::log_word;
 use crate::wire::internal::ReplicaLog;
 
 impl Leader {

@@ -6,7 +6,7 @@ use super::{state_of, Leader, LedShard};
 use crate::event_loop::context::Context;
 use crate::event_loop::host::{Host, Storage};
 use crate::ids::NodeId;
-use crate::proto::replication::leader::{CursorPhase, FollowerIdx};
+use crate::machines::replication::leader::{CursorPhase, FollowerIdx};
 use crate::shared::lag::{FollowerLag, FollowerState};
 
 impl Leader {

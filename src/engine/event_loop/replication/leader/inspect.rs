@@ -5,7 +5,7 @@ use super::{Leader, LedShard};
 use crate::event_loop::context::Context;
 use crate::event_loop::host::{Host, Storage};
 use crate::ids::ShardId;
-use crate::proto::replication::leader::{CursorPhase, FollowerIdx, OpeningPhase};
+use crate::machines::replication::leader::{CursorPhase, FollowerIdx, OpeningPhase};
 use crate::wire::client::messages::{InspectedAssignment, InspectedReplica, ShardInspection};
 
 impl Leader {

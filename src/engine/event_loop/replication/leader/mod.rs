@@ -35,12 +35,12 @@ use crate::catalog::{NameMap, NameSet, ShardRoute};
 use crate::event_loop::context::{Context, Slots, Timer};
 use crate::event_loop::host::{Decision, Host, Storage};
 use crate::ids::{Generation, NodeId, ShardId};
-use crate::proto::ownership::{Owner, Serving, ShardView};
-use crate::proto::replication::leader::{
+use crate::machines::ownership::{Owner, Serving, ShardView};
+use crate::machines::replication::leader::{
     Dispute, FollowerIdx, OpeningPhase, QuorumWaits, ShardEvent, ShardLeader, ShownMark,
 };
-use crate::proto::shares::Tenant;
-use crate::proto::MonoTime;
+use crate::machines::shares::Tenant;
+use crate::machines::MonoTime;
 use crate::shared::ShardFailure;
 use crate::wire::internal::{ReplicaLog, ShardRef};
 

@@ -11,8 +11,8 @@ use storage_uring::fair_queue::FairQueue;
 
 use crate::catalog::NameSet;
 use crate::limits::SHIP_BATCH_BYTES;
-use crate::proto::scheduler::IN_FLIGHT_BYTES;
-use crate::proto::shares::{Cap, Pool, Queues, Tenant};
+use crate::machines::scheduler::IN_FLIGHT_BYTES;
+use crate::machines::shares::{Cap, Pool, Queues, Tenant};
 
 /// `P` names a shard and one of its followers.
 #[derive(Debug)]

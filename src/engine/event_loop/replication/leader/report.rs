@@ -4,10 +4,10 @@ use super::{Leader, LedShard};
 use crate::event_loop::context::Context;
 use crate::event_loop::host::Host;
 use crate::ids::ShardId;
+use crate::machines::outcome::PeerCode;
+use crate::machines::replication::leader::{Answered, FollowerIdx, HaltReason, ShardEvent};
+use crate::machines::replication::types::log_word;
 use crate::metrics::{HaltLabel, ShipOutcome};
-use crate::proto::outcome::PeerCode;
-use crate::proto::replication::leader::{Answered, FollowerIdx, HaltReason, ShardEvent};
-use crate::proto::replication::types::log_word;
 use crate::shared::{BehindSnapshot, HaltedSnapshot, ReplicationSnapshot, ShardFailure};
 
 /// Replicas listed as halted by one core; the rest is in the metrics.

@@ -12,7 +12,7 @@ use crate::catalog::{Consistency, NameSet, RouteTable};
 use crate::event_loop::context::{shard_of, Context};
 use crate::event_loop::host::{Host, Storage};
 use crate::ids::{Generation, NodeId, ShardId};
-use crate::proto::replication::leader::{FollowerFacts, InSyncSpec, ShardLeader};
+use crate::machines::replication::leader::{FollowerFacts, InSyncSpec, ShardLeader};
 
 /// `None` with a catalog file.
 pub(crate) fn state_of<'a>(routes: &'a RouteTable, shard: &ShardId) -> Option<&'a ShardState> {

@@ -16,11 +16,11 @@ use crate::event_loop::context::{Context, ReadResult, Reader, Slots, Timer};
 use crate::event_loop::host::{Host, Storage};
 use crate::ids::{NodeId, Offset};
 use crate::limits::SHIP_LANE_DISK_READS;
-use crate::proto::replication::leader::{Ask, AskId, Fetched, FollowerIdx};
-use crate::proto::replication::ReplicateBody;
-use crate::proto::shares::Tenant;
-use crate::proto::stream::marks_of;
-use crate::proto::MonoTime;
+use crate::machines::replication::leader::{Ask, AskId, Fetched, FollowerIdx};
+use crate::machines::replication::ReplicateBody;
+use crate::machines::shares::Tenant;
+use crate::machines::stream::marks_of;
+use crate::machines::MonoTime;
 use crate::wire::internal::{Payloads, ReplicaLog};
 
 /// The fixed part of a request, and more than its names usually take.

@@ -17,7 +17,7 @@ use crate::cli::manage::restore::{check_additions, Reservation};
 use crate::cli::remote::cluster::Source;
 use crate::cli::remote::workers::{Attempt, Pool, Worker};
 use crate::ids::{Generation, ShardKind};
-use crate::proto::replication::types::logs_of;
+use crate::machines::replication::types::logs_of;
 use crate::wire::internal::ReplicaLog;
 
 /// Headers, padding and indexes add up to one part in this many to the records on a disk.

@@ -9,7 +9,7 @@ use crate::cli::remote::cluster::Cluster;
 use crate::cli::remote::link::{LogAt, IN_FLIGHT};
 use crate::cli::remote::workers::{Attempt, Fault, Worker};
 use crate::ids::{Generation, NodeId, ShardId};
-use crate::proto::replication::types::logs_of;
+use crate::machines::replication::types::logs_of;
 use crate::wire::internal::{BackupOp, ReplicaLog};
 
 /// No further block of a log is sent while this much is not durable on all replicas.

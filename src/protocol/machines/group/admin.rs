@@ -1,0 +1,204 @@
+//! An operator's requests: redrive or discard a dead letter; seek, describe or delete a consumer group.
+
+use super::machine::{DeliveryState, Group};
+use super::ranges::Ranges;
+use super::settle::EntryWrite;
+use super::{GroupInfo, GroupRefusal, GroupReply, SeekTo};
+use crate::machines::cache::CacheFailure;
+
+/// The most dead-letter deletes in flight while a group is being deleted.
+const DELETE_QUANTUM: usize = 64;
+
+/// The answer that a waiting client gets once the write of the group's position is durable.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum AfterWrite {
+    Settled,
+    Sought { offset: u64 },
+    Deleted { existed: bool },
+}
+
+impl AfterWrite {
+    pub(super) fn reply(self) -> GroupReply {
+        match self {
+            Self::Settled => GroupReply::Settled,
+            Self::Sought { offset } => GroupReply::Position {
+                offset,
+                moved: true,
+            },
+            Self::Deleted { existed } => GroupReply::Deleted { existed },
+        }
+    }
+}
+
+/// A group deletion in progress: its dead-letter entries are deleted first, its position last.
+#[derive(Debug)]
+pub(super) struct Deleting {
+    pub ticket: u64,
+    existed: bool,
+    failure: Option<CacheFailure>,
+    /// All of the group's dead-letter entries are deleted, and its position is being deleted.
+    pub is_last: bool,
+}
+
+impl Group {
+    pub(super) fn on_redrive(&mut self, ticket: u64, offset: u64) {
+        if let Err(refusal) = self.check_listed(offset) {
+            return self.answer(ticket, Err(refusal));
+        }
+        if offset < self.base {
+            return self.answer(ticket, Err(GroupRefusal::Trimmed));
+        }
+        if self.unsettled() >= self.limits.unsettled {
+            return self.answer(ticket, Err(GroupRefusal::UnsettledFull));
+        }
+        self.write_entry(offset, EntryWrite::Redrive { waiter: ticket });
+    }
+
+    pub(super) fn on_discard(&mut self, ticket: u64, offset: u64) {
+        if let Err(refusal) = self.check_listed(offset) {
+            return self.answer(ticket, Err(refusal));
+        }
+        self.write_entry(offset, EntryWrite::Discard { waiter: ticket });
+    }
+
+    fn check_listed(&self, offset: u64) -> Result<(), GroupRefusal> {
+        if self.entry_writes.contains_key(&offset) {
+            return Err(GroupRefusal::Busy);
+        }
+        match self.dead.contains(&offset) {
+            true => Ok(()),
+            false => Err(GroupRefusal::NotListed),
+        }
+    }
+
+    pub(super) fn on_seek(&mut self, ticket: u64, to: SeekTo, if_new: bool) {
+        let is_new = self.cursor.committed.is_none() && self.cursor.writing.is_none();
+        if if_new && !is_new {
+            let offset = self.position;
+            let moved = false;
+            return self.answer(ticket, Ok(GroupReply::Position { offset, moved }));
+        }
+        let offset = match to {
+            SeekTo::Earliest => self.base,
+            SeekTo::Latest => self.tail,
+            SeekTo::Offset(offset) if (self.base..=self.tail).contains(&offset) => offset,
+            SeekTo::Offset(_) => return self.answer(ticket, Err(GroupRefusal::OutOfRange)),
+        };
+        // A seek ends all claims. Dead letters being written still complete, and redriven records stay due for
+        // redelivery.
+        while let Some((&open, _)) = self.open.first_key_value() {
+            self.drop_delivery(open);
+        }
+        self.ahead = Ranges::default();
+        self.forget_failures();
+        self.position = offset;
+        self.next = offset;
+        self.skipped = 0;
+        self.cursor.is_dirty = true;
+        self.cursor
+            .waiting
+            .push((ticket, AfterWrite::Sought { offset }));
+        self.write_cursor();
+    }
+
+    pub(super) fn describe(&self) -> GroupInfo {
+        let deliveries = self.open.values().chain(self.redriven.values());
+        let claimed = deliveries
+            .filter(|delivery| matches!(delivery.state, DeliveryState::Claimed { .. }))
+            .count();
+        GroupInfo {
+            committed: self.cursor.committed,
+            tail: self.tail,
+            in_flight: claimed as u64,
+            owed: (self.unsettled() - claimed) as u64,
+            dead_letters: self.dead.len() as u64,
+        }
+    }
+
+    pub(super) fn on_delete(&mut self, ticket: u64) {
+        let is_writing = self.cursor.writing.is_some() || !self.entry_writes.is_empty();
+        if is_writing || self.active.is_some() {
+            return self.answer(ticket, Err(GroupRefusal::Busy));
+        }
+        self.end_waits();
+        let existed =
+            self.cursor.committed.is_some() || !self.dead.is_empty() || !self.redriven.is_empty();
+        while let Some((&open, _)) = self.open.first_key_value() {
+            self.drop_delivery(open);
+        }
+        self.forget_failures();
+        self.deleting = Some(Deleting {
+            ticket,
+            existed,
+            failure: None,
+            is_last: false,
+        });
+        self.delete_entries();
+    }
+
+    /// Deletes the next dead-letter entries of a group that is being deleted, and its position
+    /// after the last.
+    fn delete_entries(&mut self) {
+        let left = self.dead.iter().chain(self.redriven.keys());
+        let room = DELETE_QUANTUM.saturating_sub(self.entry_writes.len());
+        let next: Vec<u64> = left
+            .filter(|offset| !self.entry_writes.contains_key(offset))
+            .take(room)
+            .copied()
+            .collect();
+        for offset in next {
+            self.write_entry(offset, EntryWrite::Delete);
+        }
+        let Some(deleting) = &mut self.deleting else {
+            return;
+        };
+        if self.entry_writes.is_empty() {
+            deleting.is_last = true;
+            let after = AfterWrite::Deleted {
+                existed: deleting.existed,
+            };
+            self.cursor.waiting.push((deleting.ticket, after));
+            self.cursor.is_dirty = true;
+            self.write_cursor();
+        }
+    }
+
+    pub(super) fn on_deleted_entry(&mut self, offset: u64, result: Result<(), CacheFailure>) {
+        if result.is_ok() {
+            self.dead.remove(&offset);
+            self.drop_delivery(offset);
+        }
+        let Some(deleting) = &mut self.deleting else {
+            return;
+        };
+        if let Err(failure) = result {
+            deleting.failure = Some(failure);
+        }
+        match (deleting.failure, deleting.ticket) {
+            (None, _) => self.delete_entries(),
+            // The deletion failed: the group keeps its position and its remaining entries.
+            (Some(failure), ticket) if self.entry_writes.is_empty() => {
+                self.deleting = None;
+                self.next = self.position;
+                self.answer(ticket, Err(GroupRefusal::Log(failure)));
+            }
+            (Some(_), _) => {}
+        }
+    }
+
+    /// Ends a group deletion. If deleting the position failed, the group keeps its position, but its dead letters are
+    /// already gone.
+    pub(super) fn on_deleted_cursor(&mut self, result: Result<(), CacheFailure>) {
+        self.deleting = None;
+        self.ahead = Ranges::default();
+        self.has_members = false;
+        self.cursor.has_progress = false;
+        self.cursor.is_dirty = false;
+        self.cursor.retry_at = None;
+        self.skipped = 0;
+        if result.is_ok() {
+            self.position = self.base;
+        }
+        self.next = self.position.max(self.base);
+    }
+}

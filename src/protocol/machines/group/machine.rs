@@ -1,0 +1,440 @@
+//! The state of a consumer group, its inputs and its timers.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use super::admin::Deleting;
+use super::polls::{ActivePoll, WaitingPoll};
+use super::progress::{Failures, Progress};
+use super::ranges::Ranges;
+use super::settle::{CursorWriter, EntryWrite};
+use super::{
+    DeadEntry, GroupAction, GroupLimits, GroupOp, GroupRefusal, GroupReply, Member, Restored,
+};
+use crate::machines::MonoTime;
+
+/// An unsettled record: delivered or due for redelivery, and not finished.
+#[derive(Debug, Clone)]
+pub(super) struct Delivery {
+    /// How often the record was delivered. Restarts at 0 when the record is redriven or the group is restored from its
+    /// logs.
+    pub attempts: u32,
+    pub state: DeliveryState,
+}
+
+#[derive(Debug, Clone)]
+pub(super) enum DeliveryState {
+    /// Due for redelivery; listed in `Group::ready`.
+    Ready,
+    /// Due for redelivery at `until`; listed in `Group::due`.
+    Delayed { until: MonoTime },
+    /// Claimed by a member until `until`; listed in `Group::due`.
+    Claimed {
+        until: MonoTime,
+        member: Option<Member>,
+    },
+    /// Selected for the poll whose records are being read; the claim begins when that poll is answered.
+    Taken,
+    /// The record's dead-letter entry is being written or deleted.
+    Writing,
+}
+
+impl Delivery {
+    /// How many deliveries reached a member. One whose poll has not been answered yet does not count.
+    pub(super) fn told(&self) -> u32 {
+        let is_taken = matches!(self.state, DeliveryState::Taken);
+        self.attempts.saturating_sub(is_taken.into())
+    }
+}
+
+/// The first record after a gap of offsets that the group skipped (trimmed or copy records). Its delivery tells the
+/// member the gap's length, which is kept until the record is finished.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct AfterGap {
+    pub offset: u64,
+    pub skipped: u64,
+    /// A member has been told the number of skipped offsets since the group was restored.
+    pub is_told: bool,
+}
+
+/// One group of one shard.
+///
+/// Call [`Group::poll_action`] until `None` after every input, and [`Group::on_time`] at
+/// [`Group::next_deadline`].
+#[derive(Debug)]
+pub struct Group {
+    pub(super) limits: GroupLimits,
+    /// The bounds of the shard's log as last passed to `on_bounds`; `tail` is the end of the readable records.
+    pub(super) base: u64,
+    pub(super) tail: u64,
+    /// The group's position, as last written to the `cursors` log or about to be written.
+    pub(super) position: u64,
+    /// The next offset that was never handed out.
+    pub(super) next: u64,
+    /// How many trimmed or copy records just below `next` were skipped, and not yet reported to a member.
+    pub(super) skipped: u64,
+    pub(super) after_gap: Option<AfterGap>,
+    /// Unsettled records at or past the position. Every other record below `next` is finished or in `redriven`.
+    pub(super) open: BTreeMap<u64, Delivery>,
+    /// Dead letters that were put back for redelivery (*redriven*). The position may pass them.
+    pub(super) redriven: BTreeMap<u64, Delivery>,
+    pub(super) ready: BTreeSet<u64>,
+    pub(super) due: BTreeSet<(MonoTime, u64)>,
+    pub(super) dead: BTreeSet<u64>,
+    /// Records at or past `next` that are already finished, such as out-of-order acks restored from the log.
+    pub(super) ahead: Ranges,
+    /// The number of failed deliveries of each unfinished record, including counts restored from the `cursors` log.
+    pub(super) failures: Failures,
+    pub(super) entry_writes: BTreeMap<u64, EntryWrite>,
+    pub(super) cursor: CursorWriter,
+    pub(super) polls: VecDeque<WaitingPoll>,
+    pub(super) active: Option<ActivePoll>,
+    pub(super) deleting: Option<Deleting>,
+    pub(super) actions: VecDeque<GroupAction>,
+    /// A member has polled the group since the group was restored. Deleting the group clears this.
+    pub(super) has_members: bool,
+    last_asked: MonoTime,
+}
+
+impl Group {
+    /// Restores a group from its logs. A group without a stored position starts at the log's base.
+    pub fn new(
+        limits: GroupLimits,
+        now: MonoTime,
+        restored: Restored,
+        base: u64,
+        tail: u64,
+    ) -> Self {
+        Self::resume(limits, now, restored, Progress::default(), base, tail)
+    }
+
+    /// As [`Self::new`], with the out-of-order acks and failure counts that were stored with the position.
+    pub fn resume(
+        limits: GroupLimits,
+        now: MonoTime,
+        restored: Restored,
+        progress: Progress,
+        base: u64,
+        tail: u64,
+    ) -> Self {
+        let position = restored.position.unwrap_or(base);
+        let mut group = Self {
+            limits,
+            base: 0,
+            tail,
+            position,
+            next: position,
+            skipped: progress.skipped,
+            after_gap: None,
+            open: BTreeMap::new(),
+            redriven: BTreeMap::new(),
+            ready: BTreeSet::new(),
+            due: BTreeSet::new(),
+            dead: BTreeSet::new(),
+            ahead: progress.finished.clone(),
+            failures: progress.failures.clone(),
+            entry_writes: BTreeMap::new(),
+            cursor: CursorWriter::new(restored.position, progress),
+            polls: VecDeque::new(),
+            active: None,
+            deleting: None,
+            actions: VecDeque::new(),
+            has_members: false,
+            last_asked: now,
+        };
+        for (offset, entry) in restored.entries {
+            match entry {
+                DeadEntry::Dead => drop(group.dead.insert(offset)),
+                DeadEntry::Redriven => group.owe_redriven(offset),
+            }
+        }
+        group.failures.retain(|offset, _| {
+            let is_open = *offset >= position && !group.ahead.contains(*offset);
+            group.redriven.contains_key(offset) || (is_open && !group.dead.contains(offset))
+        });
+        for offset in restored.stale {
+            group.write_entry(offset, EntryWrite::Tidy);
+        }
+        group.on_bounds(now, base, tail);
+        group
+    }
+
+    pub fn poll_action(&mut self) -> Option<GroupAction> {
+        self.actions.pop_front()
+    }
+
+    /// Updates the bounds of the shard's log: it starts at `base`, and the records below `tail` may be delivered.
+    /// `tail` can be lower than in the previous call when the shard's replica set has changed.
+    pub fn on_bounds(&mut self, now: MonoTime, base: u64, tail: u64) {
+        self.tail = tail;
+        self.trim(base);
+        self.run_polls(now);
+    }
+
+    /// Handles a request; its answer carries `ticket`.
+    pub fn on_request(&mut self, now: MonoTime, ticket: u64, op: GroupOp) {
+        self.last_asked = now;
+        if self.deleting.is_some() {
+            return self.answer(ticket, Err(GroupRefusal::Busy));
+        }
+        self.lapse(now);
+        match op {
+            GroupOp::Poll(poll) => self.on_poll(now, ticket, poll),
+            GroupOp::Ack { offset } => self.on_ack(ticket, offset),
+            GroupOp::Nack {
+                offset,
+                delay,
+                attempts,
+            } => self.on_nack(now, ticket, offset, delay, attempts),
+            GroupOp::Extend {
+                offset,
+                attempts,
+                by,
+            } => self.on_extend(now, ticket, offset, attempts, by),
+            GroupOp::DeadLetter { offset } => self.on_dead_letter(now, ticket, offset),
+            GroupOp::ListDead => {
+                let offsets = self.dead.iter().copied().collect();
+                self.answer(ticket, Ok(GroupReply::DeadLetters(offsets)));
+            }
+            GroupOp::Redrive { offset } => self.on_redrive(ticket, offset),
+            GroupOp::Discard { offset } => self.on_discard(ticket, offset),
+            GroupOp::Seek { to, if_new } => self.on_seek(ticket, to, if_new),
+            GroupOp::Describe => {
+                let info = self.describe();
+                self.answer(ticket, Ok(GroupReply::Info(info)));
+            }
+            GroupOp::Delete => self.on_delete(ticket),
+        }
+        self.run_polls(now);
+    }
+
+    pub fn on_time(&mut self, now: MonoTime) {
+        self.lapse(now);
+        self.retry_cursor(now);
+        self.run_polls(now);
+    }
+
+    /// When [`Self::on_time`] has something to do.
+    pub fn next_deadline(&self) -> Option<MonoTime> {
+        let claims = self.due.first().map(|(at, _)| *at);
+        // While one poll's records are being read, the other polls do not time out.
+        let is_reading = self.active.is_some() || self.deleting.is_some();
+        let polls = self.polls.iter().filter(|_| !is_reading);
+        let polls = polls.map(|poll| poll.until).min();
+        [claims, polls, self.cursor.retry_at]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+
+    /// Whether the group may be dropped from memory: it has had no recent request, and has no claims or pending
+    /// work.
+    pub fn is_idle(&self, now: MonoTime) -> bool {
+        now.since(self.last_asked) >= self.limits.idle
+            && self.is_still()
+            && !self.cursor.has_progress
+            && self.describe().in_flight == 0
+    }
+
+    /// Whether no write, read or poll of the group is pending.
+    pub fn is_still(&self) -> bool {
+        self.polls.is_empty()
+            && self.active.is_none()
+            && self.cursor.writing.is_none()
+            && self.entry_writes.is_empty()
+            && self.deleting.is_none()
+    }
+
+    /// How many records, ranges and polls the group holds, as a measure of its memory.
+    pub fn held(&self) -> usize {
+        self.unsettled() + self.dead.len() + self.ahead.iter().len() + self.polls.len()
+    }
+
+    /// Whether any poll is waiting for records.
+    pub fn is_awaited(&self) -> bool {
+        !self.polls.is_empty()
+    }
+
+    /// From which log start offset on `on_bounds` must be called at once when the log changes. That is always while a
+    /// poll waits. Otherwise it is when a trim skips records of a group that has members but no stored position: the
+    /// group then stores the position and the number of skipped records, which the next leader could not work out.
+    pub fn wakes_at_base(&self) -> Option<u64> {
+        let is_unstored = self.has_members && self.cursor.committed.is_none();
+        match self.is_awaited() {
+            true => Some(0),
+            false => is_unstored.then_some(self.position.saturating_add(1)),
+        }
+    }
+
+    /// Fails every waiting request with `why`. Afterwards, only `poll_action` may be called, to get those answers.
+    pub fn end(&mut self, why: GroupRefusal) {
+        let mut tickets = self.poll_tickets();
+        let writing = self.cursor.writing.take();
+        let cursors = writing.into_iter().flat_map(|write| write.waiters);
+        let cursors = cursors.chain(std::mem::take(&mut self.cursor.waiting));
+        tickets.extend(cursors.map(|(ticket, _)| ticket));
+        let entries = std::mem::take(&mut self.entry_writes);
+        tickets.extend(entries.into_values().filter_map(EntryWrite::waiter));
+        // In its last step (`is_last`), a group deletion waits for a position write, so `tickets` has its ticket
+        // already.
+        let deleting = self.deleting.take().filter(|deleting| !deleting.is_last);
+        tickets.extend(deleting.map(|deleting| deleting.ticket));
+        for ticket in tickets {
+            self.answer(ticket, Err(why));
+        }
+    }
+
+    /// Whether anybody has polled since the group was loaded or deleted.
+    pub fn has_members(&self) -> bool {
+        self.has_members
+    }
+
+    pub(super) fn unsettled(&self) -> usize {
+        self.open.len() + self.redriven.len()
+    }
+
+    pub(super) fn answer(&mut self, ticket: u64, result: Result<GroupReply, GroupRefusal>) {
+        self.actions
+            .push_back(GroupAction::Answer { ticket, result });
+    }
+
+    /// The lowest offset not finished.
+    pub(super) fn lowest_open(&self) -> u64 {
+        self.open
+            .first_key_value()
+            .map_or(self.next, |(offset, _)| *offset)
+    }
+
+    pub(super) fn delivery(&self, offset: u64) -> Option<&Delivery> {
+        self.open
+            .get(&offset)
+            .or_else(|| self.redriven.get(&offset))
+    }
+
+    pub(super) fn delivery_mut(&mut self, offset: u64) -> Option<&mut Delivery> {
+        match self.open.get_mut(&offset) {
+            Some(delivery) => Some(delivery),
+            None => self.redriven.get_mut(&offset),
+        }
+    }
+
+    /// Changes a record's delivery state, and moves it to the queue for that state.
+    pub(super) fn set_state(&mut self, offset: u64, state: DeliveryState) {
+        let Some(delivery) = self.delivery_mut(offset) else {
+            return;
+        };
+        if matches!(
+            (&delivery.state, &state),
+            (DeliveryState::Taken, DeliveryState::Writing)
+        ) {
+            // The poll will not return this record, so the delivery does not count.
+            delivery.attempts = delivery.attempts.saturating_sub(1);
+        }
+        let old = std::mem::replace(&mut delivery.state, state.clone());
+        self.unqueue(offset, &old);
+        match state {
+            DeliveryState::Ready => drop(self.ready.insert(offset)),
+            DeliveryState::Delayed { until } | DeliveryState::Claimed { until, .. } => {
+                self.due.insert((until, offset));
+            }
+            DeliveryState::Taken | DeliveryState::Writing => {}
+        }
+    }
+
+    /// Forgets an unsettled record.
+    pub(super) fn drop_delivery(&mut self, offset: u64) {
+        self.cursor.has_progress |= self.failures.remove(&offset).is_some();
+        let gap = self.after_gap.take_if(|gap| gap.offset == offset);
+        self.skipped += gap.filter(|gap| !gap.is_told).map_or(0, |gap| gap.skipped);
+        let delivery = self
+            .open
+            .remove(&offset)
+            .or_else(|| self.redriven.remove(&offset));
+        if let Some(delivery) = delivery {
+            self.unqueue(offset, &delivery.state);
+        }
+    }
+
+    fn unqueue(&mut self, offset: u64, state: &DeliveryState) {
+        match state {
+            DeliveryState::Ready => drop(self.ready.remove(&offset)),
+            DeliveryState::Delayed { until } | DeliveryState::Claimed { until, .. } => {
+                self.due.remove(&(*until, offset));
+            }
+            DeliveryState::Taken | DeliveryState::Writing => {}
+        }
+    }
+
+    /// Marks a record as finished, so that it is not delivered later as a new one.
+    pub(super) fn note_finished(&mut self, offset: u64) {
+        self.cursor.has_progress |= offset >= self.position;
+        if offset >= self.next {
+            self.ahead.insert(offset..offset + 1);
+        }
+    }
+
+    /// Whether the group has neither delivered nor finished this record yet.
+    pub(super) fn is_new(&self, offset: u64) -> bool {
+        offset >= self.next && !self.ahead.contains(offset)
+    }
+
+    pub(super) fn is_past_tail(&self, offset: u64) -> bool {
+        offset >= self.tail && self.is_new(offset) && self.delivery(offset).is_none()
+    }
+
+    pub(super) fn owe_redriven(&mut self, offset: u64) {
+        let delivery = Delivery {
+            attempts: 0,
+            state: DeliveryState::Ready,
+        };
+        self.redriven.insert(offset, delivery);
+        self.ready.insert(offset);
+    }
+
+    /// Skips the records that retention has trimmed, and moves the position past them.
+    fn trim(&mut self, base: u64) {
+        // A group that is being deleted has no position to move.
+        if base <= self.base || self.deleting.is_some() {
+            return;
+        }
+        self.base = base;
+        let skipped_before = self.skipped;
+        while let Some((&offset, delivery)) = self.open.range(..base).next() {
+            // A record that never reached a member counts as skipped.
+            self.skipped += u64::from(delivery.told() == 0);
+            self.drop_delivery(offset);
+        }
+        self.tell_first_open_of_skips(skipped_before);
+        let redriven: Vec<u64> = self.redriven.range(..base).map(|(at, _)| *at).collect();
+        for offset in redriven {
+            self.drop_delivery(offset);
+            // Delete the trimmed record's dead-letter entry in the background.
+            self.write_entry(offset, EntryWrite::Tidy);
+        }
+        self.failures = self.failures.split_off(&base);
+        let finished = self.ahead.remove_below(base);
+        if self.next < base {
+            self.skipped += base - self.next - finished;
+            self.next = base;
+        }
+        self.advance();
+    }
+
+    /// Moves the newly skipped offsets (`self.skipped` less its earlier value, `before`) to `after_gap`, so that the
+    /// next delivery of the lowest unsettled record reports them. That record follows the gap, and is delivered before
+    /// any new record.
+    fn tell_first_open_of_skips(&mut self, before: u64) {
+        let first = self.open.keys().next().filter(|_| self.skipped > before);
+        let Some(&offset) = first else {
+            return;
+        };
+        let gap = self.after_gap.get_or_insert(AfterGap {
+            offset,
+            skipped: 0,
+            is_told: false,
+        });
+        if gap.offset == offset {
+            gap.skipped += self.skipped - before;
+            (gap.is_told, self.skipped) = (false, before);
+        }
+    }
+}

@@ -1,0 +1,420 @@
+//! Serves a consumer group's polls, one at a time and in arrival order: selects, reads and claims their records.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::machine::{AfterGap, Delivery, DeliveryState, Group};
+use super::{Delivered, GroupAction, GroupOp, GroupRefusal, GroupReply, Member, Poll};
+use crate::limits::USUAL_ANSWER_BYTES;
+use crate::machines::cache::CacheFailure;
+use crate::machines::stream::Label;
+use crate::machines::MonoTime;
+
+/// The size limit of each log read that a poll makes.
+const READ_BYTES: usize = 1 << 20;
+/// The bytes that a record takes in an answer, beyond its payload.
+const RECORD_ROOM_BYTES: usize = 128;
+/// The bytes that one offset takes in a list of dead letters.
+const OFFSET_ROOM_BYTES: usize = 16;
+
+/// A poll that waits for records, or for earlier polls to finish.
+#[derive(Debug)]
+pub(super) struct WaitingPoll {
+    ticket: u64,
+    max_records: usize,
+    pub until: MonoTime,
+    visibility: Duration,
+    member: Option<Member>,
+    /// The bytes of memory reserved for the poll's answer.
+    room: usize,
+}
+
+/// The poll whose records are being read.
+#[derive(Debug)]
+pub(super) struct ActivePoll {
+    poll: WaitingPoll,
+    taken: Vec<Delivered>,
+    bytes: usize,
+    reads: u32,
+    /// The first offset of the read in flight.
+    from: u64,
+    /// The poll was cancelled, so the records that it takes are released again.
+    is_cancelled: bool,
+}
+
+impl Group {
+    /// [`Self::on_request`] with the answer limited to `room` bytes. A request whose answer needs more is refused with
+    /// [`CacheFailure::NeedsRoom`], and claims no records.
+    pub fn on_request_within(&mut self, now: MonoTime, ticket: u64, op: GroupOp, room: usize) {
+        let list = CacheFailure::check_room(self.dead.len() * OFFSET_ROOM_BYTES, room);
+        if let (GroupOp::ListDead, Err(failure)) = (&op, list) {
+            return self.answer(ticket, Err(GroupRefusal::Log(failure)));
+        }
+        self.on_request(now, ticket, op);
+        let active = self.active.as_mut().map(|it| &mut it.poll);
+        let polls = self.polls.back_mut().into_iter().chain(active);
+        polls
+            .filter(|it| it.ticket == ticket)
+            .for_each(|it| it.room = room);
+    }
+
+    /// Returns `NeedsRoom`, with an estimate of the full answer's size, if the poll's first read exceeds its `room`. A
+    /// poll that is retried with more than the default room (`USUAL_ANSWER_BYTES`) is refused only if its first record
+    /// does not fit.
+    fn room_needed(&self, active: &ActivePoll, records: &[Bytes]) -> Option<CacheFailure> {
+        let (most, room) = (active.poll.max_records, active.poll.room);
+        let bytes = |it: &Bytes| it.len() + RECORD_ROOM_BYTES;
+        let (first, read) = (bytes(records.first()?), &records[..records.len().min(most)]);
+        let read_bytes: usize = read.iter().map(bytes).sum();
+        let fits = read_bytes <= room || room > USUAL_ANSWER_BYTES && first <= room;
+        if fits || active.is_cancelled || !active.taken.is_empty() {
+            return None;
+        }
+        let all = read_bytes.div_ceil(read.len()) * most;
+        let all = all.min(self.limits.poll_bytes + most * RECORD_ROOM_BYTES);
+        CacheFailure::check_room(all.max(first), room).err()
+    }
+
+    pub(super) fn on_poll(&mut self, now: MonoTime, ticket: u64, poll: Poll) {
+        self.has_members = true;
+        if poll.reclaim {
+            if let Some(member) = &poll.member {
+                self.reclaim(now, member);
+            }
+        }
+        if poll.max_records == 0 {
+            return self.answer(ticket, Ok(GroupReply::Records(Vec::new())));
+        }
+        if self.polls.len() >= self.limits.waiting_polls {
+            return self.answer(ticket, Err(GroupRefusal::PollsFull));
+        }
+        let visibility = poll.visibility.filter(|span| !span.is_zero());
+        self.polls.push_back(WaitingPoll {
+            ticket,
+            max_records: poll.max_records.min(self.limits.poll_records),
+            until: now + poll.wait.min(self.limits.longest_wait),
+            visibility: visibility
+                .unwrap_or(self.limits.claim)
+                .min(self.limits.longest_claim),
+            member: poll.member,
+            room: usize::MAX,
+        });
+    }
+
+    /// Cancels a poll, which then gets no answer.
+    pub fn cancel(&mut self, ticket: u64) {
+        self.polls.retain(|poll| poll.ticket != ticket);
+        if let Some(active) = &mut self.active {
+            active.is_cancelled |= active.poll.ticket == ticket;
+        }
+    }
+
+    /// Answers every waiting poll with no records.
+    pub fn end_waits(&mut self) {
+        for poll in std::mem::take(&mut self.polls) {
+            self.answer(poll.ticket, Ok(GroupReply::Records(Vec::new())));
+        }
+    }
+
+    /// Removes all polls and returns the tickets that still need an answer.
+    pub(super) fn poll_tickets(&mut self) -> Vec<u64> {
+        let waiting = std::mem::take(&mut self.polls);
+        let active = self.active.take().filter(|active| !active.is_cancelled);
+        let active = active.map(|active| active.poll.ticket);
+        let waiting = waiting.into_iter().map(|poll| poll.ticket);
+        waiting.chain(active).collect()
+    }
+
+    /// Releases for redelivery the records that this member claimed on its other connections.
+    fn reclaim(&mut self, now: MonoTime, by: &Member) {
+        let claims = self.open.iter().chain(&self.redriven);
+        let theirs: Vec<u64> = claims
+            .filter(|(_, delivery)| match &delivery.state {
+                DeliveryState::Claimed {
+                    member: Some(member),
+                    ..
+                } => member.name == by.name && member.session != by.session,
+                _ => false,
+            })
+            .map(|(offset, _)| *offset)
+            .collect();
+        for offset in theirs {
+            self.owe_again(now, offset, Duration::ZERO);
+        }
+    }
+
+    /// Starts the oldest waiting poll if a record is available, and otherwise answers the polls that have timed out.
+    pub(super) fn run_polls(&mut self, now: MonoTime) {
+        self.schedule_saving(now);
+        if self.active.is_some() || self.deleting.is_some() {
+            return;
+        }
+        match (self.next_work(), self.polls.is_empty()) {
+            (Some(from), false) => self.start_poll(from),
+            (Some(_) | None, _) => self.expire_polls(now),
+        }
+    }
+
+    fn start_poll(&mut self, from: u64) {
+        let Some(poll) = self.polls.pop_front() else {
+            return;
+        };
+        self.active = Some(ActivePoll {
+            poll,
+            taken: Vec::new(),
+            bytes: 0,
+            reads: 0,
+            from,
+            is_cancelled: false,
+        });
+        self.read_on(from);
+    }
+
+    fn expire_polls(&mut self, now: MonoTime) {
+        let polls = std::mem::take(&mut self.polls);
+        for poll in polls {
+            match poll.until <= now {
+                true => self.answer(poll.ticket, Ok(GroupReply::Records(Vec::new()))),
+                false => self.polls.push_back(poll),
+            }
+        }
+    }
+
+    /// The next offset to deliver; redeliveries come before new records.
+    fn next_work(&mut self) -> Option<u64> {
+        if let Some(offset) = self.ready.first().filter(|at| **at < self.tail) {
+            return Some(*offset);
+        }
+        self.pass_finished();
+        (self.next < self.tail && self.unsettled() < self.limits.unsettled).then_some(self.next)
+    }
+
+    /// Advances `next`, the first offset not yet delivered, past records that were already finished when the group was
+    /// loaded from its logs.
+    fn pass_finished(&mut self) {
+        let before = self.next;
+        while self.next < self.tail {
+            let is_listed =
+                self.dead.contains(&self.next) || self.redriven.contains_key(&self.next);
+            match self.ahead.end_of(self.next) {
+                Some(end) => self.next = end.min(self.tail),
+                None if is_listed => self.next += 1,
+                None => break,
+            }
+        }
+        if self.next > before {
+            self.ahead.remove_below(self.next);
+            self.advance();
+        }
+    }
+
+    /// Whether this record may be handed out now.
+    fn may_take(&mut self, offset: u64) -> bool {
+        if self.ready.contains(&offset) {
+            return true;
+        }
+        self.pass_finished();
+        offset == self.next && offset < self.tail && self.unsettled() < self.limits.unsettled
+    }
+
+    fn read_on(&mut self, from: u64) {
+        let is_run = self.ready.contains(&(from + 1)) || from >= self.next;
+        let Some(active) = &mut self.active else {
+            return;
+        };
+        active.reads += 1;
+        active.from = from;
+        // A read returns at least one record, so a limit of one byte reads exactly one.
+        let max_bytes = match is_run && active.poll.max_records - active.taken.len() > 1 {
+            true => READ_BYTES,
+            false => 1,
+        };
+        self.actions
+            .push_back(GroupAction::Read { from, max_bytes });
+    }
+
+    /// Completes a [`GroupAction::Read`] with the records from `first_offset` on.
+    pub fn on_records(&mut self, now: MonoTime, first_offset: u64, records: Vec<Bytes>) {
+        self.on_labelled(now, first_offset, records, std::iter::empty());
+    }
+
+    /// [`Self::on_records`] with the records' labels.
+    pub fn on_labelled<'a>(
+        &mut self,
+        now: MonoTime,
+        first_offset: u64,
+        records: Vec<Bytes>,
+        mut labels: impl Iterator<Item = Label<'a>>,
+    ) {
+        let Some(mut active) = self.active.take() else {
+            return;
+        };
+        if let Some(failure) = self.room_needed(&active, &records) {
+            self.answer(active.poll.ticket, Err(GroupRefusal::Log(failure)));
+            return self.run_polls(now);
+        }
+        let before = active.taken.len();
+        let mut is_full = false;
+        for (offset, payload) in (first_offset..).zip(records) {
+            let label = labels.next();
+            if !self.may_take(offset) {
+                continue;
+            }
+            if offset == self.next && label.is_some_and(|it| it.is_copy()) {
+                // This record only preserves the stream's key-value or producer state. Readers never see it, so skip it
+                // and read on.
+                (self.next, self.skipped) = (offset + 1, self.skipped + 1);
+                if active.taken.is_empty() {
+                    active.reads = 0;
+                }
+                self.advance();
+                continue;
+            }
+            let bytes = active.bytes + payload.len();
+            let beside = (active.taken.len() + 1) * RECORD_ROOM_BYTES;
+            let has_room = active.taken.is_empty()
+                || bytes <= self.limits.poll_bytes && bytes + beside <= active.poll.room;
+            if active.taken.len() >= active.poll.max_records || !has_room {
+                is_full = true;
+                break;
+            }
+            active.bytes += payload.len();
+            let mut delivered = self.take(offset, payload);
+            delivered.time_us = label.map(|it| it.time_us);
+            delivered.publisher = label.and_then(|it| it.publisher_name());
+            active.taken.push(delivered);
+        }
+        is_full |= active.taken.len() >= active.poll.max_records
+            || active.bytes >= self.limits.poll_bytes
+            || active.reads >= self.limits.poll_reads;
+        let did_take = active.taken.len() > before;
+        match self.next_work() {
+            // If the read gave the poll no record, do not repeat it at the same offset.
+            Some(from) if !is_full && !active.is_cancelled && (did_take || from != active.from) => {
+                self.active = Some(active);
+                self.read_on(from);
+            }
+            Some(_) | None => self.finish_poll(now, active),
+        }
+    }
+
+    /// Completes a `GroupAction::Read` that failed because the log is trimmed up to `base`.
+    pub fn on_trimmed(&mut self, now: MonoTime, base: u64) {
+        if self.active.is_none() {
+            return self.on_bounds(now, base, self.tail);
+        }
+        // Call `on_bounds` while `self.active` is still set; otherwise it could start another poll.
+        self.on_bounds(now, base, self.tail.max(base));
+        let Some(active) = self.active.take() else {
+            return;
+        };
+        match self.next_work() {
+            Some(from) if active.reads < self.limits.poll_reads => {
+                self.active = Some(active);
+                self.read_on(from);
+            }
+            Some(_) | None => self.finish_poll(now, active),
+        }
+    }
+
+    pub fn on_read_failed(&mut self, now: MonoTime) {
+        let Some(active) = self.active.take() else {
+            return;
+        };
+        match active.taken.is_empty() && !active.is_cancelled {
+            true => {
+                self.answer(active.poll.ticket, Err(GroupRefusal::ReadFailed));
+                self.run_polls(now);
+            }
+            false => self.finish_poll(now, active),
+        }
+    }
+
+    fn finish_poll(&mut self, now: MonoTime, active: ActivePoll) {
+        let ActivePoll {
+            poll,
+            taken: mut records,
+            is_cancelled,
+            ..
+        } = active;
+        // Drop the records that were acked, trimmed or skipped by a seek during the read.
+        records.retain(|record| self.is_taken(record.offset));
+        if is_cancelled {
+            for record in records {
+                self.give_back(record.offset);
+            }
+        } else if records.is_empty() && poll.until > now {
+            // No record is available, so the poll keeps waiting at the front of the queue.
+            if self.next_work().is_none() {
+                return self.polls.push_front(poll);
+            }
+            // The log should hold a record to deliver, but the read did not return it, so fail the poll.
+            self.answer(poll.ticket, Err(GroupRefusal::ReadFailed));
+        } else {
+            for record in &mut records {
+                let state = DeliveryState::Claimed {
+                    until: now + poll.visibility,
+                    member: poll.member.clone(),
+                };
+                self.set_state(record.offset, state);
+                let gap = self.after_gap.as_mut();
+                if let Some(gap) = gap.filter(|gap| gap.offset == record.offset && !gap.is_told) {
+                    (record.skipped_before, gap.is_told) = (gap.skipped, true);
+                }
+            }
+            // Redriven records are taken first but may have higher offsets than new records, so restore offset order.
+            records.sort_by_key(|record| record.offset);
+            self.answer(poll.ticket, Ok(GroupReply::Records(records)));
+        }
+        self.run_polls(now);
+    }
+
+    fn take(&mut self, offset: u64, payload: Bytes) -> Delivered {
+        let mut skipped_before = 0;
+        if offset == self.next && !self.ready.contains(&offset) {
+            let delivery = Delivery {
+                attempts: 0,
+                state: DeliveryState::Taken,
+            };
+            self.open.insert(offset, delivery);
+            self.next += 1;
+            skipped_before = std::mem::take(&mut self.skipped);
+            if skipped_before > 0 {
+                self.after_gap.get_or_insert(AfterGap {
+                    offset,
+                    skipped: skipped_before,
+                    is_told: false,
+                });
+            }
+        }
+        self.set_state(offset, DeliveryState::Taken);
+        let failed = self.failures.get(&offset).copied().unwrap_or(0);
+        let mut attempts = 0;
+        if let Some(delivery) = self.delivery_mut(offset) {
+            delivery.attempts = delivery.attempts.max(failed).saturating_add(1);
+            attempts = delivery.attempts;
+        }
+        Delivered {
+            time_us: None,
+            publisher: None,
+            offset,
+            payload,
+            attempts,
+            skipped_before,
+        }
+    }
+
+    fn is_taken(&self, offset: u64) -> bool {
+        self.delivery(offset)
+            .is_some_and(|delivery| matches!(delivery.state, DeliveryState::Taken))
+    }
+
+    /// Undoes a delivery that never reached a member.
+    fn give_back(&mut self, offset: u64) {
+        if let Some(delivery) = self.delivery_mut(offset) {
+            delivery.attempts -= 1;
+        }
+        self.set_state(offset, DeliveryState::Ready);
+    }
+}

@@ -1,0 +1,195 @@
+//! The progress that a consumer group stores with its position: counts of failed deliveries, the records finished out
+//! of order, and the number of trimmed records that it skipped, which members are told.
+//!
+//! Progress is part of every write of the position, so a seek (a client's request to move the position) replaces both
+//! atomically. It is also written shortly after it changes. No request waits for it: losing it in a crash only causes
+//! redeliveries.
+//!
+//! Progress is encoded as 12-byte cells. A failure count takes one cell: the record's offset and the count. All other
+//! progress is one byte string, split into four-byte pieces that go in cells with the offset [`NO_OFFSET`]. Older
+//! releases, which know only failure counts, drop such cells when they read a group, so they neither act on them nor
+//! write outdated ones back.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+
+use super::entry::{of_position_value, position_value, KnownEnds, POSITION_BYTES};
+use super::machine::Group;
+use super::ranges::Ranges;
+use crate::ids::Generation;
+use crate::machines::MonoTime;
+
+pub(super) const CELL_BYTES: usize = 12;
+const NO_OFFSET: u64 = u64::MAX;
+/// The format version at the start of the byte string. A string of another version is ignored, which only causes
+/// redeliveries.
+const LAYOUT: u64 = 1;
+/// The most failure counts stored. Those of the lowest offsets are kept, since they hold the position back.
+const MAX_COUNTS: usize = 256;
+/// Changed progress is written after a delay, so that several changes share one write. The delay is that for retrying a
+/// failed write (`GroupLimits::write_retry`), divided by this.
+const SAVES_PER_RETRY: u32 = 4;
+
+/// Failed deliveries by offset.
+pub(crate) type Failures = BTreeMap<u64, u32>;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Progress {
+    pub failures: Failures,
+    /// Finished records at or past the position. An unsettled record lies between any two ranges, so
+    /// `GroupLimits::unsettled` bounds their number.
+    pub finished: Ranges,
+    /// Records just below the position that were trimmed before the group came to them.
+    pub skipped: u64,
+}
+
+impl Progress {
+    /// Decodes the progress that is stored with a group's position. Drops offsets at or past the start of a later
+    /// generation (given by `ends`), since a failover may have replaced those records.
+    pub fn decode(value: Option<&[u8]>, ends: &KnownEnds) -> Self {
+        let (value, mut progress) = (value.unwrap_or_default(), Self::default());
+        let Ok((position, generation)) = of_position_value(value) else {
+            return progress;
+        };
+        let (end, mut string) = (ends.end_of(generation), Vec::new());
+        let cells = value.get(POSITION_BYTES..).unwrap_or_default();
+        for mut cell in cells.chunks_exact(CELL_BYTES) {
+            match cell.get_u64_le() {
+                NO_OFFSET => string.extend_from_slice(cell),
+                offset if offset < end => _ = progress.failures.insert(offset, cell.get_u32_le()),
+                _ => {}
+            }
+        }
+        let mut string = &string[..];
+        let mut numbers = std::iter::from_fn(|| take_varint(&mut string));
+        if numbers.next() != Some(LAYOUT) || position > end {
+            return progress;
+        }
+        progress.skipped = numbers.next().unwrap_or(0);
+        let mut at = position;
+        // The zeros that fill the last cell read as an empty range.
+        while let Some((gap, length)) = numbers.next().zip(numbers.next()) {
+            let start = at.saturating_add(gap);
+            at = start.saturating_add(length);
+            progress.finished.insert(start..at.min(end));
+        }
+        progress
+    }
+
+    pub(crate) fn encode(&self, position: u64, generation: Generation) -> Bytes {
+        let mut value = BytesMut::from(position_value(position, generation));
+        for (offset, count) in &self.failures {
+            value.put_u64_le(*offset);
+            value.put_u32_le(*count);
+        }
+        if self.skipped == 0 && self.finished.iter().len() == 0 {
+            return value.freeze();
+        }
+        let (mut string, mut at) = (Vec::new(), position);
+        put_varint(&mut string, LAYOUT);
+        put_varint(&mut string, self.skipped);
+        for range in self.finished.iter() {
+            put_varint(&mut string, range.start - at);
+            put_varint(&mut string, range.end - range.start);
+            at = range.end;
+        }
+        string.resize(string.len().next_multiple_of(4), 0);
+        for piece in string.chunks(4) {
+            value.put_u64_le(NO_OFFSET);
+            value.put_slice(piece);
+        }
+        value.freeze()
+    }
+}
+
+/// Unsigned LEB128.
+fn put_varint(bytes: &mut Vec<u8>, mut number: u64) {
+    while number >= 0x80 {
+        bytes.push(number as u8 | 0x80);
+        number >>= 7;
+    }
+    bytes.push(number as u8);
+}
+
+fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
+    let mut number = 0;
+    for shift in (0..u64::BITS).step_by(7) {
+        let byte = *bytes.split_off_first()?;
+        number |= u64::from(byte & 0x7F) << shift;
+        if byte < 0x80 {
+            return Some(number);
+        }
+    }
+    None
+}
+
+impl Group {
+    /// The value to store for [`GroupAction::WriteCursor`](super::GroupAction::WriteCursor).
+    pub fn cursor_value(&self, position: u64, generation: Generation) -> Bytes {
+        match &self.cursor.writing {
+            Some(write) => write.progress.encode(position, generation),
+            None => position_value(position, generation),
+        }
+    }
+
+    /// Writes unsaved progress at once, because this broker is about to stop serving the group.
+    pub fn save(&mut self) {
+        // Do not repeat a failed write: the shard may be moving because this disk is full, and retries would delay the
+        // move.
+        if !self.cursor.has_failed {
+            self.write_progress();
+        }
+    }
+
+    pub(super) fn write_progress(&mut self) {
+        self.cursor.is_dirty |= self.cursor.has_progress;
+        self.write_cursor();
+    }
+
+    pub(super) fn schedule_saving(&mut self, now: MonoTime) {
+        if self.cursor.has_progress {
+            let delay = self.limits.write_retry / SAVES_PER_RETRY;
+            self.cursor.retry_at.get_or_insert(now + delay);
+        }
+    }
+
+    pub(super) fn progress(&self) -> Progress {
+        let mut finished = self.ahead.clone();
+        // The finished ranges are the gaps between the unsettled offsets (`open`). The loop stops once no gap remains
+        // below `next`, the first offset never delivered. So with in-order acks it ends at once, however many records
+        // are claimed.
+        let (mut from, mut left) = (self.position, self.open.len() as u64);
+        for &open in self.open.keys() {
+            if from + left == self.next {
+                break;
+            }
+            finished.insert(from..open);
+            (from, left) = (open + 1, left - 1);
+        }
+        finished.insert(from + left..self.next);
+        let lowest = self.failures.iter().take(MAX_COUNTS);
+        Progress {
+            failures: lowest.map(|(offset, count)| (*offset, *count)).collect(),
+            finished,
+            skipped: match self.after_gap {
+                Some(gap) if gap.offset == self.position => gap.skipped,
+                None if self.open.is_empty() => self.skipped,
+                Some(_) | None => 0,
+            },
+        }
+    }
+
+    pub(super) fn note_failure(&mut self, offset: u64) {
+        if let Some(count) = self.delivery(offset).map(|delivery| delivery.attempts) {
+            self.cursor.has_progress |= self.failures.insert(offset, count) != Some(count);
+        }
+    }
+
+    pub(super) fn forget_failures(&mut self) {
+        self.cursor.has_progress |= !std::mem::take(&mut self.failures).is_empty();
+    }
+}

@@ -1,0 +1,445 @@
+//! Handles a consumer group's acks, nacks, expired claims and dead letters, and stores the group's position.
+
+use std::time::Duration;
+
+use super::admin::AfterWrite;
+use super::machine::{DeliveryState, Group};
+use super::progress::Progress;
+use super::{DeadEntry, GroupAction, GroupRefusal, GroupReply};
+use crate::machines::cache::CacheFailure;
+use crate::machines::MonoTime;
+
+/// A write to the dead-letter log that is in flight.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum EntryWrite {
+    /// Makes the record a dead letter. `waiter` is the ticket of a member's dead-letter request; `None` if the record
+    /// ran out of delivery attempts.
+    Bury {
+        waiter: Option<u64>,
+    },
+    /// Deletes the dead-letter entry of a redriven record that was acked.
+    Finish {
+        waiter: u64,
+    },
+    Redrive {
+        waiter: u64,
+    },
+    Discard {
+        waiter: u64,
+    },
+    /// Deletes the dead-letter entry of a record that was trimmed, or lost in a failover.
+    Tidy,
+    /// Deletes a dead-letter entry of a group that is being deleted.
+    Delete,
+}
+
+impl EntryWrite {
+    fn entry(self) -> Option<DeadEntry> {
+        match self {
+            Self::Bury { .. } => Some(DeadEntry::Dead),
+            Self::Redrive { .. } => Some(DeadEntry::Redriven),
+            Self::Finish { .. } | Self::Discard { .. } | Self::Tidy | Self::Delete => None,
+        }
+    }
+
+    /// The ticket of the request that waits for this write.
+    pub(super) fn waiter(self) -> Option<u64> {
+        match self {
+            Self::Bury { waiter } => waiter,
+            Self::Finish { waiter } | Self::Redrive { waiter } | Self::Discard { waiter } => {
+                Some(waiter)
+            }
+            Self::Tidy | Self::Delete => None,
+        }
+    }
+}
+
+/// A write of the position that is in flight, and the requests that wait for it.
+#[derive(Debug)]
+pub(super) struct CursorWrite {
+    /// The position being written; `None` deletes the stored one.
+    position: Option<u64>,
+    pub progress: Progress,
+    pub waiters: Vec<(u64, AfterWrite)>,
+}
+
+/// Writes the position to the cursor log, one write at a time. Changes made meanwhile go into the next
+/// write.
+#[derive(Debug, Default)]
+pub(super) struct CursorWriter {
+    /// The durable position.
+    pub committed: Option<u64>,
+    committed_progress: Progress,
+    /// The log may hold a newer position than `committed`, because a write ended with an unknown outcome.
+    is_in_doubt: bool,
+    /// The latest write failed.
+    pub has_failed: bool,
+    pub writing: Option<CursorWrite>,
+    /// The position moved, or the group was deleted, since the last write began.
+    pub is_dirty: bool,
+    /// The out-of-order acks or failure counts (the *progress*) have changed since the last write began.
+    pub has_progress: bool,
+    /// The requests that wait for the next write: their tickets, and the answers to send.
+    pub waiting: Vec<(u64, AfterWrite)>,
+    /// When to retry a failed write, or to write changed progress.
+    pub retry_at: Option<MonoTime>,
+}
+
+impl CursorWriter {
+    pub(super) fn new(committed: Option<u64>, committed_progress: Progress) -> Self {
+        Self {
+            committed,
+            committed_progress,
+            ..Self::default()
+        }
+    }
+}
+
+impl Group {
+    pub(super) fn on_ack(&mut self, ticket: u64, offset: u64) {
+        if self.is_past_tail(offset) {
+            return self.answer(ticket, Err(GroupRefusal::PastTail));
+        }
+        let Some(delivery) = self.delivery(offset) else {
+            return self.on_repeated_ack(ticket, offset);
+        };
+        if delivery.told() == 0 {
+            return self.answer(ticket, Err(GroupRefusal::NotHandedOut));
+        }
+        if matches!(delivery.state, DeliveryState::Writing) {
+            return self.answer(ticket, Err(GroupRefusal::Busy));
+        }
+        if self.redriven.contains_key(&offset) {
+            self.set_state(offset, DeliveryState::Writing);
+            return self.write_entry(offset, EntryWrite::Finish { waiter: ticket });
+        }
+        self.drop_delivery(offset);
+        if self.lowest_open() > self.position {
+            self.cursor.waiting.push((ticket, AfterWrite::Settled));
+            self.advance();
+        } else {
+            self.note_finished(offset);
+            self.answer(ticket, Ok(GroupReply::Settled));
+        }
+    }
+
+    /// Handles an ack of a record that is already finished, or was never delivered.
+    fn on_repeated_ack(&mut self, ticket: u64, offset: u64) {
+        if self.is_new(offset) {
+            return self.answer(ticket, Err(GroupRefusal::NotHandedOut));
+        }
+        let is_durable = self.cursor.committed.is_some_and(|at| offset < at);
+        if is_durable || offset >= self.position || offset < self.base {
+            // Answer at once: the earlier ack is durable, or was out of order and is stored with the next write of the
+            // position, or the record is trimmed.
+            return self.answer(ticket, Ok(GroupReply::Settled));
+        }
+        // The position has passed the record but is not durable yet, so answer after the next write of the position.
+        self.cursor.waiting.push((ticket, AfterWrite::Settled));
+        self.cursor.is_dirty = true;
+        self.write_cursor();
+    }
+
+    pub(super) fn on_nack(
+        &mut self,
+        now: MonoTime,
+        ticket: u64,
+        offset: u64,
+        delay: Duration,
+        attempts: u32,
+    ) {
+        if let Err(refusal) = self.check_claim(offset, attempts) {
+            return self.answer(ticket, Err(refusal));
+        }
+        let is_claimed = self
+            .delivery(offset)
+            .is_some_and(|delivery| matches!(delivery.state, DeliveryState::Claimed { .. }));
+        if is_claimed {
+            self.owe_again(now, offset, delay);
+        }
+        self.answer(ticket, Ok(GroupReply::Settled));
+    }
+
+    pub(super) fn on_extend(
+        &mut self,
+        now: MonoTime,
+        ticket: u64,
+        offset: u64,
+        attempts: u32,
+        by: Duration,
+    ) {
+        // `check_claim` takes an `attempts` of 0 to match any delivery count, but extending a claim requires the exact
+        // count.
+        if let Err(refusal) = self.check_claim(offset, attempts.max(1)) {
+            return self.answer(ticket, Err(refusal));
+        }
+        let visible = by.min(self.limits.longest_claim);
+        let member = match self.delivery(offset).map(|delivery| &delivery.state) {
+            Some(DeliveryState::Claimed { member, .. }) => member.clone(),
+            Some(_) | None => return self.answer(ticket, Err(GroupRefusal::ClaimGone)),
+        };
+        let until = now + visible;
+        self.set_state(offset, DeliveryState::Claimed { until, member });
+        self.answer(ticket, Ok(GroupReply::Extended { visible }));
+    }
+
+    pub(super) fn on_dead_letter(&mut self, now: MonoTime, ticket: u64, offset: u64) {
+        if let Err(refusal) = self.check_claim(offset, 0) {
+            return self.answer(ticket, Err(refusal));
+        }
+        self.bury(now, offset, Some(ticket));
+    }
+
+    /// Checks that the record was delivered and is not finished. If `attempts` is nonzero, the record must also be
+    /// claimed, with that delivery count.
+    fn check_claim(&self, offset: u64, attempts: u32) -> Result<(), GroupRefusal> {
+        if self.is_past_tail(offset) {
+            return Err(GroupRefusal::PastTail);
+        }
+        let Some(delivery) = self.delivery(offset) else {
+            return Err(match self.is_new(offset) {
+                true => GroupRefusal::NotHandedOut,
+                false => GroupRefusal::ClaimGone,
+            });
+        };
+        match (&delivery.state, attempts) {
+            (DeliveryState::Writing, _) => Err(GroupRefusal::Busy),
+            (_, 0) if delivery.told() == 0 => Err(GroupRefusal::NotHandedOut),
+            (_, 0) => Ok(()),
+            (DeliveryState::Claimed { .. }, meant) if delivery.attempts == meant => Ok(()),
+            _ => Err(GroupRefusal::ClaimGone),
+        }
+    }
+
+    /// Makes the records whose claim or redelivery delay has expired available to polls.
+    pub(super) fn lapse(&mut self, now: MonoTime) {
+        while let Some(&(at, offset)) = self.due.first() {
+            if at > now {
+                return;
+            }
+            self.owe_again(now, offset, Duration::ZERO);
+        }
+    }
+
+    /// Ends a failed delivery: the record is redelivered after `delay`, or dead-lettered if its
+    /// attempts are used up.
+    pub(super) fn owe_again(&mut self, now: MonoTime, offset: u64, delay: Duration) {
+        let is_spent = self
+            .delivery(offset)
+            .is_some_and(|delivery| delivery.attempts >= self.limits.attempts);
+        if is_spent {
+            return self.bury(now, offset, None);
+        }
+        self.note_failure(offset);
+        let state = match delay.is_zero() {
+            true => DeliveryState::Ready,
+            false => DeliveryState::Delayed {
+                until: now + delay.min(self.limits.longest_claim),
+            },
+        };
+        self.set_state(offset, state);
+    }
+
+    /// Starts to make a dead letter of a record.
+    fn bury(&mut self, now: MonoTime, offset: u64, waiter: Option<u64>) {
+        let buried = self.entry_writes.values();
+        let in_flight = buried
+            .filter(|write| matches!(write, EntryWrite::Bury { .. }))
+            .count();
+        let is_full = self.dead.len() + in_flight >= self.limits.dead_letters;
+        if is_full || self.entry_writes.contains_key(&offset) {
+            let refusal = match is_full {
+                true => GroupRefusal::DeadLettersFull,
+                false => GroupRefusal::Busy,
+            };
+            match waiter {
+                // The member keeps its claim.
+                Some(ticket) => self.answer(ticket, Err(refusal)),
+                // Retry later: the position must not pass a record whose dead-letter entry is not
+                // stored.
+                None => self.put_off(now, offset),
+            }
+            return;
+        }
+        self.set_state(offset, DeliveryState::Writing);
+        self.write_entry(offset, EntryWrite::Bury { waiter });
+    }
+
+    fn put_off(&mut self, now: MonoTime, offset: u64) {
+        let until = now + self.limits.write_retry;
+        self.set_state(offset, DeliveryState::Delayed { until });
+    }
+
+    pub(super) fn write_entry(&mut self, offset: u64, write: EntryWrite) {
+        if self.entry_writes.contains_key(&offset) {
+            return;
+        }
+        self.entry_writes.insert(offset, write);
+        let entry = write.entry();
+        self.actions
+            .push_back(GroupAction::WriteEntry { offset, entry });
+    }
+
+    /// Completes a [`GroupAction::WriteEntry`].
+    pub fn on_entry_written(
+        &mut self,
+        now: MonoTime,
+        offset: u64,
+        result: Result<(), CacheFailure>,
+    ) {
+        let Some(write) = self.entry_writes.remove(&offset) else {
+            return;
+        };
+        let mut outcome = result.map_err(GroupRefusal::Log);
+        match (write, result) {
+            (EntryWrite::Bury { .. }, Ok(())) => {
+                self.drop_delivery(offset);
+                self.dead.insert(offset);
+                self.advance();
+            }
+            (EntryWrite::Bury { .. }, Err(_)) => self.put_off(now, offset),
+            (EntryWrite::Finish { .. }, Ok(())) => {
+                self.drop_delivery(offset);
+                self.note_finished(offset);
+            }
+            // The ack was not stored, so the record is redelivered or dead-lettered again.
+            (EntryWrite::Finish { .. }, Err(_)) => self.owe_again(now, offset, Duration::ZERO),
+            (EntryWrite::Redrive { .. }, Ok(())) if offset < self.base => {
+                // The record was trimmed while its entry was being written, so it cannot be redelivered.
+                self.dead.remove(&offset);
+                self.write_entry(offset, EntryWrite::Tidy);
+                outcome = Err(GroupRefusal::Trimmed);
+            }
+            (EntryWrite::Redrive { .. }, Ok(())) => {
+                self.dead.remove(&offset);
+                self.owe_redriven(offset);
+            }
+            (EntryWrite::Discard { .. }, Ok(())) => {
+                self.dead.remove(&offset);
+                self.note_finished(offset);
+            }
+            (EntryWrite::Redrive { .. } | EntryWrite::Discard { .. }, Err(_)) => {}
+            (EntryWrite::Tidy, _) => {}
+            (EntryWrite::Delete, result) => self.on_deleted_entry(offset, result),
+        }
+        if let Some(ticket) = write.waiter() {
+            self.answer(ticket, outcome.map(|()| GroupReply::Settled));
+        }
+        self.run_polls(now);
+    }
+
+    /// Moves the position to the lowest unfinished record, and starts writing it.
+    pub(super) fn advance(&mut self) {
+        let lowest = self.lowest_open();
+        if lowest > self.position {
+            self.position = lowest;
+            self.cursor.is_dirty = true;
+        }
+        self.write_cursor();
+    }
+
+    /// Writes the position if it changed and no write is in flight. A value that is already durable is
+    /// not written again.
+    pub(super) fn write_cursor(&mut self) {
+        if self.cursor.writing.is_some() || !self.cursor.is_dirty {
+            return;
+        }
+        let position = match &self.deleting {
+            None => Some(self.position),
+            Some(deleting) if deleting.is_last => None,
+            Some(_) => return,
+        };
+        let waiters = std::mem::take(&mut self.cursor.waiting);
+        self.cursor.has_progress = false;
+        let progress = position.map_or_else(Progress::default, |_| self.progress());
+        self.cursor.is_dirty = false;
+        self.cursor.retry_at = None;
+        let is_durable =
+            position == self.cursor.committed && progress == self.cursor.committed_progress;
+        if position.is_some() && is_durable && !self.cursor.is_in_doubt {
+            for (ticket, after) in waiters {
+                self.answer(ticket, Ok(after.reply()));
+            }
+            return;
+        }
+        self.cursor.writing = Some(CursorWrite {
+            position,
+            progress,
+            waiters,
+        });
+        self.actions
+            .push_back(GroupAction::WriteCursor { position });
+    }
+
+    /// Completes a [`GroupAction::WriteCursor`].
+    pub fn on_cursor_written(&mut self, now: MonoTime, result: Result<(), CacheFailure>) {
+        let Some(CursorWrite {
+            position,
+            progress,
+            waiters,
+        }) = self.cursor.writing.take()
+        else {
+            return;
+        };
+        self.cursor.has_failed = result.is_err();
+        match result {
+            Ok(()) => {
+                self.cursor.committed = position;
+                self.cursor.is_in_doubt = false;
+                self.cursor.committed_progress = progress;
+            }
+            Err(failure) => {
+                self.cursor.is_in_doubt |= matches!(
+                    failure,
+                    CacheFailure::QuorumTimeout | CacheFailure::LeadershipLost
+                );
+                self.cursor.has_progress |= progress != self.cursor.committed_progress;
+                self.cursor.is_dirty = true;
+                self.cursor.retry_at = Some(now + self.limits.write_retry);
+            }
+        }
+        for (ticket, after) in waiters {
+            let result = result.map(|()| after.reply()).map_err(GroupRefusal::Log);
+            self.answer(ticket, result);
+        }
+        if self.deleting.is_some() {
+            self.on_deleted_cursor(result);
+        }
+        // After a failure the next write waits for the retry delay, unless requests are waiting for
+        // it.
+        if result.is_ok() || !self.cursor.waiting.is_empty() {
+            self.write_cursor();
+        }
+        self.run_polls(now);
+    }
+
+    pub(super) fn retry_cursor(&mut self, now: MonoTime) {
+        if self.cursor.retry_at.is_some_and(|at| at <= now) {
+            self.cursor.retry_at = None;
+            self.write_progress();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::machines::group::{GroupLimits, Restored, SeekTo};
+
+    #[test]
+    fn a_seek_back_overwrites_a_position_whose_commit_timed_out() {
+        let restored = Restored {
+            position: Some(5),
+            ..Restored::default()
+        };
+        let mut group = Group::new(GroupLimits::default(), MonoTime::ZERO, restored, 0, 100);
+        group.on_seek(1, SeekTo::Latest, false);
+        group.on_cursor_written(MonoTime::ZERO, Err(CacheFailure::QuorumTimeout));
+        while group.poll_action().is_some() {}
+        group.on_seek(2, SeekTo::Offset(5), false);
+        assert!(matches!(
+            group.poll_action(),
+            Some(GroupAction::WriteCursor { position: Some(5) })
+        ));
+    }
+}

@@ -1,0 +1,123 @@
+//! Chooses which followers are in the in-sync set.
+
+use std::time::Duration;
+
+use super::{Follower, InSync};
+use crate::machines::MonoTime;
+
+/// How long a follower that was slow stays on probation. Meanwhile, being in another zone or rack than the leader is
+/// not enough to bring it back into the in-sync set.
+const PROBATION: Duration = Duration::from_secs(60);
+/// Commits pause for at most `HOLD` to let a follower reach the commit offset. Pauses start at least `HOLD_PERIOD`
+/// apart.
+const HOLD: Duration = Duration::from_millis(500);
+const HOLD_PERIOD: Duration = Duration::from_secs(3);
+
+/// A follower's rank for the in-sync set. Lower is better, and an earlier field outweighs all later
+/// ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Rank {
+    is_down: bool,
+    is_slow: bool,
+    is_absent: bool,
+    is_not_successor: bool,
+    is_full: bool,
+    is_leaving: bool,
+    is_inactive: bool,
+    is_on_probation: bool,
+    crowding: (usize, usize),
+    is_new: bool,
+    is_incomplete: bool,
+    place: usize,
+}
+
+impl Rank {
+    fn is_healthy(&self) -> bool {
+        !(self.is_down
+            || self.is_slow
+            || self.is_absent
+            || self.is_full
+            || self.is_leaving
+            || self.is_inactive)
+    }
+}
+
+impl Follower {
+    /// `None` if the follower must not be in the in-sync set, even if the set is then too small for a majority.
+    fn rank(&self, place: usize, is_quorum: bool) -> Option<Rank> {
+        let Self {
+            facts, progress, ..
+        } = self;
+        let is_new = self.listed.is_none();
+        let is_down = facts.is_unreachable || progress.is_failing;
+        // With `leader` consistency, writes go on without followers, so the commit offset may lag far behind the tail.
+        // Reaching the commit offset (`is_complete`) is then not enough to join the set: a follower must also keep up
+        // with the tail (`is_near`).
+        let is_dropped = !is_quorum && (facts.is_absent || progress.is_failing);
+        let is_candidate = !is_down && (progress.is_near || (is_quorum && progress.is_complete));
+        let is_barred = facts.is_joining || self.is_lost || is_dropped;
+        (!is_barred && (!is_new || is_candidate)).then_some(Rank {
+            is_down,
+            is_slow: progress.is_slow,
+            is_absent: facts.is_absent,
+            is_not_successor: !facts.is_successor,
+            is_full: facts.is_full,
+            is_leaving: facts.is_leaving,
+            is_inactive: facts.is_inactive,
+            is_on_probation: is_new && progress.slow_at.is_some(),
+            crowding: facts.crowding,
+            is_new,
+            is_incomplete: is_new && !progress.is_complete,
+            place,
+        })
+    }
+}
+
+impl InSync {
+    /// Puts the best-ranked followers into the in-sync set. Returns true if commits must pause for a chosen follower:
+    /// it can join only by reaching the commit offset, which under load it might otherwise never do.
+    pub(super) fn choose(&mut self, is_quorum: bool, now: MonoTime) -> bool {
+        self.ranking.clear();
+        for place in 0..self.followers.len() {
+            let slow_at = self.followers[place].progress.slow_at;
+            if slow_at.is_some_and(|at| self.is_due(at + PROBATION, now)) {
+                self.followers[place].progress.slow_at = None;
+            }
+            let follower = &mut self.followers[place];
+            match follower.rank(place, is_quorum) {
+                Some(rank) => self.ranking.push(rank),
+                None => self.must_report |= follower.listed.take().is_some(),
+            }
+            let Follower {
+                facts, progress, ..
+            } = &*follower;
+            let is_caught_up = facts.is_joining
+                && (progress.is_near || (follower.is_caught_up && progress.held.is_some()));
+            self.must_report |= follower.is_caught_up != is_caught_up;
+            follower.is_caught_up = is_caught_up;
+        }
+        self.ranking.sort_unstable();
+        let (mut count, mut awaits_better) = (0, false);
+        for rank in &self.ranking {
+            let follower = &mut self.followers[rank.place];
+            let is_wanted =
+                count < self.minimum || (follower.facts.is_always_wanted && rank.is_healthy());
+            let listed = match (is_wanted, follower.progress.is_complete) {
+                (true, true) => Some(follower.facts.storage),
+                (true, false) => follower.listed,
+                (false, _) => None,
+            };
+            awaits_better |= is_wanted && listed.is_none();
+            count += usize::from(listed.is_some());
+            self.must_report |= follower.listed != listed;
+            follower.listed = listed;
+            follower.is_named |= listed.is_some();
+        }
+        if !awaits_better {
+            return false;
+        }
+        self.held_at.take_if(|at| now >= *at + HOLD_PERIOD);
+        let until = *self.held_at.get_or_insert(now) + HOLD;
+        !self.is_due(until, now)
+    }
+}

@@ -1,0 +1,149 @@
+//! How well each follower keeps up.
+//!
+//! Under load no follower is ever fully caught up, so lag is measured in rounds. A round lasts
+//! until the follower holds what the leader had synced when the round began.
+
+use std::time::Duration;
+
+use super::super::{ReportGate, ShardLeader, ShippedLog};
+use super::InSync;
+use crate::ids::NodeId;
+use crate::machines::replication::types::is_a_state;
+use crate::machines::MonoTime;
+
+/// A follower whose rounds are shorter than this is nearly caught up.
+const NEAR: Duration = Duration::from_millis(500);
+/// Multiplies the stall timeout (`InSyncSpec::patience`) for a follower whose broker still answers for other shards:
+/// such a follower is busy, not stalled.
+const BUSY_FACTOR: u32 = 20;
+
+/// One offset for each log of a shard.
+pub(super) type Offsets = [u64; 3];
+
+fn reaches(held: Option<Offsets>, target: Offsets) -> bool {
+    held.is_some_and(|held| {
+        held.iter()
+            .zip(target)
+            .all(|(held, target)| *held >= target)
+    })
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Progress {
+    /// The follower's acknowledged offset in each log. `None` if, for any log, it has not answered, is halted, or needs
+    /// a bootstrap or rebuild.
+    pub held: Option<Offsets>,
+    /// The follower holds all committed and inherited records and all acknowledged conditional writes, and no
+    /// former leader's surplus, so it may join the in-sync set.
+    pub is_complete: bool,
+    pub is_near: bool,
+    /// Shipping to the follower is halted, or its disk is full.
+    pub is_failing: bool,
+    /// Another follower has been ahead of this one for longer than `InSyncSpec::patience`.
+    pub is_slow: bool,
+    round: Option<(MonoTime, Offsets)>,
+    /// When another follower was first seen to hold all that the leader had synced at the start of this follower's
+    /// round.
+    outrun_at: Option<MonoTime>,
+    pub slow_at: Option<MonoTime>,
+}
+
+impl Progress {
+    fn advance(&mut self, synced: Offsets, now: MonoTime) {
+        if reaches(self.held, synced) {
+            (self.round, self.outrun_at) = (None, None);
+            (self.is_near, self.is_slow) = (true, false);
+            return;
+        }
+        let (began, target) = *self.round.get_or_insert((now, synced));
+        let is_quick = now < began + NEAR;
+        if reaches(self.held, target) {
+            (self.round, self.outrun_at) = (Some((now, synced)), None);
+            self.is_near = is_quick;
+            self.is_slow &= !is_quick;
+        }
+        self.is_near &= is_quick && self.held.is_some();
+    }
+}
+
+impl<G: ReportGate> ShardLeader<G> {
+    /// With etcd: the followers that are not nearly caught up. Also checks the current round's length against `now`,
+    /// because `is_near` may be out of date.
+    pub fn behind(&self, now: MonoTime) -> impl Iterator<Item = &NodeId> {
+        let followers = self.in_sync.iter().flat_map(|set| &set.followers);
+        followers
+            .zip(&self.spec.followers)
+            .filter_map(move |(it, node)| {
+                let is_late = it
+                    .progress
+                    .round
+                    .is_some_and(|(began, _)| now >= began + NEAR);
+                (is_late || !it.progress.is_near).then_some(node)
+            })
+    }
+
+    pub(super) fn offsets(&self, of: impl Fn(&ShippedLog) -> u64) -> Offsets {
+        std::array::from_fn(|at| self.logs.get(at).map_or(0, &of))
+    }
+
+    pub(super) fn track_progress(
+        &self,
+        set: &mut InSync,
+        now: MonoTime,
+        heard_at: impl Fn(&NodeId) -> MonoTime,
+    ) {
+        let synced = self.offsets(|log| log.synced);
+        // To be in sync, a follower needs every record that the leader started with: any of them may be committed.
+        let inherited = self.offsets(|log| match is_a_state(log.log) {
+            true => log.restated,
+            false => log.own.tail,
+        });
+        let mut committed = set.committed.unwrap_or_default();
+        committed[0] = committed[0].max(set.promised);
+        for (place, follower) in set.followers.iter_mut().enumerate() {
+            let (mut has_answered, mut is_failing, mut needs_refill) = (true, false, false);
+            let mut held = Offsets::default();
+            for (log, held) in self.logs.iter().zip(&mut held) {
+                let cursor = &log.cursors[place];
+                *held = cursor.position.unwrap_or(0);
+                has_answered &= cursor.counted().is_some();
+                is_failing |= cursor.halt.is_some() || cursor.storage_failed;
+                needs_refill |= cursor.must_offer
+                    || cursor.halt.is_some_and(|halt| halt.reason.is_rebuildable())
+                    || (cursor.is_started && cursor.next < log.base && !is_a_state(log.log));
+            }
+            follower.is_lost |= follower.is_named && needs_refill;
+            let progress = &mut follower.progress;
+            progress.held = (has_answered && !needs_refill).then_some(held);
+            progress.is_failing = is_failing;
+            progress.is_complete = reaches(progress.held, inherited)
+                && reaches(progress.held, committed)
+                && !(0..self.logs.len()).any(|at| self.has_surplus(at, place));
+            progress.advance(synced, now);
+        }
+        for (place, node) in self.spec.followers.iter().enumerate() {
+            set.watch_for_stall(place, now, || heard_at(node));
+        }
+    }
+}
+
+impl InSync {
+    fn watch_for_stall(&mut self, place: usize, now: MonoTime, heard_at: impl Fn() -> MonoTime) {
+        let follower = &self.followers[place];
+        let is_watched = follower.is_named && !follower.progress.is_slow;
+        let Some((_, target)) = follower.progress.round.filter(|_| is_watched) else {
+            return;
+        };
+        let mut counted = self.followers.iter().filter(|it| !it.facts.is_joining);
+        if !counted.any(|other| reaches(other.progress.held, target)) {
+            return;
+        }
+        let since = *self.followers[place].progress.outrun_at.get_or_insert(now);
+        let patience = self.spec.patience;
+        let limit = || (heard_at() + patience).min(since + patience * BUSY_FACTOR);
+        if self.is_due(since + patience, now) && self.is_due(limit(), now) {
+            let progress = &mut self.followers[place].progress;
+            (progress.is_slow, progress.slow_at) = (true, Some(now));
+        }
+    }
+}

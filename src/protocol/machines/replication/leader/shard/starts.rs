@@ -1,0 +1,138 @@
+//! The log start offsets of a stream's followers. The leader tells them how far they may trim. It rebuilds a follower
+//! that has trimmed records that retention must keep, or whose group positions lie past dead letters that it lacks.
+
+use super::{ReportGate, ShardLeader, ShippedLog};
+use crate::machines::replication::leader::answers::{Context, Effects};
+use crate::machines::replication::leader::cursor::{Cursor, Want};
+use crate::machines::replication::leader::halt::HaltReason;
+use crate::machines::MonoTime;
+use crate::wire::internal::ReplicaLog;
+
+impl ShippedLog {
+    /// The request that lets a follower trim to the leader's base. It is due once the follower holds the copy records
+    /// that replace the trimmed ones.
+    pub(super) fn want_release(&self, cursor: &Cursor, committed: Option<u64>) -> Option<Want> {
+        let exchange = &cursor.exchange;
+        let known = cursor.told_base.max(exchange.status()?.base);
+        let owed = exchange.owed_base.filter(|(base, _)| known < *base);
+        let (base, needed) = owed.unwrap_or((self.base, self.restated));
+        let is_owed = self.log == ReplicaLog::Stream
+            && known < base
+            && cursor.counted() >= Some(needed)
+            && committed.is_none_or(|committed| base <= committed);
+        let is_free = cursor.pause.is_none() && cursor.fetching.is_none() && !exchange.must_ask;
+        (is_owed && is_free && !cursor.must_offer).then_some(Want::Release { base })
+    }
+
+    /// The follower's base, if it is above the leader's and `on_start_judged` has not yet confirmed that retention
+    /// permits trimming that far.
+    fn late_start(&self, cursor: &Cursor) -> Option<u64> {
+        let exchange = &cursor.exchange;
+        let start = exchange.status().filter(|_| !exchange.must_ask)?.base;
+        let is_late = start > self.base.max(exchange.allowed_start) && start <= self.synced;
+        (self.log == ReplicaLog::Stream && is_late && cursor.counted().is_some()).then_some(start)
+    }
+}
+
+impl<G: ReportGate> ShardLeader<G> {
+    /// The lowest follower base above the leader's that has yet to be checked against retention. The driver must decide
+    /// whether the retention limits permit trimming that far, and pass its answer to [`Self::on_start_judged`].
+    pub fn start_to_judge(&self) -> Option<u64> {
+        let main = self.logs.first().filter(|_| self.is_open())?;
+        let places = (0..main.cursors.len()).filter(|place| self.can_spare(*place));
+        places
+            .filter_map(|it| main.late_start(&main.cursors[it]))
+            .min()
+    }
+
+    /// Takes the driver's decision on whether the retention limits allow a replica to lack the records below `start`.
+    /// If not, followers that start there are rebuilt.
+    pub fn on_start_judged(&mut self, start: u64, is_allowed: bool, now: MonoTime) {
+        for place in 0..self.spec.followers.len() {
+            let main = &self.logs[0];
+            if main.late_start(&main.cursors[place]) != Some(start) {
+                continue;
+            }
+            if is_allowed {
+                self.logs[0].cursors[place].exchange.allowed_start = start;
+            } else if self.can_spare(place) {
+                self.halt_for_rebuild(0, place, now);
+            }
+        }
+    }
+
+    /// Rebuilds a follower's group-position log if it holds an earlier leader's positions that this leader lacks, and
+    /// the follower's dead-letter log may be truncated to match this leader's. Each log is truncated only when this
+    /// leader writes to it, so the positions could outlive the dead letters, and a group would skip those records for
+    /// good.
+    pub(super) fn on_follower_status(&mut self, place: usize) {
+        let reported = |log| {
+            let shipped = self.logs.iter().find(|it| it.log == log)?;
+            let exchange = &shipped.cursors[place].exchange;
+            Some((shipped, exchange.status().filter(|_| !exchange.must_ask)?))
+        };
+        let (Some((own_letters, letters)), Some((own_positions, positions))) = (
+            reported(ReplicaLog::GroupDeadLetters),
+            reported(ReplicaLog::GroupCursors),
+        ) else {
+            return;
+        };
+        let has_own_positions = positions.generation < Some(self.spec.generation)
+            && positions.tail > own_positions.began;
+        // If the follower's dead-letter log reports a newer generation than its position log, that generation's leader
+        // may already have truncated the dead letters.
+        let keeps_letters =
+            own_letters.own.contains(&letters) && letters.generation <= positions.generation;
+        if has_own_positions && !keeps_letters {
+            self.rebuild_positions(place);
+        }
+    }
+
+    /// A follower has discarded its dead-letter log. If it holds group positions that the leader lacks, they may lie
+    /// past discarded dead letters, so its position log is rebuilt too.
+    pub(super) fn on_letters_discarded(&mut self, place: usize) {
+        let has_own_positions = |it: &ShippedLog| {
+            let tail = it.cursors[place].exchange.status().map(|it| it.tail);
+            it.log == ReplicaLog::GroupCursors && tail > Some(it.synced)
+        };
+        if self.logs.iter().any(has_own_positions) {
+            self.rebuild_positions(place);
+        }
+    }
+
+    fn rebuild_positions(&mut self, place: usize) {
+        let is_shipped = |it: &ShippedLog| {
+            let cursor = &it.cursors[place];
+            it.log == ReplicaLog::GroupCursors && cursor.is_shipped_to() && !cursor.holds_slot
+        };
+        if let Some(at) = self.logs.iter().position(is_shipped) {
+            self.halt_for_rebuild(at, place, MonoTime::ZERO);
+        }
+    }
+
+    fn halt_for_rebuild(&mut self, at: usize, place: usize, now: MonoTime) {
+        let mut context = Context {
+            log: &self.view(at),
+            generation: self.spec.generation,
+            limits: &self.spec.limits,
+            now,
+            random: &mut self.random,
+            effects: Effects::default(),
+        };
+        self.logs[at].cursors[place].halt_for(HaltReason::NeedsBootstrap, &mut context);
+        self.note_halt(at, place, HaltReason::NeedsBootstrap);
+    }
+
+    /// Whether a majority would still hold the committed records if this follower were rebuilt. If not, its replica is
+    /// kept even though it has trimmed more than retention allows.
+    fn can_spare(&self, place: usize) -> bool {
+        let cursors = &self.logs[0].cursors;
+        let position = cursors[place].position;
+        let needed = position.min(self.mark.get());
+        // `holders` includes this follower, which loses the records, and omits the leader, which keeps them. The two
+        // cancel out.
+        let holders = cursors.iter().filter(|it| it.counted() >= needed).count();
+        let is_empty = cursors[place].exchange.status().map(|it| it.base) == position;
+        needed.is_some() && (is_empty || holders >= self.mark.majority())
+    }
+}
