@@ -16,7 +16,8 @@ pub mod catalog {
     pub use felix_uring_protocol::catalog::*;
 
     pub mod engine {
-        pub use felix_uring_protocol::catalog::engine::*;
+        pub use felix_uring_protocol::catalog::etcd::*;
+        pub use felix_uring_protocol::stall;
         pub use felix_uring_server::etcd::grpc as etcd;
     }
 }

@@ -57,6 +57,8 @@ pub mod limits;
 )]
 pub mod machines;
 mod permission;
+#[doc(hidden)]
+pub mod stall;
 mod time;
 pub mod tls_refusal;
 pub mod units;

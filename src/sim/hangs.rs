@@ -12,8 +12,8 @@ use super::env::CoreAt;
 use super::random::Choices;
 use super::world::World;
 use crate::machines::MonoTime;
-use felix_uring_protocol::catalog::engine::stall::{DiskPace, StallDetector};
-use felix_uring_protocol::catalog::engine::values::Intent;
+use felix_uring_protocol::catalog::etcd::values::Intent;
+use felix_uring_protocol::stall::{DiskPace, StallDetector};
 
 /// How long after the stall limit a shard must take writes again.
 const RESUME_BOUND_MS: u64 = 5_000;

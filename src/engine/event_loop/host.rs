@@ -15,7 +15,7 @@ use storage_uring::{
 };
 
 use super::context::{Control, CoreMessage};
-use crate::catalog::engine::notice::Notice;
+use crate::catalog::etcd::notice::Notice;
 use crate::ids::{Generation, NodeId, ShardId};
 use crate::machines::cache::{CacheLog, CompactionLimits, CompactionStep, Served, Staged};
 use crate::machines::group::{GroupAction, GroupLimits, Restored};

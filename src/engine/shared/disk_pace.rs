@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use super::state::lock;
-use crate::catalog::engine::stall::DiskPace;
+use felix_uring_protocol::stall::DiskPace;
 
 /// The writes that one thread has begun and ended. Only that thread counts, so it needs no atomic addition.
 #[derive(Debug, Default)]

@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
 use super::state::lock;
-use crate::catalog::engine::key::Name;
-use crate::catalog::engine::notice::Notice;
+use crate::catalog::etcd::key::Name;
+use crate::catalog::etcd::notice::Notice;
 use crate::ids::{NodeId, ShardId};
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]

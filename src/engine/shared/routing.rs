@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use super::state::lock;
-use crate::catalog::engine::view::View;
+use crate::catalog::etcd::view::View;
 use crate::catalog::{describe_changes, Catalog, CorePins, RouteBuilder, RouteTable};
 use crate::ids::NodeId;
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use serde::Serialize;
 
-use crate::catalog::engine::values::Id;
-use crate::catalog::engine::view::View;
+use crate::catalog::etcd::values::Id;
+use crate::catalog::etcd::view::View;
 use crate::ids::NodeId;
 
 /// One core, as it saw itself when it published.

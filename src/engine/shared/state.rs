@@ -13,7 +13,7 @@ use serde_json::{json, Value};
 use super::inquiries::Inquiries;
 use super::lag::{CoreSizes, FollowerLag, Inquiry, LagInquiry};
 use super::{CatalogSnapshot, CorePace, CoreSnapshot, MemberSnapshot, ProcessUsage, ShardFailure};
-use crate::catalog::engine::key::Key;
+use crate::catalog::etcd::key::Key;
 use crate::ids::{Generation, ShardId};
 use crate::metrics::MetricsHub;
 
@@ -303,7 +303,7 @@ impl SharedState {
     }
 
     /// What needs attention in the cluster, by this broker's copy of the catalog. `None` with a catalog file.
-    pub fn attention(&self) -> Option<Vec<crate::catalog::engine::health::Attention>> {
+    pub fn attention(&self) -> Option<Vec<crate::catalog::etcd::health::Attention>> {
         let view = lock(&self.member).as_ref()?.view.clone()?;
         // The copy on disk has no registrations.
         Some(match view.live.is_empty() {

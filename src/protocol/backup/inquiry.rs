@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::digest;
-use crate::catalog::engine::values::PublicKey;
+use crate::catalog::etcd::values::PublicKey;
 use crate::catalog::TenantPolicy;
 
 pub trait Inquiry: Serialize + DeserializeOwned {

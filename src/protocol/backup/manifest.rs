@@ -6,8 +6,8 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::{digest, DataFile, FormatError, VERSION};
-use crate::catalog::engine::key::Name;
-use crate::catalog::engine::view::{Snapshot, View};
+use crate::catalog::etcd::key::Name;
+use crate::catalog::etcd::view::{Snapshot, View};
 use crate::ids::ShardId;
 use crate::machines::replication::types::logs_of;
 use crate::wire::internal::ReplicaLog;

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 
 use super::Block;
-use crate::catalog::engine::removal::{MAX_FIRST_OFFSET, OFFSETS_PER_USE};
+use crate::catalog::etcd::removal::{MAX_FIRST_OFFSET, OFFSETS_PER_USE};
 use crate::machines::cache::record::{copied_version, copy_of, ValueRecord};
 use crate::machines::group::entry::{dead_key, of_dead_key, of_position_value, KnownEnds};
 use crate::machines::group::progress::Progress;

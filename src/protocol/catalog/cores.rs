@@ -2,7 +2,7 @@
 //!
 //! A shard has one *slot*, and belongs to core `slot % cores` on each of its brokers. So between brokers with equally
 //! many cores, replication arrives on the core that stores it. With etcd the planner chooses the slot when it creates
-//! the shard (`engine::slots`). With a file, every broker computes the same slots from the file.
+//! the shard (`etcd::slots`). With a file, every broker computes the same slots from the file.
 
 use super::model::{Catalog, NodeIdx, ShardedSpec};
 use super::placement::{core_of, hash_of, weighted_score};

@@ -46,7 +46,7 @@ impl Catalog {
             view.shards
                 .get(id)
                 .is_some_and(|state| state.generation < **floor)
-                && !view.is_dormant(&super::engine::key::Name::of(id))
+                && !view.is_dormant(&super::etcd::key::Name::of(id))
         });
         let older: Vec<_> = older.map(|(id, _)| id.clone()).collect();
         self.withheld.extend(older.iter().cloned());

@@ -1,5 +1,5 @@
 //! The catalog, without network I/O: parsing and reloading the file, refusing edits that endanger stored data (`guard`,
-//! `transition`), the state machines for etcd (`engine`), and the lookup of a shard's leader and core (`routes`).
+//! `transition`), the state machines for etcd (`etcd`), and the lookup of a shard's leader and core (`routes`).
 //! `felix_uring::catalog` states the invariants.
 
 mod assignments;
@@ -8,7 +8,7 @@ mod cores;
 mod declared;
 mod document;
 mod draft;
-pub mod engine;
+pub mod etcd;
 mod fault;
 mod floor;
 pub mod guard;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::assignments::ByHandMap;
-use super::engine::view::View;
+use super::etcd::view::View;
 use super::fault::CatalogError;
 use super::policy::TenantPolicy;
 use super::routes::NameMap;

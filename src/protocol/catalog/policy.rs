@@ -193,9 +193,9 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::catalog::engine::store::{Change, Entry};
-    use crate::catalog::engine::view::View;
-    use crate::catalog::engine::{export, import};
+    use crate::catalog::etcd::store::{Change, Entry};
+    use crate::catalog::etcd::view::View;
+    use crate::catalog::etcd::{export, import};
     use crate::catalog::parse_catalog;
     use crate::ids::NodeId;
 

@@ -5,9 +5,9 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::engine::key::{Key, Name};
-use super::engine::store::Revision;
-use super::engine::view::View;
+use super::etcd::key::{Key, Name};
+use super::etcd::store::Revision;
+use super::etcd::view::View;
 use super::routes::{Entry, NameMap, RouteTable, ShardRoute, StreamRoute};
 use super::{Catalog, NodeIdx, ShardedSpec, MAX_SHARDS};
 use crate::ids::{CoreId, NodeId, ShardId};

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use crate::ids::{CoreId, Generation, NodeId, ShardId, ShardKind};
 use crate::wire::routing::Routing;
 
-use super::engine::key::Name;
-use super::engine::store::Revision;
+use super::etcd::key::Name;
+use super::etcd::store::Revision;
 use super::model::{Catalog, Consistency, NodeIdx, NodeInfo, StreamRetention};
 use super::route_builder::{CorePins, RouteBuilder};
 

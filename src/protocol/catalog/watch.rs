@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::engine::view::View;
+use super::etcd::view::View;
 use super::fault::{CatalogError, CatalogErrors};
 use super::model::Catalog;
 use super::parse::parse_catalog;

@@ -7,8 +7,8 @@ use hyper::{Response, StatusCode};
 use serde_json::json;
 
 use super::{health, ProcessUsage, Readiness, SharedState};
-use crate::catalog::engine::health::CAUSES;
-use crate::catalog::engine::key::Name;
+use crate::catalog::etcd::health::CAUSES;
+use crate::catalog::etcd::key::Name;
 
 const CORES_ASKED: &str = "the cores have been asked; ask again in a second\n";
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";

@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use super::{describe_exit, free_ports, ChildProcess, ChildSpec, ClusterError, NodeSite};
-use crate::catalog::engine::import;
-use crate::catalog::engine::key::Key;
-use crate::catalog::engine::shard::min_in_sync;
-use crate::catalog::engine::store::{Request, Step, MAX_STEPS};
-use crate::catalog::engine::values::{Cluster, ClusterState, Id};
-use crate::catalog::engine::view::View;
+use crate::catalog::etcd::import;
+use crate::catalog::etcd::key::Key;
+use crate::catalog::etcd::shard::min_in_sync;
+use crate::catalog::etcd::store::{Request, Step, MAX_STEPS};
+use crate::catalog::etcd::values::{Cluster, ClusterState, Id};
+use crate::catalog::etcd::view::View;
 use crate::catalog::CatalogFile;
 use crate::etcd::{BlockingClient, Settings, Url};
 

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Runtime};
 
 use super::{Client, Settings};
-use crate::catalog::engine::key::Key;
-use crate::catalog::engine::nesting::inner_prefix;
-use crate::catalog::engine::store::{Body, Entry, Health, Request, Response, Revision, StoreError};
-use crate::catalog::engine::view::View;
+use crate::catalog::etcd::key::Key;
+use crate::catalog::etcd::nesting::inner_prefix;
+use crate::catalog::etcd::store::{Body, Entry, Health, Request, Response, Revision, StoreError};
+use crate::catalog::etcd::view::View;
 use crate::catalog::HostPort;
 
 /// How long a request is retried: longer than an election in etcd.

@@ -10,7 +10,7 @@ use tokio_stream::StreamExt;
 
 use super::connection::{Connection, Login};
 use super::Settings;
-use crate::catalog::engine::store::{Request, Response, Revision, StoreError, WatchEvent};
+use crate::catalog::etcd::store::{Request, Response, Revision, StoreError, WatchEvent};
 use crate::catalog::HostPort;
 use crate::etcd::grpc::{progress_request, Call, Keyspace};
 

@@ -16,7 +16,7 @@ use tonic::{Code, Status, Streaming};
 
 use super::liveness::Liveness;
 use super::Settings;
-use crate::catalog::engine::store::StoreError;
+use crate::catalog::etcd::store::StoreError;
 use crate::catalog::HostPort;
 use crate::etcd::grpc::{self, AnswerError, Call};
 use crate::tls::EtcdTls;

@@ -7,9 +7,9 @@ use std::time::Duration;
 use tokio::sync::mpsc::channel;
 
 use super::*;
-use crate::catalog::engine::key::{Key, Name};
-use crate::catalog::engine::store::{Body, Request, Step, StoreError, WatchEvent};
-use crate::catalog::engine::values::{encode, Gone};
+use crate::catalog::etcd::key::{Key, Name};
+use crate::catalog::etcd::store::{Body, Request, Step, StoreError, WatchEvent};
+use crate::catalog::etcd::values::{encode, Gone};
 use crate::cluster::{EtcdSpec, LocalEtcd};
 use crate::ids::Generation;
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use shard_executor::InboxSender;
 
-use crate::catalog::engine::notice::ProposalId;
+use crate::catalog::etcd::notice::ProposalId;
 use crate::catalog::Catalog;
 use crate::event_loop::Control;
 use crate::ids::ShardId;
@@ -57,7 +57,7 @@ impl Outbox {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::engine::key::Name;
+    use crate::catalog::etcd::key::Name;
     use crate::ids::Generation;
 
     #[test]

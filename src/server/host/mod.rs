@@ -20,7 +20,7 @@ use shard_executor::rt::{self, Alarm};
 use shard_executor::{Inbox, MeshPort, Signal};
 use storage_uring::Storage;
 
-use crate::catalog::engine::notice::Notice;
+use crate::catalog::etcd::notice::Notice;
 use crate::catalog::Catalog;
 use crate::event_loop::host::{Host, Limits, Mesh, CLIENT_ENDPOINT};
 use crate::event_loop::{Control, EventLoop, LaneMsg, Settings, Setup};

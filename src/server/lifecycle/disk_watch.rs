@@ -14,8 +14,8 @@ use crate::shared::WriteCounts;
 use crossbeam_channel::{bounded, Receiver, RecvTimeoutError, Sender};
 
 use crate::admin::SharedState;
-use crate::catalog::engine::stall::{DiskPace, StallDetector};
 use crate::machines::MonoTime;
+use felix_uring_protocol::stall::{DiskPace, StallDetector};
 
 const SAMPLE_PERIOD: Duration = Duration::from_millis(100);
 

@@ -26,7 +26,7 @@ use crate::transport::{
     CloseReason, ConnId, ConnStats, EndpointId, PumpEvent, ReadEnd, Side, StrayDatagram,
     StreamError, StreamId,
 };
-use felix_uring_protocol::catalog::engine::notice::Notice;
+use felix_uring_protocol::catalog::etcd::notice::Notice;
 
 /// Kinds of connection, stored in the `generation` field of a [`ConnId`].
 pub(super) const DIALLED: u32 = 0;

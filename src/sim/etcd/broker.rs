@@ -11,12 +11,12 @@ use crate::env::{Env, Event};
 use crate::event_loop::Control;
 use crate::machines::MonoTime;
 use crate::world::World;
-use felix_uring_protocol::catalog::engine::member::{Member, MemberConfig, Output, Task};
-use felix_uring_protocol::catalog::engine::notice::Notice;
-use felix_uring_protocol::catalog::engine::stall::DiskPace;
-use felix_uring_protocol::catalog::engine::store::{Response, StoreError, WatchEvent};
-use felix_uring_protocol::catalog::engine::values::{Id, Node};
+use felix_uring_protocol::catalog::etcd::member::{Member, MemberConfig, Output, Task};
+use felix_uring_protocol::catalog::etcd::notice::Notice;
+use felix_uring_protocol::catalog::etcd::store::{Response, StoreError, WatchEvent};
+use felix_uring_protocol::catalog::etcd::values::{Id, Node};
 use felix_uring_protocol::catalog::Catalog;
+use felix_uring_protocol::stall::DiskPace;
 
 /// How long a broker tries to register in etcd before it starts from the catalog on its disk.
 const START_PATIENCE_US: u64 = 1_000_000;

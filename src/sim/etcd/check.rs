@@ -8,12 +8,12 @@ use crate::core::logs_of_shard;
 use crate::env::Env;
 use crate::log::LogKey;
 use crate::world::World;
-use felix_uring_protocol::catalog::engine::member::Task;
-use felix_uring_protocol::catalog::engine::notice::{Proposal, Proposed};
-use felix_uring_protocol::catalog::engine::shard::{Replica, ShardState};
-use felix_uring_protocol::catalog::engine::store::{Change, Request};
-use felix_uring_protocol::catalog::engine::values::{decode, Id};
-use felix_uring_protocol::catalog::engine::view::View;
+use felix_uring_protocol::catalog::etcd::member::Task;
+use felix_uring_protocol::catalog::etcd::notice::{Proposal, Proposed};
+use felix_uring_protocol::catalog::etcd::shard::{Replica, ShardState};
+use felix_uring_protocol::catalog::etcd::store::{Change, Request};
+use felix_uring_protocol::catalog::etcd::values::{decode, Id};
+use felix_uring_protocol::catalog::etcd::view::View;
 
 /// The cluster counts as settled (see `unrest`) only once nothing has been written to etcd for this long.
 const REST_US: u64 = 3_000_000;

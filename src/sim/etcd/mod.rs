@@ -18,12 +18,12 @@ use super::env::{Env, Event};
 use super::random::Choices;
 use super::world::World;
 use broker::{Broker, Input};
-use felix_uring_protocol::catalog::engine::import;
-use felix_uring_protocol::catalog::engine::key::{Key, Name};
-use felix_uring_protocol::catalog::engine::shard::ShardState;
-use felix_uring_protocol::catalog::engine::store::{Revision, Step};
-use felix_uring_protocol::catalog::engine::values::{Cluster, ClusterState, Id, Spec, TenantKeys};
-use felix_uring_protocol::catalog::engine::view::View;
+use felix_uring_protocol::catalog::etcd::import;
+use felix_uring_protocol::catalog::etcd::key::{Key, Name};
+use felix_uring_protocol::catalog::etcd::shard::ShardState;
+use felix_uring_protocol::catalog::etcd::store::{Revision, Step};
+use felix_uring_protocol::catalog::etcd::values::{Cluster, ClusterState, Id, Spec, TenantKeys};
+use felix_uring_protocol::catalog::etcd::view::View;
 use store::Store;
 use transport::Transport;
 

@@ -4,8 +4,8 @@
 //! on.
 
 use crate::env::Env;
-use felix_uring_protocol::catalog::engine::key::{Key, Name};
-use felix_uring_protocol::catalog::engine::values::Spec;
+use felix_uring_protocol::catalog::etcd::key::{Key, Name};
+use felix_uring_protocol::catalog::etcd::values::Spec;
 
 impl Env {
     pub(crate) fn name_of(&self, shard: usize) -> Name {

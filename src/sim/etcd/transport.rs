@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use super::broker::Input;
 use super::Due;
 use crate::env::{Env, Fault};
-use felix_uring_protocol::catalog::engine::member::Task;
-use felix_uring_protocol::catalog::engine::store::{Request, Revision, StoreError, WatchEvent};
-use felix_uring_protocol::catalog::engine::values::Id;
+use felix_uring_protocol::catalog::etcd::member::Task;
+use felix_uring_protocol::catalog::etcd::store::{Request, Revision, StoreError, WatchEvent};
+use felix_uring_protocol::catalog::etcd::values::Id;
 
 /// What happens to a request. Unless it is `Answered`, its sender gets an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -10,9 +10,9 @@ use crate::etcd::Fate;
 use crate::event_loop::Control;
 use crate::machines::cache::Operation;
 use crate::world::World;
-use felix_uring_protocol::catalog::engine::member::{Task, Trouble};
-use felix_uring_protocol::catalog::engine::store::StoreError;
-use felix_uring_protocol::catalog::engine::values::Intent;
+use felix_uring_protocol::catalog::etcd::member::{Task, Trouble};
+use felix_uring_protocol::catalog::etcd::store::StoreError;
+use felix_uring_protocol::catalog::etcd::values::Intent;
 
 const PLANNER: usize = 3;
 const FOR_EVER_US: u64 = 1 << 40;

@@ -15,8 +15,8 @@ use crate::env::{CoreAt, Fault};
 use crate::random::Choices;
 use crate::wire::client::{Answer, ToClient};
 use crate::world::World;
-use felix_uring_protocol::catalog::engine::key::Name;
-use felix_uring_protocol::catalog::engine::values::Spec;
+use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::catalog::etcd::values::Spec;
 use felix_uring_protocol::catalog::Consistency;
 
 const USES: usize = 3;

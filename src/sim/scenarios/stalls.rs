@@ -6,7 +6,7 @@ use crate::catalog::{node_index, Acknowledge};
 use crate::disk::SimLog::Stream;
 use crate::ids::ShardKind;
 use crate::world::World;
-use felix_uring_protocol::catalog::engine::values::Intent;
+use felix_uring_protocol::catalog::etcd::values::Intent;
 
 scenarios! {
     the_disk_of_a_leader_hangs: Setup::etcd(3),

@@ -16,7 +16,7 @@ use crate::machines::replication::leader::{
 use crate::machines::replication::{FollowerLog, ReplicaLog, ReplicaView, ReplicateBody};
 use crate::machines::MonoTime;
 use crate::wire::internal::{Marks, Payloads};
-use felix_uring_protocol::catalog::engine::notice::Proposed;
+use felix_uring_protocol::catalog::etcd::notice::Proposed;
 use felix_uring_protocol::catalog::Consistency;
 
 const PAYLOADS: [&[u8]; 2] = [b"a", b"b"];

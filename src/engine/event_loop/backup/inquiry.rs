@@ -1,8 +1,8 @@
 //! Answers the backup commands' questions about this broker.
 
 use crate::backup::{access_digest, BrokerFacts, ShardRoom};
-use crate::catalog::engine::import::tenant_keys;
-use crate::catalog::engine::key::Name;
+use crate::catalog::etcd::import::tenant_keys;
+use crate::catalog::etcd::key::Name;
 use crate::event_loop::context::{log_name, Context};
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::log_kind;

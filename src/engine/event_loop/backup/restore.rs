@@ -11,7 +11,7 @@ use storage_uring::{Completion, ControlEvent, LogRef};
 
 use super::{answer, refuse, Outcome};
 use crate::backup::{restore_name, Block};
-use crate::catalog::engine::key::Name;
+use crate::catalog::etcd::key::Name;
 use crate::event_loop::context::{log_name, Context, Failure, Response, Ticket, Writer};
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::{log_kind, refusal};

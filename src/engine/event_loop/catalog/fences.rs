@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 use storage_uring::ControlEvent;
 
 use super::held_logs;
-use crate::catalog::engine::key::Name;
-use crate::catalog::engine::notice::{Fenced, Notice};
-use crate::catalog::engine::view::View;
+use crate::catalog::etcd::key::Name;
+use crate::catalog::etcd::notice::{Fenced, Notice};
+use crate::catalog::etcd::view::View;
 use crate::event_loop::context::{Context, Failure, Writer};
 use crate::event_loop::host::{Host, Storage};
 use crate::ids::{Generation, NodeId};
@@ -125,7 +125,7 @@ fn accept(cx: &mut Context<impl Host>, view: &View, name: &Name, at: Generation)
 
 #[cfg(test)]
 mod tests {
-    use crate::catalog::engine::removal::LEASES_END_AFTER;
+    use crate::catalog::etcd::removal::LEASES_END_AFTER;
     use crate::event_loop::host::Limits;
     use crate::machines::replication::leader::takeover_wait;
 

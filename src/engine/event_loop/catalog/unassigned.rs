@@ -12,9 +12,9 @@ use storage_uring::{ControlEvent, LogRef};
 use super::super::context::{Context, Writer};
 use super::super::host::{Host, Storage};
 use super::super::EventLoop;
-use crate::catalog::engine::key::Name;
-use crate::catalog::engine::shard::min_in_sync;
-use crate::catalog::engine::view::View;
+use crate::catalog::etcd::key::Name;
+use crate::catalog::etcd::shard::min_in_sync;
+use crate::catalog::etcd::view::View;
 use crate::ids::{Generation, NodeId, ShardId};
 use crate::machines::MonoTime;
 

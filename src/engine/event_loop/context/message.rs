@@ -8,7 +8,7 @@ use storage_uring::ReadBatch;
 use super::event_run::EventRun;
 use super::former;
 use crate::auth::Grant;
-use crate::catalog::engine::notice::ProposalId;
+use crate::catalog::etcd::notice::ProposalId;
 use crate::catalog::Catalog;
 use crate::ids::{Generation, NodeId, ShardId};
 use crate::machines::cache::watch::{Held, WatchFilter};

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{Links, Requester};
-use crate::catalog::engine::key::Name;
-use crate::catalog::engine::notice::{Fenced, Notice};
+use crate::catalog::etcd::key::Name;
+use crate::catalog::etcd::notice::{Fenced, Notice};
 use crate::catalog::NameMap;
 use crate::event_loop::context::{Context, Slots};
 use crate::event_loop::host::Host;

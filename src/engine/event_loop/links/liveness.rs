@@ -5,9 +5,9 @@
 use std::sync::Arc;
 
 use super::{Leader, Link, Links};
-use crate::catalog::engine::notice::Notice;
-use crate::catalog::engine::values::Id;
-use crate::catalog::engine::view::View;
+use crate::catalog::etcd::notice::Notice;
+use crate::catalog::etcd::values::Id;
+use crate::catalog::etcd::view::View;
 use crate::event_loop::context::{Context, Timer};
 use crate::event_loop::host::{Host, Network};
 use crate::ids::NodeId;

@@ -6,7 +6,7 @@ use std::ops::Range;
 use storage_uring::{LogRef, ReadError};
 
 use super::{Job, Purpose};
-use crate::catalog::engine::key::Name;
+use crate::catalog::etcd::key::Name;
 use crate::event_loop::context::{Failure, ReadResult, Reader, Response, Ticket, Writer};
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::refusal;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use storage_uring::{LogRef, Loss};
 
 use super::{Input, Job, Task};
-use crate::catalog::engine::key::Name;
+use crate::catalog::etcd::key::Name;
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::links::{FetchResult, NoAnswer};
 use crate::event_loop::replication::{log_kind, state_of};

@@ -19,7 +19,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::declared::title_of;
-use super::engine::values::ClusterState;
+use super::etcd::values::ClusterState;
 use super::layout::{Layout, Pinned, Shape, ShardChange};
 use super::transition::{faults, generation_fault, shard_fault};
 use super::{Catalog, CatalogError, NodeInfo};

@@ -16,7 +16,7 @@ use super::format::{log_directory, DataFile, Manifest, Notes};
 use super::history::CLOCK_SLACK_S;
 use super::lock::{open_or_create, Lock, Mode};
 use super::{CommandError, Result};
-use crate::catalog::engine::key::Name;
+use crate::catalog::etcd::key::Name;
 use crate::catalog::policy::{format_time, parse_time};
 use crate::cli::owner::ActingAs;
 use crate::cli::remote::cluster::locked;

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use super::format::{access_digest, BrokerFacts, Gap};
 use super::{Result, Selection};
-use crate::catalog::engine::key::{Key, Name};
-use crate::catalog::engine::view::View;
+use crate::catalog::etcd::key::{Key, Name};
+use crate::catalog::etcd::view::View;
 use crate::cli::remote::cluster::Cluster;
 use crate::cli::remote::workers::{Pool, RETRY_PAUSE};
 use crate::ids::NodeId;

@@ -17,7 +17,7 @@ use std::io::Write;
 use clap::Subcommand;
 
 use super::exit::{CommandError, Exit};
-use crate::catalog::engine::key::Name;
+use crate::catalog::etcd::key::Name;
 use crate::ids::ShardKind;
 
 type Result<T> = std::result::Result<T, CommandError>;

@@ -10,7 +10,7 @@ use storage_uring::offline::{Editor, Keep, Reader};
 use storage_uring::{LogKind, LogName, StorageError};
 
 use super::{check_data_dir, damage_line, open, storage_error, title, MAX_THREADS};
-use crate::catalog::engine::view::View;
+use crate::catalog::etcd::view::View;
 use crate::cli::exit::{output_error, CommandError, Exit};
 use crate::cli::serve::command_error;
 use crate::event_loop::shard_of;

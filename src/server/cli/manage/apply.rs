@@ -15,10 +15,10 @@ use super::restore::refuse_restoring;
 use super::session::{expect_state, refuse_any, Consent, Plan, Store};
 use super::sharded::{self, Outdated};
 use super::{tenant, Result};
-use crate::catalog::engine::import::Declarations;
-use crate::catalog::engine::key::Name;
-use crate::catalog::engine::values::{ClusterState, Spec, TenantKeys};
-use crate::catalog::engine::view::View;
+use crate::catalog::etcd::import::Declarations;
+use crate::catalog::etcd::key::Name;
+use crate::catalog::etcd::values::{ClusterState, Spec, TenantKeys};
+use crate::catalog::etcd::view::View;
 use crate::cli::exit::{CommandError, Exit};
 use crate::ids::TenantId;
 

@@ -12,11 +12,11 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::admin::AdminClient;
-use crate::catalog::engine::key::Name;
-use crate::catalog::engine::member::Trouble;
-use crate::catalog::engine::rebalance::Sizes;
-use crate::catalog::engine::store::Revision;
-use crate::catalog::engine::view::View;
+use crate::catalog::etcd::key::Name;
+use crate::catalog::etcd::member::Trouble;
+use crate::catalog::etcd::rebalance::Sizes;
+use crate::catalog::etcd::store::Revision;
+use crate::catalog::etcd::view::View;
 use crate::ids::{NodeId, ShardId};
 
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -8,8 +8,8 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::time::Duration;
 
 use super::brokers::in_parallel;
-use crate::catalog::engine::health::Attention;
-use crate::catalog::engine::view::View;
+use crate::catalog::etcd::health::Attention;
+use crate::catalog::etcd::view::View;
 
 const ATTEMPTS: usize = 4;
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);

@@ -9,11 +9,11 @@ use clap::{ArgGroup, Args};
 use super::brokers::Admins;
 use super::session::{expect_state, names, refuse_any, shard_id, state_of, Consent, Plan};
 use super::Result;
-use crate::catalog::engine::key::Key;
-use crate::catalog::engine::shard::{min_in_sync, Goal, Replica, ShardState};
-use crate::catalog::engine::store::Step;
-use crate::catalog::engine::values::{ClusterState, Intent, Node};
-use crate::catalog::engine::view::{Versioned, View};
+use crate::catalog::etcd::key::Key;
+use crate::catalog::etcd::shard::{min_in_sync, Goal, Replica, ShardState};
+use crate::catalog::etcd::store::Step;
+use crate::catalog::etcd::values::{ClusterState, Intent, Node};
+use crate::catalog::etcd::view::{Versioned, View};
 use crate::cli::exit::{CommandError, Exit};
 use crate::ids::{NodeId, ShardId};
 

@@ -8,11 +8,11 @@ use clap::Args;
 use super::brokers::{Admins, Logs};
 use super::session::{expect_state, listing, names, refuse_any, state_of, Consent, Plan};
 use super::Result;
-use crate::catalog::engine::key::{Key, Name};
-use crate::catalog::engine::shard::{min_in_sync, ShardState};
-use crate::catalog::engine::store::Step;
-use crate::catalog::engine::values::{ClusterState, Intent};
-use crate::catalog::engine::view::View;
+use crate::catalog::etcd::key::{Key, Name};
+use crate::catalog::etcd::shard::{min_in_sync, ShardState};
+use crate::catalog::etcd::store::Step;
+use crate::catalog::etcd::values::{ClusterState, Intent};
+use crate::catalog::etcd::view::View;
 use crate::cli::exit::{CommandError, Exit};
 use crate::ids::{NodeId, ShardId};
 

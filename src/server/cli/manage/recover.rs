@@ -12,12 +12,12 @@ use super::brokers::{client, cut_off, Admins, Logs};
 
 use super::session::{cluster_of, names, refuse_any, Consent, Plan};
 use super::Result;
-use crate::catalog::engine::dormant::{REMOVAL_GRACE, RESTORES};
-use crate::catalog::engine::key::{Key, Name};
-use crate::catalog::engine::shard::{min_in_sync, ShardState};
-use crate::catalog::engine::store::{Change, Step};
-use crate::catalog::engine::values::{Cluster, ClusterState, Gone, Id};
-use crate::catalog::engine::view::{Snapshot, View};
+use crate::catalog::etcd::dormant::{REMOVAL_GRACE, RESTORES};
+use crate::catalog::etcd::key::{Key, Name};
+use crate::catalog::etcd::shard::{min_in_sync, ShardState};
+use crate::catalog::etcd::store::{Change, Step};
+use crate::catalog::etcd::values::{Cluster, ClusterState, Gone, Id};
+use crate::catalog::etcd::view::{Snapshot, View};
 use crate::catalog::Consistency;
 use crate::cli::exit::{CommandError, Exit};
 use crate::ids::{Generation, NodeId, ShardId};
@@ -392,7 +392,7 @@ impl Recover {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::engine::store::Entry;
+    use crate::catalog::etcd::store::Entry;
 
     /// A copy in which the name was last removed at that generation, and perhaps imported since.
     fn copy(removed_at: u64, is_declared: bool) -> View {

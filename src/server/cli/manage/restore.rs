@@ -10,13 +10,13 @@ use std::sync::Arc;
 use super::declare::{expect_room, next_use};
 use super::session::{cluster_of, expect_state, refuse_any, Store};
 use super::{tenant, Result};
-use crate::catalog::engine::dormant::{Restore, RestoreTarget, RESTORES};
-use crate::catalog::engine::key::{Key, Name};
-use crate::catalog::engine::placement::Placer;
-use crate::catalog::engine::shard::{min_in_sync, ShardState};
-use crate::catalog::engine::store::Step;
-use crate::catalog::engine::values::{ClusterState, Spec, TenantKeys};
-use crate::catalog::engine::view::{Versioned, View};
+use crate::catalog::etcd::dormant::{Restore, RestoreTarget, RESTORES};
+use crate::catalog::etcd::key::{Key, Name};
+use crate::catalog::etcd::placement::Placer;
+use crate::catalog::etcd::shard::{min_in_sync, ShardState};
+use crate::catalog::etcd::store::Step;
+use crate::catalog::etcd::values::{ClusterState, Spec, TenantKeys};
+use crate::catalog::etcd::view::{Versioned, View};
 use crate::catalog::Consistency;
 use crate::cli::exit::{CommandError, Exit};
 use crate::etcd;
@@ -336,7 +336,7 @@ mod tests {
     use serde_json::{json, Value};
 
     use super::*;
-    use crate::catalog::engine::values::{Cluster, Id};
+    use crate::catalog::etcd::values::{Cluster, Id};
     use crate::etcd::tests::{settings, with_etcd};
 
     fn put(catalog: &EtcdCatalog, key: &str, value: &Value) {

@@ -11,13 +11,13 @@ use clap::{value_parser, Args};
 
 use super::session::{cluster_of, expect_state, names, refuse_any, size_up_to, Consent, Plan};
 use super::Result;
-use crate::catalog::engine::import::tenant_keys;
-use crate::catalog::engine::key::Key;
-use crate::catalog::engine::store::{Change, Step};
-use crate::catalog::engine::values::{
+use crate::catalog::etcd::import::tenant_keys;
+use crate::catalog::etcd::key::Key;
+use crate::catalog::etcd::store::{Change, Step};
+use crate::catalog::etcd::values::{
     encode, Cluster, ClusterState, PublicKey, TenantKeys, IDENTITY_PROVIDERS, TENANT_RESTRICTIONS,
 };
-use crate::catalog::engine::view::View;
+use crate::catalog::etcd::view::View;
 use crate::catalog::policy::{format_time, subject_warning, MAX_QUOTA, MAX_REVOKED_SUBJECTS};
 use crate::catalog::trust::KeyUrl;
 use crate::catalog::{parse_jwks, Quotas, MAX_KEYS_PER_TENANT};

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use super::link::Dialler;
 use super::{now_s, CommandError, Result};
-use crate::catalog::engine::import;
-use crate::catalog::engine::store::{Change, Entry};
-use crate::catalog::engine::values::ClusterState;
-use crate::catalog::engine::view::View;
+use crate::catalog::etcd::import;
+use crate::catalog::etcd::store::{Change, Entry};
+use crate::catalog::etcd::values::ClusterState;
+use crate::catalog::etcd::view::View;
 use crate::catalog::{Catalog, CatalogFile};
 use crate::cli::manage::restore::EtcdCatalog;
 use crate::config::{CatalogSource, PeerArgs};

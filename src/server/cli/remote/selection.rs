@@ -3,8 +3,8 @@
 use clap::Args;
 
 use super::{CommandError, Result};
-use crate::catalog::engine::key::{Key, Name};
-use crate::catalog::engine::view::View;
+use crate::catalog::etcd::key::{Key, Name};
+use crate::catalog::etcd::view::View;
 use crate::ids::TenantId;
 
 #[derive(Debug, Args)]

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use serde_json::Value;
 
 use crate::admin::health::{items, problems};
-use crate::catalog::engine::key::Name;
+use crate::catalog::etcd::key::Name;
 use crate::logging::one_line;
 
 /// Followers named on the page; `--lag` has all.

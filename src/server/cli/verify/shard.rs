@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use super::comparison::{Comparison, Stalled};
 use super::report::ShardReport;
-use crate::catalog::engine::key::Name;
-use crate::catalog::engine::shard::ShardState;
-use crate::catalog::engine::view::View;
+use crate::catalog::etcd::key::Name;
+use crate::catalog::etcd::shard::ShardState;
+use crate::catalog::etcd::view::View;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::remote::cluster::{locked, Cluster};
 use crate::cli::remote::link::LogAt;

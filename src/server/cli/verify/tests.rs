@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::comparison::{Aspect, Comparison, Finding};
 use super::report::{Report, ShardReport};
-use crate::catalog::engine::key::Name;
+use crate::catalog::etcd::key::Name;
 use crate::cli::exit::Exit;
 use crate::cli::remote::cluster::Source;
 use crate::ids::{Generation, NodeId};

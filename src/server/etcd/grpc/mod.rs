@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message;
 
-use crate::catalog::engine::key::Key;
-use crate::catalog::engine::store::{
+use crate::catalog::etcd::key::Key;
+use crate::catalog::etcd::store::{
     Body, Change, Entry, Health, Request, Response, Revision, Step, WatchEvent, PAGE_KEYS,
 };
 use messages as pb;

@@ -7,9 +7,9 @@ use std::path::Path;
 use storage_uring::datadir::{Layout, Meta};
 
 use super::files::{read_if_present, remove, replace};
-use crate::catalog::engine::key::Name;
-use crate::catalog::engine::remembered::Remembered;
-use crate::catalog::engine::values::Id;
+use crate::catalog::etcd::key::Name;
+use crate::catalog::etcd::remembered::Remembered;
+use crate::catalog::etcd::values::Id;
 use crate::ids::ShardId;
 use crate::lifecycle::serve::start_error;
 use crate::lifecycle::ServeError;

@@ -16,9 +16,9 @@ use serde::{Deserialize, Serialize};
 
 use super::files::{read_if_present, replace};
 use super::membership::{read_remembered, remember};
-use crate::catalog::engine::remembered::Remembered;
-use crate::catalog::engine::values::{encode, Cluster, Id, Node};
-use crate::catalog::engine::view::View;
+use crate::catalog::etcd::remembered::Remembered;
+use crate::catalog::etcd::values::{encode, Cluster, Id, Node};
+use crate::catalog::etcd::view::View;
 use crate::catalog::Catalog;
 use crate::config::{Config, IfCopied};
 use crate::lifecycle::serve::start_error;

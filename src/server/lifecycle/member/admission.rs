@@ -7,9 +7,9 @@ use storage_uring::RecoveredSet;
 
 use super::Checkpoint;
 use crate::admin::SharedState;
-use crate::catalog::engine::member::Member;
-use crate::catalog::engine::remembered::{Listeners, Remembered};
-use crate::catalog::engine::values::Node;
+use crate::catalog::etcd::member::Member;
+use crate::catalog::etcd::remembered::{Listeners, Remembered};
+use crate::catalog::etcd::values::Node;
 use crate::catalog::guard::{Guard, Stored};
 use crate::catalog::{check_accepted, Catalog, CatalogErrors, HostPort};
 use crate::config::Config;

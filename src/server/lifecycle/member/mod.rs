@@ -1,6 +1,6 @@
 //! A broker on etcd, as the control thread sees it.
 //!
-//! The `catalog` thread drives the engine's member and speaks to etcd and the cores. The control thread writes
+//! The `catalog` thread drives the catalog's member and speaks to etcd and the cores. The control thread writes
 //! to the data directory for it, so that a slow disk delays no keep-alive.
 
 mod admission;
@@ -22,8 +22,8 @@ use super::serve::start_error;
 use super::signals::Signals;
 use super::ServeError;
 use crate::admin::SharedState;
-use crate::catalog::engine::remembered::{Listeners, Remembered};
-use crate::catalog::engine::view::View;
+use crate::catalog::etcd::remembered::{Listeners, Remembered};
+use crate::catalog::etcd::view::View;
 use crate::catalog::guard::Identity;
 use crate::catalog::Catalog;
 use crate::config::Config;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::shard_state::state_of;
 use super::{Leader, LedShard};
-use crate::catalog::engine::values::SHORT_LEASES;
+use crate::catalog::etcd::values::SHORT_LEASES;
 use crate::catalog::{NameMap, RouteTable};
 use crate::event_loop::context::{Context, Failure, ReadRequest, Request, StreamOp, Ticket, Work};
 use crate::event_loop::host::Host;

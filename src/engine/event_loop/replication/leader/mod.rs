@@ -30,7 +30,7 @@ use std::sync::Arc;
 
 use storage_uring::LogRef;
 
-use crate::catalog::engine::disks::CoreDisk;
+use crate::catalog::etcd::disks::CoreDisk;
 use crate::catalog::{NameMap, NameSet, ShardRoute};
 use crate::event_loop::context::{Context, Slots, Timer};
 use crate::event_loop::host::{Decision, Host, Storage};

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::{Leader, LedShard};
-use crate::catalog::engine::disks::{CoreDisk, MAX_DAMAGED};
-use crate::catalog::engine::key::Name;
-use crate::catalog::engine::notice::{Notice, Proposal, ProposalId, Proposed};
-use crate::catalog::engine::shard::ShardState;
+use crate::catalog::etcd::disks::{CoreDisk, MAX_DAMAGED};
+use crate::catalog::etcd::key::Name;
+use crate::catalog::etcd::notice::{Notice, Proposal, ProposalId, Proposed};
+use crate::catalog::etcd::shard::ShardState;
 use crate::catalog::{Consistency, NameSet, RouteTable};
 use crate::event_loop::context::{shard_of, Context};
 use crate::event_loop::host::{Host, Storage};

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 
 use toml::{Table, Value};
 
-use crate::catalog::engine::export;
-use crate::catalog::engine::key::Name;
-use crate::catalog::engine::view::View;
+use crate::catalog::etcd::export;
+use crate::catalog::etcd::key::Name;
+use crate::catalog::etcd::view::View;
 use crate::catalog::{Catalog, CatalogFile};
 use crate::cli::backup::files::io_error;
 use crate::cli::backup::{CommandError, Result};

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::catalog::engine::key::{Key, Name};
+use crate::catalog::etcd::key::{Key, Name};
 use crate::cli::backup::findings::Findings;
 use crate::cli::backup::history::{History, Origin, Summary};
 use crate::cli::backup::{selector, selector_text, CommandError, Result, Selection};

@@ -9,7 +9,7 @@ use super::transfer::Placed;
 use super::upload::Upload;
 use super::{Restore, UNCHANGED};
 use crate::backup::{start_of_use, DataFile, Footprint, FootprintMeter, ShardRoom};
-use crate::catalog::engine::key::Name;
+use crate::catalog::etcd::key::Name;
 use crate::cli::backup::files::read_blocks;
 use crate::cli::backup::findings::{refuse_faults, Findings};
 use crate::cli::backup::{now_s, size, CommandError, Result};

@@ -22,7 +22,7 @@ use super::history::History;
 use super::lock::Mode;
 use super::survey::Survey;
 use super::{seconds, CommandError, Common, Consent, Result, Selection, Transfer};
-use crate::catalog::engine::key::{Key, Name};
+use crate::catalog::etcd::key::{Key, Name};
 use crate::catalog::policy::{format_time, parse_time};
 use crate::catalog::{is_plain, MAX_REPLICAS};
 use crate::cli::manage::listing;

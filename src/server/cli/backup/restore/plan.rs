@@ -10,9 +10,9 @@ use super::{Restore, UNCHANGED};
 use crate::backup::{
     digest, restore_name, start_of_next_use, start_of_use, totals, Footprint, SavedShard,
 };
-use crate::catalog::engine::key::Name;
-use crate::catalog::engine::values::{Spec, TenantKeys};
-use crate::catalog::engine::view::{Versioned, View};
+use crate::catalog::etcd::key::Name;
+use crate::catalog::etcd::values::{Spec, TenantKeys};
+use crate::catalog::etcd::view::{Versioned, View};
 use crate::catalog::policy::format_time;
 use crate::cli::backup::directory::Stock;
 use crate::cli::backup::findings::{about, refuse_faults, Findings};

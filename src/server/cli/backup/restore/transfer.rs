@@ -7,7 +7,7 @@ use super::catalog_file::NextFile;
 use super::plan::{Failures, Item, Plan};
 use super::upload::Upload;
 use super::Restore;
-use crate::catalog::engine::key::Name;
+use crate::catalog::etcd::key::Name;
 use crate::cli::backup::findings::about;
 use crate::cli::backup::Result;
 use crate::cli::manage::restore::{EtcdCatalog, Reservation};

@@ -1,8 +1,8 @@
 //! Tests of a leader's in-sync replicas, lease and hand-over. The test plays the followers and etcd.
 
 use super::*;
-use crate::catalog::engine::notice::Proposed;
-use crate::catalog::engine::values::Id;
+use crate::catalog::etcd::notice::Proposed;
+use crate::catalog::etcd::values::Id;
 use crate::machines::replication::types::ReplicaStatus;
 
 const D: FollowerIdx = FollowerIdx(2);

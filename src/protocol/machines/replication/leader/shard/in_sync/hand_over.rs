@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::super::{ReportGate, ShardLeader};
 use super::InSync;
-use crate::catalog::engine::notice::Proposed;
+use crate::catalog::etcd::notice::Proposed;
 use crate::machines::MonoTime;
 
 /// How long a hand-over attempt may take, and the pause before the next attempt.

@@ -22,9 +22,9 @@ mod start;
 use std::time::Duration;
 
 use super::{FollowerIdx, ReportGate, ShardEvent, ShardLeader};
-use crate::catalog::engine::notice::Proposed;
-use crate::catalog::engine::shard::{min_in_sync, Replica};
-use crate::catalog::engine::values::Id;
+use crate::catalog::etcd::notice::Proposed;
+use crate::catalog::etcd::shard::{min_in_sync, Replica};
+use crate::catalog::etcd::values::Id;
 use crate::ids::{Generation, NodeId};
 use crate::machines::replication::leader::halt::HaltReason;
 use crate::machines::MonoTime;

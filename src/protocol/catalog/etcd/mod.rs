@@ -27,8 +27,6 @@ mod routes;
 pub mod shard;
 #[doc(hidden)]
 pub mod slots;
-#[doc(hidden)]
-pub mod stall;
 pub mod store;
 pub mod values;
 pub mod view;

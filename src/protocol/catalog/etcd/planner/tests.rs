@@ -3,11 +3,11 @@
 use serde_json::json;
 
 use super::*;
-use crate::catalog::engine::disks::Disks;
-use crate::catalog::engine::shard::{Goal, Phase};
-use crate::catalog::engine::stall::DiskPace;
-use crate::catalog::engine::store::{Change, Entry};
-use crate::catalog::engine::values::{encode, Cluster, ClusterState, Id, Node};
+use crate::catalog::etcd::disks::Disks;
+use crate::catalog::etcd::shard::{Goal, Phase};
+use crate::catalog::etcd::store::{Change, Entry};
+use crate::catalog::etcd::values::{encode, Cluster, ClusterState, Id, Node};
+use crate::stall::DiskPace;
 use crate::wire::routing::Routing;
 
 /// Five brokers, and one shard of three replicas.

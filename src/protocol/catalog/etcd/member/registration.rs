@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::{Member, Task};
-use crate::catalog::engine::key::Key;
-use crate::catalog::engine::slots::CORE_SLOTS;
-use crate::catalog::engine::store::{Change, LeaseId, Request, Revision, Step};
-use crate::catalog::engine::values::{Holder, Id, Intent, Live, Node, FEATURES};
+use crate::catalog::etcd::key::Key;
+use crate::catalog::etcd::slots::CORE_SLOTS;
+use crate::catalog::etcd::store::{Change, LeaseId, Request, Revision, Step};
+use crate::catalog::etcd::values::{Holder, Id, Intent, Live, Node, FEATURES};
 use crate::ids::NodeId;
 use crate::time::MonoTime;
 

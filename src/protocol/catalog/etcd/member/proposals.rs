@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Member, Output, Task};
-use crate::catalog::engine::key::Key;
-use crate::catalog::engine::notice::{Proposal, ProposalId, Proposed};
-use crate::catalog::engine::shard::{Phase, ShardState, Writer};
-use crate::catalog::engine::store::{Change, Entry, Revision, Step, MAX_STEPS};
-use crate::catalog::engine::values::{decode, encode};
+use crate::catalog::etcd::key::Key;
+use crate::catalog::etcd::notice::{Proposal, ProposalId, Proposed};
+use crate::catalog::etcd::shard::{Phase, ShardState, Writer};
+use crate::catalog::etcd::store::{Change, Entry, Revision, Step, MAX_STEPS};
+use crate::catalog::etcd::values::{decode, encode};
 use crate::ids::ShardId;
 
 /// The pause after a transaction with fewer than `MAX_STEPS` proposals, so that the next one batches more.

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::slots::CORE_SLOTS;
-use super::stall::DiskPace;
 use super::view::View;
 use crate::catalog::core_of;
 use crate::ids::{NodeId, ShardId};
+use crate::stall::DiskPace;
 
 /// The most damaged shards that a registration lists. Further shards appear as the listed ones are rebuilt.
 pub const MAX_DAMAGED: usize = 32;

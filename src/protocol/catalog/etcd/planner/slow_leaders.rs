@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::Facts;
-use crate::catalog::engine::shard::{min_in_sync, ShardState};
-use crate::catalog::engine::store::Step;
-use crate::catalog::engine::values::Spec;
-use crate::catalog::engine::view::Versioned;
+use crate::catalog::etcd::shard::{min_in_sync, ShardState};
+use crate::catalog::etcd::store::Step;
+use crate::catalog::etcd::values::Spec;
+use crate::catalog::etcd::view::Versioned;
 use crate::catalog::Consistency;
 use crate::ids::{Generation, NodeId, ShardId};
 use crate::time::MonoTime;

@@ -4,10 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Member, Task};
-use crate::catalog::engine::key::{Key, Name};
-use crate::catalog::engine::notice::Fenced;
-use crate::catalog::engine::removal::LEASES_END_AFTER;
-use crate::catalog::engine::store::MAX_STEPS;
+use crate::catalog::etcd::key::{Key, Name};
+use crate::catalog::etcd::notice::Fenced;
+use crate::catalog::etcd::removal::LEASES_END_AFTER;
+use crate::catalog::etcd::store::MAX_STEPS;
 use crate::ids::{Generation, NodeId};
 use crate::time::MonoTime;
 

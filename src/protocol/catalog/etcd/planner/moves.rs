@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::Facts;
-use crate::catalog::engine::shard::{Goal, ShardState};
-use crate::catalog::engine::values::{Intent, PlannerLimits, Spec};
+use crate::catalog::etcd::shard::{Goal, ShardState};
+use crate::catalog::etcd::values::{Intent, PlannerLimits, Spec};
 use crate::ids::{Generation, NodeId, ShardId};
 use crate::time::MonoTime;
 

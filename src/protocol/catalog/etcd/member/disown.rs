@@ -7,10 +7,10 @@
 use std::collections::BTreeSet;
 
 use super::Member;
-use crate::catalog::engine::key::Key;
-use crate::catalog::engine::shard::{Replica, ShardState};
-use crate::catalog::engine::store::Step;
-use crate::catalog::engine::values::Id;
+use crate::catalog::etcd::key::Key;
+use crate::catalog::etcd::shard::{Replica, ShardState};
+use crate::catalog::etcd::store::Step;
+use crate::catalog::etcd::values::Id;
 use crate::ids::ShardId;
 
 impl Member {

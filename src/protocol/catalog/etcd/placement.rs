@@ -202,9 +202,9 @@ impl<'a> Placer<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::engine::key::Key;
-    use crate::catalog::engine::store::Entry;
-    use crate::catalog::engine::values::{encode, Id, Live, Node};
+    use crate::catalog::etcd::key::Key;
+    use crate::catalog::etcd::store::Entry;
+    use crate::catalog::etcd::values::{encode, Id, Live, Node};
     use crate::catalog::rank_nodes;
     use crate::ids::Generation;
 
@@ -359,7 +359,7 @@ mod tests {
 
     #[test]
     fn a_rebalance_evens_out_bytes_within_capacities_and_ends() {
-        use crate::catalog::engine::rebalance::Sizes;
+        use crate::catalog::etcd::rebalance::Sizes;
         const GB: u64 = 1 << 30;
         let mut view = View::default();
         join(&mut view, &["a", "b", "c", "d"], 1);

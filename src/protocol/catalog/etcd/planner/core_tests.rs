@@ -5,10 +5,10 @@ use std::sync::Arc;
 use serde_json::json;
 
 use super::*;
-use crate::catalog::engine::disks::Disks;
-use crate::catalog::engine::slots::CORE_SLOTS;
-use crate::catalog::engine::store::{Change, Entry};
-use crate::catalog::engine::values::{Cluster, ClusterState, Id, Node};
+use crate::catalog::etcd::disks::Disks;
+use crate::catalog::etcd::slots::CORE_SLOTS;
+use crate::catalog::etcd::store::{Change, Entry};
+use crate::catalog::etcd::values::{Cluster, ClusterState, Id, Node};
 use crate::catalog::{core_of, CorePins, RouteBuilder, RouteTable};
 
 const CORES: u16 = 16;

@@ -208,8 +208,8 @@ impl Catalog {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::engine::store::Entry;
-    use crate::catalog::engine::values::decode;
+    use crate::catalog::etcd::store::Entry;
+    use crate::catalog::etcd::values::decode;
 
     const NAME: &str = "stream/t/n/s";
 

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::catalog::engine::store::Revision;
-use crate::catalog::engine::values::Id;
-use crate::catalog::engine::view::View;
+use crate::catalog::etcd::store::Revision;
+use crate::catalog::etcd::values::Id;
+use crate::catalog::etcd::view::View;
 use crate::ids::NodeId;
 use crate::time::MonoTime;
 

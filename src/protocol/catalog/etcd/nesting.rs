@@ -44,7 +44,7 @@ pub fn inner_prefix(entry: &Entry) -> Option<&str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::engine::view::View;
+    use crate::catalog::etcd::view::View;
 
     const CLUSTER: &str = r#"{"v":1,"id":"1","epoch":1,"state":"running","needs":[],"limits":{}}"#;
     const NODE: &str =

@@ -5,10 +5,10 @@ use std::cmp::Ordering;
 use std::time::Duration;
 
 use super::{Member, Output, Task, Trouble, RETRY};
-use crate::catalog::engine::key::Key;
-use crate::catalog::engine::store::{Entry, Request, Revision, StoreError, WatchEvent};
-use crate::catalog::engine::values::{ClusterState, FEATURES};
-use crate::catalog::engine::view::View;
+use crate::catalog::etcd::key::Key;
+use crate::catalog::etcd::store::{Entry, Request, Revision, StoreError, WatchEvent};
+use crate::catalog::etcd::values::{ClusterState, FEATURES};
+use crate::catalog::etcd::view::View;
 use crate::time::MonoTime;
 
 const CHECK_PERIOD: Duration = Duration::from_secs(60);
@@ -340,9 +340,9 @@ impl Member {
 mod tests {
     use super::super::MemberConfig;
     use super::*;
-    use crate::catalog::engine::store::{Body, Response};
-    use crate::catalog::engine::values::{encode, Cluster, Id};
-    use crate::catalog::engine::view::Snapshot;
+    use crate::catalog::etcd::store::{Body, Response};
+    use crate::catalog::etcd::values::{encode, Cluster, Id};
+    use crate::catalog::etcd::view::Snapshot;
     use crate::ids::NodeId;
 
     /// Whether a broker that has seen revision 9 trusts etcd again after etcd has reported revision 5 for `stale_ms`.
