@@ -27,7 +27,3 @@ pub mod shared;
 pub mod throttle;
 #[doc(hidden)]
 pub mod transport;
-
-use felix_uring_protocol::{
-    auth, backup, catalog, ids, limits, machines, tls_refusal, version, wire,
-};

@@ -2,9 +2,8 @@
 
 use std::io::{self, Write};
 
+use felix_uring_protocol::wire::internal::hex::to_hex;
 use serde_json::json;
-
-use crate::wire::internal::hex::to_hex;
 
 /// What a line shows of a payload.
 #[derive(Debug, Clone, Copy)]

@@ -3,6 +3,8 @@
 use std::error::Error;
 
 use bytes::Bytes;
+use felix_uring_protocol::auth::key_ring::{Fetched, FETCH_TIMEOUT};
+use felix_uring_protocol::catalog::trust::{KeySource, KeyUrl};
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper::header::{ACCEPT, HOST, USER_AGENT};
 use hyper::{Request, StatusCode};
@@ -10,9 +12,6 @@ use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-
-use crate::auth::key_ring::{Fetched, FETCH_TIMEOUT};
-use crate::catalog::trust::{KeySource, KeyUrl};
 
 const MAX_BODY_BYTES: usize = 256 << 10;
 

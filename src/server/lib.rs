@@ -29,8 +29,3 @@ pub mod preflight;
 #[doc(hidden)]
 pub mod quic;
 pub mod tls;
-
-use felix_uring_engine::{event_loop, metrics, shared, throttle, transport};
-use felix_uring_protocol::{
-    auth, backup, catalog, home, ids, limits, machines, units, version, wire,
-};

@@ -10,14 +10,15 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::random::Choices;
-use crate::home::{expand_in, relative_data_dir};
-use crate::ids::{Generation, NodeId, ShardId};
-use crate::machines::MonoTime;
 use felix_uring_protocol::catalog::guard::{Grace, Guard, Identity, Limits};
 use felix_uring_protocol::catalog::layout::Layout;
 use felix_uring_protocol::catalog::pin::pin;
 use felix_uring_protocol::catalog::{Catalog, RouteTable};
+use felix_uring_protocol::home::{expand_in, relative_data_dir};
+use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
+use felix_uring_protocol::machines::MonoTime;
+
+use super::random::Choices;
 
 /// Id of this module's own random number stream, so that its draws do not change the cluster simulation of the same
 /// seed.

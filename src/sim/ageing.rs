@@ -9,12 +9,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use felix_uring_engine::shared::SharedAgreement;
 
 use super::core::stream_of;
 use super::disk::{Change, Journal, LogKey, SimLog};
 use super::env::{CoreAt, Env, Fault};
 use super::random::Choices;
-use crate::shared::SharedAgreement;
 
 const SWEEP_PERIOD_US: u64 = 200_000;
 const ODD_AGE_US: u64 = 100_000;

@@ -7,16 +7,17 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::log::SimLog;
-use super::workload::REVOCABLE;
-use crate::ids::{Namespace, NodeId, ShardId, ShardKind, StreamName, TenantId};
-use crate::machines::replication::ReplicaView;
-use crate::wire::internal::ShardRef;
 use felix_uring_protocol::catalog::policy::Quotas;
 use felix_uring_protocol::catalog::{
     core_of, parse_catalog, Catalog, CatalogDraft, Consistency, DraftAssignment, DraftKey,
     DraftNode, DraftSharded, DraftTenant,
 };
+use felix_uring_protocol::ids::{Namespace, NodeId, ShardId, ShardKind, StreamName, TenantId};
+use felix_uring_protocol::machines::replication::ReplicaView;
+use felix_uring_protocol::wire::internal::ShardRef;
+
+use super::log::SimLog;
+use super::workload::REVOCABLE;
 
 /// Catalog files that the simulated operator installs by mistake get version numbers from this value up.
 const WRONG: usize = 1 << 32;
@@ -177,7 +178,7 @@ impl SimCatalog {
         let assignment = self.assignment(version, shard);
         let node = |at: &usize| self.nodes[*at].clone();
         ReplicaView {
-            generation: crate::ids::Generation(assignment.generation),
+            generation: felix_uring_protocol::ids::Generation(assignment.generation),
             leader: node(&assignment.leader),
             replicas: assignment
                 .replicas
@@ -232,7 +233,7 @@ impl SimCatalog {
     }
 
     pub fn shard_ref(&self, shard: usize, generation: u64) -> ShardRef {
-        let generation = crate::ids::Generation(generation);
+        let generation = felix_uring_protocol::ids::Generation(generation);
         ShardRef::of(&self.shards[shard].id, generation).expect("short names")
     }
 }
@@ -334,8 +335,9 @@ fn draft(catalog: &SimCatalog, version: usize) -> CatalogDraft {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use felix_uring_protocol::catalog::check_transition;
+
+    use super::*;
 
     #[test]
     fn a_version_is_a_file_that_its_successor_may_follow() {

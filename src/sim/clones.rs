@@ -7,19 +7,21 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-
-use super::random::Choices;
-use super::successions::replica::Disk;
-use crate::ids::{Generation, NodeId, Offset};
-use crate::machines::replication::follower::FollowerRequest;
-use crate::machines::replication::leader::{
+use felix_uring_protocol::catalog::Consistency;
+use felix_uring_protocol::ids::{Generation, NodeId, Offset};
+use felix_uring_protocol::machines::replication::follower::FollowerRequest;
+use felix_uring_protocol::machines::replication::leader::{
     Answered, Ask, AskId, Fetched, FollowerIdx, LogStart, MajorityAlone, RebuildSlots, ShardEvent,
     ShardLeader, ShardSpec, ShipLimits,
 };
-use crate::machines::replication::{FollowerLog, LogState, ReplicaLog, ReplicaView, ReplicateBody};
-use crate::machines::MonoTime;
-use crate::wire::internal::Payloads;
-use felix_uring_protocol::catalog::Consistency;
+use felix_uring_protocol::machines::replication::{
+    FollowerLog, LogState, ReplicaLog, ReplicaView, ReplicateBody,
+};
+use felix_uring_protocol::machines::MonoTime;
+use felix_uring_protocol::wire::internal::Payloads;
+
+use super::random::Choices;
+use super::successions::replica::Disk;
 
 const GENERATION: Generation = Generation(1);
 const LOG: ReplicaLog = ReplicaLog::Stream;

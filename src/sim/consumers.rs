@@ -6,11 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use felix_uring_protocol::machines::group::{GroupOp, GroupRefusal, GroupReply, Poll};
+
 use super::core::CoreInput;
 use super::env::{CoreAt, Env};
 use super::random::Choices;
 use super::world::World;
-use crate::machines::group::{GroupOp, GroupRefusal, GroupReply, Poll};
 
 /// Groups of each stream shard.
 const GROUPS: [&str; 2] = ["g0", "g1"];

@@ -10,11 +10,11 @@ mod seam;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use felix_uring_protocol::ids::ShardId;
 use storage_uring::sim::violation::broken;
 use storage_uring::{AppendError, CommitError, Loss, ReadBatch};
 
 use super::random::Choices;
-use crate::ids::ShardId;
 use machine::Observed;
 
 pub use super::log::{Began, Change, LogImage, LogKey, SimLog};

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use felix_uring_protocol::machines::cache::Operation;
+use felix_uring_protocol::wire::internal::Payloads;
 
 use super::core::{CoreInput, Work};
 use super::env::{CoreAt, Env};
 use super::random::Choices;
 use super::workload::{RecordMark, Request};
-use crate::machines::cache::Operation;
-use crate::wire::internal::Payloads;
 
 const ALPHABET: [&[u8]; 3] = [b"a", b"b", b""];
 /// Added to a request's id when its client sends it again.

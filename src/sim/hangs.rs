@@ -6,14 +6,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use felix_uring_protocol::catalog::etcd::values::Intent;
+use felix_uring_protocol::machines::MonoTime;
+use felix_uring_protocol::stall::{DiskPace, StallDetector};
+
 use super::catalog::node_index;
 use super::core::CoreInput;
 use super::env::CoreAt;
 use super::random::Choices;
 use super::world::World;
-use crate::machines::MonoTime;
-use felix_uring_protocol::catalog::etcd::values::Intent;
-use felix_uring_protocol::stall::{DiskPace, StallDetector};
 
 /// How long after the stall limit a shard must take writes again.
 const RESUME_BOUND_MS: u64 = 5_000;

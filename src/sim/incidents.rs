@@ -6,13 +6,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use felix_uring_protocol::machines::replication::leader::HaltReason;
+
 use super::catalog::Acknowledge;
 use super::core::logs_of_shard;
 use super::disk::{LogImage, LogKey};
 use super::env::{Event, Fault};
 use super::random::Choices;
 use super::world::World;
-use crate::machines::replication::leader::HaltReason;
 
 const RUNS_PER_MILLE: u64 = 400;
 const LOOK_GAP_US: u64 = 700_000;

@@ -61,9 +61,6 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::panic::{catch_unwind, AssertUnwindSafe};
 
-use felix_uring_engine::{event_loop, metrics, shared, transport};
-use felix_uring_protocol::{auth, home, ids, machines, wire};
-
 pub use check::readings::ReadingCounts;
 pub use env::Fault;
 use storage_uring::sim::HistoryCounts;

@@ -1,8 +1,7 @@
 //! The simulator's in-memory log (`LogImage`), and the appends, truncations and other writes to it (`Change`).
 
 use bytes::Bytes;
-
-use crate::wire::internal::ReplicaLog;
+use felix_uring_protocol::wire::internal::ReplicaLog;
 
 /// The most entries in a generation history; the oldest are dropped first.
 pub const HISTORY_BOUND: usize = 1024;

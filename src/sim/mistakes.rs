@@ -4,12 +4,13 @@
 //! compared by [`check_transition`] and [`check_accepted`]. If a broker accepts the file, its cores get it and the
 //! checker reports a violation.
 
+use felix_uring_protocol::catalog::{check_accepted, check_transition};
+use felix_uring_protocol::ids::{Generation, ShardId};
+
 use super::catalog::Assignment;
 use super::core::{logs_of_shard, CoreInput};
 use super::env::{Event, Fault};
 use super::world::World;
-use crate::ids::{Generation, ShardId};
-use felix_uring_protocol::catalog::{check_accepted, check_transition};
 
 /// The share of runs with invalid catalog files, in thousandths, and the most such files in one run.
 const RUNS_PER_MILLE: u64 = 250;

@@ -8,9 +8,9 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use felix_uring_protocol::machines::handshake::CloseCause;
 
 use super::env::{CoreAt, Env, Event, Fault};
-use crate::machines::handshake::CloseCause;
 
 /// An end closes its connection after this long without a packet.
 pub const IDLE_TIMEOUT_US: u64 = 2_000_000;

@@ -5,11 +5,14 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use felix_uring_protocol::machines::replication::leader::{
+    Report, ReportGate, ReportId, Submitted,
+};
+
 use super::catalog::Acknowledge;
 use super::core::CoreInput;
 use super::env::{CoreAt, Env, Event, Fault};
 use super::world::World;
-use crate::machines::replication::leader::{Report, ReportGate, ReportId, Submitted};
 
 /// The probability, in thousandths, that `plan_reports` enables the simulated catalog for a run.
 const RUNS_PER_MILLE: u64 = 300;

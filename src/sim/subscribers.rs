@@ -1,15 +1,16 @@
 //! Subscribers of the streams. Each connects to a random core, usually of its shard's leader, and some are slow.
 //! When a subscription ends, the subscriber reconnects. Once faults have stopped, all read to the end.
 
+use felix_uring_protocol::ids::Offset;
+use felix_uring_protocol::machines::subscription::{EndReason, Ended, StartRefusal};
+use felix_uring_protocol::wire::client::messages::{CursorErrorReason, StartAt};
+use felix_uring_protocol::wire::client::{Answer, ToClient};
+
 use super::check::subscribers::{Handed, Subscribed};
 use super::core::stream_of;
 use super::env::{CoreAt, Event};
 use super::workload::Subject;
 use super::world::World;
-use crate::ids::Offset;
-use crate::machines::subscription::{EndReason, Ended, StartRefusal};
-use crate::wire::client::messages::{CursorErrorReason, StartAt};
-use crate::wire::client::{Answer, ToClient};
 
 /// A scheduled action of the simulated subscriber whose index is `number`.
 #[derive(Debug, Clone, Copy)]

@@ -5,16 +5,16 @@ use std::num::NonZeroU64;
 use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
+use felix_uring_protocol::auth::{mint, MintRequest, SigningKey};
+use felix_uring_protocol::machines::cache::{CacheRequest, Operation};
+use felix_uring_protocol::machines::forward::ForwardOp;
+use felix_uring_protocol::machines::stream::COMMIT_VERSION;
+use felix_uring_protocol::wire::internal::{Credential, Payloads};
 
 use super::catalog::{Shard, TENANTS};
 use super::core::Work;
 use super::env::{Env, Fault};
 use super::random::Choices;
-use crate::auth::{mint, MintRequest, SigningKey};
-use crate::machines::cache::{CacheRequest, Operation};
-use crate::machines::forward::ForwardOp;
-use crate::machines::stream::COMMIT_VERSION;
-use crate::wire::internal::{Credential, Payloads};
 
 pub const GOOD_CREDENTIAL: &str = "good";
 const BAD_CREDENTIAL: &str = "bad";

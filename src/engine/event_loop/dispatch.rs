@@ -1,5 +1,7 @@
 //! Carries requests, replies and storage completions to the part they are for.
 
+use felix_uring_protocol::machines::group::GroupRefusal;
+use felix_uring_protocol::machines::replication::ReplicaLogKey;
 use storage_uring::{Completion, ReadError};
 
 use super::caches::Admitted;
@@ -11,8 +13,6 @@ use super::logs::StreamRequest;
 use super::repair::Input;
 use super::replication::LinkState;
 use super::{backup, logs, EventLoop};
-use crate::machines::group::GroupRefusal;
-use crate::machines::replication::ReplicaLogKey;
 
 impl<H: Host> EventLoop<H> {
     /// Delivers what the parts have queued for each other. It runs after every input, so nothing

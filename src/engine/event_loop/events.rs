@@ -3,14 +3,14 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use crate::event_loop::host::{Host, Mesh, CLIENT_ENDPOINT};
-use crate::metrics::{CloseReason as ClosedBy, HandshakeFault, Label};
-use crate::throttle::Throttle;
-use crate::tls_refusal::TlsRefusal;
+use felix_uring_protocol::tls_refusal::TlsRefusal;
 
 use super::clients::Router;
 use super::context::CoreMessage;
 use super::EventLoop;
+use crate::event_loop::host::{Host, Mesh, CLIENT_ENDPOINT};
+use crate::metrics::{CloseReason as ClosedBy, HandshakeFault, Label};
+use crate::throttle::Throttle;
 use crate::transport::{CloseReason, ConnId, EndpointId, PumpEvent, Refuser, Side, StreamId};
 
 /// Whoever goes on trying must not fill the log: one line a second for each kind of failure.

@@ -6,18 +6,18 @@
 
 use std::sync::Arc;
 
+use felix_uring_protocol::backup::{encode_batch, BLOCK_BYTES, BLOCK_RECORDS};
+use felix_uring_protocol::ids::{Generation, ShardId};
+use felix_uring_protocol::machines::digest::Digester;
+use felix_uring_protocol::machines::replication::leader::OpeningPhase;
+use felix_uring_protocol::machines::replication::ReplicaLogKey;
+use felix_uring_protocol::wire::internal::{FetchAnswer, FetchForm, FetchRequest};
 use storage_uring::{LogRef, ReadError};
 
 use super::context::{clip, log_name, Failure, Fetch, ReadResult, Reader, Response, Ticket};
 use super::host::{Host, Storage};
 use super::replication::log_kind;
 use super::EventLoop;
-use crate::backup::{encode_batch, BLOCK_BYTES, BLOCK_RECORDS};
-use crate::ids::{Generation, ShardId};
-use crate::machines::digest::Digester;
-use crate::machines::replication::leader::OpeningPhase;
-use crate::machines::replication::ReplicaLogKey;
-use crate::wire::internal::{FetchAnswer, FetchForm, FetchRequest};
 
 /// The payload bytes that are hashed in one turn of the loop.
 const DIGEST_READ_BYTES: usize = 128 << 10;

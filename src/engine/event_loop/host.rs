@@ -8,6 +8,21 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use felix_uring_protocol::catalog::etcd::notice::Notice;
+use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
+use felix_uring_protocol::machines::cache::{
+    CacheLog, CompactionLimits, CompactionStep, Served, Staged,
+};
+use felix_uring_protocol::machines::group::{GroupAction, GroupLimits, Restored};
+use felix_uring_protocol::machines::replication::follower::{
+    FollowerAction, FollowerLog, FollowerRequest,
+};
+use felix_uring_protocol::machines::replication::leader::{
+    Answered, ShardEvent, ShardLeader, ShardSpec,
+};
+use felix_uring_protocol::machines::replication::ReplicaLogKey;
+use felix_uring_protocol::machines::stream::IndexLimits;
+use felix_uring_protocol::machines::subscription::SubscriptionLimits;
 use rustls::pki_types::CertificateDer;
 use storage_uring::{
     AppendError, Completion, ControlEvent, LogError, LogName, LogRef, LogView, Loss, MachineStats,
@@ -15,15 +30,6 @@ use storage_uring::{
 };
 
 use super::context::{Control, CoreMessage};
-use crate::catalog::etcd::notice::Notice;
-use crate::ids::{Generation, NodeId, ShardId};
-use crate::machines::cache::{CacheLog, CompactionLimits, CompactionStep, Served, Staged};
-use crate::machines::group::{GroupAction, GroupLimits, Restored};
-use crate::machines::replication::follower::{FollowerAction, FollowerLog, FollowerRequest};
-use crate::machines::replication::leader::{Answered, ShardEvent, ShardLeader, ShardSpec};
-use crate::machines::replication::ReplicaLogKey;
-use crate::machines::stream::IndexLimits;
-use crate::machines::subscription::SubscriptionLimits;
 use crate::metrics::CoreMetrics;
 use crate::transport::{
     ConnId, ConnStats, EndpointId, PumpEvent, ReadEnd, StrayDatagram, StreamError, StreamId,
@@ -167,7 +173,7 @@ impl Default for Limits {
             lease: Duration::from_millis(1500),
             delete_unassigned_after: None,
             subscriptions: SubscriptionLimits::default(),
-            cache_value_bytes: crate::limits::CACHE_VALUE_BYTES_PER_CORE,
+            cache_value_bytes: felix_uring_protocol::limits::CACHE_VALUE_BYTES_PER_CORE,
             groups: GroupLimits::default(),
             stream_index: IndexLimits::default(),
             copies_keep_versions: true,
@@ -175,7 +181,7 @@ impl Default for Limits {
             counter_compaction: CompactionLimits::COUNTERS,
             expire_quantum: 1024,
             bulk_piece_bytes: 1 << 20,
-            peer_replication_bytes: crate::limits::PEER_REPLICATION_BYTES,
+            peer_replication_bytes: felix_uring_protocol::limits::PEER_REPLICATION_BYTES,
             multi_publish_from: 8,
         }
     }

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
+use felix_uring_protocol::ids::ShardId;
+use felix_uring_protocol::machines::replication::types::logs_of;
+use felix_uring_protocol::wire::client::messages::ShardInspection;
+
 use super::context::{log_name, Inspection};
 use super::host::{Host, Storage};
 use super::replication::log_kind;
 use super::EventLoop;
-use crate::ids::ShardId;
-use crate::machines::replication::types::logs_of;
-use crate::wire::client::messages::ShardInspection;
 
 impl<H: Host> EventLoop<H> {
     pub(super) fn inspect(&self, shard: &Arc<ShardId>, inspection: &mut Inspection) {

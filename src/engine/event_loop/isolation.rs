@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use felix_uring_protocol::machines::client_session::Isolation;
+
 use super::host::Host;
 use super::EventLoop;
-use crate::machines::client_session::Isolation;
 
 /// The hold on readiness.
 const HOLD: &str = "isolation";

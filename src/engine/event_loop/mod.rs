@@ -34,11 +34,11 @@ mod usage;
 
 use std::time::Instant;
 
+use felix_uring_protocol::ids::ShardId;
+use felix_uring_protocol::machines::client_session::IsolationDetector;
+use felix_uring_protocol::machines::replication::leader::ShardLeader;
 use storage_uring::{Completion, LogRef};
 
-use crate::ids::ShardId;
-use crate::machines::client_session::IsolationDetector;
-use crate::machines::replication::leader::ShardLeader;
 use context::Context;
 use host::Host;
 
@@ -69,7 +69,7 @@ pub struct EventLoop<H: Host> {
     completions: Vec<Completion>,
     moved_logs: Vec<LogRef>,
     report_at: Instant,
-    debt: crate::machines::debt::DebtWatch,
+    debt: felix_uring_protocol::machines::debt::DebtWatch,
     handshake_lines: events::HandshakeLines,
 }
 

@@ -1,14 +1,13 @@
 //! What a core tells the control threads about itself, about once a second.
 
+use felix_uring_protocol::ids::{ShardId, ShardKind};
 use serde_json::{json, Value};
-
-use crate::event_loop::host::{Host, Network, Storage};
-use crate::ids::{ShardId, ShardKind};
-use crate::shared::lag::{CoreLag, FollowerLag};
-use crate::shared::{CoreSnapshot, HeldSnapshot, ShardFailure, ShardSnapshot, StorageSnapshot};
 
 use super::context::shard_of;
 use super::EventLoop;
+use crate::event_loop::host::{Host, Network, Storage};
+use crate::shared::lag::{CoreLag, FollowerLag};
+use crate::shared::{CoreSnapshot, HeldSnapshot, ShardFailure, ShardSnapshot, StorageSnapshot};
 
 /// Shards listed in a status report; the rest is in the metrics.
 const MAX_LISTED_SHARDS: usize = 256;

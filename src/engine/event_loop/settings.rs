@@ -4,14 +4,14 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use felix_uring_protocol::catalog::Catalog;
+use felix_uring_protocol::ids::NodeId;
+use felix_uring_protocol::machines::client_session::StreamLimits;
+use felix_uring_protocol::machines::forward::ForwardLimits;
+use felix_uring_protocol::machines::peer::LinkLimits;
+use felix_uring_protocol::machines::replication::leader::{RebuildSlots, ShipLimits};
 use storage_uring::Retention;
 
-use crate::catalog::Catalog;
-use crate::ids::NodeId;
-use crate::machines::client_session::StreamLimits;
-use crate::machines::forward::ForwardLimits;
-use crate::machines::peer::LinkLimits;
-use crate::machines::replication::leader::{RebuildSlots, ShipLimits};
 use crate::metrics::CoreMetrics;
 use crate::shared::{SharedAgreement, SharedState};
 use crate::transport::TransportSettings;

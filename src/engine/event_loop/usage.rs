@@ -34,7 +34,8 @@ impl<H: Host> EventLoop<H> {
                 self.clients.release(cx, waiter);
             }
         }
-        let exists = |tenant: &crate::ids::TenantId| cx.routes.tenant_exists(tenant.as_str());
+        let exists =
+            |tenant: &felix_uring_protocol::ids::TenantId| cx.routes.tenant_exists(tenant.as_str());
         let meters = &mut cx.meters.by_tenant;
         meters.retain(|tenant, meter| Rc::strong_count(meter) > 1 || exists(tenant));
         if cx.index == 0 {

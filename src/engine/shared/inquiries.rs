@@ -3,9 +3,8 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use felix_uring_protocol::ids::ShardId;
 use serde_json::Value;
-
-use crate::ids::ShardId;
 
 /// Beyond this the oldest question is dropped, and its asker's next request repeats it.
 const MAX_INQUIRIES: usize = 64;

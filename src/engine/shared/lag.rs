@@ -6,11 +6,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use felix_uring_protocol::auth::Grant;
+use felix_uring_protocol::ids::{NodeId, ShardId};
 use serde::{Serialize, Serializer};
 use serde_json::{json, Value};
-
-use crate::auth::Grant;
-use crate::ids::{NodeId, ShardId};
 
 /// Followers, and groups, in one answer; the worst come first.
 const MAX_ROWS: usize = 20_000;

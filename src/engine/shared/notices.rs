@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
+use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::catalog::etcd::notice::Notice;
+use felix_uring_protocol::ids::{NodeId, ShardId};
+
 use super::state::lock;
-use crate::catalog::etcd::key::Name;
-use crate::catalog::etcd::notice::Notice;
-use crate::ids::{NodeId, ShardId};
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Subject {

@@ -2,10 +2,13 @@
 
 use std::sync::{Arc, Mutex};
 
+use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::catalog::{
+    describe_changes, Catalog, CorePins, RouteBuilder, RouteTable,
+};
+use felix_uring_protocol::ids::NodeId;
+
 use super::state::lock;
-use crate::catalog::etcd::view::View;
-use crate::catalog::{describe_changes, Catalog, CorePins, RouteBuilder, RouteTable};
-use crate::ids::NodeId;
 
 /// Lines logged of one change of the catalog.
 const MAX_LOGGED_CHANGES: usize = 100;

@@ -3,11 +3,10 @@
 
 use std::sync::Arc;
 
+use felix_uring_protocol::catalog::etcd::values::Id;
+use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::ids::NodeId;
 use serde::Serialize;
-
-use crate::catalog::etcd::values::Id;
-use crate::catalog::etcd::view::View;
-use crate::ids::NodeId;
 
 /// One core, as it saw itself when it published.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]

@@ -8,13 +8,13 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
+use felix_uring_protocol::catalog::etcd::key::Key;
+use felix_uring_protocol::ids::{Generation, ShardId};
 use serde_json::{json, Value};
 
 use super::inquiries::Inquiries;
 use super::lag::{CoreSizes, FollowerLag, Inquiry, LagInquiry};
 use super::{CatalogSnapshot, CorePace, CoreSnapshot, MemberSnapshot, ProcessUsage, ShardFailure};
-use crate::catalog::etcd::key::Key;
-use crate::ids::{Generation, ShardId};
 use crate::metrics::MetricsHub;
 
 /// A core that has published and then stays silent this long makes `/live` answer 503.
@@ -303,7 +303,7 @@ impl SharedState {
     }
 
     /// What needs attention in the cluster, by this broker's copy of the catalog. `None` with a catalog file.
-    pub fn attention(&self) -> Option<Vec<crate::catalog::etcd::health::Attention>> {
+    pub fn attention(&self) -> Option<Vec<felix_uring_protocol::catalog::etcd::health::Attention>> {
         let view = lock(&self.member).as_ref()?.view.clone()?;
         // The copy on disk has no registrations.
         Some(match view.live.is_empty() {
@@ -474,7 +474,7 @@ impl SharedState {
         json!({
             "node_id": self.info.node_id,
             "version": self.info.version,
-            "commit": crate::version::commit(),
+            "commit": felix_uring_protocol::version::commit(),
             "pid": std::process::id(),
             "uptime_s": self.started.elapsed().as_secs_f64(),
             "state": state,

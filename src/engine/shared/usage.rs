@@ -6,14 +6,14 @@ use std::fmt::Write;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Instant;
 
+use felix_uring_protocol::catalog::Quotas;
+use felix_uring_protocol::ids::{ShardId, TenantId};
+use felix_uring_protocol::machines::quota::{Direction, Ledger, Totals, Use};
+use felix_uring_protocol::machines::MonoTime;
 use serde_json::{json, Value};
 
 use super::lag::Inquiry;
 use super::state::lock;
-use crate::catalog::Quotas;
-use crate::ids::{ShardId, TenantId};
-use crate::machines::quota::{Direction, Ledger, Totals, Use};
-use crate::machines::MonoTime;
 
 /// Streams and caches in one answer; the busiest come first.
 const MAX_ROWS: usize = 20_000;
@@ -222,7 +222,8 @@ impl Usage {
 /// The tenant's name, percent-encoded as in commands. That is a valid label value, and cannot collide with `(others)`.
 fn label(tenant: Option<&TenantId>) -> String {
     let escaped = |it: &TenantId| {
-        percent_encoding::utf8_percent_encode(it.as_str(), crate::ids::ESCAPED).to_string()
+        percent_encoding::utf8_percent_encode(it.as_str(), felix_uring_protocol::ids::ESCAPED)
+            .to_string()
     };
     tenant.map_or_else(|| "(others)".to_owned(), escaped)
 }

@@ -4,11 +4,11 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use felix_uring_engine::throttle::Throttle;
 use hyper::header::{HeaderValue, CONTENT_TYPE, WWW_AUTHENTICATE};
 use hyper::{Response, StatusCode};
 use rustls::ServerConfig;
 
-use crate::throttle::Throttle;
 use crate::tls::admin::{is_same_token, read_tokens};
 
 const LOG_PERIOD: Duration = Duration::from_secs(10);

@@ -23,10 +23,10 @@ pub(crate) use guard::Guard;
 pub use server::{AdminServer, MAX_HEAD_BYTES, REQUEST_DEADLINE};
 
 #[doc(inline)]
-pub use crate::shared::{
+pub use felix_uring_engine::shared::{
     AcceptedPeersSnapshot, BehindSnapshot, CatalogSnapshot, CertificateConnections, CoreSnapshot,
     HaltedSnapshot, HeldSnapshot, NodeInfo, PathSnapshot, PeerSnapshot, ProcessUsage, Readiness,
     ReplicationSnapshot, ShardFailure, ShardSnapshot, SharedState, StorageSnapshot, LIVE_SILENCE,
 };
 // The rest is for this crate alone.
-pub(crate) use crate::shared::*;
+pub(crate) use felix_uring_engine::shared::*;

@@ -2,13 +2,13 @@
 
 use std::time::Instant;
 
+use felix_uring_protocol::catalog::etcd::health::CAUSES;
+use felix_uring_protocol::catalog::etcd::key::Name;
 use hyper::header::{HeaderValue, ALLOW, CACHE_CONTROL, CONTENT_TYPE};
 use hyper::{Response, StatusCode};
 use serde_json::json;
 
 use super::{health, ProcessUsage, Readiness, SharedState};
-use crate::catalog::etcd::health::CAUSES;
-use crate::catalog::etcd::key::Name;
 
 const CORES_ASKED: &str = "the cores have been asked; ask again in a second\n";
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";

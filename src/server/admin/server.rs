@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use felix_uring_engine::throttle::Throttle;
 use hyper::body::Incoming;
 use hyper::header::AUTHORIZATION;
 use hyper::server::conn::http1;
@@ -23,7 +24,6 @@ use tokio_rustls::TlsAcceptor;
 
 use super::guard::{Caller, Guard};
 use super::{routes, SharedState};
-use crate::throttle::Throttle;
 
 /// Longest request line and headers, in bytes.
 pub const MAX_HEAD_BYTES: usize = 8 << 10;
@@ -242,9 +242,10 @@ mod tests {
     use std::io::{Read, Write};
     use std::net::{TcpListener, TcpStream};
 
+    use felix_uring_engine::metrics::MetricsHub;
+
     use super::super::{get, CoreSnapshot, NodeInfo};
     use super::*;
-    use crate::metrics::MetricsHub;
 
     fn start() -> (AdminServer, Arc<SharedState>) {
         let info = NodeInfo {

@@ -5,6 +5,9 @@ use std::ops::Range;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
+use felix_uring_protocol::ids::ShardId;
+use felix_uring_protocol::machines::replication::types::logs_of;
+use felix_uring_protocol::wire::internal::{FetchAnswer, FetchForm, ReplicaLog};
 
 use super::exit::{CommandError, Exit};
 use super::manage::seconds;
@@ -13,9 +16,6 @@ use super::remote::link::LogAt;
 use super::remote::selection::Selection;
 use super::remote::workers::{Fault, Pool, Worker};
 use crate::config::PeerArgs;
-use crate::ids::ShardId;
-use crate::machines::replication::types::logs_of;
-use crate::wire::internal::{FetchAnswer, FetchForm, ReplicaLog};
 
 pub(super) const HELP: &str = "Examples:\n  \
     felix-uring cluster accept-loss --config /etc/felix-uring/broker.toml --dry-run\n  \
@@ -139,7 +139,7 @@ pub(super) fn run(args: &AcceptLossArgs, out: &mut dyn Write) -> Result<Exit, Co
         let title = format!(
             "{}, {} log",
             target.shard,
-            crate::event_loop::log_kind(target.log).word()
+            felix_uring_engine::event_loop::log_kind(target.log).word()
         );
         for offsets in lost {
             say(&format!("{title}: give up offsets {offsets:?}"))?;

@@ -5,20 +5,20 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args, Subcommand};
+use felix_uring_protocol::catalog::guard::{Grace, Guard};
+use felix_uring_protocol::catalog::layout::Layout;
+use felix_uring_protocol::catalog::pin::pin;
+use felix_uring_protocol::catalog::policy::{format_time, TenantPolicy};
+use felix_uring_protocol::catalog::transition::{faults, shard_fault};
+use felix_uring_protocol::catalog::{Catalog, CatalogErrors, CatalogFile, Consistency};
+use felix_uring_protocol::machines::MonoTime;
 
 use super::exit::{output_error, CommandError, Exit};
 use super::manage::describe_quotas;
 use super::owner::ActingAs;
 use super::serve::command_error;
-use crate::catalog::guard::{Grace, Guard};
-use crate::catalog::layout::Layout;
-use crate::catalog::pin::pin;
-use crate::catalog::policy::{format_time, TenantPolicy};
-use crate::catalog::transition::{faults, shard_fault};
-use crate::catalog::{Catalog, CatalogErrors, CatalogFile, Consistency};
 use crate::lifecycle::disks::Disks;
 use crate::lifecycle::identity::{files, inspect};
-use crate::machines::MonoTime;
 
 #[derive(Debug, Args)]
 pub(super) struct CatalogArgs {
@@ -282,8 +282,9 @@ fn accept(args: &Accept, lines: &mut Vec<String>) -> Result<(), CommandError> {
 
 #[cfg(test)]
 mod tests {
+    use felix_uring_protocol::catalog::parse_catalog;
+
     use super::*;
-    use crate::catalog::parse_catalog;
 
     #[test]
     fn show_lists_what_restricts_a_tenant() {

@@ -4,11 +4,11 @@ use std::io::Write;
 use std::path::PathBuf;
 
 use clap::Args;
+use felix_uring_protocol::ids::NodeId;
 use serde_json::json;
 
 use super::exit::{output_error, CommandError, Exit};
 use crate::cluster::{open_or_create_signing_key, Authority, PkiError};
-use crate::ids::NodeId;
 
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
@@ -34,7 +34,7 @@ pub(super) struct CertsArgs {
     #[arg(long, value_name = "KID")]
     signing_key: Option<String>,
     /// Days the broker certificates are valid
-    #[arg(long, default_value_t = 365, value_name = "DAYS", value_parser = |text: &str| crate::units::time_flag(86_400_000, 3650)(text).map(|days| days as u32))]
+    #[arg(long, default_value_t = 365, value_name = "DAYS", value_parser = |text: &str| felix_uring_protocol::units::time_flag(86_400_000, 3650)(text).map(|days| days as u32))]
     days: u32,
     /// Print one JSON object with the paths
     #[arg(long)]

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
+use felix_uring_protocol::units::time_flag;
 use serde_json::Value;
 
 use super::exit::{output_error, CommandError, Exit};
@@ -16,7 +17,6 @@ use crate::cluster::{
     data_permissions, BrokerProgram, Cluster, ClusterError, ClusterSpec, EtcdSpec, NodeExit,
     PkiError, ShardedSpec, CACHE, NAMESPACE, STREAM, TENANT,
 };
-use crate::units::time_flag;
 
 /// How often signals and brokers are looked at.
 const WATCH_STEP: Duration = Duration::from_millis(50);

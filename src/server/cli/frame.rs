@@ -6,11 +6,11 @@
 use std::io::{BufRead, BufReader, Read, Write};
 
 use clap::{Args, Subcommand, ValueEnum};
+use felix_uring_protocol::limits::MAX_INTERNAL_BODY_BYTES;
+use felix_uring_protocol::wire;
 use serde_json::{json, Value};
 
 use super::exit::{output_error, CommandError, Exit};
-use crate::limits::MAX_INTERNAL_BODY_BYTES;
-use crate::wire;
 
 /// The longest line handled: the largest frame in hex, and room for the JSON around it.
 const MAX_LINE_BYTES: usize = 2 * MAX_INTERNAL_BODY_BYTES as usize + (4 << 20);

@@ -39,7 +39,7 @@ pub use logging::{LogArgs, LogFormat};
 #[derive(Debug, Parser)]
 #[command(
     name = "felix-uring",
-    version = crate::version::text(),
+    version = felix_uring_protocol::version::text(),
     propagate_version = true,
     max_term_width = 100,
     after_help = "Examples:\n  \

@@ -7,6 +7,7 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use felix_uring_protocol::units::{parse_duration, time_flag};
 use serde_json::{json, Value};
 
 use super::exit::{output_error, CommandError, Exit};
@@ -14,7 +15,6 @@ use crate::admin::health::problems;
 use crate::admin::{AdminClient, HttpError, HttpResponse};
 use crate::config::AdminArgs;
 use crate::logging::one_line;
-use crate::units::{parse_duration, time_flag};
 pub(super) use page::{fill, table};
 use page::{lag_text, ready_text, status_text};
 
@@ -236,9 +236,10 @@ fn fetch_lag(port: &Port) -> Result<Value, CommandError> {
 
 #[cfg(test)]
 mod tests {
+    use felix_uring_engine::metrics::MetricsHub;
+
     use super::*;
     use crate::admin::{AdminServer, NodeInfo, ShardFailure, SharedState};
-    use crate::metrics::MetricsHub;
 
     fn ask(addr: &str, ready: bool, json: bool) -> (Result<Exit, CommandError>, String) {
         let args = StatusArgs {

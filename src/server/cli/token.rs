@@ -7,12 +7,12 @@ use std::path::PathBuf;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::{Args, Subcommand};
+use felix_uring_protocol::auth::{mint, AuthError, MintError, MintRequest, SigningKey};
+use felix_uring_protocol::ids::TenantId;
 use serde_json::json;
 
 use super::exit::{output_error, CommandError, Exit};
-use crate::auth::{mint, AuthError, MintError, MintRequest, SigningKey};
 use crate::cluster::data_permissions;
-use crate::ids::TenantId;
 
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
@@ -97,7 +97,7 @@ fn print_new(args: &MintArgs, out: &mut dyn Write) -> Result<Exit, CommandError>
         MintError::BadPermission { .. } | MintError::BadKey => CommandError::usage(error),
         MintError::NoRandom => CommandError::failed(error),
     })?;
-    if token.len() > crate::limits::MAX_CREDENTIAL_BYTES {
+    if token.len() > felix_uring_protocol::limits::MAX_CREDENTIAL_BYTES {
         return Err(CommandError::usage(AuthError::TooLong.client_text()));
     }
     let line = if args.json {
@@ -122,10 +122,10 @@ fn parse_tenant(text: &str) -> Result<String, String> {
 }
 
 /// A token as it is pasted, or read from a file.
-pub(super) fn credential(text: &str) -> Result<crate::auth::Credential, String> {
+pub(super) fn credential(text: &str) -> Result<felix_uring_protocol::auth::Credential, String> {
     let text = text.trim_start_matches('\u{feff}').trim();
     not_empty(text.strip_prefix("Bearer ").unwrap_or(text))
-        .map(|it| crate::auth::Credential::new(&it))
+        .map(|it| felix_uring_protocol::auth::Credential::new(&it))
 }
 
 fn not_empty(text: &str) -> Result<String, String> {
@@ -136,7 +136,7 @@ fn not_empty(text: &str) -> Result<String, String> {
 }
 
 fn parse_ttl_s(text: &str) -> Result<u64, String> {
-    crate::units::count_of(std::time::Duration::from_secs(1), text)
+    felix_uring_protocol::units::count_of(std::time::Duration::from_secs(1), text)
         .filter(|s| (1..=10 * 365 * 86_400).contains(s))
         .ok_or_else(|| "between 1s and 3650d, for example 15m".to_string())
 }

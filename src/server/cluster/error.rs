@@ -2,9 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
+use felix_uring_protocol::auth::MintError;
+
 use super::pki::PkiError;
 use crate::admin;
-use crate::auth::MintError;
 
 /// Why a cluster, or one of its brokers, is not what was asked for.
 #[derive(Debug, thiserror::Error)]

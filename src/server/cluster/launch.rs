@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use felix_uring_protocol::auth::{mint, MintRequest};
 use serde_json::{json, Value};
 
 use super::error::ClusterError;
@@ -11,7 +12,6 @@ use super::etcd::LocalEtcd;
 use super::node::{BrokerNode, NodeExit};
 use super::process::ChildSpec;
 use super::spec::{ClusterPlan, ClusterSpec, NodePlan, CACHE, KEY_ID, NAMESPACE, STREAM, TENANT};
-use crate::auth::{mint, MintRequest};
 
 /// A running cluster; stopped when dropped.
 #[derive(Debug)]
@@ -422,8 +422,8 @@ mod tests {
         ] {
             assert!(!report[key].is_null(), "{key}");
         }
-        let catalog = crate::catalog::CatalogFile::load(cluster.catalog()).unwrap();
-        let mut verifier = crate::auth::Verifier::new(&catalog.catalog, 4);
+        let catalog = felix_uring_protocol::catalog::CatalogFile::load(cluster.catalog()).unwrap();
+        let mut verifier = felix_uring_protocol::auth::Verifier::new(&catalog.catalog, 4);
         let now_s = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .unwrap()

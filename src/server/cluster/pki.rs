@@ -12,8 +12,9 @@ use std::io::{ErrorKind, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use crate::auth::{MintError, SigningKey};
-use crate::ids::NodeId;
+use felix_uring_protocol::auth::{MintError, SigningKey};
+use felix_uring_protocol::ids::NodeId;
+
 use crate::tls::{DevCa, IssueRequest, TlsFault};
 
 /// Why certificates could not be made.

@@ -2,11 +2,12 @@
 
 use std::path::Path;
 
+use felix_uring_protocol::catalog::layout::Layout;
+use felix_uring_protocol::catalog::pin::pin;
+use felix_uring_protocol::catalog::transition::{faults, shard_fault};
+use felix_uring_protocol::catalog::{Catalog, CatalogDraft};
+
 use super::{ClusterError, NodePlan};
-use crate::catalog::layout::Layout;
-use crate::catalog::pin::pin;
-use crate::catalog::transition::{faults, shard_fault};
-use crate::catalog::{Catalog, CatalogDraft};
 use crate::lifecycle::identity::{files, is_unused};
 
 /// The catalog to write to `path`. Existing shards keep their replicas, and the generation rises if the change needs

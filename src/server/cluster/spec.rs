@@ -6,11 +6,14 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use felix_uring_protocol::auth::SigningKey;
+use felix_uring_protocol::catalog::{
+    CatalogDraft, DraftAssignment, DraftNode, DraftSharded, DraftTenant,
+};
+use felix_uring_protocol::ids::NodeId;
+
 use super::pki::{write_public, Authority, NodeCertificates};
 use super::{free_ports, open_or_create_signing_key, resume, ClusterError, EtcdSpec};
-use crate::auth::SigningKey;
-use crate::catalog::{CatalogDraft, DraftAssignment, DraftNode, DraftSharded, DraftTenant};
-use crate::ids::NodeId;
 
 /// The tenant of a local cluster.
 pub const TENANT: &str = "t1";
@@ -313,8 +316,9 @@ fn assign<'a>(
 
 #[cfg(test)]
 mod tests {
+    use felix_uring_protocol::catalog::CatalogFile;
+
     use super::*;
-    use crate::catalog::CatalogFile;
 
     fn spec(dir: &Path, nodes: usize) -> ClusterSpec {
         ClusterSpec::new(dir, nodes, BrokerProgram::serve_of("/bin/false"))

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::limits::MAX_INTERNAL_BODY_BYTES;
+use felix_uring_protocol::limits::MAX_INTERNAL_BODY_BYTES;
 
 use super::error::ConfigError;
 use super::gather::{about, Values};

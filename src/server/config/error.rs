@@ -2,7 +2,8 @@
 
 use std::fmt;
 
-use crate::catalog::{CatalogErrors, MAX_ERRORS, MORE_ERRORS};
+use felix_uring_protocol::catalog::{CatalogErrors, MAX_ERRORS, MORE_ERRORS};
+
 use crate::tls::TlsFault;
 
 /// One mistake.

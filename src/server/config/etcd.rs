@@ -3,12 +3,13 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use felix_uring_protocol::catalog::HostPort;
+
 use super::admin::AdminArgs;
 use super::error::{from_tls, ConfigError, ConfigErrors};
 use super::gather::{about, gather, is_file_unread, Values};
 use super::read::ValueReader;
 use super::{Config, ServeArgs};
-use crate::catalog::HostPort;
 use crate::etcd::{Settings, Url};
 use crate::tls::EtcdTls;
 

@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use felix_uring_protocol::catalog::{nearest, Faults};
 use toml::de::{DeTable, DeValue};
-
-use crate::catalog::{nearest, Faults};
 
 use super::args::ServeArgs;
 use super::dirs::{join, DATA_DIR};

@@ -29,7 +29,7 @@ mod read;
 mod settings;
 mod variables;
 
-pub(crate) use crate::home;
+pub(crate) use felix_uring_protocol::home;
 
 #[doc(hidden)]
 pub use admin::AdminArgs;

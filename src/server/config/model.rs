@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::ids::NodeId;
-use crate::tls::PeerTlsPaths;
+use felix_uring_protocol::ids::NodeId;
 
 use super::cores::CoreSelection;
 use super::gather::Values;
+use crate::tls::PeerTlsPaths;
 
 /// How a commit group reaches stable storage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -195,7 +195,7 @@ pub struct Config {
     /// Set if `catalog` is an etcd URL.
     pub(crate) etcd: Option<crate::etcd::Settings>,
     pub(crate) member: super::etcd::MemberSettings,
-    pub(crate) groups: crate::machines::group::GroupLimits,
+    pub(crate) groups: felix_uring_protocol::machines::group::GroupLimits,
     /// The age at which a segment is rewritten with its records sorted by log; `None` is never.
     pub(crate) regroup_after: Option<Duration>,
     /// With a catalog file: how long the logs of a shard no longer assigned here are kept; `None` is for ever.

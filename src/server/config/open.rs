@@ -2,8 +2,7 @@
 
 use std::net::SocketAddr;
 
-use crate::catalog::{Catalog, CatalogFile, HostPort};
-use crate::tls::{ClientCertSource, ClientTls, PeerTls};
+use felix_uring_protocol::catalog::{Catalog, CatalogFile, HostPort};
 
 use super::args::ServeArgs;
 use super::cross;
@@ -12,6 +11,7 @@ use super::gather::{about, gather, is_file_unread};
 use super::model::Config;
 use super::read::{read_config, Draft, ValueReader};
 use super::variables::ignored_warning;
+use crate::tls::{ClientCertSource, ClientTls, PeerTls};
 
 /// A configuration that passed every check, with the files that were read to check it.
 #[derive(Debug)]

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{ArgMatches, Args, Command, Error, FromArgMatches};
+use felix_uring_protocol::ids::NodeId;
 
 use super::args::{config_flag, flag};
 use super::error::{from_tls, ConfigErrors};
@@ -11,7 +12,6 @@ use super::gather::{gather, is_file_unread};
 use super::read::ValueReader;
 use super::{Config, ServeArgs, Setting};
 use crate::etcd;
-use crate::ids::NodeId;
 use crate::tls::{PeerTls, PeerTlsPaths};
 
 const TLS_FILES: [&str; 3] = ["internal-tls-cert", "internal-tls-key", "internal-tls-ca"];

@@ -6,11 +6,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use felix_uring_protocol::ids::NodeId;
+use felix_uring_protocol::machines::group::GroupLimits;
 use tracing_subscriber::filter::{EnvFilter, LevelFilter};
-
-use crate::ids::NodeId;
-use crate::machines::group::GroupLimits;
-use crate::tls::PeerTlsPaths;
 
 use super::cores::CoreSelection;
 use super::error::ConfigError;
@@ -21,6 +19,7 @@ use super::model::{
     StorageSettings, SyncMethod,
 };
 use super::settings::{Absent, Kind, Setting, Unit};
+use crate::tls::PeerTlsPaths;
 
 /// Parses values by name, and records the mistakes and which settings were read.
 pub(super) struct ValueReader<'a> {

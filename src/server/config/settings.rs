@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use storage_uring::format::segment::smallest_segment_for;
 
-use crate::{limits, units};
+use felix_uring_protocol::{limits, units};
 
 /// What a setting's value looks like.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -2,14 +2,16 @@
 
 use std::time::{Duration, Instant};
 
+use felix_uring_protocol::catalog::etcd::key::Key;
+use felix_uring_protocol::catalog::etcd::nesting::inner_prefix;
+use felix_uring_protocol::catalog::etcd::store::{
+    Body, Entry, Health, Request, Response, Revision, StoreError,
+};
+use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::catalog::HostPort;
 use tokio::runtime::{Builder, Runtime};
 
 use super::{Client, Settings};
-use crate::catalog::etcd::key::Key;
-use crate::catalog::etcd::nesting::inner_prefix;
-use crate::catalog::etcd::store::{Body, Entry, Health, Request, Response, Revision, StoreError};
-use crate::catalog::etcd::view::View;
-use crate::catalog::HostPort;
 
 /// How long a request is retried: longer than an election in etcd.
 const PATIENCE: Duration = Duration::from_secs(4);

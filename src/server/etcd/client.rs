@@ -4,14 +4,16 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use felix_uring_protocol::catalog::etcd::store::{
+    Request, Response, Revision, StoreError, WatchEvent,
+};
+use felix_uring_protocol::catalog::HostPort;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::StreamExt;
 
 use super::connection::{Connection, Login};
 use super::Settings;
-use crate::catalog::etcd::store::{Request, Response, Revision, StoreError, WatchEvent};
-use crate::catalog::HostPort;
 use crate::etcd::grpc::{progress_request, Call, Keyspace};
 
 /// How long an endpoint is avoided after it hung, that is, stopped answering liveness probes.

@@ -5,6 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, BufMut, Bytes};
+use felix_uring_protocol::catalog::etcd::store::StoreError;
+use felix_uring_protocol::catalog::HostPort;
 use tokio::time::timeout;
 use tokio_stream::Stream;
 use tonic::client::Grpc;
@@ -16,8 +18,6 @@ use tonic::{Code, Status, Streaming};
 
 use super::liveness::Liveness;
 use super::Settings;
-use crate::catalog::etcd::store::StoreError;
-use crate::catalog::HostPort;
 use crate::etcd::grpc::{self, AnswerError, Call};
 use crate::tls::EtcdTls;
 

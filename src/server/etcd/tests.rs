@@ -4,14 +4,14 @@ use std::net::TcpListener;
 use std::process::Command;
 use std::time::Duration;
 
+use felix_uring_protocol::catalog::etcd::key::{Key, Name};
+use felix_uring_protocol::catalog::etcd::store::{Body, Request, Step, StoreError, WatchEvent};
+use felix_uring_protocol::catalog::etcd::values::{encode, Gone};
+use felix_uring_protocol::ids::Generation;
 use tokio::sync::mpsc::channel;
 
 use super::*;
-use crate::catalog::etcd::key::{Key, Name};
-use crate::catalog::etcd::store::{Body, Request, Step, StoreError, WatchEvent};
-use crate::catalog::etcd::values::{encode, Gone};
 use crate::cluster::{EtcdSpec, LocalEtcd};
-use crate::ids::Generation;
 
 pub(crate) fn settings(endpoints: &str) -> Settings {
     let url = Url::parse(&format!("etcd://{endpoints}")).unwrap().unwrap();

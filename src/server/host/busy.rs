@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::metrics::MetricsHub;
+use felix_uring_engine::metrics::MetricsHub;
 
 /// The least time over which the percentage is taken.
 const PERIOD: Duration = Duration::from_secs(1);

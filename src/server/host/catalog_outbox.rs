@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use felix_uring_engine::event_loop::Control;
+use felix_uring_protocol::catalog::etcd::notice::ProposalId;
+use felix_uring_protocol::catalog::Catalog;
+use felix_uring_protocol::ids::ShardId;
 use shard_executor::InboxSender;
-
-use crate::catalog::etcd::notice::ProposalId;
-use crate::catalog::Catalog;
-use crate::event_loop::Control;
-use crate::ids::ShardId;
 
 /// Control messages a core may have unread.
 pub const INBOX_CAPACITY: usize = 256;
@@ -56,9 +55,10 @@ impl Outbox {
 
 #[cfg(test)]
 mod tests {
+    use felix_uring_protocol::catalog::etcd::key::Name;
+    use felix_uring_protocol::ids::Generation;
+
     use super::*;
-    use crate::catalog::etcd::key::Name;
-    use crate::ids::Generation;
 
     #[test]
     fn a_burst_arrives_whole_and_leaves_room_for_a_stop() {

@@ -4,12 +4,12 @@ use std::sync::mpsc::Sender;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use felix_uring_protocol::machines::group::GroupLimits;
 use shard_executor::rt::{spawn_core, CoreHandle, CoreSpec, StartError};
 use storage_uring::{RecoveredSet, Storage, StorageConfig};
 
 use super::busy::DiskBusy;
 use super::{Core, CoreEnd, CoreParts};
-use crate::machines::group::GroupLimits;
 
 /// What the thread of a core needs besides its [`CoreParts`].
 pub struct Launch {

@@ -16,20 +16,20 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use felix_uring_engine::event_loop::host::{Host, Limits, Mesh, CLIENT_ENDPOINT};
+use felix_uring_engine::event_loop::{Control, EventLoop, LaneMsg, Settings, Setup};
+use felix_uring_engine::metrics::CoreMetrics;
+use felix_uring_engine::shared::SharedState;
+use felix_uring_protocol::catalog::etcd::notice::Notice;
+use felix_uring_protocol::catalog::Catalog;
 use shard_executor::rt::{self, Alarm};
 use shard_executor::{Inbox, MeshPort, Signal};
 use storage_uring::Storage;
 
-use crate::catalog::etcd::notice::Notice;
-use crate::catalog::Catalog;
-use crate::event_loop::host::{Host, Limits, Mesh, CLIENT_ENDPOINT};
-use crate::event_loop::{Control, EventLoop, LaneMsg, Settings, Setup};
-use crate::metrics::CoreMetrics;
 use crate::quic::{
     client_config, initial_id_for, EndpointSpec, Pump, PumpConfig, ServerSetup, ServerTls,
     SetupError, SharedKeys, Spread, UdpIo,
 };
-use crate::shared::SharedState;
 use crate::tls::PeerTls;
 use dial_sockets::DialSockets;
 pub use launch::Launch;
@@ -142,7 +142,8 @@ impl Core {
 
     /// Runs until the control threads stop it.
     pub async fn run(mut self) -> CoreEnd {
-        self.inner.cx.pump.pump.client_endpoint = Some(crate::event_loop::host::CLIENT_ENDPOINT);
+        self.inner.cx.pump.pump.client_endpoint =
+            Some(felix_uring_engine::event_loop::host::CLIENT_ENDPOINT);
         self.inner.start();
         let mut alarm = Alarm::new();
         let mut cpu = shared_cpu::SharedCpu::of_this_thread(self.inner.cx.now);

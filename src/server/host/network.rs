@@ -5,12 +5,12 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use felix_uring_engine::delegate;
+use felix_uring_engine::event_loop::host::Network;
+use felix_uring_engine::metrics::CoreMetrics;
+use felix_uring_protocol::ids::NodeId;
 use rustls::pki_types::CertificateDer;
 
-use crate::event_loop::host::Network;
 use crate::host::dial_sockets::DialSockets;
-use crate::ids::NodeId;
-use crate::metrics::CoreMetrics;
 use crate::quic::{
     ConnId, ConnStats, EndpointId, Pump, PumpEvent, ReadEnd, SendCounters, StrayDatagram,
     StreamError, StreamId,

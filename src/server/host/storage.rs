@@ -7,12 +7,11 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use felix_uring_engine::delegate;
+use felix_uring_engine::event_loop::host::Storage;
 use storage_uring::{
     AppendError, Completion, ControlEvent, LogError, LogName, LogRef, LogView, Loss, MachineStats,
     ReadBatch, ReadError, ReserveUse, Retention, ScrubStatus, StorageStats, Trim,
 };
-
-use crate::event_loop::host::Storage;
 
 /// Verifying damaged segments rests for so many times as long as it took, and at least this long.
 const VERIFY_PAUSE: (u32, Duration) = (20, Duration::from_secs(5));

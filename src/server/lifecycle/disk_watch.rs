@@ -10,12 +10,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::shared::WriteCounts;
 use crossbeam_channel::{bounded, Receiver, RecvTimeoutError, Sender};
+use felix_uring_engine::shared::WriteCounts;
+use felix_uring_protocol::machines::MonoTime;
+use felix_uring_protocol::stall::{DiskPace, StallDetector};
 
 use crate::admin::SharedState;
-use crate::machines::MonoTime;
-use felix_uring_protocol::stall::{DiskPace, StallDetector};
 
 const SAMPLE_PERIOD: Duration = Duration::from_millis(100);
 

@@ -6,14 +6,14 @@ use std::sync::{Arc, Weak};
 use std::task::Wake;
 use std::time::{Duration, Instant};
 
+use felix_uring_protocol::auth::key_ring::{Fetched, KeyRing};
+use felix_uring_protocol::catalog::Catalog;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
 use super::identity::files;
 use crate::admin::SharedState;
-use crate::auth::key_ring::{Fetched, KeyRing};
-use crate::catalog::Catalog;
 use crate::key_fetch::fetch;
 
 const FILE: &str = "fetched-keys.json";

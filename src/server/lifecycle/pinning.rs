@@ -3,9 +3,8 @@
 use std::io;
 use std::time::{Duration, Instant};
 
+use felix_uring_engine::metrics::MetricsHub;
 use shard_executor::topology::{restore_affinity, PinnedThread};
-
-use crate::metrics::MetricsHub;
 
 const PERIOD: Duration = Duration::from_secs(2);
 

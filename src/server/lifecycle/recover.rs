@@ -4,13 +4,13 @@
 use std::sync::{mpsc, Arc};
 use std::time::{Duration, Instant};
 
+use felix_uring_engine::event_loop::shard_of;
+use felix_uring_protocol::catalog::Catalog;
 use storage_uring::{Placement, RecoveredSet, RecoveryProgress, StorageError};
 
 use super::serve::ServeError;
 use crate::admin::SharedState;
-use crate::catalog::Catalog;
 use crate::config::Config;
-use crate::event_loop::shard_of;
 
 /// How often readiness is told how far it is.
 const LOOK_PERIOD: Duration = Duration::from_millis(50);

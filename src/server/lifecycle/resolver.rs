@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{bounded, Receiver, Sender};
+use felix_uring_engine::throttle::Throttle;
+use felix_uring_protocol::catalog::Catalog;
+use felix_uring_protocol::ids::NodeId;
 
 use super::identity::origin::DETACHED_HOST;
-use crate::catalog::Catalog;
-use crate::ids::NodeId;
-use crate::throttle::Throttle;
 
 const PERIOD: Duration = Duration::from_secs(30);
 const PERIOD_AFTER_FAILED_DIAL: Duration = Duration::from_secs(1);

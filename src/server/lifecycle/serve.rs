@@ -8,7 +8,10 @@ use std::sync::mpsc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::host::catalog_outbox::INBOX_CAPACITY;
+use felix_uring_engine::event_loop::Control;
+use felix_uring_engine::metrics::{CoreMetrics, MetricsHub};
+use felix_uring_protocol::catalog::Catalog;
+use felix_uring_protocol::ids::NodeId;
 use shard_executor::rt::{CoreHandle, CoreSpec};
 use shard_executor::topology::{
     place, place_oversubscribed, usable_cpus, use_control_cpus, CoreRequest, Placement, Topology,
@@ -25,12 +28,9 @@ use super::resolver::Resolver;
 use super::signals::Signals;
 use super::{data_dir, secret, settings};
 use crate::admin::{AdminServer, CatalogSnapshot, DiskLayout, Guard, NodeInfo, SharedState};
-use crate::catalog::Catalog;
 use crate::config::{Config, CoreSelection, Loaded};
-use crate::event_loop::Control;
+use crate::host::catalog_outbox::INBOX_CAPACITY;
 use crate::host::{CoreEnd, CoreParts, Launch};
-use crate::ids::NodeId;
-use crate::metrics::{CoreMetrics, MetricsHub};
 use crate::preflight::{self, Demand, PreflightInput};
 use crate::quic::{bind_reuseport, ServerTls};
 use crate::tls::{CertWatch, ClientTls, ExpiryWatch};

@@ -3,17 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_uring_engine::event_loop::{bulk_queued_bytes, RebuildBudget, Settings};
+use felix_uring_protocol::catalog::MAX_SHARDS;
+use felix_uring_protocol::limits::{FOLLOWER_OWED_ANSWERS, MAX_CLIENT_FRAME_BYTES};
+use felix_uring_protocol::machines::backoff::BackoffLimits;
+use felix_uring_protocol::machines::client_session::StreamLimits;
+use felix_uring_protocol::machines::forward::ForwardLimits;
+use felix_uring_protocol::machines::peer::LinkLimits;
+use felix_uring_protocol::machines::replication::leader::ShipLimits;
 use storage_uring::{FaultPlan, Retention, StorageConfig, SyncMethod};
 
-use crate::catalog::MAX_SHARDS;
 use crate::config::{self, ClientSettings, Config, FAULTS_VARIABLE};
-use crate::event_loop::{bulk_queued_bytes, RebuildBudget, Settings};
-use crate::limits::{FOLLOWER_OWED_ANSWERS, MAX_CLIENT_FRAME_BYTES};
-use crate::machines::backoff::BackoffLimits;
-use crate::machines::client_session::StreamLimits;
-use crate::machines::forward::ForwardLimits;
-use crate::machines::peer::LinkLimits;
-use crate::machines::replication::leader::ShipLimits;
 use crate::quic::TransportSettings;
 
 /// Publish bytes of one client connection in work before its streams are not read, and as much again

@@ -5,12 +5,12 @@ use std::sync::mpsc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use felix_uring_engine::event_loop::Control;
 use shard_executor::rt::CoreHandle;
 
 use super::pinning::PinWatch;
 use super::serve::{Broker, CatalogSource, ServeError, ServeSummary};
 use super::signals::Signals;
-use crate::event_loop::Control;
 use crate::tls::CertEvent;
 
 /// How often the control thread looks around.

@@ -6,13 +6,13 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use bytes::Bytes;
+use felix_uring_engine::transport::close_gate;
 use quinn_proto::{ConnectError, Dir, ReadError, StreamId};
 
 use super::conn::{Conn, Phase};
 use super::pump::{mark_dirty, Pump};
 use super::send_queue::SendQueue;
 use super::{CloseReason, ConnId, ConnStats, EndpointId, Read, ReadEnd, StreamError};
-use crate::transport::close_gate;
 
 impl Pump {
     /// Starts a connection. A `Connected` or `HandshakeFailed` event follows.

@@ -26,7 +26,7 @@ mod socket;
 mod spread;
 mod wait;
 
-pub use crate::transport::{
+pub use felix_uring_engine::transport::{
     CloseReason, ConnId, ConnStats, EndpointId, PumpEvent, Read, ReadEnd, Refuser, SetupError,
     Side, StrayDatagram, StreamError, StreamId, StreamMap, TransportSettings,
     LARGEST_PROBED_UDP_PAYLOAD_BYTES, MAX_HELLO_BYTES,

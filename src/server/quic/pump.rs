@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use felix_uring_engine::throttle::Throttle;
 use quinn_proto::StreamId;
 
 use super::buffers::ReceiveBuffers;
@@ -21,7 +22,6 @@ use super::socket::DatagramIo;
 use super::wait::SpinHistory;
 use super::SetupError;
 use super::{CloseReason, EndpointId, PumpEvent, StrayDatagram};
-use crate::throttle::Throttle;
 
 /// A full send buffer is tried again after this long; UDP buffers empty in microseconds.
 const SEND_RETRY: Duration = Duration::from_micros(500);

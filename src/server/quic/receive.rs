@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
+use felix_uring_protocol::machines::scheduler::IN_FLIGHT_BYTES;
 use quinn_proto::{ConnectionHandle, DatagramEvent, EcnCodepoint};
 use quinn_udp::RecvMeta;
 
@@ -16,7 +17,6 @@ use super::handshakes::Admission;
 use super::keys::{foreign_core, undirected_id};
 use super::pump::{touch, Pump};
 use super::{CloseReason, ConnId, EndpointId, PumpEvent, Side, StrayDatagram};
-use crate::machines::scheduler::IN_FLIGHT_BYTES;
 
 /// Most batches of coalesced (GRO) datagrams that one turn takes from a socket during a bulk transfer, so that they are
 /// still in the CPU cache when they are read.

@@ -63,9 +63,10 @@ impl ExpiryWatch {
 
 #[cfg(test)]
 mod tests {
+    use felix_uring_protocol::ids::NodeId;
+
     use super::super::ClientCertSource;
     use super::*;
-    use crate::ids::NodeId;
 
     #[test]
     fn the_warning_begins_30_days_ahead_and_repeats_daily() {

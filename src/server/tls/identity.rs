@@ -1,10 +1,9 @@
 //! Who a certificate says its holder is.
 
+use felix_uring_protocol::ids::NodeId;
 use rustls::pki_types::CertificateDer;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
-
-use crate::ids::NodeId;
 
 /// The DNS names of the first certificate of a chain; none when it cannot be read. The common
 /// name does not count.

@@ -3,9 +3,10 @@
 
 use std::collections::BTreeMap;
 
+use felix_uring_protocol::wire::client::messages::{CacheCondition, StreamRecord};
+
 use super::register::versions;
 use super::{operation_of, Ask, Operation, Outcome, Watched};
-use crate::wire::client::messages::{CacheCondition, StreamRecord};
 
 /// Checks that writes are stored exactly once and that the history is linearizable. Returns the number of producer
 /// batches whose records are not at consecutive offsets.

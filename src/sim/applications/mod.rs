@@ -10,10 +10,11 @@ mod register;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use felix_uring_protocol::wire::client::messages::{
+    CacheCondition, CacheEvent, RefusedReason, StreamRecord,
+};
+use felix_uring_protocol::wire::client::{Answer, Blob, Refusal, RetryClass};
 use serde_json::{json, Value};
-
-use crate::wire::client::messages::{CacheCondition, CacheEvent, RefusedReason, StreamRecord};
-use crate::wire::client::{Answer, Blob, Refusal, RetryClass};
 
 const LOCK: &str = "lock";
 const STATE_KEYS: u64 = 3;

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use felix_uring_protocol::wire::client::messages::CacheCondition;
+
 use super::{Ask, Operation, Outcome};
 use crate::linearizability::{search, Verdict};
-use crate::wire::client::messages::CacheCondition;
 
 /// Maps each version seen in an answer to its put. A put must keep one version, even through compactions.
 pub(super) fn versions(history: &[Operation]) -> Result<BTreeMap<u64, usize>, String> {

@@ -1,14 +1,15 @@
 //! Checks of the answers that clients get: an acknowledged write to a `quorum` shard is committed, publishes on one
 //! QUIC stream keep their order, and a read matches the log at some time while the request was in flight.
 
+use felix_uring_protocol::machines::cache::CacheReply;
+use felix_uring_protocol::machines::convert::PeerReply;
+use felix_uring_protocol::machines::forward::ForwardOp;
+use felix_uring_protocol::machines::outcome::Appended;
+
 use super::readings::{fold, KeyState};
 use super::{CacheEffect, Ended, Judge, Watched};
 use crate::core::Work;
 use crate::disk::{Journal, LogKey, SimLog};
-use crate::machines::cache::CacheReply;
-use crate::machines::convert::PeerReply;
-use crate::machines::forward::ForwardOp;
-use crate::machines::outcome::Appended;
 
 /// The result of a leader's cache lookup, with the log end offset at which that result was true.
 #[derive(Debug)]

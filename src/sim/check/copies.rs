@@ -1,12 +1,12 @@
 //! The simulator's invariant checks of a follower's changes to its log, and of its answers to the leader.
 
 use bytes::Bytes;
+use felix_uring_protocol::machines::outcome::PeerCode;
+use felix_uring_protocol::machines::replication::ReplicateAnswer;
 
 use super::Judge;
 use crate::catalog::SimCatalog;
 use crate::disk::{Change, Journal, LogImage, LogKey};
-use crate::machines::outcome::PeerCode;
-use crate::machines::replication::ReplicateAnswer;
 
 impl Judge {
     /// Checks a change that a follower is about to make to its log.

@@ -97,7 +97,7 @@ impl Judge {
     }
 
     fn on_cached(&mut self, id: u64, request: &Request, nothing_durable: bool) {
-        use crate::machines::cache::Operation;
+        use felix_uring_protocol::machines::cache::Operation;
         let Work::Cache(op) = &request.work else {
             return self.fail(
                 38,

@@ -6,17 +6,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use felix_uring_protocol::ids::Generation;
+use felix_uring_protocol::machines::cache::record::ValueRecord;
+use felix_uring_protocol::machines::group::entry::{
+    of_dead_key, of_position_value, DeadEntry, KnownEnds,
+};
+use felix_uring_protocol::machines::group::progress::Progress;
+use felix_uring_protocol::machines::group::{
+    Delivered, GroupOp, GroupRefusal, GroupReply, Restored,
+};
 
 use super::Judge;
 use crate::consumers::{group_name, GroupAt};
 use crate::core::{GroupLife, GROUP_LIMITS};
 use crate::disk::{Journal, LogImage, LogKey, SimLog};
 use crate::env::CoreAt;
-use crate::ids::Generation;
-use crate::machines::cache::record::ValueRecord;
-use crate::machines::group::entry::{of_dead_key, of_position_value, DeadEntry, KnownEnds};
-use crate::machines::group::progress::Progress;
-use crate::machines::group::{Delivered, GroupOp, GroupRefusal, GroupReply, Restored};
 
 /// The checker's state for one group.
 #[derive(Debug, Default)]

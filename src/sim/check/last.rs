@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use felix_uring_protocol::machines::replication::types::logs_of;
+
 use super::{Ended, Judge};
 use crate::catalog::{Acknowledge, SimCatalog};
 use crate::core::Core;
 use crate::disk::{LogImage, LogKey, SimLog};
-use crate::machines::replication::types::logs_of;
 
 impl Judge {
     /// Runs the final checks on every broker's disks and on every request.

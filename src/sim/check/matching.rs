@@ -1,9 +1,10 @@
 //! Checks that replicas are equal in what a comparison of acknowledged payloads does not show.
 
+use felix_uring_protocol::machines::stream::Label;
+
 use super::Judge;
 use crate::disk::{LogImage, LogKey, SimLog};
 use crate::env::Fault;
-use crate::machines::stream::Label;
 use crate::world::World;
 
 impl Judge {

@@ -22,14 +22,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use felix_uring_protocol::machines::cache::record::{CounterRecord, ValueRecord};
+use felix_uring_protocol::machines::cache::CacheReply;
+use felix_uring_protocol::machines::outcome::{Appended, Target};
 
 use super::catalog::SimCatalog;
 use super::disk::{Journal, LogKey, SimLog};
 use super::env::CoreAt;
 use super::workload::{RecordMark, Request};
-use crate::machines::cache::record::{CounterRecord, ValueRecord};
-use crate::machines::cache::CacheReply;
-use crate::machines::outcome::{Appended, Target};
 use groups::GroupsWatch;
 use handover::Handovers;
 use readings::ReadingWatch;
@@ -274,7 +274,10 @@ impl Judge {
                 self.on_cursor_durable(node, key, offset, record, journal);
             }
         }
-        for (offset, record) in (first..).map(crate::ids::Offset).zip(records) {
+        for (offset, record) in (first..)
+            .map(felix_uring_protocol::ids::Offset)
+            .zip(records)
+        {
             let id = self.request_of(key, record);
             let Some(watched) = id.and_then(|id| self.requests.get_mut(&id)) else {
                 continue;

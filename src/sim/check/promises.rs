@@ -3,12 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use felix_uring_protocol::machines::forward::ForwardOp;
+
 use super::groups::position_on_disk;
 use super::{Ended, Judge};
 use crate::catalog::SimCatalog;
 use crate::consumers::GroupAt;
 use crate::disk::{Journal, LogKey, SimLog};
-use crate::machines::forward::ForwardOp;
 
 #[derive(Debug, Default)]
 pub(crate) struct Promises {

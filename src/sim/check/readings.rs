@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use bytes::Bytes;
+use felix_uring_protocol::machines::cache::record::{CounterRecord, ValueRecord};
 
 use super::Judge;
 use crate::disk::{Journal, LogImage, LogKey, SimLog};
-use crate::machines::cache::record::{CounterRecord, ValueRecord};
 
 /// A leader's full log, including the records that compaction has trimmed. `base` is 0 unless the leader opened with a
 /// log that was still being rebuilt.

@@ -4,11 +4,14 @@
 //! The checker decides by itself which requests must be refused, and compares the follower's state machine with a clone
 //! from before the request. So it notices a machine that changes its state before it refuses.
 
+use felix_uring_protocol::ids::{Generation, NodeId};
+use felix_uring_protocol::machines::replication::follower::{
+    FollowerAction, FollowerLog, FollowerRequest,
+};
+use felix_uring_protocol::machines::replication::ReplicaView;
+
 use super::Judge;
 use crate::disk::LogKey;
-use crate::ids::{Generation, NodeId};
-use crate::machines::replication::follower::{FollowerAction, FollowerLog, FollowerRequest};
-use crate::machines::replication::ReplicaView;
 
 /// Why a follower must refuse a request without any effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

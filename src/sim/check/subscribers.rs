@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use felix_uring_protocol::machines::subscription::{EndReason, Ended, StartRefusal};
 
 use super::Judge;
 use crate::core::stream_of;
 use crate::disk::{Journal, LogKey};
-use crate::machines::subscription::{EndReason, Ended, StartRefusal};
 
 /// Identifies one subscription.
 #[derive(Debug, Clone, Copy)]

@@ -8,6 +8,20 @@ use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use felix_uring_engine::transport::{ConnId, StreamId};
+use felix_uring_protocol::catalog::Catalog;
+use felix_uring_protocol::ids::{Offset, ShardId};
+use felix_uring_protocol::machines::cache::Operation;
+use felix_uring_protocol::machines::group::{GroupOp, GroupReply, SeekTo};
+use felix_uring_protocol::machines::outcome::Appended;
+use felix_uring_protocol::wire::client::ack::{PublishAck, PublishOutcome};
+use felix_uring_protocol::wire::client::blob::Blob;
+use felix_uring_protocol::wire::client::messages::StartAt;
+use felix_uring_protocol::wire::client::{
+    AckGranularity, AckRequest, Answer, Flags, FrameHeader, FrameReader, PublishBatch, ReadEvent,
+    ReadLimits, ToClient,
+};
+use felix_uring_protocol::wire::internal::Payloads;
 use serde_json::{json, Value};
 
 use super::host::{conn_id, event_stream, CLIENT};
@@ -17,21 +31,7 @@ use crate::catalog::TENANTS;
 use crate::check::Ended;
 use crate::consumers::{group_name, GroupAt};
 use crate::env::Env;
-use crate::ids::{Offset, ShardId};
-use crate::machines::cache::Operation;
-use crate::machines::group::{GroupOp, GroupReply, SeekTo};
-use crate::machines::outcome::Appended;
-use crate::transport::{ConnId, StreamId};
-use crate::wire::client::ack::{PublishAck, PublishOutcome};
-use crate::wire::client::blob::Blob;
-use crate::wire::client::messages::StartAt;
-use crate::wire::client::{
-    AckGranularity, AckRequest, Answer, Flags, FrameHeader, FrameReader, PublishBatch, ReadEvent,
-    ReadLimits, ToClient,
-};
-use crate::wire::internal::Payloads;
 use crate::workload::{token_of, Request, Subject, REVOCABLE};
-use felix_uring_protocol::catalog::Catalog;
 
 const PUBLISH_STREAM: usize = 0;
 /// The connection of each tenant. Subscribers and scenarios number theirs from 1 up.
@@ -329,7 +329,7 @@ impl Core {
     }
 
     pub(crate) fn disconnect(&mut self, env: &mut Env, conn: u32) {
-        let reason = crate::transport::CloseReason::Reset;
+        let reason = felix_uring_engine::transport::CloseReason::Reset;
         self.io.borrow_mut().close(conn_id(conn, CLIENT), reason);
         self.wake_in(env, 1);
     }

@@ -9,6 +9,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use felix_uring_engine::event_loop::host::{
+    Decision, Host, Limits, Mesh, Network, CLIENT_ENDPOINT,
+};
+use felix_uring_engine::event_loop::{Control, LaneMsg};
+use felix_uring_engine::metrics::CoreMetrics;
+use felix_uring_engine::transport::{
+    CloseReason, ConnId, ConnStats, EndpointId, PumpEvent, ReadEnd, Side, StrayDatagram,
+    StreamError, StreamId,
+};
+use felix_uring_protocol::catalog::etcd::notice::Notice;
+use felix_uring_protocol::ids::{NodeId, ShardId};
 use quinn_proto::Dir;
 use rustls::pki_types::CertificateDer;
 
@@ -17,16 +28,7 @@ use crate::catalog::node_index;
 use crate::cost::Steps;
 use crate::disk::SimStorage;
 use crate::env::{Env, Fault};
-use crate::event_loop::host::{Decision, Host, Limits, Mesh, Network, CLIENT_ENDPOINT};
-use crate::event_loop::{Control, LaneMsg};
-use crate::ids::{NodeId, ShardId};
-use crate::metrics::CoreMetrics;
 use crate::random::Choices;
-use crate::transport::{
-    CloseReason, ConnId, ConnStats, EndpointId, PumpEvent, ReadEnd, Side, StrayDatagram,
-    StreamError, StreamId,
-};
-use felix_uring_protocol::catalog::etcd::notice::Notice;
 
 /// Kinds of connection, stored in the `generation` field of a [`ConnId`].
 pub(super) const DIALLED: u32 = 0;

@@ -2,18 +2,19 @@
 
 use std::sync::Arc;
 
+use felix_uring_protocol::ids::Generation;
+use felix_uring_protocol::machines::cache::{CacheFailure, CacheRequest};
+use felix_uring_protocol::machines::convert::PeerReply;
+use felix_uring_protocol::machines::group::GroupOp;
+use felix_uring_protocol::machines::outcome::PeerCode;
+use felix_uring_protocol::machines::replication::follower::FollowerRequest;
+use felix_uring_protocol::machines::replication::leader::{AskId, FollowerIdx, ReportId};
+use felix_uring_protocol::machines::replication::ReplicateAnswer;
+use felix_uring_protocol::wire::internal::{Payloads, ReplicaLog};
+
 use crate::consumers::GroupAt;
 use crate::disk::{GroupEnd, LogKey};
-use crate::ids::Generation;
-use crate::machines::cache::{CacheFailure, CacheRequest};
-use crate::machines::convert::PeerReply;
-use crate::machines::group::GroupOp;
-use crate::machines::outcome::PeerCode;
-use crate::machines::replication::follower::FollowerRequest;
-use crate::machines::replication::leader::{AskId, FollowerIdx, ReportId};
-use crate::machines::replication::ReplicateAnswer;
 use crate::network::{Arrival, ConnId, Side};
-use crate::wire::internal::{Payloads, ReplicaLog};
 use crate::workload::Request;
 
 /// An input to a simulated core, such as a timer, a message or a completed disk operation.
@@ -93,7 +94,7 @@ pub enum CoreInput {
 /// catalog's version.
 pub struct MemberMsg(
     pub(crate) Option<usize>,
-    pub(crate) crate::event_loop::Control,
+    pub(crate) felix_uring_engine::event_loop::Control,
 );
 
 impl std::fmt::Debug for MemberMsg {
@@ -108,7 +109,7 @@ impl std::fmt::Debug for MemberMsg {
 /// A message in flight from one core to another.
 pub enum LaneMsg {
     /// A message that one core's event loop has sent to another's.
-    Message(crate::event_loop::LaneMsg),
+    Message(felix_uring_engine::event_loop::LaneMsg),
     #[deprecated(since = "0.2.0", note = "cores send `Message`")]
     Serve {
         ticket: u64,

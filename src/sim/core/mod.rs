@@ -19,15 +19,16 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
+use felix_uring_engine::event_loop::{Control, EventLoop, Setup};
+use felix_uring_engine::metrics::{CoreMetrics, FrameFault, MetricsHub};
+use felix_uring_engine::shared::{NodeInfo, SharedState};
+use felix_uring_protocol::ids::{Generation, ShardId};
+use felix_uring_protocol::machines::outcome::Target;
+
 use super::disk::{GroupEnd, Journal};
 use super::env::{CoreAt, Env, Fault};
 use super::faults::DiskCrash;
 use super::random::Choices;
-use crate::event_loop::{Control, EventLoop, Setup};
-use crate::ids::{Generation, ShardId};
-use crate::machines::outcome::Target;
-use crate::metrics::{CoreMetrics, FrameFault, MetricsHub};
-use crate::shared::{NodeInfo, SharedState};
 use host::{Io, SimHost};
 
 pub use input::{CoreInput, GroupLife, LaneMsg, MemberMsg, ServeRefusal, Work};
@@ -346,7 +347,12 @@ impl Core {
         }
     }
 
-    fn send_to_core(&self, env: &mut Env, core: usize, message: crate::event_loop::LaneMsg) {
+    fn send_to_core(
+        &self,
+        env: &mut Env,
+        core: usize,
+        message: felix_uring_engine::event_loop::LaneMsg,
+    ) {
         let (from, message) = (self.at.core, LaneMsg::Message(message));
         let queue = (self.at.node, from, core);
         *env.lane_load.entry(queue).or_default() += 1;

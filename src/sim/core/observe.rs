@@ -4,6 +4,19 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use felix_uring_engine::event_loop::host::Decision;
+use felix_uring_protocol::ids::ShardId;
+use felix_uring_protocol::machines::cache::record::ValueRecord;
+use felix_uring_protocol::machines::cache::{CacheLog, CompactionStep, Lookup, Served, NO_OP_KEY};
+use felix_uring_protocol::machines::group::{GroupAction, GroupReply};
+use felix_uring_protocol::machines::replication::follower::{
+    DiskWork, FollowerAction, FollowerLog, FollowerNote, FollowerRequest,
+};
+use felix_uring_protocol::machines::replication::leader::{
+    FollowerIdx, HaltReason, ShardEvent, ShardLeader,
+};
+use felix_uring_protocol::machines::replication::types::logs_of;
+use felix_uring_protocol::machines::replication::ReplicateBody;
 
 use super::host::SimHost;
 use super::{logs_of_shard, stream_of, Core, GroupLife};
@@ -14,17 +27,6 @@ use crate::check::{CacheEffect, Origin};
 use crate::consumers::GroupAt;
 use crate::disk::{Change, Done, LogKey, SimLog};
 use crate::env::Env;
-use crate::event_loop::host::Decision;
-use crate::ids::ShardId;
-use crate::machines::cache::record::ValueRecord;
-use crate::machines::cache::{CacheLog, CompactionStep, Lookup, Served, NO_OP_KEY};
-use crate::machines::group::{GroupAction, GroupReply};
-use crate::machines::replication::follower::{
-    DiskWork, FollowerAction, FollowerLog, FollowerNote, FollowerRequest,
-};
-use crate::machines::replication::leader::{FollowerIdx, HaltReason, ShardEvent, ShardLeader};
-use crate::machines::replication::types::logs_of;
-use crate::machines::replication::ReplicateBody;
 
 /// What this module remembers of an event loop's earlier decisions, to interpret its later ones.
 #[derive(Default)]
@@ -344,7 +346,7 @@ impl Core {
             );
         }
         let view = self.view.map(|at| env.catalog.replica_view(at, key.shard));
-        let accepted = crate::ids::Generation(self.journal.seen(key).accepted());
+        let accepted = felix_uring_protocol::ids::Generation(self.journal.seen(key).accepted());
         let why = refused_for(
             &env.catalog.nodes[self.at.node],
             view.as_ref(),

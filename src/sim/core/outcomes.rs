@@ -1,9 +1,10 @@
 //! Converts the answers that clients get into the outcomes that the checkers know.
 
+use felix_uring_protocol::machines::cache::{CacheFailure, CacheReply};
+use felix_uring_protocol::machines::group::{Delivered, GroupInfo, GroupRefusal, GroupReply};
+use felix_uring_protocol::wire::client::{Answer, Refusal, RetryClass};
+
 use crate::check::Ended;
-use crate::machines::cache::{CacheFailure, CacheReply};
-use crate::machines::group::{Delivered, GroupInfo, GroupRefusal, GroupReply};
-use crate::wire::client::{Answer, Refusal, RetryClass};
 
 pub(super) fn failed(refusal: &Refusal) -> Ended {
     match refusal.class() {

@@ -2,26 +2,26 @@
 //! then be altered, duplicated or answered here, to model an older or a faulty peer.
 
 use bytes::Bytes;
+use felix_uring_engine::transport::{self, CloseReason};
+use felix_uring_protocol::ids::{CorrelationId, Offset};
+use felix_uring_protocol::machines::cache::record::CounterRecord;
+use felix_uring_protocol::machines::handshake::CloseCause;
+use felix_uring_protocol::machines::outcome::{PeerCode, Target};
+use felix_uring_protocol::machines::replication::frames::RequestFrame;
+use felix_uring_protocol::machines::replication::leader::FollowerIdx;
+use felix_uring_protocol::machines::replication::types::kind_of;
+use felix_uring_protocol::machines::replication::{ReplicateAnswer, ReplicateBody};
+use felix_uring_protocol::wire::internal::{
+    decode_body, encode, refusal, AckMode, Credential, Extension, ForwardPublish, Frame,
+    FrameReader, LogBatch, Message, MultiPublish, NotLeader, Payloads, ReadEvent, ShardRef, Text,
+};
 
 use super::host::{conn_id, ACCEPTED, CLIENT, DIALLED};
 use super::Core;
 use crate::disk::{LogKey, SimLog};
 use crate::env::{Env, Fault};
-use crate::ids::{CorrelationId, Offset};
-use crate::machines::cache::record::CounterRecord;
-use crate::machines::handshake::CloseCause;
-use crate::machines::outcome::{PeerCode, Target};
-use crate::machines::replication::frames::RequestFrame;
-use crate::machines::replication::leader::FollowerIdx;
-use crate::machines::replication::types::kind_of;
-use crate::machines::replication::{ReplicateAnswer, ReplicateBody};
 use crate::network::{Arrival, ConnId, Side};
 use crate::scenarios::Tamper;
-use crate::transport::{self, CloseReason};
-use crate::wire::internal::{
-    decode_body, encode, refusal, AckMode, Credential, Extension, ForwardPublish, Frame,
-    FrameReader, LogBatch, Message, MultiPublish, NotLeader, Payloads, ReadEvent, ShardRef, Text,
-};
 use crate::workload::{token, RecordMark};
 
 /// Correlation id of injected requests, whose answers nobody waits for.

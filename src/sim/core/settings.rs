@@ -3,18 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::event_loop::host::Limits;
-use crate::event_loop::{RebuildBudget, Settings};
-use crate::ids::NodeId;
-use crate::machines::cache::CompactionLimits;
-use crate::machines::client_session::StreamLimits;
-use crate::machines::group::GroupLimits;
-use crate::machines::peer::LinkLimits;
-use crate::machines::replication::leader::ShipLimits;
-use crate::machines::stream::IndexLimits;
-use crate::machines::subscription::SubscriptionLimits;
+use felix_uring_engine::event_loop::host::Limits;
+use felix_uring_engine::event_loop::{RebuildBudget, Settings};
+use felix_uring_engine::transport::TransportSettings;
+use felix_uring_protocol::ids::NodeId;
+use felix_uring_protocol::machines::cache::CompactionLimits;
+use felix_uring_protocol::machines::client_session::StreamLimits;
+use felix_uring_protocol::machines::group::GroupLimits;
+use felix_uring_protocol::machines::peer::LinkLimits;
+use felix_uring_protocol::machines::replication::leader::ShipLimits;
+use felix_uring_protocol::machines::stream::IndexLimits;
+use felix_uring_protocol::machines::subscription::SubscriptionLimits;
+
 use crate::random::Choices;
-use crate::transport::TransportSettings;
 
 /// Consumer group limits and timeouts, small enough that a run reaches each of them within seconds.
 pub const GROUP_LIMITS: GroupLimits = GroupLimits {

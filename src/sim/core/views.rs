@@ -1,15 +1,15 @@
 //! Read-only queries of a simulated core's state, for the simulated operator, subscribers and checkers.
 
 use bytes::Bytes;
+use felix_uring_protocol::ids::Offset;
+use felix_uring_protocol::machines::replication::leader::{
+    HaltedReplica, HeldBackBy, Readable, ShardLeader, ShownMark,
+};
+use felix_uring_protocol::machines::subscription::Readable as Bounds;
 
 use super::Core;
 use crate::disk::{LogKey, SimLog};
 use crate::env::Env;
-use crate::ids::Offset;
-use crate::machines::replication::leader::{
-    HaltedReplica, HeldBackBy, Readable, ShardLeader, ShownMark,
-};
-use crate::machines::subscription::Readable as Bounds;
 
 /// The outcome of a subscriber's read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -181,7 +181,9 @@ pub fn stream_of(shard: usize) -> LogKey {
 
 /// The logs a shard has.
 pub fn logs_of_shard(env: &Env, shard: usize) -> Vec<LogKey> {
-    let logs = crate::machines::replication::types::logs_of(env.catalog.shards[shard].id.kind);
+    let logs = felix_uring_protocol::machines::replication::types::logs_of(
+        env.catalog.shards[shard].id.kind,
+    );
     logs.iter()
         .map(|log| LogKey::new(shard, SimLog::of(*log)))
         .collect()

@@ -7,6 +7,7 @@ use std::fmt;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use felix_uring_protocol::ids::ShardId;
 use storage_uring::sim::device::{write_id, Sim, SimOptions};
 use storage_uring::{
     AppendError, CommitError, Completion, ControlEvent, HistoryEntry, LogRef, Loss, ReadBatch,
@@ -17,7 +18,6 @@ use super::seam::KINDS;
 use super::{Began, Change, LogImage, LogKey, Operation, TRIM_TOKEN};
 use crate::catalog::{node_index, UNKNOWN_NODE};
 use crate::cost::Steps;
-use crate::ids::ShardId;
 
 /// The leader in the event that `Disk::corrupt` appends and then damages.
 const ROTTING: usize = 987_654_321;

@@ -3,6 +3,8 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use felix_uring_engine::event_loop::host::Storage;
+use felix_uring_protocol::ids::{ShardId, ShardKind};
 use storage_uring::sim::violation::broken;
 use storage_uring::{
     AppendError, Completion, ControlEvent, LogError, LogKind, LogName, LogRef, LogView, Loss,
@@ -12,8 +14,6 @@ use storage_uring::{
 use super::machine::{key_of, number, Disk, Observed, SimStorage};
 use super::{Change, LogKey, Operation, SimLog};
 use crate::catalog::node_index;
-use crate::event_loop::host::Storage;
-use crate::ids::{ShardId, ShardKind};
 
 /// For each [`SimLog`], in declaration order: the storage's kind for that log, and the kind of shard that has it.
 pub(super) const KINDS: [(SimLog, LogKind, ShardKind); 5] = [

@@ -1,16 +1,17 @@
 //! The faults and operator commands that are simulated only when the catalog is in etcd.
 
+use felix_uring_protocol::catalog::etcd::key::Key;
+use felix_uring_protocol::catalog::etcd::planner::{Planner, Presence};
+use felix_uring_protocol::catalog::etcd::shard::Goal;
+use felix_uring_protocol::catalog::etcd::values::{Id, Intent, Node};
+use felix_uring_protocol::machines::MonoTime;
+
 use super::Due;
 use crate::catalog::node_index;
 use crate::core::logs_of_shard;
 use crate::disk::Journal;
 use crate::env::{Env, Fault};
-use crate::machines::MonoTime;
 use crate::world::World;
-use felix_uring_protocol::catalog::etcd::key::Key;
-use felix_uring_protocol::catalog::etcd::planner::{Planner, Presence};
-use felix_uring_protocol::catalog::etcd::shard::Goal;
-use felix_uring_protocol::catalog::etcd::values::{Id, Intent, Node};
 
 /// Time after faults stop within which every shard must open: two registration leases of the default length.
 const REOPEN_BOUND_US: u64 = 20_000_000;

@@ -4,19 +4,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::transport::{Fate, Sent, Watch};
-use super::{Due, EtcdEvent};
-use crate::core::{CoreInput, MemberMsg};
-use crate::env::{Env, Event};
-use crate::event_loop::Control;
-use crate::machines::MonoTime;
-use crate::world::World;
+use felix_uring_engine::event_loop::Control;
 use felix_uring_protocol::catalog::etcd::member::{Member, MemberConfig, Output, Task};
 use felix_uring_protocol::catalog::etcd::notice::Notice;
 use felix_uring_protocol::catalog::etcd::store::{Response, StoreError, WatchEvent};
 use felix_uring_protocol::catalog::etcd::values::{Id, Node};
 use felix_uring_protocol::catalog::Catalog;
+use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::stall::DiskPace;
+
+use super::transport::{Fate, Sent, Watch};
+use super::{Due, EtcdEvent};
+use crate::core::{CoreInput, MemberMsg};
+use crate::env::{Env, Event};
+use crate::world::World;
 
 /// How long a broker tries to register in etcd before it starts from the catalog on its disk.
 const START_PATIENCE_US: u64 = 1_000_000;

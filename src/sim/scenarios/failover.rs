@@ -1,18 +1,19 @@
 //! Failover on etcd, with the default leases and timeouts. Brokers 0 to 2 hold the shards, 0 leads and 3 is the
 //! planner. `b` is the stream's in-sync replica at first and `c` its other follower.
 
+use felix_uring_engine::event_loop::Control;
+use felix_uring_protocol::catalog::etcd::member::{Task, Trouble};
+use felix_uring_protocol::catalog::etcd::store::StoreError;
+use felix_uring_protocol::catalog::etcd::values::Intent;
+use felix_uring_protocol::machines::cache::Operation;
+
 use super::script::{key, Setup, CACHE, STREAM};
 use super::traffic::{Ask, Traffic};
 use crate::catalog::node_index;
 use crate::core::{CoreInput, MemberMsg};
 use crate::disk::SimLog::{Cache, Stream};
 use crate::etcd::Fate;
-use crate::event_loop::Control;
-use crate::machines::cache::Operation;
 use crate::world::World;
-use felix_uring_protocol::catalog::etcd::member::{Task, Trouble};
-use felix_uring_protocol::catalog::etcd::store::StoreError;
-use felix_uring_protocol::catalog::etcd::values::Intent;
 
 const PLANNER: usize = 3;
 const FOR_EVER_US: u64 = 1 << 40;

@@ -3,14 +3,15 @@
 //!
 //! Broker 0 leads every shard. The floods ask for far more than its core can do.
 
+use felix_uring_protocol::catalog::policy::Quotas;
+use felix_uring_protocol::ids::ShardKind::{self, Cache, Stream};
+
 use super::script::Setup;
 use super::traffic::{Ask, Traffic};
 use crate::catalog::TENANTS;
 use crate::disk::{LogKey, SimLog};
-use crate::ids::ShardKind::{self, Cache, Stream};
 use crate::workload::Subject;
 use crate::world::World;
-use felix_uring_protocol::catalog::policy::Quotas;
 
 scenarios! {
     a_quiet_tenant_is_served_beside_a_flood: Tenants::default() => |it| quiet_beside_flood(it, 0),

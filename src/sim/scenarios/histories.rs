@@ -2,6 +2,8 @@
 //! while retention trims everything that a reader has seen. Their history must satisfy I64: each record is stored once,
 //! conditional operations are linearizable, and the cache's watcher sees each change once.
 
+use felix_uring_protocol::wire::client::messages::StreamRecord;
+use felix_uring_protocol::wire::client::{Answer, ToClient};
 use serde_json::{json, Value};
 
 use super::script::{key, Setup, CACHE, STREAM};
@@ -11,8 +13,6 @@ use crate::disk::SimLog;
 use crate::env::{CoreAt, Fault};
 use crate::faults::DiskCrash;
 use crate::random::Choices;
-use crate::wire::client::messages::StreamRecord;
-use crate::wire::client::{Answer, ToClient};
 use crate::world::World;
 
 const ROUNDS: usize = 5;
@@ -225,7 +225,7 @@ impl Run<'_> {
         let body = json!({"tenant_id": tenant, "namespace": namespace, "stream": stream, "shard": 0, "before": trimmer.requested, "request_id": 0});
         let request = match self.choices.chance(300) {
             true => {
-                json!({"type": "extension", "name": crate::wire::client::later::TRIM, "body": body})
+                json!({"type": "extension", "name": felix_uring_protocol::wire::client::later::TRIM, "body": body})
             }
             false => {
                 json!({"type": "stream_read", "shard": 0, "from": trimmer.floor.saturating_sub(1), "request_id": 0})

@@ -1,11 +1,11 @@
 //! Scenarios for `quorum`, conditional writes and consumer groups while a shard on etcd changes replicas or leader.
 
+use felix_uring_protocol::machines::group::GroupOp;
+use felix_uring_protocol::wire::client::{Answer, ToClient};
 use serde_json::json;
 
 use super::script::{Setup, CACHE, STREAM};
 use crate::disk::SimLog::{Cache, Stream};
-use crate::machines::group::GroupOp;
-use crate::wire::client::{Answer, ToClient};
 use crate::world::World;
 
 scenarios! {

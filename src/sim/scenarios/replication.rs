@@ -1,15 +1,16 @@
 //! Corner cases of replication, with a catalog file.
 
+use felix_uring_protocol::machines::cache::Operation;
+use felix_uring_protocol::machines::group::GroupOp;
+use felix_uring_protocol::machines::outcome::PeerCode;
+use felix_uring_protocol::machines::replication::leader::FollowerIdx;
+use felix_uring_protocol::machines::replication::ReplicateBody;
+use felix_uring_protocol::wire::internal::Payloads;
+
 use super::script::{key, Setup, Tamper, CACHE, STREAM};
 use crate::core::CoreInput;
 use crate::disk::SimLog::{self, Cache, Counters, GroupCursors, GroupDeadLetters, Stream};
 use crate::disk::{Change, GroupEnd};
-use crate::machines::cache::Operation;
-use crate::machines::group::GroupOp;
-use crate::machines::outcome::PeerCode;
-use crate::machines::replication::leader::FollowerIdx;
-use crate::machines::replication::ReplicateBody;
-use crate::wire::internal::Payloads;
 use crate::world::World;
 
 scenarios! {

@@ -7,17 +7,17 @@
 
 use std::collections::BTreeMap;
 
+use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::catalog::etcd::values::Spec;
+use felix_uring_protocol::catalog::Consistency;
+use felix_uring_protocol::wire::client::{Answer, ToClient};
 use serde_json::{json, Value};
 
 use super::script::{Setup, CACHE, STREAM};
 use crate::catalog::node_index;
 use crate::env::{CoreAt, Fault};
 use crate::random::Choices;
-use crate::wire::client::{Answer, ToClient};
 use crate::world::World;
-use felix_uring_protocol::catalog::etcd::key::Name;
-use felix_uring_protocol::catalog::etcd::values::Spec;
-use felix_uring_protocol::catalog::Consistency;
 
 const USES: usize = 3;
 const STEP_MS: u64 = 250;

@@ -3,16 +3,17 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use felix_uring_protocol::ids::{ShardId, ShardKind};
+use felix_uring_protocol::machines::cache::{CacheRequest, Operation};
+use felix_uring_protocol::machines::group::GroupOp;
+use felix_uring_protocol::machines::outcome::PeerCode;
+use felix_uring_protocol::machines::replication::ReplicateBody;
+
 use crate::catalog::{placed_shard, Acknowledge, Assignment, Shard, SimCatalog, TENANTS};
 use crate::consumers::GroupAt;
 use crate::core::{CoreInput, Work};
 use crate::disk::{LogImage, LogKey, SimLog};
 use crate::env::{CoreAt, Event, Plan};
-use crate::ids::{ShardId, ShardKind};
-use crate::machines::cache::{CacheRequest, Operation};
-use crate::machines::group::GroupOp;
-use crate::machines::outcome::PeerCode;
-use crate::machines::replication::ReplicateBody;
 use crate::random::{Choices, Random};
 use crate::workload::{Request, Subject};
 use crate::world::World;

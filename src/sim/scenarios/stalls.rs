@@ -1,12 +1,13 @@
 //! Disks that hang, on etcd and with the default timeouts. Broker 0 leads at first.
 
+use felix_uring_protocol::catalog::etcd::values::Intent;
+use felix_uring_protocol::ids::ShardKind;
+
 use super::script::{Setup, CACHE, STREAM};
 use super::traffic::{Ask, Traffic};
 use crate::catalog::{node_index, Acknowledge};
 use crate::disk::SimLog::Stream;
-use crate::ids::ShardKind;
 use crate::world::World;
-use felix_uring_protocol::catalog::etcd::values::Intent;
 
 scenarios! {
     the_disk_of_a_leader_hangs: Setup::etcd(3),

@@ -6,12 +6,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use felix_uring_protocol::wire::client::ack::PublishOutcome;
+use felix_uring_protocol::wire::client::blob::Blob;
+use felix_uring_protocol::wire::client::{Answer, ToClient};
+use felix_uring_protocol::wire::internal::Payloads;
 use serde_json::json;
 
-use crate::wire::client::ack::PublishOutcome;
-use crate::wire::client::blob::Blob;
-use crate::wire::client::{Answer, ToClient};
-use crate::wire::internal::Payloads;
 use crate::workload::Subject;
 use crate::world::World;
 

@@ -1,10 +1,10 @@
 //! Head trims at the moments that a failover or a restart makes hard (I84). `histories` has them under random faults.
 
+use felix_uring_protocol::wire::client::{Answer, ToClient};
 use serde_json::{json, Value};
 
 use super::script::{Setup, STREAM};
 use crate::disk::SimLog::Stream;
-use crate::wire::client::{Answer, ToClient};
 use crate::world::World;
 
 scenarios! {
@@ -90,7 +90,8 @@ fn power_cut(w: &mut World) {
     begin(w);
     assert!(trim(w, 4));
     for sequence in 0..if w.env.etcd.is_on { 20u64 } else { 0 } {
-        let payload = crate::wire::client::Blob(sequence.to_be_bytes().to_vec().into());
+        let payload =
+            felix_uring_protocol::wire::client::Blob(sequence.to_be_bytes().to_vec().into());
         let batch = json!({"type": "publish_idempotent", "producer_id": 1, "sequence": sequence, "payloads": [payload]});
         assert!(matches!(ask(w, batch, 3_000), Some(Answer::PublishOk(_))));
     }

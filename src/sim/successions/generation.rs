@@ -4,20 +4,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-
-use super::{Choose, Cluster, Record, Variant};
-use crate::clones::{nodes, AnySlot};
-use crate::ids::{Generation, NodeId, Offset};
-use crate::machines::replication::follower::FollowerRequest;
-use crate::machines::replication::leader::{
+use felix_uring_protocol::catalog::etcd::notice::Proposed;
+use felix_uring_protocol::catalog::Consistency;
+use felix_uring_protocol::ids::{Generation, NodeId, Offset};
+use felix_uring_protocol::machines::replication::follower::FollowerRequest;
+use felix_uring_protocol::machines::replication::leader::{
     Answered, Ask, Asked, Fetched, FollowerFacts, FollowerIdx, InSyncSpec, LogStart, ShardEvent,
     ShardLeader, ShardSpec, ShipLimits,
 };
-use crate::machines::replication::{FollowerLog, ReplicaLog, ReplicaView, ReplicateBody};
-use crate::machines::MonoTime;
-use crate::wire::internal::{Marks, Payloads};
-use felix_uring_protocol::catalog::etcd::notice::Proposed;
-use felix_uring_protocol::catalog::Consistency;
+use felix_uring_protocol::machines::replication::{
+    FollowerLog, ReplicaLog, ReplicaView, ReplicateBody,
+};
+use felix_uring_protocol::machines::MonoTime;
+use felix_uring_protocol::wire::internal::{Marks, Payloads};
+
+use super::{Choose, Cluster, Record, Variant};
+use crate::clones::{nodes, AnySlot};
 
 const PAYLOADS: [&[u8]; 2] = [b"a", b"b"];
 /// Longer than a leader waits for a silent follower before it opens.

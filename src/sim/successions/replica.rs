@@ -1,14 +1,13 @@
 //! A real follower machine over a log in memory, whose writes are durable at once.
 
 use bytes::Bytes;
-
-use crate::machines::replication::follower::{DiskWork, FollowerRequest};
-use crate::machines::replication::leader::Answered;
-use crate::machines::replication::{
+use felix_uring_protocol::machines::replication::follower::{DiskWork, FollowerRequest};
+use felix_uring_protocol::machines::replication::leader::Answered;
+use felix_uring_protocol::machines::replication::{
     FollowerAction, FollowerLog, History, LogState, ReplicateAnswer,
 };
-use crate::machines::stream::Label;
-use crate::wire::internal::Marks;
+use felix_uring_protocol::machines::stream::Label;
+use felix_uring_protocol::wire::internal::Marks;
 
 /// A payload, and its time if it has one.
 pub(crate) type Record = (Bytes, Option<u64>);

@@ -6,6 +6,8 @@ mod requests;
 
 use std::collections::{BTreeMap, VecDeque};
 
+use felix_uring_protocol::ids::ShardKind;
+
 use super::catalog::{placed_shard, Acknowledge, Assignment, Shard, SimCatalog};
 use super::check::Judge;
 use super::consumers::Consumers;
@@ -22,7 +24,6 @@ use super::reports::Reports;
 use super::subscribers::Subscribers;
 use super::tenancy::Tenancy;
 use super::trace::Trace;
-use crate::ids::ShardKind;
 
 /// The most events of one run. A run that needs more is taken to be stuck, and fails.
 const EVENT_BOUND: u64 = 400_000;

@@ -1,14 +1,15 @@
 //! Answers the backup commands' questions about this broker.
 
-use crate::backup::{access_digest, BrokerFacts, ShardRoom};
-use crate::catalog::etcd::import::tenant_keys;
-use crate::catalog::etcd::key::Name;
+use felix_uring_protocol::backup::{access_digest, BrokerFacts, ShardRoom};
+use felix_uring_protocol::catalog::etcd::import::tenant_keys;
+use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::ids::ShardId;
+use felix_uring_protocol::limits::CACHE_INDEX_BYTES_PER_CORE;
+use felix_uring_protocol::machines::replication::types::logs_of;
+
 use crate::event_loop::context::{log_name, Context};
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::log_kind;
-use crate::ids::ShardId;
-use crate::limits::CACHE_INDEX_BYTES_PER_CORE;
-use crate::machines::replication::types::logs_of;
 
 /// Half as much again as the free space at which publishes are refused.
 pub(super) fn kept_free_bytes(cx: &Context<impl Host>) -> u64 {

@@ -11,6 +11,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::{BufMut, Bytes};
+use felix_uring_protocol::backup::{
+    encode_batch, BrokerFacts, Inquiry, Pins, ShardRoom, BLOCK_BYTES, UNPINNED,
+};
+use felix_uring_protocol::ids::ShardId;
+use felix_uring_protocol::machines::outcome::PeerCode;
+use felix_uring_protocol::machines::replication::ReplicateAnswer;
+use felix_uring_protocol::machines::scheduler::BACKGROUND;
+use felix_uring_protocol::wire::internal::{BackupAnswer, BackupOp, BackupRequest, ReplicaLog};
 use storage_uring::{LogRef, ReadError};
 
 use super::context::{
@@ -18,12 +26,6 @@ use super::context::{
 };
 use super::host::{Host, Storage};
 use super::replication::{log_kind, Leading};
-use crate::backup::{encode_batch, BrokerFacts, Inquiry, Pins, ShardRoom, BLOCK_BYTES, UNPINNED};
-use crate::ids::ShardId;
-use crate::machines::outcome::PeerCode;
-use crate::machines::replication::ReplicateAnswer;
-use crate::machines::scheduler::BACKGROUND;
-use crate::wire::internal::{BackupAnswer, BackupOp, BackupRequest, ReplicaLog};
 
 pub(super) use restore::handle_written;
 

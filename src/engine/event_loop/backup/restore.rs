@@ -7,18 +7,18 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use felix_uring_protocol::backup::{restore_name, Block};
+use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::ids::ShardId;
+use felix_uring_protocol::machines::outcome::PeerCode;
+use felix_uring_protocol::machines::stream::Labels;
+use felix_uring_protocol::wire::internal::{BackupAnswer, BackupOp, BackupRequest, ReplicaLog};
 use storage_uring::{Completion, ControlEvent, LogRef};
 
 use super::{answer, refuse, Outcome};
-use crate::backup::{restore_name, Block};
-use crate::catalog::etcd::key::Name;
 use crate::event_loop::context::{log_name, Context, Failure, Response, Ticket, Writer};
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::{log_kind, refusal};
-use crate::ids::ShardId;
-use crate::machines::outcome::PeerCode;
-use crate::machines::stream::Labels;
-use crate::wire::internal::{BackupAnswer, BackupOp, BackupRequest, ReplicaLog};
 
 const HAS_RECORDS: &str =
     "it still holds records of this name, from an earlier use or from another restore; \

@@ -7,13 +7,13 @@
 
 use std::collections::BTreeSet;
 
+use felix_uring_protocol::machines::cache::record::HEAD_BYTES;
 use storage_uring::LogRef;
 
 use super::{Admitted, CacheKey, Caches};
 use crate::event_loop::context::Failure;
 use crate::event_loop::host::Host;
 use crate::event_loop::replication::Leading;
-use crate::machines::cache::record::HEAD_BYTES;
 
 #[derive(Default)]
 pub(super) struct HeldWrites {

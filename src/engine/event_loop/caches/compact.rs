@@ -6,6 +6,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use felix_uring_protocol::ids::Generation;
+use felix_uring_protocol::machines::cache::{CacheLog, Compaction, CompactionStep};
+use felix_uring_protocol::machines::MonoTime;
 use storage_uring::{ControlEvent, LogRef};
 
 use super::load::Purpose;
@@ -13,9 +16,6 @@ use super::{Cache, Caches};
 use crate::event_loop::context::{Context, ReadResult, Reader, Slots, Timer, Waiter, Writer};
 use crate::event_loop::host::{Decision, Host, Storage};
 use crate::event_loop::replication::Leading;
-use crate::ids::Generation;
-use crate::machines::cache::{CacheLog, Compaction, CompactionStep};
-use crate::machines::MonoTime;
 
 /// Records the followers may lag by when a pass starts.
 const MAX_LAG: u64 = 16 << 10;

@@ -8,12 +8,12 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
+use felix_uring_protocol::machines::cache::CacheRequest;
 use storage_uring::LogRef;
 
 use super::{Admitted, Cache, Caches, Done};
 use crate::event_loop::host::Host;
 use crate::event_loop::replication::Leading;
-use crate::machines::cache::CacheRequest;
 
 /// By key. A key has a queue only while a write to it is in flight.
 pub(super) type KeyQueues = HashMap<Arc<str>, VecDeque<Admitted>>;

@@ -6,15 +6,15 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use felix_uring_protocol::ids::{ShardId, ShardKind};
+use felix_uring_protocol::machines::cache::record::ValueRecord;
+use felix_uring_protocol::machines::cache::{CacheLog, CacheReply, LogIndex};
 use storage_uring::{LogError, LogKind, LogRef, ReadError};
 
 use super::{Admitted, Cache, CacheKey, Caches, Done, Memory};
 use crate::event_loop::context::{log_name, Context, Failure, ReadResult, Reader};
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::Leading;
-use crate::ids::{ShardId, ShardKind};
-use crate::machines::cache::record::ValueRecord;
-use crate::machines::cache::{CacheLog, CacheReply, LogIndex};
 
 const CHUNK_BYTES: usize = 1 << 20;
 /// Requests that wait for one index, and the bytes they hold.

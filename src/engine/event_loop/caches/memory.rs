@@ -1,13 +1,13 @@
 //! The memory of a core's caches, by tenant.
 
+use felix_uring_protocol::limits::{CACHE_INDEX_BYTES_PER_CORE, MAX_STORED_GROUPS_PER_CORE};
+use felix_uring_protocol::machines::cache::CacheLog;
+use felix_uring_protocol::machines::shares::{Pool, Tenant};
 use storage_uring::LogRef;
 
 use super::{Cache, Caches};
 use crate::event_loop::context::Context;
 use crate::event_loop::host::Host;
-use crate::limits::{CACHE_INDEX_BYTES_PER_CORE, MAX_STORED_GROUPS_PER_CORE};
-use crate::machines::cache::CacheLog;
-use crate::machines::shares::{Pool, Tenant};
 
 /// Finding another tenant's cache to evict from looks at all caches, so this part of the limit is freed at once.
 const EVICTED_PART: usize = 256;

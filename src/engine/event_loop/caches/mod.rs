@@ -1,4 +1,4 @@
-//! Caches and counters on the core that owns their shard; [`machines::cache`](crate::machines::cache) decides.
+//! Caches and counters on the core that owns their shard; [`machines::cache`](felix_uring_protocol::machines::cache) decides.
 //!
 //! A get is answered from the index. A write is staged, appended, applied to the index when it is
 //! durable, and answered when it is committed.
@@ -20,18 +20,18 @@ mod scans;
 
 use std::sync::Arc;
 
+use felix_uring_protocol::catalog::NameMap;
+use felix_uring_protocol::ids::{Generation, ShardId};
+use felix_uring_protocol::machines::cache::{
+    Applied, CacheLog, CacheReply, CacheRequest, LogIndex, Lookup, Served, Staged, Versioned,
+    Written,
+};
+use felix_uring_protocol::machines::shares::{Queues, Tenant};
 use storage_uring::{Completion, LogRef};
 
 use super::context::{Context, Failure, Response, Slots, Ticket, Writer};
 use super::host::{Decision, Host, Storage};
 use super::replication::Leading;
-use crate::catalog::NameMap;
-use crate::ids::{Generation, ShardId};
-use crate::machines::cache::{
-    Applied, CacheLog, CacheReply, CacheRequest, LogIndex, Lookup, Served, Staged, Versioned,
-    Written,
-};
-use crate::machines::shares::{Queues, Tenant};
 use memory::Memory;
 
 /// One log of one shard.

@@ -6,6 +6,10 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use felix_uring_protocol::ids::{ShardId, ShardKind};
+use felix_uring_protocol::limits::CACHE_INDEX_BYTES_PER_CORE;
+use felix_uring_protocol::machines::cache::CacheLog;
+use felix_uring_protocol::machines::shares::Tenant;
 use storage_uring::LogRef;
 
 use super::load::log_kind;
@@ -13,10 +17,6 @@ use super::{CacheKey, Caches};
 use crate::event_loop::context::{log_name, Context};
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::Leading;
-use crate::ids::{ShardId, ShardKind};
-use crate::limits::CACHE_INDEX_BYTES_PER_CORE;
-use crate::machines::cache::CacheLog;
-use crate::machines::shares::Tenant;
 
 const MAX_PRELOADS: usize = 2;
 

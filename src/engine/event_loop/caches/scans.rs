@@ -5,14 +5,16 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use felix_uring_protocol::machines::cache::{
+    CacheReply, CacheRequest, Operation, Prefixes, Staged, WatchStart,
+};
+use felix_uring_protocol::machines::scheduler::Activity;
 use storage_uring::LogRef;
 
 use super::{Cache, Caches, Done};
 use crate::event_loop::context::{Context, Failure, Ticket};
 use crate::event_loop::host::{Decision, Host};
 use crate::event_loop::replication::Leading;
-use crate::machines::cache::{CacheReply, CacheRequest, Operation, Prefixes, Staged, WatchStart};
-use crate::machines::scheduler::Activity;
 
 /// Waiting watches that are considered for one pass.
 const WATCHES_PER_PASS: usize = 1024;

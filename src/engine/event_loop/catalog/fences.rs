@@ -7,15 +7,15 @@
 
 use std::collections::BTreeMap;
 
+use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::catalog::etcd::notice::{Fenced, Notice};
+use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::ids::{Generation, NodeId};
 use storage_uring::ControlEvent;
 
 use super::held_logs;
-use crate::catalog::etcd::key::Name;
-use crate::catalog::etcd::notice::{Fenced, Notice};
-use crate::catalog::etcd::view::View;
 use crate::event_loop::context::{Context, Failure, Writer};
 use crate::event_loop::host::{Host, Storage};
-use crate::ids::{Generation, NodeId};
 
 const MAX_FENCES: usize = 100_000;
 
@@ -125,9 +125,10 @@ fn accept(cx: &mut Context<impl Host>, view: &View, name: &Name, at: Generation)
 
 #[cfg(test)]
 mod tests {
-    use crate::catalog::etcd::removal::LEASES_END_AFTER;
+    use felix_uring_protocol::catalog::etcd::removal::LEASES_END_AFTER;
+    use felix_uring_protocol::machines::replication::leader::takeover_wait;
+
     use crate::event_loop::host::Limits;
-    use crate::machines::replication::leader::takeover_wait;
 
     #[test]
     fn a_removal_waits_as_long_for_a_lease_as_a_new_leader() {

@@ -10,18 +10,18 @@ mod unassigned;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use felix_uring_protocol::catalog::etcd::key::{Key, Name};
+use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::catalog::{Catalog, RouteTable};
+use felix_uring_protocol::ids::{Generation, ShardId};
+use felix_uring_protocol::machines::replication::types::logs_of;
+use felix_uring_protocol::machines::replication::ReplicateAnswer;
 use storage_uring::{ControlEvent, LogRef, Loss};
 
 use super::context::{log_name, Context, Failure, Response, Ticket, Writer};
 use super::host::{Host, Storage};
 use super::replication::log_kind;
 use super::EventLoop;
-use crate::catalog::etcd::key::{Key, Name};
-use crate::catalog::etcd::view::View;
-use crate::catalog::{Catalog, RouteTable};
-use crate::ids::{Generation, ShardId};
-use crate::machines::replication::types::logs_of;
-use crate::machines::replication::ReplicateAnswer;
 
 #[derive(Default)]
 pub(super) struct ReusedNames {

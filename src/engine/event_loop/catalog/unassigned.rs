@@ -7,16 +7,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::catalog::etcd::shard::min_in_sync;
+use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
+use felix_uring_protocol::machines::MonoTime;
 use storage_uring::{ControlEvent, LogRef};
 
 use super::super::context::{Context, Writer};
 use super::super::host::{Host, Storage};
 use super::super::EventLoop;
-use crate::catalog::etcd::key::Name;
-use crate::catalog::etcd::shard::min_in_sync;
-use crate::catalog::etcd::view::View;
-use crate::ids::{Generation, NodeId, ShardId};
-use crate::machines::MonoTime;
 
 /// With etcd: lets reads in progress end.
 const GRACE_ON_ETCD: Duration = Duration::from_secs(2);

@@ -11,17 +11,18 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
+use felix_uring_protocol::auth::{AuthError, Denial, Refused};
+use felix_uring_protocol::machines::client_session::{ConnectionClose, ConnectionSession};
+use felix_uring_protocol::machines::MonoTime;
+use felix_uring_protocol::wire::client::messages::GroupRecords;
+use felix_uring_protocol::wire::client::{ErrorCode, Refusal};
+
 use super::auth::Identity;
 use super::{cancel_poll, Clients};
-use crate::auth::{AuthError, Denial, Refused};
 use crate::event_loop::context::{Context, Timer, Waiter};
 use crate::event_loop::host::{Host, Network};
-use crate::machines::client_session::{ConnectionClose, ConnectionSession};
-use crate::machines::MonoTime;
 use crate::metrics::CloseReason;
 use crate::transport::{ConnId, StreamId};
-use crate::wire::client::messages::GroupRecords;
-use crate::wire::client::{ErrorCode, Refusal};
 
 /// Streams and subscriptions looked at in one turn; a connection is not split.
 const CHECKS_PER_TURN: usize = 2048;

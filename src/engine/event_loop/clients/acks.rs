@@ -1,22 +1,22 @@
 //! The end of a publish: its answer and its counters.
 
 use bytes::BytesMut;
+use felix_uring_protocol::catalog::RouteTable;
+use felix_uring_protocol::ids::Offset;
+use felix_uring_protocol::machines::client_code::of_refused_batch;
+use felix_uring_protocol::machines::client_session::{OwedId, RefusedFrame};
+use felix_uring_protocol::machines::convert::PeerReply;
+use felix_uring_protocol::machines::forward::ForwardOp;
+use felix_uring_protocol::machines::outcome::{Appended, Outcome, Target};
+use felix_uring_protocol::wire::client::messages::RefusedReason;
+use felix_uring_protocol::wire::client::{ErrorCode, Refusal, RetryClass, ShardOwner};
 
 use super::requests::forwarded;
 use super::stream::{client_code, Stream};
 use super::Clients;
-use crate::catalog::RouteTable;
 use crate::event_loop::context::{ClientBatch, Context, Failure, StreamReply};
 use crate::event_loop::host::{Host, Network};
-use crate::ids::Offset;
-use crate::machines::client_code::of_refused_batch;
-use crate::machines::client_session::{OwedId, RefusedFrame};
-use crate::machines::convert::PeerReply;
-use crate::machines::forward::ForwardOp;
-use crate::machines::outcome::{Appended, Outcome, Target};
 use crate::metrics::{AckOutcome, ClientCode, CoreMetrics, UnackedDrop};
-use crate::wire::client::messages::RefusedReason;
-use crate::wire::client::{ErrorCode, Refusal, RetryClass, ShardOwner};
 
 /// Buffers that all acks of a core are made in.
 #[derive(Default)]

@@ -7,19 +7,20 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use felix_uring_protocol::limits::{Limit, MAX_CLIENT_FRAME_BYTES, USUAL_ANSWER_BYTES};
+use felix_uring_protocol::machines::client_session::{LargeAnswer, Requested};
+use felix_uring_protocol::machines::quota::Direction;
+use felix_uring_protocol::machines::scheduler::Activity;
+use felix_uring_protocol::machines::shares::{Queues, Tenant};
+use felix_uring_protocol::wire::client::{Answer, ErrorCode, Refusal};
+
 use super::stream::{send_frames, Stream};
 use super::{Clients, Router};
 use crate::event_loop::context::{
     ClientCache, ClientGroup, ClientQuery, Context, Failure, Room, Throttled,
 };
 use crate::event_loop::host::Host;
-use crate::limits::{Limit, MAX_CLIENT_FRAME_BYTES, USUAL_ANSWER_BYTES};
-use crate::machines::client_session::{LargeAnswer, Requested};
-use crate::machines::quota::Direction;
-use crate::machines::scheduler::Activity;
-use crate::machines::shares::{Queues, Tenant};
 use crate::transport::{ConnId, StreamId};
-use crate::wire::client::{Answer, ErrorCode, Refusal};
 
 /// Parked requests are refused when none of their connection has found room for this long.
 const MAX_WAIT: Duration = Duration::from_secs(10);

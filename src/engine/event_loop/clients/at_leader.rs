@@ -6,6 +6,23 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use felix_uring_protocol::auth::{Action, Resource};
+use felix_uring_protocol::catalog::{RouteTable, ShardRoute};
+use felix_uring_protocol::ids::Offset;
+use felix_uring_protocol::limits::USUAL_ANSWER_BYTES;
+use felix_uring_protocol::machines::client_code::{invalid, of_refused_batch};
+use felix_uring_protocol::machines::client_session::{cursor_error, Requested};
+use felix_uring_protocol::machines::stream::{
+    into_events, CommitRecord, Label, StateAt, TimeSearch,
+};
+use felix_uring_protocol::machines::subscription::StartRefusal;
+use felix_uring_protocol::wire::client::messages::{
+    Commit, CommitOk, OffsetValue, PublishOk, PublishRefused, RefusedReason, StateChange,
+    StateValue, StreamRecord, StreamRecords,
+};
+use felix_uring_protocol::wire::client::{Answer, Blob, Refusal, Request};
+use felix_uring_protocol::wire::internal::RecordRole;
+use felix_uring_protocol::wire::routing::shard_for_key;
 use storage_uring::ReadBatch;
 
 use super::answers::Parked;
@@ -15,27 +32,12 @@ use super::publish::{check_record_sizes, section};
 use super::requests::{found, shard_at};
 use super::stream::Stream;
 use super::Clients;
-use crate::auth::{Action, Resource};
-use crate::catalog::{RouteTable, ShardRoute};
 use crate::event_loop::context::{
     self, ClientQuery, Context, Failure, Page, Query, Read, ReadRequest, Reply, Response, Room,
     StreamOp, StreamReply, Waiter, Work,
 };
 use crate::event_loop::host::Host;
-use crate::ids::Offset;
-use crate::limits::USUAL_ANSWER_BYTES;
-use crate::machines::client_code::{invalid, of_refused_batch};
-use crate::machines::client_session::{cursor_error, Requested};
-use crate::machines::stream::{into_events, CommitRecord, Label, StateAt, TimeSearch};
-use crate::machines::subscription::StartRefusal;
 use crate::metrics::AckOutcome;
-use crate::wire::client::messages::{
-    Commit, CommitOk, OffsetValue, PublishOk, PublishRefused, RefusedReason, StateChange,
-    StateValue, StreamRecord, StreamRecords,
-};
-use crate::wire::client::{Answer, Blob, Refusal, Request};
-use crate::wire::internal::RecordRole;
-use crate::wire::routing::shard_for_key;
 
 /// Records and bytes of one `stream_records` at most, and where the request names none.
 const PAGE_RECORDS: u64 = 10_000;

@@ -4,17 +4,22 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_uring_protocol::auth::key_ring::FETCH_TIMEOUT;
+use felix_uring_protocol::auth::{
+    Action, AuthError, Denial, Grant, Issue, Refused, Resource, Verified,
+};
+use felix_uring_protocol::machines::client_code::of_route_refusal;
+use felix_uring_protocol::machines::ownership::RouteRefusal;
+use felix_uring_protocol::machines::MonoTime;
+use felix_uring_protocol::wire::client::{
+    ErrorCode, Features, Flags, Refusal, Request, ServerOffer,
+};
+use felix_uring_protocol::wire::internal::Credential;
+
 use super::stream::Stream;
-use crate::auth::key_ring::FETCH_TIMEOUT;
-use crate::auth::{Action, AuthError, Denial, Grant, Issue, Refused, Resource, Verified};
 use crate::event_loop::context::Timer;
 use crate::event_loop::host::Host;
-use crate::machines::client_code::of_route_refusal;
-use crate::machines::ownership::RouteRefusal;
-use crate::machines::MonoTime;
 use crate::metrics::ClientCode;
-use crate::wire::client::{ErrorCode, Features, Flags, Refusal, Request, ServerOffer};
-use crate::wire::internal::Credential;
 
 /// Streams of a core that wait for the key of their token; further ones are refused.
 const MAX_AWAITING_KEYS: usize = 1024;

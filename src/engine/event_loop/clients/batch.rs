@@ -5,17 +5,18 @@
 
 use std::sync::Arc;
 
+use felix_uring_protocol::catalog::{RouteTable, ShardRoute, StreamRoute};
+use felix_uring_protocol::machines::client_session::Written;
+use felix_uring_protocol::machines::outcome::Target;
+use felix_uring_protocol::machines::stream::Sequenced;
+use felix_uring_protocol::wire::client::{ProducerSequence, Refusal};
+use felix_uring_protocol::wire::internal::Payloads;
+
 use super::stream::Stream;
 use super::Router;
-use crate::catalog::{RouteTable, ShardRoute, StreamRoute};
 use crate::event_loop::context::{ClientBatch, ClientPublish, StreamOp, Waiter, Work};
 use crate::event_loop::forwarding::ForwardWork;
 use crate::event_loop::host::Host;
-use crate::machines::client_session::Written;
-use crate::machines::outcome::Target;
-use crate::machines::stream::Sequenced;
-use crate::wire::client::{ProducerSequence, Refusal};
-use crate::wire::internal::Payloads;
 
 /// Past this size, copying the records costs more than the requests that it saves.
 const MAX_JOINED_BYTES: usize = 32 << 10;

@@ -6,28 +6,29 @@
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
+use felix_uring_protocol::auth::Action;
+use felix_uring_protocol::catalog::{RouteTable, ShardRoute};
+use felix_uring_protocol::limits::{MAX_CACHE_KEY_BYTES, MAX_RECORD_BYTES};
+use felix_uring_protocol::machines::cache::{CacheReply, CacheRequest, Operation};
+use felix_uring_protocol::machines::client_code::invalid;
+use felix_uring_protocol::machines::client_session::Requested;
+use felix_uring_protocol::machines::convert::PeerReply;
+use felix_uring_protocol::machines::forward::ForwardOp;
+use felix_uring_protocol::machines::outcome::{Outcome, PeerCode, Refused, Target};
+use felix_uring_protocol::wire::client::messages::{
+    CacheConditionResult, CacheOk, CacheValue, CounterValue, PlainOk,
+};
+use felix_uring_protocol::wire::client::{Answer, Blob, ErrorCode, Features, Refusal, Request};
+use felix_uring_protocol::wire::routing::{shard_for_key, Routing};
+
 use super::answers::{Ending, Parked};
 use super::auth::Identity;
 use super::requests::{forwarded, found, shard_at};
 use super::stream::Stream;
 use super::{Clients, Router};
-use crate::auth::Action;
-use crate::catalog::{RouteTable, ShardRoute};
 use crate::event_loop::context::{ClientCache, Context, Failure, Room, Waiter, Work};
 use crate::event_loop::forwarding::ForwardWork;
 use crate::event_loop::host::Host;
-use crate::limits::{MAX_CACHE_KEY_BYTES, MAX_RECORD_BYTES};
-use crate::machines::cache::{CacheReply, CacheRequest, Operation};
-use crate::machines::client_code::invalid;
-use crate::machines::client_session::Requested;
-use crate::machines::convert::PeerReply;
-use crate::machines::forward::ForwardOp;
-use crate::machines::outcome::{Outcome, PeerCode, Refused, Target};
-use crate::wire::client::messages::{
-    CacheConditionResult, CacheOk, CacheValue, CounterValue, PlainOk,
-};
-use crate::wire::client::{Answer, Blob, ErrorCode, Features, Refusal, Request};
-use crate::wire::routing::{shard_for_key, Routing};
 
 const TTL_OF_ZERO: &str = "ttl_ms 0 would expire at once; leave it out for no expiry";
 

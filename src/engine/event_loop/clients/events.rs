@@ -5,10 +5,11 @@
 //! is sent while the tenant is within half as much again, and beyond that one at a time to a connection with nothing
 //! queued. Otherwise it is dropped, and read again once there is room.
 
-use crate::catalog::NameSet;
+use felix_uring_protocol::catalog::NameSet;
+use felix_uring_protocol::machines::shares::{Pool, Tenant};
+
 use crate::event_loop::context::Context;
 use crate::event_loop::host::{Host, Network};
-use crate::machines::shares::{Pool, Tenant};
 use crate::transport::{ConnId, StreamId};
 
 /// Bytes queued on one connection past which its subscribers get small batches, and none if their tenant is past its share.

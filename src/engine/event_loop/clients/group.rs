@@ -6,27 +6,32 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_uring_protocol::auth::{Action, Resource};
+use felix_uring_protocol::catalog::RouteTable;
+use felix_uring_protocol::limits::{
+    MAX_GROUP_MEMBER_BYTES, MAX_GROUP_NAME_BYTES, USUAL_ANSWER_BYTES,
+};
+use felix_uring_protocol::machines::client_code::invalid;
+use felix_uring_protocol::machines::client_session::Requested;
+use felix_uring_protocol::machines::group::{
+    Delivered, GroupOp, GroupRefusal, GroupReply, Member, Poll, SeekTo,
+};
+use felix_uring_protocol::wire::client::later::{self, GroupList, GroupPage};
+use felix_uring_protocol::wire::client::messages::{
+    CacheOk, Extension, GroupDeadLetterList, GroupDeleted, GroupExtended, GroupInfo, GroupPosition,
+    GroupRecord, GroupRecords, StartAt,
+};
+use felix_uring_protocol::wire::client::{Answer, Blob, Features, Refusal, Request};
+
 use super::answers::Parked;
 use super::auth::Identity;
 use super::requests::{found, shard_at};
 use super::stream::Stream;
 use super::Clients;
-use crate::auth::{Action, Resource};
-use crate::catalog::RouteTable;
 use crate::event_loop::context::{
     self, ClientGroup, ClientQuery, Context, Failure, Query, Reply, Response, Room, Waiter, Work,
 };
 use crate::event_loop::host::Host;
-use crate::limits::{MAX_GROUP_MEMBER_BYTES, MAX_GROUP_NAME_BYTES, USUAL_ANSWER_BYTES};
-use crate::machines::client_code::invalid;
-use crate::machines::client_session::Requested;
-use crate::machines::group::{Delivered, GroupOp, GroupRefusal, GroupReply, Member, Poll, SeekTo};
-use crate::wire::client::later::{self, GroupList, GroupPage};
-use crate::wire::client::messages::{
-    CacheOk, Extension, GroupDeadLetterList, GroupDeleted, GroupExtended, GroupInfo, GroupPosition,
-    GroupRecord, GroupRecords, StartAt,
-};
-use crate::wire::client::{Answer, Blob, Features, Refusal, Request};
 
 /// A request whichever message it came in.
 struct Parsed {

@@ -2,21 +2,22 @@
 //!
 //! Any tenant's key can sign `node.view`, so a token sees other tenants only if the catalog names its own an operator.
 
+use felix_uring_protocol::auth::{Action, Resource};
+use felix_uring_protocol::catalog::RouteTable;
+use felix_uring_protocol::wire::client::messages::{
+    InspectedSubscription, OwnedKind, ShardInspect, ShardInspectInfo, ShardInspection,
+    SubscriptionCursor, SubscriptionsList, SubscriptionsListInfo,
+};
+use felix_uring_protocol::wire::client::{Answer, ErrorCode, Refusal};
+
 use super::at_leader::Step;
 use super::auth::Identity;
 use super::stream::Stream;
 use super::subscriptions::Subscriber;
-use crate::auth::{Action, Resource};
-use crate::catalog::RouteTable;
 use crate::event_loop::context::{
     ClientQuery, Context, Failure, Inspection, Listing, Query, Response, Work,
 };
 use crate::event_loop::host::{Host, Network};
-use crate::wire::client::messages::{
-    InspectedSubscription, OwnedKind, ShardInspect, ShardInspectInfo, ShardInspection,
-    SubscriptionCursor, SubscriptionsList, SubscriptionsListInfo,
-};
-use crate::wire::client::{Answer, ErrorCode, Refusal};
 
 const USUAL_ROWS: u32 = 100;
 const MAX_ROWS: u32 = 1000;

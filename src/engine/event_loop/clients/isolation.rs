@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
+use felix_uring_protocol::catalog::{RouteTable, ShardRoute};
+use felix_uring_protocol::machines::client_code;
+use felix_uring_protocol::machines::client_session::Isolation;
+use felix_uring_protocol::wire::client::{Refusal, ShardOwner};
+
 use super::stream::Stream;
 use super::Clients;
-use crate::catalog::{RouteTable, ShardRoute};
 use crate::event_loop::context::{Context, Timer};
 use crate::event_loop::host::Host;
-use crate::machines::client_code;
-use crate::machines::client_session::Isolation;
-use crate::wire::client::{Refusal, ShardOwner};
 
 /// For the answers of shards that still work, before their connection is closed.
 const CLOSE_PATIENCE: Duration = Duration::from_millis(200);

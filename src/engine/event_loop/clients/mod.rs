@@ -30,22 +30,23 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
+use felix_uring_protocol::catalog::{NameMap, NameSet};
+use felix_uring_protocol::machines::client_session::{
+    CacheRoutes, ConnectionClose, ConnectionSession, WatchResumes,
+};
+use felix_uring_protocol::machines::convert::PeerReply;
+use felix_uring_protocol::machines::outcome::Outcome;
+use felix_uring_protocol::machines::quota::Direction;
+use felix_uring_protocol::machines::scheduler::Activity;
+use felix_uring_protocol::wire::client::messages::GroupRecords;
+
 use super::context::{Admission, Context, Timer, Waiter};
 use super::forwarding::{ForwardWork, Forwards};
 use super::host::{Host, Network};
 use super::links::Links;
 use super::replication::Leader;
-use crate::catalog::{NameMap, NameSet};
-use crate::machines::client_session::{
-    CacheRoutes, ConnectionClose, ConnectionSession, WatchResumes,
-};
-use crate::machines::convert::PeerReply;
-use crate::machines::outcome::Outcome;
-use crate::machines::quota::Direction;
-use crate::machines::scheduler::Activity;
 use crate::metrics::{CloseReason as ClosedBy, ConnectionRole};
 use crate::transport::{ConnId, StreamId, StreamMap};
-use crate::wire::client::messages::GroupRecords;
 use auth::Identity;
 use stream::{Stream, StreamState};
 use subscriptions::Subscriptions;

@@ -1,22 +1,25 @@
 //! The checks of a publish, and the shard it goes to.
 
+use felix_uring_protocol::auth::{Action, Resource};
+use felix_uring_protocol::catalog::{ShardRoute, StreamRoute};
+use felix_uring_protocol::limits::MAX_RECORD_BYTES;
+use felix_uring_protocol::machines::client_code::invalid;
+use felix_uring_protocol::machines::client_session::{DeclaredWidths, OwedId, Width};
+use felix_uring_protocol::wire::client::messages::RefusedReason;
+use felix_uring_protocol::wire::client::{
+    Blob, ErrorCode, ProducerSequence, Refusal, Request, ToBroker,
+};
+use felix_uring_protocol::wire::internal::Payloads;
+use felix_uring_protocol::wire::routing::shard_for_key;
+
 use super::acks::count_failed;
 use super::auth::Identity;
 use super::batch::OpenBatches;
 use super::requests::{found, owner_of, shard_at};
 use super::stream::Stream;
 use super::Router;
-use crate::auth::{Action, Resource};
-use crate::catalog::{ShardRoute, StreamRoute};
 use crate::event_loop::context::ClientPublish;
 use crate::event_loop::host::Host;
-use crate::limits::MAX_RECORD_BYTES;
-use crate::machines::client_code::invalid;
-use crate::machines::client_session::{DeclaredWidths, OwedId, Width};
-use crate::wire::client::messages::RefusedReason;
-use crate::wire::client::{Blob, ErrorCode, ProducerSequence, Refusal, Request, ToBroker};
-use crate::wire::internal::Payloads;
-use crate::wire::routing::shard_for_key;
 
 /// A publish, whichever form it came in.
 struct Publish<'a> {

@@ -6,14 +6,15 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use felix_uring_protocol::catalog::RouteTable;
+use felix_uring_protocol::ids::{ShardId, ShardKind, TenantId};
+use felix_uring_protocol::machines::quota::Direction;
+use felix_uring_protocol::wire::client::{ErrorCode, Refusal, Request, ToBroker};
+
 use super::stream::Stream;
 use super::Clients;
-use crate::catalog::RouteTable;
 use crate::event_loop::context::{Context, Meter, Throttled};
 use crate::event_loop::host::Host;
-use crate::ids::{ShardId, ShardKind, TenantId};
-use crate::machines::quota::Direction;
-use crate::wire::client::{ErrorCode, Refusal, Request, ToBroker};
 
 /// Quotas are looked at again once a second.
 const RETRY_MS: u64 = 1000;

@@ -2,26 +2,29 @@
 
 use std::sync::Arc;
 
-use super::auth::Identity;
-use super::stream::Stream;
-use super::Router;
-use crate::catalog::{RouteTable, ShardRoute, StreamRoute};
-use crate::event_loop::context::{self, Waiter, Work};
-use crate::event_loop::forwarding::{ForwardBody, ForwardWork};
-use crate::event_loop::host::Host;
-use crate::machines::client_code::{invalid, of_indeterminate, of_refused, of_route_refusal};
-use crate::machines::client_session::{Requested, Width};
-use crate::machines::convert::PeerReply;
-use crate::machines::forward::ForwardOp;
-use crate::machines::outcome::{IndeterminateCause, Outcome, Target, UnknownCause};
-use crate::machines::ownership::{route_local, Load, LocalRoute, RouteRefusal};
-use crate::wire::client::later::GroupList;
-use crate::wire::client::messages::{
+use felix_uring_protocol::catalog::{RouteTable, ShardRoute, StreamRoute};
+use felix_uring_protocol::machines::client_code::{
+    invalid, of_indeterminate, of_refused, of_route_refusal,
+};
+use felix_uring_protocol::machines::client_session::{Requested, Width};
+use felix_uring_protocol::machines::convert::PeerReply;
+use felix_uring_protocol::machines::forward::ForwardOp;
+use felix_uring_protocol::machines::outcome::{IndeterminateCause, Outcome, Target, UnknownCause};
+use felix_uring_protocol::machines::ownership::{route_local, Load, LocalRoute, RouteRefusal};
+use felix_uring_protocol::wire::client::later::GroupList;
+use felix_uring_protocol::wire::client::messages::{
     BrokerAddress, CacheShardsView, OwnedKind, ProducerInitOk, RoutingMode, ShardOwnerView,
     ShardOwnersView, StreamShardsView, TopologyView,
 };
-use crate::wire::client::{ErrorCode, Message, Refusal, Request, ShardOwner};
-use crate::wire::routing::Routing;
+use felix_uring_protocol::wire::client::{ErrorCode, Message, Refusal, Request, ShardOwner};
+use felix_uring_protocol::wire::routing::Routing;
+
+use super::auth::Identity;
+use super::stream::Stream;
+use super::Router;
+use crate::event_loop::context::{self, Waiter, Work};
+use crate::event_loop::forwarding::{ForwardBody, ForwardWork};
+use crate::event_loop::host::Host;
 
 impl<H: Host> Stream<'_, H> {
     /// Any request but a publish.

@@ -4,6 +4,17 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use felix_uring_protocol::limits::Limit;
+use felix_uring_protocol::machines::client_session::{
+    classify, classify_error, classify_oversize, DeclaredWidths, Incoming, Reply, Requested,
+    StreamAction, StreamDirection, StreamSession, Verdict,
+};
+use felix_uring_protocol::machines::quota::Direction;
+use felix_uring_protocol::machines::scheduler::Activity;
+use felix_uring_protocol::wire::client::{
+    encode_message, later, Answer, EncodeError, ErrorCode, FatalReason, FrameError, FrameReader,
+    HeaderError, Message, ReadEvent, ReadLimits, Refusal, ToBroker, WireCode, HEADER_BYTES,
+};
 
 use super::acks::count_refused_frame;
 use super::auth::{AwaitingKey, Identity};
@@ -13,19 +24,8 @@ use super::usage::StreamUsage;
 use super::{Connection, Router, Shared};
 use crate::event_loop::context::Context;
 use crate::event_loop::host::{Host, Network};
-use crate::limits::Limit;
-use crate::machines::client_session::{
-    classify, classify_error, classify_oversize, DeclaredWidths, Incoming, Reply, Requested,
-    StreamAction, StreamDirection, StreamSession, Verdict,
-};
-use crate::machines::quota::Direction;
-use crate::machines::scheduler::Activity;
 use crate::metrics::{ClientCode, FrameFault};
 use crate::transport::{ConnId, ReadEnd, StreamId};
-use crate::wire::client::{
-    encode_message, later, Answer, EncodeError, ErrorCode, FatalReason, FrameError, FrameReader,
-    HeaderError, Message, ReadEvent, ReadLimits, Refusal, ToBroker, WireCode, HEADER_BYTES,
-};
 
 /// Bytes of incomplete frames that a connection may hold whatever others hold.
 const ALWAYS_HELD_BYTES: usize = 128 << 10;

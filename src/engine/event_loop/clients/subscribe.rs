@@ -2,24 +2,25 @@
 
 use std::sync::Arc;
 
+use felix_uring_protocol::auth::{Action, Resource};
+use felix_uring_protocol::catalog::{RouteTable, ShardRoute};
+use felix_uring_protocol::ids::Offset;
+use felix_uring_protocol::limits::Limit;
+use felix_uring_protocol::machines::client_session::{cursor_error, subscribed, Requested};
+use felix_uring_protocol::machines::subscription::{Opened, Readable, StartPosition, Subscription};
+use felix_uring_protocol::wire::client::messages::{EventStreamHello, StartAt, Subscribe};
+use felix_uring_protocol::wire::client::{encode_message, Answer, ErrorCode, Refusal, RetryClass};
+
 use super::auth::Identity;
 use super::events::Share;
 use super::requests::{found, shard_at};
 use super::stream::{send, Stream};
 use super::subscriptions::{Subscriber, Watch};
 use super::Clients;
-use crate::auth::{Action, Resource};
-use crate::catalog::{RouteTable, ShardRoute};
 use crate::event_loop::context::{
     ClientSubscribe, Context, Failure, Read, ReadRequest, Waiter, Work,
 };
 use crate::event_loop::host::{Host, Network};
-use crate::ids::Offset;
-use crate::limits::Limit;
-use crate::machines::client_session::{cursor_error, subscribed, Requested};
-use crate::machines::subscription::{Opened, Readable, StartPosition, Subscription};
-use crate::wire::client::messages::{EventStreamHello, StartAt, Subscribe};
-use crate::wire::client::{encode_message, Answer, ErrorCode, Refusal, RetryClass};
 
 impl Clients {
     pub(crate) fn handle_bounds(

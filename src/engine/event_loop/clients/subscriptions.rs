@@ -7,33 +7,34 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use felix_uring_protocol::auth::Grant;
+use felix_uring_protocol::catalog::{NameMap, NameSet};
+use felix_uring_protocol::ids::{Generation, Offset, ShardId};
+use felix_uring_protocol::limits::SNAPSHOT_KEYS_PER_CORE;
+use felix_uring_protocol::machines::cache::watch::{Held, WatchFilter};
+use felix_uring_protocol::machines::client_session::{event_stream_end, watch_end, EventStreamEnd};
+use felix_uring_protocol::machines::quota::Direction;
+use felix_uring_protocol::machines::scheduler::Activity;
+use felix_uring_protocol::machines::shares::{Pool, Queues, Tenant};
+use felix_uring_protocol::machines::subscription::{
+    Delivery, EndReason, Ended, Subscription, SubscriptionLimits, SubscriptionStep,
+};
+use felix_uring_protocol::machines::MonoTime;
+use felix_uring_protocol::wire::client::answers::ErrorAnswer;
+use felix_uring_protocol::wire::client::{Answer, ClientOffer, Features, Flags, Refusal};
+
 use super::auth::Identity;
 use super::events::{EventMemory, Share};
 use super::requests::owner_of;
 use super::stream::send;
-use crate::auth::Grant;
-use crate::catalog::{NameMap, NameSet};
 use crate::event_loop::context::{
     ClientSubscribe, Context, EventFields, EventRun, Failure, Listing, Read, ReadRequest, Request,
     Slots, Throttled, Waiter, WatchRead, Work,
 };
 use crate::event_loop::host::{Host, Network};
-use crate::ids::{Generation, Offset, ShardId};
-use crate::limits::SNAPSHOT_KEYS_PER_CORE;
-use crate::machines::cache::watch::{Held, WatchFilter};
-use crate::machines::client_session::{event_stream_end, watch_end, EventStreamEnd};
-use crate::machines::quota::Direction;
-use crate::machines::scheduler::Activity;
-use crate::machines::shares::{Pool, Queues, Tenant};
-use crate::machines::subscription::{
-    Delivery, EndReason, Ended, Subscription, SubscriptionLimits, SubscriptionStep,
-};
-use crate::machines::MonoTime;
 use crate::metrics::SubscriberEnd;
 use crate::shared::lag::SubscriberCursor;
 use crate::transport::{ConnId, StreamId, StreamMap};
-use crate::wire::client::answers::ErrorAnswer;
-use crate::wire::client::{Answer, ClientOffer, Features, Flags, Refusal};
 
 /// Subscribers without room that are looked at again in one turn.
 const RECHECKS_PER_TURN: usize = 256;

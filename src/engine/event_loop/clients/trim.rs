@@ -3,22 +3,24 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use felix_uring_protocol::catalog::RouteTable;
+use felix_uring_protocol::machines::client_code::{invalid, of_route_refusal};
+use felix_uring_protocol::machines::client_session::Requested;
+use felix_uring_protocol::machines::ownership::RouteRefusal;
+use felix_uring_protocol::machines::stream::MAX_TRIM_NOTE_BYTES;
+use felix_uring_protocol::wire::client::later::{self, NotedCursorError, TrimBefore, TrimOk};
+use felix_uring_protocol::wire::client::messages::{
+    CursorErrorReason, Extension, PublishErrorAnswer,
+};
+use felix_uring_protocol::wire::client::{Answer, Blob, ErrorCode, Features, Refusal, WireCode};
 
 use super::auth::Identity;
 use super::requests::{found, shard_at};
 use super::stream::{client_code, Stream};
-use crate::catalog::RouteTable;
 use crate::event_loop::context::{
     Failure, Query, Reply, Response, StreamOp, StreamReply, TrimOp, TrimReply, Work,
 };
 use crate::event_loop::host::Host;
-use crate::machines::client_code::{invalid, of_route_refusal};
-use crate::machines::client_session::Requested;
-use crate::machines::ownership::RouteRefusal;
-use crate::machines::stream::MAX_TRIM_NOTE_BYTES;
-use crate::wire::client::later::{self, NotedCursorError, TrimBefore, TrimOk};
-use crate::wire::client::messages::{CursorErrorReason, Extension, PublishErrorAnswer};
-use crate::wire::client::{Answer, Blob, ErrorCode, Features, Refusal, WireCode};
 
 impl<H: Host> Stream<'_, H> {
     pub(super) fn trim(

@@ -2,12 +2,13 @@
 //!
 //! A connection counts for the tenant that authenticated on it first.
 
+use felix_uring_protocol::machines::scheduler::Activity;
+use felix_uring_protocol::machines::shares::{Pool, Queues, Tenant};
+
 use super::stream::Stream;
 use super::{Clients, Connection};
 use crate::event_loop::context::Context;
 use crate::event_loop::host::{Host, Network};
-use crate::machines::scheduler::Activity;
-use crate::machines::shares::{Pool, Queues, Tenant};
 use crate::transport::{ConnId, StreamId};
 
 /// Requests in flight get as much as `client-buffered-bytes`, and at least this.

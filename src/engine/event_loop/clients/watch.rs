@@ -3,26 +3,27 @@
 
 use std::sync::Arc;
 
+use felix_uring_protocol::auth::Action;
+use felix_uring_protocol::catalog::RouteTable;
+use felix_uring_protocol::ids::Offset;
+use felix_uring_protocol::limits::Limit;
+use felix_uring_protocol::machines::cache::watch::WatchFilter;
+use felix_uring_protocol::machines::cache::{CacheReply, CacheRequest, Operation, WatchStart};
+use felix_uring_protocol::machines::client_code::invalid;
+use felix_uring_protocol::machines::client_session::Requested;
+use felix_uring_protocol::machines::subscription::{Readable, StartPosition};
+use felix_uring_protocol::wire::client::messages::{CacheWatch, CacheWatchStarted, WatchTarget};
+use felix_uring_protocol::wire::client::Refusal;
+use felix_uring_protocol::wire::routing::{shard_for_key, Routing};
+
 use super::auth::Identity;
 use super::cache::check_sizes;
 use super::requests::{found, shard_at};
 use super::stream::Stream;
 use super::subscriptions::Watch;
 use super::Clients;
-use crate::auth::Action;
-use crate::catalog::RouteTable;
 use crate::event_loop::context::{ClientSubscribe, Context, Failure, Waiter, Work};
 use crate::event_loop::host::Host;
-use crate::ids::Offset;
-use crate::limits::Limit;
-use crate::machines::cache::watch::WatchFilter;
-use crate::machines::cache::{CacheReply, CacheRequest, Operation, WatchStart};
-use crate::machines::client_code::invalid;
-use crate::machines::client_session::Requested;
-use crate::machines::subscription::{Readable, StartPosition};
-use crate::wire::client::messages::{CacheWatch, CacheWatchStarted, WatchTarget};
-use crate::wire::client::Refusal;
-use crate::wire::routing::{shard_for_key, Routing};
 
 impl<H: Host> Stream<'_, H> {
     pub(super) fn watch(

@@ -8,11 +8,12 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use felix_uring_protocol::machines::agreement::{Agreement, Time};
+use felix_uring_protocol::machines::client_session::Isolation;
+use felix_uring_protocol::machines::MonoTime;
+
 use super::Context;
 use crate::event_loop::host::{Host, Storage};
-use crate::machines::agreement::{Agreement, Time};
-use crate::machines::client_session::Isolation;
-use crate::machines::MonoTime;
 use crate::shared::SharedAgreement;
 
 /// A core's copy.

@@ -4,13 +4,13 @@
 
 use std::sync::Arc;
 
+use felix_uring_protocol::ids::ShardId;
+use felix_uring_protocol::machines::scheduler::{Activity, IN_FLIGHT_BYTES};
+use felix_uring_protocol::machines::shares::{Pool, Queues, Tenant};
 use storage_uring::{LogRef, ReadError};
 
 use super::{clip, Context, ReadResult, Reader, Slots};
 use crate::event_loop::host::{Host, Storage};
-use crate::ids::ShardId;
-use crate::machines::scheduler::{Activity, IN_FLIGHT_BYTES};
-use crate::machines::shares::{Pool, Queues, Tenant};
 
 /// Disk reads of one core in flight at once, however deep the queue: each holds a buffer.
 const MAX_DISK_READS: usize = 192;

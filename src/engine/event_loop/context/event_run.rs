@@ -8,11 +8,11 @@ use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use felix_uring_protocol::machines::stream::{into_events, Label};
+use felix_uring_protocol::wire::client::{EncodeError, EventBatch};
 use storage_uring::ReadBatch;
 
 use super::clip;
-use crate::machines::stream::{into_events, Label};
-use crate::wire::client::{EncodeError, EventBatch};
 
 /// Payloads from this size on are shared with the log's memory, not copied into the frame.
 const SHARE_FROM_BYTES: usize = 4096;
@@ -201,8 +201,9 @@ impl<L: PartialEq> EventRuns<L> {
 
 #[cfg(test)]
 mod tests {
+    use felix_uring_protocol::wire::client::{FrameReader, ReadEvent, ReadLimits, ToClient};
+
     use super::*;
-    use crate::wire::client::{FrameReader, ReadEvent, ReadLimits, ToClient};
 
     const OFFSETS: EventFields = EventFields {
         offsets: true,

@@ -10,11 +10,12 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use felix_uring_protocol::ids::{Generation, ShardId};
+use felix_uring_protocol::limits::Limit;
+use felix_uring_protocol::machines::shares::{Pool, Tenant};
+
 use super::{Context, CoreMessage, Failure, Reply, Request, Slots, Waiter, Work};
 use crate::event_loop::host::{Host, Mesh};
-use crate::ids::{Generation, ShardId};
-use crate::limits::Limit;
-use crate::machines::shares::{Pool, Tenant};
 
 /// Requests that wait for a full queue to another core, of all tenants together.
 const BACKLOG_REQUESTS: usize = 4096;

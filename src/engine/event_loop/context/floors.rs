@@ -5,12 +5,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use felix_uring_protocol::machines::stream::{Floor, HeadTrim, TrimSearch};
+use felix_uring_protocol::machines::MonoTime;
 use storage_uring::{LogRef, ReadError};
 
 use super::{Context, ReadResult, Reader};
 use crate::event_loop::host::{Host, Storage};
-use crate::machines::stream::{Floor, HeadTrim, TrimSearch};
-use crate::machines::MonoTime;
 
 /// How long a search that no reader waits for is put off: after the start, and after a read has failed.
 const SEARCH_DELAY: Duration = Duration::from_secs(30);

@@ -4,13 +4,14 @@
 
 use std::sync::Arc;
 
+use felix_uring_protocol::ids::{Generation, ShardId};
+use felix_uring_protocol::machines::cache::CacheRequest;
+use felix_uring_protocol::machines::group::GroupOp;
+use felix_uring_protocol::machines::outcome::Appended;
+use felix_uring_protocol::machines::replication::{ReplicaLogKey, ReplicateBody};
+use felix_uring_protocol::wire::internal::Payloads;
+
 use super::event_run::EventRun;
-use crate::ids::{Generation, ShardId};
-use crate::machines::cache::CacheRequest;
-use crate::machines::group::GroupOp;
-use crate::machines::outcome::Appended;
-use crate::machines::replication::{ReplicaLogKey, ReplicateBody};
-use crate::wire::internal::Payloads;
 
 pub struct LaneAppend {
     pub ticket: u64,

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use felix_uring_protocol::catalog::NameMap;
+use felix_uring_protocol::ids::ShardId;
+use felix_uring_protocol::machines::cache::record::{is_copy, is_delete};
+use felix_uring_protocol::machines::shares::Tenant;
 use storage_uring::{LogKind, LogRef, ReserveUse};
 
 use super::{Context, Writer};
-use crate::catalog::NameMap;
 use crate::event_loop::host::{Host, Storage};
-use crate::ids::ShardId;
-use crate::machines::cache::record::{is_copy, is_delete};
-use crate::machines::shares::Tenant;
 
 /// Rounds of housekeeping for which a disk refuses publishes until it is reported as full. Retention may be about
 /// to make room.

@@ -3,28 +3,28 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use felix_uring_protocol::auth::Grant;
+use felix_uring_protocol::catalog::etcd::notice::ProposalId;
+use felix_uring_protocol::catalog::Catalog;
+use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
+use felix_uring_protocol::machines::cache::watch::{Held, WatchFilter};
+use felix_uring_protocol::machines::cache::{CacheFailure, CacheLog, CacheReply, CacheRequest};
+use felix_uring_protocol::machines::group::{GroupOp, GroupRefusal, GroupReply};
+use felix_uring_protocol::machines::outcome::Appended;
+use felix_uring_protocol::machines::replication::{ReplicateAnswer, ReplicateBody};
+use felix_uring_protocol::machines::stream::{Produced, Sequenced, StateAt};
+use felix_uring_protocol::wire::client::later::ListedGroup;
+use felix_uring_protocol::wire::client::messages::{
+    InspectedSubscription, ShardInspection, SubscriptionCursor, SubscriptionFilter,
+};
+use felix_uring_protocol::wire::internal::{
+    BackupAnswer, BackupRequest, FetchAnswer, FetchRequest, Payloads, RecordRole, ReplicaLog,
+};
 use storage_uring::ReadBatch;
 
 use super::event_run::EventRun;
 use super::former;
-use crate::auth::Grant;
-use crate::catalog::etcd::notice::ProposalId;
-use crate::catalog::Catalog;
-use crate::ids::{Generation, NodeId, ShardId};
-use crate::machines::cache::watch::{Held, WatchFilter};
-use crate::machines::cache::{CacheFailure, CacheLog, CacheReply, CacheRequest};
-use crate::machines::group::{GroupOp, GroupRefusal, GroupReply};
-use crate::machines::outcome::Appended;
-use crate::machines::replication::{ReplicateAnswer, ReplicateBody};
-use crate::machines::stream::{Produced, Sequenced, StateAt};
 use crate::transport::{EndpointId, StrayDatagram};
-use crate::wire::client::later::ListedGroup;
-use crate::wire::client::messages::{
-    InspectedSubscription, ShardInspection, SubscriptionCursor, SubscriptionFilter,
-};
-use crate::wire::internal::{
-    BackupAnswer, BackupRequest, FetchAnswer, FetchRequest, Payloads, RecordRole, ReplicaLog,
-};
 
 /// Core to core. A core counts a deprecated variant as an internal fault and drops it.
 pub enum CoreMessage {

@@ -5,13 +5,14 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::Arc;
 
+use felix_uring_protocol::catalog::{NameMap, Quotas};
+use felix_uring_protocol::ids::{ShardId, TenantId};
+use felix_uring_protocol::machines::quota::{Allowance, CoreUse, Direction, Limiter, Totals, Use};
+use felix_uring_protocol::machines::scheduler::Activity;
+use felix_uring_protocol::machines::MonoTime;
+
 use super::{Context, Timer};
-use crate::catalog::{NameMap, Quotas};
 use crate::event_loop::host::Host;
-use crate::ids::{ShardId, TenantId};
-use crate::machines::quota::{Allowance, CoreUse, Direction, Limiter, Totals, Use};
-use crate::machines::scheduler::Activity;
-use crate::machines::MonoTime;
 use crate::shared::usage::Sample;
 use crate::transport::{ConnId, StreamId};
 

@@ -24,12 +24,13 @@ mod waiter;
 use std::sync::Arc;
 use std::time::Instant;
 
+use felix_uring_protocol::auth::Verifier;
+use felix_uring_protocol::catalog::{Catalog, Consistency, RouteTable};
+use felix_uring_protocol::ids::{NodeId, ShardId};
+use felix_uring_protocol::machines::MonoTime;
+
 use super::host::{Host, Limits};
 use super::settings::{Settings, Setup};
-use crate::auth::Verifier;
-use crate::catalog::{Catalog, Consistency, RouteTable};
-use crate::ids::{NodeId, ShardId};
-use crate::machines::MonoTime;
 use crate::metrics::CoreMetrics;
 use crate::shared::{SharedState, WriteCounts};
 use crate::transport::{ConnId, StreamId};
@@ -221,7 +222,9 @@ impl<H: Host> Context<H> {
 }
 
 /// The label a refusal of the internal protocol is counted under.
-pub(super) fn peer_code(code: crate::machines::outcome::PeerCode) -> crate::metrics::PeerCode {
+pub(super) fn peer_code(
+    code: felix_uring_protocol::machines::outcome::PeerCode,
+) -> crate::metrics::PeerCode {
     crate::metrics::PeerCode::from_number(code.code())
         .unwrap_or(crate::metrics::PeerCode::Unavailable)
 }

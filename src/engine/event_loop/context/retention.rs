@@ -1,6 +1,6 @@
 //! How long the streams of this core keep their records: tells the storage, and logs what it trimmed.
 //!
-//! The limits are the cluster's ([`Agreement::limits`](crate::machines::agreement::Agreement::limits)). Beside them each
+//! The limits are the cluster's ([`Agreement::limits`](felix_uring_protocol::machines::agreement::Agreement::limits)). Beside them each
 //! log has a bound, which starts at 0.
 //!
 //! Invariant INV-10: the leader of a `Quorum` stream raises its bound to the commit offset, and a follower to the base
@@ -13,15 +13,14 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use felix_uring_protocol::catalog::RouteTable;
+use felix_uring_protocol::ids::{Namespace, ShardId, ShardKind, StreamName, TenantId};
+use felix_uring_protocol::machines::agreement::{stream_key, Limits};
 use storage_uring::{LogKind, LogName, LogRef, Retention, Trim};
-
-use crate::catalog::RouteTable;
-use crate::event_loop::host::{Host, Storage};
-use crate::ids::{Namespace, ShardId, ShardKind, StreamName, TenantId};
-use crate::machines::agreement::{stream_key, Limits};
 
 use super::storage::log_name;
 use super::Context;
+use crate::event_loop::host::{Host, Storage};
 
 /// Log lines about trims in one round of housekeeping. The others wait, and a log's trims are joined meanwhile.
 const TRIM_LINES: usize = 20;

@@ -5,21 +5,21 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use felix_uring_protocol::catalog::NameMap;
+use felix_uring_protocol::ids::{Generation, Offset, ShardId, ShardKind};
+use felix_uring_protocol::machines::digest::Digester;
+use felix_uring_protocol::machines::replication::ReplicaLogKey;
+use felix_uring_protocol::machines::shares::{Pool, Tenant};
+use felix_uring_protocol::machines::stream::{HeadTrim, Labels, PlainRun};
+use felix_uring_protocol::wire::internal::FetchAnswer;
 use storage_uring::format::record::RECORD_HEADER_BYTES;
 use storage_uring::{
     AppendError, ControlEvent, LogError, LogKind, LogName, LogRef, ReadBatch, ReadError, ReserveUse,
 };
 
 use super::{Context, Failure, Slots, StreamReply, Ticket, WatchRead};
-use crate::catalog::NameMap;
 use crate::event_loop::host::{Host, Storage};
-use crate::ids::{Generation, Offset, ShardId, ShardKind};
-use crate::machines::digest::Digester;
-use crate::machines::replication::ReplicaLogKey;
-use crate::machines::shares::{Pool, Tenant};
-use crate::machines::stream::{HeadTrim, Labels, PlainRun};
 use crate::shared::ShardFailure;
-use crate::wire::internal::FetchAnswer;
 
 pub(crate) enum Writer {
     /// A batch; or the last piece of one, with the offset of the first piece.

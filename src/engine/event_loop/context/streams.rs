@@ -1,9 +1,9 @@
 //! Reading streams fairly, and no faster than their answers leave.
 
 use bytes::Bytes;
+use felix_uring_protocol::catalog::NameSet;
 
 use super::Context;
-use crate::catalog::NameSet;
 use crate::event_loop::host::{Host, Network};
 use crate::transport::{ConnId, ReadEnd, StreamId};
 

@@ -3,13 +3,14 @@
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
+use felix_uring_protocol::catalog::{Catalog, NameMap};
+use felix_uring_protocol::ids::TenantId;
+use felix_uring_protocol::machines::scheduler::{Activity, Scheduler};
+use felix_uring_protocol::machines::shares::{Cap, Queues, Tenant};
+use felix_uring_protocol::machines::MonoTime;
+
 use super::{Context, Request, StreamOp, Ticket, Work};
-use crate::catalog::{Catalog, NameMap};
 use crate::event_loop::host::Host;
-use crate::ids::TenantId;
-use crate::machines::scheduler::{Activity, Scheduler};
-use crate::machines::shares::{Cap, Queues, Tenant};
-use crate::machines::MonoTime;
 
 pub(super) struct Tenants {
     /// A tenant keeps its number when it leaves the catalog, since it may still hold something.

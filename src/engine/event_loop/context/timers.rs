@@ -6,10 +6,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use felix_uring_protocol::ids::{NodeId, TenantId};
+use felix_uring_protocol::machines::quota::Direction;
+use felix_uring_protocol::machines::MonoTime;
+
 use super::{Context, GroupKey, Host};
-use crate::ids::{NodeId, TenantId};
-use crate::machines::quota::Direction;
-use crate::machines::MonoTime;
 use crate::transport::{ConnId, StreamId};
 
 /// What to do.

@@ -3,20 +3,21 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use felix_uring_protocol::ids::{CorrelationId, ShardId};
+use felix_uring_protocol::machines::cache::watch::WatchFilter;
+use felix_uring_protocol::machines::cache::CacheRequest;
+use felix_uring_protocol::machines::client_session::{OwedId, Requested};
+use felix_uring_protocol::machines::forward::ForwardOp;
+use felix_uring_protocol::machines::group::GroupOp;
+use felix_uring_protocol::machines::shares::Tenant;
+use felix_uring_protocol::machines::stream::{StateAt, TimeSearch};
+use felix_uring_protocol::machines::subscription::StartPosition;
+use felix_uring_protocol::wire::client::messages::StreamRecord;
+use felix_uring_protocol::wire::client::Features;
+use felix_uring_protocol::wire::internal::Kind;
+
 use super::Room;
-use crate::ids::{CorrelationId, ShardId};
-use crate::machines::cache::watch::WatchFilter;
-use crate::machines::cache::CacheRequest;
-use crate::machines::client_session::{OwedId, Requested};
-use crate::machines::forward::ForwardOp;
-use crate::machines::group::GroupOp;
-use crate::machines::shares::Tenant;
-use crate::machines::stream::{StateAt, TimeSearch};
-use crate::machines::subscription::StartPosition;
 use crate::transport::{ConnId, StreamId};
-use crate::wire::client::messages::StreamRecord;
-use crate::wire::client::Features;
-use crate::wire::internal::Kind;
 
 pub(crate) enum Waiter {
     Publish(ClientBatch),

@@ -3,19 +3,19 @@
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-
-use crate::auth::Grant;
-use crate::event_loop::context::{ClientBatch, ClientCache};
-use crate::ids::{CorrelationId, ShardId};
-use crate::limits::MAX_STR_BYTES;
-use crate::machines::cache::{CacheRequest, Operation};
-use crate::machines::forward::ForwardOp;
-use crate::machines::outcome::{ForwardKind, Target};
-use crate::transport::{ConnId, StreamId};
-use crate::wire::internal::{
+use felix_uring_protocol::auth::Grant;
+use felix_uring_protocol::ids::{CorrelationId, ShardId};
+use felix_uring_protocol::limits::MAX_STR_BYTES;
+use felix_uring_protocol::machines::cache::{CacheRequest, Operation};
+use felix_uring_protocol::machines::forward::ForwardOp;
+use felix_uring_protocol::machines::outcome::{ForwardKind, Target};
+use felix_uring_protocol::wire::internal::{
     encode_into, forward_publish_parts_in, AckMode, CacheOp, Credential, EncodeError, Extension,
     Message, Payloads, ShardRef, Text,
 };
+
+use crate::event_loop::context::{ClientBatch, ClientCache};
+use crate::transport::{ConnId, StreamId};
 
 /// The fixed part of a frame, and more than its names usually take.
 const FRAME_HEAD_BYTES: usize = 256;

@@ -14,6 +14,17 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::BytesMut;
+use felix_uring_protocol::catalog::{NameSet, RouteTable, ShardRoute};
+use felix_uring_protocol::ids::{NodeId, ShardId};
+use felix_uring_protocol::machines::cache::CacheReply;
+use felix_uring_protocol::machines::convert::{family_of_op, PeerReply};
+use felix_uring_protocol::machines::forward::{Forward, Step};
+use felix_uring_protocol::machines::forward_order::Turn;
+use felix_uring_protocol::machines::outcome::{
+    ForwardKind, IndeterminateCause, NotSentCause, Outcome, PeerCode, PeerError, Refused,
+    SendResult, Target, UnknownCause,
+};
+use felix_uring_protocol::machines::peer::{self, Streams};
 
 use super::context::{
     peer_code, Context, Failure, Reply, Request, Response, Slots, Timer, Waiter, Work,
@@ -21,17 +32,6 @@ use super::context::{
 use super::host::Host;
 use super::links::{ForwardEvent, LinkPlace, Links, Publish, Requester};
 use super::replication::Leader;
-use crate::catalog::{NameSet, RouteTable, ShardRoute};
-use crate::ids::{NodeId, ShardId};
-use crate::machines::cache::CacheReply;
-use crate::machines::convert::{family_of_op, PeerReply};
-use crate::machines::forward::{Forward, Step};
-use crate::machines::forward_order::Turn;
-use crate::machines::outcome::{
-    ForwardKind, IndeterminateCause, NotSentCause, Outcome, PeerCode, PeerError, Refused,
-    SendResult, Target, UnknownCause,
-};
-use crate::machines::peer::{self, Streams};
 use crate::metrics::{self, CoreMetrics};
 use crate::transport::{ConnId, StreamId};
 use order::{ChainId, ForwardOrders};

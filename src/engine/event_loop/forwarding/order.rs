@@ -5,10 +5,11 @@
 use std::hash::{BuildHasher, BuildHasherDefault};
 use std::sync::Arc;
 
-use crate::catalog::{NameHasher, NameMap};
-use crate::ids::{NodeId, ShardId};
-use crate::machines::forward_order::{OrderChain, Turn};
-use crate::machines::peer::StreamSlot;
+use felix_uring_protocol::catalog::{NameHasher, NameMap};
+use felix_uring_protocol::ids::{NodeId, ShardId};
+use felix_uring_protocol::machines::forward_order::{OrderChain, Turn};
+use felix_uring_protocol::machines::peer::StreamSlot;
+
 use crate::transport::{ConnId, StreamId};
 
 /// A client stream and a shard: what is forwarded for it stays in order.
@@ -124,8 +125,9 @@ fn way(to: &NodeId) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use felix_uring_protocol::ids::{Namespace, ShardKind, StreamName, TenantId};
+
     use super::*;
-    use crate::ids::{Namespace, ShardKind, StreamName, TenantId};
 
     fn key() -> OrderKey {
         let shard = ShardId {

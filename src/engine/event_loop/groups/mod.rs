@@ -1,4 +1,4 @@
-//! Consumer groups on the core that owns their shard; [`machines::group`](crate::machines::group) decides.
+//! Consumer groups on the core that owns their shard; [`machines::group`](felix_uring_protocol::machines::group) decides.
 //!
 //! This file finds a group's machine, or restores it from the shard's cursor and dead-letter logs,
 //! which are caches. [`run`] carries out what the machine wants.
@@ -18,22 +18,22 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use felix_uring_protocol::catalog::NameMap;
+use felix_uring_protocol::ids::{Generation, ShardId};
+use felix_uring_protocol::limits::{Limit, MAX_GROUPS_PER_CORE, MAX_GROUP_HELD_PER_CORE};
+use felix_uring_protocol::machines::cache::CacheLog;
+use felix_uring_protocol::machines::group::entry::{restore, KnownEnds};
+use felix_uring_protocol::machines::group::progress::Progress;
+use felix_uring_protocol::machines::group::{Group, GroupAction, GroupOp, GroupRefusal};
+use felix_uring_protocol::machines::replication::leader::Readable;
+use felix_uring_protocol::machines::shares::{Pool, Tenant};
+use felix_uring_protocol::machines::MonoTime;
 use storage_uring::LogRef;
 
 use super::caches::Caches;
 use super::context::{Context, Failure, GroupKey, Slots, Ticket};
 use super::host::{Decision, Host, Storage};
 use super::replication::Leading;
-use crate::catalog::NameMap;
-use crate::ids::{Generation, ShardId};
-use crate::limits::{Limit, MAX_GROUPS_PER_CORE, MAX_GROUP_HELD_PER_CORE};
-use crate::machines::cache::CacheLog;
-use crate::machines::group::entry::{restore, KnownEnds};
-use crate::machines::group::progress::Progress;
-use crate::machines::group::{Group, GroupAction, GroupOp, GroupRefusal};
-use crate::machines::replication::leader::Readable;
-use crate::machines::shares::{Pool, Tenant};
-use crate::machines::MonoTime;
 
 /// Requests of one core that wait for the logs of their groups, and for how long.
 const MAX_WAITING: usize = 1024;
@@ -42,7 +42,7 @@ const MAX_WAIT: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub(crate) struct Groups {
     /// When the gauge of the largest lag is updated next.
-    lag_due: crate::machines::MonoTime,
+    lag_due: felix_uring_protocol::machines::MonoTime,
     shards: NameMap<Arc<ShardId>, BTreeMap<Arc<str>, Running>>,
     wakeups: wakeups::Wakeups,
     running: Pool,

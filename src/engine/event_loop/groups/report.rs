@@ -3,15 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_uring_protocol::ids::{ShardId, ShardKind};
+use felix_uring_protocol::machines::cache::CacheLog;
+use felix_uring_protocol::machines::group::entry::of_position_value;
+use felix_uring_protocol::wire::client::later::ListedGroup;
 use storage_uring::LogKind;
 
 use super::{Caches, Groups, Host, Leading, Storage};
 use crate::event_loop::context::{log_name, Failure, Reply, Response};
-use crate::ids::{ShardId, ShardKind};
-use crate::machines::cache::CacheLog;
-use crate::machines::group::entry::of_position_value;
 use crate::shared::lag::{CoreLag, GroupLag};
-use crate::wire::client::later::ListedGroup;
 
 /// Groups in one answer to a client, which then needs no reserved room.
 const PAGE_GROUPS: usize = 100;

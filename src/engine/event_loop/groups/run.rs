@@ -5,6 +5,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use felix_uring_protocol::machines::cache::{CacheLog, CacheRequest, Operation};
+use felix_uring_protocol::machines::group::entry::{dead_key, DeadEntry};
+use felix_uring_protocol::machines::group::{Group, GroupAction, GroupRefusal, GroupReply};
+use felix_uring_protocol::machines::stream::{into_events, Label};
+use felix_uring_protocol::machines::MonoTime;
 use storage_uring::LogRef;
 
 use super::{Caches, Groups};
@@ -13,11 +18,6 @@ use crate::event_loop::context::{
 };
 use crate::event_loop::host::{Decision, Host};
 use crate::event_loop::replication::Leading;
-use crate::machines::cache::{CacheLog, CacheRequest, Operation};
-use crate::machines::group::entry::{dead_key, DeadEntry};
-use crate::machines::group::{Group, GroupAction, GroupRefusal, GroupReply};
-use crate::machines::stream::{into_events, Label};
-use crate::machines::MonoTime;
 
 impl Groups {
     /// Gives a machine an input and does what it wants.

@@ -7,19 +7,19 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::catalog::etcd::notice::{Fenced, Notice};
+use felix_uring_protocol::catalog::NameMap;
+use felix_uring_protocol::ids::{CorrelationId, Generation, NodeId};
+use felix_uring_protocol::machines::convert::PeerReply;
+use felix_uring_protocol::machines::outcome::SendResult;
+use felix_uring_protocol::machines::peer::REPLICATION_SLOT;
+use felix_uring_protocol::machines::replication::types::logs_of;
+use felix_uring_protocol::wire::internal::{Extension, ShardRef};
 
 use super::{Links, Requester};
-use crate::catalog::etcd::key::Name;
-use crate::catalog::etcd::notice::{Fenced, Notice};
-use crate::catalog::NameMap;
 use crate::event_loop::context::{Context, Slots};
 use crate::event_loop::host::Host;
-use crate::ids::{CorrelationId, Generation, NodeId};
-use crate::machines::convert::PeerReply;
-use crate::machines::outcome::SendResult;
-use crate::machines::peer::REPLICATION_SLOT;
-use crate::machines::replication::types::logs_of;
-use crate::wire::internal::{Extension, ShardRef};
 
 /// About the size of a request, for the link's bound on bytes.
 const REQUEST_BYTES: u32 = 256;

@@ -3,16 +3,16 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use felix_uring_protocol::ids::{CorrelationId, NodeId};
+use felix_uring_protocol::machines::convert::PeerReply;
+use felix_uring_protocol::machines::outcome::{PeerCode, SendResult};
+use felix_uring_protocol::machines::peer::REPLICATION_SLOT;
+use felix_uring_protocol::machines::replication::leader::Answered;
+use felix_uring_protocol::wire::internal::{Extension, ExtensionKind, FetchAnswer, FetchRequest};
 
 use super::{own_request, Links, Requester};
 use crate::event_loop::context::{Context, Slots};
 use crate::event_loop::host::Host;
-use crate::ids::{CorrelationId, NodeId};
-use crate::machines::convert::PeerReply;
-use crate::machines::outcome::{PeerCode, SendResult};
-use crate::machines::peer::REPLICATION_SLOT;
-use crate::machines::replication::leader::Answered;
-use crate::wire::internal::{Extension, ExtensionKind, FetchAnswer, FetchRequest};
 
 /// About the size of a request, for the link's bound on bytes.
 const REQUEST_BYTES: u32 = 256;

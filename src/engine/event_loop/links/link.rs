@@ -3,6 +3,14 @@
 use std::net::SocketAddr;
 
 use bytes::Bytes;
+use felix_uring_protocol::ids::{CorrelationId, NodeId};
+use felix_uring_protocol::machines::convert::{decode_answer, PeerReply};
+use felix_uring_protocol::machines::handshake::CloseCause;
+use felix_uring_protocol::machines::peer::{
+    ConnectionEpoch, LinkClose, LinkPhase, PeerLink, StreamSlot, ALL_STREAMS, MAX_STREAMS,
+};
+use felix_uring_protocol::machines::MonoTime;
+use felix_uring_protocol::wire::internal::{encode, FrameReader, Hello, Message, Text};
 
 use super::liveness::Liveness;
 use super::multi_publish::{OpenFrame, Support};
@@ -11,16 +19,8 @@ use super::report::{close_cause, closed_by_us, LinkErrors};
 use super::Requester;
 use crate::event_loop::context::{Context, Timer};
 use crate::event_loop::host::{Host, Network};
-use crate::ids::{CorrelationId, NodeId};
-use crate::machines::convert::{decode_answer, PeerReply};
-use crate::machines::handshake::CloseCause;
-use crate::machines::peer::{
-    ConnectionEpoch, LinkClose, LinkPhase, PeerLink, StreamSlot, ALL_STREAMS, MAX_STREAMS,
-};
-use crate::machines::MonoTime;
 use crate::metrics::{ConnectionRole, FrameFault};
 use crate::transport::{CloseReason, ConnId, ReadEnd, StreamId};
-use crate::wire::internal::{encode, FrameReader, Hello, Message, Text};
 
 pub(super) struct Link {
     pub machine: PeerLink<Requester, PeerReply>,

@@ -4,14 +4,15 @@
 
 use std::sync::Arc;
 
+use felix_uring_protocol::catalog::etcd::notice::Notice;
+use felix_uring_protocol::catalog::etcd::values::Id;
+use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::ids::NodeId;
+use felix_uring_protocol::machines::peer::{Heartbeat, LinkPhase, PINGS_TO_SILENCE};
+
 use super::{Leader, Link, Links};
-use crate::catalog::etcd::notice::Notice;
-use crate::catalog::etcd::values::Id;
-use crate::catalog::etcd::view::View;
 use crate::event_loop::context::{Context, Timer};
 use crate::event_loop::host::{Host, Network};
-use crate::ids::NodeId;
-use crate::machines::peer::{Heartbeat, LinkPhase, PINGS_TO_SILENCE};
 
 #[derive(Default)]
 pub(super) struct Liveness {

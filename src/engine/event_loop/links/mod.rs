@@ -17,21 +17,21 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
+use felix_uring_protocol::catalog::NameMap;
+use felix_uring_protocol::ids::{CorrelationId, NodeId};
+use felix_uring_protocol::machines::convert::PeerReply;
+use felix_uring_protocol::machines::correlation::Family;
+use felix_uring_protocol::machines::outcome::{ForwardKind, NotSentCause, SendResult};
+use felix_uring_protocol::machines::peer::{
+    ConnectionEpoch, LinkAction, LinkPhase, LinkReport, Request, StreamSlot,
+};
+use felix_uring_protocol::wire::internal::Extension;
 
 use super::context::{Context, Slots};
 use super::host::Host;
 use super::replication::{batch_answers, Leader, LinkState, Outgoing};
-use crate::catalog::NameMap;
-use crate::ids::{CorrelationId, NodeId};
-use crate::machines::convert::PeerReply;
-use crate::machines::correlation::Family;
-use crate::machines::outcome::{ForwardKind, NotSentCause, SendResult};
-use crate::machines::peer::{
-    ConnectionEpoch, LinkAction, LinkPhase, LinkReport, Request, StreamSlot,
-};
 use crate::shared::PeerSnapshot;
 use crate::transport::{CloseReason, ConnId, StreamId};
-use crate::wire::internal::Extension;
 use link::Link;
 use multi_publish::{Support, PROBE_BYTES};
 

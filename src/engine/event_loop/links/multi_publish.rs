@@ -8,15 +8,15 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use felix_uring_protocol::ids::{CorrelationId, Generation, ShardId};
+use felix_uring_protocol::machines::correlation::Family;
+use felix_uring_protocol::machines::outcome::ForwardKind;
+use felix_uring_protocol::machines::peer::{Request, StreamSlot};
+use felix_uring_protocol::wire::internal::{Credential, MultiPublishWriter, Payloads};
 
 use super::{LinkId, Links, Requester};
 use crate::event_loop::context::Context;
 use crate::event_loop::host::Host;
-use crate::ids::{CorrelationId, Generation, ShardId};
-use crate::machines::correlation::Family;
-use crate::machines::outcome::ForwardKind;
-use crate::machines::peer::{Request, StreamSlot};
-use crate::wire::internal::{Credential, MultiPublishWriter, Payloads};
 
 /// A larger publish gains too little to be worth a copy, and travels alone.
 const MAX_PUBLISH_BYTES: usize = 4 << 10;
@@ -140,8 +140,9 @@ impl Links {
 
 #[cfg(test)]
 mod tests {
+    use felix_uring_protocol::ids::{Namespace, ShardKind, StreamName, TenantId};
+
     use super::*;
-    use crate::ids::{Namespace, ShardKind, StreamName, TenantId};
 
     /// Whether a publish with these three names and this token joins a frame that began with "t", "n", "s" and "token".
     fn joins(second: [&str; 4]) -> bool {

@@ -1,13 +1,14 @@
 //! The places for forwards on a link, which tenants share. Replication and the broker's own requests have others.
 
+use felix_uring_protocol::limits::MAX_INTERNAL_BODY_BYTES;
+use felix_uring_protocol::machines::peer::LinkLimits;
+use felix_uring_protocol::machines::shares::{Pool, Tenant};
+
 use super::{LinkId, Links};
 use crate::event_loop::context::Context;
 use crate::event_loop::host::Host;
 use crate::event_loop::replication::FRAME_COST_BYTES;
 use crate::event_loop::settings::Settings;
-use crate::limits::MAX_INTERNAL_BODY_BYTES;
-use crate::machines::peer::LinkLimits;
-use crate::machines::shares::{Pool, Tenant};
 
 /// Places for surveys, fences and probes, and for the reads from the disk that end when the window is full.
 const OTHER_REQUESTS: usize = 512;

@@ -2,12 +2,13 @@
 
 use std::time::{Duration, Instant};
 
+use felix_uring_protocol::machines::backoff::Severity;
+use felix_uring_protocol::machines::handshake::{CloseCause, HandshakeFailure};
+use felix_uring_protocol::machines::peer::{LinkClose, LinkPhase, LinkReport};
+
 use super::link::Link;
 use crate::event_loop::context::Context;
 use crate::event_loop::host::{Host, Network};
-use crate::machines::backoff::Severity;
-use crate::machines::handshake::{CloseCause, HandshakeFailure};
-use crate::machines::peer::{LinkClose, LinkPhase, LinkReport};
 use crate::metrics::{CloseReason as ClosedBy, HandshakeFault};
 use crate::shared::{PathSnapshot, PeerSnapshot};
 use crate::throttle::Throttle;
@@ -37,7 +38,7 @@ pub(super) struct LinkErrors {
 }
 
 impl super::Links {
-    pub(crate) fn reaches(&self, node: &crate::ids::NodeId) -> bool {
+    pub(crate) fn reaches(&self, node: &felix_uring_protocol::ids::NodeId) -> bool {
         let id = self.by_node.get(node).filter(|id| !self.is_silent(**id));
         id.and_then(|id| self.links.get(id.0))
             .is_some_and(|link| link.errors.is_sound)

@@ -4,15 +4,16 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::sync::Arc;
 
+use felix_uring_protocol::catalog::RouteTable;
+use felix_uring_protocol::ids::{NodeId, ShardKind};
+use felix_uring_protocol::machines::agreement::{Concern, LimitTable, Report, Survey, OBEYS_TRIMS};
+use felix_uring_protocol::machines::convert::PeerReply;
+use felix_uring_protocol::machines::outcome::SendResult;
+use felix_uring_protocol::machines::peer::{Request, StreamSlot};
+
 use super::{Links, Requester};
-use crate::catalog::RouteTable;
 use crate::event_loop::context::{key_of_stream, Context};
 use crate::event_loop::host::Host;
-use crate::ids::{NodeId, ShardKind};
-use crate::machines::agreement::{Concern, LimitTable, Report, Survey, OBEYS_TRIMS};
-use crate::machines::convert::PeerReply;
-use crate::machines::outcome::SendResult;
-use crate::machines::peer::{Request, StreamSlot};
 
 const QUESTION_BYTES: u32 = 28;
 

@@ -5,14 +5,15 @@
 
 use std::collections::BTreeSet;
 
+use felix_uring_protocol::ids::NodeId;
+use felix_uring_protocol::machines::agreement::Report;
+use felix_uring_protocol::machines::convert::PeerReply;
+use felix_uring_protocol::machines::outcome::SendResult;
+use felix_uring_protocol::machines::quota::decode_report;
+
 use super::{survey, Links, Requester};
 use crate::event_loop::context::Context;
 use crate::event_loop::host::Host;
-use crate::ids::NodeId;
-use crate::machines::agreement::Report;
-use crate::machines::convert::PeerReply;
-use crate::machines::outcome::SendResult;
-use crate::machines::quota::decode_report;
 
 /// The brokers with a question in flight.
 #[derive(Default)]

@@ -15,16 +15,16 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use felix_uring_protocol::auth::Grant;
+use felix_uring_protocol::catalog::NameMap;
+use felix_uring_protocol::ids::{Generation, Offset, ShardId};
+use felix_uring_protocol::wire::internal::Payloads;
 use storage_uring::Completion;
 
 use super::{append_plain, Logs};
-use crate::auth::Grant;
-use crate::catalog::NameMap;
 use crate::event_loop::context::{Context, Failure, Ticket, Writer};
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::Leading;
-use crate::ids::{Generation, Offset, ShardId};
-use crate::wire::internal::Payloads;
 
 /// A piece is appended after this long even if much is queued for the disk, so that many small appends cannot
 /// keep a large one waiting for ever.
@@ -279,8 +279,9 @@ impl Logs {
 
 #[cfg(test)]
 mod tests {
+    use felix_uring_protocol::ids::{Namespace, ShardKind, StreamName, TenantId};
+
     use super::*;
-    use crate::ids::{Namespace, ShardKind, StreamName, TenantId};
 
     fn shard(name: &str) -> Arc<ShardId> {
         Arc::new(ShardId {

@@ -8,6 +8,8 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
+use felix_uring_protocol::machines::stream::{CarryStep, CarryView, Labels, Obstacle, COPY_MARK};
 use storage_uring::{LogRef, ReadError};
 
 use super::indexed::{Indexed, CHUNK_BYTES};
@@ -15,8 +17,6 @@ use super::Logs;
 use crate::event_loop::context::{Context, Failure, ReadResult, Reader, Writer};
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::Leading;
-use crate::ids::{Generation, NodeId, ShardId};
-use crate::machines::stream::{CarryStep, CarryView, Labels, Obstacle, COPY_MARK};
 
 /// How often a core says that retention is held back.
 const WARNING_PERIOD: Duration = Duration::from_secs(60);

@@ -5,27 +5,27 @@
 //! those are committed, and fails with them.
 //!
 //! Bounds: requests wait for the log to be read within bounds of number, bytes and time, and are then
-//! refused as not ready. Memory is bounded by [`crate::machines::stream::IndexLimits`].
+//! refused as not ready. Memory is bounded by [`felix_uring_protocol::machines::stream::IndexLimits`].
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use felix_uring_protocol::auth::Grant;
+use felix_uring_protocol::catalog::NameMap;
+use felix_uring_protocol::ids::{Generation, ShardId};
+use felix_uring_protocol::limits::Limit;
+use felix_uring_protocol::machines::shares::{Pool, Tenant};
+use felix_uring_protocol::machines::stream::{Carry, Labels, Sequenced, StreamIndex};
+use felix_uring_protocol::wire::internal::{Mark, Payloads, RecordRole};
 use storage_uring::{Completion, LogRef, ReadError};
 
 use super::Logs;
-use crate::auth::Grant;
-use crate::catalog::NameMap;
 use crate::event_loop::context::{
     Context, Failure, ReadResult, Reader, Response, StreamOp, StreamReply, StreamWrite, Ticket,
     Writer,
 };
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::Leading;
-use crate::ids::{Generation, ShardId};
-use crate::limits::Limit;
-use crate::machines::shares::{Pool, Tenant};
-use crate::machines::stream::{Carry, Labels, Sequenced, StreamIndex};
-use crate::wire::internal::{Mark, Payloads, RecordRole};
 
 pub(super) const CHUNK_BYTES: usize = 1 << 20;
 /// Requests that wait at one log, and the bytes they hold.

@@ -14,19 +14,19 @@ mod watch;
 use std::ops::Range;
 use std::sync::Arc;
 
+use felix_uring_protocol::auth::Grant;
+use felix_uring_protocol::catalog::NameMap;
+use felix_uring_protocol::ids::{Generation, Offset, ShardId};
+use felix_uring_protocol::machines::cache::watch::WatchFilter;
+use felix_uring_protocol::machines::outcome::Appended;
+use felix_uring_protocol::machines::stream::{plain_label, PLAIN_LABEL_BYTES};
+use felix_uring_protocol::wire::internal::Payloads;
 use storage_uring::{Completion, LogRef};
 
 use super::context::{Context, EventRuns, Failure, ReadRequest, Response, Ticket, Writer};
 use super::host::Host;
 use super::replication::Leading;
-use crate::auth::Grant;
-use crate::catalog::NameMap;
-use crate::ids::{Generation, Offset, ShardId};
-use crate::machines::cache::watch::WatchFilter;
-use crate::machines::outcome::Appended;
-use crate::machines::stream::{plain_label, PLAIN_LABEL_BYTES};
 use crate::throttle::Throttle;
-use crate::wire::internal::Payloads;
 
 pub use bulk::bulk_queued_bytes;
 pub(super) use indexed::{handle_stream_write, StreamRequest};

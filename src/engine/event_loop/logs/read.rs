@@ -5,6 +5,8 @@
 
 use std::sync::Arc;
 
+use felix_uring_protocol::ids::ShardId;
+use felix_uring_protocol::machines::replication::leader::Readable;
 use storage_uring::{LogRef, ReadBatch, ReadError};
 
 use super::Logs;
@@ -14,8 +16,6 @@ use crate::event_loop::context::{
 };
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::Leading;
-use crate::ids::ShardId;
-use crate::machines::replication::leader::Readable;
 
 impl Logs {
     /// Records of the log were replaced, so its state and producers are read again.

@@ -5,6 +5,7 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use felix_uring_protocol::machines::stream::{empty_copy, HeadTrim, Labels, COPY_MARK};
 use storage_uring::{ControlEvent, LogRef};
 
 use super::carry::{self, followers};
@@ -13,7 +14,6 @@ use super::Logs;
 use crate::event_loop::context::{Failure, StreamReply, TrimOp, TrimReply, Writer};
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::Leading;
-use crate::machines::stream::{empty_copy, HeadTrim, Labels, COPY_MARK};
 
 impl<H: Host> Leading<'_, H> {
     /// The committed trim, unless retention has gone further.

@@ -7,6 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use felix_uring_protocol::ids::{Generation, ShardId};
+use felix_uring_protocol::machines::cache::watch::{changed_key, event_of, Held, WatchFilter};
+use felix_uring_protocol::wire::client::encode_message;
 use storage_uring::{LogRef, ReadBatch, ReadError};
 
 use super::Logs;
@@ -16,9 +19,6 @@ use crate::event_loop::context::{
 };
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::Leading;
-use crate::ids::{Generation, ShardId};
-use crate::machines::cache::watch::{changed_key, event_of, Held, WatchFilter};
-use crate::wire::client::encode_message;
 
 /// A snapshot's values are scattered, so much of a longer read would be in vain.
 const SNAPSHOT_READ_BYTES: usize = 64 << 10;

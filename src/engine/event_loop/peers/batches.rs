@@ -5,20 +5,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_uring_protocol::catalog::StreamRoute;
+use felix_uring_protocol::ids::CorrelationId;
+use felix_uring_protocol::machines::outcome::PeerCode;
+use felix_uring_protocol::machines::replication::types::kind_of;
+use felix_uring_protocol::machines::replication::{ReplicateAnswer, ReplicateBody};
+use felix_uring_protocol::machines::shares::Tenant;
+use felix_uring_protocol::machines::MonoTime;
+use felix_uring_protocol::wire::internal::{
+    BatchAnswer, Extension, Kind, LogBatch, ShardRef, Text,
+};
+
 use super::requests::{find_stream, is_foreign};
 use super::stream::PeerStream;
 use super::Peers;
-use crate::catalog::StreamRoute;
 use crate::event_loop::context::{peer_code, Context, Reply, Request, Response, Waiter, Work};
 use crate::event_loop::host::Host;
-use crate::ids::CorrelationId;
-use crate::machines::outcome::PeerCode;
-use crate::machines::replication::types::kind_of;
-use crate::machines::replication::{ReplicateAnswer, ReplicateBody};
-use crate::machines::shares::Tenant;
-use crate::machines::MonoTime;
 use crate::transport::{ConnId, StreamId};
-use crate::wire::internal::{BatchAnswer, Extension, Kind, LogBatch, ShardRef, Text};
 
 /// How long the batches of one core wait for those of another, whose disk may hang.
 const OTHER_CORES_WAIT: Duration = Duration::from_millis(500);

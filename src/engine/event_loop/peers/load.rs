@@ -3,11 +3,12 @@
 //! With one tenant, streams are not read past `peer-inbound-in-flight`. Several tenants share the streams, so pausing
 //! one would stop them all: each may take its share of a larger limit instead, and is refused past that.
 
+use felix_uring_protocol::catalog::NameSet;
+use felix_uring_protocol::machines::shares::{Pool, Tenant};
+
 use super::stream::StreamState;
-use crate::catalog::NameSet;
 use crate::event_loop::context::Context;
 use crate::event_loop::host::Host;
-use crate::machines::shares::{Pool, Tenant};
 use crate::transport::{ConnId, StreamId};
 
 /// How much larger the limit is that several tenants share. A refusal costs more than a pause.

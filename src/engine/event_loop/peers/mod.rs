@@ -14,13 +14,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_uring_protocol::catalog::NameMap;
+use felix_uring_protocol::machines::handshake::{ListenerAction, ListenerHandshake, PeerIdentity};
 use rustls::pki_types::CertificateDer;
 
 use super::context::{Context, PeerRequest, Reply, Slots};
 use super::host::{Host, Network};
 use super::replication::Leader;
-use crate::catalog::NameMap;
-use crate::machines::handshake::{ListenerAction, ListenerHandshake, PeerIdentity};
 use crate::metrics::{CloseReason as ClosedBy, ConnectionRole, HandshakeFault};
 use crate::shared::{AcceptedPeersSnapshot, CertificateConnections};
 use crate::throttle::Throttle;

@@ -7,32 +7,33 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::stream::{PeerRefusal, PeerStream};
-use super::unrouted::shard_id;
-use crate::auth::{Action, Grant, Refused, Resource, Verifier};
-use crate::catalog::{RouteTable, ShardRoute, StreamRoute};
-use crate::event_loop::context::{Failure, PeerRequest, Reply, Request, Response, Waiter, Work};
-use crate::event_loop::host::Host;
-use crate::event_loop::replication::Leader;
-use crate::ids::{CorrelationId, Generation, Offset, ShardKind};
-use crate::limits::Limit;
-use crate::machines::cache::{CacheReply, CacheRequest};
-use crate::machines::convert::forward_op_of;
-use crate::machines::outcome::{PeerCode, Target};
-use crate::machines::ownership::{
+use felix_uring_protocol::auth::{Action, Grant, Refused, Resource, Verifier};
+use felix_uring_protocol::catalog::{RouteTable, ShardRoute, StreamRoute};
+use felix_uring_protocol::ids::{CorrelationId, Generation, Offset, ShardKind};
+use felix_uring_protocol::limits::Limit;
+use felix_uring_protocol::machines::cache::{CacheReply, CacheRequest};
+use felix_uring_protocol::machines::convert::forward_op_of;
+use felix_uring_protocol::machines::outcome::{PeerCode, Target};
+use felix_uring_protocol::machines::ownership::{
     admit_forward, names_are_complete, CredentialVerdict, ForwardAdmission, Load,
 };
-use crate::machines::replication::frames::RequestFrame;
-use crate::machines::replication::types::kind_of;
-use crate::machines::replication::ReplicateAnswer;
-use crate::machines::shares::Tenant;
-use crate::machines::stream::is_valid_commit;
-use crate::metrics::{self, FrameFault, InternalKind};
-use crate::wire::internal::{
+use felix_uring_protocol::machines::replication::frames::RequestFrame;
+use felix_uring_protocol::machines::replication::types::kind_of;
+use felix_uring_protocol::machines::replication::ReplicateAnswer;
+use felix_uring_protocol::machines::shares::Tenant;
+use felix_uring_protocol::machines::stream::is_valid_commit;
+use felix_uring_protocol::wire::internal::{
     correlation_of, publish_ok_frame, refusal, replicate_ok_frame, CacheOk, CacheOp, ConditionalOk,
     Credential, Extension, ExtensionKind, Kind, Message, MultiPublish, NotLeader, Payloads,
     RecordRole, ReplicaLog, ShardRef, Text,
 };
+
+use super::stream::{PeerRefusal, PeerStream};
+use super::unrouted::shard_id;
+use crate::event_loop::context::{Failure, PeerRequest, Reply, Request, Response, Waiter, Work};
+use crate::event_loop::host::Host;
+use crate::event_loop::replication::Leader;
+use crate::metrics::{self, FrameFault, InternalKind};
 
 /// What a credential stands for, if it allows the request.
 type Verified = Result<Arc<Grant>, CredentialVerdict>;
@@ -245,7 +246,7 @@ impl<H: Host> PeerStream<'_, H> {
                 let report = agreed.latest.report(agreed.now, self.cx.wall_us);
                 let mut report = Vec::from(report.encode(known));
                 let usage = self.cx.state.usage.ledger().report();
-                crate::machines::quota::encode_report(&usage, &mut report);
+                felix_uring_protocol::machines::quota::encode_report(&usage, &mut report);
                 let report = report.into();
                 let answer = Extension::SurveyOk {
                     correlation,

@@ -2,21 +2,22 @@
 
 use std::time::Duration;
 
+use felix_uring_protocol::ids::{CorrelationId, Offset};
+use felix_uring_protocol::machines::convert::greeting_of;
+use felix_uring_protocol::machines::handshake::{Incoming, ListenerAction, StreamPlace};
+use felix_uring_protocol::machines::outcome::PeerCode;
+use felix_uring_protocol::wire::internal::{
+    correlation_of, encode, refusal, FatalReason, Frame, FrameReader, Hello, Inbound, Kind,
+    Message, MultiPublish, Text,
+};
+
 use super::batches::SharedFrame;
 use super::{Connection, Load};
 use crate::event_loop::context::{peer_code, Context, Slots, Timer};
 use crate::event_loop::host::{Host, Network};
 use crate::event_loop::replication::Leader;
-use crate::ids::{CorrelationId, Offset};
-use crate::machines::convert::greeting_of;
-use crate::machines::handshake::{Incoming, ListenerAction, StreamPlace};
-use crate::machines::outcome::PeerCode;
 use crate::metrics::{FrameFault, HandshakeFault, InternalKind};
 use crate::transport::{ConnId, ReadEnd, StreamId};
-use crate::wire::internal::{
-    correlation_of, encode, refusal, FatalReason, Frame, FrameReader, Hello, Inbound, Kind,
-    Message, MultiPublish, Text,
-};
 
 /// No DNS name is longer.
 const MAX_LOGGED_NAME_CHARS: usize = 253;

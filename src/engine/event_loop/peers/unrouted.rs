@@ -2,16 +2,19 @@
 
 use std::sync::Arc;
 
-use super::stream::PeerStream;
-use crate::backup::BLOCK_BYTES;
-use crate::event_loop::context::{Request, Work};
-use crate::event_loop::host::{Host, Network};
-use crate::ids::{CorrelationId, Namespace, ShardId, ShardKind, StreamName, TenantId};
-use crate::machines::outcome::PeerCode;
-use crate::machines::replication::types::kind_of;
-use crate::wire::internal::{
+use felix_uring_protocol::backup::BLOCK_BYTES;
+use felix_uring_protocol::ids::{
+    CorrelationId, Namespace, ShardId, ShardKind, StreamName, TenantId,
+};
+use felix_uring_protocol::machines::outcome::PeerCode;
+use felix_uring_protocol::machines::replication::types::kind_of;
+use felix_uring_protocol::wire::internal::{
     BackupOp, BackupRequest, Extension, FetchForm, FetchRequest, Kind, ReplicaLog, ShardRef,
 };
+
+use super::stream::PeerStream;
+use crate::event_loop::context::{Request, Work};
+use crate::event_loop::host::{Host, Network};
 
 /// The kind in whose shape these requests are refused.
 const KIND: Kind = Kind::ReplicateRecords;

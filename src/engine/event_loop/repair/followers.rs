@@ -1,14 +1,14 @@
 //! What a leader does before it has a replica discarded: it lets a closed one reopen with its records, and failing
 //! that reads its own log, so that the replica holds no last good copy (FIX-3).
 
+use felix_uring_protocol::machines::replication::leader::Stuck;
+use felix_uring_protocol::wire::internal::FetchForm;
 use storage_uring::ReadError;
 
 use super::{Input, Job, Task};
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::links::NoAnswer;
 use crate::event_loop::EventLoop;
-use crate::machines::replication::leader::Stuck;
-use crate::wire::internal::FetchForm;
 
 const READ_BYTES: usize = 256 << 10;
 

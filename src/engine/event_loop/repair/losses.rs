@@ -3,20 +3,20 @@
 
 use std::ops::Range;
 
+use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::machines::repair::placeholders;
+use felix_uring_protocol::machines::replication::types::log_word;
+use felix_uring_protocol::machines::replication::ReplicaLogKey;
+use felix_uring_protocol::machines::stream::Label;
+use felix_uring_protocol::wire::internal::FetchAnswer;
 use storage_uring::{LogRef, ReadError};
 
 use super::{Job, Purpose};
-use crate::catalog::etcd::key::Name;
 use crate::event_loop::context::{Failure, ReadResult, Reader, Response, Ticket, Writer};
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::refusal;
 use crate::event_loop::EventLoop;
-use crate::machines::repair::placeholders;
-use crate::machines::replication::types::log_word;
-use crate::machines::replication::ReplicaLogKey;
-use crate::machines::stream::Label;
 use crate::shared::ShardFailure;
-use crate::wire::internal::FetchAnswer;
 
 /// The most placeholders that one request writes.
 const MAX_PLACEHOLDERS: u64 = 8192;

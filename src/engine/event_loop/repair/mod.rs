@@ -1,4 +1,4 @@
-//! Repairs this core's damaged logs from other replicas. [`crate::machines::repair`] decides.
+//! Repairs this core's damaged logs from other replicas. [`felix_uring_protocol::machines::repair`] decides.
 //!
 //! * this file: which logs need a job, and the inputs of jobs;
 //! * [`records`]: fetches unreadable records;
@@ -18,6 +18,13 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_uring_protocol::ids::{CorrelationId, Generation, NodeId};
+use felix_uring_protocol::machines::repair::Pass;
+use felix_uring_protocol::machines::replication::leader::{ShardLeader, Stuck};
+use felix_uring_protocol::machines::replication::types::logs_of;
+use felix_uring_protocol::machines::replication::ReplicaLogKey;
+use felix_uring_protocol::machines::MonoTime;
+use felix_uring_protocol::wire::internal::{FetchForm, FetchRequest, ShardRef};
 use storage_uring::{Completion, LogRef, Loss};
 
 use super::context::{shard_of, ReadResult, Reader};
@@ -25,13 +32,6 @@ use super::host::{Host, Storage};
 use super::links::{FetchResult, NoAnswer};
 use super::replication::{held_log, log_kind};
 use super::EventLoop;
-use crate::ids::{CorrelationId, Generation, NodeId};
-use crate::machines::repair::Pass;
-use crate::machines::replication::leader::{ShardLeader, Stuck};
-use crate::machines::replication::types::logs_of;
-use crate::machines::replication::ReplicaLogKey;
-use crate::machines::MonoTime;
-use crate::wire::internal::{FetchForm, FetchRequest, ShardRef};
 
 const MAX_RUNNING: usize = 8;
 /// After a job that has left something undone, its log rests for as long as the job took, and at least this long.

@@ -1,18 +1,18 @@
 //! Carries out a [`Pass`]: reads, fetches and patches the unreadable records of one log.
 
+use felix_uring_protocol::backup::Block;
+use felix_uring_protocol::ids::Generation;
+use felix_uring_protocol::machines::repair::{same_below, Pass, Step, Supply};
+use felix_uring_protocol::machines::stream::Labels;
+use felix_uring_protocol::wire::internal::{FetchForm, ReplicaLog};
 use storage_uring::ReadError;
 
 use super::{Input, Job, Task};
-use crate::backup::Block;
 use crate::event_loop::context::Writer;
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::links::{FetchResult, NoAnswer};
 use crate::event_loop::replication::state_of;
 use crate::event_loop::EventLoop;
-use crate::ids::Generation;
-use crate::machines::repair::{same_below, Pass, Step, Supply};
-use crate::machines::stream::Labels;
-use crate::wire::internal::{FetchForm, ReplicaLog};
 
 impl<H: Host> EventLoop<H> {
     pub(super) fn repair_records(

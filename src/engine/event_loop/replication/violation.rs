@@ -1,9 +1,10 @@
 //! Tells operators of a shard that has halted rather than break an invariant.
 
+use felix_uring_protocol::ids::ShardId;
+use felix_uring_protocol::machines::replication::violation::Violation;
+
 use crate::event_loop::context::Context;
 use crate::event_loop::host::{Decision, Host};
-use crate::ids::ShardId;
-use crate::machines::replication::violation::Violation;
 use crate::shared::ShardFailure;
 
 pub(super) fn report(cx: &mut Context<impl Host>, shard: &ShardId, violation: Violation) {

@@ -7,6 +7,10 @@ use std::path::Path;
 use std::time::Instant;
 
 use clap::Args;
+use felix_uring_protocol::catalog::etcd::key::{Key, Name};
+use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::catalog::policy::format_time;
+use felix_uring_protocol::machines::replication::types::logs_of;
 use serde_json::json;
 
 use super::directory::{Directory, Stock};
@@ -17,19 +21,15 @@ use super::history::{History, Summary, CLOCK_SLACK_S};
 use super::lock::Mode;
 use super::survey::Survey;
 use super::{now_s, selector_text, size, CommandError, Common, Exit, Result, Selection, Transfer};
-use crate::catalog::etcd::key::{Key, Name};
-use crate::catalog::etcd::view::View;
-use crate::catalog::policy::format_time;
 use crate::cli::remote::cluster::Cluster;
 use crate::cli::remote::workers::Pool;
-use crate::machines::replication::types::logs_of;
 
 #[derive(Debug, Args)]
 pub(super) struct CreateArgs {
     #[command(flatten)]
     common: Common,
     /// Bytes a second to read from all brokers together; 0 is no limit [default: what the brokers can spare]
-    #[arg(long, value_name = "SIZE", value_parser = crate::units::parse_size)]
+    #[arg(long, value_name = "SIZE", value_parser = felix_uring_protocol::units::parse_size)]
     rate: Option<u64>,
     /// Do not read the files of earlier backups before reusing them; leave that to `verify`
     #[arg(long)]

@@ -9,6 +9,12 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
+use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::catalog::policy::{format_time, parse_time};
+use felix_uring_protocol::ids::ShardId;
+use felix_uring_protocol::machines::replication::types::logs_of;
+use felix_uring_protocol::wire::internal::ReplicaLog;
+
 use super::files::{
     create_partial, entries, finish_partial, format_error, io_error, make_dir, sync_dir, PARTIAL,
 };
@@ -16,13 +22,8 @@ use super::format::{log_directory, DataFile, Manifest, Notes};
 use super::history::CLOCK_SLACK_S;
 use super::lock::{open_or_create, Lock, Mode};
 use super::{CommandError, Result};
-use crate::catalog::etcd::key::Name;
-use crate::catalog::policy::{format_time, parse_time};
 use crate::cli::owner::ActingAs;
 use crate::cli::remote::cluster::locked;
-use crate::ids::ShardId;
-use crate::machines::replication::types::logs_of;
-use crate::wire::internal::ReplicaLog;
 
 const MANIFEST_SUFFIX: &str = ".manifest";
 /// The directory of *markers*: an empty file for each file that was found damaged.

@@ -10,20 +10,20 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::Mutex;
 
 use bytes::{Buf, Bytes};
+use felix_uring_protocol::catalog::etcd::key::{Key, Name};
+use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::ids::{NodeId, ShardId};
+use felix_uring_protocol::machines::replication::types::logs_of;
+use felix_uring_protocol::wire::internal::{BackupAnswer, BackupOp, ReplicaLog};
 use storage_uring::segment_pool::free_bytes;
 
 use super::directory::{Directory, Files};
 use super::files::{check_file, LogWriter};
 use super::format::{Block, DataFile, SavedLog, SavedShard, UNPINNED};
 use super::{size, CommandError};
-use crate::catalog::etcd::key::{Key, Name};
-use crate::catalog::etcd::view::View;
 use crate::cli::remote::cluster::{locked, Cluster};
 use crate::cli::remote::link::{Link, LogAt};
 use crate::cli::remote::workers::{Attempt, Fault, Worker};
-use crate::ids::{NodeId, ShardId};
-use crate::machines::replication::types::logs_of;
-use crate::wire::internal::{BackupAnswer, BackupOp, ReplicaLog};
 
 /// How often retention or compaction may overtake the reading of one log.
 const MAX_RESTARTS: usize = 16;

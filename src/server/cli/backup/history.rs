@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::catalog::etcd::values::Id;
+use felix_uring_protocol::catalog::etcd::view::View;
+
 use super::directory::{Directory, Files, Stock};
 use super::format::{totals, Gap, Manifest, Notes};
 use super::{now_s, selector, CommandError, Result, Selection};
-use crate::catalog::etcd::key::Name;
-use crate::catalog::etcd::values::Id;
-use crate::catalog::etcd::view::View;
 
 /// Clocks that differ by more than this are taken to be wrong.
 pub(super) const CLOCK_SLACK_S: u64 = 300;

@@ -15,8 +15,8 @@ mod survey;
 use std::io::Write;
 use std::path::PathBuf;
 
-use crate::backup as format;
 use clap::{Args, Subcommand};
+use felix_uring_protocol::backup as format;
 
 use super::exit::{output_error, CommandError, Exit};
 use super::manage::seconds;

@@ -5,13 +5,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use felix_uring_protocol::catalog::etcd::key::{Key, Name};
+use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::ids::NodeId;
+
 use super::format::{access_digest, BrokerFacts, Gap};
 use super::{Result, Selection};
-use crate::catalog::etcd::key::{Key, Name};
-use crate::catalog::etcd::view::View;
 use crate::cli::remote::cluster::Cluster;
 use crate::cli::remote::workers::{Pool, RETRY_PAUSE};
-use crate::ids::NodeId;
 
 const JOBS: u8 = 32;
 /// How long a change of the catalog may take to reach the brokers.

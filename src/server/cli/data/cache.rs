@@ -5,6 +5,12 @@ use std::io::Write;
 use std::os::unix::ffi::OsStringExt;
 
 use clap::{Args, Subcommand};
+use felix_uring_protocol::ids::ShardKind;
+use felix_uring_protocol::wire::client::messages::{
+    CacheDelete, CacheGet, CacheOk, CachePut, CacheValue,
+};
+use felix_uring_protocol::wire::client::{Blob, Message};
+use felix_uring_protocol::wire::routing::{shard_for_key, Routing};
 use serde::de::DeserializeOwned;
 
 use super::client::{encode, request, Client, ClientArgs, Outage};
@@ -13,10 +19,6 @@ use super::lines::read_whole;
 use super::print::{escaped, Format};
 use super::{name_of, CommandError, Name, Result};
 use crate::cli::exit::output_error;
-use crate::ids::ShardKind;
-use crate::wire::client::messages::{CacheDelete, CacheGet, CacheOk, CachePut, CacheValue};
-use crate::wire::client::{Blob, Message};
-use crate::wire::routing::{shard_for_key, Routing};
 
 pub(super) const HELP: &str = "Examples:\n  \
     felix-uring cache put cache/t1/default/primary greeting hello --ttl 10m\n  \

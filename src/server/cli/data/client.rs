@@ -10,6 +10,15 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::Args;
+use felix_uring_protocol::auth::Credential;
+use felix_uring_protocol::catalog::HostPort;
+use felix_uring_protocol::ids::ShardKind;
+use felix_uring_protocol::wire::client::messages::{
+    Auth, OwnedKind, ShardOwners, ShardOwnersView, Topology, TopologyView,
+};
+use felix_uring_protocol::wire::client::{
+    encode_message, ErrorCode, Features, Flags, Message, RetryClass,
+};
 use futures_util::future::{join_all, select_ok};
 use futures_util::{stream, StreamExt, TryStreamExt};
 use serde::de::DeserializeOwned;
@@ -17,15 +26,8 @@ use tokio::sync::OnceCell;
 
 use super::connection::{quic_config, Attempt, Connection, Fault};
 use super::{CommandError, Name, Result};
-use crate::auth::Credential;
-use crate::catalog::HostPort;
 use crate::cli::manage::seconds;
-use crate::ids::ShardKind;
 use crate::tls::admin::{client_config, system_client_config};
-use crate::wire::client::messages::{
-    Auth, OwnedKind, ShardOwners, ShardOwnersView, Topology, TopologyView,
-};
-use crate::wire::client::{encode_message, ErrorCode, Features, Flags, Message, RetryClass};
 
 /// Shards that are asked at once.
 const PARALLEL_SHARDS: usize = 32;

@@ -7,19 +7,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use felix_uring_protocol::catalog::HostPort;
+use felix_uring_protocol::wire::client::messages::{
+    AuthOk, EventStreamHello, RefusedReason, SubscribeCursorError, Subscribed,
+};
+use felix_uring_protocol::wire::client::{
+    Answer, ErrorCode, Frame, FrameReader, Message, PublishOutcome, ReadEvent, ReadLimits, Refusal,
+    RetryClass, ToClient, WireCode,
+};
 use futures_util::future::select_ok;
 use quinn::{ClientConfig, ConnectionError, Endpoint, RecvStream, SendStream};
 use serde::de::DeserializeOwned;
 
 use super::{CommandError, Exit};
-use crate::catalog::HostPort;
-use crate::wire::client::messages::{
-    AuthOk, EventStreamHello, RefusedReason, SubscribeCursorError, Subscribed,
-};
-use crate::wire::client::{
-    Answer, ErrorCode, Frame, FrameReader, Message, PublishOutcome, ReadEvent, ReadLimits, Refusal,
-    RetryClass, ToClient, WireCode,
-};
 
 /// A broker that is silent for so long is taken for dead.
 const IDLE_TIMEOUT_MS: u32 = 3000;
@@ -59,7 +59,7 @@ impl Fault {
     pub(super) fn of(frame: ToClient) -> Self {
         let answer = match frame {
             ToClient::Answer(answer) => answer,
-            ToClient::Ack(crate::wire::client::PublishAck {
+            ToClient::Ack(felix_uring_protocol::wire::client::PublishAck {
                 outcome: PublishOutcome::Failed(refusal),
                 ..
             }) => return Self::Refused(refusal),
@@ -139,7 +139,7 @@ pub(super) fn quic_config(tls: &rustls::ClientConfig) -> Attempt<ClientConfig> {
         .keep_alive_interval(Some(KEEP_ALIVE))
         .max_idle_timeout(Some(quinn::VarInt::from_u32(IDLE_TIMEOUT_MS).into()))
         .receive_window(WINDOW_BYTES.into())
-        .max_concurrent_uni_streams((crate::catalog::MAX_SHARDS as u32).into());
+        .max_concurrent_uni_streams((felix_uring_protocol::catalog::MAX_SHARDS as u32).into());
     let mut config = ClientConfig::new(Arc::new(tls));
     config.transport_config(Arc::new(transport));
     Ok(config)

@@ -6,6 +6,10 @@ use std::ops::Range;
 use std::time::Duration;
 
 use clap::Args;
+use felix_uring_protocol::wire::client::messages::{
+    CacheOk, GroupAck, GroupPoll, GroupRecords, StartAt, StreamRecords, Subscribe,
+};
+use felix_uring_protocol::wire::client::{ErrorCode, ToClient};
 use futures_util::{stream, TryStreamExt};
 
 use super::client::{each, encode, request, Client, ClientArgs, Outage};
@@ -15,10 +19,6 @@ use super::print::{Format, Record};
 use super::{stream_name, Name, Result};
 use crate::cli::exit::output_error;
 use crate::cli::since_epoch;
-use crate::wire::client::messages::{
-    CacheOk, GroupAck, GroupPoll, GroupRecords, StartAt, StreamRecords, Subscribe,
-};
-use crate::wire::client::{ErrorCode, ToClient};
 
 pub(super) const HELP: &str = "Examples:\n  \
     felix-uring consume stream/t1/default/events\n  \

@@ -4,6 +4,11 @@ use std::collections::BTreeMap;
 use std::io::Write;
 
 use clap::{Args, Subcommand};
+use felix_uring_protocol::wire::client::later::{self, GroupList, GroupPage, ListedGroup};
+use felix_uring_protocol::wire::client::messages::{
+    GroupDelete, GroupDeleted, GroupDescribe, GroupInfo, GroupPosition, GroupSeek, StartAt,
+};
+use felix_uring_protocol::wire::client::Message;
 use serde_json::{json, Value};
 
 use super::client::{each, request, Client};
@@ -11,11 +16,6 @@ use super::position::Position;
 use super::target::{Consent, Output, Target};
 use super::{CommandError, Result};
 use crate::cli::status::table;
-use crate::wire::client::later::{self, GroupList, GroupPage, ListedGroup};
-use crate::wire::client::messages::{
-    GroupDelete, GroupDeleted, GroupDescribe, GroupInfo, GroupPosition, GroupSeek, StartAt,
-};
-use crate::wire::client::Message;
 
 pub(super) const HELP: &str = "Examples:\n  \
     felix-uring group list stream/t1/default/events\n  \

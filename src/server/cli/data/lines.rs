@@ -5,10 +5,9 @@ use std::io::{BufRead, ErrorKind, Read};
 use std::ops::Range;
 
 use bytes::Bytes;
-
-use crate::limits::MAX_RECORD_BYTES;
-use crate::wire::internal::Payloads;
-use crate::wire::routing::{shard_for_key, Routing};
+use felix_uring_protocol::limits::MAX_RECORD_BYTES;
+use felix_uring_protocol::wire::internal::Payloads;
+use felix_uring_protocol::wire::routing::{shard_for_key, Routing};
 
 /// The most that one read takes, and so about the size of a batch.
 pub(super) const READ_BYTES: usize = 256 << 10;

@@ -15,10 +15,10 @@ mod trim;
 use std::io::Write;
 
 use clap::Subcommand;
+use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::ids::ShardKind;
 
 use super::exit::{CommandError, Exit};
-use crate::catalog::etcd::key::Name;
-use crate::ids::ShardKind;
 
 type Result<T> = std::result::Result<T, CommandError>;
 

@@ -3,13 +3,15 @@
 use std::ops::Range;
 use std::str::FromStr;
 
+use felix_uring_protocol::wire::client::messages::{
+    OffsetForTime, OffsetValue, StreamRead, StreamRecords,
+};
 use time::format_description::well_known::Rfc3339;
 use time::OffsetDateTime;
 
 use super::client::{request, Client};
 use super::connection::{Attempt, Fault};
 use super::{CommandError, Result};
-use crate::wire::client::messages::{OffsetForTime, OffsetValue, StreamRead, StreamRecords};
 
 const PAGE_BYTES: u64 = 256 << 10;
 
@@ -31,7 +33,9 @@ impl FromStr for Position {
             Some((time.unix_timestamp_nanos() / 1000).max(0) as u64)
         };
         let ago = || {
-            let age = std::time::Duration::from_secs(crate::units::seconds_with_unit(text)?);
+            let age = std::time::Duration::from_secs(
+                felix_uring_protocol::units::seconds_with_unit(text)?,
+            );
             Some(crate::cli::since_epoch().saturating_sub(age).as_micros() as u64)
         };
         match (text, text.parse()) {

@@ -3,12 +3,12 @@
 use std::io::{self, IsTerminal, Write};
 
 use bytes::Bytes;
+use felix_uring_protocol::wire::client::Blob;
 use serde::Serialize;
 use time::macros::format_description;
 use time::OffsetDateTime;
 
 use crate::logging::one_line;
-use crate::wire::client::Blob;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Format {

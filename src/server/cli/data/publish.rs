@@ -11,6 +11,11 @@ use std::path::PathBuf;
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::Args;
+use felix_uring_protocol::wire::client::messages::{PublishOk, StreamShards, StreamShardsView};
+use felix_uring_protocol::wire::client::{
+    AckGranularity, AckRequest, ProducerSequence, PublishBatch,
+};
+use felix_uring_protocol::wire::routing::Routing;
 use futures_util::future::{join, join_all};
 use serde_json::json;
 use tokio::sync::{mpsc, Semaphore, SemaphorePermit};
@@ -20,9 +25,6 @@ use super::connection::{Attempt, Connection, Fault};
 use super::lines::{add_lines, read_whole, Batch, Keys, Splitter, READ_BYTES};
 use super::{stream_name, CommandError, Name, Result};
 use crate::cli::exit::output_error;
-use crate::wire::client::messages::{PublishOk, StreamShards, StreamShardsView};
-use crate::wire::client::{AckGranularity, AckRequest, ProducerSequence, PublishBatch};
-use crate::wire::routing::Routing;
 
 pub(super) const HELP: &str = "Examples:\n  \
     echo hello | felix-uring publish stream/t1/default/events\n  \

@@ -3,13 +3,13 @@
 use std::io::Write;
 
 use clap::Args;
+use felix_uring_protocol::wire::client::later::{self, TrimBefore, TrimOk};
 use serde_json::json;
 
 use super::client::{each, request, Client};
 use super::position::Position;
 use super::target::{Consent, Output, Target};
 use super::Result;
-use crate::wire::client::later::{self, TrimBefore, TrimOk};
 
 pub(super) const HELP: &str = "Examples:\n  \
     felix-uring trim stream/t1/default/events --before 7d --dry-run\n  \

@@ -6,15 +6,15 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args, ValueEnum};
+use felix_uring_engine::event_loop::shard_of;
+use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::ids::ShardId;
 use storage_uring::offline::{Editor, Keep, Reader};
 use storage_uring::{LogKind, LogName, StorageError};
 
 use super::{check_data_dir, damage_line, open, storage_error, title, MAX_THREADS};
-use crate::catalog::etcd::view::View;
 use crate::cli::exit::{output_error, CommandError, Exit};
 use crate::cli::serve::command_error;
-use crate::event_loop::shard_of;
-use crate::ids::ShardId;
 use crate::lifecycle::identity::membership;
 
 const DISOWN_SHARDS_PLAN: &str = "A deleted replica of a shard that has others is not in sync and does not lead until it has caught up.\n\

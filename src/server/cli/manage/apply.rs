@@ -7,6 +7,11 @@ use std::io::Write;
 use std::path::PathBuf;
 
 use clap::Args;
+use felix_uring_protocol::catalog::etcd::import::Declarations;
+use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::catalog::etcd::values::{ClusterState, Spec, TenantKeys};
+use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::ids::TenantId;
 
 use super::brokers::Admins;
 use super::declare::{expect_room, next_use};
@@ -15,12 +20,7 @@ use super::restore::refuse_restoring;
 use super::session::{expect_state, refuse_any, Consent, Plan, Store};
 use super::sharded::{self, Outdated};
 use super::{tenant, Result};
-use crate::catalog::etcd::import::Declarations;
-use crate::catalog::etcd::key::Name;
-use crate::catalog::etcd::values::{ClusterState, Spec, TenantKeys};
-use crate::catalog::etcd::view::View;
 use crate::cli::exit::{CommandError, Exit};
-use crate::ids::TenantId;
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Apply {

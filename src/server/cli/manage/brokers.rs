@@ -7,17 +7,17 @@ use std::time::{Duration, Instant};
 
 use bytesize::ByteSize;
 use clap::Args;
+use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::catalog::etcd::member::Trouble;
+use felix_uring_protocol::catalog::etcd::rebalance::Sizes;
+use felix_uring_protocol::catalog::etcd::store::Revision;
+use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::ids::{NodeId, ShardId};
 use serde::de::DeserializeOwned;
 use serde::Deserialize;
 use serde_json::Value;
 
 use crate::admin::AdminClient;
-use crate::catalog::etcd::key::Name;
-use crate::catalog::etcd::member::Trouble;
-use crate::catalog::etcd::rebalance::Sizes;
-use crate::catalog::etcd::store::Revision;
-use crate::catalog::etcd::view::View;
-use crate::ids::{NodeId, ShardId};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -7,9 +7,10 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::time::Duration;
 
+use felix_uring_protocol::catalog::etcd::health::Attention;
+use felix_uring_protocol::catalog::etcd::view::View;
+
 use super::brokers::in_parallel;
-use crate::catalog::etcd::health::Attention;
-use crate::catalog::etcd::view::View;
 
 const ATTEMPTS: usize = 4;
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);

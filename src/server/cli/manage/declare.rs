@@ -4,6 +4,17 @@ use std::io::Write;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{value_parser, Args};
+use felix_uring_protocol::catalog::etcd::key::{Key, Name};
+use felix_uring_protocol::catalog::etcd::store::Step;
+use felix_uring_protocol::catalog::etcd::values::{
+    Cluster, ClusterState, Id, Spec, Unknown, MAX_SHARDS,
+};
+use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::catalog::{self, Consistency};
+use felix_uring_protocol::ids::{Generation, ShardKind, TenantId};
+use felix_uring_protocol::limits::MAX_RETENTION_BYTES;
+use felix_uring_protocol::units::parse_size;
+use felix_uring_protocol::wire::routing::Routing;
 
 use super::nesting::refuse_nested;
 use super::restore::refuse_restoring;
@@ -11,16 +22,7 @@ use super::session::{expect_state, seconds, size_up_to, Consent, Plan};
 use super::sharded::{change, create, pending, Outdated};
 use super::tenant::TenantSettings;
 use super::Result;
-use crate::catalog::etcd::key::{Key, Name};
-use crate::catalog::etcd::store::Step;
-use crate::catalog::etcd::values::{Cluster, ClusterState, Id, Spec, Unknown, MAX_SHARDS};
-use crate::catalog::etcd::view::View;
-use crate::catalog::{self, Consistency};
 use crate::cli::exit::CommandError;
-use crate::ids::{Generation, ShardKind, TenantId};
-use crate::limits::MAX_RETENTION_BYTES;
-use crate::units::parse_size;
-use crate::wire::routing::Routing;
 
 /// From this many replicas on a majority outlives the loss of one, and a new name is `quorum`.
 const QUORUM_FROM: u16 = 3;

@@ -4,18 +4,18 @@ use std::io::Write;
 
 use bytesize::ByteSize;
 use clap::Args;
+use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::catalog::etcd::values::TenantKeys;
+use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::catalog::policy::format_time;
+use felix_uring_protocol::ids::ShardKind;
 use serde_json::{json, Value};
 
 use super::brokers::Admins;
 use super::session::{cluster_of, listing, names, Access};
 use super::tenant::describe_quotas;
 use super::Result;
-use crate::catalog::etcd::key::Name;
-use crate::catalog::etcd::values::TenantKeys;
-use crate::catalog::etcd::view::View;
-use crate::catalog::policy::format_time;
 use crate::cli::status::table;
-use crate::ids::ShardKind;
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct List {

@@ -4,6 +4,14 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use felix_uring_protocol::catalog::etcd::key::Key;
+use felix_uring_protocol::catalog::etcd::shard::ShardState;
+use felix_uring_protocol::catalog::etcd::store::Step;
+use felix_uring_protocol::catalog::etcd::values::{Cluster, ClusterState, Id, MAX_SHARDS};
+use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::catalog::etcd::{export, import};
+use felix_uring_protocol::catalog::{Catalog, CatalogFile};
+use felix_uring_protocol::ids::NodeId;
 use serde_json::{json, Value};
 
 use super::brokers::{items, text, Admins};
@@ -12,16 +20,8 @@ use super::nesting::refuse_nested;
 use super::restore::refuse_restoring;
 use super::session::{cluster_of, expect_state, refuse_any, set_state, Consent, Plan, Store};
 use super::Result;
-use crate::catalog::etcd::key::Key;
-use crate::catalog::etcd::shard::ShardState;
-use crate::catalog::etcd::store::Step;
-use crate::catalog::etcd::values::{Cluster, ClusterState, Id, MAX_SHARDS};
-use crate::catalog::etcd::view::View;
-use crate::catalog::etcd::{export, import};
-use crate::catalog::{Catalog, CatalogFile};
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::status::fill;
-use crate::ids::NodeId;
 
 fn status_of<'a>(all: &'a [Value], node: &NodeId) -> std::result::Result<&'a Value, String> {
     let found = all.iter().find(|status| status["node_id"] == node.as_str());

@@ -5,17 +5,17 @@ use std::collections::BTreeSet;
 use std::io::Write;
 
 use clap::{ArgGroup, Args};
+use felix_uring_protocol::catalog::etcd::key::Key;
+use felix_uring_protocol::catalog::etcd::shard::{min_in_sync, Goal, Replica, ShardState};
+use felix_uring_protocol::catalog::etcd::store::Step;
+use felix_uring_protocol::catalog::etcd::values::{ClusterState, Intent, Node};
+use felix_uring_protocol::catalog::etcd::view::{Versioned, View};
+use felix_uring_protocol::ids::{NodeId, ShardId};
 
 use super::brokers::Admins;
 use super::session::{expect_state, names, refuse_any, shard_id, state_of, Consent, Plan};
 use super::Result;
-use crate::catalog::etcd::key::Key;
-use crate::catalog::etcd::shard::{min_in_sync, Goal, Replica, ShardState};
-use crate::catalog::etcd::store::Step;
-use crate::catalog::etcd::values::{ClusterState, Intent, Node};
-use crate::catalog::etcd::view::{Versioned, View};
 use crate::cli::exit::{CommandError, Exit};
-use crate::ids::{NodeId, ShardId};
 
 /// Until it is open again and could fail over.
 pub(super) fn is_moving(state: &ShardState) -> bool {

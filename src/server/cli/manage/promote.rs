@@ -4,17 +4,17 @@ use std::cell::OnceCell;
 use std::io::Write;
 
 use clap::Args;
+use felix_uring_protocol::catalog::etcd::key::{Key, Name};
+use felix_uring_protocol::catalog::etcd::shard::{min_in_sync, ShardState};
+use felix_uring_protocol::catalog::etcd::store::Step;
+use felix_uring_protocol::catalog::etcd::values::{ClusterState, Intent};
+use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::ids::{NodeId, ShardId};
 
 use super::brokers::{Admins, Logs};
 use super::session::{expect_state, listing, names, refuse_any, state_of, Consent, Plan};
 use super::Result;
-use crate::catalog::etcd::key::{Key, Name};
-use crate::catalog::etcd::shard::{min_in_sync, ShardState};
-use crate::catalog::etcd::store::Step;
-use crate::catalog::etcd::values::{ClusterState, Intent};
-use crate::catalog::etcd::view::View;
 use crate::cli::exit::{CommandError, Exit};
-use crate::ids::{NodeId, ShardId};
 
 #[derive(Debug, Clone)]
 enum Scope {

@@ -6,21 +6,20 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use felix_uring_protocol::catalog::etcd::dormant::{REMOVAL_GRACE, RESTORES};
+use felix_uring_protocol::catalog::etcd::key::{Key, Name};
+use felix_uring_protocol::catalog::etcd::shard::{min_in_sync, ShardState};
+use felix_uring_protocol::catalog::etcd::store::{Change, Step};
+use felix_uring_protocol::catalog::etcd::values::{Cluster, ClusterState, Gone, Id};
+use felix_uring_protocol::catalog::etcd::view::{Snapshot, View};
+use felix_uring_protocol::catalog::Consistency;
+use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
 use serde::Deserialize;
 
 use super::brokers::{client, cut_off, Admins, Logs};
-
 use super::session::{cluster_of, names, refuse_any, Consent, Plan};
 use super::Result;
-use crate::catalog::etcd::dormant::{REMOVAL_GRACE, RESTORES};
-use crate::catalog::etcd::key::{Key, Name};
-use crate::catalog::etcd::shard::{min_in_sync, ShardState};
-use crate::catalog::etcd::store::{Change, Step};
-use crate::catalog::etcd::values::{Cluster, ClusterState, Gone, Id};
-use crate::catalog::etcd::view::{Snapshot, View};
-use crate::catalog::Consistency;
 use crate::cli::exit::{CommandError, Exit};
-use crate::ids::{Generation, NodeId, ShardId};
 
 /// Generations skipped, in case a broker that does not answer was given some.
 const RECOVERY_MARGIN: u64 = 100;
@@ -391,8 +390,9 @@ impl Recover {
 
 #[cfg(test)]
 mod tests {
+    use felix_uring_protocol::catalog::etcd::store::Entry;
+
     use super::*;
-    use crate::catalog::etcd::store::Entry;
 
     /// A copy in which the name was last removed at that generation, and perhaps imported since.
     fn copy(removed_at: u64, is_declared: bool) -> View {

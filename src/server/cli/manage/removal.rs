@@ -5,19 +5,19 @@ use std::io::Write;
 use std::sync::Once;
 
 use clap::Args;
+use felix_uring_protocol::catalog::etcd::dormant::{Kept, REMOVAL_GRACE};
+use felix_uring_protocol::catalog::etcd::key::{Key, Name};
+use felix_uring_protocol::catalog::etcd::store::{Change, Step};
+use felix_uring_protocol::catalog::etcd::values::{ClusterState, Gone, Spec, TenantKeys, Unknown};
+use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::catalog::policy::format_time;
+use felix_uring_protocol::ids::TenantId;
 
 use super::brokers::{Admins, Logs};
 use super::declare::{subject, Subject};
 use super::session::{cluster_of, expect_state, names, refuse_any, Consent, Plan};
 use super::{tenant, undo, Result};
-use crate::catalog::etcd::dormant::{Kept, REMOVAL_GRACE};
-use crate::catalog::etcd::key::{Key, Name};
-use crate::catalog::etcd::store::{Change, Step};
-use crate::catalog::etcd::values::{ClusterState, Gone, Spec, TenantKeys, Unknown};
-use crate::catalog::etcd::view::View;
-use crate::catalog::policy::format_time;
 use crate::cli::exit::{CommandError, Exit};
-use crate::ids::TenantId;
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Remove {

@@ -7,20 +7,21 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use felix_uring_protocol::catalog::etcd::dormant::{Restore, RestoreTarget, RESTORES};
+use felix_uring_protocol::catalog::etcd::key::{Key, Name};
+use felix_uring_protocol::catalog::etcd::placement::Placer;
+use felix_uring_protocol::catalog::etcd::shard::{min_in_sync, ShardState};
+use felix_uring_protocol::catalog::etcd::store::Step;
+use felix_uring_protocol::catalog::etcd::values::{ClusterState, Spec, TenantKeys};
+use felix_uring_protocol::catalog::etcd::view::{Versioned, View};
+use felix_uring_protocol::catalog::Consistency;
+use felix_uring_protocol::ids::{Generation, NodeId, TenantId};
+
 use super::declare::{expect_room, next_use};
 use super::session::{cluster_of, expect_state, refuse_any, Store};
 use super::{tenant, Result};
-use crate::catalog::etcd::dormant::{Restore, RestoreTarget, RESTORES};
-use crate::catalog::etcd::key::{Key, Name};
-use crate::catalog::etcd::placement::Placer;
-use crate::catalog::etcd::shard::{min_in_sync, ShardState};
-use crate::catalog::etcd::store::Step;
-use crate::catalog::etcd::values::{ClusterState, Spec, TenantKeys};
-use crate::catalog::etcd::view::{Versioned, View};
-use crate::catalog::Consistency;
 use crate::cli::exit::{CommandError, Exit};
 use crate::etcd;
-use crate::ids::{Generation, NodeId, TenantId};
 
 /// How long brokers get to confirm an earlier removal of the name.
 const FENCE_PATIENCE_S: u64 = 30;
@@ -333,10 +334,10 @@ fn place(view: &View, name: &Name, spec: &Spec) -> Vec<Vec<NodeId>> {
 
 #[cfg(test)]
 mod tests {
+    use felix_uring_protocol::catalog::etcd::values::{Cluster, Id};
     use serde_json::{json, Value};
 
     use super::*;
-    use crate::catalog::etcd::values::{Cluster, Id};
     use crate::etcd::tests::{settings, with_etcd};
 
     fn put(catalog: &EtcdCatalog, key: &str, value: &Value) {

@@ -12,16 +12,19 @@ use serde_json::{json, Value};
 use super::brokers::{behind, has_gone_back, statuses, use_client};
 use super::Result;
 use crate::admin::AdminClient;
-pub(super) use crate::catalog::etcd::health::names;
-use crate::catalog::etcd::key::{Key, Name};
-use crate::catalog::etcd::member::Trouble;
-use crate::catalog::etcd::shard::{Goal, ShardState};
-use crate::catalog::etcd::store::{Body, Change, Request, Revision, Step, StoreError};
-use crate::catalog::etcd::values::{Cluster, ClusterState};
-use crate::catalog::etcd::view::{Versioned, View};
+pub(super) use felix_uring_protocol::catalog::etcd::health::names;
+use felix_uring_protocol::catalog::etcd::key::{Key, Name};
+use felix_uring_protocol::catalog::etcd::member::Trouble;
+use felix_uring_protocol::catalog::etcd::shard::{Goal, ShardState};
+use felix_uring_protocol::catalog::etcd::store::{
+    Body, Change, Request, Revision, Step, StoreError,
+};
+use felix_uring_protocol::catalog::etcd::values::{Cluster, ClusterState};
+use felix_uring_protocol::catalog::etcd::view::{Versioned, View};
+use felix_uring_protocol::ids::ShardId;
+
 use crate::cli::exit::{output_error, CommandError, Exit};
 use crate::etcd;
-use crate::ids::ShardId;
 use crate::logging::one_line;
 
 /// Plans made before a command gives up on keys that keep changing.
@@ -58,13 +61,13 @@ pub(in crate::cli) struct Consent {
 }
 
 pub(in crate::cli) fn seconds(text: &str) -> std::result::Result<u64, &'static str> {
-    let seconds = crate::units::seconds_with_unit(text)
-        .filter(|it| *it <= crate::limits::MAX_RETENTION_AGE_S);
+    let seconds = felix_uring_protocol::units::seconds_with_unit(text)
+        .filter(|it| *it <= felix_uring_protocol::limits::MAX_RETENTION_AGE_S);
     seconds.ok_or("use a whole number with its unit: 90s, 30m, 12h or 7d")
 }
 
 pub(super) fn size_up_to<const MAX: u64>(text: &str) -> std::result::Result<u64, String> {
-    match crate::units::parse_size(text).map_err(|error| error.to_string())? {
+    match felix_uring_protocol::units::parse_size(text).map_err(|error| error.to_string())? {
         bytes if bytes <= MAX => Ok(bytes),
         _ => Err(format!("must be at most {MAX} bytes")),
     }

@@ -3,18 +3,19 @@
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
+use felix_uring_protocol::catalog::etcd::key::{Key, Name};
+use felix_uring_protocol::catalog::etcd::shard::Goal;
+use felix_uring_protocol::catalog::etcd::store::Step;
+use felix_uring_protocol::catalog::etcd::values::Spec;
+use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::catalog::Consistency;
+use felix_uring_protocol::ids::{Generation, ShardId};
+
 use super::moves::{aim, is_moving};
 use super::restore::refuse_restoring;
 use super::session::Plan;
 use super::{removal, Result};
-use crate::catalog::etcd::key::{Key, Name};
-use crate::catalog::etcd::shard::Goal;
-use crate::catalog::etcd::store::Step;
-use crate::catalog::etcd::values::Spec;
-use crate::catalog::etcd::view::View;
-use crate::catalog::Consistency;
 use crate::cli::catalog::risk;
-use crate::ids::{Generation, ShardId};
 
 /// The generations at which shards were `leader`. A plan that is made again finds the name `quorum` already.
 pub(super) type Outdated = OnceCell<BTreeMap<ShardId, Generation>>;

@@ -6,6 +6,13 @@ use std::sync::Once;
 use std::time::Duration;
 
 use clap::Args;
+use felix_uring_protocol::catalog::etcd::health::Attention;
+use felix_uring_protocol::catalog::etcd::member::Trouble;
+use felix_uring_protocol::catalog::etcd::shard::ShardState;
+use felix_uring_protocol::catalog::etcd::store::StoreError;
+use felix_uring_protocol::catalog::etcd::values::{Intent, Node};
+use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::ids::{NodeId, ShardId};
 use serde_json::{json, Value};
 
 use super::brokers::{has_gone_back, text, Admins};
@@ -14,15 +21,8 @@ use super::moves::{count, describe};
 use super::session::{cluster_of, listing, names, seconds, shard_id, state_of, Access, Store};
 use super::{client_ports, Result};
 use crate::admin::health::own_problems;
-use crate::catalog::etcd::health::Attention;
-use crate::catalog::etcd::member::Trouble;
-use crate::catalog::etcd::shard::ShardState;
-use crate::catalog::etcd::store::StoreError;
-use crate::catalog::etcd::values::{Intent, Node};
-use crate::catalog::etcd::view::View;
 use crate::cli::exit::Exit;
 use crate::cli::status::{await_fresh_reports, table};
-use crate::ids::{NodeId, ShardId};
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Status {

@@ -8,22 +8,24 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{value_parser, Args};
+use felix_uring_protocol::catalog::etcd::import::tenant_keys;
+use felix_uring_protocol::catalog::etcd::key::Key;
+use felix_uring_protocol::catalog::etcd::store::{Change, Step};
+use felix_uring_protocol::catalog::etcd::values::{
+    encode, Cluster, ClusterState, PublicKey, TenantKeys, IDENTITY_PROVIDERS, TENANT_RESTRICTIONS,
+};
+use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::catalog::policy::{
+    format_time, subject_warning, MAX_QUOTA, MAX_REVOKED_SUBJECTS,
+};
+use felix_uring_protocol::catalog::trust::KeyUrl;
+use felix_uring_protocol::catalog::{parse_jwks, Quotas, MAX_KEYS_PER_TENANT};
+use felix_uring_protocol::ids::TenantId;
 
 use super::session::{cluster_of, expect_state, names, refuse_any, size_up_to, Consent, Plan};
 use super::Result;
-use crate::catalog::etcd::import::tenant_keys;
-use crate::catalog::etcd::key::Key;
-use crate::catalog::etcd::store::{Change, Step};
-use crate::catalog::etcd::values::{
-    encode, Cluster, ClusterState, PublicKey, TenantKeys, IDENTITY_PROVIDERS, TENANT_RESTRICTIONS,
-};
-use crate::catalog::etcd::view::View;
-use crate::catalog::policy::{format_time, subject_warning, MAX_QUOTA, MAX_REVOKED_SUBJECTS};
-use crate::catalog::trust::KeyUrl;
-use crate::catalog::{parse_jwks, Quotas, MAX_KEYS_PER_TENANT};
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::since_epoch;
-use crate::ids::TenantId;
 
 /// Of a tenant's value, well below what etcd takes in one request.
 const MAX_VALUE_BYTES: usize = 512 << 10;

@@ -6,20 +6,21 @@
 use std::collections::BTreeSet;
 use std::io::Write;
 
+use felix_uring_protocol::catalog::etcd::dormant::Kept;
+use felix_uring_protocol::catalog::etcd::key::{Key, Name};
+use felix_uring_protocol::catalog::etcd::shard::{Replica, ShardState};
+use felix_uring_protocol::catalog::etcd::store::{Change, Step};
+use felix_uring_protocol::catalog::etcd::values::{ClusterState, Gone, Id};
+use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::catalog::Consistency;
+use felix_uring_protocol::ids::{Generation, ShardId};
+
 use super::brokers::Logs;
 use super::declare::{expect_room, Subject};
 use super::removal::Remove;
 use super::session::{cluster_of, expect_state, refuse_any, Plan, Store};
 use super::{tenant, Result};
-use crate::catalog::etcd::dormant::Kept;
-use crate::catalog::etcd::key::{Key, Name};
-use crate::catalog::etcd::shard::{Replica, ShardState};
-use crate::catalog::etcd::store::{Change, Step};
-use crate::catalog::etcd::values::{ClusterState, Gone, Id};
-use crate::catalog::etcd::view::View;
-use crate::catalog::Consistency;
 use crate::cli::exit::{CommandError, Exit};
-use crate::ids::{Generation, ShardId};
 
 /// The id of no data directory. A shard whose leader has it waits for `promote`.
 const NO_STORAGE: Id = Id(0);

@@ -4,13 +4,14 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use felix_uring_protocol::catalog::etcd::import;
+use felix_uring_protocol::catalog::etcd::store::{Change, Entry};
+use felix_uring_protocol::catalog::etcd::values::ClusterState;
+use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::catalog::{Catalog, CatalogFile};
+
 use super::link::Dialler;
 use super::{now_s, CommandError, Result};
-use crate::catalog::etcd::import;
-use crate::catalog::etcd::store::{Change, Entry};
-use crate::catalog::etcd::values::ClusterState;
-use crate::catalog::etcd::view::View;
-use crate::catalog::{Catalog, CatalogFile};
 use crate::cli::manage::restore::EtcdCatalog;
 use crate::config::{CatalogSource, PeerArgs};
 

@@ -8,6 +8,14 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use felix_uring_protocol::backup::Inquiry;
+use felix_uring_protocol::ids::{CorrelationId, Generation, NodeId, ShardId};
+use felix_uring_protocol::machines::replication::types::logs_of;
+use felix_uring_protocol::wire::internal::{
+    decode_body, encode, BackupAnswer, BackupOp, BackupRequest, ErrorCode, Extension, FetchAnswer,
+    FetchForm, FetchRequest, Frame, FrameReader, Hello, Message, ReadEvent, ReplicaLog, ShardRef,
+    Text,
+};
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{ClientConfig, Connection, ConnectionError, Endpoint, RecvStream, SendStream};
 use tokio::runtime::Handle;
@@ -16,15 +24,7 @@ use tokio::sync::mpsc;
 use super::cluster::locked;
 use super::workers::{Attempt, Fault};
 use super::{CommandError, Exit};
-use crate::backup::Inquiry;
-use crate::ids::{CorrelationId, Generation, NodeId, ShardId};
-use crate::machines::replication::types::logs_of;
 use crate::tls::PeerTls;
-use crate::wire::internal::{
-    decode_body, encode, BackupAnswer, BackupOp, BackupRequest, ErrorCode, Extension, FetchAnswer,
-    FetchForm, FetchRequest, Frame, FrameReader, Hello, Message, ReadEvent, ReplicaLog, ShardRef,
-    Text,
-};
 
 /// The most requests of one connection without an answer.
 pub(crate) const IN_FLIGHT: usize = 16;

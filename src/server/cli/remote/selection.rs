@@ -1,11 +1,11 @@
 //! The streams, caches and tenants that a command line names.
 
 use clap::Args;
+use felix_uring_protocol::catalog::etcd::key::{Key, Name};
+use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::ids::TenantId;
 
 use super::{CommandError, Result};
-use crate::catalog::etcd::key::{Key, Name};
-use crate::catalog::etcd::view::View;
-use crate::ids::TenantId;
 
 #[derive(Debug, Args)]
 pub(crate) struct Selection {

@@ -7,13 +7,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use crate::backup::Block;
 use crossbeam_channel::RecvTimeoutError;
+use felix_uring_protocol::backup::Block;
+use felix_uring_protocol::ids::{NodeId, ShardId};
 
 use super::cluster::{locked, Cluster};
 use super::link::Link;
 use super::{size, CommandError, Exit, Result};
-use crate::ids::{NodeId, ShardId};
 
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// A shard that fails for longer than a failover takes is reported while the command waits for it.

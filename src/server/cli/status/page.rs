@@ -3,10 +3,10 @@
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 
+use felix_uring_protocol::catalog::etcd::key::Name;
 use serde_json::Value;
 
 use crate::admin::health::{items, problems};
-use crate::catalog::etcd::key::Name;
 use crate::logging::one_line;
 
 /// Followers named on the page; `--lag` has all.

@@ -5,14 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
+use felix_uring_protocol::auth::jwt::Jwt;
+use felix_uring_protocol::auth::key_ring::KeyRing;
+use felix_uring_protocol::auth::{
+    source_for, AuthError, Credential, Denial, Grant, Verifier, AUDIENCE, ISSUER,
+};
+use felix_uring_protocol::catalog::policy::format_time;
+use felix_uring_protocol::catalog::trust::{KeySource, Trust};
+use felix_uring_protocol::catalog::{Catalog, CatalogFile};
 use serde_json::{json, Value};
 
-use crate::auth::jwt::Jwt;
-use crate::auth::key_ring::KeyRing;
-use crate::auth::{source_for, AuthError, Credential, Denial, Grant, Verifier, AUDIENCE, ISSUER};
-use crate::catalog::policy::format_time;
-use crate::catalog::trust::{KeySource, Trust};
-use crate::catalog::{Catalog, CatalogFile};
 use crate::cli::exit::{output_error, CommandError, Exit};
 use crate::cli::manage::restore::EtcdCatalog;
 use crate::config::EtcdArgs;

@@ -8,10 +8,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use felix_uring_protocol::ids::{Generation, NodeId};
+use felix_uring_protocol::machines::digest::RangeDigest;
+use felix_uring_protocol::wire::internal::FetchAnswer;
+
 use crate::cli::exit::{CommandError, Exit};
-use crate::ids::{Generation, NodeId};
-use crate::machines::digest::RangeDigest;
-use crate::wire::internal::FetchAnswer;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Aspect {

@@ -37,7 +37,7 @@ pub(super) struct VerifyArgs {
     #[command(flatten)]
     selection: Selection,
     /// Bytes a second to compare, which each of their replicas reads; 0 is no limit
-    #[arg(long, value_name = "SIZE", default_value = "32MiB", value_parser = crate::units::parse_size)]
+    #[arg(long, value_name = "SIZE", default_value = "32MiB", value_parser = felix_uring_protocol::units::parse_size)]
     rate: u64,
     /// Shards that are compared at once
     #[arg(long, value_name = "N", default_value = "4", value_parser = clap::value_parser!(u8).range(1..=64))]

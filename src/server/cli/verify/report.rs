@@ -2,6 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use felix_uring_engine::event_loop::log_kind;
+use felix_uring_protocol::ids::{NodeId, ShardId};
+use felix_uring_protocol::machines::replication::types::{is_main, log_word, logs_of};
+use felix_uring_protocol::wire::internal::ReplicaLog;
 use serde_json::{json, Value};
 
 use super::comparison::{Aspect, Comparison, Finding};
@@ -9,10 +13,6 @@ use crate::cli::exit::Exit;
 use crate::cli::manage::listing;
 use crate::cli::remote::cluster::Source;
 use crate::cli::remote::size;
-use crate::event_loop::log_kind;
-use crate::ids::{NodeId, ShardId};
-use crate::machines::replication::types::{is_main, log_word, logs_of};
-use crate::wire::internal::ReplicaLog;
 
 const DAMAGE_REMEDY: &str = "Brokers repair damage from other replicas. Run this again once `felix-uring status --check` passes.";
 

@@ -5,19 +5,20 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::catalog::etcd::shard::ShardState;
+use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::ids::{NodeId, ShardId};
+use felix_uring_protocol::machines::digest::RangeDigest;
+use felix_uring_protocol::machines::replication::types::logs_of;
+use felix_uring_protocol::wire::internal::{FetchAnswer, FetchForm, ReplicaLog};
+
 use super::comparison::{Comparison, Stalled};
 use super::report::ShardReport;
-use crate::catalog::etcd::key::Name;
-use crate::catalog::etcd::shard::ShardState;
-use crate::catalog::etcd::view::View;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::remote::cluster::{locked, Cluster};
 use crate::cli::remote::link::LogAt;
 use crate::cli::remote::workers::{Fault, Worker, RETRY_PAUSE};
-use crate::ids::{NodeId, ShardId};
-use crate::machines::digest::RangeDigest;
-use crate::machines::replication::types::logs_of;
-use crate::wire::internal::{FetchAnswer, FetchForm, ReplicaLog};
 
 /// The wait for a broker that has used up the timeout once, so that it does not cost a timeout for each of its logs.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(1);

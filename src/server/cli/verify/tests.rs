@@ -2,15 +2,15 @@
 
 use std::ops::Range;
 
+use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::ids::{Generation, NodeId};
+use felix_uring_protocol::wire::internal::{FetchAnswer, ReplicaLog};
 use proptest::prelude::*;
 
 use super::comparison::{Aspect, Comparison, Finding};
 use super::report::{Report, ShardReport};
-use crate::catalog::etcd::key::Name;
 use crate::cli::exit::Exit;
 use crate::cli::remote::cluster::Source;
-use crate::ids::{Generation, NodeId};
-use crate::wire::internal::{FetchAnswer, ReplicaLog};
 
 fn node(index: usize) -> NodeId {
     NodeId::new(&format!("n{index}")).unwrap()

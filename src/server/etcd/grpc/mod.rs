@@ -5,12 +5,12 @@ mod messages;
 use std::time::Duration;
 
 use bytes::Bytes;
-use prost::Message;
-
-use crate::catalog::etcd::key::Key;
-use crate::catalog::etcd::store::{
+use felix_uring_protocol::catalog::etcd::key::Key;
+use felix_uring_protocol::catalog::etcd::store::{
     Body, Change, Entry, Health, Request, Response, Revision, Step, WatchEvent, PAGE_KEYS,
 };
+use prost::Message;
+
 use messages as pb;
 
 /// The database size quota assumed for etcd before 3.6, which does not report its quota.

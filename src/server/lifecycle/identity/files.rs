@@ -8,9 +8,10 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
 
-use crate::catalog::guard::{fingerprint, Identity};
-use crate::catalog::layout::Layout;
-use crate::catalog::Catalog;
+use felix_uring_protocol::catalog::guard::{fingerprint, Identity};
+use felix_uring_protocol::catalog::layout::Layout;
+use felix_uring_protocol::catalog::Catalog;
+
 use crate::lifecycle::ServeError;
 
 const IDENTITY: &str = "identity";

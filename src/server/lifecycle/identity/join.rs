@@ -11,17 +11,17 @@ use std::sync::{mpsc, Arc};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use felix_uring_protocol::catalog::NodeInfo;
+use felix_uring_protocol::ids::{CorrelationId, Generation, NodeId, ShardId, ShardKind};
+use felix_uring_protocol::wire::internal::{
+    encode, on_answer_event, AckMode, CacheOp, CacheOpKind, ForwardPublish, FrameReader, Hello,
+    Message, Payloads, ShardRef, Text,
+};
 use quinn_proto::{
     Connection, ConnectionError, DatagramEvent, Dir, Endpoint, Event, StreamId, WriteError,
 };
 
-use crate::catalog::NodeInfo;
-use crate::ids::{CorrelationId, Generation, NodeId, ShardId, ShardKind};
 use crate::quic::client_config;
-use crate::wire::internal::{
-    encode, on_answer_event, AckMode, CacheOp, CacheOpKind, ForwardPublish, FrameReader, Hello,
-    Message, Payloads, ShardRef, Text,
-};
 
 /// How long a handshake or a batch of questions may take.
 const TIMEOUT: Duration = Duration::from_secs(3);

@@ -7,6 +7,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use felix_uring_protocol::catalog::guard::{Guard, Identity};
+use felix_uring_protocol::catalog::{Catalog, CatalogFile, CatalogWatch};
+use felix_uring_protocol::ids::NodeId;
+use felix_uring_protocol::machines::MonoTime;
 use storage_uring::RecoveredSet;
 
 use super::join::{Answer, Survey};
@@ -15,14 +19,10 @@ use super::{
     files, is_overridden, judge, open_guard, refused, tick_retention, warn_lowered, warnings,
 };
 use crate::admin::SharedState;
-use crate::catalog::guard::{Guard, Identity};
-use crate::catalog::{Catalog, CatalogFile, CatalogWatch};
 use crate::config::Config;
-use crate::ids::NodeId;
 use crate::lifecycle::dir_writer::DirWriter;
 use crate::lifecycle::serve::{catalog_snapshot, start_error};
 use crate::lifecycle::ServeError;
-use crate::machines::MonoTime;
 use crate::tls::PeerTls;
 
 /// The hold on readiness of a broker that has not joined.

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
+use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::catalog::etcd::remembered::Remembered;
+use felix_uring_protocol::catalog::etcd::values::Id;
+use felix_uring_protocol::ids::ShardId;
 use storage_uring::datadir::{Layout, Meta};
 
 use super::files::{read_if_present, remove, replace};
-use crate::catalog::etcd::key::Name;
-use crate::catalog::etcd::remembered::Remembered;
-use crate::catalog::etcd::values::Id;
-use crate::ids::ShardId;
 use crate::lifecycle::serve::start_error;
 use crate::lifecycle::ServeError;
 

@@ -1,5 +1,5 @@
 //! Ties a data directory to its node, its cluster and its last catalog: the I/O around
-//! [`Guard`](crate::catalog::guard::Guard), at a start, at a reload and for the commands that only check.
+//! [`Guard`](felix_uring_protocol::catalog::guard::Guard), at a start, at a reload and for the commands that only check.
 
 pub(crate) mod files;
 mod join;
@@ -11,6 +11,13 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
+use felix_uring_engine::event_loop::shard_of;
+use felix_uring_protocol::catalog::guard::{
+    fingerprint, Grace, Guard, Identity, Limits, Lowered, Stored,
+};
+use felix_uring_protocol::catalog::{check_accepted, Catalog, CatalogErrors};
+use felix_uring_protocol::ids::{Generation, ShardId};
+use felix_uring_protocol::machines::MonoTime;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::CertificateDer;
 use storage_uring::offline::Reader;
@@ -20,12 +27,7 @@ use super::disks::Disks;
 use super::serve::start_error;
 use super::ServeError;
 use crate::admin::SharedState;
-use crate::catalog::guard::{fingerprint, Grace, Guard, Identity, Limits, Lowered, Stored};
-use crate::catalog::{check_accepted, Catalog, CatalogErrors};
 use crate::config::Config;
-use crate::event_loop::shard_of;
-use crate::ids::{Generation, ShardId};
-use crate::machines::MonoTime;
 
 pub(super) use keeper::CatalogKeeper;
 

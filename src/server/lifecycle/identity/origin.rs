@@ -12,14 +12,14 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
+use felix_uring_protocol::catalog::etcd::remembered::Remembered;
+use felix_uring_protocol::catalog::etcd::values::{encode, Cluster, Id, Node};
+use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::catalog::Catalog;
 use serde::{Deserialize, Serialize};
 
 use super::files::{read_if_present, replace};
 use super::membership::{read_remembered, remember};
-use crate::catalog::etcd::remembered::Remembered;
-use crate::catalog::etcd::values::{encode, Cluster, Id, Node};
-use crate::catalog::etcd::view::View;
-use crate::catalog::Catalog;
 use crate::config::{Config, IfCopied};
 use crate::lifecycle::serve::start_error;
 use crate::lifecycle::ServeError;

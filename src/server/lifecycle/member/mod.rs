@@ -9,6 +9,11 @@ mod thread;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use felix_uring_engine::event_loop::Control;
+use felix_uring_protocol::catalog::etcd::remembered::{Listeners, Remembered};
+use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::catalog::guard::Identity;
+use felix_uring_protocol::catalog::Catalog;
 use shard_executor::InboxSender;
 use storage_uring::RecoveredSet;
 use tokio::sync::watch;
@@ -22,13 +27,8 @@ use super::serve::start_error;
 use super::signals::Signals;
 use super::ServeError;
 use crate::admin::SharedState;
-use crate::catalog::etcd::remembered::{Listeners, Remembered};
-use crate::catalog::etcd::view::View;
-use crate::catalog::guard::Identity;
-use crate::catalog::Catalog;
 use crate::config::Config;
 use crate::etcd;
-use crate::event_loop::Control;
 use admission::Admission;
 
 /// The hold on readiness.

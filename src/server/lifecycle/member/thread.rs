@@ -4,7 +4,16 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::host::catalog_outbox::Outbox;
+use felix_uring_engine::event_loop::Control;
+use felix_uring_protocol::catalog::etcd::member::{Member, MemberConfig, Output, Task};
+use felix_uring_protocol::catalog::etcd::remembered::Remembered;
+use felix_uring_protocol::catalog::etcd::store::{
+    Request, Response, Revision, StoreError, WatchEvent,
+};
+use felix_uring_protocol::catalog::etcd::values::{Id, Node};
+use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::catalog::Catalog;
+use felix_uring_protocol::machines::MonoTime;
 use shard_executor::InboxSender;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};
@@ -12,18 +21,11 @@ use tokio::task::{JoinHandle, JoinSet};
 use super::admission::Admission;
 use super::{Report, Stage, SAVE_PERIOD};
 use crate::admin::{MemberSnapshot, SharedState};
-use crate::catalog::etcd::member::{Member, MemberConfig, Output, Task};
-use crate::catalog::etcd::remembered::Remembered;
-use crate::catalog::etcd::store::{Request, Response, Revision, StoreError, WatchEvent};
-use crate::catalog::etcd::values::{Id, Node};
-use crate::catalog::etcd::view::View;
-use crate::catalog::Catalog;
 use crate::config::Config;
 use crate::etcd::{Client, Settings};
-use crate::event_loop::Control;
+use crate::host::catalog_outbox::Outbox;
 use crate::host::wall_us;
 use crate::lifecycle::serve::catalog_snapshot;
-use crate::machines::MonoTime;
 
 /// Timers stand still while the host is suspended, and the member's clock does not.
 const LONGEST_SLEEP: Duration = Duration::from_millis(250);

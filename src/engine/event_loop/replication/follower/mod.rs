@@ -11,26 +11,28 @@ mod report;
 
 use std::sync::Arc;
 
+use felix_uring_protocol::catalog::{NameMap, RouteTable};
+use felix_uring_protocol::ids::{Generation, ShardId};
+use felix_uring_protocol::machines::agreement::Policy;
+use felix_uring_protocol::machines::outcome::PeerCode;
+use felix_uring_protocol::machines::replication::follower::{
+    answer_of_outsider, DiskError, DiskWork, FollowerAction, FollowerLog, FollowerRequest,
+    StoredReadError,
+};
+use felix_uring_protocol::machines::replication::types::{is_main, ReplicaLog};
+use felix_uring_protocol::machines::replication::{
+    ReplicaLogKey, ReplicaView, ReplicateAnswer, ReplicateBody,
+};
+use felix_uring_protocol::machines::stream::{Label, Labels};
+use felix_uring_protocol::machines::MonoTime;
 use storage_uring::{AppendError, CommitError, Completion, ControlEvent, LogRef, ReadError};
 
 use super::leader::state_of;
 use super::{held_log, log_kind, log_state};
-use crate::catalog::{NameMap, RouteTable};
 use crate::event_loop::context::{
     follower_bound, Context, ReadResult, Reader, Response, Slots, Ticket, Writer,
 };
 use crate::event_loop::host::{Decision, Host, Storage};
-use crate::ids::{Generation, ShardId};
-use crate::machines::agreement::Policy;
-use crate::machines::outcome::PeerCode;
-use crate::machines::replication::follower::{
-    answer_of_outsider, DiskError, DiskWork, FollowerAction, FollowerLog, FollowerRequest,
-    StoredReadError,
-};
-use crate::machines::replication::types::{is_main, ReplicaLog};
-use crate::machines::replication::{ReplicaLogKey, ReplicaView, ReplicateAnswer, ReplicateBody};
-use crate::machines::stream::{Label, Labels};
-use crate::machines::MonoTime;
 
 #[derive(Default)]
 pub(crate) struct Follower {

@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
+use felix_uring_protocol::ids::{Generation, ShardId};
+use felix_uring_protocol::machines::replication::follower::FollowerNote;
+use felix_uring_protocol::machines::replication::types::{logs_of, ReplicaLog};
+use felix_uring_protocol::machines::replication::ReplicaLogKey;
 use storage_uring::LogRef;
 
 use super::super::violation;
 use super::Follower;
 use crate::event_loop::context::Context;
 use crate::event_loop::host::{Host, Storage};
-use crate::ids::{Generation, ShardId};
-use crate::machines::replication::follower::FollowerNote;
-use crate::machines::replication::types::{logs_of, ReplicaLog};
-use crate::machines::replication::ReplicaLogKey;
 use crate::shared::{ShardFailure, ShardSnapshot};
 
 impl Follower {

@@ -8,18 +8,19 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_uring_protocol::catalog::etcd::values::SHORT_LEASES;
+use felix_uring_protocol::catalog::{NameMap, RouteTable};
+use felix_uring_protocol::ids::{NodeId, ShardId};
+use felix_uring_protocol::machines::cache::Operation;
+use felix_uring_protocol::machines::replication::leader::{takeover_wait, OpeningPhase};
+use felix_uring_protocol::machines::shares::{Pool, Tenant};
+use felix_uring_protocol::machines::MonoTime;
+use felix_uring_protocol::wire::internal::BackupOp;
+
 use super::shard_state::state_of;
 use super::{Leader, LedShard};
-use crate::catalog::etcd::values::SHORT_LEASES;
-use crate::catalog::{NameMap, RouteTable};
 use crate::event_loop::context::{Context, Failure, ReadRequest, Request, StreamOp, Ticket, Work};
 use crate::event_loop::host::Host;
-use crate::ids::{NodeId, ShardId};
-use crate::machines::cache::Operation;
-use crate::machines::replication::leader::{takeover_wait, OpeningPhase};
-use crate::machines::shares::{Pool, Tenant};
-use crate::machines::MonoTime;
-use crate::wire::internal::BackupOp;
 
 const MAX_HELD: usize = 65_536;
 const MAX_HELD_BYTES: usize = 64 << 20;

@@ -3,22 +3,22 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use felix_uring_protocol::catalog::{Consistency, RouteTable};
+use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
+use felix_uring_protocol::machines::replication::leader::{
+    takeover_wait, HaltReason, LogStart, OpeningPhase, ShardLeader, ShardSpec, ShownMark,
+};
+use felix_uring_protocol::machines::replication::types::{log_word, logs_of};
+use felix_uring_protocol::wire::internal::ShardRef;
 use storage_uring::{LogRef, Loss};
 
 use super::super::{log_kind, log_state};
 use super::shard_state::{facts_of, state_of};
 use super::ship::Follower;
 use super::{Leader, LedShard};
-use crate::catalog::{Consistency, RouteTable};
 use crate::event_loop::context::Context;
 use crate::event_loop::host::{Decision, Host, Storage};
-use crate::ids::{Generation, NodeId, ShardId};
-use crate::machines::replication::leader::{
-    takeover_wait, HaltReason, LogStart, OpeningPhase, ShardLeader, ShardSpec, ShownMark,
-};
-use crate::machines::replication::types::{log_word, logs_of};
 use crate::shared::ShardFailure;
-use crate::wire::internal::ShardRef;
 
 /// What a leader's machine is made from.
 #[derive(PartialEq)]

@@ -3,13 +3,12 @@
 use std::collections::VecDeque;
 
 use bytes::BytesMut;
+use felix_uring_protocol::catalog::NameMap;
+use felix_uring_protocol::machines::cache::record::copied_version;
+use felix_uring_protocol::machines::replication::types::is_main;
+use felix_uring_protocol::machines::stream::{marks_bytes, marks_in, Label};
+use felix_uring_protocol::wire::internal::{EncodeError, Payloads, RecordRole, ReplicaLog};
 use storage_uring::{LogRef, ReadBatch};
-
-use crate::catalog::NameMap;
-use crate::machines::cache::record::copied_version;
-use crate::machines::replication::types::is_main;
-use crate::machines::stream::{marks_bytes, marks_in, Label};
-use crate::wire::internal::{EncodeError, Payloads, RecordRole, ReplicaLog};
 
 /// Batches kept beyond their turn, for a follower that is a little behind.
 const RECENT_BATCHES: usize = 4;
@@ -114,10 +113,10 @@ impl RecentBatches {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use felix_uring_protocol::machines::stream::{marks_of, plain_label, PLAIN_LABEL_BYTES};
     use storage_uring::Stamp;
 
     use super::*;
-    use crate::machines::stream::{marks_of, plain_label, PLAIN_LABEL_BYTES};
 
     fn read_of(payload: Vec<u8>, publisher: &str) -> ReadBatch {
         let label = Bytes::copy_from_slice(plain_label(publisher, &mut [0; PLAIN_LABEL_BYTES]));

@@ -12,16 +12,16 @@
 use std::ops::{Deref, DerefMut, Range};
 use std::sync::Arc;
 
+use felix_uring_protocol::ids::{Generation, ShardId};
+use felix_uring_protocol::machines::replication::leader::{
+    HeldBackBy, OpeningPhase, QuorumWaits, Readable, ShownMark,
+};
+use felix_uring_protocol::machines::MonoTime;
 use storage_uring::{AppendError, CommitError, Completion, LogRef};
 
 use super::{Leader, LedShard};
 use crate::event_loop::context::{Context, Failure, Response, StreamReply, Ticket, Writer};
 use crate::event_loop::host::{Host, Storage};
-use crate::ids::{Generation, ShardId};
-use crate::machines::replication::leader::{
-    HeldBackBy, OpeningPhase, QuorumWaits, Readable, ShownMark,
-};
-use crate::machines::MonoTime;
 use crate::metrics::CoreMetrics;
 
 /// A shard's queues of replies: one for each of its logs, and these two for I64. Plain writes to a `leader`

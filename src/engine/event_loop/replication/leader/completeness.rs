@@ -6,10 +6,11 @@
 
 use std::sync::Arc;
 
+use felix_uring_protocol::machines::stream::Label;
+
 use super::Leader;
 use crate::event_loop::context::{Context, ReadResult, Reader};
 use crate::event_loop::host::{Host, Storage};
-use crate::machines::stream::Label;
 
 /// Allows for the difference between clocks that agree.
 const AGE_MARGIN_US: u64 = 5_000_000;

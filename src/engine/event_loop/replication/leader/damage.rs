@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
+use felix_uring_protocol::ids::ShardId;
+use felix_uring_protocol::machines::replication::leader::{ShardLeader, Stuck};
+use felix_uring_protocol::machines::MonoTime;
+
 use super::Leader;
 use crate::event_loop::context::Context;
 use crate::event_loop::host::Host;
-use crate::ids::ShardId;
-use crate::machines::replication::leader::{ShardLeader, Stuck};
-use crate::machines::MonoTime;
 
 impl Leader {
     pub(crate) fn stuck_replicas(&self, now: MonoTime) -> Vec<(Arc<ShardId>, Stuck)> {

@@ -6,23 +6,23 @@
 //! Invariant INV-8: a request is sent only while the machine that made it lives and is not fenced.
 
 use bytes::{Bytes, BytesMut};
+use felix_uring_protocol::ids::{CorrelationId, NodeId};
+use felix_uring_protocol::machines::convert::PeerReply;
+use felix_uring_protocol::machines::correlation::Family;
+use felix_uring_protocol::machines::outcome::SendResult;
+use felix_uring_protocol::machines::replication::frames::RequestFrame;
+use felix_uring_protocol::machines::replication::leader::{Answered, OpeningPhase};
+use felix_uring_protocol::machines::replication::types::is_main;
+use felix_uring_protocol::machines::shares::Tenant;
+use felix_uring_protocol::wire::internal::{
+    BatchAnswer, EncodeError, Extension, ExtensionKind, MAX_SHARED_BATCHES,
+};
 
 use super::report::outcome_label;
 use super::ship::{Origin, Prepared};
 use super::{Leader, LedShard};
 use crate::event_loop::context::{Context, Slots};
 use crate::event_loop::host::{Decision, Host};
-use crate::ids::{CorrelationId, NodeId};
-use crate::machines::convert::PeerReply;
-use crate::machines::correlation::Family;
-use crate::machines::outcome::SendResult;
-use crate::machines::replication::frames::RequestFrame;
-use crate::machines::replication::leader::{Answered, OpeningPhase};
-use crate::machines::replication::types::is_main;
-use crate::machines::shares::Tenant;
-use crate::wire::internal::{
-    BatchAnswer, EncodeError, Extension, ExtensionKind, MAX_SHARED_BATCHES,
-};
 
 /// A larger batch gains too little to be worth a copy, and travels alone.
 const MAX_SHARED_BATCH_BYTES: u64 = 8 << 10;

@@ -5,15 +5,15 @@
 
 use std::sync::Arc;
 
+use felix_uring_protocol::ids::Generation;
+use felix_uring_protocol::machines::replication::types::log_word;
+use felix_uring_protocol::wire::internal::ReplicaLog;
 use storage_uring::{AppendError, ControlEvent, LogRef};
 
 use super::commit::refusal;
 use super::Leader;
 use crate::event_loop::context::{Context, Failure, Writer};
 use crate::event_loop::host::{Host, Storage};
-use crate::ids::Generation;
-use crate::machines::replication::types::log_word;
-use crate::wire::internal::ReplicaLog;
 
 impl Leader {
     pub(super) fn record_generation<H: Host>(

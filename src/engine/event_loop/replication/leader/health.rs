@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use felix_uring_protocol::ids::NodeId;
+use felix_uring_protocol::machines::replication::leader::{CursorPhase, FollowerIdx};
+
 use super::{state_of, Leader, LedShard};
 use crate::event_loop::context::Context;
 use crate::event_loop::host::{Host, Storage};
-use crate::ids::NodeId;
-use crate::machines::replication::leader::{CursorPhase, FollowerIdx};
 use crate::shared::lag::{FollowerLag, FollowerState};
 
 impl Leader {

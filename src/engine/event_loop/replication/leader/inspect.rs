@@ -1,12 +1,15 @@
 //! A shard's leadership in the words of `shard_inspect`.
 
+use felix_uring_protocol::ids::ShardId;
+use felix_uring_protocol::machines::replication::leader::{CursorPhase, FollowerIdx, OpeningPhase};
+use felix_uring_protocol::wire::client::messages::{
+    InspectedAssignment, InspectedReplica, ShardInspection,
+};
+
 use super::shard_state::state_of;
 use super::{Leader, LedShard};
 use crate::event_loop::context::Context;
 use crate::event_loop::host::{Host, Storage};
-use crate::ids::ShardId;
-use crate::machines::replication::leader::{CursorPhase, FollowerIdx, OpeningPhase};
-use crate::wire::client::messages::{InspectedAssignment, InspectedReplica, ShardInspection};
 
 impl Leader {
     /// Fills in all but what the log itself says, which is there already.

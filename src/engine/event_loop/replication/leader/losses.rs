@@ -6,7 +6,7 @@
 
 use std::hash::Hash;
 
-use crate::catalog::NameSet;
+use felix_uring_protocol::catalog::NameSet;
 
 /// The lost logs of one core.
 #[derive(Debug)]

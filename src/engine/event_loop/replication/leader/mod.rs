@@ -28,21 +28,21 @@ mod ship;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use storage_uring::LogRef;
-
-use crate::catalog::etcd::disks::CoreDisk;
-use crate::catalog::{NameMap, NameSet, ShardRoute};
-use crate::event_loop::context::{Context, Slots, Timer};
-use crate::event_loop::host::{Decision, Host, Storage};
-use crate::ids::{Generation, NodeId, ShardId};
-use crate::machines::ownership::{Owner, Serving, ShardView};
-use crate::machines::replication::leader::{
+use felix_uring_protocol::catalog::etcd::disks::CoreDisk;
+use felix_uring_protocol::catalog::{NameMap, NameSet, ShardRoute};
+use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
+use felix_uring_protocol::machines::ownership::{Owner, Serving, ShardView};
+use felix_uring_protocol::machines::replication::leader::{
     Dispute, FollowerIdx, OpeningPhase, QuorumWaits, ShardEvent, ShardLeader, ShownMark,
 };
-use crate::machines::shares::Tenant;
-use crate::machines::MonoTime;
+use felix_uring_protocol::machines::shares::Tenant;
+use felix_uring_protocol::machines::MonoTime;
+use felix_uring_protocol::wire::internal::{ReplicaLog, ShardRef};
+use storage_uring::LogRef;
+
+use crate::event_loop::context::{Context, Slots, Timer};
+use crate::event_loop::host::{Decision, Host, Storage};
 use crate::shared::ShardFailure;
-use crate::wire::internal::{ReplicaLog, ShardRef};
 
 pub(crate) use commit::{refusal, Leading};
 pub(crate) use frames::{batch_answers, Outgoing, FRAME_COST_BYTES};

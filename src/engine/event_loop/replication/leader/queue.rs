@@ -7,12 +7,11 @@
 use std::hash::Hash;
 use std::time::Duration;
 
+use felix_uring_protocol::catalog::NameSet;
+use felix_uring_protocol::limits::SHIP_BATCH_BYTES;
+use felix_uring_protocol::machines::scheduler::IN_FLIGHT_BYTES;
+use felix_uring_protocol::machines::shares::{Cap, Pool, Queues, Tenant};
 use storage_uring::fair_queue::FairQueue;
-
-use crate::catalog::NameSet;
-use crate::limits::SHIP_BATCH_BYTES;
-use crate::machines::scheduler::IN_FLIGHT_BYTES;
-use crate::machines::shares::{Cap, Pool, Queues, Tenant};
 
 /// `P` names a shard and one of its followers.
 #[derive(Debug)]

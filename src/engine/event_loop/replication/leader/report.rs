@@ -1,12 +1,15 @@
 //! What operators are told of replication: log lines, metrics, the halted list.
 
+use felix_uring_protocol::ids::ShardId;
+use felix_uring_protocol::machines::outcome::PeerCode;
+use felix_uring_protocol::machines::replication::leader::{
+    Answered, FollowerIdx, HaltReason, ShardEvent,
+};
+use felix_uring_protocol::machines::replication::types::log_word;
+
 use super::{Leader, LedShard};
 use crate::event_loop::context::Context;
 use crate::event_loop::host::Host;
-use crate::ids::ShardId;
-use crate::machines::outcome::PeerCode;
-use crate::machines::replication::leader::{Answered, FollowerIdx, HaltReason, ShardEvent};
-use crate::machines::replication::types::log_word;
 use crate::metrics::{HaltLabel, ShipOutcome};
 use crate::shared::{BehindSnapshot, HaltedSnapshot, ReplicationSnapshot, ShardFailure};
 

@@ -3,16 +3,17 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use felix_uring_protocol::catalog::etcd::disks::{CoreDisk, MAX_DAMAGED};
+use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::catalog::etcd::notice::{Notice, Proposal, ProposalId, Proposed};
+use felix_uring_protocol::catalog::etcd::shard::ShardState;
+use felix_uring_protocol::catalog::{Consistency, NameSet, RouteTable};
+use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
+use felix_uring_protocol::machines::replication::leader::{FollowerFacts, InSyncSpec, ShardLeader};
+
 use super::{Leader, LedShard};
-use crate::catalog::etcd::disks::{CoreDisk, MAX_DAMAGED};
-use crate::catalog::etcd::key::Name;
-use crate::catalog::etcd::notice::{Notice, Proposal, ProposalId, Proposed};
-use crate::catalog::etcd::shard::ShardState;
-use crate::catalog::{Consistency, NameSet, RouteTable};
 use crate::event_loop::context::{shard_of, Context};
 use crate::event_loop::host::{Host, Storage};
-use crate::ids::{Generation, NodeId, ShardId};
-use crate::machines::replication::leader::{FollowerFacts, InSyncSpec, ShardLeader};
 
 /// `None` with a catalog file.
 pub(crate) fn state_of<'a>(routes: &'a RouteTable, shard: &ShardId) -> Option<&'a ShardState> {

@@ -5,23 +5,23 @@
 //! has one timer however many shards wait in it.
 
 use bytes::BytesMut;
+use felix_uring_protocol::catalog::NameMap;
+use felix_uring_protocol::ids::{NodeId, Offset};
+use felix_uring_protocol::limits::SHIP_LANE_DISK_READS;
+use felix_uring_protocol::machines::replication::leader::{Ask, AskId, Fetched, FollowerIdx};
+use felix_uring_protocol::machines::replication::ReplicateBody;
+use felix_uring_protocol::machines::shares::Tenant;
+use felix_uring_protocol::machines::stream::marks_of;
+use felix_uring_protocol::machines::MonoTime;
+use felix_uring_protocol::wire::internal::{Payloads, ReplicaLog};
 use storage_uring::{LogRef, ReadBatch, ReadError};
 
 use super::batch::{Batch, RecentBatches};
 use super::frames::Outgoing;
 use super::queue::ReplicationQueue;
 use super::Leader;
-use crate::catalog::NameMap;
 use crate::event_loop::context::{Context, ReadResult, Reader, Slots, Timer};
 use crate::event_loop::host::{Host, Storage};
-use crate::ids::{NodeId, Offset};
-use crate::limits::SHIP_LANE_DISK_READS;
-use crate::machines::replication::leader::{Ask, AskId, Fetched, FollowerIdx};
-use crate::machines::replication::ReplicateBody;
-use crate::machines::shares::Tenant;
-use crate::machines::stream::marks_of;
-use crate::machines::MonoTime;
-use crate::wire::internal::{Payloads, ReplicaLog};
 
 /// The fixed part of a request, and more than its names usually take.
 const FRAME_HEAD_BYTES: usize = 256;

@@ -3,18 +3,18 @@
 
 use std::path::{Path, PathBuf};
 
+use felix_uring_protocol::catalog::etcd::export;
+use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::catalog::{Catalog, CatalogFile};
+use felix_uring_protocol::ids::Generation;
 use toml::{Table, Value};
 
-use crate::catalog::etcd::export;
-use crate::catalog::etcd::key::Name;
-use crate::catalog::etcd::view::View;
-use crate::catalog::{Catalog, CatalogFile};
 use crate::cli::backup::files::io_error;
 use crate::cli::backup::{CommandError, Result};
 use crate::cli::manage::restore::Reservation;
 use crate::cli::owner::ActingAs;
 use crate::cli::remote::cluster::view_of;
-use crate::ids::Generation;
 
 /// The catalog file with the restored tenants and names added.
 pub(super) struct NextFile {

@@ -4,12 +4,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::catalog::etcd::key::{Key, Name};
+use felix_uring_protocol::catalog::etcd::key::{Key, Name};
+use felix_uring_protocol::ids::TenantId;
+
 use crate::cli::backup::findings::Findings;
 use crate::cli::backup::history::{History, Origin, Summary};
 use crate::cli::backup::{selector, selector_text, CommandError, Result, Selection};
 use crate::cli::manage::listing;
-use crate::ids::TenantId;
 
 const LEFT_OUT: &str =
     "left out, although another backup has them; restore them by name if they are wanted";

@@ -3,22 +3,23 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use felix_uring_protocol::backup::{start_of_use, DataFile, Footprint, FootprintMeter, ShardRoom};
+use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::ids::{Generation, ShardKind};
+use felix_uring_protocol::machines::replication::types::logs_of;
+use felix_uring_protocol::wire::internal::ReplicaLog;
+
 use super::catalog_file::NextFile;
 use super::plan::{Failures, Item, Plan};
 use super::transfer::Placed;
 use super::upload::Upload;
 use super::{Restore, UNCHANGED};
-use crate::backup::{start_of_use, DataFile, Footprint, FootprintMeter, ShardRoom};
-use crate::catalog::etcd::key::Name;
 use crate::cli::backup::files::read_blocks;
 use crate::cli::backup::findings::{refuse_faults, Findings};
 use crate::cli::backup::{now_s, size, CommandError, Result};
 use crate::cli::manage::restore::{check_additions, Reservation};
 use crate::cli::remote::cluster::Source;
 use crate::cli::remote::workers::{Attempt, Pool, Worker};
-use crate::ids::{Generation, ShardKind};
-use crate::machines::replication::types::logs_of;
-use crate::wire::internal::ReplicaLog;
 
 /// Headers, padding and indexes add up to one part in this many to the records on a disk.
 const OVERHEAD_PART: u64 = 16;

@@ -14,6 +14,10 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use clap::Args;
+use felix_uring_protocol::catalog::etcd::key::{Key, Name};
+use felix_uring_protocol::catalog::policy::{format_time, parse_time};
+use felix_uring_protocol::catalog::{is_plain, MAX_REPLICAS};
+use felix_uring_protocol::units::parse_size;
 use serde_json::json;
 
 use super::directory::Directory;
@@ -22,13 +26,9 @@ use super::history::History;
 use super::lock::Mode;
 use super::survey::Survey;
 use super::{seconds, CommandError, Common, Consent, Result, Selection, Transfer};
-use crate::catalog::etcd::key::{Key, Name};
-use crate::catalog::policy::{format_time, parse_time};
-use crate::catalog::{is_plain, MAX_REPLICAS};
 use crate::cli::manage::listing;
 use crate::cli::remote::cluster::{Cluster, Source};
 use crate::cli::remote::workers::Pool;
-use crate::units::parse_size;
 use choice::Choice;
 use plan::Item;
 

@@ -3,23 +3,23 @@
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::Arc;
 
+use felix_uring_protocol::backup::{
+    digest, restore_name, start_of_next_use, start_of_use, totals, Footprint, SavedShard,
+};
+use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::catalog::etcd::values::{Spec, TenantKeys};
+use felix_uring_protocol::catalog::etcd::view::{Versioned, View};
+use felix_uring_protocol::catalog::policy::format_time;
+use felix_uring_protocol::ids::{ShardKind, TenantId};
 use serde_json::{json, Value};
 
 use super::choice::Choice;
 use super::{Restore, UNCHANGED};
-use crate::backup::{
-    digest, restore_name, start_of_next_use, start_of_use, totals, Footprint, SavedShard,
-};
-use crate::catalog::etcd::key::Name;
-use crate::catalog::etcd::values::{Spec, TenantKeys};
-use crate::catalog::etcd::view::{Versioned, View};
-use crate::catalog::policy::format_time;
 use crate::cli::backup::directory::Stock;
 use crate::cli::backup::findings::{about, refuse_faults, Findings};
 use crate::cli::backup::history::{highest_removed_offset, Summary};
 use crate::cli::backup::{size, CommandError, Exit, Result};
 use crate::cli::manage::restore::{Declaration, State};
-use crate::ids::{ShardKind, TenantId};
 
 /// Why names cannot be restored.
 pub(super) type Failures = BTreeMap<Name, CommandError>;

@@ -3,19 +3,20 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
+use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::ids::ShardId;
+use felix_uring_protocol::wire::internal::BackupOp;
+
 use super::catalog_file::NextFile;
 use super::plan::{Failures, Item, Plan};
 use super::upload::Upload;
 use super::Restore;
-use crate::catalog::etcd::key::Name;
 use crate::cli::backup::findings::about;
 use crate::cli::backup::Result;
 use crate::cli::manage::restore::{EtcdCatalog, Reservation};
 use crate::cli::remote::cluster::locked;
 use crate::cli::remote::link::LogAt;
 use crate::cli::remote::workers::{Attempt, Fault, Worker};
-use crate::ids::ShardId;
-use crate::wire::internal::BackupOp;
 
 /// With etcd, names are served as soon as their batch is written. A batch ends once it has this size and a shard for
 /// each job.

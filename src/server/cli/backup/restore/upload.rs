@@ -2,15 +2,16 @@
 
 use std::collections::VecDeque;
 
-use crate::backup::{rebase_groups, renumber, Block, SavedLog, TimeLimit};
+use felix_uring_protocol::backup::{rebase_groups, renumber, Block, SavedLog, TimeLimit};
+use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
+use felix_uring_protocol::machines::replication::types::logs_of;
+use felix_uring_protocol::wire::internal::{BackupOp, ReplicaLog};
+
 use crate::cli::backup::directory::Directory;
 use crate::cli::backup::files::read_blocks;
 use crate::cli::remote::cluster::Cluster;
 use crate::cli::remote::link::{LogAt, IN_FLIGHT};
 use crate::cli::remote::workers::{Attempt, Fault, Worker};
-use crate::ids::{Generation, NodeId, ShardId};
-use crate::machines::replication::types::logs_of;
-use crate::wire::internal::{BackupOp, ReplicaLog};
 
 /// No further block of a log is sent while this much is not durable on all replicas.
 const IN_FLIGHT_BYTES: usize = 4 << 20;
