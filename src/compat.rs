@@ -1,8 +1,9 @@
 //! The paths under which earlier releases exported the broker's internals.
 
+pub use felix_uring_cli as cli;
 pub use felix_uring_engine::metrics;
 pub use felix_uring_protocol::machines as proto;
-pub use felix_uring_server::{admin, cli, cluster, config, preflight};
+pub use felix_uring_server::{admin, cluster, config, preflight};
 pub use felix_uring_sim as sim;
 
 #[doc(hidden)]

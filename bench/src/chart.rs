@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::Result;
-use felix_uring_server::cli::CommandError;
+use felix_uring_cli::CommandError;
 use plotters::coord::ranged1d::{AsRangedCoord, ValueFormatter};
 use plotters::coord::Shift;
 use plotters::prelude::*;

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use felix_uring_server::cli::{CommandError, Exit, GenerateArgs, EXIT_HELP};
+use felix_uring_cli::{CommandError, Exit, GenerateArgs, EXIT_HELP};
 
 use crate::append::{run_append, AppendArgs};
 use crate::cache::{run_cache, run_cache_on, CacheArgs};
@@ -141,12 +141,12 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
     // The brokers that this tool starts are this same program, with `broker` as first argument.
     if args.get(1).is_some_and(|arg| arg == "broker") {
         let serve = ["felix-uring", "serve"].map(OsString::from);
-        return felix_uring_server::cli::run(serve.into_iter().chain(args.into_iter().skip(2)));
+        return felix_uring_cli::run(serve.into_iter().chain(args.into_iter().skip(2)));
     }
     // Likewise, `broker-cluster` runs `felix-uring cluster`, with which `failover` moves shards.
     if args.get(1).is_some_and(|arg| arg == "broker-cluster") {
         let cluster = ["felix-uring", "cluster"].map(OsString::from);
-        return felix_uring_server::cli::run(cluster.into_iter().chain(args.into_iter().skip(2)));
+        return felix_uring_cli::run(cluster.into_iter().chain(args.into_iter().skip(2)));
     }
     let has_no_arguments = args.len() == 1;
     let cli = match parse_and_record(with_default(args)) {

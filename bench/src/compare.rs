@@ -4,7 +4,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use felix_uring_server::cli::CommandError;
+use felix_uring_cli::CommandError;
 use serde_json::Value;
 
 use crate::report::{count, micros};

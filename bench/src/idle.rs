@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{bail, Context, Result};
 use clap::Args;
-use felix_uring_server::cli::{CommandError, Exit};
+use felix_uring_cli::{CommandError, Exit};
 use felix_uring_server::cluster::{Cluster, ShardedSpec};
 use serde::Serialize;
 

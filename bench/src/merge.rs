@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
-use felix_uring_server::cli::{CommandError, Exit};
+use felix_uring_cli::{CommandError, Exit};
 use serde::{Deserialize, Serialize};
 use time::format_description::well_known::Rfc3339;
 

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use felix_uring_server::cli::CommandError;
+use felix_uring_cli::CommandError;
 use serde::de::DeserializeOwned;
 use serde::Deserialize;
 

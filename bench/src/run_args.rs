@@ -4,7 +4,7 @@ use std::io::Write;
 use std::path::PathBuf;
 
 use clap::Args;
-use felix_uring_server::cli::{CommandError, Exit};
+use felix_uring_cli::{CommandError, Exit};
 use serde::Serialize;
 
 use crate::place::WorkDir;

@@ -18,7 +18,7 @@ const MAX_BODY_BYTES: usize = 256 << 10;
 type AnyResult<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
 /// The error is a message for operators.
-pub(crate) async fn fetch(source: &KeySource) -> Result<Fetched, String> {
+pub async fn fetch(source: &KeySource) -> Result<Fetched, String> {
     let set = async {
         match source {
             KeySource::Jwks(url) => get(url).await,

@@ -1,5 +1,5 @@
 //! A broker on a real machine: QUIC and glommio under the event loop, etcd, configuration, the admin port, start and
-//! stop, and the commands.
+//! stop.
 //!
 //! This package is internal to `felix-uring`, which exports what users need of it. It may change in any release.
 
@@ -7,8 +7,6 @@
 
 #[doc(hidden)]
 pub mod admin;
-#[doc(hidden)]
-pub mod cli;
 #[doc(hidden)]
 pub mod cluster;
 #[doc(hidden)]
@@ -19,7 +17,8 @@ pub mod dump;
 pub mod etcd;
 #[doc(hidden)]
 pub mod host;
-mod key_fetch;
+#[doc(hidden)]
+pub mod key_fetch;
 #[doc(hidden)]
 pub mod lifecycle;
 #[doc(hidden)]

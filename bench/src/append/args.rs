@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use felix_uring_server::cli::CommandError;
+use felix_uring_cli::CommandError;
 use storage_uring::bench::{AppendBench, ReadBench, RecoveryBench};
 
 use super::cell::FileState;

@@ -10,7 +10,7 @@ mod table;
 use std::io::Write;
 use std::time::Duration;
 
-use felix_uring_server::cli::CommandError;
+use felix_uring_cli::CommandError;
 use serde::{Deserialize, Serialize};
 use storage_uring::bench::{AppendBench, RawFiles};
 

@@ -23,8 +23,8 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use felix_uring_cli::{CommandError, Exit};
 use felix_uring_protocol::wire::client::messages::OwnedKind;
-use felix_uring_server::cli::{CommandError, Exit};
 use felix_uring_server::cluster::{Cluster, ShardedSpec};
 
 use crate::client::{ReadPlan, Target};

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Parser, ValueEnum};
+use felix_uring_cli::CommandError;
 use felix_uring_protocol::limits::{MAX_CLIENT_FRAME_BYTES, MAX_PAYLOADS, MAX_RECORD_BYTES};
-use felix_uring_server::cli::CommandError;
 use felix_uring_server::quic::SPIN_BUDGET;
 
 use crate::record::RECORD_HEADER_BYTES;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
-use felix_uring_server::cli::{CommandError, Exit};
+use felix_uring_cli::{CommandError, Exit};
 use serde::{Deserialize, Serialize};
 
 use super::args::ForwardArgs;

@@ -36,8 +36,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use felix_uring_cli::{CommandError, Exit};
 use felix_uring_protocol::wire::client::messages::OwnedKind;
-use felix_uring_server::cli::{CommandError, Exit};
 
 use crate::client::LoadError;
 use crate::cpu::{usable_cpus, CpuPlan};

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Args;
-use felix_uring_server::cli::CommandError;
+use felix_uring_cli::CommandError;
 use serde::{Deserialize, Serialize};
 
 use crate::cpu::{plan_cpus, CpuPlan};

@@ -22,8 +22,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Result;
+use felix_uring_cli::{CommandError, Exit};
 use felix_uring_protocol::wire::client::messages::OwnedKind;
-use felix_uring_server::cli::{CommandError, Exit};
 use felix_uring_server::cluster::{Cluster, ShardedSpec};
 
 use crate::client::{trust, Protocol, ReadPlan};

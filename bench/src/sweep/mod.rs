@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{value_parser, Args};
-use felix_uring_server::cli::{CommandError, Exit};
+use felix_uring_cli::{CommandError, Exit};
 
 use crate::chart;
 use crate::cpu::usable_cpus;

@@ -1,6 +1,6 @@
 //! The format of backups, which `docs/backup-format.md` specifies, and the changes that a restore makes to records.
 //!
-//! The commands are in the server's `cli`, and the broker's side is in the engine's `event_loop`.
+//! The commands are in the package `cli`, and the broker's side is in the engine's `event_loop`.
 
 mod block;
 mod data_file;

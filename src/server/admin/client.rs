@@ -68,12 +68,12 @@ impl AdminClient {
         })
     }
 
-    pub(crate) fn has_tls(&self) -> bool {
+    pub fn has_tls(&self) -> bool {
         self.tls.is_some()
     }
 
     /// The `host:port` of an address that may be written as a URL.
-    pub(crate) fn host_of<'a>(&self, address: &'a str) -> Result<&'a str, String> {
+    pub fn host_of<'a>(&self, address: &'a str) -> Result<&'a str, String> {
         let address = address.trim();
         let url = match address.strip_prefix("https://") {
             Some(_) if !self.has_tls() => {

@@ -5,7 +5,7 @@ use serde_json::Value;
 /// Of the cluster's problems, `/status` lists this many.
 const MAX_LISTED: usize = 20;
 
-pub(crate) fn items(list: &Value) -> &[Value] {
+pub fn items(list: &Value) -> &[Value] {
     list.as_array().map_or(&[], Vec::as_slice)
 }
 
@@ -21,7 +21,7 @@ pub(super) fn status(state: &super::SharedState) -> Value {
 }
 
 /// The broker's own problems, then those of its cluster.
-pub(crate) fn problems(status: &Value) -> Vec<String> {
+pub fn problems(status: &Value) -> Vec<String> {
     let mut problems = own_problems(status);
     let listed = items(&status["catalog"]["attention"]);
     problems.extend(listed.iter().map(|it| {
@@ -42,7 +42,7 @@ pub(crate) fn problems(status: &Value) -> Vec<String> {
 }
 
 /// What is wrong with the broker itself, or with the shards that it leads. Shards are counted by the gauges, because the lists are cut.
-pub(crate) fn own_problems(status: &Value) -> Vec<String> {
+pub fn own_problems(status: &Value) -> Vec<String> {
     let metrics = &status["metrics"];
     let gauge = |key: &str| metrics[key].as_u64().unwrap_or(0);
     let counts = [

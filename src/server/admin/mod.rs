@@ -12,7 +12,7 @@
 
 mod client;
 mod guard;
-pub(crate) mod health;
+pub mod health;
 mod routes;
 mod server;
 

@@ -209,7 +209,7 @@ impl Drop for Cluster {
 }
 
 /// Everything a client may do with a tenant's streams and caches.
-pub(crate) fn data_permissions(tenant: &str) -> Vec<String> {
+pub fn data_permissions(tenant: &str) -> Vec<String> {
     // `stream.subscribe` allows consuming in a group, but administering one needs `group.manage`.
     let streams = ["stream.publish", "stream.subscribe", "group.manage"]
         .map(|action| format!("{action}:stream:{tenant}/*/*"));

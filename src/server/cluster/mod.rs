@@ -18,7 +18,8 @@ mod spec;
 
 pub use error::ClusterError;
 pub use etcd::{EtcdMember, EtcdSpec, LocalEtcd};
-pub(crate) use launch::data_permissions;
+#[doc(hidden)]
+pub use launch::data_permissions;
 pub use launch::Cluster;
 pub use node::{BrokerNode, NodeExit};
 pub use pki::{open_or_create_signing_key, Authority, NodeCertificates, PkiError};

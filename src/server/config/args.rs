@@ -167,7 +167,7 @@ impl FromArgMatches for ServeArgs {
 
 /// The flags of `felix-uring check`: all settings of `serve`, of which the help shows only the most used.
 #[derive(Debug, Default)]
-pub(crate) struct HostArgs(pub ServeArgs);
+pub struct HostArgs(pub ServeArgs);
 
 impl Args for HostArgs {
     fn augment_args(command: Command) -> Command {

@@ -114,7 +114,7 @@ about(values, "internal-tls-cert", "must be set for a cluster on etcd", remedy)
 }
 
 #[derive(Debug, Clone, Default, clap::Args)]
-pub(crate) struct EtcdArgs {
+pub struct EtcdArgs {
     /// The cluster: etcd://HOST:PORT,HOST:PORT/PREFIX, or etcds:// with TLS [env: FELIX_CATALOG]
     #[arg(long, value_name = "URL")]
     catalog: Option<String>,
@@ -162,7 +162,7 @@ impl EtcdArgs {
     }
 
     /// The catalog, if it is a file.
-    pub(crate) fn file(&self) -> Option<PathBuf> {
+    pub fn file(&self) -> Option<PathBuf> {
         let values = self.values(&mut Vec::new());
         let path = ValueReader::new(&values).path("catalog");
         path.filter(|_| url(&values).is_none())
@@ -170,7 +170,7 @@ impl EtcdArgs {
 
     /// Resolves the etcd settings as a broker does (flag over environment over file), and those for
     /// reaching the admin ports.
-    pub(crate) fn settings(&self) -> Result<(Settings, AdminArgs), ConfigErrors> {
+    pub fn settings(&self) -> Result<(Settings, AdminArgs), ConfigErrors> {
         let mut errors = Vec::new();
         let values = self.values(&mut errors);
         if is_file_unread(&errors) {

@@ -33,11 +33,13 @@ pub(crate) use felix_uring_protocol::home;
 
 #[doc(hidden)]
 pub use admin::AdminArgs;
-pub(crate) use args::HostArgs;
+#[doc(hidden)]
+pub use args::HostArgs;
 pub use args::ServeArgs;
 pub use cores::{CoreSelection, CoreSelectionError};
 pub use error::{ConfigError, ConfigErrors};
-pub(crate) use etcd::EtcdArgs;
+#[doc(hidden)]
+pub use etcd::EtcdArgs;
 pub use gather::{Origin, FAULTS_VARIABLE};
 pub(crate) use model::IfCopied;
 pub use model::{
@@ -45,6 +47,7 @@ pub use model::{
     SyncMethod,
 };
 pub use open::{load, Loaded};
-pub(crate) use peer_command::{CatalogSource, PeerArgs};
+#[doc(hidden)]
+pub use peer_command::{CatalogSource, PeerArgs};
 pub use print::reference;
 pub use settings::{Kind, Setting, SETTINGS};

@@ -46,7 +46,7 @@ impl Config {
 
     /// Like [`Self::resolve`], but a missing required setting is no error; for `felix-uring check`. Without `data-dir`
     /// the path of the data directory is empty.
-    pub(crate) fn resolve_partial(
+    pub fn resolve_partial(
         args: &ServeArgs,
         environment: &[(String, String)],
     ) -> Result<Self, ConfigErrors> {
@@ -66,7 +66,7 @@ impl Config {
     }
 
     /// A setting's value as text; `None` if it is unset.
-    pub(crate) fn text(&self, name: &str) -> Option<&str> {
+    pub fn text(&self, name: &str) -> Option<&str> {
         Some(self.values.get(name)?.text.trim())
     }
 

@@ -27,14 +27,14 @@ const OTHERS: [&str; 7] = [
 
 /// The flags of `serve` that name the catalog and a peer certificate.
 #[derive(Debug, Default)]
-pub(crate) struct PeerArgs(ServeArgs);
+pub struct PeerArgs(ServeArgs);
 
-pub(crate) enum CatalogSource {
+pub enum CatalogSource {
     File(PathBuf),
     Etcd(etcd::Settings),
 }
 
-pub(crate) struct PeerAccess {
+pub struct PeerAccess {
     pub catalog: CatalogSource,
     /// The name in the certificate that the command presents to brokers. It need not be a broker's name.
     pub node: NodeId,
@@ -50,7 +50,7 @@ fn settings() -> impl Iterator<Item = &'static Setting> {
 
 impl PeerArgs {
     /// Reads the settings from flags, environment and file, and checks the certificate's validity at Unix time `now_s`.
-    pub(crate) fn load(&self, now_s: u64) -> Result<PeerAccess, ConfigErrors> {
+    pub fn load(&self, now_s: u64) -> Result<PeerAccess, ConfigErrors> {
         let mut errors = Vec::new();
         let values = gather(&self.0, &Config::process_environment(), &mut errors);
         if is_file_unread(&errors) {

@@ -17,14 +17,14 @@ use super::{Client, Settings};
 const PATIENCE: Duration = Duration::from_secs(4);
 const RETRY: Duration = Duration::from_millis(100);
 
-pub(crate) struct BlockingClient {
+pub struct BlockingClient {
     client: Client,
     runtime: Runtime,
 }
 
 impl BlockingClient {
     /// Creates the client without connecting; the first request connects.
-    pub(crate) fn new(settings: Settings) -> std::io::Result<Self> {
+    pub fn new(settings: Settings) -> std::io::Result<Self> {
         Self::around(Client::new(settings))
     }
 
@@ -36,7 +36,7 @@ impl BlockingClient {
     }
 
     /// Sends a write once. Other requests are retried on every endpoint, for a few seconds.
-    pub(crate) fn call(&self, request: Request) -> Result<Response, StoreError> {
+    pub fn call(&self, request: Request) -> Result<Response, StoreError> {
         if matches!(request, Request::Write { .. }) {
             if !self.client.is_connected() {
                 self.call(Request::Get(Key::Cluster.to_string()))?;
@@ -63,14 +63,14 @@ impl BlockingClient {
     }
 
     /// Reads all keys under the cluster's prefix, at one revision, into a view.
-    pub(crate) fn load(&self) -> Result<View, StoreError> {
+    pub fn load(&self) -> Result<View, StoreError> {
         let (mut view, revision) = self.fold(|view: &mut View, entry| _ = view.apply(entry))?;
         view.revision = revision;
         Ok(view)
     }
 
     /// The key prefixes of other clusters in this etcd that extend this cluster's prefix, or that it extends.
-    pub(crate) fn nested_clusters(&self) -> Result<Vec<String>, StoreError> {
+    pub fn nested_clusters(&self) -> Result<Vec<String>, StoreError> {
         let prefix = &self.client.settings.url.prefix;
         let (mut found, _) = self.fold(|found: &mut Vec<String>, entry| {
             found.extend(inner_prefix(entry).map(|rest| format!("{prefix}{rest}")));
@@ -122,7 +122,7 @@ impl BlockingClient {
     }
 
     /// Requests the health of each etcd endpoint, without retries.
-    pub(crate) fn health(&self) -> Vec<(HostPort, Result<Health, StoreError>)> {
+    pub fn health(&self) -> Vec<(HostPort, Result<Health, StoreError>)> {
         let settings = &self.client.settings;
         let ask = |endpoint| async move {
             let connection = self.client.connect(endpoint)?;

@@ -9,8 +9,9 @@ pub mod grpc;
 mod liveness;
 mod settings;
 
-pub(crate) use settings::{Settings, Url};
-pub(crate) use {blocking::BlockingClient, client::Client};
+pub use blocking::BlockingClient;
+pub(crate) use client::Client;
+pub use settings::{Settings, Url};
 
 #[cfg(test)]
 pub(crate) mod tests;

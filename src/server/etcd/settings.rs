@@ -10,7 +10,7 @@ const DEFAULT_PREFIX: &str = "felix-uring";
 
 /// `etcd://host:port,host:port/prefix`, or `etcds://` with TLS.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Url {
+pub struct Url {
     pub has_tls: bool,
     /// The etcd servers; never empty.
     pub endpoints: Vec<HostPort>,
@@ -69,7 +69,7 @@ impl fmt::Display for Url {
 
 /// How to connect to etcd. The credential files are read again for each connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Settings {
+pub struct Settings {
     pub url: Url,
     /// The CA file; set exactly if the URL asks for TLS.
     pub ca: Option<PathBuf>,

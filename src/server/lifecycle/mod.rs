@@ -3,12 +3,12 @@
 mod data_dir;
 mod dir_writer;
 mod disk_watch;
-pub(crate) mod disks;
-pub(crate) mod identity;
+pub mod disks;
+pub mod identity;
 mod key_fetcher;
 mod member;
 mod pinning;
-pub(crate) mod recover;
+pub mod recover;
 mod resolver;
 mod secret;
 mod serve;
@@ -16,5 +16,6 @@ mod settings;
 mod signals;
 mod watch;
 
-pub(crate) use serve::{catalog_snapshot, preflight_report};
+#[doc(hidden)]
+pub use serve::{catalog_snapshot, preflight_report};
 pub use serve::{serve, ServeError, ServeSummary};

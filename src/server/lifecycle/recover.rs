@@ -87,7 +87,7 @@ pub(super) fn assign_logs(
     });
 }
 
-pub(crate) fn storage_error(error: StorageError) -> ServeError {
+pub fn storage_error(error: StorageError) -> ServeError {
     match error {
         StorageError::MetaDamaged { .. }
         | StorageError::MetaMissing { .. }

@@ -100,7 +100,7 @@ fn core_request(selection: &CoreSelection) -> CoreRequest {
 }
 
 /// Whether the host has what a broker of this configuration needs.
-pub(crate) fn preflight_report(config: &Config) -> preflight::PreflightReport {
+pub fn preflight_report(config: &Config) -> preflight::PreflightReport {
     let (cores, storage) = (config.executor.cores.count(), &config.storage);
     let share = settings::CoreShare::new(&config.client, cores);
     let mut data_dirs = config.data_dirs();
@@ -448,7 +448,7 @@ fn node_info(config: &Config, cores: usize) -> NodeInfo {
     }
 }
 
-pub(crate) fn catalog_snapshot(catalog: &Catalog, me: &NodeId, version: u64) -> CatalogSnapshot {
+pub fn catalog_snapshot(catalog: &Catalog, me: &NodeId, version: u64) -> CatalogSnapshot {
     let me = catalog.node_by_id(me.as_str());
     let assignments = || {
         catalog

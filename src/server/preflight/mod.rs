@@ -39,7 +39,8 @@ pub use data_dir::{DirectIoFailure, DirectoryFacts};
 pub use facts::{HostFacts, Limit, Resource, RingFailure};
 pub use io_uring::{KernelVersion, MINIMUM_KERNEL, RECOMMENDED_KERNEL};
 pub use limits::raise_soft_limits;
-pub(crate) use owner::Owner;
+#[doc(hidden)]
+pub use owner::Owner;
 pub use system::SystemFacts;
 
 /// Exit status of `check` and `serve` on a host that cannot run the broker. Apart from 1 so that a
@@ -175,7 +176,7 @@ impl PreflightReport {
 
     /// Adds what `serve` makes of the catalog, the certificates and the data. A refusal is only a warning here,
     /// because a host is often checked before those are in place.
-    pub(crate) fn add_configuration(&mut self, refusal: Option<String>) {
+    pub fn add_configuration(&mut self, refusal: Option<String>) {
         let needed = "catalog, certificates and data directories that fit together";
         self.checks.push(match refusal {
             None => Check::ok("configuration", "good", needed),

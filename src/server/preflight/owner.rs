@@ -10,13 +10,13 @@ use super::{Check, Remedy, Status};
 
 /// The user and group of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Owner {
+pub struct Owner {
     pub uid: u32,
     pub gid: u32,
 }
 
 impl Owner {
-    pub(crate) fn of(path: &Path) -> Option<Self> {
+    pub fn of(path: &Path) -> Option<Self> {
         let found = path.metadata().ok()?;
         Some(Self {
             uid: found.uid(),
@@ -26,7 +26,7 @@ impl Owner {
 
     /// The broker's user, unless that is root. The owner of the logs takes precedence, because the directory itself may
     /// be a volume that belongs to root and is only open to the broker's group.
-    pub(crate) fn of_data(dirs: &[impl AsRef<Path>]) -> Option<Self> {
+    pub fn of_data(dirs: &[impl AsRef<Path>]) -> Option<Self> {
         let dirs = dirs.iter().map(AsRef::as_ref);
         let logs = dirs
             .clone()

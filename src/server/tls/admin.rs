@@ -13,7 +13,8 @@ use super::{crypto_provider, files};
 const MIN_TOKEN_CHARS: usize = 16;
 
 /// Trusts the host's authorities, or those of `SSL_CERT_FILE` and `SSL_CERT_DIR`.
-pub(crate) fn system_client_config() -> Result<Arc<ClientConfig>, String> {
+#[doc(hidden)]
+pub fn system_client_config() -> Result<Arc<ClientConfig>, String> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     let builder = ClientConfig::builder_with_provider(crypto_provider())

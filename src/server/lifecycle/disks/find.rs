@@ -53,7 +53,7 @@ impl Disks {
     }
 
     /// Changes nothing. Directories may be missing or empty; see [`Self::check_whole`].
-    pub(crate) fn find(dirs: &[PathBuf]) -> Result<Self> {
+    pub fn find(dirs: &[PathBuf]) -> Result<Self> {
         if is_plain(dirs) {
             return Ok(Self::of(Record::of_one(dirs[0].clone())));
         }
@@ -111,7 +111,7 @@ impl Disks {
     }
 
     /// As [`Self::find`], and nobody else can change what was found.
-    pub(crate) fn find_locked(dirs: &[PathBuf]) -> Result<Self> {
+    pub fn find_locked(dirs: &[PathBuf]) -> Result<Self> {
         let found = Self::find(dirs)?;
         if is_plain(dirs) {
             return Ok(found);
@@ -130,7 +130,7 @@ impl Disks {
     }
 
     /// The set that `dir` is one of, for commands that are given a single directory.
-    pub(crate) fn around(dir: &Path) -> Result<Self> {
+    pub fn around(dir: &Path) -> Result<Self> {
         let found = Self::find(&[dir.to_owned()])?;
         let Some(stored) = &found.stored else {
             return Ok(found);

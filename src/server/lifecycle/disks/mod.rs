@@ -25,7 +25,7 @@ const META_COPY: &str = "meta.copy";
 
 type Result<T> = std::result::Result<T, ServeError>;
 
-pub(crate) struct Disks {
+pub struct Disks {
     record: Record,
     /// The newest record found; `None` if the set is new.
     stored: Option<Record>,
@@ -107,7 +107,7 @@ impl Disks {
         Ok(disks)
     }
 
-    pub(crate) fn main(&self) -> &Path {
+    pub fn main(&self) -> &Path {
         &self.record.paths[&self.record.main]
     }
 
@@ -127,7 +127,7 @@ impl Disks {
     }
 
     /// Call it whenever `meta` has changed. The copies are overwritten, which needs no free space.
-    pub(crate) fn copy_meta(&self) -> Result<()> {
+    pub fn copy_meta(&self) -> Result<()> {
         let original = self.main().join("meta");
         for dir in self.record.paths.values().filter(|dir| *dir != self.main()) {
             let (meta, copy) = (

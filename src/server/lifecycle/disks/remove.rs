@@ -40,12 +40,12 @@ fn is_present(path: &Path) -> bool {
 }
 
 impl Disks {
-    pub(crate) fn is_removed(dir: &Path) -> Result<bool> {
+    pub fn is_removed(dir: &Path) -> Result<bool> {
         Ok(Record::read(dir)?.is_some_and(|(id, record)| !record.paths.contains_key(&id)))
     }
 
     /// Whether `dirs` is one directory that holds a broker's data and belongs to no set.
-    pub(crate) fn is_only_directory(dirs: &[PathBuf]) -> bool {
+    pub fn is_only_directory(dirs: &[PathBuf]) -> bool {
         matches!(dirs, [only] if !Record::is_in(only) && only.join("meta").exists())
     }
 

@@ -15,7 +15,7 @@ use crate::lifecycle::identity::{files, membership};
 
 impl Disks {
     /// What [`Self::spread`] will do, a line a step.
-    pub(crate) fn plan_spread(
+    pub fn plan_spread(
         &mut self,
         gives_up_missing: bool,
         removed: &[PathBuf],
@@ -118,7 +118,7 @@ impl Disks {
         }
     }
 
-    pub(crate) fn spread(mut self) -> Result<()> {
+    pub fn spread(mut self) -> Result<()> {
         let targets = self.record.placement(0, true);
         if !self.record.is_spreading {
             if let Some(stray) = self.strays().first() {

@@ -22,7 +22,7 @@ const VERSION: u32 = 1;
 pub(crate) const NEW_CLUSTER: &str = "new cluster";
 
 /// Replaces a file durably, keeping its permissions: the path has the old content or the new, never a part.
-pub(crate) fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
+pub fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
     let path = std::path::absolute(path)?;
     let mut temporary = path.clone().into_os_string();
     temporary.push(".tmp");
@@ -56,7 +56,7 @@ fn verified(bytes: &[u8]) -> Option<(u32, &str)> {
 }
 
 /// `None` for a new directory, and for one of a release that kept no identity.
-pub(crate) fn read_identity(dir: &Path) -> Result<Option<Identity>, ServeError> {
+pub fn read_identity(dir: &Path) -> Result<Option<Identity>, ServeError> {
     let path = dir.join(IDENTITY);
     let name = path.display();
     let Some(bytes) = read_if_present(&path)? else {
@@ -77,12 +77,12 @@ pub(crate) fn read_identity(dir: &Path) -> Result<Option<Identity>, ServeError> 
 }
 
 /// The override that lets `node` accept this cluster name and placement, and no other.
-pub(crate) fn override_for(node: &str, catalog: &Catalog) -> String {
+pub fn override_for(node: &str, catalog: &Catalog) -> String {
     let subject = serde_json::json!([node, catalog.cluster(), Layout::of(catalog)]);
     fingerprint(subject.to_string().as_bytes())
 }
 
-pub(crate) fn write_override(dir: &Path, text: &str) -> io::Result<()> {
+pub fn write_override(dir: &Path, text: &str) -> io::Result<()> {
     replace(&dir.join(OVERRIDE), text.as_bytes())
 }
 

@@ -18,7 +18,7 @@ const CATALOG: &str = "catalog.json";
 const DISOWNED: &str = "disowned";
 const DISOWNED_SHARDS: &str = "disowned-shards";
 
-pub(crate) fn read_remembered(dir: &Path) -> Result<Option<Remembered>, ServeError> {
+pub fn read_remembered(dir: &Path) -> Result<Option<Remembered>, ServeError> {
     let path = dir.join(CATALOG);
     let decoded = read_if_present(&path)?.map(|bytes| Remembered::decode(&bytes));
     decoded.transpose().map_err(|why| {
@@ -53,12 +53,12 @@ pub(crate) fn storage_id(dir: &Path) -> Result<Id, ServeError> {
 }
 
 /// Changes the storage id. The caller holds the directory's lock.
-pub(crate) fn disown(dir: &Path) -> io::Result<()> {
+pub fn disown(dir: &Path) -> io::Result<()> {
     replace(&dir.join(DISOWNED), &rand::random::<[u8; 8]>())
 }
 
 /// The shards whose logs were deleted by hand, and that the catalog may still rely on: one a line.
-pub(crate) fn read_disowned_shards(dir: &Path) -> Result<BTreeSet<ShardId>, ServeError> {
+pub fn read_disowned_shards(dir: &Path) -> Result<BTreeSet<ShardId>, ServeError> {
     let path = dir.join(DISOWNED_SHARDS);
     let bytes = read_if_present(&path)?.unwrap_or_default();
     let shards = String::from_utf8_lossy(&bytes)
@@ -74,7 +74,7 @@ pub(crate) fn read_disowned_shards(dir: &Path) -> Result<BTreeSet<ShardId>, Serv
 }
 
 /// Replaces that list. The caller holds the directory's lock.
-pub(crate) fn disown_shards(dir: &Path, shards: &BTreeSet<ShardId>) -> io::Result<()> {
+pub fn disown_shards(dir: &Path, shards: &BTreeSet<ShardId>) -> io::Result<()> {
     let lines = String::from_iter(shards.iter().map(|shard| format!("{shard}\n")));
     replace(&dir.join(DISOWNED_SHARDS), lines.as_bytes())
 }

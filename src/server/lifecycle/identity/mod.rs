@@ -1,10 +1,10 @@
 //! Ties a data directory to its node, its cluster and its last catalog: the I/O around
 //! [`Guard`](felix_uring_protocol::catalog::guard::Guard), at a start, at a reload and for the commands that only check.
 
-pub(crate) mod files;
+pub mod files;
 mod join;
 mod keeper;
-pub(crate) mod membership;
+pub mod membership;
 pub(super) mod origin;
 
 use std::collections::BTreeSet;
@@ -32,7 +32,7 @@ use crate::config::Config;
 pub(super) use keeper::CatalogKeeper;
 
 /// Judges `catalog` as a start would, and writes nothing. Returns warnings.
-pub(crate) fn check(config: &Config, catalog: &Catalog) -> Result<Vec<String>, ServeError> {
+pub fn check(config: &Config, catalog: &Catalog) -> Result<Vec<String>, ServeError> {
     let node = config.node_id.as_str();
     let found = Disks::find(&config.data_dirs()).and_then(|disks| {
         disks.check_whole()?;
@@ -132,10 +132,7 @@ pub(super) fn tick_retention(guard: &mut Guard, now: MonoTime) -> bool {
 
 /// What a directory holds, read beside a running broker too. The logs are scanned only if the verdict on
 /// `catalog` depends on them.
-pub(crate) fn inspect(
-    dir: &Path,
-    catalog: &Catalog,
-) -> Result<(Option<Identity>, Stored), ServeError> {
+pub fn inspect(dir: &Path, catalog: &Catalog) -> Result<(Option<Identity>, Stored), ServeError> {
     let identity = files::read_identity(dir)?;
     let needs_logs = identity
         .as_ref()

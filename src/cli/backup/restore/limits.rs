@@ -1,0 +1,341 @@
+//! Judges a plan before anything is written: are the files whole, will the records stay, and is there room for them?
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use felix_uring_protocol::backup::{start_of_use, DataFile, Footprint, FootprintMeter, ShardRoom};
+use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::ids::{Generation, ShardKind};
+use felix_uring_protocol::machines::replication::types::logs_of;
+use felix_uring_protocol::wire::internal::ReplicaLog;
+
+use super::catalog_file::NextFile;
+use super::plan::{Failures, Item, Plan};
+use super::transfer::Placed;
+use super::upload::Upload;
+use super::{Restore, UNCHANGED};
+use crate::backup::files::read_blocks;
+use crate::backup::findings::{refuse_faults, Findings};
+use crate::backup::{now_s, size, CommandError, Result};
+use crate::manage::restore::{check_additions, Reservation};
+use crate::remote::cluster::Source;
+use crate::remote::workers::{Attempt, Pool, Worker};
+
+/// Headers, padding and indexes add up to one part in this many to the records on a disk.
+const OVERHEAD_PART: u64 = 16;
+
+/// Files of one log that one job reads.
+struct Part<'a> {
+    item: usize,
+    shard: u32,
+    log: ReplicaLog,
+    base: u64,
+    files: &'a [DataFile],
+}
+
+/// For each limit, by its description: the bytes that the restore needs, and those that are left.
+#[derive(Default)]
+struct Demands(BTreeMap<String, (u64, u64)>);
+
+impl Demands {
+    fn add(&mut self, limit: String, needed: u64, left: u64) {
+        self.0.entry(limit).or_insert((0, left)).0 += needed;
+    }
+
+    fn exceeded(&self) -> impl Iterator<Item = String> + '_ {
+        let exceeded = self.0.iter().filter(|(_, (needed, left))| needed > left);
+        exceeded.map(|(limit, (needed, left))| {
+            format!(
+                "{limit} has room for {}, and the restore needs {}",
+                size(*left),
+                size(*needed)
+            )
+        })
+    }
+}
+
+impl Restore<'_> {
+    /// Reads every record, which gives each shard's footprint. A name with a damaged file is left out.
+    pub(super) fn read_files(&self, plan: &mut Plan) -> Result<()> {
+        let mut parts = Vec::new();
+        for (item, it) in plan.items.iter().enumerate() {
+            for (shard, logs) in (0..).zip(&it.shards) {
+                for (&log, saved) in logs_of(it.source.kind).iter().zip(logs) {
+                    let chunks = saved.files.chunks(if log == ReplicaLog::Stream {
+                        1
+                    } else {
+                        usize::MAX
+                    });
+                    parts.extend(chunks.map(|files| Part {
+                        item,
+                        shard,
+                        log,
+                        base: saved.base,
+                        files,
+                    }));
+                }
+            }
+        }
+        let pool = Pool::new(self.args.transfer.jobs, 0);
+        let measured = pool.run("parts checked", &parts, |_, part| {
+            let footprint = self.measure(&plan.items[part.item], part);
+            part.files.iter().for_each(|it| pool.count(it.bytes));
+            Ok((part.item, part.shard, footprint))
+        })?;
+        let mut failures = Failures::new();
+        for (item, shard, footprint) in measured {
+            match footprint {
+                Ok(footprint) => plan.items[item].footprints[shard as usize] += footprint,
+                Err(error) => _ = failures.insert(plan.items[item].target.clone(), error),
+            }
+        }
+        plan.leave_out(failures);
+        Ok(())
+    }
+
+    fn measure(&self, item: &Item, part: &Part) -> Result<Footprint> {
+        let dir = self
+            .directory
+            .log_dir(&item.source.shard(part.shard), part.log);
+        let mut meter = FootprintMeter::new(part.log, self.kept_times_us(item));
+        for file in part.files {
+            let read = read_blocks::<CommandError>(&dir, &[*file], part.base, |_, block| {
+                meter.add(&block);
+                Ok(true)
+            });
+            self.directory
+                .mark(&dir.join(file.to_string()), read.is_err());
+            read.map_err(|it| {
+                CommandError::new(
+                    it.exit,
+                    format!("{it}; replace it from another copy, or choose another --backup"),
+                )
+            })?;
+        }
+        Ok(meter.finish())
+    }
+
+    fn retention_age_s(&self, item: &Item) -> u64 {
+        let default = || self.survey.default_retention(|it| it.retention_age_s);
+        item.spec.retention_age_s.unwrap_or_else(default)
+    }
+
+    /// The times of the records that are restored, and that retention leaves.
+    fn kept_times_us(&self, item: &Item) -> Range<u64> {
+        let oldest_s = match self.retention_age_s(item) {
+            0 => 0,
+            age_s => self
+                .survey
+                .time_s()
+                .unwrap_or_else(now_s)
+                .saturating_sub(age_s),
+        };
+        oldest_s * 1_000_000..self.args.until.map_or(u64::MAX, |it| it * 1_000_000)
+    }
+
+    /// Names the records that `--until` cannot reach and those that retention will trim. Fails if none would be left.
+    pub(super) fn judge_losses(&self, plan: &mut Plan) -> Result<()> {
+        let (mut total, mut saved) = (Footprint::default(), 0);
+        for item in plan
+            .items
+            .iter()
+            .filter(|it| it.source.kind == ShardKind::Stream)
+        {
+            total += item.total();
+            saved += item.backup.names[&item.source].records;
+            self.note_retention(item, &mut plan.findings);
+            for ((number, logs), footprint) in (0..).zip(&item.shards).zip(&item.footprints) {
+                if self.args.until.is_some()
+                    && footprint.events == 0
+                    && logs[0].base > start_of_use(logs[0].base)
+                {
+                    let warning = "these shards come back without records, and with their state as of the last trim, because retention had left nothing from before --until; an older --backup may have more";
+                    plan.findings.warn(warning, item.source.shard(number));
+                }
+            }
+        }
+        if self.args.until.is_some() && saved > 0 && total.events == 0 {
+            return Err(CommandError::usage("every saved record is later than --until; check the time, or choose an older --backup"));
+        }
+        if total.events > 0
+            && total.expired_events == total.events
+            && self.args.retention_age.is_none()
+        {
+            plan.findings.print_warnings();
+            return Err(CommandError::usage(format!("retention would at once trim all {} records; say how long to keep them with --retention-age, where 0s is for ever\n{UNCHANGED}", total.events)));
+        }
+        Ok(())
+    }
+
+    fn note_retention(&self, item: &Item, findings: &mut Findings) {
+        let (
+            name,
+            Footprint {
+                events,
+                expired_events,
+                ..
+            },
+        ) = (&item.target, item.total());
+        if expired_events > 0 {
+            let subject = format!(
+                "{expired_events} of the {events} records of {name} are older than {} s",
+                self.retention_age_s(item)
+            );
+            findings.warn(
+                "retention will trim these at once; --retention-age 0s keeps them",
+                subject,
+            );
+        }
+        let limit = item
+            .spec
+            .retention_bytes
+            .unwrap_or_else(|| self.survey.default_retention(|it| it.retention_bytes));
+        let largest = item
+            .footprints
+            .iter()
+            .map(|it| it.disk_bytes)
+            .max()
+            .unwrap_or(0);
+        if (1..largest).contains(&limit) {
+            let subject = format!(
+                "a shard of {name} has {} and keeps {}",
+                size(largest),
+                size(limit)
+            );
+            findings.warn(
+                "retention may trim the oldest records at once; --retention-bytes 0 keeps them",
+                subject,
+            );
+        }
+    }
+
+    /// Fails unless the catalog, the disks, the memory for keys and the tenants' quotas can take the whole plan.
+    /// Returns the next catalog file, if the cluster has one.
+    pub(super) fn judge_room(&self, plan: &mut Plan) -> Result<Option<NextFile>> {
+        let (view, added) = (&self.survey.view, plan.additions(&self.survey.view));
+        let next = match &self.cluster.source {
+            Source::Etcd(_) => check_additions(view, &added).map(|()| None)?,
+            Source::File(path) => Some(NextFile::plan(path, &added)?),
+        };
+        next.iter()
+            .try_for_each(|it| it.check_destination(&self.args.next_catalog))?;
+        let place = |item: &Item| match &next {
+            Some(next) => next.reservation(&item.target),
+            None => Reservation {
+                generation: Generation(0),
+                placement: item.declaration().place(view),
+            },
+        };
+        let placed = Vec::from_iter(plan.items.iter().map(|it| (it, place(it))));
+        let (mut demands, failures) = self.ask_replicas(&placed, &mut plan.findings)?;
+        plan.leave_out(failures);
+        self.add_quotas(plan, &mut demands);
+        if self.args.ignore_limits {
+            demands
+                .exceeded()
+                .for_each(|it| plan.findings.warn("limits are ignored", it));
+        } else {
+            let remedy = format!("{UNCHANGED}; make room, restore fewer names or --replicas, or overrule this estimate with --ignore-limits");
+            refuse_faults(
+                &Vec::from_iter(demands.exceeded().map(CommandError::failed)),
+                &remedy,
+            )?;
+        }
+        Ok(next)
+    }
+
+    fn rooms(&self, worker: &mut Worker, upload: &Upload) -> Attempt<Vec<Option<ShardRoom>>> {
+        if self.survey.view.cluster.is_none() {
+            upload.check(worker)?;
+        }
+        let (mut rooms, view) = (Vec::new(), self.cluster.view());
+        for node in upload.replicas {
+            // A broker that has just died gets no replica once its registration has expired.
+            rooms.push(match view.is_absent(node) {
+                true => None,
+                false => worker.link(self.cluster, node)?.inquire(&upload.target)?,
+            });
+        }
+        Ok(rooms)
+    }
+
+    fn ask_replicas(
+        &self,
+        placed: &[Placed],
+        findings: &mut Findings,
+    ) -> Result<(Demands, Failures)> {
+        let (uploads, mut demands, mut failures) =
+            (self.uploads(placed), Demands::default(), Failures::new());
+        let items = BTreeMap::from_iter(placed.iter().map(|(it, _)| (&it.target, it)));
+        for (upload, rooms) in self.each(
+            "shards checked",
+            &uploads,
+            &mut failures,
+            |it| &it.target,
+            |worker, it| self.rooms(worker, it),
+        )? {
+            let footprint =
+                items[&Name::of(&upload.target)].footprints[upload.target.shard as usize];
+            for (node, room) in upload.replicas.iter().zip(rooms) {
+                let Some(room) = room else {
+                    findings.warn("free space and default retention were not checked, because these brokers are down or run an older release", node);
+                    continue;
+                };
+                let bytes = footprint.disk_bytes.saturating_sub(room.stored_bytes);
+                demands.add(
+                    format!("disk {} of {node}", room.disk + 1),
+                    bytes + bytes / OVERHEAD_PART,
+                    room.disk_bytes,
+                );
+                if *node == upload.replicas[0] {
+                    demands.add(
+                        format!("the memory for keys on core {} of {node}", room.core),
+                        footprint.key_bytes,
+                        room.key_bytes,
+                    );
+                }
+            }
+        }
+        Ok((demands, failures))
+    }
+
+    /// A tenant without streams and caches has no writes that a full quota could stop, so it only gets a warning.
+    fn add_quotas(&self, plan: &mut Plan, demands: &mut Demands) {
+        let (view, mut harmless) = (&self.survey.view, Demands::default());
+        for (id, tenant) in view.tenants.iter().chain(&plan.tenants) {
+            let Some(quota) = tenant.quotas.stored_bytes else {
+                continue;
+            };
+            let stored = self
+                .survey
+                .brokers
+                .values()
+                .filter_map(|it| it.stored_bytes.get(id.as_str()))
+                .sum();
+            let needed = plan
+                .items
+                .iter()
+                .filter(|it| it.target.tenant == *id)
+                .map(|it| it.total().quota_bytes)
+                .sum();
+            let is_live = view
+                .specs
+                .keys()
+                .any(|it| it.tenant == *id && !view.is_dormant(it));
+            let demands = if is_live {
+                &mut *demands
+            } else {
+                &mut harmless
+            };
+            demands.add(
+                format!("the quota stored_bytes of tenant/{id}"),
+                needed,
+                quota.saturating_sub(stored),
+            );
+        }
+        harmless.exceeded().for_each(|it| {
+            plan.findings
+                .warn("writes will be refused until the quota is raised", it)
+        });
+    }
+}

@@ -1,0 +1,418 @@
+//! Works out the tenants, streams and caches that a restore declares, and names whatever comes back weaker.
+
+use std::collections::btree_map::{BTreeMap, Entry};
+use std::sync::Arc;
+
+use felix_uring_protocol::backup::{
+    digest, restore_name, start_of_next_use, start_of_use, totals, Footprint, SavedShard,
+};
+use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::catalog::etcd::values::{Spec, TenantKeys};
+use felix_uring_protocol::catalog::etcd::view::{Versioned, View};
+use felix_uring_protocol::catalog::policy::format_time;
+use felix_uring_protocol::ids::{ShardKind, TenantId};
+use serde_json::{json, Value};
+
+use super::choice::Choice;
+use super::{Restore, UNCHANGED};
+use crate::backup::directory::Stock;
+use crate::backup::findings::{about, refuse_faults, Findings};
+use crate::backup::history::{highest_removed_offset, Summary};
+use crate::backup::{size, CommandError, Exit, Result};
+use crate::manage::restore::{Declaration, State};
+
+/// Why names cannot be restored.
+pub(super) type Failures = BTreeMap<Name, CommandError>;
+
+/// One stream or cache to restore.
+pub(super) struct Item<'a> {
+    pub backup: &'a Summary,
+    pub source: Name,
+    pub target: Name,
+    pub spec: Versioned<Spec>,
+    pub shards: Vec<SavedShard>,
+    /// Of each shard, once its files have been read.
+    pub footprints: Vec<Footprint>,
+    /// The records move to the offsets from `spec.first_offset` on.
+    is_renumbered: bool,
+    /// Equal for restores that write the same records, so that one can continue the other.
+    pub id: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Plan<'a> {
+    /// The tenants to create.
+    pub tenants: BTreeMap<TenantId, Versioned<TenantKeys>>,
+    pub items: Vec<Item<'a>>,
+    /// What an earlier run has finished.
+    pub restored: Vec<Item<'a>>,
+    pub findings: Findings,
+}
+
+impl Item<'_> {
+    pub(super) fn declaration(&self) -> Declaration<'_> {
+        Declaration {
+            name: &self.target,
+            spec: &self.spec,
+            id: restore_name(self.id),
+        }
+    }
+
+    /// What is added to the offsets of one of the shards.
+    pub(super) fn shift(&self, shard: &SavedShard) -> u64 {
+        if self.is_renumbered {
+            self.spec.first_offset - start_of_use(shard[0].base)
+        } else {
+            0
+        }
+    }
+
+    pub(super) fn total(&self) -> Footprint {
+        let mut total = Footprint::default();
+        self.footprints.iter().for_each(|it| total += *it);
+        total
+    }
+
+    fn describe(&self) -> String {
+        let Self {
+            source,
+            target,
+            spec,
+            ..
+        } = self;
+        let name = if source == target {
+            source.to_string()
+        } else {
+            format!("{source} as {target}")
+        };
+        let offsets = match self.shift(&self.shards[0]) {
+            shift @ 1.. if source.kind == ShardKind::Stream => format!("; offsets rise by {shift}"),
+            _ => String::new(),
+        };
+        format!(
+            "{name}: {} shards of {} replicas, from {} saved records; one replica of all takes {}{offsets}",
+            spec.shards, spec.replicas, totals(&self.shards).0, size(self.total().disk_bytes)
+        )
+    }
+
+    pub(super) fn json(&self) -> Value {
+        json!({
+            "name": self.target.to_string(), "backup": self.backup.id, "disk_bytes": self.total().disk_bytes,
+            "offset_shift": self.shift(&self.shards[0]),
+        })
+    }
+}
+
+impl Plan<'_> {
+    pub(super) fn details(&self) -> Vec<String> {
+        let tenants = self
+            .tenants
+            .keys()
+            .map(|it| format!("tenant/{it}, with its last saved keys, revocations and limits"));
+        let restored = self.restored.iter().map(|it| {
+            format!(
+                "{} was restored by an earlier run, and stays as it is",
+                it.target
+            )
+        });
+        tenants
+            .chain(restored)
+            .chain(self.items.iter().map(Item::describe))
+            .collect()
+    }
+
+    /// The tenants and names that the restore adds to the cluster's catalog, beside its nodes.
+    pub(super) fn additions(&self, cluster: &View) -> View {
+        View {
+            nodes: cluster.nodes.clone(),
+            tenants: self.tenants.clone(),
+            specs: self
+                .items
+                .iter()
+                .map(|it| (it.target.clone(), it.spec.clone()))
+                .collect(),
+            ..View::default()
+        }
+    }
+
+    pub(super) fn leave_out(&mut self, failures: Failures) {
+        self.items.retain(|it| !failures.contains_key(&it.target));
+        let faults = failures
+            .iter()
+            .map(|(name, error)| about(format!("{name} is left out"), error));
+        self.findings.faults.extend(faults);
+    }
+}
+
+impl<'a> Restore<'a> {
+    /// Fails if the command line does not suit the cluster, as when a name exists.
+    pub(super) fn plan(&self, choice: &Choice<'a>, findings: Findings) -> Result<Plan<'a>> {
+        let (view, mut plan) = (
+            &self.survey.view,
+            Plan {
+                findings,
+                ..Plan::default()
+            },
+        );
+        let differences = self.survey.differences.iter();
+        let mut refusals = Vec::from_iter(
+            differences.map(|it| CommandError::usage(format!("{}: {}", it.name, it.cause))),
+        );
+        let (mut manifests, mut stock, mut failures) =
+            (BTreeMap::new(), Stock::default(), Failures::new());
+        for (&name, &backup) in &choice.names {
+            let target = self.args.rename.as_ref().unwrap_or(name);
+            if self.args.skip_existing
+                && view.specs.contains_key(target)
+                && view.restoring(target).is_none()
+            {
+                plan.findings.warn("left out, because they exist", target);
+                continue;
+            }
+            let manifest = match manifests.entry(&backup.id) {
+                Entry::Occupied(it) => it.into_mut(),
+                Entry::Vacant(it) => {
+                    it.insert(self.directory.load(&backup.id, &mut stock)?.manifest)
+                }
+            };
+            let item = self.item(backup, name, target, manifest.shards(name).to_vec())?;
+            match self.state_of(&item) {
+                Ok(State::Restored) => plan.restored.push(item),
+                Ok(State::Free | State::Restoring) => {
+                    self.note_weaknesses(&item, &mut plan.findings);
+                    plan.items.push(item);
+                }
+                Err(error) if error.exit == Exit::Usage => refusals.push(error),
+                Err(error) => _ = failures.insert(item.target, error),
+            }
+        }
+        refuse_faults(&refusals, UNCHANGED)?;
+        plan.leave_out(failures);
+        match &self.args.rename {
+            Some(name) => self.plan_tenant(&name.tenant, choice.newest, &mut plan)?,
+            None => choice
+                .tenants
+                .iter()
+                .try_for_each(|(id, backup)| self.plan_tenant(id, backup, &mut plan))?,
+        }
+        let settings = choice
+            .newest
+            .catalog
+            .cluster
+            .as_ref()
+            .zip(view.cluster.as_ref());
+        if let Some((saved, _)) =
+            settings.filter(|(saved, own)| saved.id != own.id && saved.limits != own.limits)
+        {
+            plan.findings.warn("the saved cluster had other settings; repeat them with `felix-uring cluster set cluster`", json!(saved.limits));
+        }
+        Ok(plan)
+    }
+
+    fn item(
+        &self,
+        backup: &'a Summary,
+        source: &Name,
+        target: &Name,
+        shards: Vec<SavedShard>,
+    ) -> Result<Item<'a>> {
+        let (args, view, mut spec) = (
+            self.args,
+            &self.survey.view,
+            backup.catalog.specs[source].clone(),
+        );
+        let (new, brokers) = (
+            Arc::make_mut(&mut spec.value),
+            u16::try_from(view.nodes.len()).unwrap_or(u16::MAX),
+        );
+        let wanted = new.wanted_replicas();
+        new.unknown.clear();
+        match args.replicas {
+            Some(replicas) if replicas > brokers => {
+                return Err(CommandError::usage(format!(
+                "{source} would have {replicas} replicas, but the cluster has {brokers} brokers"
+            )))
+            }
+            given => new.fit_replicas(given.unwrap_or(wanted), brokers.into()),
+        }
+        if source.kind == ShardKind::Stream {
+            new.retention_age_s = args.retention_age.or(new.retention_age_s);
+            new.retention_bytes = args.retention_bytes.or(new.retention_bytes);
+        } else if args.until.is_some() {
+            return Err(CommandError::usage(format!("--until does not apply to {source}; name the streams, and restore caches from an older --backup")));
+        }
+        let (mut identity, used) = (
+            vec![json!(shards), json!(args.until)],
+            self.highest_offset(target),
+        );
+        let end = shards.iter().map(|it| it[0].end).max().unwrap_or(0);
+        // A cache's keys keep their versions wherever its log begins, so nothing speaks against moving it.
+        let is_renumbered = args.new_offsets || (source.kind == ShardKind::Cache && used.is_some());
+        new.first_offset = new.first_offset.max(start_of_use(end));
+        if is_renumbered {
+            let of_earlier_run = view
+                .specs
+                .get(target)
+                .map(|it| it.first_offset)
+                .filter(|it| *it > end);
+            new.first_offset = of_earlier_run
+                .or(start_of_next_use(end.max(used.unwrap_or(0))))
+                .ok_or_else(|| {
+                    CommandError::usage(format!(
+                        "{target} has no offsets left; choose another name with --as"
+                    ))
+                })?;
+            identity.push(new.first_offset.into());
+        }
+        Ok(Item {
+            backup,
+            source: source.clone(),
+            target: target.clone(),
+            spec,
+            footprints: vec![Footprint::default(); shards.len()],
+            shards,
+            is_renumbered,
+            id: digest(&[json!(identity).to_string().as_bytes()]),
+        })
+    }
+
+    /// `None` if neither the cluster nor the directory knows of a use of the name.
+    fn highest_offset(&self, name: &Name) -> Option<u64> {
+        self.history
+            .highest_offset(name)
+            .max(highest_removed_offset(&self.survey.view, name))
+    }
+
+    fn state_of(&self, item: &Item) -> Result<State> {
+        let (args, view, name) = (self.args, &self.survey.view, &item.target);
+        let state = match (&view.cluster, view.specs.contains_key(name)) {
+            (Some(_), _) => item.declaration().check(view)?,
+            (None, false) => State::Free,
+            (None, true) => return Err(CommandError::usage(format!("{name} exists, and a restore never overwrites; leave it out with --skip-existing, choose another name with --as, or take it out of the catalog"))),
+        };
+        let differs = |old: &Spec| {
+            (args.replicas.is_some() && old.replicas != item.spec.replicas)
+                || (args.retention_age.is_some()
+                    && old.retention_age_s != item.spec.retention_age_s)
+                || (args.retention_bytes.is_some()
+                    && old.retention_bytes != item.spec.retention_bytes)
+        };
+        if state == State::Restored && differs(&view.specs[name]) {
+            return Err(CommandError::usage(format!("{name} was restored by an earlier run, with other replicas or retention; change those with `felix-uring cluster set`, or get trimmed records back under another name with --as")));
+        }
+        Ok(state)
+    }
+
+    fn note_weaknesses(&self, item: &Item, findings: &mut Findings) {
+        let (view, name, saved) = (
+            &self.survey.view,
+            &item.target,
+            &item.backup.catalog.specs[&item.source],
+        );
+        if !item.is_renumbered && self.highest_offset(name).is_some() {
+            findings.warn("offsets after the backup will be given out again, so readers that resume from one will skip records unnoticed; --new-offsets prevents that", name);
+        }
+        let active = view
+            .nodes
+            .keys()
+            .filter(|it| view.cluster.is_none() || view.is_active(it))
+            .count();
+        let replicas = active.min(item.spec.replicas.into());
+        let wanted = item.spec.wanted_replicas().max(saved.wanted_replicas());
+        if replicas < wanted.into() {
+            let warning = match view.cluster.is_some() && wanted == item.spec.wanted_replicas() {
+                true => "restored with fewer replicas, until more brokers join",
+                false => "restored with fewer replicas than they had",
+            };
+            findings.warn(warning, format!("{name} has {replicas} of {wanted}"));
+        }
+        if view.cluster.is_none() && saved.all_in_sync {
+            findings.warn(
+                "a catalog file cannot keep all followers in sync, as these did",
+                name,
+            );
+        }
+        if self.args.until > Some(item.backup.started_s) {
+            findings.warn(
+                "the backup began before --until, and may lack records up to that time",
+                &item.backup.id,
+            );
+        }
+    }
+
+    /// Older records must not bring back access that was withdrawn since, so a tenant is taken from the newest backup
+    /// of its cluster, with the revocations of any cluster that followed.
+    fn last_saved_tenant(&self, id: &TenantId, backup: &Summary) -> Option<Versioned<TenantKeys>> {
+        let mut tenant = backup.catalog.tenants.get(id)?.clone();
+        for later in Vec::from_iter(self.history.after(backup)).into_iter().rev() {
+            match later.catalog.tenants.get(id) {
+                Some(newer) if later.origin() == backup.origin() => tenant = newer.clone(),
+                Some(other) => {
+                    let merged = Arc::make_mut(&mut tenant.value);
+                    merged.suspended |= other.suspended;
+                    for (subject, time) in &other.revoked {
+                        let known = merged.revoked.entry(subject.clone()).or_default();
+                        *known = *time.max(known);
+                    }
+                }
+                None => {}
+            }
+        }
+        Some(tenant)
+    }
+
+    fn plan_tenant(&self, id: &TenantId, backup: &Summary, plan: &mut Plan) -> Result<()> {
+        match (
+            self.last_saved_tenant(id, backup),
+            self.survey.view.tenants.get(id),
+        ) {
+            (None, None) => {
+                return Err(CommandError::usage(format!(
+                    "there is no tenant {id}; create it first"
+                )))
+            }
+            (None, Some(_)) => {}
+            (Some(saved), None) => {
+                let has_dropped_it = |it: &Summary| {
+                    it.origin() == backup.origin()
+                        && it.is_of_everything()
+                        && !it.catalog.tenants.contains_key(id)
+                };
+                if self.history.after(backup).any(has_dropped_it) {
+                    plan.findings.warn("these tenants were removed after the backup, and their tokens become valid again", id);
+                }
+                plan.tenants.insert(id.clone(), saved);
+            }
+            (Some(saved), Some(live)) => {
+                for lack in lacks(live, &saved) {
+                    let warning = "tenants that exist stay as they are; repeat what is still meant with `felix-uring cluster revoke` or `set`, or in the catalog file";
+                    plan.findings
+                        .warn(warning, format!("tenant/{id} lacks {lack}"));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// What the saved tenant had, and the live one has not.
+fn lacks(live: &TenantKeys, saved: &TenantKeys) -> Vec<String> {
+    let revoked = saved
+        .revoked
+        .iter()
+        .filter(|(subject, time)| live.revoked.get(*subject) < Some(*time));
+    let mut all = Vec::from_iter(revoked.map(|(subject, time)| {
+        format!(
+            "the revocation of {subject:?} before {}",
+            format_time(*time)
+        )
+    }));
+    let keys = saved.keys.iter().filter(|it| !live.keys.contains(it));
+    all.extend(keys.map(|it| format!("the saved key {:?}", it.kid)));
+    all.extend((saved.suspended && !live.suspended).then(|| "its suspension".into()));
+    all.extend(
+        (!saved.quotas.is_unlimited() && saved.quotas != live.quotas)
+            .then(|| format!("the quotas {}", json!(saved.quotas))),
+    );
+    all
+}

@@ -1,0 +1,258 @@
+//! `group`: the consumer groups of a stream, over all its shards.
+
+use std::collections::BTreeMap;
+use std::io::Write;
+
+use clap::{Args, Subcommand};
+use felix_uring_protocol::wire::client::later::{self, GroupList, GroupPage, ListedGroup};
+use felix_uring_protocol::wire::client::messages::{
+    GroupDelete, GroupDeleted, GroupDescribe, GroupInfo, GroupPosition, GroupSeek, StartAt,
+};
+use felix_uring_protocol::wire::client::Message;
+use serde_json::{json, Value};
+
+use super::client::{each, request, Client};
+use super::position::Position;
+use super::target::{Consent, Output, Target};
+use super::{CommandError, Result};
+use crate::status::table;
+
+pub(super) const HELP: &str = "Examples:\n  \
+    felix-uring group list stream/t1/default/events\n  \
+    felix-uring group describe stream/t1/default/events billing\n  \
+    felix-uring group seek stream/t1/default/events billing --to 2026-01-31T12:00:00Z --dry-run\n  \
+    felix-uring group delete stream/t1/default/events billing --yes";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Group {
+    /// List the groups of a stream with their lag
+    #[command(after_help = HELP)]
+    List(Target),
+    /// Show a group's position, lag and dead letters in each shard
+    #[command(after_help = HELP)]
+    Describe(Named),
+    /// Move a group, or create it at a position
+    #[command(after_help = HELP)]
+    Seek {
+        /// earliest, latest, an offset, a time with its zone, or an age such as 15m
+        #[arg(long, value_name = "POSITION")]
+        to: Position,
+        #[command(flatten)]
+        consent: Consent,
+        #[command(flatten)]
+        named: Named,
+    },
+    /// Forget a group's position and dead letters
+    #[command(after_help = HELP)]
+    Delete {
+        #[command(flatten)]
+        consent: Consent,
+        #[command(flatten)]
+        named: Named,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Named {
+    /// The group's name
+    #[arg(index = 2)]
+    group: String,
+    #[command(flatten)]
+    target: Target,
+}
+
+impl Group {
+    pub(super) async fn run(&self, out: &mut dyn Write) -> Result<()> {
+        let (Self::List(target)
+        | Self::Describe(Named { target, .. })
+        | Self::Seek {
+            named: Named { target, .. },
+            ..
+        }
+        | Self::Delete {
+            named: Named { target, .. },
+            ..
+        }) = self;
+        target
+            .run(out, async |client| match self {
+                Self::List(_) => list(client, target.shard).await,
+                Self::Describe(named) => {
+                    let rows = named.rows(client).await?;
+                    Ok((json!({ "shards": rows }), table(&COLUMNS, &rows)))
+                }
+                Self::Seek { to, consent, named } => named.seek(client, *to, consent).await,
+                Self::Delete { consent, named } => named.delete(client, consent).await,
+            })
+            .await
+    }
+}
+
+const COLUMNS: [&str; 7] = [
+    "shard",
+    "position",
+    "end",
+    "lag",
+    "in_flight",
+    "owed",
+    "dead_letters",
+];
+
+pub(super) async fn describe(client: &Client, shard: u32, group: &str) -> Result<GroupInfo> {
+    let request = request!(
+        client,
+        GroupDescribe {
+            stream,
+            shard,
+            group: group.to_owned(),
+            request_id: 0
+        }
+    );
+    Ok(client.call(shard, &request).await?)
+}
+
+async fn groups_of(client: &Client, shard: u32) -> Result<Vec<ListedGroup>> {
+    let (mut groups, mut next) = (Vec::new(), Some(String::new()));
+    while let Some(after) = next {
+        let request = request!(
+            client,
+            GroupList {
+                stream,
+                shard,
+                after,
+                request_id: 0
+            }
+        );
+        let page: GroupPage = client
+            .call(shard, &later::wrap(GroupList::TYPE, &request))
+            .await?;
+        groups.extend(page.groups);
+        next = page.next;
+    }
+    Ok(groups)
+}
+
+async fn list(client: &Client, shard: Option<u32>) -> Result<Output> {
+    let mut totals = BTreeMap::<String, (u32, u64)>::new();
+    for listed in each(client.shards(shard)?, async |shard| {
+        groups_of(client, shard).await
+    })
+    .await?
+    .into_iter()
+    .flatten()
+    {
+        let (shards, lag) = totals.entry(listed.group).or_default();
+        (*shards, *lag) = (*shards + 1, *lag + listed.lag);
+    }
+    let row = |(group, (shards, lag))| json!({ "group": group, "shards": shards, "lag": lag });
+    let rows = Vec::from_iter(totals.into_iter().map(row));
+    Ok((
+        json!({ "groups": rows }),
+        table(&["group", "shards", "lag"], &rows),
+    ))
+}
+
+impl Named {
+    /// Fails unless some shard has the group.
+    async fn rows(&self, client: &Client) -> Result<Vec<Value>> {
+        let rows = each(client.shards(self.target.shard)?, async |shard| {
+            let (oldest, it) = (
+                client.bounds(shard).await?.start,
+                describe(client, shard, &self.group).await?,
+            );
+            // A group that has only been polled has no position yet.
+            let exists = it.committed.is_some()
+                || it.dead_letters > 0
+                || groups_of(client, shard)
+                    .await?
+                    .iter()
+                    .any(|it| it.group == self.group);
+            let lag = it
+                .tail
+                .saturating_sub(it.committed.unwrap_or(0).max(oldest));
+            let row = json!({
+                "shard": shard, "position": it.committed, "end": it.tail, "lag": lag,
+                "in_flight": it.in_flight, "owed": it.owed, "dead_letters": it.dead_letters,
+            });
+            Ok((exists, row))
+        })
+        .await?;
+        match rows.iter().any(|it| it.0) {
+            true => Ok(rows.into_iter().map(|it| it.1).collect()),
+            false => Err(CommandError::failed(format!(
+                "{} has no group {:?}; see `felix-uring group list`",
+                client.name, self.group
+            ))),
+        }
+    }
+
+    async fn seek(&self, client: &Client, to: Position, consent: &Consent) -> Result<Output> {
+        let shards = client.shards(self.target.shard)?;
+        to.check_shards(&shards)?;
+        let moves = each(shards, async |shard| {
+            let bounds = client.bounds(shard).await?;
+            let to = client.locate(shard, to, &bounds).await?.max(bounds.start);
+            Ok((
+                shard,
+                describe(client, shard, &self.group).await?.committed,
+                to,
+            ))
+        })
+        .await?;
+        let verb = if moves.iter().any(|it| it.1.is_some()) {
+            "move"
+        } else {
+            "create"
+        };
+        let rows = Vec::from_iter(
+            moves
+                .iter()
+                .map(|(shard, from, to)| json!({ "shard": shard, "from": from, "to": to })),
+        );
+        let seek = each(moves, async |(shard, _, to)| {
+            let (group, start) = (self.group.clone(), StartAt::Offset(to));
+            let request = request!(
+                client,
+                GroupSeek {
+                    stream,
+                    shard,
+                    group,
+                    start,
+                    if_new: false,
+                    request_id: 0
+                }
+            );
+            Ok(client.call::<GroupPosition>(shard, &request).await?)
+        });
+        consent
+            .run(
+                &self.change(verb),
+                (&["shard", "from", "to"], &rows),
+                "yes",
+                seek,
+            )
+            .await
+    }
+
+    async fn delete(&self, client: &Client, consent: &Consent) -> Result<Output> {
+        let rows = self.rows(client).await?;
+        let delete = each(client.shards(self.target.shard)?, async |shard| {
+            let request = request!(
+                client,
+                GroupDelete {
+                    stream,
+                    shard,
+                    group: self.group.clone(),
+                    request_id: 0
+                }
+            );
+            Ok(client.call::<GroupDeleted>(shard, &request).await?)
+        });
+        consent
+            .run(&self.change("delete"), (&COLUMNS, &rows), "yes", delete)
+            .await
+    }
+
+    fn change(&self, verb: &str) -> String {
+        format!("{verb} the group {:?} of {}", self.group, self.target.name)
+    }
+}

@@ -1,0 +1,77 @@
+//! Payloads on standard output: as they are, made safe for a terminal, or as JSON.
+
+use std::io::{self, IsTerminal, Write};
+
+use bytes::Bytes;
+use felix_uring_protocol::wire::client::Blob;
+use felix_uring_server::logging::one_line;
+use serde::Serialize;
+use time::macros::format_description;
+use time::OffsetDateTime;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Format {
+    Raw,
+    Escaped,
+    Json,
+}
+
+pub(super) struct Record {
+    pub shard: u32,
+    pub offset: u64,
+    pub time_us: u64,
+    pub payload: Bytes,
+}
+
+#[derive(Serialize)]
+struct JsonRecord<'a> {
+    shard: u32,
+    offset: u64,
+    time: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    payload: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    payload_base64: Option<Blob>,
+}
+
+impl Format {
+    pub(super) fn of(is_json: bool) -> Self {
+        match (is_json, io::stdout().is_terminal()) {
+            (true, _) => Self::Json,
+            (false, true) => Self::Escaped,
+            (false, false) => Self::Raw,
+        }
+    }
+
+    pub(super) fn write_line(self, out: &mut Vec<u8>, record: &Record) -> io::Result<()> {
+        match self {
+            Self::Raw => out.extend_from_slice(&record.payload),
+            Self::Escaped => out.extend(escaped(&record.payload).bytes()),
+            Self::Json => {
+                let form = format_description!(
+                    "[year]-[month]-[day]T[hour]:[minute]:[second].[subsecond digits:6]Z"
+                );
+                let time =
+                    OffsetDateTime::from_unix_timestamp_nanos(i128::from(record.time_us) * 1000);
+                let payload = std::str::from_utf8(&record.payload).ok();
+                let json = serde_json::to_string(&JsonRecord {
+                    shard: record.shard,
+                    offset: record.offset,
+                    time: time.ok().and_then(|it| it.format(form).ok()),
+                    payload,
+                    payload_base64: payload.is_none().then(|| Blob(record.payload.clone())),
+                })?;
+                out.extend(one_line(&json).bytes());
+            }
+        }
+        out.write_all(b"\n")
+    }
+}
+
+/// Text that cannot steer a terminal.
+pub(super) fn escaped(bytes: &[u8]) -> String {
+    let pieces = bytes.utf8_chunks();
+    pieces
+        .map(|it| one_line(it.valid()).into_owned() + &it.invalid().escape_ascii().to_string())
+        .collect()
+}

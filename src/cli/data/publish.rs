@@ -1,0 +1,420 @@
+//! `publish`: an idempotent producer for each shard, so that a batch can be resent to a new leader and is stored once.
+//!
+//! Bounds: [`QUEUED_BYTES`] for all shards, beyond which the input is not read; [`WINDOW`] batches in flight for each.
+
+use std::collections::VecDeque;
+use std::ffi::OsString;
+use std::io::{BufReader, Write};
+use std::ops::Range;
+use std::os::unix::ffi::OsStringExt;
+use std::path::PathBuf;
+
+use clap::builder::NonEmptyStringValueParser;
+use clap::Args;
+use felix_uring_protocol::wire::client::messages::{PublishOk, StreamShards, StreamShardsView};
+use felix_uring_protocol::wire::client::{
+    AckGranularity, AckRequest, ProducerSequence, PublishBatch,
+};
+use felix_uring_protocol::wire::routing::Routing;
+use futures_util::future::{join, join_all};
+use serde_json::json;
+use tokio::sync::{mpsc, Semaphore, SemaphorePermit};
+
+use super::client::{request, Client, ClientArgs, Outage};
+use super::connection::{Attempt, Connection, Fault};
+use super::lines::{add_lines, read_whole, Batch, Keys, Splitter, READ_BYTES};
+use super::{stream_name, CommandError, Name, Result};
+use crate::exit::output_error;
+
+pub(super) const HELP: &str = "Examples:\n  \
+    echo hello | felix-uring publish stream/t1/default/events\n  \
+    felix-uring publish stream/t1/default/orders --key-delimiter , < orders.csv\n  \
+    felix-uring publish stream/t1/default/images --file logo.png --key logo\n\n\
+    A record is a line without its newline: any bytes, a carriage return too, or none. Records\n\
+    without a key go to shard 0. The status is 0 only if every line is durable; otherwise the\n\
+    lines that are not, or may not be, are listed.";
+
+const QUEUED_BYTES: usize = 8 << 20;
+/// A leader recognises a resend among a producer's last 64 batches.
+const WINDOW: usize = 32;
+/// Ranges of lines in a message; JSON has all.
+const LISTED: usize = 20;
+
+#[derive(Debug, Args)]
+pub(crate) struct Publish {
+    /// stream/TENANT/NAMESPACE/NAME
+    #[arg(value_parser = stream_name)]
+    name: Name,
+    /// Publish this file as one record
+    #[arg(long, value_name = "FILE")]
+    file: Option<PathBuf>,
+    /// The key of all records, which selects their shard
+    #[arg(long)]
+    key: Option<OsString>,
+    /// Each line's key is what stands before this text (\t is a tab), or else the whole line. The record keeps it
+    #[arg(long, value_name = "TEXT", conflicts_with_all = ["key", "file"], value_parser = NonEmptyStringValueParser::new())]
+    key_delimiter: Option<String>,
+    /// Print the result as one JSON object
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+type Input = mpsc::Receiver<std::result::Result<Vec<Batch>, String>>;
+type Queued<'a> = (Batch, Option<SemaphorePermit<'a>>);
+
+impl Publish {
+    pub(super) async fn run(&self, out: &mut dyn Write) -> Result<()> {
+        self.client
+            .with(&self.name, async |client| self.publish(client, out).await)
+            .await
+    }
+
+    async fn publish(&self, client: &Client, out: &mut dyn Write) -> Result<()> {
+        let width: StreamShardsView = client
+            .call(
+                0,
+                &request!(
+                    client,
+                    StreamShards {
+                        stream,
+                        request_id: 0
+                    }
+                ),
+            )
+            .await?;
+        let shards = client.shards(None)?;
+        let input = self.start_reading(
+            shards.end,
+            width.routing.map_or(Routing::Modulo, Routing::from),
+        )?;
+        let (stop, mut stops) = mpsc::channel(1);
+        stop_on_signal(stop.clone()).map_err(CommandError::failed)?;
+        let room = Semaphore::new(QUEUED_BYTES);
+        let (queues, mut producers): (Vec<_>, Vec<_>) =
+            shards.map(|shard| Producer::new(client, shard)).unzip();
+        let produce = async |producer: &mut Producer<'_>| {
+            if let Err(fault) = producer.run().await {
+                room.close();
+                // The first cause is the one to report.
+                let _ = stop.try_send(fault.into());
+            }
+        };
+        let mut lines = 0;
+        let (fed, _) = join(
+            feed(input, queues, &room, &mut stops, &mut lines),
+            join_all(producers.iter_mut().map(produce)),
+        )
+        .await;
+        let unread_from = fed.is_err().then_some(lines + 1);
+        let (mut unknown, mut unpublished) = (Vec::new(), Vec::new());
+        for producer in producers {
+            producer.add_leftovers(&mut unknown, &mut unpublished);
+        }
+        let report = Report {
+            lines,
+            unknown: merged(unknown),
+            unpublished: merged(unpublished),
+            unread_from,
+        };
+        // A signal that came after the last line has stopped nothing.
+        let late = stops.try_recv().ok().filter(|_| report.published() < lines);
+        let printed = match self.json {
+            true => writeln!(out, "{}", report.json()),
+            false => writeln!(
+                out,
+                "published {} to {}",
+                records(report.published()),
+                self.name
+            ),
+        };
+        match fed.err().or(late) {
+            Some(cause) => Err(CommandError::new(
+                cause.exit,
+                format!("{cause}{}", report.leftovers()),
+            )),
+            None => printed.map_err(output_error),
+        }
+    }
+
+    fn start_reading(&self, shards: u32, routing: Routing) -> Result<Input> {
+        let keys = match &self.key_delimiter {
+            Some(delimiter) => Keys::Before(delimiter.replace("\\t", "\t").into()),
+            None => Keys::Fixed(self.key.clone().map(OsString::into_vec)),
+        };
+        let mut splitter = Splitter {
+            keys,
+            shards,
+            routing,
+            lines_done: 0,
+        };
+        let (sender, input) = mpsc::channel(1);
+        if let Some(path) = &self.file {
+            let file =
+                std::fs::File::open(path).map_err(|error| format!("cannot be read: {error}"));
+            let record = file
+                .and_then(read_whole)
+                .map_err(|why| CommandError::usage(format!("{} {why}", path.display())))?;
+            sender
+                .try_send(splitter.sort(&[&record]))
+                .map_err(CommandError::failed)?;
+            return Ok(input);
+        }
+        let runtime = tokio::runtime::Handle::current();
+        let read = move || {
+            let mut stdin = BufReader::with_capacity(READ_BYTES, std::io::stdin().lock());
+            // The place is reserved first, so that no further long line waits here.
+            while let Ok(place) = runtime.block_on(sender.reserve()) {
+                match splitter.read(&mut stdin) {
+                    Ok(batches) if batches.is_empty() => return,
+                    Ok(batches) => place.send(Ok(batches)),
+                    Err(why) => return place.send(Err(why)),
+                }
+            }
+        };
+        std::thread::Builder::new()
+            .name("input".into())
+            .spawn(read)
+            .map_err(CommandError::failed)?;
+        Ok(input)
+    }
+}
+
+/// The first signal ends the input, so that the result is still reported. The second ends the process.
+fn stop_on_signal(stop: mpsc::Sender<CommandError>) -> std::io::Result<()> {
+    let mut signals = signal_hook::iterator::Signals::new([libc::SIGINT, libc::SIGTERM])?;
+    let watch = move || {
+        signals.forever().next();
+        let _ = stop.try_send(CommandError::failed("interrupted"));
+        signals
+            .forever()
+            .next()
+            .map(signal_hook::low_level::emulate_default_handler)
+    };
+    std::thread::Builder::new()
+        .name("signals".into())
+        .spawn(watch)
+        .map(drop)
+}
+
+/// Hands the input to the producers, and counts its `lines`. Fails if it stops before the end.
+async fn feed<'a>(
+    mut input: Input,
+    queues: Vec<mpsc::UnboundedSender<Queued<'a>>>,
+    room: &'a Semaphore,
+    stops: &mut mpsc::Receiver<CommandError>,
+    lines: &mut u64,
+) -> Result<()> {
+    loop {
+        let read = tokio::select! {
+            biased;
+            Some(cause) = stops.recv() => return Err(cause),
+            read = input.recv() => read,
+        };
+        let Some(batches) = read else { return Ok(()) };
+        for batch in batches.map_err(CommandError::failed)? {
+            let key_bytes = batch.key.as_ref().map_or(0, |it| it.len());
+            let bytes = batch.payloads.as_wire().len()
+                + key_bytes
+                + size_of_val(&batch.lines[..])
+                + 2 * size_of::<Queued>();
+            let permit = room.acquire_many(bytes.min(QUEUED_BYTES) as u32).await.ok();
+            *lines += batch.payloads.len() as u64;
+            queues[batch.shard as usize]
+                .send((batch, permit))
+                .map_err(CommandError::failed)?;
+        }
+    }
+}
+
+struct Producer<'a> {
+    client: &'a Client,
+    shard: u32,
+    /// Of the first batch in `unacked`.
+    first: ProducerSequence,
+    queue: mpsc::UnboundedReceiver<Queued<'a>>,
+    unacked: VecDeque<Queued<'a>>,
+    /// How many of `unacked` the present attempt has sent, and how many an earlier one may have stored.
+    sent: usize,
+    unknown: usize,
+}
+
+impl<'a> Producer<'a> {
+    fn new(client: &'a Client, shard: u32) -> (mpsc::UnboundedSender<Queued<'a>>, Self) {
+        let (sender, queue) = mpsc::unbounded_channel();
+        let first = ProducerSequence {
+            producer_id: rand::random(),
+            sequence: 0,
+        };
+        (
+            sender,
+            Self {
+                client,
+                shard,
+                first,
+                queue,
+                unacked: VecDeque::new(),
+                sent: 0,
+                unknown: 0,
+            },
+        )
+    }
+
+    async fn run(&mut self) -> Attempt<()> {
+        let (client, shard) = (self.client, self.shard);
+        while let Some(batch) = self.queue.recv().await {
+            self.unacked.push_back(batch);
+            let attempt = async |broker: &Connection, outage: &Outage| {
+                let result = self.drain(broker, outage).await;
+                // Behind a batch that is certainly not stored, the leader refuses all others for their sequence.
+                if self.unknown > 0 || result.as_ref().is_err_and(Fault::is_unknown) {
+                    self.unknown = self.unknown.max(self.sent);
+                }
+                result
+            };
+            Box::pin(client.at_leader(shard, attempt)).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends until every batch is acknowledged. The answers come in order.
+    async fn drain(&mut self, broker: &Connection, outage: &Outage) -> Attempt<()> {
+        self.sent = 0;
+        let mut stream = self.client.in_time(broker.open()).await?;
+        while !self.unacked.is_empty() {
+            while self.sent < self.unacked.len() {
+                let parts = self
+                    .frame(self.sent)
+                    .encode_parts()
+                    .map_err(Fault::failed)?;
+                self.sent += 1;
+                self.client
+                    .in_time(async {
+                        for part in parts {
+                            stream.send(part).await;
+                        }
+                        Ok(())
+                    })
+                    .await?;
+            }
+            tokio::select! {
+                Some(batch) = self.queue.recv(), if self.sent < WINDOW => self.unacked.push_back(batch),
+                answer = self.client.in_time(stream.answers.expect::<PublishOk>()) => {
+                    self.on_ack(&answer?)?;
+                    outage.end();
+                }
+            }
+        }
+        broker.release(stream);
+        Ok(())
+    }
+
+    fn on_ack(&mut self, ack: &PublishOk) -> Attempt<()> {
+        if ack.request_id != self.first.sequence {
+            return Err(Fault::Lost("an acknowledgement came out of order".into()));
+        }
+        self.unacked.pop_front();
+        self.first.sequence += 1;
+        (self.sent, self.unknown) = (self.sent - 1, self.unknown.saturating_sub(1));
+        Ok(())
+    }
+
+    fn frame(&self, index: usize) -> PublishBatch {
+        let (name, (batch, _)) = (&self.client.name, &self.unacked[index]);
+        let sequence = self.first.sequence + index as u64;
+        PublishBatch {
+            ack: Some(AckRequest {
+                request_id: sequence,
+                granularity: AckGranularity::PerBatch,
+            }),
+            producer: Some(ProducerSequence {
+                sequence,
+                ..self.first
+            }),
+            key: batch.key.clone(),
+            tenant_id: name.tenant.as_str().into(),
+            namespace: name.namespace.as_str().into(),
+            stream: name.name.as_str().into(),
+            payloads: batch.payloads.clone(),
+        }
+    }
+
+    fn add_leftovers(mut self, unknown: &mut Vec<Range<u64>>, unpublished: &mut Vec<Range<u64>>) {
+        unknown.extend(self.unacked.drain(..self.unknown).flat_map(|it| it.0.lines));
+        let queued = std::iter::from_fn(|| self.queue.try_recv().ok());
+        unpublished.extend(
+            self.unacked
+                .into_iter()
+                .chain(queued)
+                .flat_map(|it| it.0.lines),
+        );
+    }
+}
+
+fn merged(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
+    ranges.sort_unstable_by_key(|it| it.start);
+    let mut merged = Vec::new();
+    ranges.into_iter().for_each(|it| add_lines(&mut merged, it));
+    merged
+}
+
+fn records(count: u64) -> String {
+    format!("{count} record{}", if count == 1 { "" } else { "s" })
+}
+
+/// What became of the first `lines` lines. Those in neither list are durable.
+struct Report {
+    lines: u64,
+    unknown: Vec<Range<u64>>,
+    unpublished: Vec<Range<u64>>,
+    unread_from: Option<u64>,
+}
+
+impl Report {
+    fn published(&self) -> u64 {
+        self.lines
+            - self
+                .unknown
+                .iter()
+                .chain(&self.unpublished)
+                .map(|it| it.end - it.start)
+                .sum::<u64>()
+    }
+
+    fn json(&self) -> serde_json::Value {
+        let pairs =
+            |ranges: &[Range<u64>]| Vec::from_iter(ranges.iter().map(|it| [it.start, it.end - 1]));
+        json!({
+            "published": self.published(), "unknown": pairs(&self.unknown),
+            "not_published": pairs(&self.unpublished), "stopped_at": self.unread_from,
+        })
+    }
+
+    fn leftovers(&self) -> String {
+        let mut text = String::new();
+        for (fate, ranges) in [
+            ("may or may not be published", &self.unknown),
+            ("are not published", &self.unpublished),
+        ] {
+            let mut list = Vec::from_iter(ranges.iter().take(LISTED).map(|it| match it.end - 1 {
+                last if last == it.start => last.to_string(),
+                last => format!("{}-{last}", it.start),
+            }));
+            if ranges.len() > LISTED {
+                list.push(format!(
+                    "and more up to {} (--json lists all)",
+                    ranges[ranges.len() - 1].end - 1
+                ));
+            }
+            if !list.is_empty() {
+                text += &format!("\nlines that {fate}: {}", list.join(", "));
+            }
+        }
+        text.extend(
+            self.unread_from
+                .map(|line| format!("\nnothing from line {line} on is published")),
+        );
+        text
+    }
+}

@@ -1,0 +1,83 @@
+//! What `group` and `trim` share: the choice of shards, asking before a change, and the report.
+
+use std::future::Future;
+use std::io::Write;
+
+use clap::Args;
+use serde_json::{json, Value};
+
+use super::client::{Client, ClientArgs};
+use super::{stream_name, CommandError, Exit, Name, Result};
+use crate::exit::output_error;
+use crate::manage::ask;
+use crate::status::table;
+
+#[derive(Debug, Args)]
+pub(crate) struct Target {
+    /// stream/TENANT/NAMESPACE/NAME
+    #[arg(index = 1, value_parser = stream_name)]
+    pub(super) name: Name,
+    /// Only this shard
+    #[arg(long, value_name = "N")]
+    pub(super) shard: Option<u32>,
+    /// Print one JSON object
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+/// A result as JSON, and as text.
+pub(super) type Output = (Value, String);
+
+impl Target {
+    pub(super) async fn run(
+        &self,
+        out: &mut dyn Write,
+        work: impl AsyncFnOnce(&Client) -> Result<Output>,
+    ) -> Result<()> {
+        let (json, text) = self.client.with(&self.name, work).await?;
+        writeln!(out, "{}", if self.json { json.to_string() } else { text }).map_err(output_error)
+    }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Consent {
+    /// Say what would change, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask; needed without a terminal
+    #[arg(long)]
+    yes: bool,
+}
+
+impl Consent {
+    /// Awaits `work` if the operator agrees to `change`, which has a row for each shard.
+    pub(super) async fn run<T>(
+        &self,
+        change: &str,
+        (columns, rows): (&[&str], &[Value]),
+        password: &str,
+        work: impl Future<Output = Result<T>>,
+    ) -> Result<Output> {
+        let text = format!("{change}\n{}", table(columns, rows));
+        let (outcome, opening) = if self.dry_run {
+            ("dry_run", "would")
+        } else {
+            ("done", "done:")
+        };
+        if !self.dry_run && (self.yes || ask(&format!("this would {text}"), password)?) {
+            work.await.map_err(|error| match error.exit {
+                Exit::Refused => error,
+                exit => CommandError::new(
+                    exit,
+                    format!("{error}\nthe change may have been made in some shards"),
+                ),
+            })?;
+        }
+        Ok((
+            json!({ "outcome": outcome, "change": change, "shards": rows }),
+            format!("{opening} {text}"),
+        ))
+    }
+}

@@ -1,0 +1,109 @@
+//! Where the program's own messages go: standard error, as text or JSON, filtered.
+
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args, ValueEnum};
+use felix_uring_server::config::{Config, ServeArgs};
+use tracing_subscriber::filter::EnvFilter;
+
+use super::exit::CommandError;
+use super::old_modules;
+
+/// The form of a log line.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum LogFormat {
+    Text,
+    Json,
+}
+
+/// Flags every command takes.
+#[derive(Debug, Clone, Args)]
+pub struct LogArgs {
+    /// What to log: a level, or levels by module
+    #[arg(
+        long = "log",
+        env = "FELIX_LOG",
+        global = true,
+        default_value = "info",
+        value_name = "FILTER",
+        help_heading = "Logging"
+    )]
+    pub filter: String,
+    /// How to write log lines, on standard error
+    #[arg(
+        long,
+        env = "FELIX_LOG_FORMAT",
+        global = true,
+        value_enum,
+        default_value_t = LogFormat::Text,
+        value_name = "FORMAT",
+        help_heading = "Logging"
+    )]
+    pub log_format: LogFormat,
+}
+
+/// Makes the logging flags and variables that were given override the broker's file.
+pub(super) fn pass_given(matches: &ArgMatches, args: &mut ServeArgs) {
+    for (id, key) in [("filter", "log"), ("log_format", "log-format")] {
+        let raw = matches
+            .get_raw(id)
+            .and_then(Iterator::last)
+            .unwrap_or_default();
+        if matches.value_source(id) != Some(ValueSource::DefaultValue) && !raw.is_empty() {
+            args.set(key, raw.to_string_lossy());
+        }
+    }
+}
+
+impl LogArgs {
+    /// With what a broker's configuration says in their place.
+    pub(super) fn or_of(&self, config: &Config) -> Self {
+        let format = config
+            .text("log-format")
+            .and_then(|word| LogFormat::from_str(word, false).ok());
+        Self {
+            filter: config.text("log").unwrap_or(&self.filter).to_owned(),
+            log_format: format.unwrap_or(self.log_format),
+        }
+    }
+
+    /// Installs the subscriber; a second call in one process changes nothing.
+    pub fn install(&self) -> Result<(), CommandError> {
+        let filter = EnvFilter::builder().parse(&self.filter).map_err(|error| {
+            CommandError::usage(format!(
+                "--log {:?} is not a filter: {error}; write a level (error, warn, info, debug, trace) or module=level pairs separated by commas",
+                self.filter
+            ))
+        })?;
+        let filter = old_modules::directives(&self.filter).fold(filter, EnvFilter::add_directive);
+        // quinn-udp announces that it halts segmentation offload, a decision that is not its to take here.
+        let filter = match "quinn_udp=off".parse() {
+            Ok(quiet) if !self.filter.contains("quinn_udp") => filter.add_directive(quiet),
+            Ok(_) | Err(_) => filter,
+        };
+        let builder = tracing_subscriber::fmt()
+            .with_env_filter(filter)
+            .with_writer(|| felix_uring_server::logging::Stderr);
+        // An error only says that a subscriber is installed already, by the program we run in.
+        let _ = match self.log_format {
+            LogFormat::Text => builder.with_ansi(false).try_init(),
+            LogFormat::Json => builder.json().try_init(),
+        };
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bad_filter_is_a_usage_error_with_a_remedy() {
+        let args = LogArgs {
+            filter: "felix_uring=loud".into(),
+            log_format: LogFormat::Text,
+        };
+        let error = args.install().unwrap_err();
+        assert_eq!(error.exit, super::super::exit::Exit::Usage);
+        assert!(error.message.contains("module=level"), "{error}");
+    }
+}

@@ -1,0 +1,337 @@
+//! `apply`: makes the tenants, streams and caches equal to a file.
+//!
+//! Everything is planned and checked before the first write. It never deletes the records of a name at once: that is
+//! left to `remove --now`.
+
+use std::io::Write;
+use std::path::PathBuf;
+
+use clap::Args;
+use felix_uring_protocol::catalog::etcd::import::Declarations;
+use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::catalog::etcd::values::{ClusterState, Spec, TenantKeys};
+use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::ids::TenantId;
+
+use super::brokers::Admins;
+use super::declare::{expect_room, next_use};
+use super::removal::Remover;
+use super::restore::refuse_restoring;
+use super::session::{expect_state, refuse_any, Consent, Plan, Store};
+use super::sharded::{self, Outdated};
+use super::{tenant, Result};
+use crate::exit::{CommandError, Exit};
+
+#[derive(Debug, Args)]
+pub(crate) struct Apply {
+    /// Tables of tenants, streams and caches, as in a catalog file
+    file: PathBuf,
+    /// Also remove the tenants, streams, caches and revocations that the file does not have
+    #[arg(long)]
+    prune: bool,
+    #[command(flatten)]
+    admins: Admins,
+    #[command(flatten)]
+    consent: Consent,
+}
+
+/// One thing that may differ, in the order in which they are changed.
+enum Item<'a> {
+    Tenant(&'a TenantId, &'a TenantKeys),
+    Sharded(&'a Name, &'a Spec, Outdated),
+    Surplus(&'a Name),
+    SurplusTenant(&'a TenantId),
+}
+
+struct Planner<'a> {
+    prunes: bool,
+    remover: Remover<'a>,
+    /// The catalog that the operator was shown the difference to.
+    first: &'a View,
+}
+
+impl Apply {
+    pub(crate) fn run(&self, out: &mut dyn Write) -> Result<()> {
+        let file = Declarations::load(&self.file).map_err(CommandError::usage)?;
+        file.warnings.iter().for_each(|it| tracing::warn!("{it}"));
+        let (store, view) = self.consent.open()?;
+        self.check_whole(&view, &file)?;
+        let planner = Planner {
+            prunes: self.prune,
+            remover: Remover::new(&self.admins),
+            first: &view,
+        };
+        let (mut whole, mut changed, mut refusals) = (Plan::default(), Vec::new(), Vec::new());
+        for item in items(&view, &file) {
+            match planner.plan(&view, &item) {
+                Err(refusal) => refusals.extend(refusal.message.lines().map(str::to_owned)),
+                Ok(plan) => {
+                    changed.extend((!plan.steps.is_empty()).then_some(item));
+                    whole
+                        .details
+                        .extend(Some(plan.summary).filter(|it| !it.is_empty()));
+                    whole
+                        .details
+                        .extend(plan.details.iter().map(|it| format!("  {it}")));
+                    whole.password = whole
+                        .password
+                        .or(plan.password.map(|_| "delete".to_owned()));
+                    whole.goals.extend(plan.goals);
+                }
+            }
+        }
+        refuse_any(
+            Exit::Usage,
+            "the file cannot be applied, and nothing was changed:",
+            &refusals,
+        )?;
+        whole.lists_all = true;
+        whole.summary = match changed.len() {
+            0 => "change nothing".to_owned(),
+            1 => "make 1 change".to_owned(),
+            count => format!("make {count} changes"),
+        };
+        if !changed.is_empty() && self.consent.confirm(&whole)? {
+            planner.write(&store, &changed).map_err(|it| {
+                CommandError::new(
+                    it.exit,
+                    format!("{it}\npart of the file may have been applied; run the command again"),
+                )
+            })?;
+        }
+        let removed = view
+            .specs
+            .keys()
+            .filter(|it| self.prune && !file.specs.contains_key(it));
+        let names = Vec::from_iter(file.specs.keys().chain(removed));
+        self.consent.finish(out, &store, &whole, |view| {
+            names.iter().map(|it| sharded::pending(view, it)).sum()
+        })
+    }
+
+    fn check_whole(&self, view: &View, file: &Declarations) -> Result<()> {
+        let (cluster, path) = (
+            expect_state(view, ClusterState::Running)?,
+            self.file.display(),
+        );
+        // A failed command before a redirection leaves an empty file, which must not prune everything.
+        if file.tenants.is_empty() {
+            return Err(CommandError::usage(format!(
+                "{path} declares nothing; add a [[tenant]]"
+            )));
+        }
+        if let Some(name) = file
+            .cluster
+            .as_ref()
+            .filter(|_| file.cluster != cluster.name)
+        {
+            let own = cluster
+                .name
+                .as_ref()
+                .map_or("has no name".to_owned(), |it| format!("is {it:?}"));
+            return Err(CommandError::usage(format!(
+                "{path} is for the cluster {name:?}, and this one {own}; check --catalog"
+            )));
+        }
+        let new = file
+            .specs
+            .iter()
+            .filter(|it| !view.specs.contains_key(it.0));
+        expect_room(view, new.map(|it| it.1.shards).sum())
+    }
+}
+
+fn items<'a>(view: &'a View, file: &'a Declarations) -> impl Iterator<Item = Item<'a>> {
+    let surplus = view.specs.keys().filter(|it| !file.specs.contains_key(it));
+    let surplus_tenants = view
+        .tenants
+        .keys()
+        .filter(|it| !file.tenants.contains_key(*it));
+    (file.tenants.iter().map(|(id, it)| Item::Tenant(id, it)))
+        .chain(
+            file.specs
+                .iter()
+                .map(|(name, it)| Item::Sharded(name, it, Outdated::new())),
+        )
+        .chain(surplus.map(Item::Surplus))
+        .chain(surplus_tenants.map(Item::SurplusTenant))
+}
+
+impl Planner<'_> {
+    /// Streams and caches share transactions. The other steps may each rewrite the key `cluster`, and go one by one.
+    fn write(&self, store: &Store, items: &[Item]) -> Result<()> {
+        for together in
+            items.chunk_by(|a, b| matches!((a, b), (Item::Sharded(..), Item::Sharded(..))))
+        {
+            store.apply(|view| {
+                expect_state(view, ClusterState::Running)?;
+                let mut steps = Vec::new();
+                for item in together {
+                    let plan = match item {
+                        Item::SurplusTenant(id) => {
+                            self.remover
+                                .tenant(view, id, Some(&self.first.tenants[*id]))
+                        }
+                        item => self.plan(view, item),
+                    };
+                    steps.extend(plan?.steps);
+                }
+                Ok(steps)
+            })?;
+        }
+        Ok(())
+    }
+
+    fn plan(&self, view: &View, item: &Item) -> Result<Plan> {
+        let kept = |name: String| {
+            Ok(Plan::empty(format!(
+                "keep {name}, which the file does not have; --prune removes it"
+            )))
+        };
+        match *item {
+            Item::Tenant(id, wanted) => self.tenant(view, id, wanted),
+            Item::Sharded(name, wanted, ref outdated) => self.sharded(view, name, wanted, outdated),
+            Item::Surplus(name) if self.prunes => self.removal(view, name),
+            Item::Surplus(name) => kept(name.to_string()),
+            Item::SurplusTenant(id) if self.prunes => Ok(Plan::new(
+                format!("remove tenant/{id}"),
+                vec![tenant::step(view, id, None)?],
+            )),
+            Item::SurplusTenant(id) => kept(format!("tenant/{id}")),
+        }
+    }
+
+    fn tenant(&self, view: &View, id: &TenantId, wanted: &TenantKeys) -> Result<Plan> {
+        let old = view.tenants.get(id).map(|it| TenantKeys::clone(it));
+        let verb = if old.is_some() { "change" } else { "create" };
+        let old = old.unwrap_or_default();
+        let mut new = TenantKeys {
+            unknown: old.unknown.clone(),
+            ..wanted.clone()
+        };
+        // Tokens are revoked in a hurry, and the next routine run must not bring them back.
+        for (subject, time) in &old.revoked {
+            let was_shown = self
+                .first
+                .tenants
+                .get(id)
+                .is_some_and(|it| it.revoked.get(subject) == Some(time));
+            if !(self.prunes && was_shown) {
+                let kept = new.revoked.entry(subject.clone()).or_default();
+                *kept = *time.max(kept);
+            }
+        }
+        if new == old {
+            return Ok(Plan::default());
+        }
+        let mut plan = Plan::new(
+            format!("{verb} tenant/{id}"),
+            vec![tenant::step(view, id, Some(&new))?],
+        );
+        plan.details = tenant::differences(&old, &new);
+        Ok(plan)
+    }
+
+    fn sharded(
+        &self,
+        view: &View,
+        name: &Name,
+        wanted: &Spec,
+        outdated: &Outdated,
+    ) -> Result<Plan> {
+        refuse_restoring(view, name)?;
+        let refuse = |why: String| Err(CommandError::usage(format!("{name} {why}")));
+        let (replicas, brokers) = (wanted.replicas, view.nodes.len());
+        let is_resized = self
+            .first
+            .specs
+            .get(name)
+            .is_none_or(|it| it.replicas != replicas);
+        if is_resized && usize::from(replicas) > brokers {
+            return refuse(format!("is to have {replicas} replicas, and {brokers} brokers have joined; start more first"));
+        }
+        let Some(old) = view.specs.get(name) else {
+            if view.is_kept(name) {
+                return refuse("was removed, which can still be undone; first run `felix-uring cluster remove` with --undo or --now".into());
+            }
+            let (first_generation, first_offset) = next_use(view, name)?;
+            let mut plan = sharded::create(
+                view,
+                name,
+                &Spec {
+                    first_generation,
+                    first_offset,
+                    ..wanted.clone()
+                },
+            );
+            plan.details.extend(decomposed_note(name));
+            return Ok(plan);
+        };
+        if (old.shards, old.routing) != (wanted.shards, wanted.routing) {
+            return refuse(format!("has shards = {} and routing = {:?}, which cannot change; write those, or use another name", old.shards, old.routing.name()));
+        }
+        let new = Spec {
+            replicas,
+            consistency: wanted.consistency,
+            retention_bytes: wanted.retention_bytes,
+            retention_age_s: wanted.retention_age_s,
+            ..Spec::clone(old)
+        };
+        // Steps apply one by one, so a plan that is made again may find only the shards left to change.
+        if new == **old && outdated.get().is_none() {
+            return Ok(Plan::default());
+        }
+        let mut plan = sharded::change(view, name, &new, is_resized.then_some(replicas), outdated)?;
+        let differences = settings(old)
+            .into_iter()
+            .zip(settings(&new))
+            .filter(|(old, new)| old != new);
+        plan.details.splice(
+            ..0,
+            differences.map(|((key, old), (_, new))| format!("{key}: {old} -> {new}")),
+        );
+        Ok(plan)
+    }
+
+    fn removal(&self, view: &View, name: &Name) -> Result<Plan> {
+        if !view.specs.contains_key(name) {
+            return Ok(Plan::default());
+        }
+        refuse_restoring(view, name)?;
+        let plan = self.remover.sharded(view, name)?;
+        match plan.details.last().filter(|_| plan.is_final) {
+            Some(why) => Err(CommandError::usage(format!(
+                "{name} is not pruned: {why}; use `felix-uring cluster remove`"
+            ))),
+            None => Ok(plan),
+        }
+    }
+}
+
+/// Some editors save an accent apart from its letter, which looks the same and is another name.
+fn decomposed_note(name: &Name) -> Option<String> {
+    let is_combining =
+        |c| matches!(c, '\u{300}'..='\u{36f}' | '\u{1160}'..='\u{11ff}' | '\u{3099}' | '\u{309a}');
+    let note =
+        "its name has combining characters (Unicode NFD), and clients must send the same bytes";
+    name.shard(0)
+        .names()
+        .concat()
+        .contains(is_combining)
+        .then(|| note.to_owned())
+}
+
+/// What a file can change, under its keys.
+fn settings(spec: &Spec) -> [(&'static str, String); 4] {
+    let limit = |it: Option<u64>, unit| {
+        it.map_or("the brokers' default".to_owned(), |it| {
+            format!("{it}{unit}")
+        })
+    };
+    [
+        ("replicas", spec.replicas.to_string()),
+        ("consistency", spec.consistency.as_str().to_owned()),
+        ("retention_bytes", limit(spec.retention_bytes, "")),
+        ("retention_age", limit(spec.retention_age_s, "s")),
+    ]
+}

@@ -1,0 +1,410 @@
+//! `init`, `create` and `set`: what the cluster consists of.
+
+use std::io::Write;
+
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use clap::{value_parser, Args};
+use felix_uring_protocol::catalog::etcd::key::{Key, Name};
+use felix_uring_protocol::catalog::etcd::store::Step;
+use felix_uring_protocol::catalog::etcd::values::{
+    Cluster, ClusterState, Id, Spec, Unknown, MAX_SHARDS,
+};
+use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::catalog::{self, Consistency};
+use felix_uring_protocol::ids::{Generation, ShardKind, TenantId};
+use felix_uring_protocol::limits::MAX_RETENTION_BYTES;
+use felix_uring_protocol::units::parse_size;
+use felix_uring_protocol::wire::routing::Routing;
+
+use super::nesting::refuse_nested;
+use super::restore::refuse_restoring;
+use super::session::{expect_state, seconds, size_up_to, Consent, Plan};
+use super::sharded::{change, create, pending, Outdated};
+use super::tenant::TenantSettings;
+use super::Result;
+use crate::exit::CommandError;
+
+/// From this many replicas on a majority outlives the loss of one, and a new name is `quorum`.
+const QUORUM_FROM: u16 = 3;
+
+#[derive(Debug, Clone)]
+pub(super) enum Subject {
+    Cluster,
+    Tenant(TenantId),
+    Sharded(Name),
+}
+
+impl Subject {
+    pub(super) fn includes(&self, name: &Name) -> bool {
+        match self {
+            Self::Cluster => false,
+            Self::Tenant(id) => name.tenant == *id,
+            Self::Sharded(it) => name == it,
+        }
+    }
+}
+
+pub(super) fn subject(text: &str) -> std::result::Result<Subject, &'static str> {
+    let check = |names: &[&str]| {
+        names
+            .iter()
+            .all(|name| catalog::is_plain(name))
+            .then_some(())
+            .ok_or("names contain no '/', '*' or control characters")
+    };
+    match (Key::parse(text), Name::parse(text)) {
+        (Some(Key::Cluster), _) => Ok(Subject::Cluster),
+        (Some(Key::Tenant(id)), _) => check(&[id.as_str()]).map(|()| Subject::Tenant(id)),
+        (_, Some(name)) => {
+            check(&[name.namespace.as_str(), name.name.as_str()]).map(|()| Subject::Sharded(name))
+        }
+        _ => {
+            Err("write tenant/TENANT, stream/TENANT/NAMESPACE/NAME or cache/TENANT/NAMESPACE/NAME")
+        }
+    }
+}
+
+fn one_of<T: Copy + Send + Sync + 'static>(
+    [first, second]: [(&'static str, T); 2],
+) -> impl TypedValueParser<Value = T> {
+    PossibleValuesParser::new([first.0, second.0]).map(move |word| {
+        if word == first.0 {
+            first.1
+        } else {
+            second.1
+        }
+    })
+}
+
+fn usage_unless(is_right: bool, message: impl std::fmt::Display) -> Result<()> {
+    is_right
+        .then_some(())
+        .ok_or_else(|| CommandError::usage(message))
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Init {
+    /// The cluster's name, for display
+    #[arg(long)]
+    name: Option<String>,
+    #[command(flatten)]
+    consent: Consent,
+}
+
+impl Init {
+    pub(crate) fn run(&self, out: &mut dyn Write) -> Result<()> {
+        refuse_nested(&self.consent.access)?;
+        let cluster = Cluster::new(Id(rand::random()), self.name.clone(), ClusterState::Running);
+        let plan = |view: &View| {
+            let is_empty = view.snapshot().entries.is_empty() && view.unreadable.is_empty();
+            usage_unless(
+                is_empty,
+                "there is already a cluster under this prefix; use it, or give another prefix",
+            )?;
+            Ok(Plan::new(
+                format!("create cluster {}", cluster.id),
+                vec![Step::put(&Key::Cluster, 0, &cluster)],
+            ))
+        };
+        self.consent.run(out, plan, |_| 0)
+    }
+}
+
+#[derive(Debug, Default, PartialEq, Args)]
+struct Sharding {
+    /// Brokers that hold each shard, the leader included [at creation: 1]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..=catalog::MAX_REPLICAS as i64))]
+    replicas: Option<u16>,
+    /// Acknowledge from the leader's disk or from a majority's [at creation: quorum with 3 replicas or more, else leader]
+    #[arg(long, value_parser = one_of([("leader", Consistency::Leader), ("quorum", Consistency::Quorum)]))]
+    consistency: Option<Consistency>,
+    /// Followers kept in sync: those a majority needs, or all that keep up [at creation: majority]
+    #[arg(long, value_parser = one_of([("majority", false), ("all", true)]))]
+    in_sync: Option<bool>,
+    /// Bytes that each shard of a stream keeps at least; 0 is no limit
+    #[arg(long, value_name = "BYTES", value_parser = size_up_to::<MAX_RETENTION_BYTES>)]
+    retention_bytes: Option<u64>,
+    /// How long a stream keeps records at least; 0s is for ever
+    #[arg(long, value_name = "TIME", value_parser = seconds)]
+    retention_age: Option<u64>,
+}
+
+#[derive(Debug, Args)]
+struct Declaration {
+    /// tenant/TENANT, stream/TENANT/NAMESPACE/NAME or cache/TENANT/NAMESPACE/NAME; for `set` also cluster
+    #[arg(value_parser = subject)]
+    name: Subject,
+    #[command(flatten)]
+    tenant: TenantSettings,
+    #[command(flatten)]
+    sharding: Sharding,
+}
+
+impl Declaration {
+    fn tenant(&self, view: &View, id: &TenantId) -> Result<Plan> {
+        usage_unless(
+            self.sharding == Sharding::default(),
+            "replicas, consistency and retention are for streams and caches",
+        )?;
+        self.tenant.plan(view, id)
+    }
+
+    fn applied_to(&self, view: &View, name: &Name, spec: Spec) -> Result<Spec> {
+        let given = &self.sharding;
+        usage_unless(
+            self.tenant.is_empty(),
+            "--jwks-file, other keys, quotas, --suspended and --operator are for tenants",
+        )?;
+        let is_plain = given.retention_bytes.or(given.retention_age).is_none()
+            && spec.routing == Routing::Modulo;
+        usage_unless(
+            name.kind == ShardKind::Stream || is_plain,
+            "retention and routing are for streams",
+        )?;
+        let brokers = view.nodes.len();
+        usage_unless(usize::from(given.replicas.unwrap_or(0)) <= brokers, format!("more replicas than the {brokers} brokers that have joined; start more brokers first"))?;
+        Ok(Spec {
+            replicas: given.replicas.unwrap_or(spec.replicas),
+            consistency: given.consistency.unwrap_or(spec.consistency),
+            all_in_sync: given.in_sync.unwrap_or(spec.all_in_sync),
+            retention_bytes: given.retention_bytes.or(spec.retention_bytes),
+            retention_age_s: given.retention_age.or(spec.retention_age_s),
+            ..spec
+        })
+    }
+
+    fn pending(&self, view: &View) -> usize {
+        let Subject::Sharded(name) = &self.name else {
+            return 0;
+        };
+        pending(view, name)
+    }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Create {
+    #[command(flatten)]
+    declaration: Declaration,
+    /// How many shards; fixed for the life of the name
+    #[arg(long, value_name = "N", default_value_t = 1, conflicts_with = "jwks_file", value_parser = value_parser!(u32).range(1..=catalog::MAX_SHARDS as i64))]
+    shards: u32,
+    /// How a key finds its shard of a stream; fixed for the life of the name
+    #[arg(long, default_value = "modulo", conflicts_with = "jwks_file", value_parser = one_of([("modulo", Routing::Modulo), ("jump_hash", Routing::JumpHash)]))]
+    routing: Routing,
+    #[command(flatten)]
+    consent: Consent,
+}
+
+impl Create {
+    pub(crate) fn run(&self, out: &mut dyn Write) -> Result<()> {
+        let names = match &self.declaration.name {
+            Subject::Cluster => vec![],
+            Subject::Tenant(id) => vec![id.as_str()],
+            Subject::Sharded(it) => vec![it.namespace.as_str(), it.name.as_str()],
+        };
+        for warning in names.into_iter().filter_map(catalog::padding_warning) {
+            tracing::warn!("{warning}");
+        }
+        self.consent.run(
+            out,
+            |view| self.plan(view),
+            |view| self.declaration.pending(view),
+        )
+    }
+
+    fn plan(&self, view: &View) -> Result<Plan> {
+        expect_state(view, ClusterState::Running)?;
+        let name = match &self.declaration.name {
+            Subject::Tenant(id) => {
+                let plan = self.declaration.tenant(view, id)?;
+                let Some(old) = view.tenants.get(id) else {
+                    return Ok(plan);
+                };
+                let is_alike = self.declaration.tenant.applied_to(old)? == **old;
+                return unchanged(is_alike, &format!("tenant/{id}"));
+            }
+            Subject::Sharded(name) => name,
+            Subject::Cluster => return unchanged(false, ""),
+        };
+        refuse_restoring(view, name)?;
+        if let Some(old) = view.specs.get(name) {
+            let spec = self.spec(view, name, (old.first_generation, old.first_offset))?;
+            let unknown = old.unknown.clone();
+            return unchanged(Spec { unknown, ..spec } == **old, &name.to_string());
+        }
+        let tenant = Key::Tenant(name.tenant.clone());
+        usage_unless(
+            view.revision_of(&tenant) > 0,
+            format!("there is no {tenant}; create it first"),
+        )?;
+        expect_room(view, self.shards)?;
+        let spec = self.spec(view, name, next_use(view, name)?)?;
+        let mut plan = create(view, name, &spec);
+        if view.is_kept(name) {
+            plan.steps[0].changes.extend(view.end_grace(name).changes);
+            plan.is_final = true;
+            plan.details.push(format!("the records of the removed {name} are deleted, and its removal can no longer be undone"));
+            plan.password = Some(name.to_string());
+        }
+        Ok(plan)
+    }
+
+    fn spec(
+        &self,
+        view: &View,
+        name: &Name,
+        (first_generation, first_offset): (Generation, u64),
+    ) -> Result<Spec> {
+        let defaults = Spec {
+            shards: self.shards,
+            replicas: 1,
+            routing: self.routing,
+            consistency: match self.declaration.sharding.replicas {
+                Some(QUORUM_FROM..) => Consistency::Quorum,
+                _ => Consistency::Leader,
+            },
+            retention_bytes: None,
+            retention_age_s: None,
+            all_in_sync: false,
+            first_generation,
+            first_offset,
+            unknown: Unknown::new(),
+        };
+        self.declaration.applied_to(view, name, defaults)
+    }
+}
+
+/// Fails unless the cluster can take that many more shards.
+pub(super) fn expect_room(view: &View, more: u32) -> Result<()> {
+    let declared = view.specs.values().map(|spec| spec.shards as usize);
+    let shards = declared.sum::<usize>() + more as usize;
+    usage_unless(
+        shards <= MAX_SHARDS,
+        format!("the cluster would have {shards} shards; at most {MAX_SHARDS} are allowed"),
+    )
+}
+
+pub(super) fn next_use(view: &View, name: &Name) -> Result<(Generation, u64)> {
+    view.next_use(name).ok_or_else(|| {
+        CommandError::usage("the earlier uses of this name took all its offsets; choose another")
+    })
+}
+
+/// Creating what exists alike succeeds, so that a script can be run again.
+fn unchanged(is_alike: bool, name: &str) -> Result<Plan> {
+    usage_unless(
+        is_alike,
+        "it exists already, with other settings; change it with `felix-uring cluster set`",
+    )?;
+    Ok(Plan::empty(format!(
+        "keep {name}, which exists already with these settings"
+    )))
+}
+
+#[derive(Debug, Default, PartialEq, Args)]
+struct Limits {
+    /// How long a broker may be gone before its replicas are placed elsewhere; 0s is never
+    #[arg(long, value_name = "TIME", value_parser = seconds)]
+    replace_after: Option<u64>,
+    /// How long a broker must be back before it gets its leaderships again; 0s is never
+    #[arg(long, value_name = "TIME", value_parser = seconds)]
+    return_after: Option<u64>,
+    /// How long a new replica may take to catch up; 0s is no limit
+    #[arg(long, value_name = "TIME", value_parser = seconds)]
+    move_timeout: Option<u64>,
+    /// What a broker may send to new replicas; 0 is no limit
+    #[arg(long, value_name = "BYTES", value_parser = parse_size)]
+    move_bytes_per_second: Option<u64>,
+    /// New replicas that one broker fills at once
+    #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..))]
+    copies_at_once: Option<u16>,
+    /// Leaderships that one broker hands over at once, and as many again for each 1000 shards
+    #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..))]
+    handovers_at_once: Option<u16>,
+    /// How long later removals of streams and caches can be undone; 0s deletes their records at once
+    #[arg(long, value_name = "TIME", value_parser = seconds)]
+    removal_grace: Option<u64>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Set {
+    #[command(flatten)]
+    declaration: Declaration,
+    #[command(flatten)]
+    limits: Limits,
+    #[command(flatten)]
+    consent: Consent,
+    #[arg(skip)]
+    outdated: Outdated,
+}
+
+impl Set {
+    pub(crate) fn run(&self, out: &mut dyn Write) -> Result<()> {
+        let Declaration {
+            name,
+            tenant,
+            sharding,
+        } = &self.declaration;
+        let given = (
+            self.limits != Limits::default(),
+            !tenant.is_empty() || *sharding != Sharding::default(),
+        );
+        let is_cluster = matches!(name, Subject::Cluster);
+        usage_unless(given == (is_cluster, !is_cluster), "give at least one setting: the planner's limits for `cluster`, the others for a tenant, stream or cache")?;
+        self.consent.run(
+            out,
+            |view| self.plan(view),
+            |view| self.declaration.pending(view),
+        )
+    }
+
+    fn plan(&self, view: &View) -> Result<Plan> {
+        let cluster = expect_state(view, ClusterState::Running)?;
+        match &self.declaration.name {
+            Subject::Tenant(id) if view.tenants.contains_key(id) => {
+                self.declaration.tenant(view, id)
+            }
+            Subject::Sharded(name) if view.specs.contains_key(name) => self.sharded(view, name),
+            Subject::Cluster => {
+                let (mut next, given) = (Cluster::clone(cluster), &self.limits);
+                let limits = &mut next.limits;
+                limits.replace_after_s = given.replace_after.unwrap_or(limits.replace_after_s);
+                limits.return_after_s = given.return_after.unwrap_or(limits.return_after_s);
+                limits.move_timeout_s = given.move_timeout.unwrap_or(limits.move_timeout_s);
+                limits.move_bytes_per_second = given
+                    .move_bytes_per_second
+                    .unwrap_or(limits.move_bytes_per_second);
+                limits.copies_at_once = given
+                    .copies_at_once
+                    .map_or(limits.copies_at_once, usize::from);
+                limits.handovers_at_once = given
+                    .handovers_at_once
+                    .map_or(limits.handovers_at_once, usize::from);
+                if let Some(seconds) = given.removal_grace {
+                    limits.set_removal_grace_s(seconds);
+                }
+                let summary = format!("set the planner's limits to {}", serde_json::json!(limits));
+                Ok(Plan::new(
+                    summary,
+                    vec![Step::put(&Key::Cluster, cluster.revision, &next)],
+                ))
+            }
+            _ => Err(CommandError::usage(
+                "it does not exist; declare it with `felix-uring cluster create`",
+            )),
+        }
+    }
+
+    fn sharded(&self, view: &View, name: &Name) -> Result<Plan> {
+        let spec = self
+            .declaration
+            .applied_to(view, name, Spec::clone(&view.specs[name]))?;
+        change(
+            view,
+            name,
+            &spec,
+            self.declaration.sharding.replicas,
+            &self.outdated,
+        )
+    }
+}

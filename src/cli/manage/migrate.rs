@@ -1,0 +1,339 @@
+//! `import` and `export`: between a catalog file and etcd, with the brokers running.
+
+use std::io::Write;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use felix_uring_protocol::catalog::etcd::key::Key;
+use felix_uring_protocol::catalog::etcd::shard::ShardState;
+use felix_uring_protocol::catalog::etcd::store::Step;
+use felix_uring_protocol::catalog::etcd::values::{Cluster, ClusterState, Id, MAX_SHARDS};
+use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::catalog::etcd::{export, import};
+use felix_uring_protocol::catalog::{Catalog, CatalogFile};
+use felix_uring_protocol::ids::NodeId;
+use serde_json::{json, Value};
+
+use super::brokers::{items, text, Admins};
+use super::moves::count;
+use super::nesting::refuse_nested;
+use super::restore::refuse_restoring;
+use super::session::{cluster_of, expect_state, refuse_any, set_state, Consent, Plan, Store};
+use super::Result;
+use crate::exit::{CommandError, Exit};
+use crate::status::fill;
+
+fn status_of<'a>(all: &'a [Value], node: &NodeId) -> std::result::Result<&'a Value, String> {
+    let found = all.iter().find(|status| status["node_id"] == node.as_str());
+    found.ok_or_else(|| {
+        format!("{node} does not answer; start it, or give its address with --admin")
+    })
+}
+
+fn replication(status: &Value) -> impl Iterator<Item = &Value> {
+    items(&status["cores"]).map(|core| &core["replication"])
+}
+
+/// A failure leaves the previous backup whole.
+fn replace_file(path: &Path, text: &str) -> std::io::Result<()> {
+    if path.symlink_metadata().is_ok_and(|found| !found.is_file()) {
+        return std::fs::write(path, text);
+    }
+    let mut fresh = path.as_os_str().to_owned();
+    fresh.push(".new");
+    std::fs::write(&fresh, text)?;
+    std::fs::File::open(&fresh)?.sync_all()?;
+    std::fs::rename(fresh, path)
+}
+
+fn expect_all_registered(view: &View) -> Result<()> {
+    let missing = view
+        .nodes
+        .keys()
+        .filter(|node| !view.live.contains_key(*node));
+    let missing: Vec<_> = missing.map(NodeId::to_string).collect();
+    refuse_any(
+        Exit::Failed,
+        "first restart these brokers with the etcd catalog:",
+        &missing,
+    )
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Import {
+    /// The catalog file that the brokers run with
+    #[arg(required_unless_present = "finish", conflicts_with = "finish")]
+    file: Option<PathBuf>,
+    /// Switch failover on, once every broker has been restarted with the etcd catalog
+    #[arg(long)]
+    finish: bool,
+    #[command(flatten)]
+    admins: Admins,
+    #[command(flatten)]
+    consent: Consent,
+}
+
+impl Import {
+    pub(crate) fn run(&self, out: &mut dyn Write) -> Result<()> {
+        if let Some(file) = &self.file {
+            return self.begin(file, out);
+        }
+        let plan = |view: &View| {
+            let cluster = expect_state(view, ClusterState::Importing)?;
+            expect_all_registered(view)?;
+            Ok(Plan::new(
+                "switch failover on",
+                vec![set_state(cluster, ClusterState::Running)],
+            ))
+        };
+        self.consent
+            .run(out, plan, |view| count(view, |state| !state.is_open()))
+    }
+
+    fn begin(&self, file: &Path, out: &mut dyn Write) -> Result<()> {
+        let catalog = CatalogFile::load(file)
+            .map_err(CommandError::usage)?
+            .catalog;
+        let shards: usize = catalog
+            .sharded()
+            .iter()
+            .map(|spec| spec.assignments.len())
+            .sum();
+        if shards > MAX_SHARDS {
+            return Err(CommandError::usage(format!(
+                "the file has {shards} shards; etcd takes at most {MAX_SHARDS}"
+            )));
+        }
+        refuse_nested(&self.consent.access)?;
+        let store = self.consent.access.open()?;
+        let view = store.load()?;
+        let mut cluster = Cluster::new(
+            Id(rand::random()),
+            catalog.cluster().map(str::to_owned),
+            ClusterState::Importing,
+        );
+        cluster.set_restricted(catalog.policies().any(|(_, it)| it.is_restrictive()));
+        if let Some(earlier) = &view.cluster {
+            if view.is_running() || !view.live.is_empty() || earlier.name != cluster.name {
+                return Err(CommandError::usage(
+                    "a cluster is using this prefix; give another one",
+                ));
+            }
+            // Data directories remember it from before an export.
+            (cluster.id, cluster.epoch) = (earlier.id, earlier.epoch + 1);
+        }
+        let faults = differences(&catalog, &self.admins.ask_all(&view, "/status"));
+        refuse_any(
+            Exit::WouldLoseData,
+            "every broker must run with this file and lead its shards:",
+            &faults,
+        )?;
+        let mut plan = Plan::empty(format!(
+            "import {} brokers and {shards} shards",
+            catalog.nodes().len()
+        ));
+        plan.details.push("next, restart one broker at a time with the etcd catalog, then run `felix-uring cluster import --finish`".to_owned());
+        if self.consent.confirm(&plan)? {
+            store.rewrite(&view, &cluster, |_| Ok(import::steps(&catalog)))?;
+        }
+        self.consent.finish(out, &store, &plan, |_| 0)
+    }
+}
+
+/// Where the brokers' status contradicts the file. It uses only fields that every release has.
+fn differences(catalog: &Catalog, statuses: &[Value]) -> Vec<String> {
+    let check = |node: &NodeId| {
+        let status = status_of(statuses, node)?;
+        let expected = json!(felix_uring_server::lifecycle::catalog_snapshot(
+            catalog, node, 0
+        ));
+        let fields = [
+            "max_generation",
+            "nodes",
+            "streams",
+            "caches",
+            "shards_led",
+            "error",
+        ];
+        if let Some(field) = fields
+            .iter()
+            .find(|field| status["catalog"][field] != expected[field])
+        {
+            return Err(format!(
+                "{node} runs with another catalog: its {field} is {}",
+                status["catalog"][field]
+            ));
+        }
+        let mut led = std::collections::BTreeMap::new();
+        for spec in catalog.sharded() {
+            let own = (0..)
+                .zip(&spec.assignments)
+                .filter(|(_, it)| catalog.node(it.leader()).node_id == *node);
+            led.extend(
+                own.map(|(shard, it)| (format!("{:#}", spec.shard_id(shard)), it.generation.0)),
+            );
+        }
+        let mut listed = items(&status["cores"])
+            .flat_map(|core| items(&core["shards"]))
+            .filter(|it| it["role"] == "leader");
+        if let Some(other) =
+            listed.find(|it| led.get(text(&it["shard"])).copied() != it["generation"].as_u64())
+        {
+            return Err(format!(
+                "{node} leads {} at generation {}, which the file does not say",
+                fill(other, "<shard>"),
+                other["generation"]
+            ));
+        }
+        let is_open = status["state"] == "ready"
+            && items(&status["failures"]).next().is_none()
+            && replication(status).all(|it| it["shards_led"] == it["shards_open"]);
+        is_open
+            .then_some(())
+            .ok_or_else(|| format!("{node} has shards that are not open; see `felix-uring status`"))
+    };
+    catalog
+        .nodes()
+        .iter()
+        .filter_map(|node| check(&node.node_id).err())
+        .collect()
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Export {
+    /// Only write a backup of the catalog, for `cluster recover`
+    #[arg(long, value_name = "FILE", conflicts_with = "undo")]
+    snapshot: Option<PathBuf>,
+    /// Stay on etcd after all, and switch failover on again
+    #[arg(long)]
+    undo: bool,
+    #[command(flatten)]
+    admins: Admins,
+    #[command(flatten)]
+    consent: Consent,
+}
+
+impl Export {
+    pub(crate) fn run(&self, out: &mut dyn Write) -> Result<()> {
+        let store = self.consent.access.open()?;
+        let view = store.load()?;
+        let is_frozen = cluster_of(&view)?.state == ClusterState::Frozen;
+        if let Some(path) = &self.snapshot {
+            let plan = Plan::empty(format!(
+                "write revision {} of the catalog to {}",
+                view.revision,
+                path.display()
+            ));
+            if !self.consent.dry_run {
+                let written = replace_file(path, &json!(view.snapshot()).to_string());
+                written.map_err(|error| {
+                    CommandError::failed(format!("{}: {error}", path.display()))
+                })?;
+            }
+            return self.consent.finish(out, &store, &plan, |_| 0);
+        }
+        if self.undo {
+            return self.thaw(&store, &view, out);
+        }
+        let mut plan = Plan::empty("switch failover off and print the catalog as a file");
+        let ended = |name| format!("the removal of {name} can no longer be undone");
+        plan.details.extend(view.kept_names().map(ended));
+        view.restoring_names()
+            .try_for_each(|name| refuse_restoring(&view, name))?;
+        if !is_frozen {
+            expect_state(&view, ClusterState::Running)?;
+            self.expect_caught_up(&view)?;
+            if !self.consent.confirm(&plan)? {
+                return self.consent.finish(out, &store, &plan, |_| 0);
+            }
+            // With a file, nothing would end these periods and free the space.
+            store.apply(|view| Ok(view.kept_names().map(|it| view.end_grace(it)).collect()))?;
+            change_state(&store, ClusterState::Running, ClusterState::Frozen)?;
+        }
+        let file = export::to_toml(&view).map_err(CommandError::failed)?;
+        if !is_frozen && export::to_toml(&store.load()?).ok().as_ref() != Some(&file) {
+            change_state(&store, ClusterState::Frozen, ClusterState::Running)?;
+            return Err(CommandError::new(
+                Exit::WouldLoseData,
+                "a shard moved during the export; try again",
+            ));
+        }
+        self.consent.access.print(
+            out,
+            &json!({ "outcome": "done", "catalog": file }),
+            file.trim_end(),
+        )
+    }
+
+    /// With a file, leaders are chosen by comparing logs, where a stale replica could win.
+    fn expect_caught_up(&self, view: &View) -> Result<()> {
+        let statuses = self.admins.ask_all(view, "/status");
+        let mut faults: Vec<_> = view
+            .unreadable
+            .iter()
+            .map(|(key, why)| format!("{key} {why}"))
+            .collect();
+        for (id, state) in view.served_shards() {
+            if !state.is_open()
+                || !view.is_present(&state.leader)
+                || state.goal.is_some()
+                || !state.joining.is_empty()
+            {
+                faults.push(format!("{id} is moving or has no leader"));
+            }
+            let absent = state.replicas.iter().filter(|node| view.is_absent(node));
+            faults
+                .extend(absent.map(|node| format!("{id} has a replica on {node}, which is gone")));
+        }
+        for node in view.live.keys() {
+            match status_of(&statuses, node) {
+                Err(fault) => faults.push(fault),
+                Ok(status) => {
+                    let behind = replication(status)
+                        .flat_map(|it| items(&it["behind"]).chain(items(&it["halted"])));
+                    faults.extend(behind.map(|it| fill(it, "<shard> is behind on <node>")));
+                }
+            }
+        }
+        refuse_any(
+            Exit::WouldLoseData,
+            "every replica must have caught up first:",
+            &faults,
+        )
+    }
+
+    fn thaw(&self, store: &Store, frozen: &View, out: &mut dyn Write) -> Result<()> {
+        expect_state(frozen, ClusterState::Frozen)?;
+        expect_all_registered(frozen)?;
+        let plan =
+            Plan::empty("switch failover on again; the exported file must not be used any more");
+        if self.consent.confirm(&plan)? {
+            // A leader that read the file meanwhile has not waited for its in-sync replicas.
+            store.apply(|view| {
+                let old = view.shards.iter().filter(|(id, state)| {
+                    frozen
+                        .shards
+                        .get(id)
+                        .is_some_and(|it| it.generation == state.generation)
+                });
+                let reset = |state: &ShardState| ShardState {
+                    in_sync: Vec::new(),
+                    ..state.next_generation()
+                };
+                Ok(old
+                    .map(|(id, state)| {
+                        Step::put(&Key::Shard(id.clone()), state.revision, &reset(state))
+                    })
+                    .collect())
+            })?;
+            change_state(store, ClusterState::Frozen, ClusterState::Running)?;
+        }
+        self.consent.finish(out, store, &plan, |view| {
+            count(view, |state| !state.is_open())
+        })
+    }
+}
+
+fn change_state(store: &Store, from: ClusterState, to: ClusterState) -> Result<()> {
+    store.apply(|view| Ok(vec![set_state(expect_state(view, from)?, to)]))
+}

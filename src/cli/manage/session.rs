@@ -1,0 +1,457 @@
+//! What all commands share: read the catalog, plan, ask, write, wait, report.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::io::{IsTerminal, Write};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use felix_uring_server::admin::AdminClient;
+use serde_json::{json, Value};
+
+use super::brokers::{behind, has_gone_back, statuses, use_client};
+use super::Result;
+pub(super) use felix_uring_protocol::catalog::etcd::health::names;
+use felix_uring_protocol::catalog::etcd::key::{Key, Name};
+use felix_uring_protocol::catalog::etcd::member::Trouble;
+use felix_uring_protocol::catalog::etcd::shard::{Goal, ShardState};
+use felix_uring_protocol::catalog::etcd::store::{
+    Body, Change, Request, Revision, Step, StoreError,
+};
+use felix_uring_protocol::catalog::etcd::values::{Cluster, ClusterState};
+use felix_uring_protocol::catalog::etcd::view::{Versioned, View};
+use felix_uring_protocol::ids::ShardId;
+use felix_uring_server::etcd;
+use felix_uring_server::logging::one_line;
+
+use crate::exit::{output_error, CommandError, Exit};
+
+/// Plans made before a command gives up on keys that keep changing.
+const ATTEMPTS: usize = 10;
+const WAIT_STEP: Duration = Duration::from_millis(200);
+/// Lines of a list in text; JSON has all.
+const LISTED: usize = 20;
+
+#[derive(Debug, Args)]
+pub(crate) struct Access {
+    #[command(flatten)]
+    catalog: felix_uring_server::config::EtcdArgs,
+    /// Print one JSON object
+    #[arg(long)]
+    pub json: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Consent {
+    #[command(flatten)]
+    pub access: Access,
+    /// Say what would change, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Do not ask; needed without a terminal
+    #[arg(long)]
+    yes: bool,
+    /// Return only when the brokers have carried the change out
+    #[arg(long)]
+    wait: bool,
+    /// How long --wait waits; the change goes on afterwards
+    #[arg(long, value_name = "TIME", default_value = "30m", value_parser = seconds)]
+    timeout: u64,
+}
+
+pub(crate) fn seconds(text: &str) -> std::result::Result<u64, &'static str> {
+    let seconds = felix_uring_protocol::units::seconds_with_unit(text)
+        .filter(|it| *it <= felix_uring_protocol::limits::MAX_RETENTION_AGE_S);
+    seconds.ok_or("use a whole number with its unit: 90s, 30m, 12h or 7d")
+}
+
+pub(super) fn size_up_to<const MAX: u64>(text: &str) -> std::result::Result<u64, String> {
+    match felix_uring_protocol::units::parse_size(text).map_err(|error| error.to_string())? {
+        bytes if bytes <= MAX => Ok(bytes),
+        _ => Err(format!("must be at most {MAX} bytes")),
+    }
+}
+
+pub(super) fn shard_id(text: &str) -> std::result::Result<ShardId, &'static str> {
+    Name::parse_shard(text)
+        .ok_or("write stream/TENANT/NAMESPACE/NAME/SHARD, or the same with cache")
+}
+
+pub(super) fn state_of<'a>(view: &'a View, id: &ShardId) -> Result<&'a Versioned<ShardState>> {
+    view.shards
+        .get(id)
+        .filter(|_| !view.is_dormant(&Name::of(id)))
+        .ok_or_else(|| CommandError::usage(format!("there is no shard {id}")))
+}
+
+pub(super) fn cluster_of(view: &View) -> Result<&Versioned<Cluster>> {
+    view.cluster.as_ref().ok_or_else(|| CommandError::usage(match view.unreadable.get(&Key::Cluster) {
+        Some(why) => format!("the key `cluster` {why}"),
+        None => "there is no cluster under this prefix; check --catalog. Run `felix-uring cluster init` for a new one, or `felix-uring cluster recover` if etcd has lost it".to_owned(),
+    }))
+}
+
+pub(super) fn expect_state(view: &View, wanted: ClusterState) -> Result<&Versioned<Cluster>> {
+    let cluster = cluster_of(view)?;
+    match cluster.state == wanted {
+        true => Ok(cluster),
+        false => Err(CommandError::failed(cluster.state.objection())),
+    }
+}
+
+pub(super) fn set_state(cluster: &Versioned<Cluster>, state: ClusterState) -> Step {
+    let mut next = Cluster::clone(cluster);
+    next.state = state;
+    Step::put(&Key::Cluster, cluster.revision, &next)
+}
+
+/// A heading, and the first lines of a list under it.
+pub(crate) fn listing(heading: &str, lines: &[String]) -> String {
+    listing_up_to(LISTED, heading, lines)
+}
+
+fn listing_up_to(most: usize, heading: &str, lines: &[String]) -> String {
+    let more = (lines.len() > most).then(|| format!("and {} more", lines.len() - most));
+    lines
+        .iter()
+        .take(most)
+        .chain(&more)
+        .fold(heading.to_owned(), |text, line| {
+            text + "\n  " + &one_line(line)
+        })
+}
+
+/// Shows what `would` happen, and fails unless the operator types `password` on a terminal.
+pub(crate) fn ask(would: &str, password: &str) -> Result<bool> {
+    if !std::io::stdin().is_terminal() {
+        return Err(CommandError::usage(format!("{would}\nadd --yes to do it")));
+    }
+    eprint!("{would}\nType {password} to go on: ");
+    let mut answer = String::new();
+    std::io::stdin()
+        .read_line(&mut answer)
+        .map_err(CommandError::failed)?;
+    (answer.trim() == password)
+        .then_some(true)
+        .ok_or_else(|| CommandError::failed("nothing was changed"))
+}
+
+/// Fails with the list, unless it is empty.
+pub(super) fn refuse_any(exit: Exit, heading: &str, lines: &[String]) -> Result<()> {
+    lines
+        .is_empty()
+        .then_some(())
+        .ok_or_else(|| CommandError::new(exit, listing(heading, lines)))
+}
+
+/// What a command will do.
+#[derive(Default)]
+pub(super) struct Plan {
+    /// Completes "would ...".
+    pub summary: String,
+    pub details: Vec<String>,
+    /// A transaction is sent only if those before it were applied whole.
+    pub steps: Vec<Step>,
+    /// To be typed in place of "yes", because data is given up.
+    pub password: Option<String>,
+    /// It deletes records at once. A plan that was confirmed without that must not turn into this.
+    pub is_final: bool,
+    /// The details are the change itself, so the text leaves none out.
+    pub lists_all: bool,
+    /// The moves that must have been made for the command to be done.
+    pub goals: Vec<(ShardId, Goal)>,
+}
+
+impl Plan {
+    pub(super) fn new(summary: impl Into<String>, steps: Vec<Step>) -> Self {
+        Self {
+            summary: summary.into(),
+            steps,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn empty(summary: impl Into<String>) -> Self {
+        Self::new(summary, Vec::new())
+    }
+
+    fn text(&self, opening: &str) -> String {
+        let most = if self.lists_all { usize::MAX } else { LISTED };
+        listing_up_to(most, &format!("{opening} {}", self.summary), &self.details)
+    }
+
+    /// The moves that have ended otherwise than planned.
+    fn given_up(&self, view: &View) -> Vec<String> {
+        let is_met = |state: &ShardState, goal: &Goal| {
+            let is_held = goal
+                .replicas
+                .iter()
+                .all(|node| state.replicas.contains(node));
+            is_held && (!goal.first_leads || state.leader.node == goal.replicas[0])
+        };
+        let missed = self.goals.iter().filter_map(|(id, goal)| {
+            let state = view.shards.get(id).filter(|state| !is_met(state, goal))?;
+            Some(format!(
+                "{id} is on {}, led by {}",
+                names(&state.replicas),
+                state.leader.node
+            ))
+        });
+        missed.collect()
+    }
+}
+
+pub(super) struct Store {
+    pub client: etcd::BlockingClient,
+    /// Of this command's last write.
+    written_at: Cell<Revision>,
+}
+
+fn store_error(error: StoreError) -> CommandError {
+    let exit = match error {
+        StoreError::Unavailable(_) => Exit::Unreachable,
+        StoreError::Denied(_) => Exit::Refused,
+        _ => Exit::Failed,
+    };
+    CommandError::new(exit, error)
+}
+
+impl Store {
+    pub(super) fn connect(settings: etcd::Settings) -> Result<Self> {
+        Ok(Self {
+            client: etcd::BlockingClient::new(settings).map_err(CommandError::failed)?,
+            written_at: Cell::new(0),
+        })
+    }
+
+    pub(super) fn load(&self) -> Result<View> {
+        self.client.load().map_err(store_error)
+    }
+
+    pub(super) fn nested_clusters(&self) -> Result<Vec<String>> {
+        self.client.nested_clusters().map_err(store_error)
+    }
+
+    /// Returns whether every step was applied.
+    pub(super) fn write(&self, view: &View, mut rest: &[Step]) -> Result<bool> {
+        while !rest.is_empty() {
+            let steps;
+            (steps, rest) = rest.split_at(Step::fitting(rest));
+            let cluster = view
+                .cluster
+                .as_ref()
+                .map(|cluster| Arc::clone(&cluster.text));
+            let response = self.client.call(Request::Write { cluster, steps: steps.to_vec() }).map_err(|error| {
+                let error = store_error(error);
+                CommandError::new(error.exit, format!("{error}\nthe change may have been made in part or whole; run the command again"))
+            })?;
+            if !matches!(response.body, Body::Written(results) if results.iter().all(|it| it.is_ok()))
+            {
+                return Ok(false);
+            }
+            self.written_at.set(response.revision);
+        }
+        Ok(true)
+    }
+
+    /// Plans anew for as long as others write first.
+    pub(super) fn apply(&self, mut steps: impl FnMut(&View) -> Result<Vec<Step>>) -> Result<()> {
+        for _ in 0..ATTEMPTS {
+            let view = self.load()?;
+            if self.write(&view, &steps(&view)?)? {
+                return Ok(());
+            }
+        }
+        Err(CommandError::failed("the catalog kept changing, or holds values of a newer release; see `felix-uring cluster status` and try again"))
+    }
+
+    /// Replaces the whole catalog in the epoch of `cluster`. `content` runs once all other writers are shut out.
+    pub(super) fn rewrite(
+        &self,
+        before: &View,
+        cluster: &Cluster,
+        mut content: impl FnMut(&View) -> Result<Vec<Step>>,
+    ) -> Result<()> {
+        let closed = Cluster {
+            state: ClusterState::Recovering,
+            ..cluster.clone()
+        };
+        let close = Step::put(&Key::Cluster, before.revision_of(&Key::Cluster), &closed);
+        let overtaken = || {
+            CommandError::failed(
+                "another command is changing the cluster; try again when it has ended",
+            )
+        };
+        self.write(before, &[close])?
+            .then_some(())
+            .ok_or_else(overtaken)?;
+        let ours = |view: &View| {
+            view.cluster
+                .clone()
+                .filter(|it| **it == closed)
+                .ok_or_else(overtaken)
+        };
+        self.apply(|view| {
+            // The epoch is this command's alone, so damaged values can be overwritten too.
+            let unchanged = vec![(Key::Cluster.to_string(), ours(view)?.revision)];
+            let steps = content(view)?;
+            let kept: BTreeSet<_> = steps
+                .iter()
+                .flat_map(|step| &step.unchanged)
+                .chain(&unchanged)
+                .map(|(key, _)| key.clone())
+                .collect();
+            let stale = view
+                .snapshot()
+                .entries
+                .into_iter()
+                .filter(|entry| !kept.contains(&entry.key) && !entry.key.starts_with("gone/"));
+            // Key by key: another cluster may have its prefix among them.
+            let damaged = view.unreadable.keys().cloned();
+            let registrations = (view.live.keys().cloned().map(Key::Live))
+                .chain(damaged.filter(|key| matches!(key, Key::Live(_))));
+            let stale =
+                (stale.map(|entry| entry.key)).chain(registrations.map(|it| it.to_string()));
+            let changes = steps
+                .into_iter()
+                .map(|step| step.changes)
+                .chain(stale.map(|key| vec![Change::Delete(key)]));
+            Ok(changes
+                .map(|changes| Step {
+                    unchanged: unchanged.clone(),
+                    changes,
+                })
+                .collect())
+        })?;
+        self.apply(|view| Ok(vec![set_state(&ours(view)?, cluster.state)]))
+    }
+
+    /// Until `pending` counts nothing; etcd may be away meanwhile. Returns the view in which it did.
+    pub(super) fn wait(&self, timeout_s: u64, pending: impl Fn(&View) -> usize) -> Result<View> {
+        let (started, timeout) = (Instant::now(), Duration::from_secs(timeout_s));
+        loop {
+            let began = Instant::now();
+            match self.load().map(|view| (pending(&view), view)) {
+                Ok((0, view)) => return Ok(view),
+                left if started.elapsed() >= timeout => {
+                    return Err(CommandError::failed(format!("not finished after {timeout_s} s, with {} left; see `felix-uring cluster plan` and `felix-uring cluster status`", left?.0)));
+                }
+                _ => std::thread::sleep(
+                    (started.elapsed() / 2)
+                        .clamp(WAIT_STEP / 10, WAIT_STEP)
+                        .max(began.elapsed()),
+                ),
+            }
+        }
+    }
+
+    /// Until `pending` counts nothing, and the brokers serve their clients by a catalog in which that is so.
+    fn wait_until_served(&self, timeout_s: u64, pending: impl Fn(&View) -> usize) -> Result<View> {
+        let done_at = Cell::new(None);
+        self.wait(timeout_s, |view| match pending(view) {
+            0 => {
+                let revision = done_at
+                    .get()
+                    .unwrap_or_else(|| view.last_change().max(self.written_at.get()));
+                done_at.set(Some(revision));
+                behind(view, revision)
+            }
+            left => {
+                done_at.set(None);
+                left
+            }
+        })
+    }
+}
+
+impl Access {
+    pub(super) fn open(&self) -> Result<Store> {
+        let (settings, admin) = self.catalog.settings().map_err(CommandError::usage)?;
+        use_client(AdminClient::new(&admin).map_err(CommandError::usage)?);
+        Store::connect(settings)
+    }
+
+    pub(super) fn print(&self, out: &mut dyn Write, json: &Value, text: &str) -> Result<()> {
+        match self.json {
+            true => writeln!(out, "{json}"),
+            false => writeln!(out, "{text}"),
+        }
+        .map_err(output_error)
+    }
+}
+
+impl Consent {
+    /// Returns whether to go ahead, which a dry run does not.
+    pub(super) fn confirm(&self, plan: &Plan) -> Result<bool> {
+        if self.dry_run || self.yes {
+            return Ok(!self.dry_run);
+        }
+        let would = plan.text("this would");
+        ask(&would, plan.password.as_deref().unwrap_or("yes"))
+    }
+
+    /// Waits if asked to, and reports. `pending` counts the shards that are not yet as planned.
+    pub(super) fn finish(
+        &self,
+        out: &mut dyn Write,
+        store: &Store,
+        plan: &Plan,
+        pending: impl Fn(&View) -> usize,
+    ) -> Result<()> {
+        let began = Instant::now();
+        let (outcome, opening) = if self.dry_run {
+            ("dry_run", "would".to_owned())
+        } else if self.wait {
+            let view = store.wait_until_served(self.timeout, pending)?;
+            let heading = "the planner has given these moves up, because a broker was lost or a copy outlasted --move-timeout (see `felix-uring cluster set`):";
+            refuse_any(Exit::Failed, heading, &plan.given_up(&view))?;
+            (
+                "done",
+                format!("done in {:.1} s:", began.elapsed().as_secs_f64()),
+            )
+        } else if store
+            .load()
+            .is_ok_and(|view| pending(&view) == 0 && plan.given_up(&view).is_empty())
+        {
+            ("done", "done:".to_owned())
+        } else {
+            ("started", "started:".to_owned())
+        };
+        let json = json!({ "outcome": outcome, "change": plan.summary, "details": plan.details });
+        self.access.print(out, &json, &plan.text(&opening))
+    }
+
+    /// Reads the catalog, and fails if the brokers no longer follow it.
+    pub(super) fn open(&self) -> Result<(Store, View)> {
+        let store = self.access.open()?;
+        let view = store.load()?;
+        if has_gone_back(&statuses(&view, view.nodes.keys())) {
+            return Err(CommandError::failed(Trouble::WentBack));
+        }
+        Ok((store, view))
+    }
+
+    /// The whole of a command that only writes keys.
+    pub(super) fn run(
+        &self,
+        out: &mut dyn Write,
+        plan: impl Fn(&View) -> Result<Plan>,
+        pending: impl Fn(&View) -> usize,
+    ) -> Result<()> {
+        let (store, view) = self.open()?;
+        let mut first = plan(&view)?;
+        if !first.steps.is_empty() && self.confirm(&first)? {
+            store.apply(|view| {
+                let latest = plan(view)?;
+                if latest.is_final && !first.is_final {
+let heading = "the catalog has changed meanwhile, and this would now delete records; run the command again if that is intended:";
+return Err(CommandError::new(Exit::WouldLoseData, listing(heading, &latest.details)));
+}
+first.goals = latest.goals;
+                Ok(latest.steps)
+            })?;
+        }
+        self.finish(out, &store, &first, pending)
+    }
+}

@@ -1,0 +1,131 @@
+//! The steps that create or change a stream or cache, for `create`, `set` and `apply`.
+
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
+
+use felix_uring_protocol::catalog::etcd::key::{Key, Name};
+use felix_uring_protocol::catalog::etcd::shard::Goal;
+use felix_uring_protocol::catalog::etcd::store::Step;
+use felix_uring_protocol::catalog::etcd::values::Spec;
+use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::catalog::Consistency;
+use felix_uring_protocol::ids::{Generation, ShardId};
+
+use super::moves::{aim, is_moving};
+use super::restore::refuse_restoring;
+use super::session::Plan;
+use super::{removal, Result};
+use crate::catalog::risk;
+
+/// The generations at which shards were `leader`. A plan that is made again finds the name `quorum` already.
+pub(super) type Outdated = OnceCell<BTreeMap<ShardId, Generation>>;
+
+fn describe(spec: &Spec) -> String {
+    format!(
+        "shards {}, replicas {}, consistency {}",
+        spec.shards,
+        spec.replicas,
+        spec.consistency.as_str()
+    )
+}
+
+fn plan_of(verb: &str, name: &Name, spec: &Spec, step: Step) -> Plan {
+    let mut plan = Plan::new(format!("{verb} {name} ({})", describe(spec)), vec![step]);
+    plan.details
+        .extend(risk(spec.replicas.into(), spec.consistency, true));
+    plan
+}
+
+pub(super) fn create(view: &View, name: &Name, spec: &Spec) -> Plan {
+    let (tenant, gone) = (Key::Tenant(name.tenant.clone()), Key::Gone(name.clone()));
+    let step = Step::put(&Key::Spec(name.clone()), 0, spec)
+        .if_unchanged(&tenant, view.revision_of(&tenant))
+        .if_unchanged(&gone, view.revision_of(&gone));
+    plan_of("create", name, spec, step)
+}
+
+/// Shards with more than `replicas` replicas lose the others.
+pub(super) fn change(
+    view: &View,
+    name: &Name,
+    spec: &Spec,
+    replicas: Option<u16>,
+    outdated: &Outdated,
+) -> Result<Plan> {
+    refuse_restoring(view, name)?;
+    let old = &view.specs[name];
+    let step = Step::put(&Key::Spec(name.clone()), old.revision, spec);
+    let mut plan = plan_of("change", name, spec, step);
+    let is_quorum = spec.consistency == Consistency::Quorum;
+    let alone = view
+        .shards_of(name)
+        .filter(|(_, it)| it.replicas.len() == 1);
+    if let (true, 2.., shards @ 1..) = (is_quorum, spec.replicas, alone.count()) {
+        plan.details.push(format!("writes to {shards} of its shards wait until a second replica is filled; to avoid that, add the replicas with consistency leader first"));
+    }
+    // Only a shard that opens again shows that its leader no longer acknowledges alone.
+    let outdated = outdated.get_or_init(|| {
+        let shards = view
+            .shards_of(name)
+            .filter(|_| is_quorum && old.consistency != spec.consistency);
+        shards.map(|(id, it)| (id.clone(), it.generation)).collect()
+    });
+    // Without a limit of its own a stream has the brokers', which is not known here.
+    let is_lowered = |old: Option<u64>, new: Option<u64>| {
+        new.is_some_and(|new| new > 0 && old.is_none_or(|old| old == 0 || new < old))
+    };
+    for (old, new, unit) in [
+        (old.retention_bytes, spec.retention_bytes, "bytes"),
+        (old.retention_age_s, spec.retention_age_s, "seconds"),
+    ] {
+        if is_lowered(old, new) {
+            plan.details.push(format!(
+                    "all but the newest {} {unit} of each shard are deleted after the brokers' retention-grace-s",
+                    new.unwrap_or(0)
+                ));
+            plan.password = Some(name.to_string());
+        }
+    }
+    if usize::from(spec.replicas) < 3 && old.replicas >= 3 {
+        plan.details.push(
+            "with fewer than 3 replicas its shards have no majority once a broker is lost"
+                .to_owned(),
+        );
+    }
+    // The planner adds replicas by itself, but never takes any away.
+    let count = replicas.map_or(usize::MAX, usize::from);
+    for (id, state) in view.shards_of(name) {
+        if state.target().len() > count {
+            let replicas = view.narrowed(id, state, count);
+            aim(
+                &mut plan,
+                id,
+                state,
+                Goal {
+                    replicas,
+                    first_leads: false,
+                },
+            );
+        } else if outdated.get(id) == Some(&state.generation)
+            && state.is_open()
+            && state.replicas.len() > 1
+        {
+            let (key, next) = (Key::Shard(id.clone()), state.next_generation());
+            plan.steps.push(Step::put(&key, state.revision, &next));
+        }
+    }
+    Ok(plan)
+}
+
+/// The shards of a name that are not yet as declared.
+pub(super) fn pending(view: &View, name: &Name) -> usize {
+    if view.fence(name).is_some() {
+        return removal::pending(view, |it| it == name);
+    }
+    view.specs.get(name).map_or(0, |spec| {
+        let ready = view
+            .shards_of(name)
+            .filter(|(_, state)| !is_moving(state) && state.replicas.len() >= spec.replicas.into());
+        (spec.shards as usize).saturating_sub(ready.count())
+    })
+}

@@ -1,0 +1,375 @@
+//! Blocking connections to brokers' internal ports. One background thread runs QUIC for all of them.
+
+use std::collections::btree_map::{BTreeMap, Entry};
+use std::error::Error;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
+use std::ops::Range;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use felix_uring_protocol::backup::Inquiry;
+use felix_uring_protocol::ids::{CorrelationId, Generation, NodeId, ShardId};
+use felix_uring_protocol::machines::replication::types::logs_of;
+use felix_uring_protocol::wire::internal::{
+    decode_body, encode, BackupAnswer, BackupOp, BackupRequest, ErrorCode, Extension, FetchAnswer,
+    FetchForm, FetchRequest, Frame, FrameReader, Hello, Message, ReadEvent, ReplicaLog, ShardRef,
+    Text,
+};
+use felix_uring_server::tls::PeerTls;
+use quinn::crypto::rustls::QuicClientConfig;
+use quinn::{ClientConfig, Connection, ConnectionError, Endpoint, RecvStream, SendStream};
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+
+use super::cluster::locked;
+use super::workers::{Attempt, Fault};
+use super::{CommandError, Exit};
+
+/// The most requests of one connection without an answer.
+pub(crate) const IN_FLIGHT: usize = 16;
+const IDLE_TIMEOUT_MS: u32 = 4000;
+/// Covers a slow disk. A dead broker is noticed by the idle timeout.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+const RECEIVE_BUFFER_BYTES: usize = 8 << 20;
+
+type AnyResult<T> = Result<T, Box<dyn Error>>;
+
+pub(crate) struct Dialler {
+    runtime: Handle,
+    config: ClientConfig,
+    me: NodeId,
+    /// By local address: one for IPv4 and one for IPv6.
+    endpoints: Mutex<BTreeMap<SocketAddr, Endpoint>>,
+}
+
+pub(crate) struct Link {
+    node: NodeId,
+    runtime: Handle,
+    connection: Connection,
+    requests: mpsc::Sender<[Bytes; 3]>,
+    answers: mpsc::Receiver<Frame>,
+    next_id: u64,
+    /// Requests that have had no answer, or a refusal.
+    unanswered: usize,
+    last_refusal: Option<ErrorCode>,
+}
+
+/// One log of a shard at a generation.
+#[derive(Clone, Copy)]
+pub(crate) struct LogAt<'a> {
+    pub shard: &'a ShardId,
+    pub log: ReplicaLog,
+    pub generation: Generation,
+}
+
+impl<'a> LogAt<'a> {
+    /// The log of a stream's records or a cache's values.
+    pub(crate) fn main(shard: &'a ShardId, generation: Generation) -> Self {
+        Self {
+            shard,
+            log: logs_of(shard.kind)[0],
+            generation,
+        }
+    }
+
+    fn shard_ref(&self) -> ShardRef {
+        ShardRef {
+            tenant: Text::from(&self.shard.tenant),
+            namespace: Text::from(&self.shard.namespace),
+            stream: Text::from(&self.shard.name),
+            shard: self.shard.shard,
+            generation: self.generation,
+        }
+    }
+}
+
+impl Dialler {
+    pub(crate) fn start(me: NodeId, tls: &PeerTls) -> AnyResult<Self> {
+        let mut transport = quinn::TransportConfig::default();
+        transport
+            .keep_alive_interval(Some(Duration::from_secs(1)))
+            .max_idle_timeout(Some(quinn::VarInt::from_u32(IDLE_TIMEOUT_MS).into()));
+        let mut config = ClientConfig::new(Arc::new(QuicClientConfig::try_from(Arc::clone(
+            tls.client_config(),
+        ))?));
+        config.transport_config(Arc::new(transport));
+        let owner = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
+        let runtime = owner.handle().clone();
+        std::thread::Builder::new()
+            .name("quic".into())
+            .spawn(move || owner.block_on(std::future::pending::<()>()))?;
+        Ok(Self {
+            runtime,
+            config,
+            me,
+            endpoints: Mutex::default(),
+        })
+    }
+
+    fn endpoint(&self, remote: SocketAddr) -> AnyResult<Endpoint> {
+        let local = match remote {
+            SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
+            SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
+        };
+        match locked(&self.endpoints).entry(local) {
+            Entry::Occupied(it) => Ok(it.get().clone()),
+            Entry::Vacant(place) => {
+                let socket = UdpSocket::bind(local)?;
+                socket2::SockRef::from(&socket).set_recv_buffer_size(RECEIVE_BUFFER_BYTES)?;
+                let endpoint = Endpoint::new(
+                    Default::default(),
+                    None,
+                    socket,
+                    Arc::new(quinn::TokioRuntime),
+                )?;
+                Ok(place.insert(endpoint).clone())
+            }
+        }
+    }
+
+    async fn connect(&self, node: &NodeId, remote: SocketAddr) -> AnyResult<Link> {
+        let connection = self
+            .endpoint(remote)?
+            .connect_with(self.config.clone(), remote, node.as_str())?
+            .await?;
+        let (mut send, receive) = connection.open_bi().await?;
+        let hello = Hello {
+            correlation: CorrelationId(0),
+            node_id: Text::shortened(self.me.as_str()),
+        };
+        send.write_chunk(encode(&Message::Hello(hello))?).await?;
+        let ((requests, unsent), (received, answers)) =
+            (mpsc::channel(IN_FLIGHT), mpsc::channel(IN_FLIGHT));
+        tokio::spawn(write_frames(unsent, send));
+        tokio::spawn(read_frames(receive, received));
+        Ok(Link {
+            node: node.clone(),
+            runtime: self.runtime.clone(),
+            connection,
+            requests,
+            answers,
+            next_id: 1,
+            unanswered: 0,
+            last_refusal: None,
+        })
+    }
+
+    /// Connects to the first address of `host_port` that answers.
+    pub(crate) fn dial(&self, node: &NodeId, host_port: &str) -> Attempt<Link> {
+        let peer = format!("{node} at {host_port}");
+        let mut error = "its name has no address".into();
+        for remote in host_port.to_socket_addrs().map_err(|it| lost(&peer, &it))? {
+            match self.runtime.block_on(self.connect(node, remote)) {
+                Ok(link) => return Ok(link),
+                Err(failed) => error = failed,
+            }
+        }
+        Err(lost(&peer, &*error))
+    }
+}
+
+fn lost(peer: &str, error: &(dyn Error + 'static)) -> Fault {
+    let code = match error.downcast_ref() {
+        Some(ConnectionError::TransportError(it)) => u64::from(it.code),
+        Some(ConnectionError::ConnectionClosed(it)) => u64::from(it.error_code),
+        _ => 0,
+    };
+    match code {
+        // TLS alerts (RFC 9001, section 4.8).
+        0x100..0x200 => CommandError::new(
+            Exit::Refused,
+            format!("{peer}: {error}; check internal-tls-cert and internal-tls-ca"),
+        )
+        .into(),
+        _ => Fault::Transient(CommandError::new(
+            Exit::Unreachable,
+            format!("{peer} does not answer: {error}"),
+        )),
+    }
+}
+
+async fn write_frames(
+    mut frames: mpsc::Receiver<[Bytes; 3]>,
+    mut stream: SendStream,
+) -> Option<()> {
+    loop {
+        let [head, data, _] = frames.recv().await?;
+        stream.write_chunk(head).await.ok()?;
+        if !data.is_empty() {
+            stream.write_chunk(data).await.ok()?;
+        }
+    }
+}
+
+async fn read_frames(mut stream: RecvStream, frames: mpsc::Sender<Frame>) -> Option<()> {
+    let (mut reader, mut chunks) = (FrameReader::new(), vec![Bytes::new(); 256]);
+    loop {
+        let count = stream.read_chunks(&mut chunks).await.ok()??;
+        for chunk in &mut chunks[..count] {
+            reader.push(std::mem::take(chunk));
+        }
+        while let Some(frame) = reader.next_frame() {
+            frames.send(frame).await.ok()?;
+        }
+    }
+}
+
+impl Link {
+    pub(crate) fn send(
+        &mut self,
+        at: LogAt,
+        op: BackupOp,
+        offset: u64,
+        argument: u64,
+        data: Bytes,
+    ) -> Attempt<()> {
+        let request = BackupRequest {
+            correlation: CorrelationId(self.next_id),
+            shard: at.shard_ref(),
+            log: at.log,
+            op,
+            offset,
+            argument,
+            data,
+        };
+        self.send_frame(&Extension::Backup(request))
+    }
+
+    /// Asks a replica about the first records among `offsets`.
+    pub(crate) fn send_fetch(
+        &mut self,
+        at: LogAt,
+        form: FetchForm,
+        offsets: Range<u64>,
+    ) -> Attempt<()> {
+        let id = CorrelationId(self.next_id);
+        let request = FetchRequest::new(id, at.shard_ref(), at.log, form, offsets);
+        self.send_frame(&Extension::Fetch(request))
+    }
+
+    fn send_frame(&mut self, request: &Extension) -> Attempt<()> {
+        self.next_id += 1;
+        self.unanswered += 1;
+        let frame = request.parts().map_err(CommandError::failed)?;
+        self.requests
+            .blocking_send(frame)
+            .map_err(|_| self.closed())
+    }
+
+    /// The next answer. After an error the link must be dropped, since other answers may still be in flight.
+    pub(crate) fn receive(&mut self) -> Attempt<BackupAnswer> {
+        self.receive_as("backups", ANSWER_TIMEOUT, |answer| match answer {
+            Extension::BackupOk(_, answer) => Some(answer),
+            _ => None,
+        })
+    }
+
+    /// The same for [`Self::send_fetch`].
+    pub(crate) fn receive_fetched(&mut self, timeout: Duration) -> Attempt<FetchAnswer> {
+        self.receive_as("this command", timeout, |answer| match answer {
+            Extension::FetchOk(_, answer) => Some(answer),
+            _ => None,
+        })
+    }
+
+    /// `feature` is what a broker lacks that does not know the request.
+    fn receive_as<T>(
+        &mut self,
+        feature: &str,
+        timeout: Duration,
+        expected: fn(Extension) -> Option<T>,
+    ) -> Attempt<T> {
+        let next = async { tokio::time::timeout(timeout, self.answers.recv()).await };
+        let refusal = match self.runtime.block_on(next) {
+            Ok(Some(Frame::Extension { kind, body })) => {
+                match Extension::decode(kind, body).map(expected) {
+                    Ok(Some(answer)) => {
+                        self.unanswered = self.unanswered.saturating_sub(1);
+                        return Ok(answer);
+                    }
+                    _ => None,
+                }
+            }
+            Ok(Some(Frame::Base(ReadEvent::Frame { kind, body }))) => match decode_body(kind, body)
+            {
+                Ok(Message::HelloOk(_)) => return self.receive_as(feature, timeout, expected),
+                Ok(Message::ReplicateError(it)) => Some((it.code, it.detail)),
+                Ok(Message::ForwardPublishError(it)) => Some((it.code, it.detail)),
+                _ => None,
+            },
+            Ok(Some(Frame::Base(_))) => None,
+            Ok(None) | Err(_) => return Err(self.closed()),
+        };
+        let (code, detail) = refusal.unwrap_or((
+            ErrorCode::Malformed,
+            Text::shortened("its answer does not decode"),
+        ));
+        self.last_refusal = Some(code);
+        let text = format!(
+            "{}: {}",
+            self.node,
+            felix_uring_server::logging::one_line(detail.as_str())
+        );
+        Err(match code {
+            ErrorCode::UnsupportedKind => CommandError::failed(format!(
+                "{} runs a release without {feature}; upgrade it",
+                self.node
+            ))
+            .into(),
+            ErrorCode::Unauthorized => CommandError::new(Exit::Refused, text).into(),
+            ErrorCode::LogConflict => CommandError::new(Exit::WouldLoseData, text).into(),
+            ErrorCode::Malformed | ErrorCode::FencedEpoch => CommandError::failed(text).into(),
+            _ => Fault::transient(text),
+        })
+    }
+
+    pub(crate) fn call(
+        &mut self,
+        at: LogAt,
+        op: BackupOp,
+        offset: u64,
+        argument: u64,
+    ) -> Attempt<BackupAnswer> {
+        self.send(at, op, offset, argument, Bytes::new())?;
+        self.receive()
+    }
+
+    /// Asks the core that holds, or would hold, the shard. `None` from a release that does not know the question.
+    pub(crate) fn inquire<T: Inquiry>(&mut self, shard: &ShardId) -> Attempt<Option<T>> {
+        self.last_refusal = None;
+        match self.call(
+            LogAt::main(shard, Generation(0)),
+            BackupOp::Route,
+            0,
+            T::ARGUMENT,
+        ) {
+            Ok(answer) => Ok(serde_json::from_slice(&answer.data).ok()),
+            Err(_) if self.last_refusal == Some(ErrorCode::StaleRoute) => Ok(None),
+            Err(fault) => Err(fault),
+        }
+    }
+
+    /// Whether the link can be used for another task.
+    pub(super) fn is_idle(&self) -> bool {
+        self.unanswered == 0
+    }
+
+    fn closed(&self) -> Fault {
+        lost(
+            self.node.as_str(),
+            &self
+                .connection
+                .close_reason()
+                .unwrap_or(ConnectionError::TimedOut),
+        )
+    }
+}
+
+impl Drop for Link {
+    fn drop(&mut self) {
+        self.connection.close(0u32.into(), b"");
+    }
+}

@@ -1,0 +1,47 @@
+//! `felix-uring serve`: run one broker, or only judge or print its configuration.
+
+use std::io::Write;
+
+use felix_uring_server::config::{self, Config, ServeArgs};
+use felix_uring_server::lifecycle::{self, ServeError};
+
+use super::exit::{output_error, CommandError, Exit};
+
+/// Runs a broker until a signal stops it, unless only a check or a print was asked for.
+pub(super) fn run(
+    args: &ServeArgs,
+    log: &super::LogArgs,
+    out: &mut dyn Write,
+) -> Result<Exit, CommandError> {
+    let environment = Config::process_environment();
+    if args.print_config {
+        let config = Config::resolve(args, &environment).map_err(CommandError::usage)?;
+        out.write_all(config.print().as_bytes())
+            .map_err(output_error)?;
+        return Ok(Exit::Done);
+    }
+    let loaded = config::load(args, &environment, super::now_s()).map_err(CommandError::usage)?;
+    log.or_of(&loaded.config).install()?;
+    if args.check_config {
+        let of_data = lifecycle::identity::check(&loaded.config, &loaded.catalog.catalog)
+            .map_err(command_error)?;
+        for warning in loaded.warnings.iter().chain(&of_data) {
+            writeln!(out, "warning: {warning}").map_err(output_error)?;
+        }
+        writeln!(out, "the configuration is good").map_err(output_error)?;
+        return Ok(Exit::Done);
+    }
+    let summary = lifecycle::serve(loaded).map_err(command_error)?;
+    tracing::info!(served_s = summary.served_for.as_secs(), "stopped in order");
+    Ok(Exit::Done)
+}
+
+pub(super) fn command_error(error: ServeError) -> CommandError {
+    let exit = match &error {
+        ServeError::HostUnfit(_) => Exit::HostUnfit,
+        ServeError::Damaged(_) => Exit::Damaged,
+        ServeError::CatalogTooOld(_) => Exit::Usage,
+        ServeError::Start(_) | ServeError::Unfinished(_) => Exit::Failed,
+    };
+    CommandError::new(exit, error)
+}

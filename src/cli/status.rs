@@ -1,0 +1,323 @@
+//! `status`: what running brokers say about themselves.
+
+mod page;
+
+use std::io::Write;
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use felix_uring_protocol::units::{parse_duration, time_flag};
+use felix_uring_server::admin::health::problems;
+use felix_uring_server::admin::{AdminClient, HttpError, HttpResponse};
+use felix_uring_server::config::AdminArgs;
+use felix_uring_server::logging::one_line;
+use serde_json::{json, Value};
+
+use super::exit::{output_error, CommandError, Exit};
+pub(super) use page::{fill, table};
+use page::{lag_text, ready_text, status_text};
+
+const RETRY_PERIOD: Duration = Duration::from_millis(200);
+/// What `--lag` allows the cores beyond `--timeout-ms`: they answer once a second.
+const LAG_PATIENCE: Duration = Duration::from_secs(5);
+/// A little more than the time between two reports of a core.
+const REPORT_AGE: Duration = Duration::from_millis(1100);
+
+/// Sleeps until the brokers' reports are newer than the command. An older one may not show a restart just before it.
+pub(super) fn await_fresh_reports(timeout: Duration) {
+    std::thread::sleep(REPORT_AGE.min(timeout));
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  \
+    # One broker, for people\n  \
+    felix-uring status 127.0.0.1:5002\n\n  \
+    # Wait in a script until nothing is wrong\n  \
+    felix-uring status 127.0.0.1:5002 --wait --timeout 2m\n\n  \
+    # Bytes appended by each broker of a cluster\n  \
+    felix-uring status 127.0.0.1:5002 10.0.0.2:5002 --json | jq .storage.appended_bytes")]
+pub(super) struct StatusArgs {
+    /// Admin address of a broker, host:port or a URL; may be repeated
+    #[arg(required = true, value_name = "ADDR")]
+    addrs: Vec<String>,
+    /// Only ask whether the broker takes work: status 0 when every one does, 1 when one does not
+    #[arg(long)]
+    ready: bool,
+    /// Exit with 1 if anything needs attention, such as a failed, leaderless or under-replicated shard. Only a
+    /// shard's leader sees its followers lag, so name every broker
+    #[arg(long, conflicts_with = "ready")]
+    check: bool,
+    /// Ask again until --check, or --ready if given, passes
+    #[arg(long)]
+    wait: bool,
+    /// How long --wait waits
+    #[arg(long, value_name = "TIME", default_value = "30m", requires = "wait", value_parser = parse_duration)]
+    timeout: Duration,
+    /// List followers, consumer groups and the slowest subscribers with their lag
+    #[arg(long, conflicts_with_all = ["ready", "check", "wait"])]
+    lag: bool,
+    /// Print one JSON object a broker and line
+    #[arg(long)]
+    json: bool,
+    /// Give up on a request after this many milliseconds
+    #[arg(long, default_value_t = 3000, value_name = "MS", value_parser = time_flag(1, 600_000))]
+    timeout_ms: u64,
+    #[command(flatten)]
+    admin: AdminArgs,
+}
+
+/// The admin port of one broker.
+struct Port<'a> {
+    client: &'a AdminClient,
+    host: &'a str,
+    addr: SocketAddr,
+    timeout: Duration,
+}
+
+fn unreachable(error: HttpError) -> CommandError {
+    CommandError::new(Exit::Unreachable, error)
+}
+
+impl Port<'_> {
+    fn get(&self, path: &str) -> Result<HttpResponse, CommandError> {
+        let answer = self
+            .client
+            .get(self.host, self.addr, path, self.timeout)
+            .map_err(unreachable)?;
+        match answer.refusal() {
+            Some(why) => Err(CommandError::new(
+                Exit::Refused,
+                format!("{} refuses: {}", self.addr, one_line(why)),
+            )),
+            None => Ok(answer),
+        }
+    }
+}
+
+/// Asks each broker in turn; the first that cannot be asked decides the exit status, after all
+/// have been tried.
+pub(super) fn run(args: &StatusArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
+    let client = AdminClient::new(&args.admin).map_err(CommandError::usage)?;
+    let timeout = Duration::from_millis(args.timeout_ms);
+    let ports = args
+        .addrs
+        .iter()
+        .map(|text| resolve(&client, text, timeout))
+        .collect::<Result<Vec<_>, _>>()?;
+    let (started, is_judged) = (Instant::now(), args.ready || args.check || args.wait);
+    if args.wait && !args.ready {
+        await_fresh_reports(args.timeout);
+    }
+    let answers = loop {
+        let answers: Vec<_> = ports.iter().map(|port| one(args, port)).collect();
+        let has_passed = answers.iter().all(|it| matches!(it, Ok((_, true))));
+        let is_refused = answers
+            .iter()
+            .any(|it| matches!(it, Err(error) if error.exit == Exit::Refused));
+        if !args.wait || has_passed || is_refused || started.elapsed() >= args.timeout {
+            break answers;
+        }
+        std::thread::sleep(RETRY_PERIOD);
+    };
+    let mut exit = Exit::Done;
+    let mut problems = Vec::new();
+    for answer in answers {
+        match answer {
+            Ok((line, has_passed)) => {
+                writeln!(out, "{line}").map_err(output_error)?;
+                if is_judged && !has_passed && exit == Exit::Done {
+                    exit = Exit::Failed;
+                }
+            }
+            Err(error) => {
+                exit = error.exit;
+                problems.push(error.message);
+            }
+        }
+    }
+    if problems.is_empty() {
+        Ok(exit)
+    } else {
+        Err(CommandError::new(exit, problems.join("\n")))
+    }
+}
+
+fn resolve<'a>(
+    client: &'a AdminClient,
+    text: &'a str,
+    timeout: Duration,
+) -> Result<Port<'a>, CommandError> {
+    let host = client.host_of(text).map_err(CommandError::usage)?;
+    host.to_socket_addrs()
+        .ok()
+        .and_then(|mut found| found.next())
+        .map(|addr| Port {
+            client,
+            host,
+            addr,
+            timeout,
+        })
+        .ok_or_else(|| {
+            CommandError::usage(format!(
+                "{text:?} is not an address; write host:port, for example 127.0.0.1:5002"
+            ))
+        })
+}
+
+fn one(args: &StatusArgs, port: &Port) -> Result<(String, bool), CommandError> {
+    let addr = port.addr;
+    if args.ready {
+        let answer = port.get("/ready")?;
+        let ready = answer.status == 200;
+        let value: Value = serde_json::from_str(&answer.body)
+            .unwrap_or_else(|_| json!({ "ready": ready, "reasons": [answer.body.trim()] }));
+        let line = if args.json {
+            value.to_string()
+        } else {
+            ready_text(addr, ready, &value)
+        };
+        return Ok((line, ready));
+    }
+    if args.lag {
+        let lag = fetch_lag(port)?;
+        return Ok((
+            if args.json {
+                lag.to_string()
+            } else {
+                lag_text(&lag)
+            },
+            true,
+        ));
+    }
+    let answer = port.get("/status")?;
+    let mut value = serde_json::from_str(&answer.body)
+        .map(Value::Object)
+        .map_err(|_| {
+            unreachable(HttpError::NotHttp {
+                addr,
+                why: "/status is not JSON: is this a broker's admin address?",
+            })
+        })?;
+    let problems = problems(&value);
+    value["problems"] = json!(problems);
+    let line = if args.json {
+        value.to_string()
+    } else {
+        status_text(&value)
+    };
+    Ok((line, problems.is_empty()))
+}
+
+fn fetch_lag(port: &Port) -> Result<Value, CommandError> {
+    let (addr, timeout) = (port.addr, port.timeout);
+    let (started, patience) = (Instant::now(), timeout + LAG_PATIENCE);
+    let mut last = Err(HttpError::Timeout {
+        addr,
+        timeout_ms: patience.as_millis() as u64,
+    });
+    while started.elapsed() < patience {
+        let answer = port.get("/lag")?;
+        match serde_json::from_str::<Value>(&answer.body) {
+            Ok(lag) if lag["shards_loading"] == 0 => return Ok(lag),
+            Ok(partial) => last = Ok(partial),
+            Err(_) if answer.status == 202 => {}
+            Err(_) => {
+                return Err(unreachable(HttpError::NotHttp {
+                    addr,
+                    why: "/lag is not JSON: is this an older release?",
+                }))
+            }
+        }
+        std::thread::sleep(RETRY_PERIOD);
+    }
+    last.map_err(unreachable)
+}
+
+#[cfg(test)]
+mod tests {
+    use felix_uring_engine::metrics::MetricsHub;
+    use felix_uring_server::admin::{AdminServer, NodeInfo, ShardFailure, SharedState};
+
+    use super::*;
+
+    fn ask(addr: &str, ready: bool, json: bool) -> (Result<Exit, CommandError>, String) {
+        let args = StatusArgs {
+            addrs: vec![addr.to_string()],
+            ready,
+            json,
+            timeout_ms: 3000,
+            check: false,
+            wait: false,
+            timeout: Duration::ZERO,
+            lag: false,
+            admin: AdminArgs::default(),
+        };
+        let mut out = Vec::new();
+        let result = run(&args, &mut out);
+        (result, String::from_utf8(out).unwrap())
+    }
+
+    #[test]
+    fn a_broker_is_asked_and_its_failures_shown() {
+        let info = NodeInfo {
+            node_id: "n1".into(),
+            cores: 1,
+            ..NodeInfo::default()
+        };
+        let state = SharedState::new(info, MetricsHub::with_cores(1));
+        let server = AdminServer::start(([127, 0, 0, 1], 0).into(), state.clone()).unwrap();
+        let addr = server.local_addr().to_string();
+
+        let (result, text) = ask(&addr, true, false);
+        assert_eq!(result.unwrap(), Exit::Failed);
+        assert!(text.contains("not ready: the broker is starting"), "{text}");
+
+        state.release_start();
+        state.publish_core(
+            0,
+            felix_uring_server::admin::CoreSnapshot {
+                phase: "serving".into(),
+                failures: vec![ShardFailure {
+                    shard: "stream:t/n/s#0".into(),
+                    error: "a flush failed".into(),
+                    remedy: "replace the disk".into(),
+                }],
+                ..Default::default()
+            },
+        );
+        assert_eq!(ask(&addr, true, true).0.unwrap(), Exit::Done);
+        let (_, text) = ask(&addr, false, false);
+        assert!(
+            text.contains("n1  DEGRADED") && !text.contains("ready"),
+            "{text}"
+        );
+        assert!(text.contains("core 0      serving"), "{text}");
+        assert!(text.contains("stream/t/n/s/0: a flush failed; replace the disk"));
+        let (_, json) = ask(&addr, false, true);
+        assert!(serde_json::from_str::<Value>(&json).is_ok(), "{json}");
+
+        let mut failed = felix_uring_server::admin::CoreSnapshot::default();
+        failed.storage.failure = Some("a flush failed".into());
+        state.publish_core(0, failed);
+        let (result, text) = ask(&addr, true, false);
+        assert_eq!(result.unwrap(), Exit::Failed);
+        let why = "not ready: the log of core 0 has failed and takes no writes until a restart";
+        assert!(text.contains(why), "{text}");
+    }
+
+    #[test]
+    fn nobody_there_is_status_3_and_nonsense_status_2() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let addr = listener.local_addr().unwrap().to_string();
+        drop(listener);
+        assert_eq!(
+            ask(&addr, false, false).0.unwrap_err().exit,
+            Exit::Unreachable
+        );
+        assert_eq!(
+            ask("nonsense", false, false).0.unwrap_err().exit,
+            Exit::Usage
+        );
+    }
+}
