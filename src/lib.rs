@@ -7,7 +7,7 @@
 //! * [`auth`] and [`tls`] create and verify tokens and certificates.
 //! * [`ids`] and [`limits`] have the validated names and the bounds that those modules share.
 //!
-//! The broker's internals are in packages of their own, which `docs/architecture.md` describes.
+//! The broker's internals are in packages of their own, which `docs/internals/architecture.md` describes.
 //!
 //! # Example
 //!

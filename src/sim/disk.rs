@@ -469,7 +469,7 @@ impl Journal {
 }
 
 /// If the logs differ in base, accepted generation or generation history: the number of the invariant (in
-/// `docs/invariants.md`) that this breaks.
+/// `docs/internals/invariants.md`) that this breaks.
 fn state_difference(found: &LogImage, expected: &LogImage) -> Option<u8> {
     let differences = [
         (4, found.base != expected.base),

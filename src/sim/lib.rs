@@ -1,7 +1,7 @@
 //! Deterministic simulation of a cluster: the broker's own event loop on virtual time.
 //!
 //! A run uses one thread, and the same seed gives the same events, byte for byte. The seed chooses a cluster, a
-//! workload and faults. Checkers look at every step, and at the disks in the end. `docs/simulation.md` says how to use
+//! workload and faults. Checkers look at every step, and at the disks in the end. `docs/internals/simulation.md` says how to use
 //! it, what it injects, and what it checks. This package is internal to felix-uring, and may change in any release.
 //!
 //! * `world`, `env`, `queue`, `random`, `trace`: virtual time, randomness and the event trace.

@@ -1,4 +1,4 @@
-//! Checks that modules, and the submodules (*parts*) of `event_loop`, respect the layers in `docs/architecture.md`:
+//! Checks that modules, and the submodules (*parts*) of `event_loop`, respect the layers in `docs/internals/architecture.md`:
 //! none imports from a layer that is listed later.
 //!
 //! The order is total, so any dependency cycle contains an import that violates the order.
@@ -11,7 +11,8 @@ const CORE: [&str; 2] = ["crate", "event_loop"];
 
 /// Maps each module to its row in the first table under `heading`. A module may import only from earlier rows.
 fn documented_order(heading: &str) -> BTreeMap<String, usize> {
-    let page = std::fs::read_to_string(Path::new(ROOT).join("docs/architecture.md")).unwrap();
+    let page =
+        std::fs::read_to_string(Path::new(ROOT).join("docs/internals/architecture.md")).unwrap();
     let (_, section) = page.split_once(heading).expect("the section");
     let lines = section.lines().skip_while(|line| !line.starts_with('|'));
     let mut order = BTreeMap::new();

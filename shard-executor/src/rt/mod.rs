@@ -2,7 +2,7 @@
 //!
 //! glommio starts a core's thread and schedules its tasks, in one task queue. Waiting for
 //! timers, descriptors and other threads is done here; glommio's own timers, files and sockets never
-//! complete on a core. `docs/decisions/0002-executor.md` gives the reasons.
+//! complete on a core. `docs/internals/decisions/0002-executor.md` gives the reasons.
 //!
 //! Invariants:
 //! * [`spawn_core`] returns only when the executor runs, or with the reason why it does not.

@@ -5,7 +5,7 @@
 //! in one turn leave together, so small ones share packets; appends of one turn share a commit.
 //!
 //! Nothing here waits for I/O. Requests reach other cores as messages; only `shared` and the metrics are common state.
-//! `docs/architecture.md` lists the parts in their order.
+//! `docs/internals/architecture.md` lists the parts in their order.
 
 mod backup;
 mod caches;

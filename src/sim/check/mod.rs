@@ -1,6 +1,6 @@
 //! The invariant checkers, which observe the brokers' state machines from outside.
 //!
-//! Invariants are numbered as in `docs/invariants.md`. The [`Judge`] is notified of sends, appends, completions and
+//! Invariants are numbered as in `docs/internals/invariants.md`. The [`Judge`] is notified of sends, appends, completions and
 //! answers as they happen; [`last`] inspects the disks when a run is over.
 
 mod answers;

@@ -1,4 +1,4 @@
-//! Checks invariants I49 to I63 of `docs/invariants.md` against etcd's content, the writes in flight, and the disks.
+//! Checks invariants I49 to I63 of `docs/internals/invariants.md` against etcd's content, the writes in flight, and the disks.
 
 use std::collections::{BTreeMap, BTreeSet};
 

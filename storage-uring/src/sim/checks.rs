@@ -1,5 +1,5 @@
 //! Checks the commit machine and the simulated device against each log's *reference model* (`Tracked`), a plain copy of
-//! its submitted and acknowledged operations. I1, I4 and so on are the invariants of `docs/invariants.md`.
+//! its submitted and acknowledged operations. I1, I4 and so on are the invariants of `docs/internals/invariants.md`.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;

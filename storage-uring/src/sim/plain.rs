@@ -191,7 +191,7 @@ impl Tracked {
         self.any_state(|state| state.is(seed, records))
     }
 
-    /// The number, in `docs/invariants.md`, of the invariant that a recovered log breaks, given that `allows` rejects
+    /// The number, in `docs/internals/invariants.md`, of the invariant that a recovered log breaks, given that `allows` rejects
     /// it. `cuts` is whether recovery cut a torn tail.
     pub fn broken_by(&self, seed: &LogSeed, records: &[Vec<u8>], cuts: bool) -> u8 {
         let held = |state: &PlainLog| {

@@ -1,7 +1,7 @@
 //! Reports of failed checks, and the conversion of their panics into a result.
 //!
 //! A check panics with a text that begins with the number of its invariant, so in a test it fails like any assertion.
-//! `docs/invariants.md` lists the numbers.
+//! `docs/internals/invariants.md` lists the numbers.
 
 use std::any::Any;
 use std::fmt;

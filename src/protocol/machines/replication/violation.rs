@@ -3,7 +3,7 @@
 //! The machines check what they have decided just before they truncate, discard, trim or acknowledge. A violation is a
 //! bug of the broker. It halts the shard on this broker before the step is taken, and other shards go on.
 
-/// The code of the invariant in `docs/invariants.md`, a colon, and the step that would have broken it.
+/// The code of the invariant in `docs/internals/invariants.md`, a colon, and the step that would have broken it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Violation(pub &'static str);
 

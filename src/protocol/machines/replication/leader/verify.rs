@@ -3,7 +3,7 @@
 //! This is Raft's election restriction, for a leader that a catalog names. A follower that is not told which generation
 //! wrote a record stores it under its current leader's. So, unlike in Raft, a newer last generation does not by
 //! itself make this broker's log more up to date than a longer log. This broker must also have led that generation.
-//! Reasons: `docs/decisions/0006-trust-nothing-at-start.md`.
+//! Reasons: `docs/internals/decisions/0006-trust-nothing-at-start.md`.
 
 use std::fmt;
 
