@@ -65,7 +65,7 @@ pub const SHIP_BATCH_RECORDS: u32 = 16_384;
 pub const SHIP_WINDOW_BATCHES: usize = 8;
 /// The most payload bytes of one log in flight to one follower, by default. A single batch may be larger.
 pub const SHIP_WINDOW_BYTES: u64 = 4 << 20;
-/// The most replication requests in flight from one core to one broker, up to 0.3.0.
+/// The most replication requests in flight from one core to one broker, up to 0.2.0.
 pub const SHIP_LANE_REQUESTS: usize = 256;
 /// The most replication bytes in flight from one core to one broker, by default. A single request may be larger.
 pub const SHIP_LANE_BYTES: u64 = 8 << 20;

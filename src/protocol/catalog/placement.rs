@@ -59,7 +59,7 @@ pub fn rank_nodes(shard: &ShardId, nodes: &[NodeId], count: usize) -> Vec<NodeId
     rank(hash, &hashed, count)
 }
 
-/// A core for `shard` by the hash of its name, which is its core on brokers up to 0.3.0. Later brokers spread
+/// A core for `shard` by the hash of its name, which is its core on brokers up to 0.2.0. Later brokers spread
 /// their shards evenly: see [`ShardRoute::core`](super::ShardRoute::core).
 pub fn core_of(shard: &ShardId, cores: u16) -> CoreId {
     // Mix the hash again, or the choice of the core would be correlated with that of the node.
