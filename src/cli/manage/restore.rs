@@ -335,10 +335,33 @@ fn place(view: &View, name: &Name, spec: &Spec) -> Vec<Vec<NodeId>> {
 #[cfg(test)]
 mod tests {
     use felix_uring_protocol::catalog::etcd::values::{Cluster, Id};
-    use felix_uring_server::etcd::tests::{settings, with_etcd};
+    use felix_uring_server::cluster::{EtcdSpec, LocalEtcd};
+    use felix_uring_server::etcd::{Settings, Url};
     use serde_json::{json, Value};
 
     use super::*;
+
+    fn with_etcd(test: impl FnOnce(Settings)) {
+        let runs = |program| {
+            std::process::Command::new(program)
+                .arg("--help")
+                .output()
+                .is_ok()
+        };
+        if !runs("etcd") || !runs("etcdctl") {
+            assert_ne!(std::env::var("FELIX_ETCD").as_deref(), Ok("required"));
+            return eprintln!("SKIPPED: etcd or etcdctl is not on the path");
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let etcd = LocalEtcd::start(dir.path(), &EtcdSpec::new(1)).unwrap();
+        let url = format!("etcd://{}", etcd.endpoints());
+        test(Settings {
+            url: Url::parse(&url).unwrap().unwrap(),
+            ca: None,
+            cert_and_key: None,
+            user_and_password_file: None,
+        });
+    }
 
     fn put(catalog: &EtcdCatalog, key: &str, value: &Value) {
         let key = Key::parse(key).unwrap();
@@ -360,9 +383,8 @@ mod tests {
 
     #[test]
     fn a_restore_keeps_its_placement_and_is_published_only_for_the_disks_it_wrote_to() {
-        with_etcd(|endpoints, _| {
-            let [first, second] =
-                [(); 2].map(|()| EtcdCatalog::connect(settings(endpoints)).unwrap());
+        with_etcd(|settings| {
+            let [first, second] = [(); 2].map(|()| EtcdCatalog::connect(settings.clone()).unwrap());
             put(
                 &first,
                 "cluster",

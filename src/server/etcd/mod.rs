@@ -14,4 +14,4 @@ pub(crate) use client::Client;
 pub use settings::{Settings, Url};
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;

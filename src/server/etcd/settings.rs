@@ -21,7 +21,7 @@ pub struct Url {
 impl Url {
     /// Returns `None` unless `text` starts with `etcd://` or `etcds://`. The error names the rule that a malformed URL
     /// breaks.
-    pub(crate) fn parse(text: &str) -> Option<Result<Self, String>> {
+    pub fn parse(text: &str) -> Option<Result<Self, String>> {
         match text.trim().split_once("://")? {
             ("etcd", rest) => Some(Self::after_scheme(false, rest)),
             ("etcds", rest) => Some(Self::after_scheme(true, rest)),

@@ -13,7 +13,7 @@ use tokio::sync::mpsc::channel;
 use super::*;
 use crate::cluster::{EtcdSpec, LocalEtcd};
 
-pub(crate) fn settings(endpoints: &str) -> Settings {
+fn settings(endpoints: &str) -> Settings {
     let url = Url::parse(&format!("etcd://{endpoints}")).unwrap().unwrap();
     Settings {
         url,
@@ -23,7 +23,7 @@ pub(crate) fn settings(endpoints: &str) -> Settings {
     }
 }
 
-pub(crate) fn with_etcd(test: impl FnOnce(&str, BlockingClient)) {
+fn with_etcd(test: impl FnOnce(&str, BlockingClient)) {
     let is_missing = |program| Command::new(program).arg("--help").output().is_err();
     if is_missing("etcd") || is_missing("etcdctl") {
         assert_ne!(std::env::var("FELIX_ETCD").as_deref(), Ok("required"));
