@@ -22,6 +22,11 @@ pub const SECOND: &str = "second";
 /// The program under test.
 pub const BROKER: &str = env!("CARGO_BIN_EXE_felix-uring");
 
+/// The program of the tests' clusters: `FELIX_TEST_BROKER` if set, with which long tests run a release build.
+pub fn broker_program() -> std::ffi::OsString {
+    std::env::var_os("FELIX_TEST_BROKER").unwrap_or(BROKER.into())
+}
+
 /// A temporary directory under Cargo's target directory. `/tmp` may be a tmpfs, which can lack direct I/O.
 pub fn scratch() -> TempDir {
     tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory")
@@ -75,7 +80,8 @@ pub struct Brokers {
 impl Brokers {
     /// The default cluster specification of the tests.
     pub fn spec(dir: &TempDir, nodes: usize) -> ClusterSpec {
-        let mut spec = ClusterSpec::new(dir.path(), nodes, BrokerProgram::serve_of(BROKER));
+        let mut spec =
+            ClusterSpec::new(dir.path(), nodes, BrokerProgram::serve_of(broker_program()));
         spec.extra_args = small();
         spec.env = patient();
         spec.env

@@ -29,15 +29,12 @@ pub fn has_etcd() -> bool {
     false
 }
 
-/// Declares one stream per node, with up to three replicas. `FELIX_TEST_BROKER` selects another broker binary.
+/// Declares one stream per node, with up to three replicas.
 pub fn declare(spec: &mut ClusterSpec) {
     let replicas = spec.nodes.min(3) as u16;
     let stream = |node| replicated(STREAMS[node], replicas, "quorum").led_by(&[node]);
     spec.streams = (0..spec.nodes).map(stream).collect();
     spec.replicas = replicas;
-    if let Some(path) = std::env::var_os("FELIX_TEST_BROKER") {
-        spec.program.path = path.into();
-    }
 }
 
 /// Starts etcd, with one server unless `adapt` says otherwise, but no broker. `None` if etcd is not installed.

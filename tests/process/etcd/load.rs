@@ -10,7 +10,7 @@ use tokio::runtime::Runtime;
 use tokio::time::{sleep, timeout};
 
 use super::harness::{eventually, STREAMS};
-use crate::support::brokers::{Brokers, BROKER};
+use crate::support::brokers::{broker_program, Brokers};
 use crate::support::client::{code_and_class, Way};
 use crate::support::command::run;
 use crate::support::replica_set::{status_of, Log};
@@ -158,10 +158,9 @@ impl Load {
     }
 }
 
-/// Dumps a log as text. Runs the binary in `FELIX_TEST_BROKER` if set: a release build reads large logs much faster.
+/// Dumps a log as text.
 fn dump(brokers: &Brokers, node: usize, log: Log) -> String {
-    let program = std::env::var_os("FELIX_TEST_BROKER").unwrap_or(BROKER.into());
-    let mut command = std::process::Command::new(program);
+    let mut command = std::process::Command::new(broker_program());
     command.args([
         "log",
         "dump",
