@@ -67,7 +67,10 @@ fn released_variables_exist() {
     // This variable belongs to the load tool.
     wanted.remove("FELIX_TOKEN");
     let command = Cli::command();
-    let of_flags = command.get_arguments().filter_map(|arg| arg.get_env());
+    let commands = command.get_subcommands().chain([&command]);
+    let of_flags = commands
+        .flat_map(clap::Command::get_arguments)
+        .filter_map(|arg| arg.get_env());
     let mut today: Vec<String> = of_flags.map(|it| it.to_string_lossy().into()).collect();
     today.extend(SETTINGS.iter().map(|setting| setting.variable()));
     let mut serve = crate::support::command::felix(&["serve", "--check-config"]);

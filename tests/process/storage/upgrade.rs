@@ -26,6 +26,34 @@ use crate::verify::verify;
 
 const SHARDED: &str = "sharded";
 
+/// An archived cluster on etcd, and what it holds beyond the data of all archives.
+struct Archive {
+    file: &'static str,
+    cluster_id: &'static str,
+    /// The number of keys in the cache `SHARDED`.
+    sharded_keys: u32,
+    has_trimmed_stream: bool,
+}
+
+const FIRST_ON_ETCD: Archive = Archive {
+    file: "data-ad3371f-etcd.tar.xz",
+    cluster_id: "94a2efde791f9599",
+    sharded_keys: 0,
+    has_trimmed_stream: false,
+};
+const REGROUPED: Archive = Archive {
+    file: "data-a9c7654-etcd-backup.tar.xz",
+    cluster_id: "7a9fa44d34774c1c",
+    sharded_keys: 6000,
+    has_trimmed_stream: false,
+};
+const TRIMMED: Archive = Archive {
+    file: "data-3aa4971-etcd-backup-trim.tar.xz",
+    cluster_id: "9ab0e191d30132f2",
+    sharded_keys: 6000,
+    has_trimmed_stream: true,
+};
+
 /// Unpacks `members` of an archive, or all of it if none are named.
 fn untar(archive: &str, to: &Path, members: &[&str]) {
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures");
@@ -165,8 +193,21 @@ impl Clients {
         sharded
     }
 
-    /// The same for the later archives, which also hold commits, and `sharded_keys` keys in the cache `SHARDED`.
-    async fn check_all_and_append(&mut self, events: u64, sharded_keys: u32) {
+    async fn check_trimmed_stream(&mut self) {
+        let read = |from: u64| json!({"type": "stream_read", "shard": 0, "from": from});
+        let answer = self.request("trimmed", read(40)).await;
+        let records = answer["records"].as_array().expect("records").iter();
+        let lines = Vec::from_iter(records.map(|record| bytes_of(&record["payload"])));
+        assert_eq!(
+            lines,
+            Vec::from_iter((40..100).map(|line| line.to_string()))
+        );
+        let answer = self.request("trimmed", read(39)).await;
+        assert_eq!(answer["available"], 40, "{answer}");
+    }
+
+    /// [`Self::check_and_append`] for the later archives, which hold more.
+    async fn check_all_and_append(&mut self, events: u64, archive: &Archive) {
         let sharded = self.check_and_append(events).await;
         assert_eq!(sharded.values().flatten().count(), 400 + 30);
         for n in 0..10 {
@@ -175,12 +216,15 @@ impl Clients {
             let answer = self.request(SHARDED, get).await;
             assert_eq!(answer["value"], blob(format!("v{}", 20 + n)), "{answer}");
         }
-        for numbers in Vec::from_iter(0..sharded_keys).chunks(60) {
+        for numbers in Vec::from_iter(0..archive.sharded_keys).chunks(60) {
             let get = |n| json!({"type": "cache_get", "key": format!("s{n}")});
             let gets = Vec::from_iter(numbers.iter().map(get));
             for (n, answer) in numbers.iter().zip(self.request_all(SHARDED, &gets).await) {
                 assert_eq!(answer["value"], blob(n.to_string()));
             }
+        }
+        if archive.has_trimmed_stream {
+            self.check_trimmed_stream().await;
         }
     }
 }
@@ -241,15 +285,16 @@ fn continue_backup(brokers: &Brokers) {
 }
 
 /// Starts an archived cluster on etcd twice, and reads everything each time.
-async fn check_cluster_on_etcd(archive: &str, cluster_id: &str, sharded_keys: u32) {
+async fn check_cluster_on_etcd(archive: &Archive, cores: usize) {
     let mut brokers = Brokers::prepare_with(3, |spec| {
-        unpack(archive, spec);
+        unpack(archive.file, spec);
+        spec.cores_per_node = cores;
         spec.extra_args.push("--if-copied=rejoin".into());
         spec.etcd = Some(EtcdSpec::new(1));
     });
     // Check that this is the archive's cluster, and not a new one that the launcher created in an empty etcd.
     let keys = brokers.etcd().keys().unwrap();
-    assert_eq!(keys["cluster"]["id"], cluster_id);
+    assert_eq!(keys["cluster"]["id"], archive.cluster_id);
     // Update the brokers' addresses in etcd before any starts: the archived ports may now belong to another test.
     for node in brokers.cluster.nodes() {
         let key = format!("node/{}", node.node_id());
@@ -272,7 +317,7 @@ async fn check_cluster_on_etcd(archive: &str, cluster_id: &str, sharded_keys: u3
             trust_own_key(&brokers);
         }
         let mut clients = Clients::connect(&brokers).await;
-        clients.check_all_and_append(events, sharded_keys).await;
+        clients.check_all_and_append(events, archive).await;
         verify(&brokers, "--rate 0", 0);
         continue_backup(&brokers);
         stop(&mut brokers);
@@ -284,19 +329,35 @@ async fn check_cluster_on_etcd(archive: &str, cluster_id: &str, sharded_keys: u3
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_released_cluster_on_etcd_opens_whole() {
     if has_etcd() {
-        check_cluster_on_etcd("data-ad3371f-etcd.tar.xz", "94a2efde791f9599", 0).await;
+        check_cluster_on_etcd(&FIRST_ON_ETCD, 1).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_released_cluster_with_regrouped_segments_opens_whole() {
     if has_etcd() {
-        check_cluster_on_etcd("data-a9c7654-etcd-backup.tar.xz", "7a9fa44d34774c1c", 6000).await;
+        check_cluster_on_etcd(&REGROUPED, 1).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_released_cluster_of_two_cores_with_a_trim_opens_whole() {
+    if has_etcd() {
+        check_cluster_on_etcd(&TRIMMED, 2).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_released_backup_is_restored_whole() {
+    check_restore(&REGROUPED).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_released_backup_with_a_trim_is_restored_whole() {
+    check_restore(&TRIMMED).await;
+}
+
+async fn check_restore(archive: &Archive) {
     let Some(brokers) = crate::etcd::harness::start(3, |_| {}) else {
         return;
     };
@@ -305,11 +366,11 @@ async fn a_released_backup_is_restored_whole() {
         Operator::of(&brokers).change(&format!("remove {name} --now"));
     }
     let dir = scratch();
-    untar("data-a9c7654-etcd-backup.tar.xz", dir.path(), &["backup"]);
+    untar(archive.file, dir.path(), &["backup"]);
     for line in ["verify", "restore --yes --wait", "create", "verify"] {
         backup(&brokers, &dir.path().join("backup"), line);
     }
     let mut clients = Clients::connect(&brokers).await;
-    clients.check_all_and_append(700, 6000).await;
+    clients.check_all_and_append(700, archive).await;
     verify(&brokers, "--rate 0", 0);
 }
