@@ -10,15 +10,20 @@ use crate::shared::usage::Sample;
 
 use super::caches::Caches;
 use super::context::Context;
+use super::logs::Logs;
 use super::EventLoop;
 
 /// Rounds between two sums of the stored bytes while no quota depends on them.
 const ROUNDS_BETWEEN_WEIGHINGS: u32 = 4;
 
-/// What a log counts for in its tenant's quota. Replaced and deleted values only wait for compaction, and do not count.
-fn counted_bytes(cx: &Context<impl Host>, caches: &Caches, log: LogRef) -> u64 {
+/// What a log counts for in its tenant's quota. Bytes that only wait for compaction or retention do not count: both are
+/// driven by further writes, which a full quota would refuse for good.
+fn counted_bytes(cx: &Context<impl Host>, caches: &Caches, logs: &Logs, log: LogRef) -> u64 {
     let stored = cx.storage.stored_bytes(log);
-    caches.live_bytes(log).map_or(stored, |it| it.min(stored))
+    let kept = caches
+        .live_bytes(log)
+        .or_else(|| logs.retained_bytes(cx, log));
+    kept.map_or(stored, |kept| kept.min(stored))
 }
 
 impl<H: Host> EventLoop<H> {
@@ -58,7 +63,9 @@ impl<H: Host> EventLoop<H> {
         cx.meters.rounds_to_weighing = ROUNDS_BETWEEN_WEIGHINGS;
         let mut sums = std::collections::BTreeMap::new();
         for (shard, logs) in cx.held_shards().filter(|(shard, _)| cx.is_leader(shard)) {
-            let bytes = logs.iter().map(|log| counted_bytes(cx, &self.caches, *log));
+            let bytes = logs
+                .iter()
+                .map(|log| counted_bytes(cx, &self.caches, &self.logs, *log));
             *sums.entry(&shard.tenant).or_insert(0) += bytes.sum::<u64>();
         }
         let sums = Vec::from_iter(sums.into_iter().map(|(it, sum)| (it.clone(), sum)));
@@ -86,7 +93,9 @@ impl<H: Host> EventLoop<H> {
         let cx = &mut self.cx;
         if let Some(mut sample) = cx.meters.sample.take() {
             for (shard, logs) in cx.held_shards().filter(|(shard, _)| cx.is_leader(shard)) {
-                let bytes = logs.iter().map(|log| counted_bytes(cx, &self.caches, *log));
+                let bytes = logs
+                    .iter()
+                    .map(|log| counted_bytes(cx, &self.caches, &self.logs, *log));
                 sample.add_stored(shard, bytes.sum());
             }
             sample.end(cx.mono);

@@ -212,6 +212,22 @@ async fn at_its_stored_bytes_a_tenant_can_only_read_and_delete() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stream_counts_only_up_to_its_retention() {
+    let brokers = Brokers::start_with(1, |spec| spec.streams[0].retention_bytes = Some(800_000));
+    let client = Client::connect(&brokers, 0).await;
+    let mut publisher = client.stream(&brokers.token()).await;
+    set_quota(&brokers, "stored_bytes", 1_000_000);
+    // This stays in the newest segment, which retention does not trim.
+    publisher.must_publish(FIRST, vec![7; 1_200_000]).await;
+    brokers.wait_metric(0, "felix_tenant_stored_bytes", 800_000.0);
+    assert_eq!(brokers.metric(0, "felix_tenant_stored_bytes"), 800_000.0);
+    publisher.must_publish(FIRST, b"more").await;
+    // A stream without a limit counts whole.
+    publisher.must_publish(SECOND, vec![7; 900_000]).await;
+    brokers.wait_metric(0, "felix_tenant_stored_bytes", 1_700_000.0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replaced_values_do_not_count_even_after_a_restart() {
     let mut brokers = cluster();
     let mut cache = CacheClient::connect(&brokers, 0).await;

@@ -157,6 +157,21 @@ impl Logs {
         self.report_obstacles(cx);
     }
 
+    /// The size to which its byte limit trims a led stream's log, with the copies of its state. `None` if it has no such
+    /// limit, or if retention is held back, so that the log can grow without bound.
+    pub(crate) fn retained_bytes(&self, cx: &Context<impl Host>, log: LogRef) -> Option<u64> {
+        let retention = cx.storage.retention(log);
+        let indexed = self.indexes.by_log.get(&log);
+        let has_obstacle = indexed.is_some_and(|indexed| indexed.carry.obstacle().is_some());
+        let awaits_commit = cx.storage.retention_due(log) > retention.below;
+        if retention.bytes == 0 || has_obstacle || awaits_commit {
+            return None;
+        }
+        let base = cx.storage.base(log);
+        let copied = indexed.map_or(0, |indexed| indexed.index.copied_bytes(base));
+        Some(retention.bytes.saturating_add(copied))
+    }
+
     fn report_obstacles(&mut self, cx: &Context<impl Host>) {
         let all = self.indexes.by_log.iter();
         let mut held = all.filter_map(|(log, it)| Some((cx.shard_of(*log)?, it.carry.obstacle()?)));
