@@ -1,8 +1,11 @@
 //! The broker and its tools; everything is in the library.
 
+use mimalloc::MiMalloc;
+use shard_executor::SmallIoPages;
+
 /// Cores free what other cores have allocated, for which glibc would take the lock of the other core's arena.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: SmallIoPages<MiMalloc> = SmallIoPages::new(MiMalloc);
 
 fn main() -> std::process::ExitCode {
     shard_executor::install_panic_exit();

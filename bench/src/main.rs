@@ -1,8 +1,11 @@
 //! The entry point of the load tool, which the `felix_bench` library implements.
 
+use mimalloc::MiMalloc;
+use shard_executor::SmallIoPages;
+
 /// That of `felix-uring`, because this program also runs the brokers of a local cluster.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: SmallIoPages<MiMalloc> = SmallIoPages::new(MiMalloc);
 
 fn main() -> std::process::ExitCode {
     shard_executor::install_panic_exit();

@@ -50,6 +50,7 @@ pub mod mesh;
 pub mod panic_exit;
 pub mod rt;
 pub mod signal;
+mod small_pages;
 pub mod stall;
 pub mod topology;
 
@@ -59,4 +60,6 @@ pub use membarrier::register_membarrier;
 pub use mesh::{LaneFull, Mesh, MeshPort};
 pub use panic_exit::install_panic_exit;
 pub use signal::Signal;
+#[doc(hidden)]
+pub use small_pages::SmallIoPages;
 pub use stall::{Heartbeat, StallMonitor};

@@ -15,6 +15,7 @@ use super::reactor::Reactor;
 use super::wake::tracked;
 use crate::memlock::{self, DEFAULT_IO_MEMORY_BYTES, EXECUTOR_MINIMUM_BYTES, GLOMMIO_RING_DEPTH};
 use crate::panic_exit::mark_core;
+use crate::small_pages::ExecutorStart;
 use crate::stall::Heartbeat;
 use crate::topology::PinnedThread;
 
@@ -168,6 +169,7 @@ fn start(
     spec.validate()?;
     let core = spec.core_index;
     require_locked_memory(core)?;
+    let _starting = ExecutorStart::begin();
     let (ready, readied) = sync_channel(1);
     let join = builder(&spec)
         .spawn(move || run_core(spec, pulse, ready, main))

@@ -116,3 +116,41 @@ fn the_allocator_leaves_huge_pages_to_the_log_buffers() {
     }
     assert!(advised_kib < 128 << 10, "{advised_kib} KiB");
 }
+
+/// On a host with huge pages on `always`, the kernel would otherwise charge 2 MiB of locked memory for each buffer.
+#[test]
+fn buffers_that_are_registered_with_a_ring_cannot_lie_in_huge_pages() {
+    if !std::path::Path::new("/sys/kernel/mm/transparent_hugepage").exists() {
+        return eprintln!("SKIPPED: the kernel has no transparent huge pages");
+    }
+    let brokers = Brokers::start_with(1, |spec| spec.cores_per_node = 2);
+    let pid = brokers.cluster.node(0).pid().unwrap();
+    let hex = |text: &str| u64::from_str_radix(text, 16).unwrap();
+
+    let mut on_small_pages = Vec::new();
+    let mut mapping = 0..0;
+    let mappings = std::fs::read_to_string(format!("/proc/{pid}/smaps")).unwrap();
+    for line in mappings.lines() {
+        let (first_word, rest) = line.split_once(' ').unwrap();
+        if let Some((start, end)) = first_word.split_once('-') {
+            mapping = hex(start)..hex(end);
+        } else if first_word == "VmFlags:" && rest.contains("nh") {
+            on_small_pages.push(mapping.clone());
+        }
+    }
+
+    let mut buffers = Vec::new();
+    for descriptor in std::fs::read_dir(format!("/proc/{pid}/fdinfo")).unwrap() {
+        let info = std::fs::read_to_string(descriptor.unwrap().path()).unwrap_or_default();
+        // A registered buffer is listed as `0: 0xADDRESS/LENGTH`.
+        let listed = info
+            .lines()
+            .filter_map(|line| line.split_once(": 0x")?.1.split_once('/'));
+        buffers.extend(listed.map(|(address, _)| hex(address)));
+    }
+    assert!(!buffers.is_empty());
+    for buffer in buffers {
+        let is_protected = on_small_pages.iter().any(|range| range.contains(&buffer));
+        assert!(is_protected, "{buffer:#x} may lie in a huge page");
+    }
+}
