@@ -3,9 +3,10 @@
 use tracing_subscriber::filter::Directive;
 
 /// Modules that were in both `felix_uring` and `felix_uring_broker`, and where their log lines come from today.
-const OF_BOTH: [(&str, &str); 6] = [
+const OF_BOTH: [(&str, &str); 7] = [
     ("auth", "felix_uring_protocol::auth"),
     ("catalog", "felix_uring_protocol::catalog"),
+    ("catalog::engine", "felix_uring_protocol::catalog::etcd"),
     ("driver::core", "felix_uring_engine::event_loop"),
     ("driver::core::runtime", "felix_uring_server::host"),
     ("driver::quic", "felix_uring_server::quic"),
@@ -23,6 +24,10 @@ const OF_ROOT: [(&str, &str); 7] = [
     ("preflight", "felix_uring_server::preflight"),
 ];
 
+/// Modules that were in `felix_uring_protocol` and in `felix_uring_server`.
+const OF_PROTOCOL: [(&str, &str); 1] = [("catalog::engine", "felix_uring_protocol::catalog::etcd")];
+const OF_SERVER: [(&str, &str); 1] = [("cli", "felix_uring_cli")];
+
 /// The directives that select today what those of `filter` selected before.
 pub(super) fn directives(filter: &str) -> impl Iterator<Item = Directive> {
     let mut renamed: Vec<_> = filter.split(',').flat_map(|it| rename(it.trim())).collect();
@@ -34,14 +39,16 @@ pub(super) fn directives(filter: &str) -> impl Iterator<Item = Directive> {
 /// Today's spellings of `directive`, each with the length of the old path below its crate.
 fn rename(directive: &str) -> Vec<(usize, String)> {
     let (target, rest) = directive.split_at(directive.find(['=', '[']).unwrap_or(directive.len()));
-    let (path, of_root) = match target.split_once("::").unwrap_or((target, "")) {
-        ("felix_uring_broker", path) => (path, &[][..]),
-        // Targets match by prefix, so `felix_uring` alone still selects every package.
-        ("felix_uring", path) if target.contains("::") => (path, &OF_ROOT[..]),
+    let (package, path) = target.split_once("::").unwrap_or((target, ""));
+    let modules = match package {
+        "felix_uring_broker" => OF_BOTH.to_vec(),
+        // Targets match by prefix, so these two packages alone still select what they did.
+        "felix_uring" if target.contains("::") => [OF_BOTH, OF_ROOT].concat(),
+        "felix_uring_protocol" if path.starts_with("catalog::en") => OF_PROTOCOL.to_vec(),
+        "felix_uring_server" => OF_SERVER.to_vec(),
         _ => return Vec::new(),
     };
-    let modules = OF_BOTH.iter().chain(of_root);
-    let renamed = modules.filter_map(|(old, new)| {
+    let renamed = modules.iter().filter_map(|(old, new)| {
         let below = path
             .strip_prefix(old)
             .or(old.starts_with(path).then_some(""))?;
@@ -68,6 +75,26 @@ mod tests {
                 enabled!(target: "felix_uring_server::etcd::client", Level::DEBUG),
             ]
         })
+    }
+
+    #[test]
+    fn a_filter_follows_the_commands_and_the_machines_for_etcd() {
+        for (old, new) in [
+            ("felix_uring_server=debug", "felix_uring_cli=debug"),
+            (
+                "felix_uring_server::cli::log=off",
+                "felix_uring_cli::log=off",
+            ),
+            (
+                "felix_uring_protocol::catalog::engine::planner=debug",
+                "felix_uring_protocol::catalog::etcd::planner=debug",
+            ),
+        ] {
+            assert_eq!(
+                Vec::from_iter(super::directives(old)),
+                [new.parse().unwrap()]
+            );
+        }
     }
 
     #[test]
