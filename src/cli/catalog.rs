@@ -237,7 +237,8 @@ fn write_pins(edit: &Edit, lines: &mut Vec<String>) -> Result<(), CommandError> 
         let _acting = ActingAs::owner_of_file(&edit.file);
         // Through a symbolic link, not over it.
         let target = std::fs::canonicalize(&edit.file);
-        let written = target.and_then(|target| files::replace(&target, text.as_bytes()));
+        let written =
+            target.and_then(|target| storage_uring::atomic_file::replace(&target, text.as_bytes()));
         written.map_err(unwritable(&edit.file))?;
         lines.push(format!("wrote assignments to {name}"));
     }

@@ -396,8 +396,7 @@ impl Meta {
 
     fn write(&self, layout: &Layout) -> Result<(), StorageError> {
         let path = layout.meta();
-        replace_file(&path, &self.encode())
-            .and_then(|()| sync_dir(layout.dir()))
+        crate::atomic_file::replace(&path, &self.encode())
             .map_err(|error| StorageError::io("writing", &path, error))
     }
 }
@@ -407,18 +406,9 @@ pub(crate) fn sync_dir(dir: &Path) -> std::io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Replaces a file atomically. The change is durable once the caller has synced the directory.
-pub(crate) fn replace_file(path: &Path, content: &[u8]) -> std::io::Result<()> {
-    let next = path.with_extension("next");
-    let mut file = File::create(&next)?;
-    file.write_all(content)?;
-    file.sync_all()?;
-    std::fs::rename(&next, path)
-}
-
 /// Makes the entry of `dir` in `parent` durable. If the parent lacks read permission it cannot be opened for a sync,
 /// so the whole file system is synced instead.
-fn sync_entry(parent: &Path, dir: &Path) -> std::io::Result<()> {
+pub(crate) fn sync_entry(parent: &Path, dir: &Path) -> std::io::Result<()> {
     match sync_dir(parent) {
         Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
             let dir = File::open(dir)?;

@@ -75,6 +75,8 @@
 // Some parts of the machine and of recovery are used only by the driver.
 #![cfg_attr(not(feature = "runtime"), allow(dead_code))]
 
+#[doc(hidden)]
+pub mod atomic_file;
 #[cfg(feature = "runtime")]
 #[doc(hidden)]
 pub mod bench;

@@ -205,9 +205,8 @@ pub(crate) const TICK: Duration = Duration::from_millis(100);
 
 /// Tells the parent process that this one is ready, by atomically writing `addr` to the file `path`.
 pub(crate) fn announce(path: &Path, addr: SocketAddr) -> Result<()> {
-    let staged = path.with_extension("tmp");
-    std::fs::write(&staged, addr.to_string())?;
-    std::fs::rename(&staged, path).with_context(|| format!("{}", path.display()))
+    storage_uring::atomic_file::replace(path, addr.to_string().as_bytes())
+        .with_context(|| format!("{}", path.display()))
 }
 
 /// One end of a QUIC stream.

@@ -26,9 +26,7 @@ pub fn write_json(path: &Path, report: &impl Serialize) -> Result<()> {
     if let Some(parent) = path.parent().filter(|p| !p.as_os_str().is_empty()) {
         std::fs::create_dir_all(parent).with_context(|| format!("{}", parent.display()))?;
     }
-    let staged = path.with_extension("tmp");
-    std::fs::write(&staged, text)
-        .and_then(|()| std::fs::rename(&staged, path))
+    storage_uring::atomic_file::replace(path, text.as_bytes())
         .with_context(|| format!("{} cannot be written", path.display()))
 }
 

@@ -39,11 +39,7 @@ fn replace_file(path: &Path, text: &str) -> std::io::Result<()> {
     if path.symlink_metadata().is_ok_and(|found| !found.is_file()) {
         return std::fs::write(path, text);
     }
-    let mut fresh = path.as_os_str().to_owned();
-    fresh.push(".new");
-    std::fs::write(&fresh, text)?;
-    std::fs::File::open(&fresh)?.sync_all()?;
-    std::fs::rename(fresh, path)
+    storage_uring::atomic_file::replace(path, text.as_bytes())
 }
 
 fn expect_all_registered(view: &View) -> Result<()> {

@@ -7,9 +7,8 @@
 //! carries exactly its node id; an existing authority or key in the directory is used again and
 //! never overwritten.
 
-use std::fs::{File, OpenOptions};
-use std::io::{ErrorKind, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs::File;
+use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
 use felix_uring_protocol::auth::{MintError, SigningKey};
@@ -156,29 +155,13 @@ fn read(path: &Path) -> Result<Option<String>, PkiError> {
 }
 
 fn write_secret(path: &Path, text: &str) -> Result<(), PkiError> {
-    write_with_mode(path, text, 0o600)
+    storage_uring::atomic_file::replace_with_mode(path, text.as_bytes(), 0o600)
+        .map_err(file_error(path))
 }
 
 pub(super) fn write_public(path: &Path, text: &str) -> Result<(), PkiError> {
-    write_with_mode(path, text, 0o644)
-}
-
-/// Writes beside the target and renames, so that a reader sees the old file or the new one.
-fn write_with_mode(path: &Path, text: &str, mode: u32) -> Result<(), PkiError> {
-    let staged = path.with_extension("tmp");
-    let result = (|| {
-        // The mode only applies to a file that is created, so an old staged one must go.
-        crate::lifecycle::identity::files::remove(&staged)?;
-        let mut file = OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .mode(mode)
-            .open(&staged)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        std::fs::rename(&staged, path)
-    })();
-    result.map_err(file_error(path))
+    storage_uring::atomic_file::replace_with_mode(path, text.as_bytes(), 0o644)
+        .map_err(file_error(path))
 }
 
 #[cfg(test)]

@@ -63,7 +63,7 @@ fn restore(ring: &KeyRing, path: &Path) -> Result<(), Box<dyn std::error::Error>
 }
 
 fn store(ring: &KeyRing, path: &Path) -> io::Result<()> {
-    files::replace(path, &serde_json::to_vec(&ring.to_store())?)
+    storage_uring::atomic_file::replace(path, &serde_json::to_vec(&ring.to_store())?)
 }
 
 async fn run(state: Weak<SharedState>, ring: Arc<KeyRing>, path: PathBuf) {

@@ -4,9 +4,7 @@
 //! secret can its resets be understood, and its peers redial at once instead of waiting for their
 //! idle timeout.
 
-use std::fs::OpenOptions;
-use std::io::{self, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::io::{self, Read};
 use std::path::Path;
 
 use crate::quic::SharedKeys;
@@ -30,17 +28,7 @@ pub(super) fn load_or_create(data_dir: &Path) -> io::Result<SharedKeys> {
         return Ok(SharedKeys::from_bytes(secret));
     }
     let keys = SharedKeys::generate();
-    let fresh = data_dir.join(format!("{FILE_NAME}.new"));
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&fresh)?;
-    file.write_all(&keys.to_bytes())?;
-    file.sync_all()?;
-    std::fs::rename(&fresh, &path)?;
-    std::fs::File::open(data_dir)?.sync_all()?;
+    storage_uring::atomic_file::replace_with_mode(&path, &keys.to_bytes(), 0o600)?;
     Ok(keys)
 }
 

@@ -6,7 +6,8 @@
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 
-use crate::datadir::{replace_file, sync_dir, Layout};
+use crate::atomic_file;
+use crate::datadir::Layout;
 use crate::error::StorageError;
 
 const FILE_NAME: &str = "accepted-loss";
@@ -33,7 +34,6 @@ pub(crate) fn read(layout: &Layout, core: u16) -> Result<Places, StorageError> {
 pub(crate) fn store(layout: &Layout, core: u16, places: &Places) -> Result<(), StorageError> {
     let path = layout.core(core).join(FILE_NAME);
     let line = |(segment, position): &_| format!("{segment} {position}\n");
-    replace_file(&path, String::from_iter(places.iter().map(line)).as_bytes())
-        .and_then(|()| sync_dir(&layout.core(core)))
+    atomic_file::replace(&path, String::from_iter(places.iter().map(line)).as_bytes())
         .map_err(|error| StorageError::io("writing", &path, error))
 }

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::Ordering;
 
 use super::{FreeRequest, NameFault, PoolEvent, Worker};
-use crate::datadir::replace_file;
+use crate::atomic_file::write_and_rename;
 
 impl Worker {
     pub(super) fn free_segment(&mut self, request: &FreeRequest) {
@@ -31,7 +31,7 @@ impl Worker {
 
     fn store_freed_list(&mut self, record: &[u8]) -> Result<(), NameFault> {
         let path = self.config.data_dir.layout.freed(self.config.core);
-        replace_file(&path, record).map_err(NameFault::File)?;
+        write_and_rename(&path, record, None).map_err(NameFault::File)?;
         self.sync_directory().map_err(NameFault::Directory)
     }
 

@@ -109,14 +109,7 @@ impl NextFile {
                 "the catalog file was edited meanwhile; run the command again",
             ));
         }
-        let partial = to.with_added_extension("partial");
         let _owner = ActingAs::owner_of_file(to);
-        let keep_mode =
-            |old: std::fs::Metadata| std::fs::set_permissions(&partial, old.permissions());
-        std::fs::write(&partial, &self.text)
-            .and_then(|()| to.metadata().map_or(Ok(()), keep_mode))
-            .and_then(|()| std::fs::File::open(&partial)?.sync_data())
-            .and_then(|()| std::fs::rename(&partial, to))
-            .map_err(io_error(to))
+        storage_uring::atomic_file::replace(to, self.text.as_bytes()).map_err(io_error(to))
     }
 }

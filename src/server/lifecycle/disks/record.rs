@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use storage_uring::atomic_file::replace;
 
 use super::{failed, Result, ServeError};
-use crate::lifecycle::identity::files::{read_if_present, replace};
+use crate::lifecycle::identity::files::read_if_present;
 
 pub(super) const FILE: &str = "disks";
 

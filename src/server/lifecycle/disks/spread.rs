@@ -11,7 +11,7 @@ use bytesize::ByteSize;
 
 use super::remove::main_files;
 use super::{failed, refuse, sync, Disks, Id, Result, META_COPY};
-use crate::lifecycle::identity::{files, membership};
+use crate::lifecycle::identity::membership;
 
 impl Disks {
     /// What [`Self::spread`] will do, a line a step.
@@ -163,7 +163,7 @@ impl Disks {
         };
         // What the directory remembered of etcd is gone, so accepting the loss would not disown it.
         membership::disown(dir)
-            .and_then(|()| files::replace(&dir.join("meta"), &meta))
+            .and_then(|()| storage_uring::atomic_file::replace(&dir.join("meta"), &meta))
             .map_err(failed(dir))?;
         self.record.main = id;
         Ok(())

@@ -4,13 +4,13 @@
 //! the broker that holds the directory's lock writes it. `override` is an operator's consent to one catalog,
 //! which the broker removes once it has accepted that catalog.
 
-use std::fs::File;
-use std::io::{self, Write};
+use std::io;
 use std::path::Path;
 
 use felix_uring_protocol::catalog::guard::{fingerprint, Identity};
 use felix_uring_protocol::catalog::layout::Layout;
 use felix_uring_protocol::catalog::Catalog;
+use storage_uring::atomic_file::replace;
 
 use crate::lifecycle::ServeError;
 
@@ -20,22 +20,6 @@ const MAGIC: &str = "felix-uring identity ";
 const VERSION: u32 = 1;
 /// An override for the first catalog of a directory, from whoever created the whole cluster.
 pub(crate) const NEW_CLUSTER: &str = "new cluster";
-
-/// Replaces a file durably, keeping its permissions: the path has the old content or the new, never a part.
-pub fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
-    let path = std::path::absolute(path)?;
-    let mut temporary = path.clone().into_os_string();
-    temporary.push(".tmp");
-    let mut file = File::create(&temporary)?;
-    if let Ok(old) = std::fs::metadata(&path) {
-        file.set_permissions(old.permissions())?;
-    }
-    file.write_all(content)?;
-    file.sync_all()?;
-    std::fs::rename(&temporary, &path)?;
-    path.parent()
-        .map_or(Ok(()), |dir| File::open(dir)?.sync_all())
-}
 
 fn header(version: u32, body: &str) -> String {
     let crc = crc32fast::hash(format!("{version}{body}").as_bytes());

@@ -8,9 +8,10 @@ use felix_uring_protocol::catalog::etcd::key::Name;
 use felix_uring_protocol::catalog::etcd::remembered::Remembered;
 use felix_uring_protocol::catalog::etcd::values::Id;
 use felix_uring_protocol::ids::ShardId;
+use storage_uring::atomic_file::replace;
 use storage_uring::datadir::{Layout, Meta};
 
-use super::files::{read_if_present, remove, replace};
+use super::files::{read_if_present, remove};
 use crate::lifecycle::serve::start_error;
 use crate::lifecycle::ServeError;
 

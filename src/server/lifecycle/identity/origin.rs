@@ -17,8 +17,9 @@ use felix_uring_protocol::catalog::etcd::values::{encode, Cluster, Id, Node};
 use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::catalog::Catalog;
 use serde::{Deserialize, Serialize};
+use storage_uring::atomic_file::replace;
 
-use super::files::{read_if_present, replace};
+use super::files::read_if_present;
 use super::membership::{read_remembered, remember};
 use crate::config::{Config, IfCopied};
 use crate::lifecycle::serve::start_error;
