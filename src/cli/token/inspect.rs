@@ -8,7 +8,7 @@ use clap::Args;
 use felix_uring_protocol::auth::jwt::Jwt;
 use felix_uring_protocol::auth::key_ring::KeyRing;
 use felix_uring_protocol::auth::{
-    source_for, AuthError, Credential, Denial, Grant, Verifier, AUDIENCE, ISSUER,
+    source_for, AuthError, Credential, Denial, Grant, Verified, Verifier, AUDIENCE, ISSUER,
 };
 use felix_uring_protocol::catalog::policy::format_time;
 use felix_uring_protocol::catalog::trust::{KeySource, Trust};
@@ -114,7 +114,7 @@ impl Inspect {
             let mut verifier = Verifier::new(catalog, 0).with_key_ring(Arc::clone(&ring));
             verifier
                 .verify_stream(self.token.expose(), tenant, crate::now_s())
-                .map(|it| it.grant)
+                .map(Verified::into_public)
         };
         if let (Err(Denial::FetchingKey), Some(source)) =
             (verify(), source_for(&catalog.policy(tenant).trust, token))

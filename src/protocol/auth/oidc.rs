@@ -2,9 +2,11 @@
 
 use serde_json::Value;
 
-use super::{AuthError, Denial, Grant, Permission};
+use super::tenant::Accepted;
+use super::{AuthError, Denial, Grant};
 use crate::catalog::trust::{Issuer, Rule};
 use crate::ids::TenantId;
+use crate::permission::Right;
 
 /// A claim by its name, or else by a path with dots, such as `realm_access.roles`.
 fn claim<'a>(claims: &'a Value, name: &str) -> &'a Value {
@@ -28,12 +30,12 @@ fn seconds(claim: &Value) -> Result<Option<u64>, AuthError> {
     }
 }
 
-/// The grant of a token that `issuer` has signed, and when it was issued. Without `iat`, any revocation covers it.
+/// Judges the claims of a token that `issuer` has signed. Without `iat`, any revocation covers it.
 pub(super) fn accept(
     issuer: &Issuer,
     claims: &[u8],
     tenant: &TenantId,
-) -> Result<(Grant, u64), Denial> {
+) -> Result<Accepted, Denial> {
     let claims: Value = serde_json::from_slice(claims).or(Err(AuthError::BadClaims))?;
     if !has(&claims["aud"], &issuer.audience) {
         return Err(AuthError::WrongAudience.into());
@@ -63,10 +65,11 @@ pub(super) fn accept(
         .iter()
         .filter(applies)
         .flat_map(|it| &it.permissions);
-    let perms = Vec::from_iter(granted.filter_map(|it| Permission::parse(it).ok()));
-    if perms.is_empty() {
+    let rights = Vec::from_iter(granted.filter_map(|text| Right::parse(text).ok()));
+    if rights.is_empty() {
         return Err(Denial::NoRule);
     }
+    let (perms, other_rights) = Right::split(rights);
     let grant = Grant {
         tenant: tenant.clone(),
         sub: sub.to_owned(),
@@ -74,5 +77,9 @@ pub(super) fn accept(
         nbf: seconds(&claims["nbf"])?,
         perms,
     };
-    Ok((grant, seconds(&claims["iat"])?.unwrap_or(0)))
+    Ok(Accepted {
+        grant,
+        other_rights,
+        issued_at_s: seconds(&claims["iat"])?.unwrap_or(0),
+    })
 }

@@ -9,10 +9,11 @@ use serde::Deserialize;
 
 use super::jwt::{algorithm, Jwt, Key};
 use super::key_ring::KeyRing;
-use super::{oidc, AuthError, Denial, Grant, Permission, Verified, AUDIENCE, ISSUER};
+use super::{oidc, Action, AuthError, Denial, Grant, Resource, Verified, AUDIENCE, ISSUER};
 use crate::catalog::trust::{Issuer, KeySource, Trust};
 use crate::catalog::{TenantKey, TenantPolicy};
 use crate::ids::TenantId;
+use crate::permission::Right;
 
 #[derive(Debug)]
 pub(super) struct TenantAccess {
@@ -24,18 +25,72 @@ pub(super) struct TenantAccess {
     issuer_keys: Vec<Arc<[Key]>>,
 }
 
-/// When, by whom and with which key a token was issued: by these the catalog can withdraw it.
+/// What a token says beyond its public [`Grant`], which cannot grow: its other rights, and when, by whom and with which
+/// key it was issued. By those the catalog can withdraw it.
 #[derive(Debug, Clone)]
 #[doc(hidden)]
 pub struct Issue {
     at_s: u64,
     key: [u8; 32],
     foreign: Option<Arc<Foreign>>,
+    /// `None` instead of an empty list, which is free to clone.
+    other_rights: Option<Arc<[Right]>>,
 }
 
 impl Issue {
     pub(super) fn is_foreign(&self) -> bool {
         self.foreign.is_some()
+    }
+
+    pub(super) fn other_rights(&self) -> &[Right] {
+        self.other_rights.as_deref().unwrap_or_default()
+    }
+
+    /// Whether the token, whose grant is `grant`, has `stream.trim` or `stream.manage` on a stream.
+    pub fn allows_trim(&self, grant: &Grant, tenant: &str, namespace: &str, stream: &str) -> bool {
+        let resource = format!("stream:{tenant}/{namespace}/{stream}");
+        let covers = |right: &Right| matches!(right, Right::Trim(pattern) if pattern.matches(resource.as_bytes()));
+        let may_trim = grant.tenant.as_str() == tenant && self.other_rights().iter().any(covers);
+        may_trim
+            || grant.allows(
+                Action::StreamManage,
+                &Resource::stream(tenant, namespace, stream),
+            )
+    }
+}
+
+/// The claims of a token, once its tenant has accepted them.
+pub(super) struct Accepted {
+    pub grant: Grant,
+    pub other_rights: Vec<Right>,
+    pub issued_at_s: u64,
+}
+
+impl Accepted {
+    fn into_verified(self, key: [u8; 32], foreign: Option<Foreign>) -> Verified {
+        let issue = Issue {
+            at_s: self.issued_at_s,
+            key,
+            foreign: foreign.map(Arc::new),
+            other_rights: (!self.other_rights.is_empty()).then(|| self.other_rights.into()),
+        };
+        Verified {
+            grant: Arc::new(self.grant),
+            issue,
+        }
+    }
+
+    /// Whether these claims give the same subject all that it was given earlier.
+    fn includes(&self, grant: &Grant, issue: &Issue) -> bool {
+        self.grant.sub == grant.sub
+            && grant
+                .perms
+                .iter()
+                .all(|permission| self.grant.perms.contains(permission))
+            && issue
+                .other_rights()
+                .iter()
+                .all(|right| self.other_rights.contains(right))
     }
 }
 
@@ -131,21 +186,13 @@ impl TenantAccess {
         let key = candidates
             .find(|it| it.verifies(token))
             .ok_or_else(|| self.unverified(token, keys))?;
-        let (grant, at_s) = oidc::accept(issuer, &token.claims, tenant)?;
+        let accepted = oidc::accept(issuer, &token.claims, tenant)?;
         let foreign = Foreign {
             issuer: issuer.url.clone(),
             algorithm,
             claims: token.claims.clone(),
         };
-        let issue = Issue {
-            at_s,
-            key: key.fingerprint,
-            foreign: Some(Arc::new(foreign)),
-        };
-        Ok(Verified {
-            grant: Arc::new(grant),
-            issue,
-        })
+        Ok(accepted.into_verified(key.fingerprint, Some(foreign)))
     }
 
     /// The key that the token names comes first; an unknown or missing key id is no refusal.
@@ -163,15 +210,7 @@ impl TenantAccess {
             .ok_or_else(|| self.unverified(token, &self.own_keys))?
             .fingerprint;
         let claims: Claims = serde_json::from_slice(&token.claims).or(Err(AuthError::BadClaims))?;
-        let issue = Issue {
-            at_s: claims.iat,
-            key,
-            foreign: None,
-        };
-        Ok(Verified {
-            grant: Arc::new(accept_claims(claims, tenant)?),
-            issue,
-        })
+        Ok(accept_claims(claims, tenant)?.into_verified(key, None))
     }
 
     fn unverified(&self, token: &Jwt, keys: &[Key]) -> Denial {
@@ -190,9 +229,7 @@ impl TenantAccess {
                 .filter(|it| it.0.algorithms.contains(&token.algorithm));
             let (issuer, issuer_keys) = found.ok_or(Denial::KeyRemoved)?;
             let now = oidc::accept(issuer, &token.claims, &grant.tenant);
-            if !now.is_ok_and(|(now, _)| {
-                now.sub == grant.sub && grant.perms.iter().all(|it| now.perms.contains(it))
-            }) {
+            if !now.is_ok_and(|now| now.includes(grant, issue)) {
                 return Err(Denial::RulesChanged);
             }
             keys = issuer_keys;
@@ -223,7 +260,7 @@ pub fn source_for(trust: &Trust, token: &Jwt) -> Option<KeySource> {
     }
 }
 
-fn accept_claims(claims: Claims, tenant: &TenantId) -> Result<Grant, AuthError> {
+fn accept_claims(claims: Claims, tenant: &TenantId) -> Result<Accepted, AuthError> {
     if claims.iss != ISSUER {
         return Err(AuthError::WrongIssuer);
     }
@@ -236,13 +273,18 @@ fn accept_claims(claims: Claims, tenant: &TenantId) -> Result<Grant, AuthError> 
     if claims.sub.is_empty() {
         return Err(AuthError::BadClaims);
     }
-    let perms = claims.perms.iter().map(|text| Permission::parse(text));
-    let perms: Result<Vec<Permission>, _> = perms.collect();
-    Ok(Grant {
+    let rights: Result<_, _> = claims.perms.iter().map(|text| Right::parse(text)).collect();
+    let (perms, other_rights) = Right::split(rights.or(Err(AuthError::BadPermission))?);
+    let grant = Grant {
         tenant: tenant.clone(),
         sub: claims.sub,
         exp: claims.exp,
         nbf: claims.nbf,
-        perms: perms.map_err(|_| AuthError::BadPermission)?,
+        perms,
+    };
+    Ok(Accepted {
+        grant,
+        other_rights,
+        issued_at_s: claims.iat,
     })
 }

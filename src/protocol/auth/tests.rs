@@ -107,7 +107,12 @@ fn access_follows_each_tenants_rules_and_ends_with_a_rule_or_key() {
     let (ring, mut verifier) = start(&format!("{TENANT}{other}"));
     let [ours, theirs] =
         ["t", "u"].map(|it| verifier.verify_stream(&token(1, json!({})), it, 0).unwrap());
-    assert!(ours.grant.allows_trim("t", "n", "s") && !theirs.grant.allows_trim("u", "n", "s"));
+    assert!(ours.issue.allows_trim(&ours.grant, "t", "n", "s"));
+    assert!(!theirs.issue.allows_trim(&theirs.grant, "u", "n", "s"));
+    assert_eq!(
+        ours.clone().into_public().perms[0].to_string(),
+        "stream.trim:stream:t/*"
+    );
     for (tenant, standing) in [
         (TENANT.replace("t/*", "t/n/*"), Err(Denial::RulesChanged)),
         (

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::declared::choice;
 use super::fault::Faults;
 use super::section::{Located, Section};
-use crate::permission::Permission;
+use crate::permission::Right;
 
 const MAX_ISSUERS: usize = 8;
 const MAX_RULES: usize = 1024;
@@ -288,8 +288,8 @@ fn read_rule(mut section: Section, tenant: &str, faults: &mut Faults) -> Rule {
         section.missing(faults, "permissions", &format!("[{example}]"));
     }
     for Located { value, line } in &permissions {
-        let flaw = match Permission::parse(value) {
-            Ok(permission) if permission.concerns(tenant) => continue,
+        let flaw = match Right::parse(value) {
+            Ok(right) if right.concerns(tenant) => continue,
             Ok(_) => format!("it covers nothing of the tenant {tenant:?}"),
             Err(why) => why.to_string(),
         };

@@ -1,12 +1,13 @@
 //! Permissions, `action:pattern`, as tokens and the rules of the catalog have them.
 
 mod pattern;
+mod right;
 
 pub use pattern::Pattern;
+pub(crate) use right::Right;
 
-/// [`Action`] is public and cannot grow. So `stream.trim:PATTERN` is held as `stream.manage` on the pattern with this
-/// prefix, which no other resource has.
-pub(crate) const TRIM_PREFIX: &str = "trim:";
+/// Marks the pattern of the [`Permission`] that shows a [`Right::Trim`] to users of the library. No resource begins so.
+const TRIM_PREFIX: &str = "trim:";
 
 named_enum! {
     /// What a permission allows. Some are for other services and only need to be known.
@@ -87,29 +88,10 @@ pub struct Permission {
 }
 
 impl Permission {
-    /// Whether it can cover anything that a token of `tenant` may use.
-    pub(crate) fn concerns(&self, tenant: &str) -> bool {
-        let covers = |kind: &&str| {
-            self.pattern
-                .could_match_below(format!("{kind}:{tenant}/").as_bytes())
-        };
-        self.action == Action::NodeView
-            || ["stream", "group", "cache", "trim:stream"]
-                .iter()
-                .any(covers)
-    }
-
-    /// Parses `action:pattern`, split at the first colon.
+    /// Parses `action:pattern`, split at the first colon. `stream.trim:PATTERN` has no [`Action`], and is given as
+    /// `stream.manage` on `trim:PATTERN`, which covers no stream.
     pub fn parse(text: &str) -> Result<Self, PermissionError> {
-        let (action, pattern) = text.split_once(':').ok_or(PermissionError::NoColon)?;
-        if action == "stream.trim" {
-            return Self::parse(&format!("stream.manage:{TRIM_PREFIX}{pattern}"));
-        }
-        let action = Action::from_text(action).ok_or(PermissionError::UnknownAction)?;
-        Ok(Self {
-            action,
-            pattern: Pattern::new(pattern),
-        })
+        Right::parse(text).map(Right::into_permission)
     }
 }
 

@@ -47,8 +47,8 @@ impl<H: Host> Stream<'_, H> {
         m: &TrimBefore,
     ) -> Result<(), Refusal> {
         if !identity
-            .grant
-            .allows_trim(&m.tenant_id, &m.namespace, &m.stream)
+            .issue
+            .allows_trim(&identity.grant, &m.tenant_id, &m.namespace, &m.stream)
         {
             return Err(of_route_refusal(RouteRefusal::Forbidden));
         }
