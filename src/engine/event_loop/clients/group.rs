@@ -16,9 +16,9 @@ use felix_uring_protocol::machines::client_session::Requested;
 use felix_uring_protocol::machines::group::{
     Delivered, GroupOp, GroupRefusal, GroupReply, Member, Poll, SeekTo,
 };
-use felix_uring_protocol::wire::client::later::{self, GroupList, GroupPage};
+use felix_uring_protocol::wire::client::later::{GroupList, GroupPage};
 use felix_uring_protocol::wire::client::messages::{
-    CacheOk, Extension, GroupDeadLetterList, GroupDeleted, GroupExtended, GroupInfo, GroupPosition,
+    CacheOk, GroupDeadLetterList, GroupDeleted, GroupExtended, GroupInfo, GroupPosition,
     GroupRecord, GroupRecords, StartAt,
 };
 use felix_uring_protocol::wire::client::{Answer, Blob, Features, Refusal, Request};
@@ -185,9 +185,8 @@ impl<H: Host> Stream<'_, H> {
         &mut self,
         routes: &RouteTable,
         identity: &Identity,
-        request: Extension,
+        m: GroupList,
     ) -> Result<(), Refusal> {
-        let m: GroupList = later::unwrap(request).map_err(invalid)?;
         identity.authorize(
             Action::GroupConsume,
             Resource::stream(&m.tenant_id, &m.namespace, &m.stream),

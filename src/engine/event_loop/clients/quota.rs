@@ -9,6 +9,7 @@ use std::sync::Arc;
 use felix_uring_protocol::catalog::RouteTable;
 use felix_uring_protocol::ids::{ShardId, ShardKind, TenantId};
 use felix_uring_protocol::machines::quota::Direction;
+use felix_uring_protocol::wire::client::later::Inbound;
 use felix_uring_protocol::wire::client::{ErrorCode, Refusal, Request, ToBroker};
 
 use super::stream::Stream;
@@ -29,7 +30,7 @@ pub(super) struct StreamQuota {
 
 /// A request that waits for a rate. The stream is not read meanwhile.
 struct Held {
-    message: ToBroker,
+    message: Inbound,
     frame_bytes: usize,
     /// With what was read behind it; they count as in flight on the connection.
     held_bytes: usize,
@@ -62,7 +63,7 @@ impl<H: Host> Stream<'_, H> {
 
     /// Returns the request, unless it has to wait for a rate.
     #[cold]
-    pub(super) fn pass_quota(&mut self, message: ToBroker, frame_bytes: usize) -> Option<ToBroker> {
+    pub(super) fn pass_quota(&mut self, message: Inbound, frame_bytes: usize) -> Option<Inbound> {
         let meter = self.state.quota.meter.clone();
         let waits_for = limited_by(&message).zip(meter);
         let waits_for =
@@ -90,21 +91,21 @@ impl<H: Host> Stream<'_, H> {
     }
 
     /// The request that has waited, once its turn has come.
-    pub(super) fn take_released(&mut self) -> Option<ToBroker> {
+    pub(super) fn take_released(&mut self) -> Option<Inbound> {
         let is_released = self.state.quota.held.as_ref()?.is_released;
         let (message, frame_bytes) = is_released.then(|| self.drop_held())??;
         self.charge_request(&message, frame_bytes);
         Some(message)
     }
 
-    pub(super) fn drop_held(&mut self) -> Option<(ToBroker, usize)> {
+    pub(super) fn drop_held(&mut self) -> Option<(Inbound, usize)> {
         let held = self.state.quota.held.take()?;
         self.conn.in_flight_bytes -= held.held_bytes;
         self.conn.resume_paused(self.cx, self.id.0);
         Some((held.message, held.frame_bytes))
     }
 
-    fn charge_request(&mut self, message: &ToBroker, frame_bytes: usize) {
+    fn charge_request(&mut self, message: &Inbound, frame_bytes: usize) {
         let meter = self.state.quota.meter.as_ref();
         let meter = meter.filter(|_| self.cx.meters.sample.is_some());
         self.state.quota.sampled =
@@ -189,7 +190,10 @@ pub(super) fn stores_more(request: &Request) -> bool {
     )
 }
 
-fn limited_by(message: &ToBroker) -> Option<Direction> {
+fn limited_by(message: &Inbound) -> Option<Direction> {
+    let Inbound::Base(message) = message else {
+        return None;
+    };
     match message {
         ToBroker::Publish(_) => Some(Direction::In),
         ToBroker::Request(
@@ -204,8 +208,11 @@ fn limited_by(message: &ToBroker) -> Option<Direction> {
 }
 
 /// The first shard of the stream or cache whose data a request carries or asks for.
-fn subject_of(message: &ToBroker, tenant: &TenantId, routes: &RouteTable) -> Option<Arc<ShardId>> {
+fn subject_of(message: &Inbound, tenant: &TenantId, routes: &RouteTable) -> Option<Arc<ShardId>> {
     use ShardKind::{Cache, Stream};
+    let Inbound::Base(message) = message else {
+        return None;
+    };
     let (kind, namespace, name): (_, &str, &str) = match message {
         ToBroker::Publish(m) => (Stream, &m.namespace, &m.stream),
         ToBroker::Request(request) => match request {

@@ -11,12 +11,12 @@ use felix_uring_protocol::machines::convert::PeerReply;
 use felix_uring_protocol::machines::forward::ForwardOp;
 use felix_uring_protocol::machines::outcome::{IndeterminateCause, Outcome, Target, UnknownCause};
 use felix_uring_protocol::machines::ownership::{route_local, Load, LocalRoute, RouteRefusal};
-use felix_uring_protocol::wire::client::later::GroupList;
+use felix_uring_protocol::wire::client::later::LaterRequest;
 use felix_uring_protocol::wire::client::messages::{
     BrokerAddress, CacheShardsView, OwnedKind, ProducerInitOk, RoutingMode, ShardOwnerView,
     ShardOwnersView, StreamShardsView, TopologyView,
 };
-use felix_uring_protocol::wire::client::{ErrorCode, Message, Refusal, Request, ShardOwner};
+use felix_uring_protocol::wire::client::{ErrorCode, Refusal, Request, ShardOwner};
 use felix_uring_protocol::wire::routing::Routing;
 
 use super::auth::Identity;
@@ -27,6 +27,24 @@ use crate::event_loop::forwarding::{ForwardBody, ForwardWork};
 use crate::event_loop::host::Host;
 
 impl<H: Host> Stream<'_, H> {
+    pub(super) fn serve_later(
+        &mut self,
+        identity: &Identity,
+        request: LaterRequest,
+    ) -> Result<(), Refusal> {
+        let routes = &*Arc::clone(&self.cx.routes);
+        match request {
+            LaterRequest::TrimBefore(trim) if trim.expected_offset.is_none() => {
+                Err(invalid("a trim needs expected_offset"))
+            }
+            LaterRequest::TrimBefore(trim) | LaterRequest::Trim(trim) => {
+                self.trim(routes, identity, &trim);
+                Ok(())
+            }
+            LaterRequest::GroupList(list) => self.list_groups(routes, identity, list),
+        }
+    }
+
     /// Any request but a publish.
     pub(super) fn serve(
         &mut self,
@@ -95,10 +113,6 @@ impl<H: Host> Stream<'_, H> {
                     producer_id,
                 });
             }
-            Request::Extension(m) if m.name == GroupList::TYPE => {
-                self.list_groups(routes, identity, m)?
-            }
-            Request::Extension(m) => self.trim(routes, identity, m)?,
             Request::ShardInspect(m) => self.inspect_shard(routes, identity, &m)?,
             Request::SubscriptionsList(m) => self.list_subscriptions(routes, identity, m)?,
             Request::PublishIf(_)

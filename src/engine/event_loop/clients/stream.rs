@@ -6,13 +6,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use felix_uring_protocol::limits::Limit;
 use felix_uring_protocol::machines::client_session::{
-    classify, classify_error, classify_oversize, DeclaredWidths, Incoming, Reply, Requested,
-    StreamAction, StreamDirection, StreamSession, Verdict,
+    classify_error, classify_inbound, classify_oversize, DeclaredWidths, Incoming, Reply,
+    Requested, StreamAction, StreamDirection, StreamSession, Verdict,
 };
 use felix_uring_protocol::machines::quota::Direction;
 use felix_uring_protocol::machines::scheduler::Activity;
+use felix_uring_protocol::wire::client::later::Inbound;
 use felix_uring_protocol::wire::client::{
-    encode_message, later, Answer, EncodeError, ErrorCode, FatalReason, FrameError, FrameReader,
+    encode_message, Answer, EncodeError, ErrorCode, FatalReason, FrameError, FrameReader,
     HeaderError, Message, ReadEvent, ReadLimits, Refusal, ToBroker, WireCode, HEADER_BYTES,
 };
 
@@ -139,7 +140,12 @@ impl<H: Host> Stream<'_, H> {
             let Some(message) = self.take_released() else {
                 return false;
             };
-            self.handle_message(router, &mut batches, classify(&message), Some(message));
+            self.handle_message(
+                router,
+                &mut batches,
+                classify_inbound(&message),
+                Some(message),
+            );
             self.run_actions();
         }
         let mut frames = 0;
@@ -180,7 +186,7 @@ impl<H: Host> Stream<'_, H> {
             ReadEvent::Frame(frame) => {
                 frame_bytes += frame.body.len();
                 self.cx.metrics.client_frames_in.inc();
-                later::decode(frame).map_err(|it| (frame_fault(&it), classify_error(&it)))
+                Inbound::decode(frame).map_err(|it| (frame_fault(&it), classify_error(&it)))
             }
             ReadEvent::Oversize(it) => Err((FrameFault::ClientTooLarge, classify_oversize(&it))),
             ReadEvent::Fatal(reason) => {
@@ -200,7 +206,7 @@ impl<H: Host> Stream<'_, H> {
             }
         };
         let (incoming, message) = match decoded {
-            Ok(message) => (classify(&message), Some(message)),
+            Ok(message) => (classify_inbound(&message), Some(message)),
             Err((fault, incoming)) => {
                 self.count_fault(fault);
                 (incoming, None)
@@ -216,7 +222,7 @@ impl<H: Host> Stream<'_, H> {
         router: &mut Router<'_>,
         batches: &mut OpenBatches<'_>,
         incoming: Incoming,
-        message: Option<ToBroker>,
+        message: Option<Inbound>,
     ) {
         let class = match incoming {
             Incoming::Request(class) => class,
@@ -226,11 +232,13 @@ impl<H: Host> Stream<'_, H> {
         match (verdict, message, self.state.identity.clone()) {
             (Verdict::Dropped, ..) => {}
             (Verdict::Refused(what, code), ..) => count_refused_frame(&self.cx.metrics, what, code),
-            (Verdict::Authenticate, Some(ToBroker::Request(it)), _) => self.authenticate(&it),
-            (Verdict::Publish(owed), Some(it), Some(who)) => {
+            (Verdict::Authenticate, Some(Inbound::Base(ToBroker::Request(it))), _) => {
+                self.authenticate(&it)
+            }
+            (Verdict::Publish(owed), Some(Inbound::Base(it)), Some(who)) => {
                 self.publish(router, batches, &who, owed, it)
             }
-            (Verdict::Serve, Some(ToBroker::Request(it)), Some(who)) => {
+            (Verdict::Serve, Some(Inbound::Base(ToBroker::Request(it))), Some(who)) => {
                 // A request must not overtake the publishes before it.
                 self.submit_batches(router, batches);
                 let room = self.check_room(|| stores_more(&it));
@@ -238,7 +246,15 @@ impl<H: Host> Stream<'_, H> {
                     self.refuse(class, refusal);
                 }
             }
-            (Verdict::Declare, Some(ToBroker::Request(it)), Some(who)) => self.declare(&who, it),
+            (Verdict::Serve, Some(Inbound::Later(request)), Some(who)) => {
+                self.submit_batches(router, batches);
+                if let Err(refusal) = self.serve_later(&who, request) {
+                    self.refuse(class, refusal);
+                }
+            }
+            (Verdict::Declare, Some(Inbound::Base(ToBroker::Request(it))), Some(who)) => {
+                self.declare(&who, it)
+            }
             _ => self.cx.metrics.internal_faults.inc(),
         }
     }

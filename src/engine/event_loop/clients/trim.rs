@@ -8,10 +8,8 @@ use felix_uring_protocol::machines::client_code::{invalid, of_route_refusal};
 use felix_uring_protocol::machines::client_session::Requested;
 use felix_uring_protocol::machines::ownership::RouteRefusal;
 use felix_uring_protocol::machines::stream::MAX_TRIM_NOTE_BYTES;
-use felix_uring_protocol::wire::client::later::{self, NotedCursorError, TrimBefore, TrimOk};
-use felix_uring_protocol::wire::client::messages::{
-    CursorErrorReason, Extension, PublishErrorAnswer,
-};
+use felix_uring_protocol::wire::client::later::{NotedCursorError, TrimBefore, TrimOk};
+use felix_uring_protocol::wire::client::messages::{CursorErrorReason, PublishErrorAnswer};
 use felix_uring_protocol::wire::client::{Answer, Blob, ErrorCode, Features, Refusal, WireCode};
 
 use super::auth::Identity;
@@ -23,21 +21,10 @@ use crate::event_loop::context::{
 use crate::event_loop::host::Host;
 
 impl<H: Host> Stream<'_, H> {
-    pub(super) fn trim(
-        &mut self,
-        routes: &RouteTable,
-        identity: &Identity,
-        request: Extension,
-    ) -> Result<(), Refusal> {
-        let needs_tail = request.name != later::TRIM;
-        let m: TrimBefore = later::unwrap(request).map_err(invalid)?;
-        if needs_tail && m.expected_offset.is_none() {
-            return Err(invalid("a trim needs expected_offset"));
+    pub(super) fn trim(&mut self, routes: &RouteTable, identity: &Identity, request: &TrimBefore) {
+        if let Err(refusal) = self.submit_trim(routes, identity, request) {
+            self.refuse_trim(request.request_id, refusal);
         }
-        if let Err(refusal) = self.submit_trim(routes, identity, &m) {
-            self.refuse_trim(m.request_id, refusal);
-        }
-        Ok(())
     }
 
     fn submit_trim(

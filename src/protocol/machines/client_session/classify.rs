@@ -2,7 +2,8 @@
 //!
 //! Every request type of the client protocol is listed here.
 
-use crate::wire::client::{later, ClientOffer, FrameError, Oversize, Request, ToBroker};
+use crate::wire::client::later::Inbound;
+use crate::wire::client::{ClientOffer, FrameError, Oversize, Request, ToBroker};
 
 /// The form in which a publish is answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -59,6 +60,15 @@ pub enum Incoming {
     },
     /// Frame boundaries are lost, so nothing more can be read from the QUIC stream.
     Unframeable,
+}
+
+/// Classifies any frame that the broker serves.
+#[inline]
+pub fn classify_inbound(frame: &Inbound) -> Incoming {
+    match frame {
+        Inbound::Base(frame) => classify(frame),
+        Inbound::Later(_) => Incoming::Request(Requested::OneShotAtLeader),
+    }
 }
 
 /// Classifies a decoded frame.
@@ -123,9 +133,6 @@ fn classify_request(request: &Request) -> Incoming {
         | Request::GroupDescribe(_)
         | Request::GroupDelete(_) => Incoming::Request(Requested::OneShotAtLeader),
         Request::PublishWidth(_) => Incoming::Width,
-        Request::Extension(it) if later::is_served(&it.name) => {
-            Incoming::Request(Requested::OneShotAtLeader)
-        }
         Request::Extension(extension) => Incoming::Unserved {
             request_type: request.type_name().to_owned(),
             extension: Some(extension.name.clone()),

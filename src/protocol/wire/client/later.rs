@@ -1,11 +1,14 @@
 //! Messages that came after [`Request`] and [`super::Answer`] were published. Callers match on those enums, so they cannot
-//! grow: these requests reach the broker as an [`Extension`], and the answers are encoded by themselves.
+//! grow: the broker reads frames as [`Inbound`], and encodes these answers by themselves.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::blob::Blob;
-use super::messages::{message, CursorErrorReason, Extension, Message, Request};
+use super::messages::{
+    message, read_object, short, CursorErrorReason, Envelope, Extension, Malformed, Message,
+    Request,
+};
 use super::{cache_get, Flags, Frame, FrameError, ToBroker};
 
 message! {
@@ -69,11 +72,6 @@ pub struct ListedGroup {
     pub lag: u64,
 }
 
-/// Whether the broker serves the extension of this name. Only a shard's leader does.
-pub fn is_served(name: &str) -> bool {
-    [TrimBefore::TYPE, TRIM, GroupList::TYPE].contains(&name)
-}
-
 /// `message` as the body of the extension `name`.
 pub fn wrap(name: &str, message: &impl Message) -> Extension {
     Extension {
@@ -83,33 +81,54 @@ pub fn wrap(name: &str, message: &impl Message) -> Extension {
     }
 }
 
-/// The message in the body of an extension.
-pub fn unwrap<M: DeserializeOwned>(extension: Extension) -> Result<M, String> {
-    let message = serde_json::from_value(extension.body.unwrap_or_default());
-    message.map_err(|error| super::messages::short(format!("malformed message: {error}")))
+/// A request that [`Request`] lacks. Only a shard's leader serves these.
+#[derive(Debug, Clone, PartialEq)]
+pub enum LaterRequest {
+    /// `trim_before`, which must name the shard's tail.
+    TrimBefore(TrimBefore),
+    /// The extension [`TRIM`].
+    Trim(TrimBefore),
+    GroupList(GroupList),
 }
 
-/// [`ToBroker::decode`] for a broker that serves these requests.
-#[inline]
-pub fn decode(frame: Frame) -> Result<ToBroker, FrameError> {
-    if frame.flags != Flags::JSON {
-        return ToBroker::decode(frame);
-    }
-    Ok(ToBroker::Request(
-        match cache_get::decode_request(&frame.body)? {
-            Request::Unknown {
-                type_name,
-                request_id,
-            } if type_name == TrimBefore::TYPE => {
-                let body = serde_json::from_slice(&frame.body).ok();
-                Extension {
-                    name: type_name,
-                    request_id,
-                    body,
-                }
-                .into()
+/// A client's frame, as the broker reads it.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Inbound {
+    Base(ToBroker),
+    Later(LaterRequest),
+}
+
+impl Inbound {
+    #[inline]
+    pub fn decode(frame: Frame) -> Result<Self, FrameError> {
+        if frame.flags != Flags::JSON {
+            return ToBroker::decode(frame).map(Self::Base);
+        }
+        let later = match cache_get::decode_request(&frame.body)? {
+            Request::Unknown { type_name, .. } if type_name == TrimBefore::TYPE => {
+                LaterRequest::TrimBefore(read_message(&frame.body)?)
             }
-            request => request,
-        },
-    ))
+            Request::Extension(extension) if extension.name == TRIM => {
+                LaterRequest::Trim(read_body(extension)?)
+            }
+            Request::Extension(extension) if extension.name == GroupList::TYPE => {
+                LaterRequest::GroupList(read_body(extension)?)
+            }
+            request => return Ok(Self::Base(ToBroker::Request(request))),
+        };
+        Ok(Self::Later(later))
+    }
+}
+
+fn read_message<M: DeserializeOwned>(body: &[u8]) -> Result<M, Malformed> {
+    let (text, envelope) = Envelope::read(body)?;
+    read_object(text).map_err(|error| Malformed::typed(&envelope, &error))
+}
+
+fn read_body<M: DeserializeOwned>(extension: Extension) -> Result<M, Malformed> {
+    serde_json::from_value(extension.body.unwrap_or_default()).map_err(|error| Malformed {
+        type_name: Some(extension.name),
+        request_id: extension.request_id,
+        why: short(error.to_string()),
+    })
 }
