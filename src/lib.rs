@@ -61,10 +61,21 @@ pub mod catalog {
 
     #[doc(inline)]
     pub use felix_uring_protocol::catalog::{
-        check_accepted, check_transition, core_of, nearest, parse_catalog, parse_jwks, rank_nodes,
+        check_accepted, check_transition, nearest, parse_catalog, parse_jwks, rank_nodes,
         Assignment, Catalog, CatalogDraft, CatalogError, CatalogErrors, CatalogFile, CatalogWatch,
         Consistency, DraftAssignment, DraftKey, DraftNode, DraftSharded, DraftTenant, Faults,
         HostPort, HostPortError, JwksError, Located, NameMap, NodeIdx, NodeInfo, RouteTable,
         Section, ShardRoute, ShardedSpec, StreamRetention, StreamRoute, Tenant, TenantKey,
     };
+
+    use crate::ids::{CoreId, ShardId};
+
+    /// The core of `shard` on brokers up to 0.2.0, which chose it by the hash of its name.
+    #[deprecated(
+        since = "0.4.0",
+        note = "brokers no longer place shards so; use `RouteTable::shard` and `ShardRoute::core`"
+    )]
+    pub fn core_of(shard: &ShardId, cores: u16) -> CoreId {
+        felix_uring_protocol::catalog::core_of(shard, cores)
+    }
 }

@@ -13,6 +13,8 @@ pub use {
 
 #[doc(hidden)]
 pub mod catalog {
+    #[allow(deprecated)]
+    pub use felix_uring::catalog::core_of;
     pub use felix_uring_protocol::catalog::*;
 
     pub mod engine {

@@ -4,8 +4,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use felix_uring::catalog::{core_of, parse_catalog, rank_nodes, Catalog, NodeIdx, RouteTable};
+use felix_uring::catalog::{parse_catalog, rank_nodes, Catalog, NodeIdx, RouteTable};
 use felix_uring::ids::{Namespace, NodeId, ShardId, ShardKind, StreamName, TenantId};
+use felix_uring_protocol::catalog::core_of;
 
 fn shard(shard: u32) -> ShardId {
     ShardId {
