@@ -207,14 +207,15 @@ const ABSENT: u64 = u64::MAX;
 fn work_to_open(segments: u64) -> [[u64; 2]; 4] {
     const LOGS: usize = 1000;
     const BUSY: usize = 100;
-    let (sim, mut choices) = (&mut device(), Choices::new(1, 0));
+    let sim = &mut device();
+    let mut random = ChaCha8Rng::seed_from_u64(1);
     let open = |sim: &mut Sim, shard| Leader::open(sim, shard as u32, limits());
     let mut leaders = Vec::from_iter((0..LOGS).map(|shard| (open(sim, shard), 0)));
     let event = &[7; 700][..];
     while sim.next_segment < segments {
-        let shard = match choices.chance(750) {
-            true => choices.index(BUSY),
-            false => BUSY + choices.index(LOGS - BUSY),
+        let shard = match random.random_bool(0.75) {
+            true => random.random_range(0..BUSY),
+            false => BUSY + random.random_range(0..LOGS - BUSY),
         };
         let (leader, writes) = &mut leaders[shard];
         leader.before_write(sim, usize::MAX);
@@ -224,7 +225,7 @@ fn work_to_open(segments: u64) -> [[u64; 2]; 4] {
             _ => _ = leader.publish(sim, &[event]),
         }
         *writes += 1;
-        if choices.chance(10) {
+        if random.random_bool(0.01) {
             settle(sim);
         }
     }
@@ -300,31 +301,35 @@ fn keys_and_producers_survive_truncations_trims_and_restarts_amid_checkpoints() 
     };
     let mut checkpoints = 0;
     for seed in 0..60 {
-        let (sim, mut choices) = (&mut device(), Choices::new(seed, 0));
+        let sim = &mut device();
+        let mut random = ChaCha8Rng::seed_from_u64(seed);
         let mut leader = Leader::open(sim, 0, limits);
         let (mut writes, mut replicated) = (Vec::new(), 0);
         for step in 0..200 {
             let was_checkpointing = leader.carry.is_checkpointing();
-            leader.before_write(sim, choices.index(8));
+            leader.before_write(sim, random.random_range(0..8));
             checkpoints += usize::from(was_checkpointing && !leader.carry.is_checkpointing());
             let tail = leader.view(sim, 0).tail;
-            match choices.below(20) {
+            match random.random_range(0..20) {
                 0..8 => {
-                    let (key, value) = (choices.below(6), choices.chance(800).then_some(step));
+                    let (key, value) = (
+                        random.random_range(0..6),
+                        random.random_bool(0.8).then_some(step),
+                    );
                     let at = leader.commit(sim, &[0; 400], key, value);
                     writes.push((at, Write::Commit(key, value)));
                 }
                 8..11 => {
-                    let id = choices.below(2);
+                    let id: u64 = random.random_range(0..2);
                     let sent = writes
                         .iter()
                         .filter(|it| matches!(it.1, Write::Batch(by) if by == id));
                     let at = leader.produce(sim, id, sent.count() as u64, b"batch");
                     writes.push((at.unwrap().unwrap(), Write::Batch(id)));
                 }
-                11..17 => _ = leader.publish(sim, &[&b"plain"[..]; 4][choices.index(4)..]),
+                11..17 => _ = leader.publish(sim, &[&b"plain"[..]; 4][random.random_range(0..4)..]),
                 17 if seed % 2 == 0 => {
-                    let due = choices.below(tail + 1);
+                    let due = random.random_range(0..tail + 1);
                     leader
                         .carry
                         .on_tick(MonoTime::from_micros(step * 1_000_000), 0);
@@ -337,7 +342,9 @@ fn keys_and_producers_survive_truncations_trims_and_restarts_amid_checkpoints() 
                     }
                 }
                 _ => {
-                    let kept = tail.saturating_sub(choices.below(6)).max(replicated);
+                    let kept = tail
+                        .saturating_sub(random.random_range(0..6))
+                        .max(replicated);
                     if kept < tail {
                         control(sim, ControlEvent::Truncate(kept));
                     }
@@ -345,7 +352,7 @@ fn keys_and_producers_survive_truncations_trims_and_restarts_amid_checkpoints() 
                     assert_knows(&mut Leader::open(sim, 0, limits), sim, &writes, seed);
                     let old = std::mem::replace(&mut leader, Leader::open(sim, 0, limits));
                     // The same process leads again, or a new one.
-                    if choices.chance(700) {
+                    if random.random_bool(0.7) {
                         leader.run = old.run;
                     }
                 }

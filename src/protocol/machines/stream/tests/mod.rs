@@ -1,4 +1,6 @@
 use bytes::Bytes;
+use rand::rngs::ChaCha8Rng;
+use rand::{RngExt, SeedableRng};
 use storage_uring::{ReadBatch, Stamp};
 
 use super::*;
@@ -6,12 +8,8 @@ use crate::machines::cache::CacheFailure;
 use crate::wire::client::messages::{RefusedReason, StateChange};
 use crate::wire::client::Blob;
 use crate::wire::internal::{Mark, Payloads, RecordRole};
-use random::Choices;
 
 mod checkpoints;
-#[allow(dead_code, unreachable_pub, reason = "the simulator uses the rest")]
-#[path = "../../../../sim/random.rs"]
-mod random;
 mod retention;
 
 const HOUR_US: u64 = 3_600_000_000;
@@ -192,15 +190,16 @@ fn each_row_of_the_sequence_table_holds_before_and_after_a_failover() {
 fn however_often_a_batch_is_cut_each_of_its_records_is_stored_once() {
     let mut pieces = 0;
     for seed in 0..300 {
-        let (mut shard, mut choices) = (Shard::new(), Choices::new(seed, 0));
+        let mut shard = Shard::new();
+        let mut random = ChaCha8Rng::seed_from_u64(seed);
         let mut sent = Vec::new();
         for step in 0..30 {
-            let of = batch(step % 3, step / 3, choices.between(1, 9));
+            let of = batch(step % 3, step / 3, random.random_range(1..=9));
             let mut before = shard.log.len();
             let mut answer = shard.produce(&of);
-            while choices.chance(400) {
-                shard.fail_over(choices.index(shard.log.len() - before + 1));
-                shard.publish(choices.index(2));
+            while random.random_bool(0.4) {
+                shard.fail_over(random.random_range(0..shard.log.len() - before + 1));
+                shard.publish(random.random_range(0..2));
                 before = shard.log.len();
                 answer = shard.produce(&of);
             }

@@ -70,14 +70,15 @@ impl Shard {
 fn keys_and_producers_outlive_any_mix_of_trims_and_failovers() {
     const KEYS: [&str; 5] = ["a", "b", "c", "d", "e"];
     for seed in 0..200 {
-        let (mut shard, mut choices) = (Shard::new(), Choices::new(seed, 0));
+        let mut shard = Shard::new();
+        let mut random = ChaCha8Rng::seed_from_u64(seed);
         let (mut state, mut sent) = (BTreeMap::new(), [Vec::new(), Vec::new()]);
         for _ in 0..60 {
-            match choices.below(6) {
+            match random.random_range(0..6) {
                 0 | 1 => {
                     let mut change = || {
-                        let value = *choices.pick(&[None, Some("1"), Some("22")]);
-                        (*choices.pick(&KEYS), value)
+                        let value = [None, Some("1"), Some("22")][random.random_range(0..3)];
+                        (KEYS[random.random_range(0..KEYS.len())], value)
                     };
                     let changes = [change(), change(), change()];
                     let version = shard.commit(&changes);
@@ -86,12 +87,12 @@ fn keys_and_producers_outlive_any_mix_of_trims_and_failovers() {
                     }
                 }
                 2 => {
-                    let id = choices.index(2);
-                    let of = batch(id as u64, sent[id].len() as u64, choices.between(1, 4));
+                    let id: usize = random.random_range(0..2);
+                    let of = batch(id as u64, sent[id].len() as u64, random.random_range(1..=4));
                     let mut answer = shard.produce(&of);
                     // A failover loses the batch's last record. Retention writes the producer's state to a copy record,
                     // and then the batch is resent.
-                    if choices.chance(300) {
+                    if random.random_bool(0.3) {
                         shard.fail_over(1);
                         shard.expire();
                         answer = shard.produce(&of);
@@ -99,9 +100,9 @@ fn keys_and_producers_outlive_any_mix_of_trims_and_failovers() {
                     sent[id].push((of, answer.unwrap()));
                 }
                 3 => shard.fail_over(0),
-                4 => shard.publish(choices.index(4)),
+                4 => shard.publish(random.random_range(0..4)),
                 _ => {
-                    let due = choices.below(shard.tail() + 1);
+                    let due = random.random_range(0..shard.tail() + 1);
                     shard.tick(due, u64::MAX, None)
                 }
             }
