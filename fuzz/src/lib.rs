@@ -8,4 +8,5 @@
 pub mod backup;
 pub mod client_wire;
 pub mod internal_wire;
+#[path = "../../storage-uring/tests/recovery_fuzz/fuzzed.rs"]
 pub mod recovery;

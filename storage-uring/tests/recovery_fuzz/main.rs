@@ -2,7 +2,6 @@
 //!
 //! `FELIX_FUZZ_INPUTS=1000000` sets the number of inputs, `FELIX_FUZZ_SEED` the first seed.
 
-#[path = "../../fuzz/src/recovery.rs"]
 mod fuzzed;
 
 fn number(variable: &str, otherwise: u64) -> u64 {
