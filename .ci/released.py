@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).resolve().parents[1]
-INNER = {f"felix-uring-{name}" for name in ("broker", "protocol", "engine", "sim", "server", "cli")}
+INNER = {f"felix-uring-{name}" for name in ("broker", "protocol", "engine", "sim", "server", "client", "cli")}
 LIBRARIES = {"felix-uring", "shard-executor", "storage-uring", *INNER}
 # Code that runs on a core has to use the executor's own glommio.
 FOLLOWS_TODAY = "glommio"

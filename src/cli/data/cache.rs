@@ -5,6 +5,7 @@ use std::io::Write;
 use std::os::unix::ffi::OsStringExt;
 
 use clap::{Args, Subcommand};
+use felix_uring_client::{encode, request, Client, Connection, Fault, Outage};
 use felix_uring_protocol::ids::ShardKind;
 use felix_uring_protocol::wire::client::messages::{
     CacheDelete, CacheGet, CacheOk, CachePut, CacheValue,
@@ -13,8 +14,7 @@ use felix_uring_protocol::wire::client::{Blob, Message};
 use felix_uring_protocol::wire::routing::{shard_for_key, Routing};
 use serde::de::DeserializeOwned;
 
-use super::client::{encode, request, Client, ClientArgs, Outage};
-use super::connection::{Connection, Fault};
+use super::client::ClientArgs;
 use super::lines::read_whole;
 use super::print::{escaped, Format};
 use super::{name_of, CommandError, Name, Result};

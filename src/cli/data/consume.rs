@@ -6,14 +6,14 @@ use std::ops::Range;
 use std::time::Duration;
 
 use clap::Args;
+use felix_uring_client::{encode, request, Attempt, Client, Connection, Fault, Outage};
 use felix_uring_protocol::wire::client::messages::{
-    CacheOk, GroupAck, GroupPoll, GroupRecords, StartAt, StreamRecords, Subscribe,
+    CacheOk, GroupAck, GroupPoll, GroupRecords, StartAt, StreamRecords,
 };
 use felix_uring_protocol::wire::client::{ErrorCode, ToClient};
 use futures_util::{stream, TryStreamExt};
 
-use super::client::{each, encode, request, Client, ClientArgs, Outage};
-use super::connection::{Attempt, Connection, Fault};
+use super::client::{each, ClientArgs};
 use super::position::Position;
 use super::print::{Format, Record};
 use super::{stream_name, Name, Result};
@@ -144,7 +144,7 @@ impl Reader<'_> {
             Some(Position::Time(at_us)) if args.follow && at_us > began_us => {
                 (u64::MAX, Some(at_us))
             }
-            Some(until) => (client.resolve(shard, until, &bounds).await?, None),
+            Some(until) => (until.resolve(client, shard, &bounds).await?, None),
         };
         let stored_end = end.min(bounds.end);
         let start = match args.last {
@@ -153,7 +153,7 @@ impl Reader<'_> {
                     .start_of_last(shard, bounds.start..stored_end, count)
                     .await?
             }
-            None => client.locate(shard, args.from, &bounds).await?,
+            None => args.from.locate(client, shard, &bounds).await?,
         };
         let offsets = start..if args.follow { end } else { stored_end };
         let from_us = match args.from {
@@ -196,18 +196,8 @@ impl Reader<'_> {
         cursor: &mut Cursor,
     ) -> Attempt<()> {
         let (client, shard) = (self.client, cursor.shard);
-        let start = Some(StartAt::Offset(cursor.offsets.start));
-        let request = request!(
-            client,
-            Subscribe {
-                stream,
-                subscription_id: None,
-                start,
-                shard: Some(shard),
-                queue_capacity: None
-            }
-        );
-        let mut events = client.in_time(broker.subscribe(encode(&request)?)).await?;
+        let start = StartAt::Offset(cursor.offsets.start);
+        let mut events = client.subscribe(broker, shard, start).await?.events;
         let mut silence = FIRST_SILENCE;
         while !cursor.offsets.is_empty() {
             let batch = match tokio::time::timeout(silence, events.next()).await {

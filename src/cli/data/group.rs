@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io::Write;
 
 use clap::{Args, Subcommand};
+use felix_uring_client::{request, Client};
 use felix_uring_protocol::wire::client::later::{self, GroupList, GroupPage, ListedGroup};
 use felix_uring_protocol::wire::client::messages::{
     GroupDelete, GroupDeleted, GroupDescribe, GroupInfo, GroupPosition, GroupSeek, StartAt,
@@ -11,7 +12,7 @@ use felix_uring_protocol::wire::client::messages::{
 use felix_uring_protocol::wire::client::Message;
 use serde_json::{json, Value};
 
-use super::client::{each, request, Client};
+use super::client::each;
 use super::position::Position;
 use super::target::{Consent, Output, Target};
 use super::{CommandError, Result};
@@ -190,7 +191,7 @@ impl Named {
         to.check_shards(&shards)?;
         let moves = each(shards, async |shard| {
             let bounds = client.bounds(shard).await?;
-            let to = client.locate(shard, to, &bounds).await?.max(bounds.start);
+            let to = to.locate(client, shard, &bounds).await?.max(bounds.start);
             Ok((
                 shard,
                 describe(client, shard, &self.group).await?.committed,

@@ -2,7 +2,6 @@
 
 mod cache;
 mod client;
-mod connection;
 mod consume;
 mod group;
 mod lines;

@@ -11,6 +11,7 @@ use std::path::PathBuf;
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::Args;
+use felix_uring_client::{request, Attempt, Client, Connection, Fault, Outage};
 use felix_uring_protocol::wire::client::messages::{PublishOk, StreamShards, StreamShardsView};
 use felix_uring_protocol::wire::client::{
     AckGranularity, AckRequest, ProducerSequence, PublishBatch,
@@ -20,8 +21,7 @@ use futures_util::future::{join, join_all};
 use serde_json::json;
 use tokio::sync::{mpsc, Semaphore, SemaphorePermit};
 
-use super::client::{request, Client, ClientArgs, Outage};
-use super::connection::{Attempt, Connection, Fault};
+use super::client::ClientArgs;
 use super::lines::{add_lines, read_whole, Batch, Keys, Splitter, READ_BYTES};
 use super::{stream_name, CommandError, Name, Result};
 use crate::exit::output_error;

@@ -4,9 +4,10 @@ use std::future::Future;
 use std::io::Write;
 
 use clap::Args;
+use felix_uring_client::Client;
 use serde_json::{json, Value};
 
-use super::client::{Client, ClientArgs};
+use super::client::ClientArgs;
 use super::{stream_name, CommandError, Exit, Name, Result};
 use crate::exit::output_error;
 use crate::manage::ask;

@@ -3,10 +3,11 @@
 use std::io::Write;
 
 use clap::Args;
+use felix_uring_client::{request, Client};
 use felix_uring_protocol::wire::client::later::{self, TrimBefore, TrimOk};
 use serde_json::json;
 
-use super::client::{each, request, Client};
+use super::client::each;
 use super::position::Position;
 use super::target::{Consent, Output, Target};
 use super::Result;
@@ -49,8 +50,8 @@ impl Trim {
             let bounds = client.bounds(shard).await?;
             Ok((
                 shard,
-                client
-                    .locate(shard, before, &bounds)
+                before
+                    .locate(client, shard, &bounds)
                     .await?
                     .max(bounds.start),
                 bounds,

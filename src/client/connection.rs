@@ -1,0 +1,256 @@
+//! One connection to a broker's client port, and its QUIC streams.
+
+use std::cell::RefCell;
+use std::fmt::Display;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use felix_uring_protocol::catalog::{HostPort, MAX_SHARDS};
+use felix_uring_protocol::wire::client::messages::{Auth, AuthOk, EventStreamHello, Subscribed};
+use felix_uring_protocol::wire::client::{
+    Frame, FrameReader, Message, ReadEvent, ReadLimits, ToClient,
+};
+use futures_util::future::select_ok;
+use quinn::{ClientConfig, ConnectionError, Endpoint, RecvStream, SendStream};
+use serde::de::DeserializeOwned;
+
+use crate::{encode, Attempt, Fault};
+
+const KEEP_ALIVES_IN_A_TIMEOUT: u32 = 6;
+const LONGEST_KEEP_ALIVE: Duration = Duration::from_secs(2);
+/// A broker that misses a close notices by its idle timeout, so the wait for sending one is short.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(250);
+const WINDOW_BYTES: u32 = 4 << 20;
+/// The event streams that a broker may open at first. quinn takes memory for each, so the limit rises only with use.
+const FIRST_EVENT_STREAMS: u32 = 200;
+/// Authenticated QUIC streams that are kept for later requests.
+const IDLE_STREAMS: usize = 64;
+
+/// How to connect to brokers and authenticate.
+#[derive(Clone)]
+pub struct Dialler {
+    config: ClientConfig,
+    server_name: Option<String>,
+    /// The first frame of every QUIC stream.
+    auth: Bytes,
+}
+
+impl Dialler {
+    /// `tls` must offer the client protocol's ALPN. Without a `server_name`, a certificate must name its broker's host.
+    /// A broker that is silent for `idle_timeout` is taken for dead.
+    pub fn new(
+        tls: Arc<rustls::ClientConfig>,
+        server_name: Option<String>,
+        auth: &Auth,
+        idle_timeout: Duration,
+    ) -> Attempt<Self> {
+        let tls = quinn::crypto::rustls::QuicClientConfig::try_from(tls).map_err(Fault::failed)?;
+        let keep_alive = LONGEST_KEEP_ALIVE.min(idle_timeout / KEEP_ALIVES_IN_A_TIMEOUT);
+        let mut transport = quinn::TransportConfig::default();
+        transport
+            .keep_alive_interval(Some(keep_alive))
+            .max_idle_timeout(Some(idle_timeout.try_into().map_err(Fault::failed)?))
+            .receive_window(WINDOW_BYTES.into())
+            .max_concurrent_uni_streams(FIRST_EVENT_STREAMS.into());
+        let mut config = ClientConfig::new(Arc::new(tls));
+        config.transport_config(Arc::new(transport));
+        Ok(Self {
+            config,
+            server_name,
+            auth: encode(auth)?,
+        })
+    }
+
+    /// Connects to the first address of `addr`, a `HOST:PORT`, that answers.
+    pub async fn dial(&self, addr: &str) -> Attempt<Connection> {
+        let lost = |why: &dyn Display| Fault::lost(format!("{addr}: {why}"));
+        let host = HostPort::parse(addr).map_err(|it| lost(&it))?;
+        let server_name = self.server_name.as_deref().unwrap_or(host.host());
+        let connect = async |remote| {
+            let endpoint = endpoint_for(remote).map_err(|it| lost(&it))?;
+            let connecting = endpoint.connect_with(self.config.clone(), remote, server_name);
+            match connecting.map_err(Fault::failed)?.await {
+                Ok(quic) => Ok(Ok(quic)),
+                // A TLS alert (RFC 9001, section 4.8) is an answer: the host's other addresses would give it too.
+                Err(ConnectionError::TransportError(it)) if u64::from(it.code) >> 8 == 1 => {
+                    Ok(Err(Fault::Untrusted(format!("{addr}: {}", it.reason))))
+                }
+                Err(error) => Err(lost(&error)),
+            }
+        };
+        let remotes = tokio::net::lookup_host(addr)
+            .await
+            .map_err(|it| lost(&it))?;
+        let attempts = Vec::from_iter(remotes.map(|it| Box::pin(connect(it))));
+        if attempts.is_empty() {
+            return Err(lost(&"the name has no address"));
+        }
+        let quic = select_ok(attempts).await?.0?;
+        Ok(Connection {
+            quic,
+            auth: self.auth.clone(),
+            idle: RefCell::default(),
+            subscriptions: Default::default(),
+        })
+    }
+}
+
+pub struct Connection {
+    pub quic: quinn::Connection,
+    auth: Bytes,
+    idle: RefCell<Vec<Stream>>,
+    /// Counts subscriptions. Locked from a subscribe request until its event stream has arrived.
+    subscriptions: tokio::sync::Mutex<u32>,
+}
+
+pub struct Subscription {
+    pub events: Frames,
+    /// The end of the shard when the subscription began.
+    pub live_offset: Option<u64>,
+}
+
+impl Connection {
+    /// An authenticated QUIC stream.
+    pub async fn open(&self) -> Attempt<Stream> {
+        if let Some(stream) = self.idle.borrow_mut().pop() {
+            return Ok(stream);
+        }
+        let (send, receive) = self.quic.open_bi().await.map_err(Fault::lost)?;
+        let mut stream = Stream {
+            send,
+            answers: Frames::new(receive),
+        };
+        stream.send(self.auth.clone()).await;
+        stream.answers.expect::<AuthOk>().await?;
+        Ok(stream)
+    }
+
+    /// Takes back a stream on which everything has been answered.
+    pub fn release(&self, stream: Stream) {
+        let mut idle = self.idle.borrow_mut();
+        if idle.len() < IDLE_STREAMS {
+            idle.push(stream);
+        }
+    }
+
+    pub async fn call<A: Message + DeserializeOwned>(&self, request: Bytes) -> Attempt<A> {
+        let mut stream = self.open().await?;
+        stream.send(request).await;
+        let answer = stream.answers.expect().await?;
+        self.release(stream);
+        Ok(answer)
+    }
+
+    pub async fn subscribe(&self, request: Bytes) -> Attempt<Subscription> {
+        let mut count = self.subscriptions.lock().await;
+        *count = (*count + 1).min(MAX_SHARDS as u32);
+        // quinn tells the broker of a higher limit only once it has risen by an eighth.
+        self.quic
+            .set_max_concurrent_uni_streams(FIRST_EVENT_STREAMS.max(2 * *count).into());
+        let answer: Subscribed = self.call(request).await?;
+        Ok(Subscription {
+            events: self.accept_events(answer.subscription_id).await?,
+            live_offset: answer.live_offset,
+        })
+    }
+
+    /// Ends the connection's subscriptions and polls at once. Returns when the broker has been sent the close.
+    pub async fn close(&self) {
+        let sent = self.quic.stats().udp_tx.datagrams;
+        let is_open = self.quic.close_reason().is_none();
+        self.quic.close(0u32.into(), b"");
+        let deadline = Instant::now() + CLOSE_TIMEOUT;
+        while is_open && self.quic.stats().udp_tx.datagrams == sent && Instant::now() < deadline {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    }
+
+    /// The event stream of the subscription or watch `id`. It drops those of others, so start one at a time.
+    pub async fn accept_events(&self, id: u64) -> Attempt<Frames> {
+        loop {
+            let mut events = Frames::new(self.quic.accept_uni().await.map_err(Fault::lost)?);
+            if events.expect::<EventStreamHello>().await?.subscription_id == id {
+                return Ok(events);
+            }
+        }
+    }
+}
+
+fn endpoint_for(remote: SocketAddr) -> std::io::Result<Endpoint> {
+    let socket = match remote {
+        SocketAddr::V4(_) => UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)),
+        SocketAddr::V6(_) => UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)),
+    }?;
+    socket2::SockRef::from(&socket).set_recv_buffer_size(WINDOW_BYTES as usize)?;
+    Endpoint::new(
+        Default::default(),
+        None,
+        socket,
+        Arc::new(quinn::TokioRuntime),
+    )
+}
+
+pub struct Stream {
+    send: SendStream,
+    pub answers: Frames,
+}
+
+impl Stream {
+    /// If this fails, the next read does too, and has the broker's reason.
+    pub async fn send(&mut self, bytes: Bytes) {
+        let _ = self.send.write_chunk(bytes).await;
+    }
+}
+
+/// The frames that arrive on a QUIC stream. Its reads can be cancelled without loss.
+pub struct Frames {
+    receive: RecvStream,
+    reader: FrameReader,
+}
+
+impl Frames {
+    fn new(receive: RecvStream) -> Self {
+        Self {
+            receive,
+            reader: FrameReader::new(ReadLimits::AUTHENTICATED),
+        }
+    }
+
+    async fn frame(&mut self) -> Attempt<Frame> {
+        loop {
+            match self.reader.next() {
+                Some(ReadEvent::Frame(frame)) => return Ok(frame),
+                Some(_) => return Err(Fault::lost("a frame cannot be read")),
+                None => {}
+            }
+            let mut chunks = [const { Bytes::new() }; 32];
+            let read = self
+                .receive
+                .read_chunks(&mut chunks)
+                .await
+                .map_err(Fault::lost)?;
+            read.ok_or_else(|| Fault::lost("the broker has ended the request"))?;
+            chunks.into_iter().for_each(|it| self.reader.push(it));
+        }
+    }
+
+    pub async fn next(&mut self) -> Attempt<ToClient> {
+        ToClient::decode(self.frame().await?).map_err(Fault::lost)
+    }
+
+    pub async fn expect<A: Message + DeserializeOwned>(&mut self) -> Attempt<A> {
+        #[derive(serde::Deserialize)]
+        struct Envelope {
+            r#type: String,
+        }
+        let frame = self.frame().await?;
+        match serde_json::from_slice(&frame.body) {
+            Ok(Envelope { r#type }) if r#type == A::TYPE => {
+                serde_json::from_slice(&frame.body).map_err(Fault::lost)
+            }
+            _ => Err(ToClient::decode(frame).map_or_else(Fault::lost, Fault::of)),
+        }
+    }
+}

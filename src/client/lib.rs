@@ -1,0 +1,17 @@
+//! A client of the client protocol, on quinn and tokio, for the shell commands and the load tool.
+//!
+//! A [`Dialler`] makes a [`Connection`] to one broker. A [`Client`] keeps such connections for one stream or cache, finds
+//! each shard's leader, and repeats requests over a failover. Both belong to one thread.
+//!
+//! This package is internal to `felix-uring`. It may change in any release.
+
+#![warn(unreachable_pub)]
+
+mod client;
+mod connection;
+mod fault;
+mod offsets;
+
+pub use client::{encode, Client, Outage};
+pub use connection::{Connection, Dialler, Frames, Stream, Subscription};
+pub use fault::{Attempt, Fault};

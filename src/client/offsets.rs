@@ -1,0 +1,70 @@
+//! Finds offsets of a stream's shard with bounded reads.
+
+use std::ops::Range;
+
+use felix_uring_protocol::wire::client::messages::{StreamRead, StreamRecords};
+
+use crate::{request, Attempt, Client, Fault};
+
+const PAGE_BYTES: u64 = 256 << 10;
+
+impl Client {
+    /// `max_records` of 0 is as many as fit a page.
+    pub fn read_request(&self, shard: u32, offsets: Range<u64>, max_records: u64) -> StreamRead {
+        let (from, end) = (offsets.start, Some(offsets.end));
+        let max_bytes = if max_records == 1 { 1 } else { PAGE_BYTES };
+        request!(
+            self,
+            StreamRead {
+                stream,
+                shard,
+                from,
+                end,
+                max_records,
+                max_bytes,
+                request_id: 0
+            }
+        )
+    }
+
+    /// The offset in the shard that is nearest to `offset`.
+    async fn nearest(&self, shard: u32, offset: u64) -> Attempt<u64> {
+        match self
+            .call::<StreamRecords>(shard, &self.read_request(shard, offset..offset, 1))
+            .await
+        {
+            Err(Fault::OutOfRange(it)) => Ok(it.available),
+            page => page.map(|_| offset),
+        }
+    }
+
+    /// The offsets that can be read now.
+    pub async fn bounds(&self, shard: u32) -> Attempt<Range<u64>> {
+        Ok(self.nearest(shard, 0).await?..self.nearest(shard, u64::MAX).await?)
+    }
+
+    /// Where the last `count` records among `offsets` begin. They are counted, because some offsets hold no event.
+    pub async fn start_of_last(
+        &self,
+        shard: u32,
+        offsets: Range<u64>,
+        mut count: u64,
+    ) -> Attempt<u64> {
+        let mut start = offsets.end;
+        while count > 0 {
+            let mut unread = start.saturating_sub(count)..start;
+            if unread.start <= offsets.start {
+                return Ok(offsets.start);
+            }
+            start = unread.start;
+            while !unread.is_empty() {
+                let page: StreamRecords = self
+                    .call(shard, &self.read_request(shard, unread.clone(), 0))
+                    .await?;
+                count = count.saturating_sub(page.records.len() as u64);
+                unread.start = page.next_offset.max(unread.start + 1);
+            }
+        }
+        Ok(start)
+    }
+}
