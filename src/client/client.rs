@@ -127,7 +127,8 @@ impl Client {
         Ok(())
     }
 
-    async fn connection(&self, addr: &str) -> Attempt<Rc<Connection>> {
+    /// The connection to one broker, which is made again if it has ended.
+    pub async fn connection(&self, addr: &str) -> Attempt<Rc<Connection>> {
         let dial = {
             let mut brokers = self.brokers.borrow_mut();
             let dial = brokers.entry(addr.to_owned()).or_default();

@@ -182,7 +182,7 @@ impl Worker {
 /// Reads and checks every key, or about `most` evenly spread ones, once no write is in flight.
 pub(super) async fn read_back(
     plan: &CachePlan,
-    connection: &quinn::Connection,
+    connection: &felix_uring_client::Connection,
     shared: &Rc<RefCell<RunOutcome>>,
     most: Option<usize>,
 ) -> Result<()> {
@@ -238,7 +238,7 @@ pub(super) async fn run(
     let zipf = Rc::new(WeightedIndex::new(weights)?);
     let mut sessions = Vec::new();
     for index in 0..args.in_flight {
-        let (_, connection) = &connections[index % args.connections];
+        let connection = &connections[index % args.connections];
         sessions.push(Session::open(&plans[0], connection).await?);
     }
     let barrier = Rc::new(tokio::sync::Barrier::new(args.in_flight));
@@ -274,7 +274,7 @@ pub(super) async fn run(
 }
 
 pub(super) async fn delete_keys(plan: &CachePlan, keys: usize) -> Result<()> {
-    let (_endpoint, connection) = connect(plan).await?;
+    let connection = connect(plan).await?;
     let mut workers = tokio::task::JoinSet::new();
     for first in 0..READERS {
         let mut session = Session::open(plan, &connection).await?;
@@ -296,7 +296,7 @@ pub(super) async fn lone_gets(
     plan: &CachePlan,
     latency: &mut Latency,
 ) -> Result<()> {
-    let (_endpoint, connection) = connect(plan).await?;
+    let connection = connect(plan).await?;
     let mut session = Session::open(plan, &connection).await?;
     let end = Instant::now() + args.probe_duration;
     while Instant::now() < end {
@@ -313,7 +313,7 @@ pub(super) async fn lone_gets(
 
 /// Waits until a restarted broker serves every shard, by retrying gets for as long as they are refused.
 pub(super) async fn first_answers(plan: CachePlan, shards: u32) -> Result<()> {
-    let (_endpoint, connection) = connect(&plan).await?;
+    let connection = connect(&plan).await?;
     let mut session = Session::open(&plan, &connection).await?;
     for key in 0..KEYS_TO_MEET_A_SHARD * u64::from(shards) {
         loop {

@@ -234,7 +234,7 @@ async fn drive(args: &CacheArgs, entry: &[CachePlan], other: &CachePlan) -> Resu
     load::run(args, entry, &shared).await?;
     shared.borrow_mut().client_cpu_s = thread_cpu_seconds() - cpu_before;
     // Read the keys back through broker `other`: any broker must return them, not just the one that took the load.
-    let (_endpoint, connection) = connect(other).await?;
+    let connection = connect(other).await?;
     load::read_back(other, &connection, &shared, args.read_back).await?;
     Ok(shared.take())
 }

@@ -170,7 +170,7 @@ fn kind_of(rounds: Vec<PutsRound>) -> OneKind {
 /// Checks that every key holds its newest put. A writer numbers its values, so its highest stored number tells how many
 /// puts it made; those counts must add up to `puts`. Returns the number of keys found.
 pub(crate) async fn read_back(plan: CachePlan, run: u64, writers: u32, puts: u64) -> Result<u64> {
-    let (_endpoint, connection) = connect(&plan).await?;
+    let connection = connect(&plan).await?;
     let mut session = Session::open(&plan, &connection).await?;
     let (mut read, mut accounted) = (0, 0);
     for writer in 0..writers {

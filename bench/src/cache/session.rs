@@ -3,24 +3,22 @@
 //! It uses quinn on one tokio thread, so that the broker's own QUIC driver, which is under test, is not also the
 //! client.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{bail, Context, Result};
 use bytes::Bytes;
+use felix_uring_client::{Connection, Stream};
 use felix_uring_protocol::wire::client::messages::{
     Answer, CacheDelete, CacheGet, CachePut, CacheWatch, CounterAdd, CounterGet, Message,
 };
-use felix_uring_protocol::wire::client::{
-    encode_message, Blob, Features, FrameReader, ReadLimits, ToClient,
-};
+use felix_uring_protocol::wire::client::{encode_message, Blob, Features, ToClient};
 use felix_uring_server::cluster::Cluster;
-use quinn::crypto::rustls::QuicClientConfig;
 
-use crate::client::{any_local, auth_message, next_frame, ReadPlan};
+use crate::client::ReadPlan;
 
 /// After this long without an answer, a request fails.
 const PATIENCE: Duration = Duration::from_secs(10);
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The most watches on one connection: few enough to stay below a broker's default limit on QUIC streams.
 pub(crate) const WATCHES_OF_A_CONNECTION: usize = 200;
@@ -44,9 +42,7 @@ impl CachePlan {
 
 /// An authenticated QUIC stream that carries one cache request at a time.
 pub(crate) struct Session {
-    send: quinn::SendStream,
-    recv: quinn::RecvStream,
-    reader: FrameReader,
+    stream: Stream,
     plan: CachePlan,
     next_request: u64,
 }
@@ -59,28 +55,17 @@ pub(crate) enum Reply {
     Refused(String),
 }
 
-pub(crate) async fn connect(plan: &CachePlan) -> Result<(quinn::Endpoint, quinn::Connection)> {
-    connect_with_idle_timeout(plan, Duration::from_secs(30)).await
+pub(crate) async fn connect(plan: &CachePlan) -> Result<Connection> {
+    connect_with(plan, Features::ERROR_CODES, IDLE_TIMEOUT).await
 }
 
-pub(crate) async fn connect_with_idle_timeout(
+pub(crate) async fn connect_with(
     plan: &CachePlan,
-    idle: Duration,
-) -> Result<(quinn::Endpoint, quinn::Connection)> {
-    let plan = &plan.broker;
-    let crypto = QuicClientConfig::try_from(plan.tls.as_ref().clone())?;
-    let mut config = quinn::ClientConfig::new(Arc::new(crypto));
-    let mut transport = quinn::TransportConfig::default();
-    transport.max_idle_timeout(Some(idle.try_into()?));
-    transport.keep_alive_interval(Some(Duration::from_secs(2).min(idle / 4)));
-    transport.max_concurrent_uni_streams((WATCHES_OF_A_CONNECTION as u32).into());
-    config.transport_config(Arc::new(transport));
-    let endpoint = quinn::Endpoint::client(any_local(plan.addr.is_ipv4()))?;
-    let connection = endpoint
-        .connect_with(config, plan.addr, &plan.server_name)?
-        .await
-        .with_context(|| format!("cannot connect to {}", plan.addr))?;
-    Ok((endpoint, connection))
+    features: Features,
+    idle_timeout: Duration,
+) -> Result<Connection> {
+    let dialler = plan.broker.dialler(features, idle_timeout)?;
+    Ok(dialler.dial(&plan.broker.addr.to_string()).await?)
 }
 
 /// Sends a request about a key, with the session's tenant, namespace, cache and next request id.
@@ -100,30 +85,15 @@ macro_rules! request {
 }
 
 impl Session {
-    pub(crate) async fn open(plan: &CachePlan, connection: &quinn::Connection) -> Result<Self> {
-        Self::open_with(plan, connection, Features::ERROR_CODES).await
-    }
-
-    pub(crate) async fn open_with(
-        plan: &CachePlan,
-        connection: &quinn::Connection,
-        features: Features,
-    ) -> Result<Self> {
-        let (send, recv) = connection.open_bi().await?;
-        let mut session = Self {
-            send,
-            recv,
-            reader: FrameReader::new(ReadLimits::AUTHENTICATED),
+    pub(crate) async fn open(plan: &CachePlan, connection: &Connection) -> Result<Self> {
+        let opened = tokio::time::timeout(PATIENCE, connection.open()).await;
+        Ok(Self {
+            stream: opened
+                .context("no answer in time")?
+                .context("the token was not accepted")?,
             plan: plan.clone(),
             next_request: 0,
-        };
-        match session
-            .ask(&auth_message(&plan.broker.names, features))
-            .await?
-        {
-            Answer::AuthOk(_) | Answer::PlainOk(_) => Ok(session),
-            other => bail!("the token was refused: {other:?}"),
-        }
+        })
     }
 
     pub(crate) async fn ask<M: Message>(&mut self, message: &M) -> Result<Answer> {
@@ -132,21 +102,16 @@ impl Session {
     }
 
     pub(crate) async fn exchange(&mut self, frame: Bytes) -> Result<Answer> {
-        self.send.write_chunk(frame).await?;
+        self.stream.send(frame).await;
         tokio::time::timeout(PATIENCE, self.answer())
             .await
             .context("no answer in time")?
     }
 
     pub(crate) async fn answer(&mut self) -> Result<Answer> {
-        loop {
-            match next_frame(&mut self.reader)? {
-                Some(ToClient::Answer(answer)) => return Ok(answer),
-                Some(other) => bail!("not an answer: {other:?}"),
-                None => {}
-            }
-            let chunk = self.recv.read_chunk(1 << 20, true).await?;
-            self.reader.push(chunk.context("the stream ended")?.bytes);
+        match self.stream.answers.next().await? {
+            ToClient::Answer(answer) => Ok(answer),
+            other => bail!("not an answer: {other:?}"),
         }
     }
 
@@ -194,7 +159,7 @@ impl Session {
 
     /// Watches a key; `answer` then returns its changes. Start a connection's watches one at a time: each assumes that
     /// the broker's next unidirectional QUIC stream is meant for it.
-    pub(crate) async fn watch(&mut self, connection: &quinn::Connection, key: u64) -> Result<()> {
+    pub(crate) async fn watch(&mut self, connection: &Connection, key: u64) -> Result<()> {
         let request = CacheWatch {
             tenant_id: self.plan.broker.names.tenant.clone(),
             namespace: self.plan.broker.names.namespace.clone(),
@@ -207,10 +172,12 @@ impl Session {
             subscription_id: None,
         };
         match self.ask(&request).await? {
-            Answer::CacheWatchStarted(_) => self.recv = connection.accept_uni().await?,
+            Answer::CacheWatchStarted(watch) => {
+                self.stream.answers = connection.accept_events(watch.subscription_id).await?
+            }
             other => bail!("the watch was refused: {other:?}"),
         }
-        self.answer().await.map(drop)
+        Ok(())
     }
 
     fn name_of(&self, key: u64) -> String {

@@ -97,10 +97,10 @@ pub(super) fn run(
         let (writing, bytes_before) = (connect(&at).await?, resident_bytes(pid));
         for watcher in 1..=watchers {
             let (mut session, key) = (
-                Session::open(&at, &connection.1).await?,
+                Session::open(&at, &connection).await?,
                 (watcher % args.keys) as u64,
             );
-            session.watch(&connection.1, key).await?;
+            session.watch(&connection, key).await?;
             watching.push((session, key));
             if watcher % WATCHES_OF_A_CONNECTION == 0 {
                 connection = connect(&at).await?;
@@ -118,7 +118,7 @@ pub(super) fn run(
             tasks.spawn(schedule.watch(session, key));
         }
         for writer in 0..WRITERS {
-            let session = Session::open(&at, &writing.1).await?;
+            let session = Session::open(&at, &writing).await?;
             tasks.spawn(schedule.write(session, writer, args.value_bytes as usize));
         }
         tokio::time::sleep_until(schedule.begins.into()).await;

@@ -60,7 +60,7 @@ pub(super) fn run_core(
 }
 
 /// Runs `work` on a new executor thread (a *core*), pinned to `cpu` if given, and waits for its result.
-pub(crate) fn on_core<T: Send + 'static>(
+fn on_core<T: Send + 'static>(
     name: &str,
     cpu: Option<usize>,
     work: impl AsyncFnOnce() -> Result<T, LoadError> + Send + 'static,

@@ -16,7 +16,7 @@ use serde::Serialize;
 use serde_json::{json, Value};
 use tokio::time::{sleep, timeout};
 
-use crate::cache::session::{connect, CachePlan, Session};
+use crate::cache::session::{connect_with, CachePlan, Session, IDLE_TIMEOUT};
 use crate::client::{Gaps, Progress};
 use crate::forward::manage;
 use crate::lose::PATIENCE;
@@ -132,7 +132,7 @@ impl Pauses {
     pub(super) fn measure(&self, plan: &CachePlan, run: &Progress) -> Result<()> {
         block_on(async {
             for (operation, gaps) in &self.0 {
-                tokio::spawn(repeat(*operation, plan.clone(), Arc::clone(gaps)));
+                tokio::task::spawn_local(repeat(*operation, plan.clone(), Arc::clone(gaps)));
             }
             while !run.is_ending() {
                 sleep(PERIOD).await;
@@ -177,7 +177,6 @@ async fn repeat(operation: Operation, entry: CachePlan, gaps: Arc<Gaps>) {
 }
 
 struct OperationClient {
-    _connection: (quinn::Endpoint, quinn::Connection),
     session: Session,
     request_id: u64,
     condition: CacheCondition,
@@ -185,11 +184,9 @@ struct OperationClient {
 
 impl OperationClient {
     async fn connect(plan: &CachePlan) -> Result<Self> {
-        let connection = connect(plan).await?;
-        let features = Features::ERROR_CODES | Features::REDIRECT;
+        let connection = connect_with(plan, Features::REDIRECT, IDLE_TIMEOUT).await?;
         Ok(Self {
-            session: Session::open_with(plan, &connection.1, features).await?,
-            _connection: connection,
+            session: Session::open(plan, &connection).await?,
             request_id: 0,
             condition: CacheCondition::Absent,
         })

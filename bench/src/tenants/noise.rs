@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{ensure, Result};
 use bytes::Bytes;
-use felix_uring_protocol::wire::client::{FrameReader, ReadEvent, ReadLimits};
+use felix_uring_protocol::wire::client::{Features, FrameReader, ReadEvent, ReadLimits};
 use serde::Serialize;
 use serde_json::json;
 use tokio::task::spawn_local;
 
 use super::kinds::{json_frame, Data, Kind};
-use crate::cache::session::{connect, connect_with_idle_timeout, CachePlan};
+use crate::cache::session::{connect, connect_with, CachePlan};
 use crate::cpu::CpuShare;
 use crate::quic::tokio_side::block_on;
 
@@ -89,8 +89,8 @@ fn auth_frame(plan: &CachePlan) -> Bytes {
 /// Stores the keys and records that the noisy tenant's read requests will ask for.
 pub(super) fn fill(plan: &CachePlan, data: &Data) -> Result<()> {
     block_on(async {
-        let (_endpoint, connection) = connect(plan).await?;
-        let (mut send, recv) = connection.open_bi().await?;
+        let connection = connect(plan).await?;
+        let (mut send, recv) = connection.quic.open_bi().await?;
         let achieved = Rc::new(RefCell::new(Achieved::default()));
         let counted = Rc::clone(&achieved);
         spawn_local(async move { drain(recv, &counted).await });
@@ -139,17 +139,20 @@ pub(super) fn make(
     block_on(async {
         let mut connections = Vec::new();
         for _ in 0..CONNECTIONS {
-            connections.push(connect_with_idle_timeout(plan, IDLE_TIMEOUT).await?);
+            let connection = connect_with(plan, Features::ERROR_CODES, IDLE_TIMEOUT).await?;
+            // Only the windows of its QUIC streams limit what this client lets a broker send.
+            connection.quic.set_receive_window(quinn::VarInt::MAX);
+            connections.push(connection);
         }
-        for (index, (_, connection)) in connections.iter().enumerate() {
+        for (index, connection) in connections.iter().enumerate() {
             // Only one connection leaves answers unread: two would use up the tenant's buffer quota in the broker and
             // stall all four.
             let reads = index > 0;
             for _ in 0..STREAMS {
-                spawn_local(Rc::clone(&noise).send(connection.clone(), reads));
+                spawn_local(Rc::clone(&noise).send(connection.quic.clone(), reads));
             }
             if reads {
-                spawn_local(Rc::clone(&noise).read_events(connection.clone()));
+                spawn_local(Rc::clone(&noise).read_events(connection.quic.clone()));
             }
         }
         while !control.is_over.load(Ordering::Relaxed) {
@@ -163,12 +166,8 @@ pub(super) fn make(
                 let _ = answered.try_send(());
             }
         }
-        for (_, connection) in &connections {
-            connection.close(0u32.into(), b"");
-        }
-        for (endpoint, _) in &connections {
-            // Ignore a timeout: if the close is lost, the broker's idle timeout ends the connection.
-            let _ = tokio::time::timeout(Duration::from_millis(100), endpoint.wait_idle()).await;
+        for connection in &connections {
+            connection.close().await;
         }
         Ok(noise.achieved.take())
     })

@@ -219,13 +219,13 @@ impl CacheLoad {
 
 /// Waits until the cache answers a get. A put that is refused while its shard opens would count as an error.
 async fn wait_open(plan: &CachePlan) -> Result<()> {
-    let (_endpoint, connection) = connect(plan).await?;
+    let connection = connect(plan).await?;
     let deadline = Instant::now() + OPEN_TIMEOUT;
     while let Reply::Refused(why) = Session::open(plan, &connection).await?.get(0).await? {
         anyhow::ensure!(Instant::now() < deadline, "the cache does not open: {why}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    connection.close(0u32.into(), b"");
+    connection.close().await;
     Ok(())
 }
 
