@@ -3,6 +3,7 @@
 //! A shard's slot fixes its core on every broker, so the only choice is which shards move.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Add;
 
 use super::{hand_overs, Balancer, Role, Stream};
 use crate::ids::ShardId;
@@ -17,27 +18,90 @@ pub(super) enum CoreFit {
     Any,
 }
 
-/// Costs in the order of their rank: for the stream's and then all leaders over brokers, and the same over cores.
-type Cost = [i64; 4];
+/// How much a move adds to the unevenness; negative if it helps. The earlier field decides.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Cost {
+    in_stream: i64,
+    overall: i64,
+}
+
+impl Add for Cost {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self {
+            in_stream: self.in_stream + other.in_stream,
+            overall: self.overall + other.overall,
+        }
+    }
+}
+
+/// What a move costs the core that gives a shard, and the one that takes it.
+struct CoreCosts {
+    giver: Cost,
+    taker: Cost,
+}
+
+/// What a change of leader costs. Even brokers matter more than even cores.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct HandOverCost {
+    brokers: Cost,
+    cores: Cost,
+}
+
+impl HandOverCost {
+    fn helps_cores(self) -> bool {
+        self.cores < Cost::default()
+    }
+
+    fn pays(self) -> bool {
+        self < Self::default()
+    }
+
+    fn pays_with(self, other: Self) -> bool {
+        let both = Self {
+            brokers: self.brokers + other.brokers,
+            cores: self.cores + other.cores,
+        };
+        both.pays()
+    }
+}
+
+/// Hand-overs from one broker to another that can be traded for those in the opposite direction.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Direction {
+    /// Shards trade within their stream. `None` for the streams of one shard, which trade with each other.
+    stream: Option<usize>,
+    from: usize,
+    to: usize,
+}
+
+/// A shard whose leader could be handed over, by its indexes.
+#[derive(Clone, Copy)]
+struct Offer {
+    stream: usize,
+    shard: usize,
+}
 
 impl Balancer<'_> {
     /// The fits to try, one after another.
     pub(super) fn core_fits(&self) -> &'static [CoreFit] {
         use CoreFit::*;
-        match self.has_cores() {
-            true => &[HelpsBoth, RelievesGiver, HarmsNeither, TakerHasRoom, Any],
-            false => &[Any],
+        if self.has_cores() {
+            &[HelpsBoth, RelievesGiver, HarmsNeither, TakerHasRoom, Any]
+        } else {
+            &[Any]
         }
     }
 
     fn has_cores(&self) -> bool {
-        self.empty.sizes.iter().any(|it| it.cores > 1)
+        self.empty.sizes.iter().any(|size| size.cores > 1)
     }
 
     /// The shard's core on each broker.
     pub(super) fn cores_of(&self, shard: &ShardId) -> Vec<u16> {
         let mut known = BTreeMap::from([(1, 0)]);
-        let cores = self.empty.sizes.iter().map(|it| it.cores);
+        let cores = self.empty.sizes.iter().map(|size| size.cores);
         cores
             .map(|cores| {
                 *known
@@ -47,7 +111,6 @@ impl Balancer<'_> {
             .collect()
     }
 
-    /// The costs of a move for the giver's core and for the taker's, each within the stream and in all.
     fn core_costs(
         &self,
         stream: &Stream,
@@ -55,12 +118,16 @@ impl Balancer<'_> {
         shard: usize,
         from: usize,
         to: usize,
-    ) -> [[i64; 2]; 2] {
+    ) -> CoreCosts {
         let cores = &stream.shards[shard].cores;
-        [(from, -1), (to, 1)].map(|(broker, step)| {
-            [&stream.tallies, &self.totals]
-                .map(|it| it[role as usize].core_cost(broker, cores[broker], step))
-        })
+        let cost = |broker: usize, step| Cost {
+            in_stream: stream.tallies[role as usize].core_cost(broker, cores[broker], step),
+            overall: self.totals[role as usize].core_cost(broker, cores[broker], step),
+        };
+        CoreCosts {
+            giver: cost(from, -1),
+            taker: cost(to, 1),
+        }
     }
 
     pub(super) fn core_fit(
@@ -72,15 +139,13 @@ impl Balancer<'_> {
         to: usize,
     ) -> CoreFit {
         use std::cmp::Ordering::*;
-        match self
-            .core_costs(stream, role, shard, from, to)
-            .map(|it| it.cmp(&[0, 0]))
-        {
-            [_, Greater] => CoreFit::Any,
-            [Less, Less] => CoreFit::HelpsBoth,
-            [Less, Equal] => CoreFit::RelievesGiver,
-            [Equal, _] => CoreFit::HarmsNeither,
-            [Greater, _] => CoreFit::TakerHasRoom,
+        let CoreCosts { giver, taker } = self.core_costs(stream, role, shard, from, to);
+        match (giver.cmp(&Cost::default()), taker.cmp(&Cost::default())) {
+            (_, Greater) => CoreFit::Any,
+            (Less, Less) => CoreFit::HelpsBoth,
+            (Less, Equal) => CoreFit::RelievesGiver,
+            (Equal, _) => CoreFit::HarmsNeither,
+            (Greater, _) => CoreFit::TakerHasRoom,
         }
     }
 
@@ -91,12 +156,18 @@ impl Balancer<'_> {
         shard: usize,
         from: usize,
         to: usize,
-    ) -> Option<Cost> {
-        (stream.shards[shard].replicas[0] == from).then(|| {
-            let [own, all] = [&stream.tallies, &self.totals]
-                .map(|it| it[Role::Leader as usize].cost_of_move(from, to));
-            let [giver, taker] = self.core_costs(stream, Role::Leader, shard, from, to);
-            [own, all, giver[0] + taker[0], giver[1] + taker[1]]
+    ) -> Option<HandOverCost> {
+        if stream.shards[shard].replicas[0] != from {
+            return None;
+        }
+        let brokers = Cost {
+            in_stream: stream.tallies[Role::Leader as usize].cost_of_move(from, to),
+            overall: self.totals[Role::Leader as usize].cost_of_move(from, to),
+        };
+        let CoreCosts { giver, taker } = self.core_costs(stream, Role::Leader, shard, from, to);
+        Some(HandOverCost {
+            brokers,
+            cores: giver + taker,
         })
     }
 
@@ -109,47 +180,65 @@ impl Balancer<'_> {
         if !self.has_cores() {
             return;
         }
-        // Streams of one shard trade with each other, and larger ones within themselves.
-        let mut offers: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for (at, stream) in streams.iter().enumerate() {
-            let group = (stream.shards.len() > 1).then_some(at);
+        let mut by_direction: BTreeMap<Direction, Vec<Offer>> = BTreeMap::new();
+        for (index, stream) in streams.iter().enumerate() {
             for (from, to, shard) in hand_overs(stream, may_lead) {
-                offers
-                    .entry((group, from, to))
-                    .or_default()
-                    .push((at, shard));
+                let direction = Direction {
+                    stream: (stream.shards.len() > 1).then_some(index),
+                    from,
+                    to,
+                };
+                by_direction.entry(direction).or_default().push(Offer {
+                    stream: index,
+                    shard,
+                });
             }
         }
-        for (&(group, from, to), shards) in &offers {
-            let returns = offers
-                .get(&(group, to, from))
-                .map_or(&[][..], Vec::as_slice);
-            // Shards on the same cores fare alike, which keeps the search from being quadratic.
-            let mut hopeless = BTreeSet::new();
-            for &(at, shard) in shards {
-                let cores = [from, to].map(|it| streams[at].shards[shard].cores[it]);
-                let cost = self.hand_over_cost(&streams[at], shard, from, to);
-                let Some(cost) =
-                    cost.filter(|it| [it[2], it[3]] < [0, 0] && !hopeless.contains(&cores))
-                else {
-                    continue;
-                };
-                self.exchange(&mut streams[at], shard, from, to);
-                if cost < [0; 4] {
-                    continue;
-                }
-                let pays =
-                    |back: Cost| std::array::from_fn(|rank| cost[rank] + back[rank]) < [0; 4];
-                let back = returns.iter().find(|it| {
-                    self.hand_over_cost(&streams[it.0], it.1, to, from)
-                        .is_some_and(pays)
-                });
-                let &(at, shard) = back.unwrap_or(&(at, shard));
-                self.exchange(&mut streams[at], shard, to, from);
-                if back.is_none() {
-                    self.moves -= 2;
-                    hopeless.insert(cores);
-                }
+        for (&direction, offers) in &by_direction {
+            let opposite = Direction {
+                from: direction.to,
+                to: direction.from,
+                ..direction
+            };
+            let returns = by_direction.get(&opposite).map_or(&[][..], Vec::as_slice);
+            self.trade(streams, direction, offers, returns);
+        }
+    }
+
+    fn trade(
+        &mut self,
+        streams: &mut [Stream],
+        Direction { from, to, .. }: Direction,
+        offers: &[Offer],
+        returns: &[Offer],
+    ) {
+        // Shards on the same cores fare alike, which keeps the search from being quadratic.
+        let mut hopeless = BTreeSet::new();
+        for offer in offers {
+            let stream = &mut streams[offer.stream];
+            let cores = &stream.shards[offer.shard].cores;
+            let core_pair = (cores[from], cores[to]);
+            let Some(cost) = self.hand_over_cost(stream, offer.shard, from, to) else {
+                continue;
+            };
+            if !cost.helps_cores() || hopeless.contains(&core_pair) {
+                continue;
+            }
+            self.exchange(stream, offer.shard, from, to);
+            if cost.pays() {
+                continue;
+            }
+            let in_return = returns.iter().find(|other| {
+                self.hand_over_cost(&streams[other.stream], other.shard, to, from)
+                    .is_some_and(|other_cost| cost.pays_with(other_cost))
+            });
+            if let Some(other) = in_return {
+                self.exchange(&mut streams[other.stream], other.shard, to, from);
+            } else {
+                // Undo the hand-over. Neither exchange counts as a move.
+                self.exchange(&mut streams[offer.stream], offer.shard, to, from);
+                self.moves -= 2;
+                hopeless.insert(core_pair);
             }
         }
     }
