@@ -21,6 +21,9 @@ use crate::backup::history::{highest_removed_offset, Summary};
 use crate::backup::{size, CommandError, Exit, Result};
 use crate::manage::restore::{Declaration, State};
 
+/// Where a saved shard has the log of its records, before those of its counters or groups.
+const MAIN_LOG: usize = 0;
+
 /// Why names cannot be restored.
 pub(super) type Failures = BTreeMap<Name, CommandError>;
 
@@ -61,7 +64,7 @@ impl Item<'_> {
     /// What is added to the offsets of one of the shards.
     pub(super) fn shift(&self, shard: &SavedShard) -> u64 {
         if self.is_renumbered {
-            self.spec.first_offset - start_of_use(shard[0].base)
+            self.spec.first_offset - start_of_use(shard[MAIN_LOG].base)
         } else {
             0
         }
@@ -69,7 +72,9 @@ impl Item<'_> {
 
     pub(super) fn total(&self) -> Footprint {
         let mut total = Footprint::default();
-        self.footprints.iter().for_each(|it| total += *it);
+        for footprint in &self.footprints {
+            total += *footprint;
+        }
         total
     }
 
@@ -108,11 +113,11 @@ impl Plan<'_> {
         let tenants = self
             .tenants
             .keys()
-            .map(|it| format!("tenant/{it}, with its last saved keys, revocations and limits"));
-        let restored = self.restored.iter().map(|it| {
+            .map(|id| format!("tenant/{id}, with its last saved keys, revocations and limits"));
+        let restored = self.restored.iter().map(|item| {
             format!(
                 "{} was restored by an earlier run, and stays as it is",
-                it.target
+                item.target
             )
         });
         tenants
@@ -129,14 +134,15 @@ impl Plan<'_> {
             specs: self
                 .items
                 .iter()
-                .map(|it| (it.target.clone(), it.spec.clone()))
+                .map(|item| (item.target.clone(), item.spec.clone()))
                 .collect(),
             ..View::default()
         }
     }
 
     pub(super) fn leave_out(&mut self, failures: Failures) {
-        self.items.retain(|it| !failures.contains_key(&it.target));
+        self.items
+            .retain(|item| !failures.contains_key(&item.target));
         let faults = failures
             .iter()
             .map(|(name, error)| about(format!("{name} is left out"), error));
@@ -147,19 +153,21 @@ impl Plan<'_> {
 impl<'a> Restore<'a> {
     /// Fails if the command line does not suit the cluster, as when a name exists.
     pub(super) fn plan(&self, choice: &Choice<'a>, findings: Findings) -> Result<Plan<'a>> {
-        let (view, mut plan) = (
-            &self.survey.view,
-            Plan {
-                findings,
-                ..Plan::default()
-            },
-        );
-        let differences = self.survey.differences.iter();
-        let mut refusals = Vec::from_iter(
-            differences.map(|it| CommandError::usage(format!("{}: {}", it.name, it.cause))),
-        );
-        let (mut manifests, mut stock, mut failures) =
-            (BTreeMap::new(), Stock::default(), Failures::new());
+        let view = &self.survey.view;
+        let mut plan = Plan {
+            findings,
+            ..Plan::default()
+        };
+        let mut refusals = Vec::new();
+        for difference in &self.survey.differences {
+            refusals.push(CommandError::usage(format!(
+                "{}: {}",
+                difference.name, difference.cause
+            )));
+        }
+        let mut manifests = BTreeMap::new();
+        let mut stock = Stock::default();
+        let mut failures = Failures::new();
         for (&name, &backup) in &choice.names {
             let target = self.args.rename.as_ref().unwrap_or(name);
             if self.args.skip_existing
@@ -170,9 +178,9 @@ impl<'a> Restore<'a> {
                 continue;
             }
             let manifest = match manifests.entry(&backup.id) {
-                Entry::Occupied(it) => it.into_mut(),
-                Entry::Vacant(it) => {
-                    it.insert(self.directory.load(&backup.id, &mut stock)?.manifest)
+                Entry::Occupied(entry) => entry.into_mut(),
+                Entry::Vacant(entry) => {
+                    entry.insert(self.directory.load(&backup.id, &mut stock)?.manifest)
                 }
             };
             let item = self.item(backup, name, target, manifest.shards(name).to_vec())?;
@@ -183,30 +191,66 @@ impl<'a> Restore<'a> {
                     plan.items.push(item);
                 }
                 Err(error) if error.exit == Exit::Usage => refusals.push(error),
-                Err(error) => _ = failures.insert(item.target, error),
+                Err(error) => {
+                    failures.insert(item.target, error);
+                }
             }
         }
         refuse_faults(&refusals, UNCHANGED)?;
         plan.leave_out(failures);
-        match &self.args.rename {
-            Some(name) => self.plan_tenant(&name.tenant, choice.newest, &mut plan)?,
-            None => choice
-                .tenants
-                .iter()
-                .try_for_each(|(id, backup)| self.plan_tenant(id, backup, &mut plan))?,
+        if let Some(name) = &self.args.rename {
+            self.plan_tenant(&name.tenant, choice.newest, &mut plan)?;
+        } else {
+            for (id, backup) in &choice.tenants {
+                self.plan_tenant(id, backup, &mut plan)?;
+            }
         }
-        let settings = choice
-            .newest
-            .catalog
-            .cluster
-            .as_ref()
-            .zip(view.cluster.as_ref());
-        if let Some((saved, _)) =
-            settings.filter(|(saved, own)| saved.id != own.id && saved.limits != own.limits)
-        {
-            plan.findings.warn("the saved cluster had other settings; repeat them with `felix-uring cluster set cluster`", json!(saved.limits));
+        if let (Some(saved), Some(own)) = (&choice.newest.catalog.cluster, &view.cluster) {
+            if saved.id != own.id && saved.limits != own.limits {
+                let warning = "the saved cluster had other settings; repeat them with `felix-uring cluster set cluster`";
+                plan.findings.warn(warning, json!(saved.limits));
+            }
         }
         Ok(plan)
+    }
+
+    /// Gives a saved stream or cache the replicas and retention of the command line.
+    fn apply_flags(&self, source: &Name, spec: &mut Spec) -> Result<()> {
+        let args = self.args;
+        let brokers = u16::try_from(self.survey.view.nodes.len()).unwrap_or(u16::MAX);
+        if let Some(replicas) = args.replicas.filter(|replicas| *replicas > brokers) {
+            return Err(CommandError::usage(format!(
+                "{source} would have {replicas} replicas, but the cluster has {brokers} brokers"
+            )));
+        }
+        let replicas = args.replicas.unwrap_or(spec.wanted_replicas());
+        spec.unknown.clear();
+        spec.fit_replicas(replicas, brokers.into());
+        if source.kind == ShardKind::Stream {
+            spec.retention_age_s = args.retention_age.or(spec.retention_age_s);
+            spec.retention_bytes = args.retention_bytes.or(spec.retention_bytes);
+        } else if args.until.is_some() {
+            return Err(CommandError::usage(format!(
+                "--until does not apply to {source}; name the streams, and restore caches from \
+                 an older --backup"
+            )));
+        }
+        Ok(())
+    }
+
+    /// The first offset for records that end at `saved_end`, above all that `target` has used. An interrupted restore
+    /// keeps its choice.
+    fn unused_offset(&self, target: &Name, saved_end: u64) -> Result<u64> {
+        let declared = self.survey.view.specs.get(target);
+        if let Some(earlier_run) = declared.filter(|spec| spec.first_offset > saved_end) {
+            return Ok(earlier_run.first_offset);
+        }
+        let highest = saved_end.max(self.highest_offset(target).unwrap_or(0));
+        start_of_next_use(highest).ok_or_else(|| {
+            CommandError::usage(format!(
+                "{target} has no offsets left; choose another name with --as"
+            ))
+        })
     }
 
     fn item(
@@ -216,52 +260,19 @@ impl<'a> Restore<'a> {
         target: &Name,
         shards: Vec<SavedShard>,
     ) -> Result<Item<'a>> {
-        let (args, view, mut spec) = (
-            self.args,
-            &self.survey.view,
-            backup.catalog.specs[source].clone(),
-        );
-        let (new, brokers) = (
-            Arc::make_mut(&mut spec.value),
-            u16::try_from(view.nodes.len()).unwrap_or(u16::MAX),
-        );
-        let wanted = new.wanted_replicas();
-        new.unknown.clear();
-        match args.replicas {
-            Some(replicas) if replicas > brokers => {
-                return Err(CommandError::usage(format!(
-                "{source} would have {replicas} replicas, but the cluster has {brokers} brokers"
-            )))
-            }
-            given => new.fit_replicas(given.unwrap_or(wanted), brokers.into()),
-        }
-        if source.kind == ShardKind::Stream {
-            new.retention_age_s = args.retention_age.or(new.retention_age_s);
-            new.retention_bytes = args.retention_bytes.or(new.retention_bytes);
-        } else if args.until.is_some() {
-            return Err(CommandError::usage(format!("--until does not apply to {source}; name the streams, and restore caches from an older --backup")));
-        }
-        let (mut identity, used) = (
-            vec![json!(shards), json!(args.until)],
-            self.highest_offset(target),
-        );
-        let end = shards.iter().map(|it| it[0].end).max().unwrap_or(0);
+        let mut spec = backup.catalog.specs[source].clone();
+        let new = Arc::make_mut(&mut spec.value);
+        self.apply_flags(source, new)?;
+        let ends = shards.iter().map(|shard| shard[MAIN_LOG].end);
+        let end = ends.max().unwrap_or(0);
         // A cache's keys keep their versions wherever its log begins, so nothing speaks against moving it.
-        let is_renumbered = args.new_offsets || (source.kind == ShardKind::Cache && used.is_some());
+        let is_used_cache =
+            source.kind == ShardKind::Cache && self.highest_offset(target).is_some();
+        let is_renumbered = self.args.new_offsets || is_used_cache;
+        let mut identity = vec![json!(shards), json!(self.args.until)];
         new.first_offset = new.first_offset.max(start_of_use(end));
         if is_renumbered {
-            let of_earlier_run = view
-                .specs
-                .get(target)
-                .map(|it| it.first_offset)
-                .filter(|it| *it > end);
-            new.first_offset = of_earlier_run
-                .or(start_of_next_use(end.max(used.unwrap_or(0))))
-                .ok_or_else(|| {
-                    CommandError::usage(format!(
-                        "{target} has no offsets left; choose another name with --as"
-                    ))
-                })?;
+            new.first_offset = self.unused_offset(target, end)?;
             identity.push(new.first_offset.into());
         }
         Ok(Item {
@@ -284,11 +295,18 @@ impl<'a> Restore<'a> {
     }
 
     fn state_of(&self, item: &Item) -> Result<State> {
-        let (args, view, name) = (self.args, &self.survey.view, &item.target);
-        let state = match (&view.cluster, view.specs.contains_key(name)) {
-            (Some(_), _) => item.declaration().check(view)?,
-            (None, false) => State::Free,
-            (None, true) => return Err(CommandError::usage(format!("{name} exists, and a restore never overwrites; leave it out with --skip-existing, choose another name with --as, or take it out of the catalog"))),
+        let args = self.args;
+        let view = &self.survey.view;
+        let name = &item.target;
+        let state = if view.cluster.is_some() {
+            item.declaration().check(view)?
+        } else if view.specs.contains_key(name) {
+            return Err(CommandError::usage(format!(
+                "{name} exists, and a restore never overwrites; leave entry out with --skip-existing, \
+                 choose another name with --as, or take entry out of the catalog"
+            )));
+        } else {
+            State::Free
         };
         let differs = |old: &Spec| {
             (args.replicas.is_some() && old.replicas != item.spec.replicas)
@@ -298,31 +316,38 @@ impl<'a> Restore<'a> {
                     && old.retention_bytes != item.spec.retention_bytes)
         };
         if state == State::Restored && differs(&view.specs[name]) {
-            return Err(CommandError::usage(format!("{name} was restored by an earlier run, with other replicas or retention; change those with `felix-uring cluster set`, or get trimmed records back under another name with --as")));
+            return Err(CommandError::usage(format!(
+                "{name} was restored by an earlier run, with other replicas or retention; change \
+                 those with `felix-uring cluster set`, or get trimmed records back under another \
+                 name with --as"
+            )));
         }
         Ok(state)
     }
 
     fn note_weaknesses(&self, item: &Item, findings: &mut Findings) {
-        let (view, name, saved) = (
-            &self.survey.view,
-            &item.target,
-            &item.backup.catalog.specs[&item.source],
-        );
+        let view = &self.survey.view;
+        let name = &item.target;
+        let saved = &item.backup.catalog.specs[&item.source];
         if !item.is_renumbered && self.highest_offset(name).is_some() {
-            findings.warn("offsets after the backup will be given out again, so readers that resume from one will skip records unnoticed; --new-offsets prevents that", name);
+            findings.warn(
+                "offsets after the backup will be given out again, so readers that resume from \
+                 one will skip records unnoticed; --new-offsets prevents that",
+                name,
+            );
         }
         let active = view
             .nodes
             .keys()
-            .filter(|it| view.cluster.is_none() || view.is_active(it))
+            .filter(|node| view.cluster.is_none() || view.is_active(node))
             .count();
         let replicas = active.min(item.spec.replicas.into());
         let wanted = item.spec.wanted_replicas().max(saved.wanted_replicas());
         if replicas < wanted.into() {
-            let warning = match view.cluster.is_some() && wanted == item.spec.wanted_replicas() {
-                true => "restored with fewer replicas, until more brokers join",
-                false => "restored with fewer replicas than they had",
+            let warning = if view.cluster.is_some() && wanted == item.spec.wanted_replicas() {
+                "restored with fewer replicas, until more brokers join"
+            } else {
+                "restored with fewer replicas than they had"
             };
             findings.warn(warning, format!("{name} has {replicas} of {wanted}"));
         }
@@ -373,19 +398,25 @@ impl<'a> Restore<'a> {
             }
             (None, Some(_)) => {}
             (Some(saved), None) => {
-                let has_dropped_it = |it: &Summary| {
-                    it.origin() == backup.origin()
-                        && it.is_of_everything()
-                        && !it.catalog.tenants.contains_key(id)
+                let has_dropped_it = |later: &Summary| {
+                    later.origin() == backup.origin()
+                        && later.is_of_everything()
+                        && !later.catalog.tenants.contains_key(id)
                 };
                 if self.history.after(backup).any(has_dropped_it) {
-                    plan.findings.warn("these tenants were removed after the backup, and their tokens become valid again", id);
+                    plan.findings.warn(
+                        "these tenants were removed after the backup, and their tokens become \
+                         valid again",
+                        id,
+                    );
                 }
                 plan.tenants.insert(id.clone(), saved);
             }
             (Some(saved), Some(live)) => {
                 for lack in lacks(live, &saved) {
-                    let warning = "tenants that exist stay as they are; repeat what is still meant with `felix-uring cluster revoke` or `set`, or in the catalog file";
+                    let warning =
+                        "tenants that exist stay as they are; repeat what is still meant \
+                        with `felix-uring cluster revoke` or `set`, or in the catalog file";
                     plan.findings
                         .warn(warning, format!("tenant/{id} lacks {lack}"));
                 }
@@ -397,22 +428,21 @@ impl<'a> Restore<'a> {
 
 /// What the saved tenant had, and the live one has not.
 fn lacks(live: &TenantKeys, saved: &TenantKeys) -> Vec<String> {
-    let revoked = saved
-        .revoked
-        .iter()
-        .filter(|(subject, time)| live.revoked.get(*subject) < Some(*time));
-    let mut all = Vec::from_iter(revoked.map(|(subject, time)| {
-        format!(
-            "the revocation of {subject:?} before {}",
-            format_time(*time)
-        )
-    }));
-    let keys = saved.keys.iter().filter(|it| !live.keys.contains(it));
-    all.extend(keys.map(|it| format!("the saved key {:?}", it.kid)));
-    all.extend((saved.suspended && !live.suspended).then(|| "its suspension".into()));
-    all.extend(
-        (!saved.quotas.is_unlimited() && saved.quotas != live.quotas)
-            .then(|| format!("the quotas {}", json!(saved.quotas))),
-    );
-    all
+    let mut lacks = Vec::new();
+    for (subject, time) in &saved.revoked {
+        if live.revoked.get(subject) < Some(time) {
+            let time = format_time(*time);
+            lacks.push(format!("the revocation of {subject:?} before {time}"));
+        }
+    }
+    for key in saved.keys.iter().filter(|key| !live.keys.contains(key)) {
+        lacks.push(format!("the saved key {:?}", key.kid));
+    }
+    if saved.suspended && !live.suspended {
+        lacks.push("its suspension".into());
+    }
+    if !saved.quotas.is_unlimited() && saved.quotas != live.quotas {
+        lacks.push(format!("the quotas {}", json!(saved.quotas)));
+    }
+    lacks
 }
