@@ -53,7 +53,9 @@ struct Planner<'a> {
 impl Apply {
     pub(crate) fn run(&self, out: &mut dyn Write) -> Result<()> {
         let file = Declarations::load(&self.file).map_err(CommandError::usage)?;
-        file.warnings.iter().for_each(|it| tracing::warn!("{it}"));
+        for warning in &file.warnings {
+            tracing::warn!("{warning}");
+        }
         let (store, view) = self.consent.open()?;
         self.check_whole(&view, &file)?;
         let planner = Planner {
@@ -61,24 +63,102 @@ impl Apply {
             remover: Remover::new(&self.admins),
             first: &view,
         };
-        let (mut whole, mut changed, mut refusals) = (Plan::default(), Vec::new(), Vec::new());
-        for item in items(&view, &file) {
-            match planner.plan(&view, &item) {
-                Err(refusal) => refusals.extend(refusal.message.lines().map(str::to_owned)),
-                Ok(plan) => {
-                    changed.extend((!plan.steps.is_empty()).then_some(item));
-                    whole
-                        .details
-                        .extend(Some(plan.summary).filter(|it| !it.is_empty()));
-                    whole
-                        .details
-                        .extend(plan.details.iter().map(|it| format!("  {it}")));
-                    whole.password = whole
-                        .password
-                        .or(plan.password.map(|_| "delete".to_owned()));
-                    whole.goals.extend(plan.goals);
+        let (whole, changed) = planner.plan_all(items(&view, &file))?;
+        if !changed.is_empty() && self.consent.confirm(&whole)? {
+            planner.write(&store, &changed).map_err(|error| {
+                CommandError::new(
+                    error.exit,
+                    format!(
+                        "{error}\npart of the file may have been applied; run the command again"
+                    ),
+                )
+            })?;
+        }
+        let removed = view
+            .specs
+            .keys()
+            .filter(|name| self.prune && !file.specs.contains_key(name));
+        let names = Vec::from_iter(file.specs.keys().chain(removed));
+        self.consent.finish(out, &store, &whole, |view| {
+            names.iter().map(|name| sharded::pending(view, name)).sum()
+        })
+    }
+
+    fn check_whole(&self, view: &View, file: &Declarations) -> Result<()> {
+        let cluster = expect_state(view, ClusterState::Running)?;
+        let path = self.file.display();
+        // A failed command before a redirection leaves an empty file, which must not prune everything.
+        if file.tenants.is_empty() {
+            return Err(CommandError::usage(format!(
+                "{path} declares nothing; add a [[tenant]]"
+            )));
+        }
+        let is_other_cluster = file.cluster != cluster.name;
+        if let Some(name) = file.cluster.as_ref().filter(|_| is_other_cluster) {
+            let own = match &cluster.name {
+                Some(own) => format!("is {own:?}"),
+                None => "has no name".to_owned(),
+            };
+            return Err(CommandError::usage(format!(
+                "{path} is for the cluster {name:?}, and this one {own}; check --catalog"
+            )));
+        }
+        let new = file
+            .specs
+            .iter()
+            .filter(|(name, _)| !view.specs.contains_key(name));
+        expect_room(view, new.map(|(_, spec)| spec.shards).sum())
+    }
+}
+
+fn items<'a>(view: &'a View, file: &'a Declarations) -> Vec<Item<'a>> {
+    let mut items = Vec::new();
+    for (id, tenant) in &file.tenants {
+        items.push(Item::Tenant(id, tenant));
+    }
+    for (name, spec) in &file.specs {
+        items.push(Item::Sharded(name, spec, Outdated::new()));
+    }
+    for name in view.specs.keys() {
+        if !file.specs.contains_key(name) {
+            items.push(Item::Surplus(name));
+        }
+    }
+    for id in view.tenants.keys() {
+        if !file.tenants.contains_key(id) {
+            items.push(Item::SurplusTenant(id));
+        }
+    }
+    items
+}
+
+impl Planner<'_> {
+    /// The plan to show to the operator, and the items that it changes. Fails with the refusals of all items.
+    fn plan_all<'a>(&self, items: Vec<Item<'a>>) -> Result<(Plan, Vec<Item<'a>>)> {
+        let mut whole = Plan::default();
+        let mut changed = Vec::new();
+        let mut refusals = Vec::new();
+        for item in items {
+            let plan = match self.plan(self.first, &item) {
+                Ok(plan) => plan,
+                Err(refusal) => {
+                    refusals.extend(refusal.message.lines().map(str::to_owned));
+                    continue;
                 }
+            };
+            if !plan.steps.is_empty() {
+                changed.push(item);
             }
+            if !plan.summary.is_empty() {
+                whole.details.push(plan.summary);
+            }
+            for detail in plan.details {
+                whole.details.push(format!("  {detail}"));
+            }
+            if plan.password.is_some() {
+                whole.password = Some("delete".to_owned());
+            }
+            whole.goals.extend(plan.goals);
         }
         refuse_any(
             Exit::Usage,
@@ -91,73 +171,9 @@ impl Apply {
             1 => "make 1 change".to_owned(),
             count => format!("make {count} changes"),
         };
-        if !changed.is_empty() && self.consent.confirm(&whole)? {
-            planner.write(&store, &changed).map_err(|it| {
-                CommandError::new(
-                    it.exit,
-                    format!("{it}\npart of the file may have been applied; run the command again"),
-                )
-            })?;
-        }
-        let removed = view
-            .specs
-            .keys()
-            .filter(|it| self.prune && !file.specs.contains_key(it));
-        let names = Vec::from_iter(file.specs.keys().chain(removed));
-        self.consent.finish(out, &store, &whole, |view| {
-            names.iter().map(|it| sharded::pending(view, it)).sum()
-        })
+        Ok((whole, changed))
     }
 
-    fn check_whole(&self, view: &View, file: &Declarations) -> Result<()> {
-        let (cluster, path) = (
-            expect_state(view, ClusterState::Running)?,
-            self.file.display(),
-        );
-        // A failed command before a redirection leaves an empty file, which must not prune everything.
-        if file.tenants.is_empty() {
-            return Err(CommandError::usage(format!(
-                "{path} declares nothing; add a [[tenant]]"
-            )));
-        }
-        if let Some(name) = file
-            .cluster
-            .as_ref()
-            .filter(|_| file.cluster != cluster.name)
-        {
-            let own = cluster
-                .name
-                .as_ref()
-                .map_or("has no name".to_owned(), |it| format!("is {it:?}"));
-            return Err(CommandError::usage(format!(
-                "{path} is for the cluster {name:?}, and this one {own}; check --catalog"
-            )));
-        }
-        let new = file
-            .specs
-            .iter()
-            .filter(|it| !view.specs.contains_key(it.0));
-        expect_room(view, new.map(|it| it.1.shards).sum())
-    }
-}
-
-fn items<'a>(view: &'a View, file: &'a Declarations) -> impl Iterator<Item = Item<'a>> {
-    let surplus = view.specs.keys().filter(|it| !file.specs.contains_key(it));
-    let surplus_tenants = view
-        .tenants
-        .keys()
-        .filter(|it| !file.tenants.contains_key(*it));
-    (file.tenants.iter().map(|(id, it)| Item::Tenant(id, it)))
-        .chain(
-            file.specs
-                .iter()
-                .map(|(name, it)| Item::Sharded(name, it, Outdated::new())),
-        )
-        .chain(surplus.map(Item::Surplus))
-        .chain(surplus_tenants.map(Item::SurplusTenant))
-}
-
-impl Planner<'_> {
     /// Streams and caches share transactions. The other steps may each rewrite the key `cluster`, and go one by one.
     fn write(&self, store: &Store, items: &[Item]) -> Result<()> {
         for together in
@@ -202,7 +218,7 @@ impl Planner<'_> {
     }
 
     fn tenant(&self, view: &View, id: &TenantId, wanted: &TenantKeys) -> Result<Plan> {
-        let old = view.tenants.get(id).map(|it| TenantKeys::clone(it));
+        let old = view.tenants.get(id).map(|tenant| TenantKeys::clone(tenant));
         let verb = if old.is_some() { "change" } else { "create" };
         let old = old.unwrap_or_default();
         let mut new = TenantKeys {
@@ -215,7 +231,7 @@ impl Planner<'_> {
                 .first
                 .tenants
                 .get(id)
-                .is_some_and(|it| it.revoked.get(subject) == Some(time));
+                .is_some_and(|shown| shown.revoked.get(subject) == Some(time));
             if !(self.prunes && was_shown) {
                 let kept = new.revoked.entry(subject.clone()).or_default();
                 *kept = *time.max(kept);
@@ -241,18 +257,26 @@ impl Planner<'_> {
     ) -> Result<Plan> {
         refuse_restoring(view, name)?;
         let refuse = |why: String| Err(CommandError::usage(format!("{name} {why}")));
-        let (replicas, brokers) = (wanted.replicas, view.nodes.len());
+        let replicas = wanted.replicas;
+        let brokers = view.nodes.len();
         let is_resized = self
             .first
             .specs
             .get(name)
-            .is_none_or(|it| it.replicas != replicas);
+            .is_none_or(|shown| shown.replicas != replicas);
         if is_resized && usize::from(replicas) > brokers {
-            return refuse(format!("is to have {replicas} replicas, and {brokers} brokers have joined; start more first"));
+            return refuse(format!(
+                "is to have {replicas} replicas, and {brokers} brokers have joined; \
+                 start more first"
+            ));
         }
         let Some(old) = view.specs.get(name) else {
             if view.is_kept(name) {
-                return refuse("was removed, which can still be undone; first run `felix-uring cluster remove` with --undo or --now".into());
+                return refuse(
+                    "was removed, which can still be undone; \
+                     first run `felix-uring cluster remove` with --undo or --now"
+                        .into(),
+                );
             }
             let (first_generation, first_offset) = next_use(view, name)?;
             let mut plan = sharded::create(
@@ -268,7 +292,12 @@ impl Planner<'_> {
             return Ok(plan);
         };
         if (old.shards, old.routing) != (wanted.shards, wanted.routing) {
-            return refuse(format!("has shards = {} and routing = {:?}, which cannot change; write those, or use another name", old.shards, old.routing.name()));
+            return refuse(format!(
+                "has shards = {} and routing = {:?}, which cannot change; \
+                 write those, or use another name",
+                old.shards,
+                old.routing.name()
+            ));
         }
         let new = Spec {
             replicas,
@@ -323,10 +352,9 @@ fn decomposed_note(name: &Name) -> Option<String> {
 
 /// What a file can change, under its keys.
 fn settings(spec: &Spec) -> [(&'static str, String); 4] {
-    let limit = |it: Option<u64>, unit| {
-        it.map_or("the brokers' default".to_owned(), |it| {
-            format!("{it}{unit}")
-        })
+    let limit = |limit: Option<u64>, unit| match limit {
+        Some(limit) => format!("{limit}{unit}"),
+        None => "the brokers' default".to_owned(),
     };
     [
         ("replicas", spec.replicas.to_string()),
