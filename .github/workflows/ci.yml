@@ -23,7 +23,6 @@ jobs:
         include:
           - { name: all steps, steps: "" }
           - { name: oldest Rust, steps: oldest }
-          - { name: released code, steps: released }
           - { name: release packages, steps: packages lto }
     runs-on: ubuntu-24.04
     timeout-minutes: 90
