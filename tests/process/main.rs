@@ -4,6 +4,7 @@
 mod support;
 
 mod backup;
+mod chaos;
 mod clients;
 mod etcd;
 mod forwarding;

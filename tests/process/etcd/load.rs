@@ -77,6 +77,11 @@ impl Load {
         self.ledgers[stream].lock().unwrap().acked.len()
     }
 
+    /// The offset and the number of each acknowledged record.
+    pub fn acked_records(&self, stream: usize) -> Vec<(u64, u64)> {
+        self.ledgers[stream].lock().unwrap().acked.clone()
+    }
+
     /// Waits for over ten new acks on every stream, more than the publishes already in flight could produce.
     #[track_caller]
     pub fn wait_progress(&self) {

@@ -1,7 +1,6 @@
 //! Tests of real brokers whose catalog is on real etcd servers.
 
 mod applications;
-mod chaos;
 mod clients;
 mod credentials;
 mod directories;

@@ -3,7 +3,6 @@
 mod companions;
 mod cores;
 pub mod damaged_replica;
-mod fault_run;
 mod follower;
 mod follower_faults;
 mod follower_rules;
