@@ -18,7 +18,7 @@ use felix_uring_protocol::machines::replication::{
 use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::wire::internal::{Marks, Payloads};
 
-use super::{Choose, Cluster, Record, Variant};
+use super::{Choose, Cluster, Disk, Record, Variant};
 use crate::clones::{nodes, AnySlot};
 
 const PAYLOADS: [&[u8]; 2] = [b"a", b"b"];
@@ -26,6 +26,14 @@ const PAYLOADS: [&[u8]; 2] = [b"a", b"b"];
 const WAIT: Duration = Duration::from_secs(2);
 /// More rounds of requests than it takes to rebuild the longest log.
 const MOST_ROUNDS: usize = 100;
+const REPLICAS: usize = 3;
+
+struct Follower {
+    /// An index into the cluster's disks and the names.
+    replica: usize,
+    /// `None` once the leader no longer reaches this follower.
+    machine: Option<FollowerLog>,
+}
 
 struct Run<'a> {
     cluster: Cluster,
@@ -34,8 +42,7 @@ struct Run<'a> {
     names: Arc<[NodeId]>,
     leader: usize,
     machine: ShardLeader,
-    /// Each follower's replica, and its machine for as long as the leader reaches it.
-    followers: [(usize, Option<FollowerLog>); 2],
+    followers: [Follower; 2],
     /// Followers may be lost after they have first answered.
     loses_followers: bool,
     now: MonoTime,
@@ -52,13 +59,16 @@ pub(super) fn run(
     let mut run = Run::start(before.clone(), variant, choose);
     run.loses_followers = records > 0;
     if let Err(broken) = run.lead(records) {
-        let (leader, after) = (&run.names[run.leader], &run.cluster);
+        let leader = &run.names[run.leader];
+        let after = &run.cluster;
         return Err(format!(
             "{broken} under {leader}, with {variant:?}, from {before:?} to {after:?}"
         ));
     }
     if !variant.keeps_commit {
-        run.cluster.disks.iter_mut().for_each(|it| it.commit = 0);
+        for disk in &mut run.cluster.disks {
+            disk.commit = 0;
+        }
     }
     Ok(run.cluster)
 }
@@ -70,7 +80,8 @@ fn check(holds: bool, otherwise: &'static str) -> Result<(), &'static str> {
 impl<'a> Run<'a> {
     fn start(mut cluster: Cluster, variant: Variant, choose: Choose<'a>) -> Self {
         cluster.generation += 1;
-        let (names, generation) = (Arc::<[_]>::from(nodes()), Generation(cluster.generation));
+        let generation = Generation(cluster.generation);
+        let names = Arc::<[_]>::from(nodes());
         // Rotating the options makes a change of leader the usual choice of a random run.
         let count = cluster.eligible.len();
         let leader = cluster.eligible[(generation.0 as usize + choose(count)) % count];
@@ -82,21 +93,28 @@ impl<'a> Run<'a> {
         // Of two equal followers, the first is named as in sync.
         let step = if variant.is_on_etcd { 1 + choose(2) } else { 1 };
         let followers = [1, 2].map(|nth| {
-            let at = (leader + nth * step) % 3;
+            let replica = (leader + nth * step) % REPLICAS;
             let view = ReplicaView {
                 generation,
                 leader: names[leader].clone(),
                 replicas: Arc::clone(&names),
                 consistency: Consistency::Quorum,
             };
-            let mut machine = FollowerLog::new(names[at].clone(), Some(view)).of_log(log);
-            machine.on_state(cluster.disks[at].state());
-            (at, (choose(2) == 0).then_some(machine))
+            let mut machine = FollowerLog::new(names[replica].clone(), Some(view)).of_log(log);
+            machine.on_state(cluster.disks[replica].state());
+            let is_reached = choose(2) == 0;
+            Follower {
+                replica,
+                machine: is_reached.then_some(machine),
+            }
         });
         let spec = ShardSpec {
             me: names[leader].clone(),
             generation,
-            followers: followers.iter().map(|it| names[it.0].clone()).collect(),
+            followers: followers
+                .iter()
+                .map(|follower| names[follower.replica].clone())
+                .collect(),
             is_quorum: true,
             limits: ShipLimits::default(),
             seed: 0,
@@ -110,7 +128,7 @@ impl<'a> Run<'a> {
             };
             ShardLeader::begin_in_sync(spec, &logs, in_sync, |_| FollowerFacts::default())
         } else {
-            cluster.eligible = vec![0, 1, 2];
+            cluster.eligible = (0..REPLICAS).collect();
             ShardLeader::begin_unverified(spec, &logs)
         };
         Self {
@@ -147,9 +165,13 @@ impl<'a> Run<'a> {
             self.machine.on_log(self.log, 0, disk.tail());
             self.exchange()?;
         }
-        let is_whole = self.variant.is_on_etcd && self.followers.iter().all(|it| it.1.is_some());
+        let reaches_all = self
+            .followers
+            .iter()
+            .all(|follower| follower.machine.is_some());
+        let must_commit = self.variant.is_on_etcd && reaches_all;
         check(
-            !is_whole || self.machine.mark() == Some(self.own().len() as u64),
+            !must_commit || self.machine.mark() == Some(self.own().len() as u64),
             "I61: a leader that reaches all followers does not commit its log",
         )
     }
@@ -162,7 +184,9 @@ impl<'a> Run<'a> {
     fn exchange(&mut self) -> Result<(), &'static str> {
         for _ in 0..MOST_ROUNDS {
             self.carry_out()?;
-            if !(self.deliver(0)? | self.deliver(1)?) {
+            let sent_to_first = self.deliver(0)?;
+            let sent_to_second = self.deliver(1)?;
+            if !sent_to_first && !sent_to_second {
                 return Ok(());
             }
         }
@@ -182,65 +206,70 @@ impl<'a> Run<'a> {
             generation: self.machine.generation(),
             body: self.body(to, asked),
         };
-        let (at, Some(ref mut follower)) = self.followers[place] else {
+        let replica = self.followers[place].replica;
+        let Some(follower) = &mut self.followers[place].machine else {
             return Ok(true);
         };
-        let old = &self.cluster.disks[at];
+        let old = &self.cluster.disks[replica];
         let mut disk = old.clone();
         let answer = disk.answer(follower, request);
-        follower.violation().map_or(Ok(()), |it| Err(it.0))?;
-        let is_changed = (&disk.records, &disk.history) != (&old.records, &old.history);
+        if let Some(violation) = follower.violation() {
+            return Err(violation.0);
+        }
+        let is_changed = disk.records != old.records || disk.history != old.history;
         if is_changed && self.loses_followers && (self.choose)(2) == 1 {
-            self.followers[place].1 = None;
+            self.followers[place].machine = None;
             return Ok(true);
         }
         if let Answered::Ok { durable } = answer {
             let held = disk.records.get(..durable as usize);
             check(
-                held.is_some_and(|it| self.own().starts_with(it)),
+                held.is_some_and(|records| self.own().starts_with(records)),
                 "I16: a follower acknowledges a log that differs",
             )?;
         }
-        self.cluster.disks[at] = disk;
+        self.cluster.disks[replica] = disk;
         self.machine
             .on_answer(to, log, asked.id, answer, self.now, &AnySlot);
-        self.carry_out().map(|()| true)
+        self.carry_out()?;
+        Ok(true)
     }
 
     fn body(&mut self, to: FollowerIdx, Asked { id, ask }: Asked) -> ReplicateBody {
-        let (first, count) = match ask {
-            Ask::Status { confirm } => return ReplicateBody::Status { confirm },
-            Ask::Bootstrap { base } => {
-                return ReplicateBody::Bootstrap {
-                    base_offset: base.0,
-                }
-            }
-            Ask::Rebuild { base } => {
-                return ReplicateBody::Rebuild {
-                    base_offset: base.0,
-                }
-            }
-            Ask::Trim { base } => {
-                return ReplicateBody::Trim {
-                    base_offset: base.0,
-                }
-            }
-            Ask::Probe { at } => (at.0, 0),
+        match ask {
+            Ask::Status { confirm } => ReplicateBody::Status { confirm },
+            Ask::Bootstrap { base } => ReplicateBody::Bootstrap {
+                base_offset: base.0,
+            },
+            Ask::Rebuild { base } => ReplicateBody::Rebuild {
+                base_offset: base.0,
+            },
+            Ask::Trim { base } => ReplicateBody::Trim {
+                base_offset: base.0,
+            },
+            Ask::Probe { at } => self.batch(to, at.0, 0),
             Ask::Fetch { from, .. } => {
-                let (end, bytes) = (Offset(from.0 + 1), 1);
-                let fetched = Fetched::Records { end, bytes };
+                let fetched = Fetched::Records {
+                    end: Offset(from.0 + 1),
+                    bytes: 1,
+                };
                 self.machine.on_fetched(to, self.log, id, fetched, self.now);
-                (from.0, 1)
+                self.batch(to, from.0, 1)
             }
-        };
+        }
+    }
+
+    /// A batch of the leader's records from offset `first` on. `count` is 0 or 1.
+    fn batch(&mut self, to: FollowerIdx, first: u64, count: usize) -> ReplicateBody {
         let records = &self.own()[first as usize..][..count];
-        let time = records.first().and_then(|it| it.1);
+        let time = records.first().and_then(|(_, time)| *time);
         let marks = Marks {
             section: vec![0; count].into(),
             is_hashed: false,
-            times: time.map(|it| it.to_be_bytes().to_vec().into()),
+            times: time.map(|time| time.to_be_bytes().to_vec().into()),
         };
-        let payloads = Payloads::from_slices(records.iter().map(|it| &it.0)).expect("it fits");
+        let payloads = records.iter().map(|(payload, _)| payload);
+        let payloads = Payloads::from_slices(payloads).expect("it fits");
         let mut body = ReplicateBody::records(first, payloads.with_marks(Some(marks)));
         if self.variant.sends_generations {
             body = self.machine.with_generations(to, self.log, body);
@@ -253,29 +282,33 @@ impl<'a> Run<'a> {
         loop {
             self.machine.review(self.now, |_| self.now);
             if let Some((number, Proposed::Report { in_sync, .. })) = self.machine.poll_proposal() {
-                let is_named = |at: usize| in_sync.iter().any(|it| it.node == self.names[at]);
-                self.cluster.eligible = (0..3)
-                    .filter(|at| *at == self.leader || is_named(*at))
+                let is_in_sync = |name: &NodeId| in_sync.iter().any(|listed| listed.node == *name);
+                self.cluster.eligible = (0..REPLICAS)
+                    .filter(|replica| *replica == self.leader || is_in_sync(&self.names[*replica]))
                     .collect();
                 self.machine.on_stored(number);
                 continue;
             }
             match self.machine.poll_event() {
-                Some(ShardEvent::Record { .. }) => {
-                    let (disk, name) = (
-                        &mut self.cluster.disks[self.leader],
-                        self.names[self.leader].clone(),
-                    );
-                    disk.history
-                        .begin(self.machine.generation(), disk.tail(), name);
-                    self.machine.on_recorded(true);
-                }
+                Some(ShardEvent::Record { .. }) => self.record_generation(),
                 Some(ShardEvent::Opened) => self.check_opened()?,
                 Some(ShardEvent::Marked { mark }) => self.on_commit(mark),
                 Some(_) => {}
-                None => return self.machine.violation().map_or(Ok(()), |it| Err(it.0)),
+                None => break,
             }
         }
+        match self.machine.violation() {
+            Some(violation) => Err(violation.0),
+            None => Ok(()),
+        }
+    }
+
+    fn record_generation(&mut self) {
+        let name = self.names[self.leader].clone();
+        let disk = &mut self.cluster.disks[self.leader];
+        disk.history
+            .begin(self.machine.generation(), disk.tail(), name);
+        self.machine.on_recorded(true);
     }
 
     fn check_opened(&self) -> Result<(), &'static str> {
@@ -284,38 +317,41 @@ impl<'a> Run<'a> {
             "I32: a leader opens without a committed record",
         )?;
         let (generation, inherited) = self.cluster.served.unwrap_or_default();
-        let mut writers = self.own().iter().skip(inherited).filter_map(|it| it.1);
+        let later_records = self.own().iter().skip(inherited);
+        let mut writers = later_records.filter_map(|(_, time)| *time);
         check(
-            writers.all(|it| it >= generation),
+            writers.all(|writer| writer >= generation),
             "I71: a surplus record takes effect",
         )
     }
 
     fn on_commit(&mut self, commit: u64) {
-        let (cluster, inherited) = (&mut self.cluster, self.machine.floor());
-        let disk = &mut cluster.disks[self.leader];
+        let disk = &mut self.cluster.disks[self.leader];
         disk.commit = disk.commit.max(commit);
-        // A leader that sends no history also counts an equal cache record that a follower keeps under an older
-        // generation. With a file that follower's vote does not protect it, as `docs/replication.md` warns.
-        let Variant {
-            is_on_etcd,
-            is_stream,
-            sends_generations,
-            ..
-        } = self.variant;
         let records = disk.records[..commit as usize].to_vec();
-        let voters = cluster.disks.iter().filter(|it| {
-            let newest = it.history.last().map(|it| it.generation.0);
-            newest == Some(cluster.generation) && it.records.starts_with(&records)
-        });
-        let is_protected = is_on_etcd || is_stream || sends_generations || voters.count() > 1;
-        if is_protected && records.len() > cluster.committed.len() {
-            cluster.committed = records;
+        if records.len() > self.cluster.committed.len() && self.must_survive(&records) {
+            self.cluster.committed = records;
         }
+        let inherited = self.machine.floor();
         // With a file, an empty replica votes for any leader, because it may have lost its disk.
         let can_outvote = self.variant.is_on_etcd || inherited > 0;
         if self.variant.sends_generations && can_outvote && commit >= inherited {
-            cluster.served = Some((cluster.generation, inherited as usize));
+            self.cluster.served = Some((self.cluster.generation, inherited as usize));
         }
+    }
+
+    /// Whether every later leader must hold these committed records.
+    ///
+    /// A leader that sends no history also counts an equal cache record that a follower keeps under an older
+    /// generation. With a file that follower's vote does not protect it, as `docs/replication.md` warns.
+    fn must_survive(&self, records: &[Record]) -> bool {
+        if self.variant.is_on_etcd || self.variant.is_stream || self.variant.sends_generations {
+            return true;
+        }
+        let protects = |disk: &&Disk| {
+            let newest = disk.history.last().map(|entry| entry.generation.0);
+            newest == Some(self.cluster.generation) && disk.records.starts_with(records)
+        };
+        self.cluster.disks.iter().filter(protects).count() > REPLICAS / 2
     }
 }
