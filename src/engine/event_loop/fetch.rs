@@ -9,6 +9,7 @@ use std::sync::Arc;
 use felix_uring_protocol::backup::{encode_batch, BLOCK_BYTES, BLOCK_RECORDS};
 use felix_uring_protocol::ids::{Generation, ShardId};
 use felix_uring_protocol::machines::digest::Digester;
+use felix_uring_protocol::machines::replication::history::trusted_commit;
 use felix_uring_protocol::machines::replication::leader::OpeningPhase;
 use felix_uring_protocol::machines::replication::ReplicaLogKey;
 use felix_uring_protocol::wire::internal::{FetchAnswer, FetchForm, FetchRequest};
@@ -16,7 +17,7 @@ use storage_uring::{LogRef, ReadError};
 
 use super::context::{clip, log_name, Failure, Fetch, ReadResult, Reader, Response, Ticket};
 use super::host::{Host, Storage};
-use super::replication::log_kind;
+use super::replication::{log_kind, state_of};
 use super::EventLoop;
 
 /// The payload bytes that are hashed in one turn of the loop.
@@ -101,6 +102,11 @@ impl<H: Host> EventLoop<H> {
             true => Some(state.durable_tail),
             false => generation.and_then(|it| self.follower.matched_offset(key, it)),
         };
+        let newest = state
+            .history
+            .last()
+            .map(|entry| Generation(entry.generation));
+        let accepted_loss = state_of(&cx.routes, &key.shard).and_then(|shard| shard.accepted_loss);
         let mut history = state.history.iter();
         let writer = history.rfind(|it| it.start <= from && it.start < state.durable_tail);
         FetchAnswer {
@@ -108,7 +114,7 @@ impl<H: Host> EventLoop<H> {
             generation: generation.unwrap_or_default(),
             base: state.base,
             tail: state.durable_tail,
-            commit: state.commit.min(state.durable_tail),
+            commit: trusted_commit(state.commit, newest, accepted_loss).min(state.durable_tail),
             matched: matched.map(|it| it.min(state.durable_tail)),
             is_damaged: log.is_some_and(|it| cx.storage.damage(it).is_some()),
             ..FetchAnswer::default()

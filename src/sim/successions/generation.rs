@@ -82,9 +82,16 @@ impl<'a> Run<'a> {
         cluster.generation += 1;
         let generation = Generation(cluster.generation);
         let names = Arc::<[_]>::from(nodes());
+        let accepts_loss = variant.accepts_losses && generation.0 > 1 && choose(2) == 1;
+        if accepts_loss {
+            cluster.eligible = (0..REPLICAS).collect();
+        }
         // Rotating the options makes a change of leader the usual choice of a random run.
         let count = cluster.eligible.len();
         let leader = cluster.eligible[(generation.0 as usize + choose(count)) % count];
+        if accepts_loss {
+            cluster.accept_loss(leader);
+        }
         let log = if variant.is_stream {
             ReplicaLog::Stream
         } else {
@@ -101,6 +108,7 @@ impl<'a> Run<'a> {
                 consistency: Consistency::Quorum,
             };
             let mut machine = FollowerLog::new(names[replica].clone(), Some(view)).of_log(log);
+            machine.on_accepted_loss(cluster.accepted_loss);
             machine.on_state(cluster.disks[replica].state());
             let is_reached = choose(2) == 0;
             Follower {
@@ -124,6 +132,7 @@ impl<'a> Run<'a> {
         let machine = if variant.is_on_etcd {
             let in_sync = InSyncSpec {
                 patience: WAIT,
+                accepted_loss: cluster.accepted_loss,
                 ..InSyncSpec::default()
             };
             ShardLeader::begin_in_sync(spec, &logs, in_sync, |_| FollowerFacts::default())

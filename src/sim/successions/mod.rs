@@ -1,13 +1,15 @@
 //! Successions of leaders over three replicas of one short log, on the real leader and follower machines.
 //!
 //! In each generation any eligible replica leads, writes records of two possible payloads or none, and loses each
-//! follower before any request that would change its log. [`run`] draws these choices from a seed, and [`search`]
-//! tries all of them.
+//! follower before any request that would change its log. With etcd, an operator may also promote any other replica and
+//! accept the loss. [`run`] draws these choices from a seed, and [`search`] tries all of them.
 
 mod generation;
 pub(super) mod replica;
 
 use std::collections::HashSet;
+
+use felix_uring_protocol::ids::Generation;
 
 use super::random::Choices;
 use replica::{Disk, Record};
@@ -23,6 +25,8 @@ struct Variant {
     sends_generations: bool,
     /// The commit offset survives a change of leader, as it may not in a crash.
     keeps_commit: bool,
+    /// An operator may run `cluster promote --accept-loss`.
+    accepts_losses: bool,
 }
 
 impl Variant {
@@ -32,6 +36,7 @@ impl Variant {
             is_stream: bits & 1 == 0,
             sends_generations: bits & 2 == 0,
             keeps_commit: bits & 4 == 0,
+            accepts_losses: is_on_etcd,
         })
     }
 }
@@ -46,6 +51,7 @@ struct Cluster {
     committed: Vec<Record>,
     /// The newest generation that could serve a read, and how many records it inherited.
     served: Option<(u64, usize)>,
+    accepted_loss: Option<Generation>,
 }
 
 impl Cluster {
@@ -55,12 +61,25 @@ impl Cluster {
             ..Self::default()
         }
     }
+
+    /// Makes `leader` the only in-sync replica of the current generation, and gives up the records that it lacks.
+    fn accept_loss(&mut self, leader: usize) {
+        let pairs = self.committed.iter().zip(&self.disks[leader].records);
+        let kept = pairs
+            .take_while(|(committed, held)| committed == held)
+            .count();
+        self.committed.truncate(kept);
+        self.served = None;
+        self.eligible = vec![leader];
+        self.accepted_loss = Some(Generation(self.generation));
+    }
 }
 
 /// Runs a few random successions, which are longer than those that [`search`] can afford.
 pub(super) fn run(seed: u64, is_on_etcd: bool) -> Result<(), String> {
     let mut choices = Choices::new(seed, 42);
-    for variant in Variant::all(is_on_etcd) {
+    for mut variant in Variant::all(is_on_etcd) {
+        variant.accepts_losses &= choices.chance(500);
         let mut cluster = Cluster::new();
         for records in [3, 3, 4, 4, 5, 6, 6] {
             cluster = generation::run(&cluster, variant, records, &mut |options| {
@@ -142,6 +161,13 @@ mod tests {
         });
         assert_eq!(result, Ok(()));
         assert_eq!(made, [(2, 2), (2, 1), (2, 0), (1, 1), (1, 0), (0, 0)]);
+    }
+
+    #[test]
+    fn records_that_were_given_up_never_pass_for_later_ones() {
+        for seed in 0..200 {
+            assert_eq!(run(seed, true), Ok(()), "seed {seed}");
+        }
     }
 
     #[test]

@@ -158,6 +158,24 @@ impl History {
     }
 }
 
+/// A replica's commit offset, as far as it proves that the records below it are the current leader's. `newest` is the last
+/// generation in the replica's history.
+///
+/// An accepted loss gives committed offsets out again. A history reaches the generation of that loss only once the whole
+/// log has been matched with a leader since, so until then the commit offset proves nothing.
+#[doc(hidden)]
+pub fn trusted_commit(
+    commit: u64,
+    newest: Option<Generation>,
+    accepted_loss: Option<Generation>,
+) -> u64 {
+    if newest < accepted_loss {
+        0
+    } else {
+        commit
+    }
+}
+
 /// Where `generation` ends among `generations` and their first offsets, the last of which is known to reach `reached`.
 pub(super) fn end_of(
     generations: &[(u64, u64)],

@@ -94,12 +94,6 @@ impl Follower {
         {
             if cx.is_on_etcd() {
                 *asked_at = cx.exact_mono();
-                // Each generation and connection begins with this question.
-                if matches!(body, ReplicateBody::Status { .. }) {
-                    machine.on_accepted_loss(
-                        state_of(&cx.routes, &key.shard).and_then(|it| it.accepted_loss),
-                    );
-                }
             }
             let request = FollowerRequest {
                 request: self.requests.insert(ticket),
@@ -144,6 +138,9 @@ impl Follower {
             bound: None,
             asked_at: cx.mono,
         };
+        replica
+            .machine
+            .on_accepted_loss(accepted_loss(&cx.routes, &key.shard));
         replica.load_state(cx);
         let id = self.replicas.insert(replica);
         self.by_key.insert(key, id);
@@ -282,6 +279,9 @@ impl Follower {
                 continue;
             }
             replica.machine.on_view(view(&cx.routes, shard));
+            replica
+                .machine
+                .on_accepted_loss(accepted_loss(&cx.routes, shard));
             replica.bound = None;
             if !follows(&cx.routes, shard) && !replica.is_closing {
                 replica.is_closing = true;
@@ -428,6 +428,10 @@ impl Replica {
 
 fn follows(routes: &RouteTable, shard: &ShardId) -> bool {
     routes.shard(shard).is_some_and(|route| route.is_follower)
+}
+
+fn accepted_loss(routes: &RouteTable, shard: &ShardId) -> Option<Generation> {
+    state_of(routes, shard)?.accepted_loss
 }
 
 fn view(routes: &RouteTable, shard: &ShardId) -> Option<ReplicaView> {

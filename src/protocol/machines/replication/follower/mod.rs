@@ -41,6 +41,7 @@ use crate::machines::outcome::PeerCode;
 use crate::machines::rewind::Rewind;
 use crate::machines::stream::Label;
 
+use super::history::trusted_commit;
 use super::types::{is_a_state, is_main, LogState, ReplicaLog, ReplicaView, ReplicateAnswer};
 use super::violation::Violation;
 use position::Positions;
@@ -311,6 +312,7 @@ impl FollowerLog {
         self.view = view;
     }
 
+    /// Sets the last generation whose leader an operator chose although it may lack committed records.
     pub fn on_accepted_loss(&mut self, generation: Option<Generation>) {
         self.accepted_loss = generation;
     }
@@ -482,6 +484,11 @@ impl FollowerLog {
             }
         }
         true
+    }
+
+    /// The commit offset, as far as it proves that the records below it are the leader's.
+    fn trusted_commit(&self) -> u64 {
+        trusted_commit(self.at.commit, self.last_generation(), self.accepted_loss)
     }
 
     fn positions(&self) -> Positions {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::generations::inherited_end;
 use super::position::{
-    droppable, has_nothing_to_show, highest_start_given, is_below_the_unknown, overlap,
+    droppable, has_nothing_to_show, highest_start_given, is_below_the_unknown, overlap, Positions,
 };
 use super::{
     Change, Current, DiskWork, FollowerAction, FollowerLog, FollowerNote, FollowerRequest,
@@ -25,7 +25,11 @@ impl FollowerLog {
         };
         let at = self.positions();
         let common_end = self.common_end(&request);
-        let highest = highest_start_given(&at, common_end);
+        let trusted = Positions {
+            commit: self.trusted_commit(),
+            ..at
+        };
+        let highest = highest_start_given(&trusted, common_end);
         // A leader's first probe may lie lower than necessary, since it knows only this log's last generation.
         let is_too_low =
             payloads.is_empty() && at.match_mark.is_none() && common_end > range.start.max(at.base);
@@ -174,7 +178,7 @@ impl FollowerLog {
             Ok(()) => self.wait(request, Stage::AwaitQuiet(Change::Truncate { at })),
             Err(why) => {
                 let generation = request.generation;
-                if at < self.at.commit && self.last_generation() >= self.accepted_loss {
+                if at < self.trusted_commit() {
                     self.below_commit = Some(generation);
                 }
                 self.note(FollowerNote::Conflict {
@@ -244,7 +248,7 @@ impl FollowerLog {
             .flat_map(Marks::iter)
             .skip(skip);
         let mut labels = labels.iter();
-        let proven = self.common_end(request).max(self.at.commit);
+        let proven = self.common_end(request).max(self.trusted_commit());
         let proven = proven.max(self.match_mark().unwrap_or(0));
         let is_equal = |(offset, (sent, held)): &(u64, (&[u8], &Bytes))| {
             let (mark, time_us) = sent_marks.next().unwrap_or_default();

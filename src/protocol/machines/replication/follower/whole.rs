@@ -40,7 +40,7 @@ impl FollowerLog {
     pub(super) fn decide_trim(&mut self, request: &FollowerRequest, base: u64) {
         let is_matched = self.match_mark() >= Some(base);
         let is_held = self.at.base < base && base <= self.at.durable_tail;
-        if !self.takes_base && is_held && (is_matched || base <= self.at.commit) {
+        if !self.takes_base && is_held && (is_matched || base <= self.trusted_commit()) {
             if !is_matched {
                 self.match_from(request, base);
             }

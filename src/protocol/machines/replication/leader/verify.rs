@@ -9,6 +9,7 @@ use std::fmt;
 
 use super::halt::HaltReason;
 use crate::ids::{Generation, NodeId};
+use crate::machines::replication::history::trusted_commit;
 use crate::machines::replication::types::{log_word, LogState, ReplicaLog, ReplicaStatus};
 
 /// One of the leader's logs, as it was when this broker started leading.
@@ -56,6 +57,12 @@ impl OwnLog {
             let first = entries.find(|entry| entry.generation >= generation);
             (generation, first.map_or(self.tail, |entry| entry.start))
         });
+    }
+
+    /// The commit offset of `other`, or 0 if an operator has accepted a loss since it was reached.
+    pub(super) fn trusted_commit(&self, other: &ReplicaStatus) -> u64 {
+        let accepted_loss = self.loss.map(|(generation, _)| generation);
+        trusted_commit(other.commit, other.generation, accepted_loss)
     }
 
     /// Whether `other` holds records whose loss an operator has accepted.

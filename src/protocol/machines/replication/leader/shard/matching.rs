@@ -5,12 +5,12 @@
 //! Invariant I71: a follower with a surplus is neither named as in sync nor taken to hold the inherited log. So the
 //! surplus cannot take effect under a later leader, once this one has served a read.
 
-use super::{FollowerIdx, ReportGate, ShardLeader};
+use super::{FollowerIdx, ReportGate, ShardLeader, ShippedLog};
 use crate::ids::Generation;
 use crate::machines::replication::history::{end_of, History};
 use crate::machines::replication::leader::cursor::Want;
 use crate::machines::replication::leader::status::{Heard, Surplus};
-use crate::machines::replication::types::{is_main, ReplicateBody};
+use crate::machines::replication::types::{is_main, ReplicaStatus, ReplicateBody};
 use crate::wire::internal::ReplicaLog;
 
 /// The generations and their first offsets that a leader sends, ending with its own, which begins at `began`.
@@ -18,6 +18,19 @@ pub(super) fn generations(history: &History, own: Generation, began: u64) -> Vec
     let earlier = history.entries().iter().filter(|it| it.generation < own);
     let earlier = earlier.map(|it| (it.generation.0, it.start));
     earlier.chain([(own.0, began)]).collect()
+}
+
+impl ShippedLog {
+    /// Whether the follower is known to hold records that an operator gave up, with the last accepted loss or an earlier
+    /// one. A follower of an earlier release would not compare those below its commit offset.
+    pub(super) fn holds_lost_records(&self, follower: &ReplicaStatus) -> bool {
+        let is_commit_void = self.own.trusted_commit(follower) < follower.commit;
+        let shared_end = follower
+            .generation
+            .and_then(|newest| end_of(&self.generations, newest, self.synced));
+        self.own.is_accepted_loss(follower)
+            || (is_commit_void && shared_end.is_some_and(|end| end < follower.commit))
+    }
 }
 
 impl<G: ReportGate> ShardLeader<G> {
@@ -72,7 +85,10 @@ impl<G: ReportGate> ShardLeader<G> {
                 let shared = it
                     .generation
                     .and_then(|newest| end_of(&main.generations, newest, main.synced));
-                shared.unwrap_or(0).max(it.commit).max(it.base + 1)
+                shared
+                    .unwrap_or(0)
+                    .max(main.own.trusted_commit(&it))
+                    .max(it.base + 1)
             }
             Some(Heard::Unsupported) => 0,
             Some(Heard::Status(_) | Heard::Damaged) | None => return,
@@ -99,7 +115,7 @@ impl<G: ReportGate> ShardLeader<G> {
         let cursor = &self.logs[at].cursors[place];
         let position = cursor.counted().filter(|it| *it >= self.logs[at].synced)?;
         // Surplus group positions go first, since they may lie past surplus dead letters.
-        let waits = |(other, it): (usize, &super::ShippedLog)| {
+        let waits = |(other, it): (usize, &ShippedLog)| {
             (self.logs[at].log, it.log) == (ReplicaLog::GroupDeadLetters, ReplicaLog::GroupCursors)
                 && (it.cursors[place].exchange.must_ask || self.has_surplus(other, place))
         };

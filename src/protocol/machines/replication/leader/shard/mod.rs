@@ -314,8 +314,10 @@ impl<G: ReportGate> ShardLeader<G> {
         let view = self.view(at);
         let limits = self.spec.limits;
         let place = usize::from(follower.0);
-        let ShippedLog { own, cursors, .. } = &mut self.logs[at];
-        let Some(cursor) = cursors.get_mut(place) else {
+        let shipped = &mut self.logs[at];
+        let holds_lost_records =
+            matches!(&answer, Answered::Status(status) if shipped.holds_lost_records(status));
+        let Some(cursor) = shipped.cursors.get_mut(place) else {
             return;
         };
         let mut context = Context {
@@ -330,8 +332,8 @@ impl<G: ReportGate> ShardLeader<G> {
         cursor.on_answer(id, answer, &mut context);
         let is_unplaced = cursor.position.is_none() && context.effects.moved;
         let mut has_shrunk = false;
-        if let (Answered::Status(status), true) = (answer, is_unplaced) {
-            if own.is_accepted_loss(&status) {
+        if is_unplaced && matches!(answer, Answered::Status(_)) {
+            if holds_lost_records {
                 context.effects.ahead = None;
                 cursor.halt_for(HaltReason::Diverged, &mut context);
             }
