@@ -210,12 +210,16 @@ impl Cursor {
                 self.halt_for(HaltReason::NeedsBootstrap, cx);
             }
             (Sent::Status { confirm }, Answered::Status(status), _) => {
+                let is_first_answer = !exchange.has_answered;
                 (exchange.heard, exchange.has_answered) = (Some(Heard::Status(status)), true);
                 match confirm && !std::mem::take(&mut exchange.claims) {
                     true => exchange.must_confirm = false,
                     false => exchange.must_ask = false,
                 }
                 self.on_status(status, cx);
+                if is_first_answer {
+                    self.match_again(status, cx);
+                }
             }
             (Sent::Status { .. }, Answered::Ok { .. }, _)
             | (Sent::Status { .. }, _, Some(UnsupportedKind | Malformed)) => {
@@ -259,6 +263,17 @@ impl Cursor {
             _ => return false,
         }
         true
+    }
+
+    /// Probes a follower that may have restarted and holds only inherited records. It would not know that they match the
+    /// leader's until the next write, and so could neither be verified nor supply them for a repair.
+    fn match_again(&mut self, status: ReplicaStatus, cx: &Context<'_>) {
+        let has_new_records =
+            status.generation == Some(cx.generation) && status.generation_start < status.tail;
+        // The probe that carries the commit offset has the same effect.
+        if status.base < status.tail && !has_new_records && !self.exchange.takes_commit {
+            self.is_started = false;
+        }
     }
 
     fn on_status(&mut self, status: ReplicaStatus, cx: &mut Context<'_>) {
