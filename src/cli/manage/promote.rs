@@ -173,7 +173,7 @@ impl Promote {
         let whole = leader
             .into_iter()
             .chain(&state.in_sync)
-            .find(|it| view.is_present(it));
+            .find(|replica| view.can_take_over(state, replica));
         if let Some(node) = self.to.as_ref().or(whole.map(|it| &it.node)) {
             return Ok(node.clone());
         }
@@ -254,7 +254,7 @@ impl Promote {
         let mut plan = Plan::empty(format!("make {to} the leader of {name}"));
         let mut next = if can_lead {
             state.next_generation()
-        } else if state.in_sync.contains(&leader) {
+        } else if state.in_sync.contains(&leader) && view.can_take_over(state, &leader) {
             state.led_by(leader, false)
         } else {
             plan.details = self.candidates(view, id, state, to)?;
@@ -264,6 +264,7 @@ impl Promote {
             ShardState {
                 leader,
                 in_sync: Vec::new(),
+                stepped_down: Default::default(),
                 min_offset: 0,
                 clean_start: false,
                 accepted_loss: Some(next.generation),

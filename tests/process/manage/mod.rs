@@ -2,6 +2,7 @@
 
 mod apply;
 mod checks;
+mod closed;
 mod drills;
 mod migration;
 mod moves;

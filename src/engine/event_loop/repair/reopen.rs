@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::catalog::etcd::shard::Phase;
 use felix_uring_protocol::ids::Generation;
 use felix_uring_protocol::machines::repair::{judge_end, EndVerdict, Role};
 use felix_uring_protocol::machines::replication::types::logs_of;
@@ -17,7 +18,8 @@ use crate::event_loop::replication::{log_kind, state_of};
 use crate::event_loop::EventLoop;
 
 impl<H: Host> EventLoop<H> {
-    /// Reopens the logs that have lost nothing but records. Call it with each catalog, before shards are led.
+    /// Reopens the logs that have lost nothing but records, or whose loss an operator has accepted. Call it with each
+    /// catalog, before shards are led.
     pub(in super::super) fn reopen_damaged(&mut self) {
         let routes = Arc::clone(&self.cx.routes);
         if self.cx.storage.unattributed_loss().is_some() {
@@ -36,6 +38,7 @@ impl<H: Host> EventLoop<H> {
             let is_deleted = view.is_some_and(|it| !it.specs.contains_key(&Name::of(&key.shard)))
                 && self.cx.storage.tail(log) == 0;
             if is_deleted
+                || self.is_loss_accepted(&key, log)
                 || (self.cx.storage.loss(log) == Some(Loss::Records) && self.may_reopen(&key, log))
             {
                 self.reopen(&key, log, 0);
@@ -43,17 +46,28 @@ impl<H: Host> EventLoop<H> {
         }
     }
 
+    /// Whether an operator has just made this broker the leader, and given up whatever its logs lack. That does not cover
+    /// damage after the shard has opened.
+    fn is_loss_accepted(&self, key: &ReplicaLogKey, log: LogRef) -> bool {
+        let is_just_promoted = state_of(&self.cx.routes, &key.shard).is_some_and(|state| {
+            state.accepted_loss == Some(state.generation)
+                && state.phase == Phase::Assigned
+                && self.cx.storage.state(log).accepted < state.generation.0
+        });
+        is_just_promoted && self.cx.is_leader(&key.shard) && self.is_of_current_use(key, log)
+    }
+
     /// Whether there are replicas to repair the log from, and it holds nothing of an earlier use of its name.
     pub(super) fn may_reopen(&self, key: &ReplicaLogKey, log: LogRef) -> bool {
-        let (routes, state) = (&self.cx.routes, self.cx.storage.state(log));
-        let spec = routes
-            .catalog()
-            .view()
-            .and_then(|it| it.specs.get(&Name::of(&key.shard)));
-        routes
-            .shard(&key.shard)
-            .is_some_and(|it| it.replicas.len() > 1)
-            && (state.tail == 0 || spec.is_none_or(|it| state.accepted >= it.first_generation.0))
+        let route = self.cx.routes.shard(&key.shard);
+        route.is_some_and(|route| route.replicas.len() > 1) && self.is_of_current_use(key, log)
+    }
+
+    fn is_of_current_use(&self, key: &ReplicaLogKey, log: LogRef) -> bool {
+        let state = self.cx.storage.state(log);
+        let view = self.cx.routes.catalog().view();
+        let spec = view.and_then(|view| view.specs.get(&Name::of(&key.shard)));
+        state.tail == 0 || spec.is_none_or(|spec| state.accepted >= spec.first_generation.0)
     }
 
     fn reopen(&mut self, key: &ReplicaLogKey, log: LogRef, tail: u64) {

@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::key::Name;
 use super::removal::Fence;
-use super::shard::{min_in_sync, ShardState};
+use super::shard::{min_in_sync, Replica, ShardState};
 use super::values::{ClusterState, Intent};
 use super::view::View;
 use crate::ids::{NodeId, ShardId};
@@ -109,6 +109,14 @@ impl View {
         state.refused.is_none() && (is_unchecked || self.is_present(&state.leader))
     }
 
+    /// Whether an in-sync replica runs, and has not itself stepped down from leading the shard with a damaged disk.
+    pub fn can_take_over(&self, state: &ShardState, replica: &Replica) -> bool {
+        // A registration lists only the first damaged shards, so any of them counts.
+        let live = self.live.get(&replica.node);
+        let has_damage = live.is_some_and(|live| !live.disks.damaged.is_empty());
+        self.is_present(replica) && !(has_damage && state.stepped_down.contains(&replica.node))
+    }
+
     /// Everything that needs attention, the gravest first. Empty in a healthy cluster.
     pub fn attention(&self) -> Vec<Attention> {
         if let Some(cluster) = self.cluster.as_ref().filter(|_| !self.is_running()) {
@@ -198,6 +206,24 @@ impl View {
         })
     }
 
+    fn remedy_without_leader(&self, id: &ShardId, state: &ShardState) -> String {
+        let promote = format!("see `felix-uring cluster promote {id} --accept-loss --dry-run`");
+        let in_sync = [&state.leader].into_iter().chain(&state.in_sync);
+        let mut missing: Vec<_> = in_sync
+            .filter(|replica| !self.is_present(replica))
+            .map(|replica| &replica.node)
+            .collect();
+        if missing.is_empty() {
+            // A leader with a damaged log waits for the answers of all replicas.
+            missing.extend(state.holders().filter(|node| self.is_absent(node)));
+        }
+        if missing.is_empty() {
+            return promote;
+        }
+        let either = names(missing).replace(", ", " or ");
+        format!("start {either} with its data, or {promote}")
+    }
+
     fn shard_problem(&self, id: &ShardId, state: &ShardState) -> Option<Attention> {
         const LOOK: &str = "if it lasts, see `felix-uring status` on the leader";
         let (leader, has_leader) = (&state.leader.node, self.has_leader(state));
@@ -205,7 +231,7 @@ impl View {
         let ready = state
             .in_sync
             .iter()
-            .filter(|it| self.is_present(it))
+            .filter(|replica| self.can_take_over(state, replica))
             .count();
         let needed = min_in_sync(state.replicas.len());
         let fault = || match &state.refused {
@@ -214,12 +240,10 @@ impl View {
             None => format!("its leader {leader} has another data directory"),
         };
         Some(if !has_leader && ready == 0 {
-            let able = [&state.leader].into_iter().chain(&state.in_sync);
-            let either = names(able.map(|it| &it.node)).replace(", ", " or ");
             Attention::new(
                 "no_live_in_sync_replica",
-                format!("{}, and no in-sync replica runs", fault()),
-                &format!("start {either} with its data, or see `felix-uring cluster promote`"),
+                format!("{}, and no in-sync replica can take over", fault()),
+                &self.remedy_without_leader(id, state),
             )
         } else if state.replicas.len() - absent().count() <= needed {
             let detail = format!("no majority without {}", names(absent()));

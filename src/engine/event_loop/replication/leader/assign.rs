@@ -109,7 +109,7 @@ impl Leader {
             };
             if cx.storage.loss(log) == Some(Loss::End) {
                 // The repair compares it with the other replicas, and then reopens it or gives the shard up.
-                return;
+                return self.closed.insert(shard, kind, cx.mono);
             }
             if let Some(damage) = cx.storage.damage(log) {
                 // Nobody may read it or compare with it.
@@ -313,6 +313,7 @@ impl Leader {
     /// Opens shards that a full disk kept closed, and returns the brokers to stay connected to: only
     /// a new connection shows that the follower of an idle shard came back with less than it had.
     pub(crate) fn housekeep<H: Host>(&mut self, cx: &mut Context<H>) -> Vec<NodeId> {
+        self.report_closed(cx);
         let is_full = cx.watch_space();
         if cx.is_on_etcd() {
             self.check_storage(cx, is_full);

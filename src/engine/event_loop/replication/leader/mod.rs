@@ -12,6 +12,7 @@
 mod admission;
 mod assign;
 mod batch;
+mod closed;
 mod commit;
 mod completeness;
 mod damage;
@@ -58,6 +59,7 @@ pub(crate) struct Leader {
     settling: Vec<u64>,
     /// Shards this broker may not lead at the generation the catalog names.
     refused: NameMap<Arc<ShardId>, (Option<Generation>, ShardFailure)>,
+    closed: closed::ClosedShards,
     lost: losses::Losses<LogRef>,
     /// The generation each log was last written under, by the log's index, and where that began.
     begun: Vec<Option<(Generation, u64)>>,

@@ -164,6 +164,7 @@ impl Leader {
             .values()
             .map(|(_, failure)| failure.clone())
             .chain(disputed)
+            .chain(self.closed.failures())
     }
 
     /// The commit offset and the state of a led shard, for its line in the status.

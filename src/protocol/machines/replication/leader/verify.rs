@@ -83,6 +83,11 @@ impl OwnLog {
         other.tail == 0 || (other.generation == self.generation && other.tail <= self.tail)
     }
 
+    /// Whether this broker had begun to lead `generation` before its restart.
+    pub(super) fn has_led(&self, generation: Generation) -> bool {
+        self.led_it && self.generation == Some(generation)
+    }
+
     /// Whether this broker never held or led the log.
     pub(super) fn is_blank(&self) -> bool {
         self.tail == 0 && self.generation.is_none()

@@ -19,7 +19,7 @@ pub struct Stuck {
     pub node: NodeId,
     /// The follower has said that the log is closed because of damage.
     pub is_closed: bool,
-    /// The shard is open and does not rely on the follower, which cannot be promoted either.
+    /// The leader does not rely on the follower, which cannot be promoted either.
     pub is_dispensable: bool,
 }
 
@@ -67,7 +67,11 @@ impl<G: ReportGate> ShardLeader<G> {
                     .halt
                     .filter(|it| it.reason.is_rebuildable() && !it.is_asked)?;
                 let is_closed = cursor.exchange.heard == Some(Heard::Damaged);
-                let is_dispensable = self.is_open() && !self.is_named(FollowerIdx(place as u16));
+                let is_dispensable = if self.is_open() {
+                    !self.is_named(FollowerIdx(place as u16))
+                } else {
+                    is_closed && self.has_won_vote_before()
+                };
                 let is_due = is_closed || (is_dispensable && self.may_discard(at, place));
                 (is_due && !self.can_refill(at, place, now)).then(|| Stuck {
                     log: self.logs[at].log,
@@ -76,6 +80,16 @@ impl<G: ReportGate> ShardLeader<G> {
                     is_dispensable,
                 })
             })
+    }
+
+    /// With a catalog file: whether this leader won its vote before a restart. It ships only what it has synced, so it
+    /// holds every committed record that a follower may have lost.
+    fn has_won_vote_before(&self) -> bool {
+        let has_led = self
+            .logs
+            .iter()
+            .all(|shipped| shipped.own.has_led(self.spec.generation));
+        has_led && self.in_sync.is_none() && self.dispute.is_none()
     }
 
     /// A follower has reopened a log that was closed.
