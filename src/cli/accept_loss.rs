@@ -57,6 +57,39 @@ struct Target<'a> {
     log: ReplicaLog,
 }
 
+/// Consecutive records of which no replica has a good copy.
+struct Lost {
+    offsets: Range<u64>,
+    /// What they hold of a stream's state, if the leader has read or written them before the damage.
+    values: Option<String>,
+}
+
+impl Lost {
+    /// All that may go with these records. Nobody can read them, so their kinds are unknown.
+    fn effects(&self, log: ReplicaLog) -> Vec<String> {
+        let effects: &[&str] = match log {
+ReplicaLog::Stream => &[
+"events: readers and groups skip these offsets",
+"commits: a key that they put or deleted has its earlier value again, or none if that was trimmed",
+"idempotent producers: one may be forgotten, or have a resent batch stored twice",
+"a trim: the records that it hid can be read again, unless they were deleted",
+],
+ReplicaLog::Cache => &["puts and deletes: each key has its earlier value again, or none if that was compacted; a lock may be given out twice"],
+ReplicaLog::Counters => &["additions: each is missing from its sum. A record that compaction wrote holds a counter's whole sum until then"],
+ReplicaLog::GroupCursors => &["positions: each group has its earlier one again, or starts anew if that was compacted"],
+ReplicaLog::GroupDeadLetters => &["dead letters: each is gone for good, or comes back if it was discarded or redriven"],
+};
+        let state = (log == ReplicaLog::Stream).then(|| match &self.values {
+Some(values) => format!("state: they hold {values}"),
+None => "state: if the stream has taken commits, up to the shard's WHOLE STATE. Once retention or a trim has deleted the commits, one record can hold the only copy of all keys and producers".to_owned(),
+});
+        state
+            .into_iter()
+            .chain(effects.iter().copied().map(String::from))
+            .collect()
+    }
+}
+
 impl Target<'_> {
     fn ask(
         &self,
@@ -88,15 +121,19 @@ impl Target<'_> {
     }
 
     /// Returns the lost ranges, and whether the log has other damage.
-    fn find(&self, worker: &mut Worker) -> Result<(Vec<Range<u64>>, bool), CommandError> {
-        let mut lost: Vec<Range<u64>> = Vec::new();
+    fn find(&self, worker: &mut Worker) -> Result<(Vec<Lost>, bool), CommandError> {
+        let mut lost: Vec<Lost> = Vec::new();
         loop {
-            let from = lost.last().map_or(0, |it| it.end);
+            let from = lost.last().map_or(0, |last| last.offsets.end);
             let answer = self.ask(worker, FetchForm::NextLoss, from..u64::MAX)?;
             if answer.next <= from {
                 return Ok((lost, answer.is_damaged || answer.is_unreadable));
             }
-            lost.push(answer.base..answer.next);
+            let values = String::from_utf8_lossy(&answer.data).into_owned();
+            lost.push(Lost {
+                offsets: answer.base..answer.next,
+                values: (!values.is_empty()).then_some(values),
+            });
         }
     }
 
@@ -141,9 +178,18 @@ pub(super) fn run(args: &AcceptLossArgs, out: &mut dyn Write) -> Result<Exit, Co
             target.shard,
             felix_uring_engine::event_loop::log_kind(target.log).word()
         );
-        for offsets in lost {
-            say(&format!("{title}: give up offsets {offsets:?}"))?;
-            losses.push((target, offsets));
+        let mut effects = Vec::new();
+        for range in lost {
+            say(&format!("{title}: give up offsets {:?}", range.offsets))?;
+            for effect in range.effects(target.log) {
+                if !effects.contains(&effect) {
+                    effects.push(effect);
+                }
+            }
+            losses.push((target, range.offsets));
+        }
+        for effect in effects {
+            say(&format!("  {effect}"))?;
         }
         if has_other_damage {
             say(&format!("{title}: it has damage that is not known to be a loss; start all its replicas, and see `felix-uring status` on its leader"))?;

@@ -51,7 +51,14 @@ impl<H: Host> EventLoop<H> {
                 return self.accept_loss(ticket, key, log, request.from..request.end)
             }
             (FetchForm::NextLoss | FetchForm::AcceptLoss, _) => {
-                let answer = self.next_loss(&key, log, request.from);
+                let answer = self.next_loss(&key, log, request.from).map(|lost| {
+                    let keys =
+                        log.and_then(|log| self.logs.describe_loss(log, lost.base..lost.next));
+                    FetchAnswer {
+                        data: keys.unwrap_or_default().into(),
+                        ..lost
+                    }
+                });
                 return self
                     .cx
                     .reply(ticket, answer.map(|it| Response::Fetched(Box::new(it))));

@@ -152,6 +152,10 @@ async fn a_record_without_a_good_copy_is_named_and_one_command_gives_it_up() {
         plan.contains("rotten/0, stream log: give up offsets 39..40"),
         "{plan}"
     );
+    assert!(
+        plan.contains("  state: ") && plan.contains("  puts and deletes: "),
+        "{plan}"
+    );
     brokers.wait_log(0, "a good copy of offsets [39..40]");
 
     command(&brokers, "cluster accept-loss --yes", 0);

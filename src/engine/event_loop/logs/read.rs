@@ -3,6 +3,7 @@
 //! A read that finds nothing waits, without a timer, until more of the log is readable. Recent
 //! records come from memory within the turn, older ones from the disk.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use felix_uring_protocol::ids::ShardId;
@@ -23,6 +24,11 @@ impl Logs {
         if let Some(indexed) = self.indexes.by_log.get_mut(&log) {
             indexed.reset(cx, log);
         }
+    }
+
+    /// Which keys of a stream's state depend on the records at `offsets`, if that is known without reading them.
+    pub(crate) fn describe_loss(&self, log: LogRef, offsets: Range<u64>) -> Option<String> {
+        self.indexes.by_log.get(&log)?.index.describe_loss(offsets)
     }
 
     pub(crate) fn handle_read(

@@ -29,7 +29,7 @@ fn failure(key: &ReplicaLogKey, lost: &[Range<u64>]) -> ShardFailure {
         shard: format!("{:#}", key.shard),
         error: format!("its {log} log is damaged, and no replica has a good copy of offsets {named:?}"),
         remedy: format!(
-            "put a disk back or restore a backup, or give up just these records: `felix-uring cluster accept-loss {} --dry-run`",
+            "put a disk back or restore a backup, or see what giving them up costs: `felix-uring cluster accept-loss {} --dry-run`",
             Name::of(&key.shard)
         ),
     }

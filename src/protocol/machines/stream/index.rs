@@ -28,6 +28,8 @@ use crate::wire::internal::{Mark, RecordRole};
 
 /// The most producers in one copy record, which keeps it below 700 KiB.
 const PRODUCERS_PER_COPY: usize = 512;
+/// The most keys that the description of a loss names.
+const MAX_NAMED_KEYS: usize = 100;
 
 /// The result of looking up a key in a stream's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -229,6 +231,23 @@ impl StreamIndex {
             held_at: place.map(|it| it.at),
             as_of: self.last_commit,
         }))
+    }
+
+    /// Tells an operator which of the state's keys depend on the records at `offsets`. `None` if the index has not seen
+    /// those records.
+    #[doc(hidden)]
+    pub fn describe_loss(&self, offsets: Range<u64>) -> Option<String> {
+        if self.scan.below > offsets.start || self.lacks_keys || self.next_replayed().is_some() {
+            return None;
+        }
+        let count = self.keys.count_in(offsets.clone());
+        let mut named = Vec::from_iter(self.keys.held_in(offsets).take(count.min(MAX_NAMED_KEYS)));
+        named.sort_unstable();
+        Some(match count - named.len() {
+            _ if count == 0 => "no key's current value".to_owned(),
+            0 => format!("the current values of the keys {named:?}"),
+            more => format!("the current values of the keys {named:?} and of {more} more"),
+        })
     }
 
     /// The offset of the backward scan's next read; `None` once every record from `base` on has been scanned.

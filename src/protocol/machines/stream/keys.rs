@@ -1,11 +1,14 @@
 //! The keys of a stream shard's state, and which records hold their values.
 
 use std::collections::btree_map::{BTreeMap, Entry};
+use std::ops::Range;
 
 use crate::machines::cache::KeyMap;
 
 /// The approximate memory of one entry of `Keys::records`.
 const RECORD_BYTES: usize = 24;
+/// A search through all keys holds up the core.
+const MAX_SEARCHED_KEYS: usize = 100_000;
 
 /// Where a key's value is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -92,6 +95,20 @@ impl Keys {
                 values.remove();
             }
         }
+    }
+
+    /// How many current values the records at `offsets` hold.
+    pub(super) fn count_in(&self, offsets: Range<u64>) -> usize {
+        let records = self.records.range(offsets);
+        records.map(|(_, (count, _))| *count as usize).sum()
+    }
+
+    /// Keys whose current values lie at `offsets`. The search is bounded, so in a large state it finds only some.
+    pub(super) fn held_in(&self, offsets: Range<u64>) -> impl Iterator<Item = &str> {
+        let searched = self.places.iter().take(MAX_SEARCHED_KEYS);
+        searched
+            .filter(move |(_, place)| offsets.contains(&place.at))
+            .map(|(key, _)| key)
     }
 
     /// The first record at or above `from` that holds a current value.

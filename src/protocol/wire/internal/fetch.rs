@@ -21,7 +21,8 @@ wire_codes! {
         Digest = 2,
         /// No records. The leader of the request's generation lets a damaged replica open again.
         Reopen = 3,
-        /// No records. The leader answers the first range of which no replica has a good copy as `base..next`.
+        /// No records. The leader answers the first range of which no replica has a good copy as `base..next`. If it knows
+        /// which keys of a stream's state depend on that range, `data` says so as text.
         NextLoss = 4,
         /// No records. The leader gives up the first of these lost records, and answers them as `base..next`.
         AcceptLoss = 5,

@@ -254,3 +254,16 @@ fn a_producer_goes_a_day_after_its_last_batch() {
         assert_eq!(shard.produce(&batch(1, 1, 1)), answer);
     }
 }
+
+#[test]
+fn the_loss_of_a_copy_record_names_its_keys() {
+    let mut shard = Shard::new();
+    shard.commit(&[("a", Some("1"))]);
+    shard.commit(&[("b", Some("2"))]);
+    shard.expire();
+    let copies = shard.base..shard.tail();
+    let named = shard.index.describe_loss(copies.clone()).unwrap();
+    assert!(named.ends_with(r#"["a", "b"]"#), "{named}");
+    shard.fail_over(0);
+    assert_eq!(shard.index.describe_loss(copies), None);
+}
