@@ -8,6 +8,7 @@ use felix_uring_protocol::wire::internal::Payloads;
 
 use super::core::{CoreInput, Work};
 use super::env::{CoreAt, Env};
+use super::features::Feature;
 use super::random::Choices;
 use super::workload::{RecordMark, Request};
 
@@ -44,9 +45,9 @@ impl Env {
     pub(super) fn draw_habits(&mut self, seed: u64) {
         let mut choices = Choices::new(seed, 43);
         self.habits = Habits {
-            repeats: choices.chance(200),
-            is_idle: choices.chance(150),
-            is_hasty: choices.chance(150),
+            repeats: Feature::RepeatedPayloads.is_on(seed),
+            is_idle: Feature::IdleShards.is_on(seed),
+            is_hasty: Feature::HastyOperator.is_on(seed),
         };
         self.judge.has_resends = self.habits.repeats;
         if self.habits.is_idle {

@@ -12,10 +12,10 @@ use super::catalog::Acknowledge;
 use super::core::logs_of_shard;
 use super::disk::{LogImage, LogKey};
 use super::env::{Event, Fault};
+use super::features::Feature;
 use super::random::Choices;
 use super::world::World;
 
-const RUNS_PER_MILLE: u64 = 400;
 const LOOK_GAP_US: u64 = 700_000;
 
 #[derive(Debug)]
@@ -33,10 +33,9 @@ pub(super) struct Incidents {
 
 impl Incidents {
     pub(super) fn new(seed: u64) -> Self {
-        let mut choices = Choices::new(seed, 40);
         Self {
-            is_on: choices.chance(RUNS_PER_MILLE),
-            choices,
+            is_on: Feature::Incidents.is_on(seed),
+            choices: Choices::new(seed, 44),
             backups: BTreeMap::new(),
             unsettled: BTreeSet::new(),
             spoiled: BTreeMap::new(),

@@ -5,6 +5,7 @@
 //! it, what it injects, and what it checks. This package is internal to felix-uring, and may change in any release.
 //!
 //! * `world`, `env`, `queue`, `random`, `trace`: virtual time, randomness and the event trace.
+//! * `features`: what a seed switches on.
 //! * `network`, `disk`, `log`, `catalog`: a broker's simulated surroundings.
 //! * `core`: hosts the event loop of one core.
 //! * `workload`, `consumers`, `subscribers`: the clients.
@@ -32,6 +33,7 @@ pub mod disk;
 pub mod env;
 mod etcd;
 pub mod faults;
+mod features;
 pub mod figure_eight;
 mod habits;
 mod hangs;

@@ -412,6 +412,9 @@ impl Env {
 
     fn on_dial(&mut self, conn: ConnId, until_us: u64) -> Option<(CoreAt, ConnId, Side, Arrival)> {
         let from = self.network.place(conn, Side::Dialler);
+        // The listener may have restarted with fewer cores.
+        let cores = self.cores(self.network.place(conn, Side::Listener).node);
+        self.network.end(conn, Side::Listener).at.core %= cores;
         let to = self.network.place(conn, Side::Listener);
         if self.network.end(conn, Side::Dialler).state != EndState::Pending {
             return None;

@@ -83,7 +83,6 @@ impl Random {
             faults: Choices::new(seed, 5),
             upkeep: Choices::new(seed, 6),
             heirs: Choices::new(seed, 7),
-            // Keep these stream numbers: changing them would change the runs of the regression seeds in `seeds.txt`.
             reports: Choices::new(seed, 16),
             mistakes: Choices::new(seed, 25),
             subscribers: Choices::new(seed, 9),

@@ -240,6 +240,15 @@ impl World {
         }
     }
 
+    /// Makes the shard's subscribers, which must be disconnected, start afresh.
+    pub(super) fn forget_resume_offsets(&mut self, shard: usize) {
+        for subscriber in &mut self.subscribers.all {
+            if subscriber.shard == shard {
+                subscriber.next = None;
+            }
+        }
+    }
+
     /// Checks at the end of a run that every subscriber has received every readable record.
     pub(super) fn subscribers_at_the_end(&mut self) {
         for (number, it) in self.subscribers.all.iter().enumerate() {

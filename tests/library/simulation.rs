@@ -180,7 +180,8 @@ fn clusters_on_etcd_keep_their_invariants() {
     }
     let expected =
         "promotions handovers replica_changes groups_taken_over disk_lost second_planner \
-        late_store_request store_answer_lost store_outage silent_watch orderly_stop";
+        late_store_request store_answer_lost store_outage silent_watch orderly_stop accepted_losses \
+        changes_of_cores outage_drills";
     for must in expected.split(' ') {
         assert!(seen.contains(must), "no {must}");
     }

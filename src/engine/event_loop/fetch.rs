@@ -17,7 +17,7 @@ use storage_uring::{LogRef, ReadError};
 
 use super::context::{clip, log_name, Failure, Fetch, ReadResult, Reader, Response, Ticket};
 use super::host::{Host, Storage};
-use super::replication::{log_kind, state_of};
+use super::replication::{held_log, log_kind, state_of};
 use super::EventLoop;
 
 /// The payload bytes that are hashed in one turn of the loop.
@@ -88,6 +88,12 @@ impl<H: Host> EventLoop<H> {
             digester,
             answer,
         }));
+    }
+
+    /// The offsets that `cluster verify` would be told, for the simulator.
+    #[doc(hidden)]
+    pub fn offsets_of(&mut self, key: &ReplicaLogKey) -> FetchAnswer {
+        self.replica_offsets(key, held_log(&self.cx, key), 0)
     }
 
     /// An answer without records. `log` is `None` if nothing was ever stored here.

@@ -90,6 +90,18 @@ impl Judge {
             .max()
     }
 
+    /// Whether the shard has acknowledged a write that was sent at `since_us` or later.
+    pub(crate) fn has_acknowledged(&self, shard: usize, since_us: u64) -> bool {
+        self.requests.values().any(|watched| {
+            watched.request.shard == shard
+                && watched.started_us >= since_us
+                && matches!(
+                    watched.ended,
+                    Some(Ended::Stored { .. } | Ended::Cached(CacheReply::Stored))
+                )
+        })
+    }
+
     /// Checks the answer that a client has just been given.
     pub(crate) fn check_answer(&mut self, id: u64, needs_majority: bool) {
         let watched = &self.requests[&id];

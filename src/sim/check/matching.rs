@@ -17,7 +17,14 @@ impl Judge {
         image: Option<&LogImage>,
     ) {
         let watch = &self.replication;
-        let mut earlier = watch.opened.range((key.shard, 0)..(key.shard, generation));
+        // An operator who accepts a loss may choose a replica with a surplus.
+        let first = self
+            .accepted_losses
+            .get(&key.shard)
+            .map_or(0, |at| generation.min(*at));
+        let mut earlier = watch
+            .opened
+            .range((key.shard, first)..(key.shard, generation));
         let last = earlier.next_back().filter(|_| self.promises.is_on);
         let last = last.and_then(|((_, at), _)| watch.leaders.get(&(key, *at)));
         let (Some(last), Some(own), Some(image)) =

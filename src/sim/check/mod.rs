@@ -9,6 +9,7 @@ mod forwards;
 pub mod groups;
 mod handover;
 pub mod last;
+mod losses;
 mod matching;
 mod promises;
 pub mod readings;
@@ -124,6 +125,8 @@ pub struct Judge {
     pub groups: GroupsWatch,
     pub subscribers: SubscribersWatch,
     handovers: Handovers,
+    /// By shard, the generation of the last accepted loss.
+    accepted_losses: BTreeMap<usize, u64>,
     pub(super) promises: promises::Promises,
     /// The end offset that a replica must reach to count as complete again after a bootstrap or rebuild emptied it: its
     /// former one, capped at the commit offset. Set only if it held no committed record, or simulates an old release.

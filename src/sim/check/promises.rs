@@ -26,6 +26,14 @@ pub(crate) struct Promises {
     first_served_us: BTreeMap<(usize, u64), u64>,
 }
 
+impl Promises {
+    /// An operator has accepted that the shard may lose counter adds and group positions.
+    pub(super) fn forget_companions(&mut self, shard: usize) {
+        self.additions.retain(|(of, ..)| *of != shard);
+        self.positions.retain(|group, _| group.shard != shard);
+    }
+}
+
 impl Judge {
     /// Records an acknowledged counter add for the I49 check, and checks I56 for the answer to request `id`.
     pub(crate) fn note_promise(&mut self, catalog: &SimCatalog, id: u64, now_us: u64) {

@@ -62,6 +62,15 @@ impl Committed {
         self.records.get(offset.checked_sub(self.base)? as usize)
     }
 
+    /// Keeps only the records with which `image` begins, and returns where they end.
+    pub(super) fn keep_those_of(&mut self, image: &LogImage) -> u64 {
+        let held = (image.base..).zip(&image.records);
+        let common = held.take_while(|(offset, record)| self.get(*offset) == Some(record));
+        self.records = common.map(|(_, record)| record.clone()).collect();
+        self.base = image.base;
+        self.tail()
+    }
+
     pub fn extend(&mut self, records: Vec<Bytes>) {
         self.records.extend(records);
     }

@@ -33,7 +33,7 @@ pub struct Handed<'a> {
 #[derive(Debug, Default)]
 pub struct SubscribersWatch {
     /// Every record that a reader of a `Quorum` shard has received, by log and offset.
-    handed: BTreeMap<(LogKey, u64), Bytes>,
+    pub(super) handed: BTreeMap<(LogKey, u64), Bytes>,
     /// The offset that each subscriber must get next.
     next: BTreeMap<usize, u64>,
     /// Hash of all deliveries to subscribers, in order.

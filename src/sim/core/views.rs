@@ -5,7 +5,9 @@ use felix_uring_protocol::ids::Offset;
 use felix_uring_protocol::machines::replication::leader::{
     HaltedReplica, HeldBackBy, Readable, ShardLeader, ShownMark,
 };
+use felix_uring_protocol::machines::replication::ReplicaLogKey;
 use felix_uring_protocol::machines::subscription::Readable as Bounds;
+use felix_uring_protocol::wire::internal::FetchAnswer;
 
 use super::Core;
 use crate::disk::{LogKey, SimLog};
@@ -34,6 +36,15 @@ impl Core {
             .as_ref()?
             .event_loop
             .leader(&self.shards[shard])
+    }
+
+    /// What this core would tell `cluster verify` of a log; `None` if it does not run.
+    pub(crate) fn offsets_of(&mut self, key: LogKey) -> Option<FetchAnswer> {
+        let key = ReplicaLogKey {
+            shard: self.shards[key.shard].clone().into(),
+            log: key.log.wire(),
+        };
+        Some(self.running.as_mut()?.event_loop.offsets_of(&key))
     }
 
     /// Whether this process leads the shard, at any generation.

@@ -180,7 +180,7 @@ impl Disk {
         Ok(())
     }
 
-    fn queue(&mut self, operation: &Operation) -> Result<(), AppendError> {
+    pub(super) fn queue(&mut self, operation: &Operation) -> Result<(), AppendError> {
         let (log, token) = (self.sim.log(number(operation.key)), operation.token);
         let (machine, now_us) = (&mut self.sim.machine, self.sim.now_us);
         let name;

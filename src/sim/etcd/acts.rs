@@ -118,6 +118,9 @@ impl World {
     /// Injects one fault or runs one operator command, usually aimed at the shard's leader.
     pub(crate) fn act_on_etcd(&mut self, shard: usize) {
         use Fault::*;
+        if self.maybe_plan_loss(shard) {
+            return;
+        }
         let (env, nodes) = (&mut self.env, self.nodes.len());
         let (choices, leader) = (&mut env.etcd.choices, env.catalog.current(shard).leader);
         let (other, for_us) = (choices.index(nodes), choices.between(200_000, 6_000_000));

@@ -45,7 +45,7 @@ impl Env {
         }
     }
 
-    fn has_disk(&self, replica: &Replica) -> bool {
+    pub(super) fn has_disk(&self, replica: &Replica) -> bool {
         replica.storage == Some(self.etcd.brokers[node_index(&replica.node)].storage)
     }
 
@@ -146,10 +146,14 @@ impl Env {
             let keeps_disk = old.leader.storage.is_none() || old.leader == new.leader;
             let least_in_sync = few(&new).min(old.in_sync.len());
             let keeps_fields = old.unknown.keys().all(|it| new.unknown.contains_key(it));
+            let is_forced = new.accepted_loss > old.accepted_loss;
             for (invariant, holds) in [
                 (34, next == generation + 1 || next == generation && is_same),
-                (54, !is_same_leader || keeps_disk),
-                (55, is_same_leader || old.in_sync.contains(&new.leader)),
+                (54, !is_same_leader || keeps_disk || is_forced),
+                (
+                    55,
+                    is_same_leader || old.in_sync.contains(&new.leader) || is_forced,
+                ),
                 (59, is_same_set || new.in_sync.len() >= least_in_sync),
                 (60, keeps_fields),
             ] {
@@ -368,7 +372,18 @@ impl World {
             let journal = &self.nodes[node][env.core_of(node, shard)].journal;
             let has_records =
                 |key: LogKey| journal.on_disk(key).is_some_and(|it| it.tail() > it.base);
-            !env.state(shard).holders().any(|it| node_index(it) == node)
+            // A replica that an accepted loss left behind is kept, as it may have the only copy of those records.
+            let accepted = logs_of_shard(env, shard)
+                .into_iter()
+                .map(|key| journal.seen(key).accepted())
+                .max();
+            let is_kept = env
+                .state(shard)
+                .accepted_loss
+                .map(|generation| generation.0)
+                > accepted;
+            !is_kept
+                && !env.state(shard).holders().any(|it| node_index(it) == node)
                 && logs_of_shard(env, shard).into_iter().any(has_records)
         })
     }

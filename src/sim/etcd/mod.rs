@@ -6,6 +6,7 @@
 mod acts;
 mod broker;
 mod check;
+mod losses;
 mod reuse;
 mod store;
 mod transport;
@@ -46,6 +47,11 @@ enum Due {
     Planned(Vec<Step>),
     /// The deadline by which every shard must have opened after faults have stopped.
     Deadline,
+    /// The operator promotes this broker and accepts the loss.
+    AcceptLoss {
+        shard: usize,
+        node: usize,
+    },
 }
 
 /// The simulated etcd and the brokers' catalog members; idle in a run with a catalog file.
@@ -56,6 +62,8 @@ pub(super) struct Etcd {
     pub is_hurried: bool,
     /// Whether streams and caches are removed and declared again under the same name; see [`reuse`].
     pub reuses_names: bool,
+    /// `None` if the operator accepts no losses; see [`losses`].
+    pub losses: Option<Choices>,
     pub store: Store,
     /// The catalog as etcd holds it now.
     pub view: View,
@@ -75,6 +83,7 @@ impl Etcd {
             is_on: false,
             is_hurried: false,
             reuses_names: false,
+            losses: None,
             store: Store::default(),
             view: View::default(),
             brokers: (0..nodes).map(Broker::new).collect(),
@@ -209,6 +218,7 @@ impl World {
             Due::Request(number) => drop(self.env.deliver(number)),
             Due::Member(node, process, input) => self.member_input(node, process, input),
             Due::Planned(steps) => self.env.write_store(&steps),
+            Due::AcceptLoss { shard, node } => self.accept_loss(shard, node),
             Due::Deadline => self.check_deadline(),
         }
     }

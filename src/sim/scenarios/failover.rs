@@ -50,6 +50,7 @@ scenarios! {
     all_brokers_stop_at_once | n75_all_brokers_stop_at_once: Setup::etcd(4),
     the_disks_of_two_leaders_fail: Setup::etcd(4),
     reads_resume_soon_after_a_kill: Setup::etcd(4),
+    idle_logs_can_be_verified_after_a_restart: Setup::etcd(4),
     a_drain_fails_no_request: Setup::etcd(4),
     a_cache_is_emptied_while_its_old_leader_is_away: Setup::etcd(4),
 }
@@ -615,4 +616,11 @@ fn a_drain_fails_no_request(w: &mut World) {
         tally.refused == 0 && tally.longest_us < 500_000,
         "I40: {tally:?}"
     );
+}
+
+fn idle_logs_can_be_verified_after_a_restart(w: &mut World) {
+    let (b, c) = w.begin();
+    w.update(0, "key");
+    w.pass(1_000);
+    w.check_outage(Some(c), &[b]);
 }

@@ -51,7 +51,7 @@ impl World {
         }
     }
 
-    fn round_us(&self) -> u64 {
+    pub(super) fn round_us(&self) -> u64 {
         if self.env.etcd.is_on {
             LAST_WORDS_US * 2 / 5
         } else {
@@ -69,10 +69,12 @@ impl World {
         if self.follow_remedies() {
             self.last_words = 0;
         }
+        let has_progress = self.check_progress();
         let catalog = &self.env.catalog;
         let mut replicated =
             (0..catalog.shards.len()).filter(|shard| catalog.is_replicated(*shard));
-        let is_quiet = replicated.all(|shard| self.leads_openly(shard) && self.is_caught_up(shard))
+        let is_quiet = has_progress
+            && replicated.all(|shard| self.leads_openly(shard) && self.is_caught_up(shard))
             && self
                 .nodes
                 .iter()

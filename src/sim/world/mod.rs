@@ -1,7 +1,9 @@
 //! The whole simulated cluster and the loop that moves virtual time.
 
+mod cores;
 mod healing;
 mod processes;
+mod progress;
 mod requests;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -14,6 +16,7 @@ use super::consumers::Consumers;
 use super::core::{Core, CoreInput};
 use super::disk::LogKey;
 use super::env::{CoreAt, Env, Event, Plan};
+use super::features::Feature;
 use super::figure_eight::FigureEight;
 use super::incidents::Incidents;
 use super::moves::PlannedMove;
@@ -65,6 +68,10 @@ pub struct World {
     pub(super) last_words: u32,
     /// Brokers whose disk has failed and who wait for a restart.
     pub(super) failed: Vec<bool>,
+    /// `None` if brokers keep their numbers of cores.
+    core_changes: Option<Choices>,
+    /// `None` if the run has no such drill, or has had it.
+    outage_drill: Option<Choices>,
     requests_made: u64,
     /// The number of requests sent in addition to the planned workload; they have their own range of ids.
     extra_requests_made: u64,
@@ -99,10 +106,16 @@ impl World {
         let catalog = first_catalog(&mut shape, &mut tenancy, nodes, plan.cores, is_on_etcd);
         let mut world = Self::stopped(seed, is_shown, plan, random, latency_us, catalog);
         world.env.tenancy = tenancy;
-        let mut hosts = Choices::new(seed, 53);
-        world.env.network.shares_batches = hosts.chance(750);
-        if hosts.chance(300) {
-            world.env.network.cores.fill_with(|| 1 + hosts.index(4));
+        world.core_changes = Feature::ChangesOfCores.choices(seed);
+        world.outage_drill = Feature::OutageDrill.choices(seed);
+        world.env.etcd.losses = Feature::AcceptedLosses.choices(seed);
+        world.env.network.shares_batches = Feature::SharedBatches.is_on(seed);
+        if let Some(mut hosts) = Feature::UnequalCores.choices(seed) {
+            world
+                .env
+                .network
+                .cores
+                .fill_with(|| cores::draw_count(&mut hosts));
             world.env.judge.count("runs_with_drawn_cores", 1);
         }
         world.env.draw_quotas();
@@ -192,6 +205,8 @@ impl World {
             has_bursts: true,
             last_words: 0,
             failed: vec![false; nodes],
+            core_changes: None,
+            outage_drill: None,
             requests_made: 0,
             extra_requests_made: 0,
             group_requests_made: 0,
@@ -205,7 +220,11 @@ impl World {
     pub fn run(&mut self) {
         while let Some((at_us, event)) = self.env.queue.pop() {
             self.env.now_us = self.env.now_us.max(at_us);
-            if matches!(event, Event::LastWords) && self.is_over() && !self.run_hang_drill() {
+            if matches!(event, Event::LastWords)
+                && self.is_over()
+                && !self.run_hang_drill()
+                && !self.run_outage_drill()
+            {
                 break;
             }
             self.dispatch(event);

@@ -94,6 +94,7 @@ impl World {
         for journal in &mut journals {
             journal.crash(&mut self.env.random.disk);
         }
+        self.maybe_change_cores(node, &mut journals);
         // Replace the cores with fresh ones that keep only the simulated disks (`journals`), so that memory is lost.
         self.make_cores(node, 0, journals);
         let after_us = self.env.random.schedule.between(50_000, 4_000_000);

@@ -1,0 +1,44 @@
+//! The switches of a random run. Each is drawn from the seed alone, so all combinations occur, and a new switch leaves
+//! the others as they were.
+
+use super::random::Choices;
+
+/// The first of the random number streams that belong to the switches.
+const FIRST_STREAM: u64 = 1 << 16;
+
+/// Add new ones at the end: the position selects the random numbers.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Feature {
+    SharedBatches,
+    UnequalCores,
+    ChangesOfCores,
+    AcceptedLosses,
+    Incidents,
+    RepeatedPayloads,
+    IdleShards,
+    HastyOperator,
+    OutageDrill,
+}
+
+impl Feature {
+    /// The share of seeds that have the feature.
+    fn per_mille(self) -> u64 {
+        match self {
+            Self::SharedBatches => 750,
+            Self::Incidents => 400,
+            Self::UnequalCores => 300,
+            Self::ChangesOfCores | Self::AcceptedLosses | Self::RepeatedPayloads => 200,
+            Self::IdleShards | Self::HastyOperator | Self::OutageDrill => 150,
+        }
+    }
+
+    /// The feature's own random numbers, if the seed has it.
+    pub(crate) fn choices(self, seed: u64) -> Option<Choices> {
+        let mut choices = Choices::new(seed, FIRST_STREAM + self as u64);
+        choices.chance(self.per_mille()).then_some(choices)
+    }
+
+    pub(crate) fn is_on(self, seed: u64) -> bool {
+        self.choices(seed).is_some()
+    }
+}
