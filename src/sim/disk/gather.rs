@@ -34,13 +34,20 @@ impl Journal {
     fn copy_log(&mut self, source: &Self, key: LogKey, mut image: LogImage) {
         let stamps = source.stamps(key);
         let mut disk = self.storage.disk();
+        let mut last_us = 0;
         for change in image.changes() {
             let stamp = match &change {
                 Change::Append { first, .. } => stamps.get(first),
                 _ => None,
             };
+            let time_us = stamp.map_or(last_us, |stamp| stamp.time_us);
+            // An extent stores its records' times as short distances from the first, so a jump needs a new one.
+            if !(last_us..last_us + 10_000_000).contains(&time_us) {
+                disk.sim.settle();
+            }
+            last_us = time_us;
             let mut operation = Operation::new(key, change, 0);
-            operation.time_us = Some(stamp.map_or(0, |stamp| stamp.time_us));
+            operation.time_us = Some(time_us);
             operation
                 .labels
                 .extend(stamp.map(|stamp| (0, stamp.label.to_vec())));
