@@ -271,7 +271,7 @@ impl Cursor {
         let has_new_records =
             status.generation == Some(cx.generation) && status.generation_start < status.tail;
         // The probe that carries the commit offset has the same effect.
-        if status.base < status.tail && !has_new_records && !self.exchange.takes_commit {
+        if status.tail > 0 && !has_new_records && !self.exchange.takes_commit {
             self.is_started = false;
         }
     }

@@ -212,7 +212,11 @@ impl<G: ReportGate> ShardLeader<G> {
         }
         let holds_nothing = match cursor.exchange.heard {
             Some(Heard::Damaged) => true,
-            Some(Heard::Status(status)) => status.base == status.tail && cursor.position.is_none(),
+            Some(Heard::Status(status)) => match cursor.position {
+                // A follower that has trimmed all that it acknowledged has nothing to compare after a restart.
+                Some(position) => position.max(status.tail) <= shipped.base,
+                None => status.base == status.tail,
+            },
             Some(Heard::Unsupported) | None => false,
         };
         let needed = halt.differs_at.saturating_add(1).min(shipped.synced);
