@@ -7,7 +7,7 @@ use super::damaged_copies::{damage, written};
 use super::{
     count, name, payload, recover, scan_since, Images, Rng, SimOptions, Since, UNKNOWN_EPOCH,
 };
-use crate::recovery::events::assemble;
+use crate::recovery::assembly::assemble;
 use crate::recovery::scan::CoreScan;
 use crate::segment_index::{file::Stamp, SegmentIndex};
 use crate::sim::plain::Op;

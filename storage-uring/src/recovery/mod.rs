@@ -7,6 +7,7 @@
 //! Invariants: bytes of a complete group are never removed; what is cut or refused depends only on the stored bytes.
 
 pub(crate) mod accepted;
+pub(crate) mod assembly;
 mod chain;
 mod doubt;
 pub(crate) mod events;
@@ -538,7 +539,7 @@ fn merge_scans(boot_epoch: u64, scans: Vec<CoreScan>) -> MergedScans {
         cores.push((scan.core, scan.chapters));
     }
     let moved = Moved::find(&cores);
-    let mut logs = events::assemble(cores, &losses, &core_counts);
+    let mut logs = assembly::assemble(cores, &losses, &core_counts);
     let mut held = Held::default();
     for (core, of_core) in &mut segments {
         let mut directory = Directory {
