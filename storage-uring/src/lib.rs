@@ -102,7 +102,8 @@ pub mod machine;
 mod model;
 pub mod name;
 pub mod offline;
-mod offsets;
+#[doc(hidden)]
+pub mod offsets;
 pub mod recovery;
 #[doc(hidden)]
 pub mod rewrite;

@@ -163,7 +163,9 @@ impl Assembly {
     fn forget_faults(&mut self, offsets: &Range<u64>) {
         let corrupt = self.damage.iter_mut().flat_map(|it| &mut it.corrupt);
         let doubted = self.doubts.iter_mut().map(|it| &mut it.offsets);
-        corrupt.chain(doubted).for_each(|it| it.remove(offsets));
+        for faulty in corrupt.chain(doubted) {
+            faulty.remove(offsets);
+        }
         self.damage
             .retain(|it| !it.corrupt.as_ref().is_some_and(Offsets::is_empty));
     }

@@ -1,7 +1,8 @@
 //! An operator's requests: redrive or discard a dead letter; seek, describe or delete a consumer group.
 
+use storage_uring::offsets::Offsets;
+
 use super::machine::{DeliveryState, Group};
-use super::ranges::Ranges;
 use super::settle::EntryWrite;
 use super::{GroupInfo, GroupRefusal, GroupReply, SeekTo};
 use crate::machines::cache::CacheFailure;
@@ -89,7 +90,7 @@ impl Group {
         while let Some((&open, _)) = self.open.first_key_value() {
             self.drop_delivery(open);
         }
-        self.ahead = Ranges::default();
+        self.ahead = Offsets::default();
         self.forget_failures();
         self.position = offset;
         self.next = offset;
@@ -190,7 +191,7 @@ impl Group {
     /// already gone.
     pub(super) fn on_deleted_cursor(&mut self, result: Result<(), CacheFailure>) {
         self.deleting = None;
-        self.ahead = Ranges::default();
+        self.ahead = Offsets::default();
         self.has_members = false;
         self.cursor.has_progress = false;
         self.cursor.is_dirty = false;

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use storage_uring::offsets::Offsets;
+
 use super::admin::Deleting;
 use super::polls::{ActivePoll, WaitingPoll};
 use super::progress::{Failures, Progress};
-use super::ranges::Ranges;
 use super::settle::{CursorWriter, EntryWrite};
 use super::{
     DeadEntry, GroupAction, GroupLimits, GroupOp, GroupRefusal, GroupReply, Member, Restored,
@@ -81,7 +82,7 @@ pub struct Group {
     pub(super) due: BTreeSet<(MonoTime, u64)>,
     pub(super) dead: BTreeSet<u64>,
     /// Records at or past `next` that are already finished, such as out-of-order acks restored from the log.
-    pub(super) ahead: Ranges,
+    pub(super) ahead: Offsets,
     /// The number of failed deliveries of each unfinished record, including counts restored from the `cursors` log.
     pub(super) failures: Failures,
     pub(super) entry_writes: BTreeMap<u64, EntryWrite>,

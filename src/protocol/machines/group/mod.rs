@@ -27,7 +27,6 @@ pub mod entry;
 mod machine;
 mod polls;
 pub mod progress;
-mod ranges;
 mod refusal;
 mod settle;
 

@@ -17,9 +17,10 @@ use std::collections::BTreeMap;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
+use storage_uring::offsets::Offsets;
+
 use super::entry::{of_position_value, position_value, KnownEnds, POSITION_BYTES};
 use super::machine::Group;
-use super::ranges::Ranges;
 use crate::ids::Generation;
 use crate::machines::MonoTime;
 
@@ -42,7 +43,7 @@ pub struct Progress {
     pub failures: Failures,
     /// Finished records at or past the position. An unsettled record lies between any two ranges, so
     /// `GroupLimits::unsettled` bounds their number.
-    pub finished: Ranges,
+    pub finished: Offsets,
     /// Records just below the position that were trimmed before the group came to them.
     pub skipped: u64,
 }

@@ -207,7 +207,7 @@ fn a_cancelled_poll_does_not_swallow_the_report_of_trimmed_records() {
 }
 
 fn sample() -> Progress {
-    let mut finished = Ranges::default();
+    let mut finished = Offsets::default();
     finished.insert(6..8);
     finished.insert(9..209);
     Progress {
@@ -234,7 +234,7 @@ fn the_value_is_as_documented() {
     assert_eq!(decode(&value), sample());
     let mut later = value.to_vec();
     later[POSITION_BYTES + 2 * CELL_BYTES + 8] = 2;
-    assert_eq!(decode(&later).finished, Ranges::default());
+    assert_eq!(decode(&later).finished, Offsets::default());
 }
 
 #[test]
