@@ -59,6 +59,8 @@ pub(super) struct Reclaim {
     unneeded: BTreeSet<u64>,
     /// What the oldest of `unneeded` waits for may have happened.
     may_free: bool,
+    /// Freeing has failed since the last periodic call of `reclaim`, and waits for the next.
+    is_freeing_paused: bool,
     /// The sequence at which the sweep continues.
     sweep_from: u64,
     /// `note_change` was called since the current sweep began, so the next sweep may find a segment to free.
@@ -204,6 +206,9 @@ impl CommitMachine {
         sweeps: bool,
     ) -> bool {
         self.reclaim.rewriting.on_time(now_us, sweeps);
+        if sweeps && std::mem::take(&mut self.reclaim.is_freeing_paused) {
+            self.reclaim.retry_freeing();
+        }
         self.restate_owed(wall_us, now_us);
         // Segments wait for the end of the round, so that one examination sees the trims of all logs.
         if !self.trim_logs(wall_us, now_us, STEP_ENTRIES.max(entries / 4)) {
@@ -303,6 +308,7 @@ impl CommitMachine {
     /// Reports that the `freed` list could not be stored. The segment stays, and `reclaim` tries again.
     pub fn on_free_failed(&mut self) {
         self.reclaim.unneeded.extend(self.reclaim.leaving.take());
+        self.reclaim.is_freeing_paused = true;
         self.reclaim.note_change();
     }
 
@@ -461,6 +467,7 @@ impl CommitMachine {
             // The end of the rewrite makes the segment due.
         } else if seen.missing > 0
             || self.reclaim.leaving.is_some()
+            || self.reclaim.is_freeing_paused
             || self.writes_out.reach(segment)
         {
             self.reclaim.unneeded.insert(segment);

@@ -223,6 +223,20 @@ fn a_log_that_violates_an_invariant_is_halted_and_loses_nothing() {
 }
 
 #[test]
+fn after_a_failure_freeing_waits_for_the_next_tick() {
+    let mut sim = new_sim();
+    append(&mut sim, 50);
+    queue(&mut sim, ControlEvent::Base(150));
+    sim.settle();
+    for is_tick in [true, false, true, false] {
+        sim.machine.reclaim_with(0, 0, 1000, is_tick);
+        sim.settle();
+        assert_eq!(sim.leaving.pop_front().is_some(), is_tick);
+        sim.machine.on_free_failed();
+    }
+}
+
+#[test]
 fn a_wrong_segment_table_or_verdict_removes_no_segment() {
     let mut sim = new_sim();
     append(&mut sim, 20);

@@ -1,19 +1,59 @@
 //! Frees a segment: records it in the `freed` file (the list of freed segments), then recycles or removes its file.
+//!
+//! The new list needs space before the segment returns any. On a disk without a free block it is written into the
+//! *spare list*, a file that is kept for this.
 
-use std::io::{self};
+use std::fs::File;
+use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
 use super::{FreeRequest, NameFault, PoolEvent, Worker};
 use crate::atomic_file::write_and_rename;
 
+/// Room for about 1,300 runs of freed segments.
+const SPARE_LIST_BYTES: usize = 64 << 10;
+
+/// Gives a file new content in the blocks that it has.
+fn overwrite(path: &Path, content: &[u8]) -> io::Result<File> {
+    let mut file = File::options()
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(path)?;
+    file.write_all(content)?;
+    file.set_len(content.len() as u64)?;
+    Ok(file)
+}
+
+fn lacks_space(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded
+    )
+}
+
 impl Worker {
+    fn spare_list(&self) -> PathBuf {
+        self.config
+            .data_dir
+            .layout
+            .freed(self.config.core)
+            .with_extension("spare")
+    }
+
+    /// If this fails, the next freed segment becomes the spare list.
+    pub(super) fn prepare_spare_list(&mut self) {
+        self.has_spare_list = overwrite(&self.spare_list(), &vec![0; SPARE_LIST_BYTES]).is_ok();
+    }
+
     pub(super) fn free_segment(&mut self, request: &FreeRequest) {
         if let Err(fault) = self.store_freed_list(&request.record) {
             self.gauges.free_failures.fetch_add(1, Ordering::Relaxed);
             return match fault {
                 NameFault::File(error) | NameFault::Taken(error) => {
-                    tracing::warn!(core = self.config.core, segment = request.seq, %error, "a segment cannot be freed yet");
+                    self.warn_of_owed_space(request.seq, "freed", &error);
                     self.notify(PoolEvent::NotFreed);
                 }
                 NameFault::Directory(error) => self.on_directory_error(&error),
@@ -31,14 +71,36 @@ impl Worker {
 
     fn store_freed_list(&mut self, record: &[u8]) -> Result<(), NameFault> {
         let path = self.config.data_dir.layout.freed(self.config.core);
-        write_and_rename(&path, record, None).map_err(NameFault::File)?;
+        let mut stored = write_and_rename(&path, record, None);
+        if stored.as_ref().is_err_and(lacks_space) {
+            stored = self.store_in_spare_list(&path, record);
+        }
+        // A file system that copies on write needs new blocks even for the spare list.
+        if stored.as_ref().is_err_and(lacks_space) && self.remove_spare() {
+            stored = write_and_rename(&path, record, None);
+        }
+        stored.map_err(NameFault::File)?;
         self.sync_directory().map_err(NameFault::Directory)
+    }
+
+    fn store_in_spare_list(&mut self, path: &Path, record: &[u8]) -> io::Result<()> {
+        self.has_spare_list = false;
+        overwrite(&self.spare_list(), record)?.sync_all()?;
+        std::fs::rename(self.spare_list(), path)
     }
 
     /// Recycles a freed segment's file as a spare, or removes it. Neither needs a sync: recovery removes any segment
     /// that is recorded as freed.
     fn reuse_or_remove(&mut self, seq: u64) -> io::Result<()> {
         let path = self.config.data_dir.layout.segment(self.config.core, seq);
+        // Blocks that pass through the file system may be taken by whatever has filled the disk.
+        if !self.has_spare_list && std::fs::rename(&path, self.spare_list()).is_ok() {
+            self.prepare_spare_list();
+            if !self.has_spare_list {
+                std::fs::remove_file(self.spare_list())?;
+            }
+            return Ok(());
+        }
         let is_wanted = self.spares.len() + self.used.len() < self.config.spares.max(1);
         let (found, wanted) = (std::fs::metadata(&path)?, self.config.segment_bytes);
         // Do not recycle a sparse file that was created on a full disk: filling its holes would use up the reserve.

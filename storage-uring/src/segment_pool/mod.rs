@@ -80,6 +80,8 @@ struct Worker {
     /// The disk is full, so the newest spare is a sparse file whose writes take their space from the reserve.
     is_from_reserve: bool,
     to_free: VecDeque<FreeRequest>,
+    /// See `freeing`.
+    has_spare_list: bool,
     /// The segment to be rewritten.
     rewrite: Option<Box<RewritePlan>>,
     /// The file that the last rewrite replaced, and when it may be closed.
@@ -120,6 +122,7 @@ impl Worker {
             used: Vec::new(),
             is_from_reserve: false,
             to_free: VecDeque::new(),
+            has_spare_list: false,
             rewrite: None,
             replaced: (None, None),
             started: Instant::now(),
@@ -141,6 +144,7 @@ impl Worker {
     }
 
     fn run(mut self) {
+        self.prepare_spare_list();
         self.check_free_space();
         while !self.stopped {
             let has_spare_to_hand_over = self.pending > 0 && !self.spares.is_empty();

@@ -112,11 +112,16 @@ impl Worker {
                         "a segment is damaged and is not rewritten"
                     );
                 }
+                if fault == RewriteFault::NoRoom && plan.frees_space() {
+                    let bytes = plan.expected_bytes + FREE_BYTES_LEFT;
+                    let error = format!("its remaining records have to be copied; free {bytes} bytes on the file system");
+                    self.warn_of_owed_space(seq, "rewritten", error);
+                }
                 Some(fault)
             }
             Fault::Interrupted => None,
             Fault::Io(error) => {
-                tracing::warn!(core, segment = seq, %error, "a segment cannot be rewritten yet");
+                self.warn_of_owed_space(seq, "rewritten", error);
                 None
             }
             Fault::Directory(error) => return self.on_directory_error(&error),
@@ -132,6 +137,9 @@ impl Worker {
     ) -> Result<RewrittenSegment, Fault> {
         // Remove what an earlier attempt may have left.
         drop(std::fs::remove_file(new));
+        if plan.frees_space() && self.check_room(plan, plan.expected_bytes).is_err() {
+            self.remove_spare();
+        }
         self.check_room(plan, plan.expected_bytes)?;
         let replaced = File::open(old)?;
         let file = self.open(new, true, false)?;

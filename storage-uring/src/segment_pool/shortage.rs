@@ -1,4 +1,4 @@
-//! Logs why segments cannot be created, at most once a second.
+//! Logs why segments cannot be created, freed or rewritten, without a line for each attempt.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 use super::Worker;
 
 const QUIET: Duration = Duration::from_secs(1);
+/// The least time between two warnings that a segment cannot be freed or rewritten.
+const OWED_QUIET: Duration = Duration::from_secs(60);
 const NO_SPACE: &str = "no space for another segment";
 const NO_DESCRIPTOR: &str = "no file descriptor for another segment; raise the limit on open files (ulimit -n, LimitNOFILE)";
 const DEVICE: &str = "a new segment file was thrown away";
@@ -17,6 +19,7 @@ pub(super) struct Shortage {
     logged: Option<&'static str>,
     logged_at: Option<Instant>,
     failed_at: Option<Instant>,
+    warned_of_owed_at: Option<Instant>,
 }
 
 impl Shortage {
@@ -50,6 +53,20 @@ impl Worker {
         };
         if self.shortage.on_failure(cause, Instant::now()) {
             tracing::warn!(core = self.config.core, %error, "{cause}");
+        }
+    }
+
+    /// `action` is "freed" or "rewritten".
+    pub(super) fn warn_of_owed_space(
+        &mut self,
+        segment: u64,
+        action: &str,
+        error: impl std::fmt::Display,
+    ) {
+        let warned_at = &mut self.shortage.warned_of_owed_at;
+        if warned_at.is_none_or(|at| at.elapsed() >= OWED_QUIET) {
+            *warned_at = Some(Instant::now());
+            tracing::warn!(core = self.config.core, segment, %error, "a segment cannot be {action} yet");
         }
     }
 

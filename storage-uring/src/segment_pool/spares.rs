@@ -43,6 +43,13 @@ impl Worker {
         self.update_spares_gauge();
     }
 
+    /// Gives up a spare, to make room for work that frees more. Returns false if there is none.
+    pub(super) fn remove_spare(&mut self) -> bool {
+        let spare = self.used.pop().or_else(|| self.spares.pop());
+        self.update_spares_gauge();
+        spare.is_some_and(|path| std::fs::remove_file(path).is_ok())
+    }
+
     fn update_spares_gauge(&self) {
         self.gauges
             .spares

@@ -11,7 +11,9 @@ use storage_uring::{
     StorageError,
 };
 
-use crate::common::{config, disk_dir, name, on_core, outcomes, read_all, PATIENCE};
+use crate::common::{
+    config, disk_dir, name, on_core, outcomes, read_all, recovered, until, PATIENCE,
+};
 use crate::loop_fs::{Kind, LoopFs};
 
 const SIZES: [usize; 9] = [0, 1, 511, 4095, 4096, 4097, 65_537, 1 << 20, 16 << 20];
@@ -234,6 +236,53 @@ fn a_full_disk_is_drained_though_every_segment_holds_something() {
     });
     let first = storage_uring::recover(&disk.at.join("data"), 1).expect("recovers");
     assert!(first.report().damages.is_empty(), "{:?}", first.report());
+}
+
+/// Takes every block that is left, as another program would.
+fn take_last_block(dir: &Path) {
+    let path = dir.join("other");
+    let mut file = std::fs::File::options()
+        .create(true)
+        .append(true)
+        .open(path)
+        .expect("opens");
+    for bytes in [1 << 20, 4096, 512] {
+        while std::io::Write::write_all(&mut file, &vec![1; bytes]).is_ok() {}
+        file.sync_all().expect("syncs");
+    }
+}
+
+#[test]
+fn a_trim_frees_space_on_a_disk_without_a_free_block() {
+    for needs_rewrites in [false, true] {
+        let Some(disk) = LoopFs::make(Kind::Ext4, 32 << 20, 512) else {
+            return;
+        };
+        let root = disk.at.clone();
+        on_core(small_settings(&root.join("data")), async move |storage| {
+            let [log, kept] = [0, 1].map(|shard| storage.open_log(&name(shard)).expect("opens"));
+            for number in 0..90 {
+                assert!(appended(&storage, log, number).await);
+                if needs_rewrites && number % 6 == 0 {
+                    assert!(appended(&storage, kept, number / 6).await);
+                }
+            }
+            until("a spare", || storage.stats().spare_segments > 0).await;
+            take_last_block(&root);
+            storage
+                .control(log, ControlEvent::Base(90), 1, 0)
+                .expect("is taken");
+            until("free space", || {
+                let stats = storage.stats();
+                assert_eq!(stats.free_failures, 0);
+                stats.segment_bytes < 4 << 20
+            })
+            .await;
+            check_held(&storage, kept).await;
+            storage.close().await.expect("closes");
+        });
+        assert_eq!(recovered(&disk.at.join("data"), 1).report().damages, []);
+    }
 }
 
 #[test]
