@@ -317,6 +317,9 @@ impl Journal {
         let mut disk = self.storage.disk();
         let (log, from, max_bytes, ticket) = disk.reads.remove(index);
         let result = disk.read(log, from, max_bytes);
+        if let Err(error) = &result {
+            disk.count_failed_read(from, error);
+        }
         disk.finished_reads.push_back((ticket, result));
     }
 

@@ -1,15 +1,25 @@
 //! Damages different records on every replica of a log, and checks the repair: it destroys no last good copy (I76), and
-//! in the end every replica can read all its records (I77).
+//! in the end every replica can read all its records (I77). Some runs damage long stretches of small records, and some keep
+//! a leader from repairing itself until it has given way.
+
+use std::sync::Arc;
 
 use bytes::Bytes;
+use felix_uring_protocol::wire::internal::Payloads;
 
-use super::core::logs_of_shard;
+use super::core::{logs_of_shard, CoreInput, Work};
 use super::disk::{Journal, LogKey};
 use super::env::Fault;
 use super::random::Choices;
+use super::workload::{record, Request};
 use super::world::World;
 
 const RUNS_PER_MILLE: u64 = 500;
+const STRETCHES_PER_MILLE: u64 = 250;
+const SLOW_REPAIRS_PER_MILLE: u64 = 300;
+/// The records of a long batch, and the most that one damage takes.
+const STRETCH_RECORDS: u64 = 64;
+const LONG_BATCHES: u32 = 2;
 /// The longest time between two rounds of damage or of the scrub.
 const GAP_US: u64 = 1_000_000;
 
@@ -29,13 +39,24 @@ pub(super) struct Rot {
     /// `None` in a run without this fault.
     next_at_us: Option<u64>,
     endangered: Vec<Endangered>,
+    has_stretches: bool,
+    long_batches: u32,
+    has_slow_repairs: bool,
+    /// The leader whose patches of this log are refused.
+    held_back: Option<(usize, LogKey)>,
 }
 
 impl Rot {
     pub(super) fn new(seed: u64) -> Self {
         let mut choices = Choices::new(seed, 76);
+        let has_single_records = choices.chance(RUNS_PER_MILLE);
+        let has_stretches = choices.chance(STRETCHES_PER_MILLE);
         Self {
-            next_at_us: choices.chance(RUNS_PER_MILLE).then_some(0),
+            next_at_us: (has_single_records || has_stretches).then_some(0),
+            has_stretches,
+            long_batches: 0,
+            has_slow_repairs: choices.chance(SLOW_REPAIRS_PER_MILLE),
+            held_back: None,
             choices,
             endangered: Vec::new(),
         }
@@ -82,9 +103,53 @@ impl World {
         if is_due {
             self.rot.next_at_us = Some(self.env.now_us + self.rot.choices.below(GAP_US));
             let shard = self.rot.choices.index(self.env.catalog.shards.len());
-            if self.env.may_inject && self.can_bear_rot(shard) {
+            self.review_held_back();
+            if self.env.may_inject && self.can_bear_rot(shard) && !self.publish_long_batch(shard) {
                 self.damage_replicas(shard);
             }
+        }
+    }
+
+    /// Gives a stream the records for a damaged stretch. Returns false if none are needed.
+    fn publish_long_batch(&mut self, shard: usize) -> bool {
+        let leader = self.env.catalog.current(shard).leader;
+        let key = logs_of_shard(&self.env, shard)[0];
+        let is_needed = self.rot.has_stretches
+            && self.rot.long_batches < LONG_BATCHES
+            && !self.env.catalog.shards[shard].is_cache()
+            && self.disk_of(leader, key).durable_tail(key) < STRETCH_RECORDS;
+        let Some(at) = self.core_at(leader, 0).filter(|_| is_needed) else {
+            return false;
+        };
+        self.rot.long_batches += 1;
+        for request in self.extra_requests(shard) {
+            let records = Vec::from_iter(
+                (0..STRETCH_RECORDS).map(|place| record(request.id, place, shard, 0)),
+            );
+            let work = Work::Publish(Payloads::from_slices(records).expect("they fit a frame"));
+            self.env.to_core(
+                1,
+                at,
+                CoreInput::Request(Arc::new(Request { work, ..*request })),
+            );
+        }
+        true
+    }
+
+    /// A leader's repair is held back for as long as it could hand over to a replica that lacks nothing.
+    fn review_held_back(&mut self) {
+        let Some((node, key)) = self.rot.held_back else {
+            return;
+        };
+        let current = self.env.catalog.current(key.shard);
+        let can_give_way = current.leader == node
+            && current.replicas.len() > 1
+            && self.rot.affects(key.shard)
+            && self.leads_openly(key.shard)
+            && self.is_caught_up(key.shard);
+        if !can_give_way {
+            self.disk_of(node, key).refuse_patches(None);
+            self.rot.held_back = None;
         }
     }
 
@@ -164,13 +229,26 @@ impl World {
         if shared.is_empty() {
             return;
         }
-        for &node in current.replicas.iter().chain(&current.replicas) {
+        let mut victims = current.replicas.repeat(2);
+        if self.rot.has_slow_repairs && self.env.etcd.is_on && self.rot.held_back.is_none() {
+            victims = vec![current.leader];
+            self.rot.held_back = Some((current.leader, key));
+            self.disk_of(current.leader, key).refuse_patches(Some(key));
+        }
+        let end = shared.last().map_or(0, |last| last.offset + 1);
+        for node in victims {
+            let is_stretch = self.rot.has_stretches && self.rot.choices.chance(500);
+            let records = if is_stretch { STRETCH_RECORDS } else { 1 };
             let offset = self.rot.choices.pick(&shared).offset;
             let journal = self.disk_of(node, key);
             if !journal.is_readable(key, offset) {
                 continue;
             }
-            journal.flip_record(key, offset);
+            let stretch = Vec::from_iter(
+                (offset..end.min(offset + records)).filter(|at| journal.is_readable(key, *at)),
+            );
+            let flip = || stretch.iter().for_each(|at| journal.flip_record(key, *at));
+            flip();
             // The records that share its label go with it, unless they have been repaired before.
             let mut hit =
                 (offset..journal.durable_tail(key)).filter(|at| !journal.is_readable(key, *at));
@@ -179,9 +257,10 @@ impl World {
                     .iter()
                     .any(|it| it.offset == at && !self.copies(it).0.is_empty())
             };
-            match hit.all(has_copy) {
-                true => self.env.count_fault(Fault::DamagedCopy),
-                false => journal.flip_record(key, offset),
+            if hit.all(has_copy) {
+                self.env.count_fault(Fault::DamagedCopy);
+            } else {
+                flip();
             }
         }
         for mut it in shared {

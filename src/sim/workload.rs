@@ -124,7 +124,7 @@ impl RecordMark {
 }
 
 /// A record that consists of a [`RecordMark`] and `fill` further bytes.
-fn record(request: u64, place: u64, shard: usize, fill: u64) -> Bytes {
+pub(super) fn record(request: u64, place: u64, shard: usize, fill: u64) -> Bytes {
     let mut out = request.to_be_bytes().to_vec();
     out.extend((place as u16).to_be_bytes());
     out.extend((shard as u16).to_be_bytes());

@@ -17,7 +17,7 @@ use crate::segment_pool::{PoolEvent, SegmentPool};
 pub(crate) struct BlockingCore {
     pub machine: CommitMachine,
     pool: SegmentPool,
-    scrubber: Option<Scrubber>,
+    pub scrubber: Option<Scrubber>,
     files: HashMap<u64, File>,
     /// Number of unanswered requests to the thread that creates, frees and rewrites segments.
     pending: usize,

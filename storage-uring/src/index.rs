@@ -13,6 +13,7 @@ use crate::format::Place;
 use crate::machine::repair::Findings;
 use crate::offsets::outside;
 use crate::segment_index::Span;
+use crate::survey::SegmentId;
 
 /// Record bytes between two index entries of a log.
 pub const INDEX_EVERY_BYTES: u64 = 32 * 1024;
@@ -179,16 +180,15 @@ impl LogIndex {
     }
 
     /// Ends the interval that holds `offset` with the extent at `prev`, whose records end at `end`. The rest becomes an
-    /// interval that starts at `place`.
-    pub(crate) fn split(&mut self, offset: u64, (prev, end): (Place, u64), place: Place) {
+    /// interval that starts at `place`. Returns false if those records lie below the interval.
+    pub(crate) fn split(&mut self, offset: u64, (prev, end): (Place, u64), place: Place) -> bool {
         let after = self.entries.partition_point(|entry| entry.offset <= offset);
-        let offset = self.entries.get(after).map_or(end, |it| it.offset.min(end));
-        if self
+        let offset = self
             .entries
-            .range(..after)
-            .next_back()
-            .is_some_and(|it| it.offset < offset)
-        {
+            .get(after)
+            .map_or(end, |next| next.offset.min(end));
+        let is_inside = after > 0 && self.entries[after - 1].offset < offset;
+        if is_inside {
             self.entries.insert(
                 after,
                 IndexEntry {
@@ -198,6 +198,53 @@ impl LogIndex {
                 },
             );
         }
+        is_inside
+    }
+
+    /// The first offset of the oldest interval that may reach into `segment`, in which the records end at `end`.
+    pub(crate) fn start_in(&self, segment: SegmentId, end: u64) -> u64 {
+        let after = self.entries.partition_point(|entry| entry.offset < end);
+        let mut older = self.entries.range(..after);
+        let before = older.rfind(|entry| entry.place.segment_id() != segment);
+        before.map_or(0, |entry| entry.offset)
+    }
+
+    /// Those `offsets` of the extent at `place` that no later extent of its segment has replaced after a truncation.
+    pub(crate) fn unreplaced(&self, offsets: Range<u64>, place: Place) -> Range<u64> {
+        let after = self
+            .entries
+            .partition_point(|entry| entry.offset <= offsets.start);
+        let later = self
+            .entries
+            .range(after.saturating_sub(1)..)
+            .take_while(|entry| entry.offset < offsets.end)
+            .find(|entry| {
+                entry.place.segment_id() == place.segment_id()
+                    && entry.place.position > place.position
+            });
+        offsets.start..later.map_or(offsets.end, |entry| entry.offset)
+    }
+
+    /// The offsets that are read from patches in `segment`, each with the patch's location.
+    pub(crate) fn patches_in(
+        &self,
+        segment: SegmentId,
+    ) -> impl Iterator<Item = (Range<u64>, Place)> + '_ {
+        self.overlays
+            .iter()
+            .filter(move |(_, place)| place.segment_id() == segment)
+            .cloned()
+    }
+
+    /// The offsets that are not read from their original extents.
+    pub(crate) fn overlaid(&self) -> impl Iterator<Item = &Range<u64>> {
+        self.overlays.iter().map(|(offsets, _)| offsets)
+    }
+
+    /// If `offset` is read from a patch outside `segment`, the end of that patch.
+    pub(crate) fn patched_outside(&self, segment: SegmentId, offset: u64) -> Option<u64> {
+        let (offsets, place) = self.next_overlay(offset)?;
+        (offsets.start <= offset && place.segment_id() != segment).then_some(offsets.end)
     }
 
     /// Whether the index starts at or below `base`, and has no entry above `tail`.

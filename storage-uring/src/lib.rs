@@ -97,6 +97,7 @@ pub mod file_lock;
 pub mod format;
 #[doc(hidden)]
 pub mod index;
+mod known_damage;
 pub mod machine;
 #[cfg(test)]
 mod model;
@@ -115,6 +116,7 @@ pub mod sim;
 #[doc(hidden)]
 pub mod slab;
 pub mod stats;
+mod survey;
 mod thread;
 #[doc(hidden)]
 pub mod usage;

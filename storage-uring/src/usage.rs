@@ -120,7 +120,8 @@ pub struct SegmentUse {
     pub tried_at: u64,
     /// Part of the segment is unreadable.
     pub is_damaged: bool,
-    /// The damage may hide any log's data, so `logs` may be incomplete and the segment is never freed.
+    /// The damage may hide any log's data, so `logs` may be incomplete. The segment is never rewritten, and is
+    /// freed only once the damage is repaired or accepted.
     pub(crate) hides_unknown: bool,
     /// A rewrite found damage in needed data. The rewrite is retried once any log is emptied, which may drop that data.
     pub(crate) has_failed_rewrite: bool,
@@ -209,6 +210,8 @@ pub struct SegmentTable {
     file_bytes: u64,
     /// Segments whose extents a rewrite has sorted by log.
     regrouped: BTreeSet<u64>,
+    /// No log suffers from the damage that recovery found in these segments.
+    pub(crate) is_damage_accepted: bool,
 }
 
 impl SegmentTable {
@@ -233,6 +236,7 @@ impl SegmentTable {
     pub(crate) fn into_finished(self) -> Self {
         Self {
             regrouped: self.regrouped,
+            is_damage_accepted: self.is_damage_accepted,
             ..Self::new(self.segments)
         }
     }
@@ -396,7 +400,7 @@ impl SegmentTable {
         self.held_bytes -= dropped;
     }
 
-    /// Marks a segment as damaged, so that it is never freed.
+    /// Marks a segment as damaged, so that it is not freed before the damage is repaired or accepted.
     pub fn mark_damaged(&mut self, seq: u64) {
         self.mark_damage(seq, true);
     }

@@ -15,6 +15,8 @@ use crate::format::{align_up, record, HeaderFault, Place, ALIGN};
 use crate::index::{Interval, Stretch};
 use crate::machine::ReadBatch;
 use crate::name::LogId;
+use crate::offsets::Offsets;
+use crate::recovery::corrupt_records;
 
 /// The default read for an extent header is `WINDOW` bytes long. It starts two 4 KiB blocks before the header's block,
 /// so that it also covers small earlier extents.
@@ -69,6 +71,15 @@ struct Found {
     bytes: Option<Bytes>,
 }
 
+/// The damage that a walk has met.
+pub(crate) struct Unreadable {
+    /// The extent that could not be read.
+    pub place: Place,
+    /// The records from the walk's start on whose reads fail at that extent.
+    pub offsets: Offsets,
+    pub error: ReadError,
+}
+
 /// The state of one walk.
 pub struct ReadWalk {
     log: LogId,
@@ -90,6 +101,8 @@ pub struct ReadWalk {
     forward: bool,
     batch: ReadBatch,
     payload_bytes: usize,
+    /// The fault in the last extent of `found`, at which the walk has stopped after good records.
+    stopped_by: Option<ReadError>,
 }
 
 impl ReadWalk {
@@ -110,6 +123,7 @@ impl ReadWalk {
             forward: false,
             batch: ReadBatch::empty_at(from),
             payload_bytes: 0,
+            stopped_by: None,
         }
     }
 
@@ -150,6 +164,32 @@ impl ReadWalk {
         (!self.forward && self.cursor.is_some()).then_some(self.cursor)
     }
 
+    /// The damage that has ended the walk with `result`, be it at the first record or after good ones.
+    pub(crate) fn unreadable(&self, result: &Result<ReadBatch, ReadError>) -> Option<Unreadable> {
+        let (error, first) = match result {
+            Ok(batch) => (self.stopped_by.clone()?, batch.next_offset),
+            Err(error @ (ReadError::Damaged { .. } | ReadError::Io(_))) => {
+                (error.clone(), self.batch.next_offset)
+            }
+            Err(_) => return None,
+        };
+        let Some(found) = self.found.last().filter(|_| self.forward) else {
+            return Some(Unreadable {
+                place: self.cursor,
+                offsets: (first..self.cap).into(),
+                error,
+            });
+        };
+        let mut offsets = Offsets::from(first..found.header.first_offset.max(first + 1));
+        let bytes = self.extent_bytes(found).unwrap_or_default();
+        offsets.extend(corrupt_records(&bytes, &found.header).within(first..found.cap));
+        Some(Unreadable {
+            place: found.place,
+            offsets,
+            error,
+        })
+    }
+
     pub(crate) fn log(&self) -> LogId {
         self.log
     }
@@ -180,21 +220,25 @@ impl ReadWalk {
         while let Some(found) = self.found.pop() {
             let Some(bytes) = self.extent_bytes(&found) else {
                 let read = whole_extent(&found);
-                if self.window.as_ref().is_some_and(|(last, _)| *last == read) {
-                    return Err(damaged(
-                        found.place,
-                        "the extent ends before its records do",
-                    ));
-                }
+                let place = found.place;
                 self.found.push(found);
+                if self.window.as_ref().is_some_and(|(last, _)| *last == read) {
+                    return Err(damaged(place, "the extent ends before its records do"));
+                }
                 return Ok(WalkStep::Read(read));
             };
             match self.take(&found, &bytes) {
                 Ok(true) => {}
-                Err(error) if self.batch.records.is_empty() => return Err(error),
-                // Return the good records before a bad one. The caller's next walk starts at the bad record and reports
-                // the damage.
-                Ok(false) | Err(_) => break,
+                Ok(false) => break,
+                Err(error) => {
+                    self.found.push(found);
+                    if self.batch.records.is_empty() {
+                        return Err(error);
+                    }
+                    // Return the good records before a bad one. The caller's next walk starts at the bad record.
+                    self.stopped_by = Some(error);
+                    break;
+                }
             }
         }
         Ok(WalkStep::Done(std::mem::take(&mut self.batch)))

@@ -75,6 +75,17 @@ impl<H: Host> EventLoop<H> {
                 .cx
                 .reply(ticket, Ok(Response::Fetched(Box::new(answer))));
         };
+        let damage_end = self.confirmed_damage_end(log, request.from);
+        if let Some(next) = damage_end.filter(|_| request.form == FetchForm::Records) {
+            let answer = FetchAnswer {
+                is_unreadable: true,
+                next,
+                ..answer
+            };
+            return self
+                .cx
+                .reply(ticket, Ok(Response::Fetched(Box::new(answer))));
+        }
         let (digester, max_bytes) = match request.form {
             FetchForm::Digest => (Some(Digester::new(request.log)), DIGEST_READ_BYTES),
             _ => (None, BLOCK_BYTES),
@@ -161,7 +172,14 @@ impl<H: Host> EventLoop<H> {
                 return self.cx.reply(fetch.ticket, Err(Failure::NotReady))
             }
             // A read returns the good records before a bad one, so it fails only for its first.
-            Err(_) => fetch.answer.is_unreadable = true,
+            Err(_) => {
+                let answer = &mut fetch.answer;
+                answer.is_unreadable = true;
+                if fetch.digester.is_none() {
+                    let end = self.unreadable(fetch.log).end_of(answer.next);
+                    answer.next = end.unwrap_or(answer.next);
+                }
+            }
         }
         self.finish_fetch(*fetch);
     }

@@ -24,6 +24,7 @@ use felix_uring_protocol::machines::replication::ReplicaLogKey;
 use felix_uring_protocol::machines::stream::IndexLimits;
 use felix_uring_protocol::machines::subscription::SubscriptionLimits;
 use rustls::pki_types::CertificateDer;
+use storage_uring::offsets::Offsets;
 use storage_uring::{
     AppendError, Completion, ControlEvent, LogError, LogName, LogRef, LogView, Loss, MachineStats,
     ReadBatch, ReadError, ReserveUse, Retention, ScrubStatus, StorageStats, Trim,
@@ -320,8 +321,9 @@ pub trait Storage {
     fn loss(&self, log: LogRef) -> Option<Loss>;
     fn reopen(&self, log: LogRef, tail: u64) -> bool;
     fn unreadable(&self, log: LogRef) -> Vec<Range<u64>>;
+    fn take_failed(&self, log: LogRef) -> Offsets;
     fn on_known_logs_opened(&self) {}
-    /// Starts to find out whose records the scrub has found damaged, unless that was done lately.
+    /// Starts to find out which records are unreadable in damaged segments, unless that was done lately.
     fn verify_damaged_segments(&self) {}
     fn damage(&self, log: LogRef) -> Option<String>;
     fn damaged_logs(&self) -> Vec<(LogName, String)>;

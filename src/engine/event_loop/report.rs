@@ -76,9 +76,6 @@ impl<H: Host> EventLoop<H> {
             .map(|(_, log)| storage.durable_tail(log).saturating_sub(storage.base(log)));
         let health = state.metrics().health(core);
         let scrub = storage.scrub_status();
-        if !scrub.damaged_segments.is_empty() {
-            storage.verify_damaged_segments();
-        }
         let owed_bytes = storage.owed_bytes();
         health.storage_owed_bytes.set(owed_bytes);
         let is_lagging = self.debt.is_growing(self.cx.mono, owed_bytes);

@@ -8,13 +8,14 @@ use std::time::{Duration, Instant};
 
 use felix_uring_engine::delegate;
 use felix_uring_engine::event_loop::host::Storage;
+use storage_uring::offsets::Offsets;
 use storage_uring::{
     AppendError, Completion, ControlEvent, LogError, LogName, LogRef, LogView, Loss, MachineStats,
     ReadBatch, ReadError, ReserveUse, Retention, ScrubStatus, StorageStats, Trim,
 };
 
-/// Verifying damaged segments rests for so many times as long as it took, and at least this long.
-const VERIFY_PAUSE: (u32, Duration) = (20, Duration::from_secs(5));
+/// Verifying damaged segments rests for this long.
+const VERIFY_PAUSE: Duration = Duration::from_millis(500);
 
 type FinishedRead = (u64, Result<ReadBatch, ReadError>);
 
@@ -47,16 +48,18 @@ impl Storage for Disk {
     }
 
     fn verify_damaged_segments(&self) {
-        let started = Instant::now();
-        if self.verify_from.get().is_none_or(|from| started < from) {
+        if self
+            .verify_from
+            .get()
+            .is_none_or(|from| Instant::now() < from)
+        {
             return;
         }
         self.verify_from.set(None);
         let (logs, from) = (self.logs.clone(), Rc::clone(&self.verify_from));
         shard_executor::rt::spawn_local(async move {
             logs.verify_damaged_segments().await;
-            let pause = (started.elapsed() * VERIFY_PAUSE.0).max(VERIFY_PAUSE.1);
-            from.set(Some(Instant::now() + pause));
+            from.set(Some(Instant::now() + VERIFY_PAUSE));
         })
         .detach();
     }
@@ -116,6 +119,7 @@ impl Storage for Disk {
         fn loss(&self, log: LogRef) -> Option<Loss>;
         fn reopen(&self, log: LogRef, tail: u64) -> bool;
         fn unreadable(&self, log: LogRef) -> Vec<Range<u64>>;
+        fn take_failed(&self, log: LogRef) -> Offsets;
         fn on_known_logs_opened(&self);
         fn take_trim(&self, log: LogRef) -> Option<Trim>;
         fn poll_raised(&self, out: &mut Vec<LogRef>);

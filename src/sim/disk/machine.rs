@@ -93,6 +93,10 @@ pub(super) struct Disk {
     /// The segment and position of each byte that was flipped in a record, and the logs of those records.
     pub flipped: Vec<(u64, usize)>,
     pub rotten: BTreeSet<LogKey>,
+    /// For each damaged extent, by segment and position, the offsets from which the event loop has failed to read it.
+    pub failed_reads: BTreeMap<(u64, u64), BTreeSet<u64>>,
+    /// The log whose patches are refused.
+    pub unpatchable: Option<LogKey>,
 }
 
 /// The number under which the device knows a log.
@@ -129,6 +133,8 @@ impl Disk {
             patches: BTreeSet::new(),
             flipped: Vec::new(),
             rotten: BTreeSet::new(),
+            failed_reads: BTreeMap::new(),
+            unpatchable: None,
         }
     }
 
@@ -298,6 +304,8 @@ impl Disk {
         self.completions.clear();
         self.due.clear();
         self.patches.clear();
+        self.failed_reads.clear();
+        self.unpatchable = None;
         self.reads.clear();
         self.finished_reads.clear();
         self.completed_records = 0;

@@ -1,9 +1,32 @@
 //! Damage to single records, which the images of the logs do not show.
 
+use storage_uring::sim::violation::broken;
+use storage_uring::ReadError;
+
 use super::machine::Disk;
 use super::{Journal, LogImage, LogKey};
 
+/// The repair, readers and other replicas each meet a damaged extent at a few offsets, however many records it has.
+const MAX_FAILED_READS: usize = 24;
+
 impl Disk {
+    /// Checks I78.
+    pub(super) fn count_failed_read(&mut self, from: u64, error: &ReadError) {
+        if let ReadError::Damaged {
+            segment, position, ..
+        } = *error
+        {
+            let offsets = self.failed_reads.entry((segment, position)).or_default();
+            offsets.insert(from);
+            if offsets.len() > MAX_FAILED_READS {
+                broken(
+                    78,
+                    format_args!("one extent is read for each of {offsets:?}: {error}"),
+                );
+            }
+        }
+    }
+
     pub(super) fn undo_rot(&mut self) {
         for (segment, at) in std::mem::take(&mut self.flipped) {
             self.sim
@@ -38,6 +61,10 @@ impl Journal {
             disk.flipped.push(byte);
             disk.rotten.insert(key);
         }
+    }
+
+    pub(crate) fn refuse_patches(&self, key: Option<LogKey>) {
+        self.storage.disk().unpatchable = key;
     }
 
     pub(crate) fn undo_rot(&self) {

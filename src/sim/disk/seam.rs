@@ -5,6 +5,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use felix_uring_engine::event_loop::host::Storage;
 use felix_uring_protocol::ids::{ShardId, ShardKind};
+use storage_uring::offsets::Offsets;
 use storage_uring::sim::violation::broken;
 use storage_uring::{
     AppendError, Completion, ControlEvent, LogError, LogKind, LogName, LogRef, LogView, Loss,
@@ -295,7 +296,7 @@ impl Storage for SimStorage {
         token: u64,
     ) -> Result<(), AppendError> {
         let mut disk = self.disk();
-        if disk.is_full {
+        if disk.is_full || disk.unpatchable == Some(disk.key(at.0)) {
             return Err(AppendError::DiskFull);
         }
         let times = (time_us, disk.sim.now_us);
@@ -326,6 +327,10 @@ impl Storage for SimStorage {
 
     fn unreadable(&self, log: LogRef) -> Vec<Range<u64>> {
         self.disk().sim.machine.unreadable(log)
+    }
+
+    fn take_failed(&self, log: LogRef) -> Offsets {
+        self.disk().sim.machine.take_failed(log)
     }
 
     /// The simulator corrupts no header, so damage can always be attributed to a log.

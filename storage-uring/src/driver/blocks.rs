@@ -160,10 +160,15 @@ impl SharedBlocks {
         }
     }
 
-    /// Drops all cached blocks, so that the next reads go to the device.
-    pub(super) fn clear(&mut self) {
-        self.blocks = HashMap::new();
-        self.oldest_first = VecDeque::new();
+    /// Drops the cached blocks that start within `range`, so that their next reads go to the device.
+    pub(super) fn forget(&mut self, file: FileId, range: Range<u64>) {
+        self.oldest_first.retain(|key| {
+            let stays = key.0 != file || !range.contains(&key.1);
+            if !stays {
+                self.blocks.remove(key);
+            }
+            stays
+        });
     }
 
     /// Frees the cache after a tick without reads. Also wakes all waiting readers, since the read that they wait for

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use super::ahead::ReadsAhead;
 use super::opener::{Opener, OpenerRequest};
 use super::reading::Reading;
+use super::repaired::RepairRecorder;
 use super::retired::RetiredCores;
 use super::rewriting::PendingRewrite;
 use super::ring::{ring_bell, Done, Op, ReadOp, Ring};
@@ -57,6 +58,7 @@ pub(super) struct Core {
     pub ahead: ReadsAhead,
     /// Damage that reads have found.
     pub(super) met: super::damage::FoundDamage,
+    pub(super) recorder: RepairRecorder,
     retired: Option<RetiredCores>,
     requested: usize,
     pub(super) has_pool_event: bool,
@@ -97,6 +99,7 @@ impl Core {
             scrubber: recovered.start_scrub(&config, Arc::clone(&scrub), &pool)?,
             scrub,
             met: Default::default(),
+            recorder: RepairRecorder::new(config.core_index, config.core_count),
             machine,
             ring,
             pool,
@@ -157,7 +160,7 @@ impl Core {
         if !name.fits() {
             return Err(LogError::too_long(name));
         }
-        let is_new = self.met.has_all_known_logs && !self.recovered.knows(name);
+        let is_new = self.recorder.has_all_known_logs && !self.recovered.knows(name);
         let seed =
             self.recovered
                 .take_of(name, self.config.core_index, Some(self.config.core_count))?;

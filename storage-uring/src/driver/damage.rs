@@ -1,40 +1,37 @@
 //! Damage that is found while the storage runs, by a reader or by the scrub.
 //!
-//! The scrub reports only which segment is damaged. Reading that segment's records again, log by log, shows which logs
-//! are affected, so that a replicated log can be repaired.
+//! The scrub reports only which segment is damaged, and a reader only the records that it wanted. Every core then
+//! *verifies* the segment: it reads those records of its logs that a survey does not show to be intact. That lists
+//! them as unreadable, so that a replicated log can be repaired.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::ops::Range;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
+use shard_executor::rt::{sleep, yield_if_needed};
+
 use super::core::Core;
-use super::{Shared, Storage};
+use super::{read, Shared, Storage};
 use crate::error::{AppendError, ReadError};
 use crate::format::Place;
+use crate::known_damage::{PendingSurvey, Round};
 use crate::machine::{LogRef, Loss};
 use crate::name::LogName;
-use crate::recovery::{FileSource, Window};
+use crate::offsets::Offsets;
 use crate::segment_index::scrub::Notice;
+use crate::survey::SegmentId;
+use crate::walk::Unreadable;
 
-const VERIFY_BYTES: usize = 256 << 10;
-/// How often a read looks whether a search of segments has ended.
-const SEARCH_POLL: Duration = Duration::from_millis(5);
+/// How often a task looks whether a survey has ended.
+const SURVEY_POLL: Duration = Duration::from_millis(5);
 
 #[derive(Default)]
 pub(super) struct FoundDamage {
-    /// The segments in which a read has found damage, as (core directory, sequence number).
-    segments: HashSet<(u16, u64)>,
-    /// The segments for whose damage all logs were restated.
-    restated_for: HashSet<(u16, u64)>,
-    /// The unreadable extent headers whose predecessors have been searched for.
-    searched: HashSet<(u16, u64, u32)>,
-    /// The thread of a search holds a clone.
-    searching: Arc<()>,
-    /// See [`Storage::on_known_logs_opened`].
-    pub has_all_known_logs: bool,
-    /// The damage that recovery found is recorded as dealt with.
-    is_accepted: bool,
+    /// The records that this core has yet to read in each verification. No entry while it surveys or reads.
+    suspects: BTreeMap<Round, Vec<(LogRef, Offsets)>>,
+    /// The unreadable extent headers before which a search has found nothing.
+    searched: HashSet<(SegmentId, u32)>,
 }
 
 impl Core {
@@ -45,82 +42,107 @@ impl Core {
         self.machine.damaged_logs().map(named).collect()
     }
 
-    /// The record at `offset` cannot be read from the disk.
-    pub(super) fn on_unreadable(&mut self, log: LogRef, offset: u64, error: &ReadError) {
-        let detail = format!("offset {offset} cannot be read: {error}");
-        self.machine
-            .note_unreadable(log, offset..offset + 1, &detail);
-        if let ReadError::Damaged {
-            core,
-            segment: segment @ 1..,
-            ..
-        } = *error
-        {
-            self.scrubber.notify(Notice::Suspect(core, segment));
-            self.met.segments.insert((core, segment));
-            self.restate_for((core, segment));
-        }
-    }
-
-    fn restate_for(&mut self, segment: (u16, u64)) {
-        if self.met.restated_for.insert(segment) {
-            self.machine.restate_all();
-        }
-    }
-
-    /// Once no log suffers from the damage that recovery found, records that later starts need not refuse logs for it.
-    pub(super) fn accept_repaired(&mut self) {
-        if self.met.is_accepted || !self.met.has_all_known_logs || !self.machine.is_repaired() {
+    pub(super) fn on_unreadable(&mut self, log: LogRef, met: &Unreadable) {
+        let place = met.place;
+        if !self.machine.on_unreadable(log, met) || !place.is_some() {
             return;
         }
-        let (core, count) = (self.config.core_index, self.config.core_count);
-        let places = self.recovered.take_own_damage(core, count);
-        self.met.is_accepted = places.is_some();
-        if let Some(places) = places.filter(|it| !it.is_empty()) {
-            self.scrubber.notify(Notice::Repaired(places));
+        self.scrubber
+            .notify(Notice::Suspect(place.core, place.segment));
+        let known = &self.recovered.damage;
+        known.on_failed_read(place.segment_id());
+        let is_own = place.core == self.config.core_index;
+        // An I/O error may pass, so it is left to the scrub, which reads only this core's directory.
+        if is_own && matches!(met.error, ReadError::Io(_)) {
+            return;
         }
+        known.begin_round(place.segment_id(), self.config.core_count);
+        if is_own {
+            self.machine
+                .restate_after(place.segment, place.position.into());
+        }
+    }
+
+    /// Passes the scrub's findings to all cores, and ends those that are repaired. Call it at each tick.
+    pub(super) fn review_damage(&mut self) {
+        let known = &self.recovered.damage;
+        known.on_tick();
+        self.met.suspects.retain(|round, suspects| {
+            let is_over = suspects.is_empty() && !self.machine.has_unreadable_in(round.segment);
+            if is_over {
+                known.end_round(round.segment, self.config.core_index);
+            }
+            !is_over
+        });
+        self.scrub.damaged().retain(|&(core, segment), _| {
+            let is_over = known.on_failed_scrub((core, segment), self.config.core_count);
+            if is_over {
+                tracing::info!(
+                    core,
+                    segment,
+                    "the damaged records of a segment are no longer needed"
+                );
+            }
+            !is_over
+        });
+        self.record_repairs();
+    }
+
+    pub(super) fn record_repairs(&mut self) {
+        self.recorder
+            .on_tick(&mut self.machine, &self.recovered, &self.scrubber);
+    }
+
+    fn start_survey(&self, segment: SegmentId, needed: u64) -> Option<PendingSurvey> {
+        let written_end = self.written_end(segment.0, segment.1);
+        self.recovered
+            .damage
+            .survey(&self.recovered.data_dir, segment, needed, written_end)
     }
 }
 
-/// Makes the records before the unreadable header at `broken` reachable, with one search at a time. Returns whether the
-/// read of `offset` is worth repeating.
+/// Waits for a survey that covers `segment` up to position `needed`.
+async fn survey(shared: &Shared, segment: SegmentId, needed: u64) -> PendingSurvey {
+    let mut pending = None;
+    loop {
+        pending = pending.or_else(|| shared.core.borrow().start_survey(segment, needed));
+        if let Some(survey) = pending.take_if(|survey| survey.get().is_some()) {
+            return survey;
+        }
+        sleep(SURVEY_POLL).await;
+    }
+}
+
+/// Makes the records before the unreadable header at `broken` reachable. Returns whether the read of `offset` is worth
+/// repeating.
 pub(super) async fn relink(shared: &Shared, log: LogRef, offset: u64, broken: Place) -> bool {
-    let is_searching = || Arc::strong_count(&shared.core.borrow().met.searching) > 1;
-    let cuts = || shared.core.borrow().machine.log_state(log).cuts;
-    let (cuts_before, found) = (cuts(), Arc::new(OnceLock::new()));
-    let key = (broken.core, broken.segment, broken.position);
-    if !is_searching() {
-        let mut core = shared.core.borrow_mut();
-        let is_settled = !core.machine.log_state(log).is_in_flux();
-        let search = core.machine.plan_search(log, offset, broken);
-        let Some(search) = search.filter(|_| is_settled && core.met.searched.insert(key)) else {
+    let key = (broken.segment_id(), broken.position);
+    let search = {
+        let core = shared.core.borrow();
+        if core.machine.log_state(log).is_in_flux() || core.met.searched.contains(&key) {
             return false;
-        };
-        let layout = core.recovered.data_dir.layout.clone();
-        let (found, searching) = (Arc::clone(&found), Arc::clone(&core.met.searching));
-        let open = move |at: Place| {
-            let file = FileSource::new(&layout.segment(at.core, at.segment)).ok()?;
-            Some(Window::new(Box::new(file)))
-        };
-        // If the thread cannot start, the repeated read fails like the first.
-        drop(crate::thread::spawn("felix-search", move || {
-            found.get_or_init(|| search.run(open));
-            drop(searching);
-        }));
+        }
+        core.machine.plan_search(log, offset, broken)
+    };
+    let Some(search) = search else {
+        return false;
+    };
+    let planned_at = read::index_version(shared, log);
+    for limit in &search.limits {
+        let survey = survey(shared, limit.segment_id(), limit.position.into()).await;
+        if read::index_version(shared, log) != planned_at {
+            return true;
+        }
+        if let Some(found) = search.newest_in(survey.wait(), *limit) {
+            return shared
+                .core
+                .borrow_mut()
+                .machine
+                .relink(log, offset, broken, found);
+        }
     }
-    while is_searching() {
-        shard_executor::rt::sleep(SEARCH_POLL).await;
-    }
-    if cuts() != cuts_before {
-        shared.core.borrow_mut().met.searched.remove(&key);
-    } else if let Some(Some(found)) = found.get() {
-        shared
-            .core
-            .borrow_mut()
-            .machine
-            .relink(log, offset, broken, *found);
-    }
-    true
+    shared.core.borrow_mut().met.searched.insert(key);
+    false
 }
 
 impl Storage {
@@ -148,6 +170,12 @@ impl Storage {
         self.machine().unreadable(log)
     }
 
+    /// See [`CommitMachine::take_failed`](crate::machine::CommitMachine::take_failed).
+    #[doc(hidden)]
+    pub fn take_failed(&self, log: LogRef) -> Offsets {
+        self.machine_mut().take_failed(log)
+    }
+
     /// Queues copies of a log's durable records from an offset on, which replace those. The other arguments and the
     /// completion are those of [`Self::append_labelled`].
     pub fn patch<'a, I>(
@@ -169,54 +197,78 @@ impl Storage {
     /// Declares that every log which this core may have written before this start is open. Any other log is new, so an
     /// [unattributed loss](Self::unattributed_loss) does not close it.
     pub fn on_known_logs_opened(&self) {
-        self.shared.core.borrow_mut().met.has_all_known_logs = true;
+        self.shared.core.borrow_mut().recorder.has_all_known_logs = true;
     }
 
-    /// Rereads the untrimmed records in this core's segments in which the scrub found damage, so that
-    /// [`Self::damaged_logs`] names their logs. A segment whose damaged records have all been patched or dropped
-    /// since is taken off the scrub's list.
+    /// Finds out which records of this core's logs are unreadable in the segments in which the scrub or a read has found
+    /// damage, on any core, so that [`Self::damaged_logs`] names their logs. Call it regularly on every core: a segment
+    /// is taken off the scrub's list once all cores have patched or dropped their damaged records.
     pub async fn verify_damaged_segments(&self) {
-        let (index, scrub) = {
-            let core = self.shared.core.borrow();
-            (core.config.core_index, Arc::clone(&core.scrub))
+        let rounds = {
+            let mut core = self.shared.core.borrow_mut();
+            core.review_damage();
+            core.recovered.damage.rounds_of(core.config.core_index)
         };
-        let damaged: Vec<_> = scrub.damaged().keys().copied().collect();
-        for segment in damaged.into_iter().filter(|(core, _)| *core == index) {
-            self.shared.core.borrow_mut().restate_for(segment);
-            let parts = self.shared.core.borrow().machine.records_in(segment.1);
-            let mut is_whole = true;
-            for (log, offsets) in parts {
-                is_whole &= self.is_readable(log, offsets).await;
+        for round in rounds {
+            let left = self.shared.core.borrow_mut().met.suspects.remove(&round);
+            let mut suspects = match left {
+                Some(suspects) => suspects,
+                None => self.suspects_in(round.segment).await,
+            };
+            for (log, offsets) in &mut suspects {
+                self.read_suspects(round.segment, *log, offsets).await;
             }
-            // If no read has found the damage, it may be in a header that the next recovery needs: keep reporting it.
-            if is_whole && self.shared.core.borrow().met.segments.contains(&segment) {
-                scrub.damaged().remove(&segment);
-                tracing::info!(
-                    core = index,
-                    segment = segment.1,
-                    "the damaged records of a segment are no longer needed"
-                );
-            }
+            suspects.retain(|(_, offsets)| !offsets.is_empty());
+            self.shared
+                .core
+                .borrow_mut()
+                .met
+                .suspects
+                .insert(round, suspects);
         }
     }
 
-    async fn is_readable(&self, log: LogRef, mut offsets: Range<u64>) -> bool {
-        if self
-            .unreadable(log)
-            .iter()
-            .any(|it| offsets.contains(&it.start))
-        {
-            return false;
+    async fn suspects_in(&self, segment: SegmentId) -> Vec<(LogRef, Offsets)> {
+        let logs = self.machine().logs_in(segment);
+        if logs.is_empty() {
+            return Vec::new();
         }
-        while !offsets.is_empty() {
-            match self.read(log, offsets.start, VERIFY_BYTES).await {
-                Ok(batch) if batch.next_offset > offsets.start => offsets.start = batch.next_offset,
-                Err(ReadError::Trimmed { base, .. }) if base > offsets.start => {
-                    offsets.start = base
-                }
-                Ok(_) | Err(_) => return false,
+        // Records that are appended during the survey are not in it.
+        let tails = Vec::from_iter(logs.iter().map(|log| self.durable_tail(*log)));
+        let survey = survey(&self.shared, segment, u64::MAX).await;
+        let mut suspects = Vec::new();
+        for (log, tail) in logs.into_iter().zip(tails) {
+            let mut offsets = self.machine().suspects_in(segment, log, survey.wait());
+            offsets.remove(&(tail..u64::MAX));
+            if self
+                .machine_mut()
+                .note_corrupt(segment, log, survey.wait(), &offsets)
+            {
+                self.shared
+                    .core
+                    .borrow()
+                    .recovered
+                    .damage
+                    .on_failed_read(segment);
             }
+            suspects.push((log, offsets));
+            yield_if_needed().await;
         }
-        true
+        suspects
+    }
+
+    /// Leaves in `suspects` the records that cannot be tried now: the log is closed, or serves them from memory.
+    async fn read_suspects(&self, segment: SegmentId, log: LogRef, suspects: &mut Offsets) {
+        loop {
+            let Some(from) = self.machine().next_suspect(segment, log, suspects) else {
+                return;
+            };
+            let next = match read::from_disk(&self.shared, log, from, usize::MAX, false).await {
+                Ok(Some(batch)) => batch.next_offset,
+                Err(ReadError::Damaged { .. } | ReadError::Io(_)) => from,
+                Ok(None) | Err(_) => return,
+            };
+            suspects.remove_below(next.max(from + 1));
+        }
     }
 }

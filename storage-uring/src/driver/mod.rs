@@ -14,6 +14,7 @@ mod fetch;
 mod opener;
 mod read;
 mod reading;
+mod repaired;
 mod retired;
 mod rewriting;
 mod ring;
@@ -468,6 +469,7 @@ impl Storage {
             }
             self.shared.progress.wait_take().await;
         }
+        self.shared.core.borrow_mut().record_repairs();
         // Wait for read-aheads in flight, which would keep the storage alive and its directory locked.
         while !self.shared.core.borrow().ahead.is_idle() {
             self.kick();
@@ -529,7 +531,7 @@ async fn reclaim(shared: Weak<Shared>) {
         shared.core.borrow_mut().reclaim(now >= next_tick);
         if now >= next_tick {
             next_tick = now + RECLAIM_TICK;
-            shared.core.borrow_mut().accept_repaired();
+            shared.core.borrow_mut().review_damage();
             shared.core.borrow_mut().reading.on_tick();
             shared.core.borrow_mut().ahead.on_tick();
         }

@@ -70,7 +70,9 @@ pub(super) async fn read(
     let is_settled = !shared.core.borrow().machine.log_state(log).is_in_flux();
     // Start the read-ahead before waiting, so that the disk works on the next reads while this one is decoded.
     let last_record_bytes = shared.core.borrow_mut().ahead.take_end(log, from);
-    if let Some(record_bytes) = last_record_bytes {
+    // Damage tends to go on, and a large read that fails is wasted.
+    let is_at_damage = shared.core.borrow().machine.is_at_damage(log, from);
+    if let Some(record_bytes) = last_record_bytes.filter(|_| !is_at_damage) {
         read_ahead(shared, log, from, max_bytes, record_bytes);
     }
     let made = shared.core.borrow_mut().ahead.take(now, from);
@@ -82,7 +84,7 @@ pub(super) async fn read(
     let batch = match batch {
         Some(batch) => batch,
         // Plan the read only now: the log may have changed during the wait for the read-ahead.
-        None => match from_disk(shared, log, from, max_bytes).await? {
+        None => match from_disk(shared, log, from, max_bytes, !is_at_damage).await? {
             Some(batch) => batch,
             None => return Ok(from_memory(shared, log, from, max_bytes)),
         },
@@ -100,48 +102,61 @@ pub(super) async fn read(
 
 /// Reads from disk; `None` if the records are in memory or there is nothing to read. If the log is truncated during
 /// the read, the result may hold dropped records under reused offsets, so the read is repeated.
-async fn from_disk(
+pub(super) async fn from_disk(
     shared: &Rc<Shared>,
     log: LogRef,
     from: u64,
     max_bytes: usize,
+    mut many_at_once: bool,
 ) -> Result<Option<ReadBatch>, ReadError> {
-    let cuts = || shared.core.borrow().machine.log_state(log).cuts;
-    let mut many_at_once = true;
     loop {
-        let cuts_before = cuts();
+        let planned_at = index_version(shared, log);
         let Some(mut walk) = start(shared, log, from, max_bytes, many_at_once)? else {
             return Ok(None);
         };
         let result = run(&Permit::take(shared)?, &mut walk, |_| true).await;
         // A failed read of records that were trimmed meanwhile is not damage: their file may have been rewritten or
         // freed.
-        let is_trimmed = result.is_err() && from < shared.core.borrow().machine.base(log);
-        if cuts() != cuts_before || is_trimmed {
+        let is_trimmed = || from < shared.core.borrow().machine.base(log);
+        let now = index_version(shared, log);
+        if now.cuts != planned_at.cuts {
             continue;
         }
-        if matches!(result, Err(ReadError::Damaged { .. })) {
-            // Clear the cache of disk blocks, so that a retry reads the disk: a block may be intact there, and corrupt
-            // only in memory.
-            shared.core.borrow_mut().reading.blocks.clear();
+        let Some(met) = walk.unreadable(&result) else {
+            return result.map(Some);
+        };
+        // A retry must read the disk: a block may be intact there, and corrupt only in memory.
+        shared.core.borrow_mut().reading.forget_blocks_at(met.place);
+        if now != planned_at || is_trimmed() {
+            continue;
         }
-        match result {
-            // A read of several intervals also covers truncated extents and other logs' blocks, so the fault may lie
-            // outside the requested records. Retry one interval at a time.
-            Err(ReadError::Damaged { .. } | ReadError::Io(_)) if many_at_once => {
-                many_at_once = false;
-            }
-            Err(error @ (ReadError::Damaged { .. } | ReadError::Io(_))) => {
-                if let Some(broken) = walk.broken_link() {
-                    if relink(shared, log, from, broken).await {
-                        continue;
-                    }
-                }
-                shared.core.borrow_mut().on_unreadable(log, from, &error);
-                return Err(error);
-            }
-            result => return result.map(Some),
+        // A read of several intervals also covers truncated extents and other logs' blocks, so the fault may lie
+        // outside the requested records. Retry one interval at a time.
+        if result.is_err() && std::mem::take(&mut many_at_once) {
+            continue;
         }
+        if let Some(broken) = walk.broken_link() {
+            if relink(shared, log, from, broken).await {
+                continue;
+            }
+        }
+        shared.core.borrow_mut().on_unreadable(log, &met);
+        return result.map(Some);
+    }
+}
+
+/// Changes whenever a log's index leads elsewhere for an offset.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct IndexVersion {
+    cuts: u32,
+    redirects: u64,
+}
+
+pub(super) fn index_version(shared: &Shared, log: LogRef) -> IndexVersion {
+    let core = shared.core.borrow();
+    IndexVersion {
+        cuts: core.machine.log_state(log).cuts,
+        redirects: core.machine.redirects(log),
     }
 }
 

@@ -10,9 +10,11 @@ use std::task::{Poll, Waker};
 use super::blocks::{FileId, SharedBlocks};
 use super::opener::{Opener, OpenerRequest};
 use crate::error::ReadError;
+use crate::format::{Place, ALIGN};
 use crate::name::LogId;
 use crate::rewrite::RewrittenMap;
 use crate::slab::{Draft, SlabPool, SlabWriter};
+use crate::walk::EXTENT_BYTES;
 
 /// Size of a pooled buffer: one huge page, which fits two of the largest disk reads. A read into 4 KiB pages needs a
 /// scatter-gather entry per page, which costs a virtual machine's disk a third of its throughput.
@@ -191,6 +193,18 @@ impl Reading {
     pub(super) fn forget(&mut self, core: u16, segment: u64) {
         self.files.retain(|(key, _)| *key != (core, segment));
         self.maps.remove(&(core, segment));
+    }
+
+    /// Drops the cached blocks of the extent at `place`.
+    pub(super) fn forget_blocks_at(&mut self, place: Place) {
+        if let Some(open) = self.segment(place.segment_id()) {
+            let position = u64::from(place.position);
+            let blocks = match open.map {
+                Some(_) => 0..u64::MAX,
+                None => position.saturating_sub(ALIGN as u64)..position + EXTENT_BYTES,
+            };
+            self.blocks.forget(open.id, blocks);
+        }
     }
 
     /// Allocates the memory for a read of `len` bytes: from a pooled buffer, unless the read is too small or too large.

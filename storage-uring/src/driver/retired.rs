@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
+use super::repaired::RepairRecorder;
 use super::RECLAIM_TICK;
 use crate::blocking::BlockingCore;
 use crate::config::StorageConfig;
@@ -39,8 +40,9 @@ impl RetiredCores {
             ..SweepState::default()
         });
         let (recovered, of_thread) = (Arc::clone(recovered), Arc::clone(&shared));
+        let core_count = config.core_count;
         let thread = crate::thread::spawn("felix-retired", move || {
-            if let Err(error) = sweep(&recovered, &cores, &of_thread) {
+            if let Err(error) = sweep(&recovered, &cores, core_count, &of_thread) {
                 tracing::error!(%error, "segments of former cores are kept until the next start");
             }
         })?;
@@ -60,7 +62,17 @@ impl RetiredCores {
     }
 }
 
-fn sweep(recovered: &RecoveredSet, cores: &[u16], shared: &SweepState) -> Result<(), StorageError> {
+fn sweep(
+    recovered: &RecoveredSet,
+    cores: &[u16],
+    core_count: u16,
+    shared: &SweepState,
+) -> Result<(), StorageError> {
+    let mut recorders = Vec::from_iter(
+        cores
+            .iter()
+            .map(|core| RepairRecorder::new(*core, core_count)),
+    );
     let opened = cores
         .iter()
         .map(|core| BlockingCore::open(recovered, *core, Some(Arc::clone(&shared.scrub))));
@@ -68,7 +80,10 @@ fn sweep(recovered: &RecoveredSet, cores: &[u16], shared: &SweepState) -> Result
     let goes_on = || !shared.stop.load(Ordering::Relaxed);
     while goes_on() {
         let mut totals = [0; 3];
-        for core in &mut cores {
+        for (core, recorder) in cores.iter_mut().zip(&mut recorders) {
+            if let Some(scrubber) = &core.scrubber {
+                recorder.on_tick(&mut core.machine, recovered, scrubber);
+            }
             core.machine.leave_newest_segment();
             core.machine.exchange_releases(&recovered.releases);
             core.machine.reclaim(0, 0, usize::MAX);

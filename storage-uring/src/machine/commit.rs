@@ -500,6 +500,7 @@ impl CommitMachine {
             let state = self.logs.get_mut(extent.log);
             if extent.kind == ExtentKind::State {
                 state.restating = false;
+                self.repairs.on_state_undone(extent.log);
             }
             if extent.kind.is_change() {
                 self.trims.push(extent.log, state);

@@ -16,6 +16,7 @@ mod batch;
 mod commit;
 mod commit_offsets;
 pub(crate) mod control;
+mod damaged_segment;
 mod expiry;
 pub(crate) mod group;
 pub(crate) mod invariants;
@@ -362,20 +363,6 @@ impl CommitMachine {
             self.logs.get_mut(log).damage = Some(damage);
         }
         is_settled
-    }
-
-    /// For each open log, the untrimmed offsets that `segment` holds.
-    pub(crate) fn records_in(&self, segment: u64) -> Vec<(LogRef, std::ops::Range<u64>)> {
-        let found = self.segments.iter().find(|(seq, _)| *seq == segment);
-        let offsets = |entry: &crate::usage::LogUse| {
-            let log = self.logs.by_id(entry.log)?;
-            let base = self.logs.get(log).base;
-            let earlier = self.segments.parts_of(entry.log, base);
-            let earlier = earlier.filter(|part| part.0 < segment).map(|part| part.2);
-            Some((log, earlier.max().unwrap_or(base)..entry.end))
-        };
-        let entries = found.into_iter().flat_map(|(_, it)| &it.logs);
-        entries.filter_map(offsets).collect()
     }
 
     /// Bytes of a log's records on disk. Retention lowers it a segment at a time.

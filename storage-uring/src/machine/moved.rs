@@ -24,6 +24,7 @@ pub(crate) struct Remnant {
     pub bytes: u64,
     pub newest_time_us: u64,
     pub core: u16,
+    pub segment: u64,
 }
 
 /// The release of each log that moved to another core: the offset below which its former core directories may drop its
@@ -47,6 +48,15 @@ impl MovedLogs {
     /// The log's release, if the core that owns the log has published one.
     pub(super) fn released_below(&self, log: LogId) -> Option<u64> {
         self.known.below.get(&log).copied()
+    }
+
+    pub(super) fn remnants_of(&self, log: LogRef) -> impl Iterator<Item = &Remnant> {
+        self.remnants.get(&log).into_iter().flatten()
+    }
+
+    /// The logs that have remnants.
+    pub(super) fn logs(&self) -> impl Iterator<Item = LogRef> + '_ {
+        self.remnants.keys().copied()
     }
 
     /// Bytes of the log's remnants that end above `offset`.

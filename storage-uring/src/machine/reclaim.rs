@@ -321,13 +321,13 @@ impl CommitMachine {
     /// Examines the next entries of the cursor's segment, and returns how many.
     fn examine_entries(&mut self, wall_us: u64, now_us: u64) -> usize {
         let segment = self.reclaim.cursor.segment;
-        let Some(found) = self.segments.get_mut(segment) else {
+        let Some(found) = self.segments.get(segment) else {
             self.reclaim.cursor = Cursor::default();
             return 0;
         };
         let (newest_us, from) = (found.newest_time_us, self.reclaim.cursor.entry);
         let end = found.end;
-        self.reclaim.cursor.is_needed |= found.hides_unknown;
+        self.reclaim.cursor.is_needed |= found.hides_unknown && !self.segments.is_damage_accepted;
         self.reclaim.cursor.is_unsure |= found.hides_unknown || found.has_failed_rewrite;
         let until = found.logs.len().min(from + self.step_entries);
         let mut restated = 0;

@@ -12,6 +12,7 @@ use super::{CommitMachine, LogRef};
 use crate::error::AppendError;
 use crate::format::Place;
 use crate::offsets::Offsets;
+use crate::walk::Unreadable;
 
 /// What a log that recovery refused has lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,12 +36,39 @@ pub(crate) struct Findings {
     pub corrupt: Offsets,
 }
 
+#[derive(Debug)]
+struct Faults {
+    /// The offsets that have to be read again or patched.
+    offsets: Offsets,
+    /// Those of them that a read has met since `take_failed`.
+    failed: Offsets,
+    /// Describes the first fault.
+    detail: Arc<str>,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Repairs {
-    /// The offsets that have to be read again or patched, and the first fault among them.
-    unreadable: BTreeMap<LogRef, (Offsets, Arc<str>)>,
+    unreadable: BTreeMap<LogRef, Faults>,
+    redirects: BTreeMap<LogRef, u64>,
     /// Logs that are owed a state extent.
     to_restate: BTreeSet<LogRef>,
+    /// The segment and position at which the core log ended when all logs were last restated.
+    restated_at: (u64, u64),
+    /// The group that ended there, until `poll_restated` has returned it.
+    restated_group: Option<u64>,
+}
+
+impl Repairs {
+    pub(super) fn on_redirect(&mut self, log: LogRef) {
+        *self.redirects.entry(log).or_default() += 1;
+    }
+
+    /// A full disk has undone a state extent of the log.
+    pub(super) fn on_state_undone(&mut self, log: LogRef) {
+        if self.restated_group.is_some() {
+            self.to_restate.insert(log);
+        }
+    }
 }
 
 impl CommitMachine {
@@ -77,38 +105,92 @@ impl CommitMachine {
         true
     }
 
-    /// Notes that a read of the first of `offsets` has failed, and that the others may be affected.
-    pub(crate) fn note_unreadable(&mut self, log: LogRef, offsets: Range<u64>, detail: &str) {
+    /// Notes the damage that a read has met. Returns whether some of it is new.
+    pub(crate) fn on_unreadable(&mut self, log: LogRef, met: &Unreadable) -> bool {
+        let first = met.offsets.iter().next().unwrap_or_default().start;
+        let detail = format!("offset {first} cannot be read: {}", met.error);
+        let mut is_new = false;
+        for offsets in met.offsets.iter() {
+            is_new |= self.unreadable_end(log, offsets.start) < Some(offsets.end);
+            self.note_unreadable(log, offsets, &detail);
+        }
+        is_new
+    }
+
+    pub(super) fn note_unreadable(&mut self, log: LogRef, offsets: Range<u64>, detail: &str) {
         let held = offsets.start.max(self.base(log))..offsets.end.min(self.durable_tail(log));
         if !held.is_empty() {
-            let entry = self.repairs.unreadable.entry(log);
-            let (known, _) = entry.or_insert_with(|| (Offsets::default(), detail.into()));
-            known.insert(held);
+            let faults = self
+                .repairs
+                .unreadable
+                .entry(log)
+                .or_insert_with(|| Faults {
+                    offsets: Offsets::default(),
+                    failed: Offsets::default(),
+                    detail: detail.into(),
+                });
+            faults.offsets.insert(held.clone());
+            faults.failed.insert(held);
         }
     }
 
     /// The records at `offsets` were read, patched or dropped.
     #[inline]
     pub(crate) fn forget_unreadable(&mut self, log: LogRef, offsets: Range<u64>) {
-        if let Some((known, _)) = self.repairs.unreadable.get_mut(&log) {
-            known.remove(&offsets);
-            if known.is_empty() {
+        if let Some(faults) = self.repairs.unreadable.get_mut(&log) {
+            faults.offsets.remove(&offsets);
+            faults.failed.remove(&offsets);
+            if faults.offsets.is_empty() {
                 self.repairs.unreadable.remove(&log);
             }
         }
     }
 
-    /// The offsets of a log that could not be read or lie next to such damage, ascending. A successful read or a patch
-    /// takes offsets off the list.
+    /// The offsets of a log that could not be read, ascending. A failed read adds all records that the same fault
+    /// makes unreadable; a successful read or a patch takes offsets off the list.
     pub fn unreadable(&self, log: LogRef) -> Vec<Range<u64>> {
         let known = self.repairs.unreadable.get(&log).into_iter();
-        known.flat_map(|(offsets, _)| offsets.iter()).collect()
+        known.flat_map(|faults| faults.offsets.iter()).collect()
+    }
+
+    /// The [unreadable](Self::unreadable) offsets that reads have met since the last call, be it once more.
+    #[doc(hidden)]
+    pub fn take_failed(&mut self, log: LogRef) -> Offsets {
+        let faults = self.repairs.unreadable.get_mut(&log);
+        faults
+            .map(|faults| std::mem::take(&mut faults.failed))
+            .unwrap_or_default()
+    }
+
+    /// Counts the log's patches and relinks, after each of which a failed read may succeed.
+    pub(crate) fn redirects(&self, log: LogRef) -> u64 {
+        self.repairs.redirects.get(&log).copied().unwrap_or(0)
+    }
+
+    /// The end of the unreadable range that holds `offset`.
+    pub(crate) fn unreadable_end(&self, log: LogRef, offset: u64) -> Option<u64> {
+        self.repairs.unreadable.get(&log)?.offsets.end_of(offset)
+    }
+
+    /// Whether the record at `offset`, or the one before it, is known to be unreadable.
+    pub(crate) fn is_at_damage(&self, log: LogRef, offset: u64) -> bool {
+        let faults = self.repairs.unreadable.get(&log);
+        faults.is_some_and(|faults| {
+            faults.offsets.contains(offset) || faults.offsets.contains(offset.saturating_sub(1))
+        })
+    }
+
+    pub(super) fn all_unreadable(&self) -> impl Iterator<Item = (LogRef, &Offsets)> {
+        self.repairs
+            .unreadable
+            .iter()
+            .map(|(log, faults)| (*log, &faults.offsets))
     }
 
     /// The logs that are refused or have unreadable records, each with a description.
     pub fn damaged_logs(&self) -> impl Iterator<Item = (LogRef, &str)> {
         self.logs.refs().filter_map(|log| {
-            let unreadable = || Some(&*self.repairs.unreadable.get(&log)?.1);
+            let unreadable = || Some(&*self.repairs.unreadable.get(&log)?.detail);
             Some((log, self.damage(log).or_else(unreadable)?))
         })
     }
@@ -181,14 +263,19 @@ impl CommitMachine {
         let offsets = extent.first_offset..extent.first_offset + u64::from(extent.record_count);
         let state = self.logs.get_mut(extent.log);
         state.index.overlay(offsets.clone(), extent.place);
+        self.repairs.on_redirect(extent.log);
         self.segments.on_patch(state.id, offsets.end);
         self.forget_unreadable(extent.log, offsets);
     }
 
-    /// Has the sweep write a state extent for every log. Damage may hide whose extents it destroyed, and the next
-    /// recovery would then doubt the end of each log that has written nothing since.
-    pub(crate) fn restate_all(&mut self) {
-        self.repairs.to_restate.extend(self.logs.refs());
+    /// Has the sweep give every log a state extent after damage at this position. Damage may hide whose extents it
+    /// destroyed, and the next recovery would then doubt the end of each log that has written nothing since.
+    pub(crate) fn restate_after(&mut self, segment: u64, position: u64) {
+        if (segment, position) >= self.repairs.restated_at {
+            self.repairs.restated_at = (self.durable_segment, self.durable_end);
+            self.repairs.restated_group = Some(self.durable_group);
+            self.repairs.to_restate.extend(self.logs.refs());
+        }
     }
 
     /// Queues state extents that logs are owed.
@@ -196,6 +283,8 @@ impl CommitMachine {
         let owed = self.repairs.to_restate.iter().take(self.step_entries);
         for log in Vec::from_iter(owed.copied()) {
             let may_queue = !self.is_ending();
+            // The damage may have taken the only copy of the log's name.
+            self.logs.get_mut(log).named_in = 0;
             if self.damage(log).is_some() || (may_queue && self.restate(log, wall_us, now_us)) {
                 self.repairs.to_restate.remove(&log);
             }
@@ -206,6 +295,22 @@ impl CommitMachine {
     pub(crate) fn is_repaired(&self) -> bool {
         self.repairs.to_restate.is_empty()
             && self.damaged_logs().next().is_none()
-            && !self.logs.iter().any(|it| it.restating)
+            && !self.logs.iter().any(|state| state.restating)
+            && self
+                .moved
+                .logs()
+                .all(|log| self.logs.get(log).restated_in > 0)
+    }
+
+    /// Once the damage is repaired, returns the group after which every log has a durable state extent.
+    pub(crate) fn poll_restated(&mut self) -> Option<u64> {
+        self.repairs.restated_group.filter(|_| self.is_repaired())?;
+        self.repairs.restated_group.take()
+    }
+
+    /// No log suffers from the damage that recovery found, so its segments may be freed like others.
+    pub(crate) fn on_damage_accepted(&mut self) {
+        self.segments.is_damage_accepted = true;
+        self.reclaim.note_change();
     }
 }

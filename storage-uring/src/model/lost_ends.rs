@@ -83,6 +83,7 @@ fn start_again_and_again(sim: &Sim, images: Images, last_epoch: u64, what: &str)
             images = next.durable.clone();
         }
         let since = Since {
+            restated: None,
             indexes: None,
             marker: None,
             accepted: None,

@@ -22,6 +22,8 @@ struct Assembly {
     /// Missing offset ranges; harmless if they end at or below the base.
     gaps: Vec<(u64, u64)>,
     suspect: Option<Arc<str>>,
+    /// Some loss is not known to have been repaired.
+    was_suspected: bool,
     /// Damaged extents. Each causes the log to be refused, unless a later state extent shows that the log needs none of
     /// its offsets.
     damage: Vec<DamagedExtent>,
@@ -49,7 +51,9 @@ impl Assembly {
             ScanEvent::Suspect(detail) => {
                 self.suspect = Some(detail);
                 self.may_lack_events = true;
+                self.was_suspected = true;
             }
+            ScanEvent::RestatedLoss => self.may_lack_events = true,
             ScanEvent::Damaged(extent) => self.damage.push(extent),
             ScanEvent::Rescued(generation) => self.rescued = self.rescued.max(generation),
         }
@@ -249,6 +253,9 @@ impl Assembly {
 
     fn finish(mut self) -> LogSeed {
         self.forget_faults(&(0..self.seed.base));
+        if !self.was_suspected && self.doubts.iter().all(|doubt| doubt.offsets.is_empty()) {
+            self.doubtful_below = 0;
+        }
         let findings = self.findings();
         self.seed.index.on_base(self.seed.base);
         self.seed.index.shrink_to_fit();
@@ -334,10 +341,7 @@ pub(crate) fn assemble(
             let suspicions: Pieces = losses
                 .iter()
                 .filter(|loss| may_have_lost(&pieces, loss, core_counts))
-                .map(|loss| {
-                    let event = ScanEvent::Suspect(Arc::clone(&loss.detail));
-                    (loss.epoch, loss.core, vec![event])
-                })
+                .map(|loss| (loss.epoch, loss.core, vec![loss.event()]))
                 .collect();
             pieces.extend(suspicions);
             pieces.sort_by_key(|(epoch, core, _)| (*epoch, *core));

@@ -74,6 +74,13 @@ impl Segment {
         rewritten.or_else(|| self.first.as_ref().map(|first| first.group))
     }
 
+    /// Number of the first group of the freed segments before this one, or else of its own.
+    pub(super) fn first_group_with_freed(&self) -> Option<u64> {
+        self.freed_before
+            .map(|(first, _)| first)
+            .or(self.first_group())
+    }
+
     /// Boot epoch of the run that created the segment, if its header or first group is readable.
     fn epoch(&self) -> Option<u64> {
         let born = self.born.map(|(epoch, _)| epoch);

@@ -50,6 +50,8 @@ pub(crate) enum ScanEvent {
     /// Data of unknown logs was lost at this point of the scan. This log is *suspected* until its later extents show
     /// whether it was affected.
     Suspect(Arc<str>),
+    /// As `Suspect`, but a log that had data there has a later state extent, so the log's end is not in doubt.
+    RestatedLoss,
     /// An extent of this log is damaged at this point of the scan.
     Damaged(DamagedExtent),
     /// The generation in the header of an unusable extent. A damaged log's accepted generation is raised to it.
@@ -73,6 +75,7 @@ impl Chapter {
             ScanEvent::Restated(restated) => Some(restated.tail),
             ScanEvent::Patch(..)
             | ScanEvent::Suspect(_)
+            | ScanEvent::RestatedLoss
             | ScanEvent::Damaged(..)
             | ScanEvent::Rescued(_) => None,
         });
@@ -85,8 +88,8 @@ impl Chapter {
 pub(crate) struct Chapters {
     pub logs: HashMap<LogId, Vec<Chapter>>,
     pub names: HashMap<LogId, LogName>,
-    /// The newest loss that cannot be attributed to a log: its epoch and description.
-    unknown_loss: Option<(u64, Arc<str>)>,
+    /// The newest loss that cannot be attributed to a log: its epoch, and the event for logs of that epoch.
+    unknown_loss: Option<(u64, ScanEvent)>,
 }
 
 impl Chapters {
@@ -96,7 +99,7 @@ impl Chapters {
             // Suspect the log if the scan has already found a loss in this epoch: the lost data may include earlier
             // extents of this log.
             let lost = self.unknown_loss.as_ref().filter(|(at, _)| *at == epoch);
-            let events = lost.map(|(_, detail)| ScanEvent::Suspect(Arc::clone(detail)));
+            let events = lost.map(|(_, event)| event.clone());
             chapters.push(Chapter {
                 epoch,
                 events: events.into_iter().collect(),
@@ -172,11 +175,12 @@ impl Chapters {
     }
 
     /// Notes that any log of this epoch may have lost records or events.
-    pub(crate) fn on_unknown_loss(&mut self, epoch: u64, detail: &Arc<str>) {
-        self.unknown_loss = Some((epoch, Arc::clone(detail)));
+    pub(crate) fn on_unknown_loss(&mut self, loss: &UnknownLoss) {
+        let epoch = loss.epoch;
+        self.unknown_loss = Some((epoch, loss.event()));
         for chapters in self.logs.values_mut() {
             if let Some(last) = chapters.last_mut().filter(|chapter| chapter.epoch == epoch) {
-                last.events.push(ScanEvent::Suspect(Arc::clone(detail)));
+                last.events.push(loss.event());
             }
         }
     }
@@ -209,5 +213,17 @@ fn on_records(events: &mut Vec<ScanEvent>, span: &Span, place: Place) {
 pub(crate) struct UnknownLoss {
     pub core: u16,
     pub epoch: u64,
+    /// See [`super::restated`].
+    pub is_restated: bool,
     pub detail: Arc<str>,
+}
+
+impl UnknownLoss {
+    pub(super) fn event(&self) -> ScanEvent {
+        if self.is_restated {
+            ScanEvent::RestatedLoss
+        } else {
+            ScanEvent::Suspect(Arc::clone(&self.detail))
+        }
+    }
 }

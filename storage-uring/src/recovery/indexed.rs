@@ -30,10 +30,7 @@ impl Scanner<'_> {
         let index = self.index_of(at)?;
         let (segment, next) = (&self.segments[at], self.segments.get(at + 1)?);
         let (seq, first) = (segment.seq, segment.first?);
-        let next_group = next
-            .freed_before
-            .map(|(first, _)| first)
-            .or(next.first_group())?;
+        let next_group = next.first_group_with_freed()?;
         let fits = self.expected.is_none_or(|it| it == first.group)
             && first.boot_epoch >= self.epoch
             && first.group.checked_add(index.groups) == Some(next_group);

@@ -6,12 +6,19 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use super::chain::Segment;
 use super::scan::{CoreScan, Damage, Scanner, SURVIVORS_MAX};
 use crate::end_marker::EndMarker;
 use crate::format::segment::SEGMENT_HEADER_BYTES;
 
 /// Most boot epochs that one loss is assumed to span. Bounds the loop in `report_stretch` against a corrupt epoch.
 const EPOCHS_MAX: u64 = 64;
+
+/// Where the scan stood when it came to a segment: the end of the core log, and the number of the next group.
+pub(super) struct Start {
+    pub link: (u64, u64),
+    pub group: u64,
+}
 
 impl CoreScan {
     /// The end marker to store for the broker run that follows this scan. If the log ends in a closing group, the
@@ -35,7 +42,14 @@ impl Scanner<'_> {
         let segment = &self.segments[at];
         let until = segment.born.map_or(0, |(born, _)| born.saturating_sub(1));
         let file = segment.file.clone();
-        self.report_stretch(file, SEGMENT_HEADER_BYTES, reason, until.max(epoch));
+        let next_group = segment.first_group_with_freed();
+        self.report_stretch(
+            file,
+            SEGMENT_HEADER_BYTES,
+            reason,
+            until.max(epoch),
+            next_group,
+        );
     }
 
     /// Reports a loss if the core log ends before the point that the end marker or a rewritten segment proves was
@@ -74,7 +88,39 @@ impl Scanner<'_> {
         };
         let since = self.options.since;
         let until = since.marker.map_or(self.epoch, |_| since.epoch);
-        self.report_stretch(file, position, reason, until);
+        self.report_stretch(file, position, reason, until, None);
+    }
+
+    /// Counts the groups that are lost in or next to a damaged segment as its own. Once it is freed, the `freed` list
+    /// then leads across the loss.
+    pub(super) fn bridge_damage(&mut self, starts: &[Start]) {
+        let out = &mut self.out;
+        for (at, (segment, start)) in self.segments.iter().zip(starts).enumerate() {
+            let Some(used) = out
+                .uses
+                .get_mut(segment.seq)
+                .filter(|used| used.hides_unknown)
+            else {
+                continue;
+            };
+            let follows_gap = out.places.contains(&(segment.seq, 0));
+            let own = segment
+                .link()
+                .zip(segment.first_group())
+                .filter(|_| !follows_gap);
+            (used.link, used.first_group) = own.unwrap_or((start.link, start.group));
+            let next = self
+                .segments
+                .get(at + 1)
+                .filter(|next| next.seq <= out.end.0);
+            let next_group = next.map_or(Some(out.next_group), Segment::first_group_with_freed);
+            used.last_group = match next_group {
+                Some(group) => group.saturating_sub(1),
+                None => used.last_group.max(used.first_group),
+            };
+            used.first_group = used.first_group.min(used.last_group);
+            out.uses.set_file_bytes(segment.seq, segment.len);
+        }
     }
 
     fn lacks_newest_segment(&self, present: &BTreeSet<u64>) -> bool {
@@ -99,12 +145,13 @@ impl Scanner<'_> {
         position: u64,
         reason: &str,
         until: u64,
+        next_group: Option<u64>,
     ) {
         let detail: Arc<str> = format!("{reason} ({} at {position})", file.display()).into();
         let first = self.epoch.max(1);
-        self.note_loss(first, &detail);
+        self.note_loss(first, &detail, next_group);
         for epoch in first.max(until.saturating_sub(EPOCHS_MAX))..until {
-            self.note_loss(epoch + 1, &detail);
+            self.note_loss(epoch + 1, &detail, next_group);
         }
         self.out.damages.push(Damage {
             core: self.out.core,

@@ -19,6 +19,7 @@ mod moved;
 pub(crate) mod placement;
 mod progress;
 mod repair;
+pub(crate) mod restated;
 mod resume;
 mod rewritten;
 pub(crate) mod scan;
@@ -41,7 +42,7 @@ pub use scan::{Cut, Damage, ScanCounts, SURVIVORS_MAX};
 pub use settle::{CoreVerdict, SettleStep};
 
 pub(crate) use chain::live_header;
-pub(crate) use repair::records_are_good;
+pub(crate) use repair::{corrupt_records, records_are_good};
 pub(crate) use source::Window;
 pub use source::{FileSource, ImageSource, SegmentSource};
 
@@ -123,6 +124,8 @@ struct BlindSpot {
     core: u16,
     /// Number of cores in the run that wrote the lost data, if known.
     core_count: Option<u16>,
+    /// See [`restated`].
+    is_restated: bool,
     detail: Arc<str>,
 }
 
@@ -145,6 +148,8 @@ pub struct RecoveredSet {
     /// For logs that span several core directories, the bytes in each.
     held: Held,
     pub(crate) maps: RewrittenMaps,
+    /// The damage that is found while the cores run.
+    pub(crate) damage: crate::known_damage::KnownDamage,
 }
 
 /// Each rewritten segment's map from original to new positions, by core directory and sequence.
@@ -269,6 +274,7 @@ pub(crate) fn recover_locked(
         held: merged.held,
         blind_spots: merged.blind_spots,
         maps: merged.maps,
+        damage: Default::default(),
     }))
 }
 
@@ -378,6 +384,7 @@ fn scan_one(
         let since = Since {
             shortened: Some(&shortened),
             accepted: Some(&accepted),
+            restated: restated::read(layout, core),
             ..options.since
         };
         let options = ScanOptions { since, ..options };
@@ -562,6 +569,7 @@ fn merge_scans(boot_epoch: u64, scans: Vec<CoreScan>) -> MergedScans {
     let blind_spots = losses.into_iter().map(|loss| BlindSpot {
         core: loss.core,
         core_count: core_counts.get(&loss.epoch).copied(),
+        is_restated: loss.is_restated,
         detail: loss.detail,
     });
     MergedScans {

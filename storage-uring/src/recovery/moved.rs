@@ -113,13 +113,14 @@ pub(super) type Remnants = HashMap<LogId, Vec<Remnant>>;
 pub(super) fn remnants(cores: &HashMap<u16, super::CoreSegments>) -> Remnants {
     let mut all = Remnants::new();
     for (core, of_core) in cores {
-        for (_, segment) in of_core.table.iter() {
+        for (seq, segment) in of_core.table.iter() {
             for entry in &segment.logs {
                 all.entry(entry.log).or_default().push(Remnant {
                     end: entry.end,
                     bytes: entry.bytes,
                     newest_time_us: segment.newest_time_us,
                     core: *core,
+                    segment: seq,
                 });
             }
         }

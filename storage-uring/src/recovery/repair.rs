@@ -131,7 +131,14 @@ impl Scanner<'_> {
         let here = next.filter(|later| later.segment_at == at);
         let born = self.segments[at].born.map(|(epoch, _)| epoch);
         let epoch = born.unwrap_or(here.map_or(self.epoch, |later| later.header.boot_epoch));
-        self.report_damage(at, position, reason, epoch);
+        let next_group = next.map(|later| {
+            let segment = &self.segments[later.segment_at];
+            let first = segment
+                .first_group_with_freed()
+                .filter(|_| here.is_none() && segment.first_group() == Some(later.header.group));
+            first.unwrap_or(later.header.group)
+        });
+        self.report_damage(at, position, reason, epoch, next_group);
         match here {
             Some(later) => {
                 self.expected = Some(later.header.group);
@@ -204,7 +211,13 @@ impl Scanner<'_> {
         }
         self.note_group(seq, position, header);
         if seen < header.extents {
-            self.report_damage(at, position, reason, header.boot_epoch);
+            self.report_damage(
+                at,
+                position,
+                reason,
+                header.boot_epoch,
+                Some(header.group + 1),
+            );
         } else if !logs.is_empty() {
             self.report_known_damage(at, position, logs, reason, hides_unknown);
         } else {
@@ -213,18 +226,24 @@ impl Scanner<'_> {
         }
     }
 
+    /// `next_group` is the number of the first group after the damage, if one is known.
     pub(super) fn report_damage(
         &mut self,
         at: usize,
         position: u64,
         reason: &'static str,
         epoch: u64,
+        next_group: Option<u64>,
     ) {
         if self.note_place(at, position) {
             return;
         }
         let file = self.segments[at].file.display();
-        self.note_loss(epoch, &format!("{reason} ({file} at {position})").into());
+        self.note_loss(
+            epoch,
+            &format!("{reason} ({file} at {position})").into(),
+            next_group,
+        );
         self.rescue_generations(at, position, epoch);
         self.report_known_damage(at, position, Vec::new(), reason, true);
     }
@@ -245,13 +264,18 @@ impl Scanner<'_> {
             .is_some_and(|accepted| accepted.contains(&place))
     }
 
-    pub(super) fn note_loss(&mut self, epoch: u64, detail: &Arc<str>) {
-        self.out.chapters.on_unknown_loss(epoch, detail);
-        self.out.losses.push(UnknownLoss {
+    pub(super) fn note_loss(&mut self, epoch: u64, detail: &Arc<str>, next_group: Option<u64>) {
+        let restated = self.options.since.restated;
+        let loss = UnknownLoss {
             core: self.out.core,
             epoch,
+            is_restated: next_group
+                .zip(restated)
+                .is_some_and(|(next, last)| next <= last + 1),
             detail: Arc::clone(detail),
-        });
+        };
+        self.out.chapters.on_unknown_loss(&loss);
+        self.out.losses.push(loss);
     }
 
     pub(super) fn report_known_damage(
@@ -311,7 +335,7 @@ pub(crate) fn records_are_good(bytes: &[u8], extent: &ExtentHeader) -> bool {
 }
 
 /// The offsets in a record extent that a read would refuse: for their own checksum, or that of the record with their label.
-pub(super) fn corrupt_records(bytes: &[u8], extent: &ExtentHeader) -> Offsets {
+pub(crate) fn corrupt_records(bytes: &[u8], extent: &ExtentHeader) -> Offsets {
     let body = bytes.get(..extent.total_len()).unwrap_or_default();
     let (mut corrupt, mut at, mut holder) = (Offsets::default(), extent.records_at(), None);
     for offset in extent.first_offset..extent.end_offset() {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use super::repair::records_are_good;
 use super::scan::{note_log, note_name, note_use, Scanner};
-use crate::format::extent::ExtentHeader;
+use crate::format::extent::{ExtentHeader, ExtentKind};
 use crate::format::piece_order::{PieceKey, PieceOrder};
 use crate::format::rewritten::{piece_at, FrameHeader, Piece, Rewritten, FRAME_HEADER_BYTES};
 use crate::format::segment::SEGMENT_HEADER_BYTES;
@@ -122,7 +122,10 @@ impl Scanner<'_> {
 
     fn rewritten_damage(&mut self, at: usize, position: u64, reason: &'static str, epoch: u64) {
         self.out.keeps_tail = true;
-        self.report_damage(at, position, reason, epoch);
+        let next_group = self.segments[at]
+            .rewritten
+            .map(|whole| whole.last_group + 1);
+        self.report_damage(at, position, reason, epoch, next_group);
     }
 
     /// The header of the frame at `position`, if it is valid and belongs to this segment.
@@ -211,6 +214,10 @@ impl Scanner<'_> {
             chapters.on_extent(pass.epoch, &extent, place, piece.bytes)
         };
         if !is_taken {
+            if fits && extent.kind == ExtentKind::Records {
+                // The intact records of the extent are still read from this segment.
+                note_use(&mut self.out, &extent, pass.seq);
+            }
             let file = self.segments[pass.at].file.display();
             let detail: Arc<str> = format!("an extent of {file} is not readable").into();
             let chapters = &mut self.out.chapters;

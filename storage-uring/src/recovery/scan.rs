@@ -20,6 +20,7 @@ use serde::Serialize;
 use super::accepted::Places;
 use super::chain::{self, Segment, SegmentInput};
 use super::events::{Chapters, UnknownLoss};
+use super::lost::Start;
 use super::progress::RecoveryProgress;
 use super::verdict::Verdict;
 use crate::end_marker::EndMarker;
@@ -173,6 +174,8 @@ pub(crate) struct Since<'a> {
     pub marker: Option<EndMarker>,
     /// The locations of damage whose data an operator has accepted as lost.
     pub accepted: Option<&'a Places>,
+    /// Every log has a state extent after this commit group.
+    pub restated: Option<u64>,
     /// Loads segment indexes. With `None`, every segment is read.
     pub indexes: Option<Indexes<'a>>,
 }
@@ -246,6 +249,7 @@ pub(crate) fn scan_core(
     let marks = live.iter().filter_map(|segment| segment.rewritten);
     let vouched = marks
         .map(|whole| whole.durable_group)
+        .chain(options.since.restated)
         .fold(marker.durable_group, u64::max);
     let mut scanner = Scanner {
         options,
@@ -258,6 +262,7 @@ pub(crate) fn scan_core(
         vouched,
         missing_at: None,
     };
+    let mut starts = Vec::new();
     let mut at = 0;
     while at < scanner.segments.len() {
         if options.in_use {
@@ -266,6 +271,10 @@ pub(crate) fn scan_core(
             let mark = scanner.segments[at].rewritten.map(|it| it.durable_group);
             scanner.vouched = scanner.vouched.max(mark.unwrap_or(0));
         }
+        starts.push(Start {
+            link: scanner.out.end,
+            group: scanner.out.next_group,
+        });
         let goes_on = match scanner.segments[at].rewritten {
             Some(whole) => scanner.scan_rewritten(at, &whole),
             None => scanner.scan_segment(at)?,
@@ -284,6 +293,8 @@ pub(crate) fn scan_core(
     }
     scanner.check_end(&present);
     scanner.note_births();
+    scanner.bridge_damage(&starts);
+    scanner.out.uses.is_damage_accepted = scanner.out.damages.is_empty();
     let cuts = scanner.out.cuts.iter();
     let shortened = cuts.map(|cut| (cut.segment, cut.position));
     for (seq, bytes) in shortened.chain(scanner.out.trim) {
@@ -455,6 +466,16 @@ impl Scanner<'_> {
                 .filter(|_| !missing);
         } else if let Some((_, last)) = freed.filter(|(first, _)| self.expected == Some(*first)) {
             self.expected = Some(last.saturating_add(1));
+        } else if let Some((_, last)) =
+            freed.filter(|(first, _)| self.expected.is_some_and(|group| group < *first))
+        {
+            // The jump in the numbers lies before segments that have been freed since.
+            self.report_gap(
+                at,
+                "durable groups before this segment are missing",
+                self.epoch,
+            );
+            self.expected = Some(last.saturating_add(1));
         }
         if missing {
             self.report_missing_segments(at);
@@ -503,7 +524,13 @@ impl Scanner<'_> {
         self.note_group(seq, position, header);
         if unreadable {
             let reason = "a group with a matching checksum holds an extent that cannot be read";
-            self.report_damage(at, position, reason, header.boot_epoch);
+            self.report_damage(
+                at,
+                position,
+                reason,
+                header.boot_epoch,
+                Some(header.group + 1),
+            );
         }
         if !unread_events.is_empty() {
             // The event was written in a form that this build does not understand.

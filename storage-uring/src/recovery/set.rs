@@ -82,7 +82,11 @@ impl RecoveredSet {
         let concerns = |spot: &&BlindSpot| {
             spot.core == core || spot.core_count.is_none() || spot.core_count != core_count
         };
-        let spot = self.blind_spots.iter().find(concerns);
+        let spot = self
+            .blind_spots
+            .iter()
+            .filter(|spot| !spot.is_restated)
+            .find(concerns);
         let mut index = LogIndex::default();
         index.findings = spot.map(|_| {
             Box::new(Findings {
@@ -104,20 +108,21 @@ impl RecoveredSet {
         logs.contains_key(&name.id())
     }
 
-    /// Takes the locations of the damage in the directory of `core`, unless it may concern a log of another core or one
-    /// that is not open.
-    pub(crate) fn take_own_damage(
+    /// Takes the locations of the damage in the directory of `core`, unless it may concern a log that is not open, or one
+    /// of another core that is not whole yet.
+    pub(crate) fn take_damage(
         &self,
         core: u16,
         core_count: u16,
     ) -> Option<super::accepted::Places> {
-        let mut spots = self.blind_spots.iter().filter(|it| it.core == core);
+        let placement = self.data_dir.placement_id(core_count);
+        let mut spots = self.blind_spots.iter().filter(|spot| spot.core == core);
+        let is_own = core < core_count && spots.all(|spot| spot.core_count == Some(placement));
         let logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_own = spots.all(|it| {
-            core_count == 1 || it.core_count == Some(self.data_dir.placement_id(core_count))
-        }) && logs.values().all(|log| log.seed.damage.is_none());
+        let is_over = (is_own || self.damage.were_whole(core_count))
+            && logs.values().all(|log| log.seed.damage.is_none());
         let mut segments = self.segments.lock().unwrap_or_else(PoisonError::into_inner);
-        is_own.then(|| std::mem::take(&mut segments.entry(core).or_default().damaged))
+        is_over.then(|| std::mem::take(&mut segments.entry(core).or_default().damaged))
     }
 
     /// Takes every log that was found.
@@ -182,12 +187,14 @@ impl RecoveredSet {
         of_log
     }
 
-    /// Core directories numbered `core_count` or higher, which no core serves, that still hold extents of a log.
+    /// Core directories numbered `core_count` or higher, which no core serves, that still hold extents or damage.
     pub(crate) fn retired_cores(&self, core_count: u16) -> Vec<u16> {
         let segments = self.segments.lock().unwrap_or_else(PoisonError::into_inner);
-        let in_use = segments
-            .iter()
-            .filter(|(_, it)| it.table.iter().any(|(_, segment)| !segment.logs.is_empty()));
+        let in_use = segments.iter().filter(|(_, it)| {
+            it.table
+                .iter()
+                .any(|(_, segment)| !segment.logs.is_empty() || segment.is_damaged)
+        });
         in_use
             .map(|(core, _)| *core)
             .filter(|core| *core >= core_count)

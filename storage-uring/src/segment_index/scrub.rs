@@ -23,7 +23,7 @@ use crate::disk_share::{DiskShare, Foreground, FOREGROUND_WEIGHT};
 use crate::error::StorageError;
 use crate::fair_queue::{Rate, LATENCY_GOAL};
 use crate::machine::CommitMachine;
-use crate::recovery::{read_freed, FileSource, Window};
+use crate::recovery::{read_freed, restated, FileSource, Window};
 use crate::rewrite::RewriteFault;
 use crate::segment_pool::{free_bytes, PoolEvent};
 use crate::stats::ScrubStatus;
@@ -48,6 +48,8 @@ pub(crate) enum Notice {
     Suspect(u16, u64),
     /// No log suffers from the damage at these locations any more.
     Repaired(crate::recovery::accepted::Places),
+    /// Every log has a state extent after this commit group.
+    Restated(u64),
     Stop,
 }
 
@@ -245,6 +247,11 @@ impl ScrubWorker {
                     crate::recovery::accepted::store(&self.data_dir.layout, self.core, &places)
                 {
                     tracing::warn!(%error, "repaired damage cannot be recorded; the next start reports it again");
+                }
+            }
+            Ok(Notice::Restated(group)) => {
+                if let Err(error) = restated::store(&self.data_dir.layout, self.core, group) {
+                    tracing::warn!(%error, "a repair cannot be recorded; the next start may close empty logs");
                 }
             }
             Ok(Notice::Stop) | Err(RecvTimeoutError::Disconnected) => self.stopped = true,

@@ -2,11 +2,13 @@
 
 use super::device::Sim;
 use super::recovered::walk_images;
+use super::UUID;
 use crate::error::ReadError;
 use crate::format::extent::ExtentHeader;
 use crate::format::{record, Place};
 use crate::machine::{LogRef, ReadBatch};
 use crate::recovery::{ImageSource, Window};
+use crate::survey::Survey;
 use crate::walk::ReadWalk;
 
 impl Sim {
@@ -18,15 +20,21 @@ impl Sim {
         max_bytes: usize,
     ) -> Result<ReadBatch, ReadError> {
         loop {
-            let (read, broken) = self.walk(log, from, max_bytes);
-            if broken.and_then(|it| self.relink(log, from, it)).is_some() {
+            let Some(mut walk) = self.plan_walk(log, from, max_bytes) else {
+                return Ok(ReadBatch::empty_at(from));
+            };
+            let read = walk_images(&self.durable, self.machine.log_name(log), &mut walk);
+            if walk
+                .broken_link()
+                .is_some_and(|broken| self.relink(log, from, broken))
+            {
                 continue;
             }
-            match &read {
-                Ok(batch) => self.machine.forget_unreadable(log, from..batch.next_offset),
-                Err(error) => self
-                    .machine
-                    .note_unreadable(log, from..from + 1, &error.to_string()),
+            if let Some(met) = walk.unreadable(&read) {
+                self.machine.on_unreadable(log, &met);
+            }
+            if let Ok(batch) = &read {
+                self.machine.forget_unreadable(log, from..batch.next_offset);
             }
             return read;
         }
@@ -34,34 +42,38 @@ impl Sim {
 
     /// Whether the device holds an intact copy of a record. The commit machine learns nothing from this.
     pub fn is_readable(&self, log: LogRef, offset: u64) -> bool {
-        let (read, _) = self.walk(log, offset, 1);
-        read.is_ok_and(|it| !it.records.is_empty())
+        self.plan_walk(log, offset, 1).is_some_and(|mut walk| {
+            let read = walk_images(&self.durable, self.machine.log_name(log), &mut walk);
+            read.is_ok_and(|batch| !batch.records.is_empty())
+        })
     }
 
-    fn walk(
-        &self,
-        log: LogRef,
-        from: u64,
-        max_bytes: usize,
-    ) -> (Result<ReadBatch, ReadError>, Option<Place>) {
-        let (state, tail) = (self.machine.log_state(log), self.machine.durable_tail(log));
-        let Some(interval) = state.index.interval(from, tail).filter(|_| from < tail) else {
-            return (Ok(ReadBatch::empty_at(from)), None);
-        };
-        let mut walk = ReadWalk::new(state.id, from, max_bytes, interval);
-        let read = walk_images(&self.durable, &state.name, &mut walk);
-        (read, walk.broken_link())
+    fn plan_walk(&self, log: LogRef, from: u64, max_bytes: usize) -> Option<ReadWalk> {
+        let state = self.machine.log_state(log);
+        let tail = self.machine.durable_tail(log);
+        let interval = state.index.interval(from, tail).filter(|_| from < tail)?;
+        Some(ReadWalk::new(state.id, from, max_bytes, interval))
     }
 
-    fn relink(&mut self, log: LogRef, from: u64, broken: Place) -> Option<()> {
-        let open = |at: Place| {
-            Some(Window::new(Box::new(ImageSource(
-                self.durable.get(&at.segment)?.clone(),
-            ))))
-        };
-        let found = self.machine.plan_search(log, from, broken)?.run(open)?;
-        self.machine.relink(log, from, broken, found);
-        Some(())
+    pub(crate) fn survey(&self, seq: u64) -> Survey {
+        let image = self.durable.get(&seq).cloned().unwrap_or_default();
+        Survey::read(
+            &UUID,
+            (0, seq),
+            u64::MAX,
+            &mut Window::new(Box::new(ImageSource(image))),
+        )
+    }
+
+    fn relink(&mut self, log: LogRef, from: u64, broken: Place) -> bool {
+        let found = self
+            .machine
+            .plan_search(log, from, broken)
+            .and_then(|search| {
+                let mut limits = search.limits.iter();
+                limits.find_map(|limit| search.newest_in(&self.survey(limit.segment), *limit))
+            });
+        found.is_some_and(|found| self.machine.relink(log, from, broken, found))
     }
 
     /// Flips the lowest bit of a durable record's checksum, and returns its segment and position. `None` if there is no

@@ -104,22 +104,7 @@ impl Sim {
 
     /// Starts on the result of a recovery.
     pub fn start(options: SimOptions, recovered: Recovered, epoch: u64) -> Self {
-        let machine = CommitMachine::new(MachineConfig {
-            uuid: UUID,
-            core: 0,
-            boot_epoch: epoch,
-            segment_bytes: SEGMENT_BYTES,
-            commit_max_bytes: 16 * 1024,
-            early_commit_bytes: usize::MAX,
-            commit_max_delay_us: 0,
-            commits_in_flight: options.commits_in_flight,
-            max_transfer_bytes: options.max_transfer_bytes,
-            max_queued_bytes: 1 << 20,
-            recent_bytes: 64 * 1024,
-            flush_after_write: options.flush,
-            next_group: recovered.next_group,
-            log_end: recovered.end,
-        });
+        let machine = CommitMachine::new(machine_config(options, &recovered, epoch));
         let mut sim = Self {
             indexes: Images::new(),
             machine,
@@ -406,6 +391,29 @@ impl Sim {
             }
         }
         images
+    }
+}
+
+pub(super) fn machine_config(
+    options: SimOptions,
+    recovered: &Recovered,
+    epoch: u64,
+) -> MachineConfig {
+    MachineConfig {
+        uuid: UUID,
+        core: 0,
+        boot_epoch: epoch,
+        segment_bytes: SEGMENT_BYTES,
+        commit_max_bytes: 16 * 1024,
+        early_commit_bytes: usize::MAX,
+        commit_max_delay_us: 0,
+        commits_in_flight: options.commits_in_flight,
+        max_transfer_bytes: options.max_transfer_bytes,
+        max_queued_bytes: 1 << 20,
+        recent_bytes: 64 * 1024,
+        flush_after_write: options.flush,
+        next_group: recovered.next_group,
+        log_end: recovered.end,
     }
 }
 

@@ -89,6 +89,7 @@ fn run(seed: u64) -> HistoryCounts {
     let rig = rig.restart(&mut rng);
     let images = rig.sim.durable.values();
     counts.fingerprint = images.fold(0, |crc, image| crc32c::crc32c_append(crc, image));
+    rig.check_repair(&mut rng);
     counts
 }
 

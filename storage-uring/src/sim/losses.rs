@@ -99,9 +99,10 @@ impl Rig {
                 "shard {shard} was to keep {kept:?} and is {is:?}: {notes}"
             );
         }
+        self.check_freeing(last, since, rng);
     }
 
-    fn check_whole_or_refused(&self, recovered: &Recovered) {
+    pub(super) fn check_whole_or_refused(&self, recovered: &Recovered) {
         for (shard, tracked) in &self.logs {
             let (seed, records) = found(recovered, *shard);
             let is_unknown = !recovered.logs.contains_key(shard);

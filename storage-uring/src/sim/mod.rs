@@ -19,6 +19,7 @@ pub mod history;
 mod losses;
 pub mod plain;
 pub mod recovered;
+mod repairs;
 pub mod rig;
 mod synced;
 pub mod violation;

@@ -212,7 +212,7 @@ pub(crate) fn recover_since(mut images: Images, since: Since<'_>) -> Recovered {
         next_segment: marker.next_segment,
         marker,
         places: scan.places,
-        refuses_unknown: !scan.losses.is_empty(),
+        refuses_unknown: scan.losses.iter().any(|loss| !loss.is_restated),
         cuts: scan.cuts.len(),
         notes,
         damages: scan.damages.len(),

@@ -12,6 +12,7 @@ mod offline;
 mod reading_ahead;
 mod reclaim;
 mod regrouping;
+mod repair;
 mod rewriting;
 mod ring;
 mod small_disks;

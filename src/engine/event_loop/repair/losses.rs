@@ -9,6 +9,7 @@ use felix_uring_protocol::machines::replication::types::log_word;
 use felix_uring_protocol::machines::replication::ReplicaLogKey;
 use felix_uring_protocol::machines::stream::Label;
 use felix_uring_protocol::wire::internal::FetchAnswer;
+use storage_uring::offsets::Offsets;
 use storage_uring::{LogRef, ReadError};
 
 use super::{Job, Purpose};
@@ -23,8 +24,9 @@ const MAX_PLACEHOLDERS: u64 = 8192;
 /// The most ranges in one message for operators.
 const MAX_NAMED: usize = 16;
 
-fn failure(key: &ReplicaLogKey, lost: &[Range<u64>]) -> ShardFailure {
-    let (named, log) = (&lost[..lost.len().min(MAX_NAMED)], log_word(key.log));
+fn failure(key: &ReplicaLogKey, lost: &Offsets) -> ShardFailure {
+    let named = Vec::from_iter(lost.iter().take(MAX_NAMED));
+    let log = log_word(key.log);
     ShardFailure {
         shard: format!("{:#}", key.shard),
         error: format!("its {log} log is damaged, and no replica has a good copy of offsets {named:?}"),
@@ -36,7 +38,7 @@ fn failure(key: &ReplicaLogKey, lost: &[Range<u64>]) -> ShardFailure {
 }
 
 impl<H: Host> EventLoop<H> {
-    pub(super) fn note_lost(&mut self, job: &Job, lost: Vec<Range<u64>>) {
+    pub(super) fn note_lost(&mut self, job: &Job, lost: Offsets) {
         let state = self
             .repairs
             .logs
@@ -54,17 +56,11 @@ impl<H: Host> EventLoop<H> {
     }
 
     /// What the last pass found lost, as far as it is still unreadable.
-    fn lost(&self, log: LogRef) -> Vec<Range<u64>> {
-        let (state, unreadable) = (
-            self.repairs.logs.get(&(log, Purpose::Own)),
-            self.cx.storage.unreadable(log),
-        );
-        let common = state.into_iter().flat_map(|it| &it.lost).flat_map(|lost| {
-            unreadable
-                .iter()
-                .map(|it| it.start.max(lost.start)..it.end.min(lost.end))
-        });
-        common.filter(|it| !it.is_empty()).collect()
+    fn lost(&self, log: LogRef) -> Offsets {
+        let state = self.repairs.logs.get(&(log, Purpose::Own));
+        state
+            .map(|state| state.lost.intersection(&self.unreadable(log)))
+            .unwrap_or_default()
     }
 
     /// Lists the lost records for the status, and updates the metrics of repairs.
@@ -72,7 +68,7 @@ impl<H: Host> EventLoop<H> {
         let (mut failures, mut records) = (Vec::new(), 0);
         for (key, log) in self.damaged_logs() {
             let lost = self.lost(log);
-            records += lost.iter().map(|it| it.end - it.start).sum::<u64>();
+            records += lost.count();
             failures.extend((!lost.is_empty()).then(|| failure(&key, &lost)));
         }
         let health = self.cx.state.metrics().health(self.cx.index.into());
@@ -92,15 +88,12 @@ impl<H: Host> EventLoop<H> {
             return Err(Failure::Moved);
         }
         let lost = log.map(|it| self.lost(it)).unwrap_or_default();
-        let range = lost
-            .iter()
-            .find(|it| it.end > from)
-            .map_or(0..0, |it| it.start.max(from)..it.end);
+        let range = lost.within(from..u64::MAX).next().unwrap_or_default();
         Ok(FetchAnswer {
             base: range.start,
             next: range.end,
             is_damaged: log.is_some_and(|it| self.cx.storage.damage(it).is_some()),
-            is_unreadable: log.is_some_and(|it| self.cx.storage.unreadable(it) != lost),
+            is_unreadable: log.is_some_and(|log| self.unreadable(log) != lost),
             ..FetchAnswer::default()
         })
     }

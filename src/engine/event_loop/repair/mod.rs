@@ -25,6 +25,7 @@ use felix_uring_protocol::machines::replication::types::logs_of;
 use felix_uring_protocol::machines::replication::ReplicaLogKey;
 use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::wire::internal::{FetchForm, FetchRequest, ShardRef};
+use storage_uring::offsets::Offsets;
 use storage_uring::{Completion, LogRef, Loss};
 
 use super::context::{shard_of, ReadResult, Reader};
@@ -34,7 +35,7 @@ use super::replication::{held_log, log_kind};
 use super::EventLoop;
 
 const MAX_RUNNING: usize = 8;
-/// After a job that has left something undone, its log rests for as long as the job took, and at least this long.
+/// After a job that has left something undone, its log rests for this long.
 const REST: Duration = Duration::from_millis(500);
 /// Failed reads cause a look at all logs at most this often.
 const LOOK_GAP: Duration = Duration::from_millis(50);
@@ -59,7 +60,11 @@ struct LogRepair {
     has_job: bool,
     rests_until: MonoTime,
     /// The records of which the last pass found no copy.
-    lost: Vec<Range<u64>>,
+    lost: Offsets,
+    /// The records that the last pass could not read. They are not tried again before `reread_at`.
+    confirmed: Offsets,
+    reread_at: MonoTime,
+    reread_gap: Duration,
 }
 
 /// A job ends when its shard changes generation, since the log may then be truncated.
@@ -70,12 +75,13 @@ struct Job {
     generation: Generation,
     /// The other replicas.
     others: Vec<NodeId>,
-    since: MonoTime,
 }
 
 enum Task {
+    /// Becomes `Records` when the job starts.
+    NewPass,
     /// The number is that of the records repaired so far.
-    Records(Pass, u64),
+    Records(Box<Pass>, u64),
     /// Collects the offsets of the other replicas.
     End(Vec<FetchResult>),
     /// Goes through the replicas that wait for their leader.
@@ -94,7 +100,7 @@ enum Purpose {
 impl Task {
     fn purpose(&self) -> Purpose {
         match self {
-            Self::Records(..) | Self::End(_) => Purpose::Own,
+            Self::NewPass | Self::Records(..) | Self::End(_) => Purpose::Own,
             Self::Followers(_) | Self::Proof(_) => Purpose::Followers,
         }
     }
@@ -126,6 +132,7 @@ impl<H: Host> EventLoop<H> {
         self.repairs
             .logs
             .retain(|(log, _), it| it.has_job || !storage.unreadable(*log).is_empty());
+        storage.verify_damaged_segments();
         self.lead_reopened();
         self.find_repairs();
         let mut stuck: BTreeMap<LogRef, (ReplicaLogKey, Vec<Stuck>)> = BTreeMap::new();
@@ -143,7 +150,7 @@ impl<H: Host> EventLoop<H> {
             }
         }
         for (log, (key, replicas)) in stuck {
-            self.queue_job(key, log, |_| Task::Followers(replicas));
+            self.queue_job(key, log, Task::Followers(replicas));
         }
         self.start_jobs();
     }
@@ -163,12 +170,10 @@ impl<H: Host> EventLoop<H> {
                 None => {
                     self.leader
                         .drive_shard(&mut self.cx, &key.shard, ShardLeader::guard_discards);
-                    self.queue_job(key, log, |job| {
-                        Task::Records(Pass::new(job.others.len()), 0)
-                    });
+                    self.queue_job(key, log, Task::NewPass);
                 }
                 Some(Loss::End) if self.may_reopen(&key, log) => {
-                    self.queue_job(key, log, |_| Task::End(Vec::new()))
+                    self.queue_job(key, log, Task::End(Vec::new()))
                 }
                 Some(_)
                     if self.cx.is_on_etcd()
@@ -205,7 +210,7 @@ impl<H: Host> EventLoop<H> {
         named.collect()
     }
 
-    fn queue_job(&mut self, key: ReplicaLogKey, log: LogRef, task: impl FnOnce(&Job) -> Task) {
+    fn queue_job(&mut self, key: ReplicaLogKey, log: LogRef, task: Task) {
         let routes = &self.cx.routes;
         let Some(route) = routes
             .shard(&key.shard)
@@ -220,9 +225,7 @@ impl<H: Host> EventLoop<H> {
             log,
             generation: route.generation,
             others: others.map(|it| routes.node(*it).node_id.clone()).collect(),
-            since: self.cx.mono,
         };
-        let task = task(&job);
         let state = self.repairs.logs.entry((log, task.purpose())).or_default();
         if self.cx.mono >= state.rests_until && !std::mem::replace(&mut state.has_job, true) {
             self.repairs.waiting[task.purpose() as usize].push_back((job, task));
@@ -231,7 +234,7 @@ impl<H: Host> EventLoop<H> {
 
     fn start_jobs(&mut self) {
         while let Some((mut job, task)) = self.repairs.next_job() {
-            (self.repairs.last_id, job.since) = (self.repairs.last_id + 1, self.cx.mono);
+            self.repairs.last_id += 1;
             job.id = self.repairs.last_id;
             self.run_job(job, task, Input::Start);
         }
@@ -251,6 +254,7 @@ impl<H: Host> EventLoop<H> {
         let (route, purpose) = (self.cx.routes.shard(&job.key.shard), task.purpose());
         let next = match task {
             _ if route.is_none_or(|it| it.generation != job.generation) => None,
+            Task::NewPass => self.start_pass(&job),
             Task::Records(pass, repaired) => self.repair_records(&job, pass, repaired, input),
             Task::End(answers) => self.compare_end(&job, answers, input),
             Task::Followers(stuck) => self.attend_followers(&job, stuck, input),
@@ -261,9 +265,13 @@ impl<H: Host> EventLoop<H> {
         } else if let Some(state) = self.repairs.logs.get_mut(&(job.log, purpose)) {
             state.has_job = false;
             if !self.cx.storage.unreadable(job.log).is_empty() {
-                state.rests_until = self.cx.mono + self.cx.mono.since(job.since).max(REST);
+                state.rests_until = self.cx.mono + REST;
             }
         }
+    }
+
+    pub(super) fn unreadable(&self, log: LogRef) -> Offsets {
+        self.cx.storage.unreadable(log).into_iter().collect()
     }
 
     fn read_for(&mut self, job: &Job, from: u64, max_bytes: usize) {

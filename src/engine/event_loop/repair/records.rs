@@ -1,46 +1,73 @@
 //! Carries out a [`Pass`]: reads, fetches and patches the unreadable records of one log.
 
+use std::time::Duration;
+
 use felix_uring_protocol::backup::Block;
 use felix_uring_protocol::ids::Generation;
 use felix_uring_protocol::machines::repair::{same_below, Pass, Step, Supply};
 use felix_uring_protocol::machines::stream::Labels;
 use felix_uring_protocol::wire::internal::{FetchForm, ReplicaLog};
-use storage_uring::ReadError;
+use storage_uring::offsets::Offsets;
+use storage_uring::{LogRef, ReadError};
 
-use super::{Input, Job, Task};
+use super::{Input, Job, Purpose, Task, REST};
 use crate::event_loop::context::Writer;
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::links::{FetchResult, NoAnswer};
 use crate::event_loop::replication::state_of;
 use crate::event_loop::EventLoop;
 
+/// About one extent.
+const READ_BYTES: usize = 64 << 10;
+/// Damage that stays is read again in case its cause has passed, after a time that doubles up to this.
+const MAX_REREAD_GAP: Duration = Duration::from_secs(60);
+
 impl<H: Host> EventLoop<H> {
+    pub(super) fn start_pass(&mut self, job: &Job) -> Option<Task> {
+        let state = self.repairs.logs.get_mut(&(job.log, Purpose::Own))?;
+        if self.cx.mono >= state.reread_at {
+            state.confirmed = Offsets::default();
+            state.reread_gap = (2 * state.reread_gap).clamp(REST, MAX_REREAD_GAP);
+            state.reread_at = self.cx.mono + state.reread_gap;
+        }
+        let pass = Pass::new(job.others.len(), state.confirmed.clone());
+        // The failures that have led to this pass confirm nothing.
+        self.cx.storage.take_failed(job.log);
+        self.repair_records(job, Box::new(pass), 0, Input::Start)
+    }
+
+    /// If a recent pass has failed to read the record, the end of that damage.
+    pub(in super::super) fn confirmed_damage_end(&self, log: LogRef, offset: u64) -> Option<u64> {
+        let state = self.repairs.logs.get(&(log, Purpose::Own))?;
+        let end = state.confirmed.end_of(offset)?;
+        Some(end.min(self.unreadable(log).end_of(offset)?))
+    }
+
     pub(super) fn repair_records(
         &mut self,
         job: &Job,
-        mut pass: Pass,
+        mut pass: Box<Pass>,
         mut repaired: u64,
         input: Input,
     ) -> Option<Task> {
         match input {
             Input::Start => {}
-            Input::Read(Ok(_) | Err(ReadError::Trimmed { .. })) => pass.on_read(false),
-            Input::Read(Err(ReadError::Damaged { .. } | ReadError::Io(_))) => pass.on_read(true),
             Input::Read(Err(ReadError::Overloaded | ReadError::LogDamaged)) => return None,
+            Input::Read(_) => pass.on_read(&self.cx.storage.take_failed(job.log)),
             Input::Fetched(result) => match self.store_fetched(job, &pass, result) {
                 Ok(()) => return Some(Task::Records(pass, repaired)),
                 Err(supply) => pass.on_supply(supply),
             },
             Input::Written(done) => {
                 done.result.ok()?;
-                repaired += done.range.end - done.range.start;
-                self.repairs.repaired += done.range.end - done.range.start;
+                let records = pass.damaged_among(done.range.clone());
+                repaired += records;
+                self.repairs.repaired += records;
                 pass.on_supply(Supply::Stored(done.range.end));
             }
         }
-        let unreadable = self.cx.storage.unreadable(job.log);
-        match pass.next(&unreadable) {
-            Step::Read(offset) => self.read_for(job, offset, 1),
+        match pass.next(self.unreadable(job.log)) {
+            Step::Read(offset) => self.read_for(job, offset, READ_BYTES),
             Step::Fetch(source, offsets) => {
                 self.fetch_for(job, &job.others[source], FetchForm::Records, offsets)?
             }
@@ -49,10 +76,12 @@ impl<H: Host> EventLoop<H> {
                     self.cx.metrics.follower_rebuilds.inc();
                     tracing::warn!(log = %job.key, records = repaired, "damaged records were repaired from other replicas; check this disk");
                 }
-                if let Some(offset) = pass.irreparable(&unreadable) {
+                if let Some(offset) = pass.irreparable() {
                     self.follower
                         .handle_irreparable(&job.key, job.generation, offset);
                 }
+                let state = self.repairs.logs.get_mut(&(job.log, Purpose::Own))?;
+                state.confirmed.clone_from(pass.confirmed());
                 self.note_lost(job, pass.into_lost());
                 return None;
             }
@@ -62,7 +91,8 @@ impl<H: Host> EventLoop<H> {
 
     /// Queues a patch with those records of an answer that are known to be the damaged ones.
     fn store_fetched(&mut self, job: &Job, pass: &Pass, result: FetchResult) -> Result<(), Supply> {
-        let (shard, from) = (&job.key.shard, pass.wanted().start);
+        let shard = &job.key.shard;
+        let from = pass.wanted().start;
         if result == Err(NoAnswer::Unsupported) && self.cx.is_on_etcd() {
             // A replica of an older release supplies no records, but it can serve them as the leader.
             self.leader.give_up(&mut self.cx, shard);
@@ -83,12 +113,14 @@ impl<H: Host> EventLoop<H> {
         let trusts_commits =
             state_of(&self.cx.routes, shard).is_none_or(|it| it.accepted_loss.is_none());
         // The log may have been truncated and refilled since the request.
-        let unreadable = self.cx.storage.unreadable(job.log);
-        let damaged = unreadable
-            .iter()
-            .find(|it| it.contains(&from))
-            .ok_or(Supply::Unknown)?;
-        let end = same_below(&ours, &theirs, from, trusts_commits).min(damaged.end);
+        let unreadable = self.unreadable(job.log);
+        unreadable.end_of(from).ok_or(Supply::Unknown)?;
+        let usable = from..same_below(&ours, &theirs, from, trusts_commits).min(theirs.next);
+        // Good records between damaged ones are stored again, so that one patch serves.
+        let end = unreadable
+            .within(usable)
+            .last()
+            .map_or(from, |last| last.end);
         if end == from {
             // The copy may be a former leader's surplus, or good and stored under the generation that sent it.
             tracing::warn!(log = %job.key, offset = from, "another replica has a record for this damaged offset, but it is not known to be the same; if this lasts, see docs/repair.md");

@@ -148,6 +148,13 @@ impl View {
         live.is_some_and(|live| live.disks.used_percent >= TIGHT_PERCENT)
     }
 
+    /// Whether the broker lists the shard as damaged, or so many shards that its list may be cut short.
+    pub(super) fn may_be_damaged(&self, node: &NodeId, shard: &ShardId) -> bool {
+        let live = self.live.get(node);
+        live.is_some_and(|live| live.disks.damaged.len() >= MAX_DAMAGED)
+            || self.is_damaged(node, shard)
+    }
+
     pub fn is_damaged(&self, node: &NodeId, shard: &ShardId) -> bool {
         self.live.get(node).is_some_and(|live| {
             !live.disks.damaged.is_empty() && live.disks.damaged.contains(&shard.to_string())

@@ -1,43 +1,120 @@
-use std::collections::BTreeSet;
+use std::ops::Range;
+
+use storage_uring::offsets::Offsets;
 
 use super::*;
 use crate::ids::Generation;
 use crate::wire::internal::FetchAnswer;
 
-/// Runs a pass over a log in which 10..14 are damaged and a reader has met 10. Each other replica lacks the listed
-/// records, or does not answer. Returns the records that stay damaged, and those that are reported lost.
-fn pass(others: &[Option<&[u64]>]) -> (Vec<u64>, Vec<u64>) {
-    let (mut pass, mut damaged) = (Pass::new(others.len()), BTreeSet::from_iter(10..14));
+const EXTENT_RECORDS: u64 = 500;
+
+#[derive(Default)]
+struct Outcome {
+    damaged: Offsets,
+    lost: Offsets,
+    reads: u64,
+    fetches: u64,
+}
+
+/// Runs a pass over a log in which the records in `listed` have failed a read. Each other replica lacks some records, or
+/// does not answer.
+fn run(
+    mut pass: Pass,
+    mut damaged: Offsets,
+    mut listed: Offsets,
+    others: &[Option<Offsets>],
+) -> Outcome {
+    let mut outcome = Outcome::default();
+    let good_until = |bad: &Offsets, range: Range<u64>| {
+        bad.within(range.clone())
+            .next()
+            .map_or(range.end, |first| first.start)
+    };
     loop {
-        match pass.next(std::slice::from_ref(&(10..11))) {
-            Step::Read(offset) => pass.on_read(damaged.contains(&offset)),
-            Step::Fetch(source, wanted) => pass.on_supply(match others[source] {
-                None => Supply::Unknown,
-                Some(lacks) if lacks.contains(&wanted.start) => Supply::Lacks(wanted.start + 1),
-                Some(_) => {
-                    assert!(damaged.remove(&wanted.start), "a good record is replaced");
-                    Supply::Stored(wanted.start + 1)
-                }
-            }),
+        match pass.next(listed.clone()) {
+            Step::Read(from) => {
+                outcome.reads += 1;
+                let extent = from..(from + 1).next_multiple_of(EXTENT_RECORDS);
+                let failed = Offsets::from_iter(damaged.within(extent.clone()));
+                let end = good_until(&damaged, extent);
+                listed.remove(&(from..end));
+                listed.extend(failed.iter());
+                pass.on_read(&failed);
+            }
+            Step::Fetch(source, wanted) => {
+                outcome.fetches += 1;
+                assert!(damaged.contains(wanted.start), "a good record is requested");
+                let Some(lacks) = &others[source] else {
+                    pass.on_supply(Supply::Unknown);
+                    continue;
+                };
+                let stored = wanted.start..good_until(lacks, wanted);
+                damaged.remove(&stored);
+                listed.remove(&stored);
+                pass.on_supply(
+                    lacks
+                        .end_of(stored.start)
+                        .map_or(Supply::Stored(stored.end), Supply::Lacks),
+                );
+            }
             Step::Done => {
-                return (
-                    Vec::from_iter(damaged),
-                    pass.into_lost().into_iter().flatten().collect(),
-                )
+                return Outcome {
+                    damaged,
+                    lost: pass.into_lost(),
+                    ..outcome
+                }
             }
         }
     }
 }
 
+fn each(offsets: impl IntoIterator<Item = u64>) -> Offsets {
+    offsets
+        .into_iter()
+        .map(|offset| offset..offset + 1)
+        .collect()
+}
+
 #[test]
-fn a_record_is_lost_only_if_every_replica_says_so() {
-    assert_eq!(pass(&[Some(&[10, 12]), Some(&[11, 13])]), (vec![], vec![]));
+fn a_record_is_lost_only_if_it_fails_again_and_every_replica_says_so() {
+    let left = |others: &[Option<Offsets>]| {
+        let pass = Pass::new(others.len(), Offsets::default());
+        let outcome = run(pass, (10..14).into(), (8..20).into(), others);
+        (outcome.damaged, outcome.lost)
+    };
     assert_eq!(
-        pass(&[Some(&[10, 11, 12]), Some(&[11, 12])]),
-        (vec![11, 12], vec![11, 12])
+        left(&[Some(each([10, 12])), Some(each([11, 13]))]),
+        (each([]), each([]))
     );
-    assert_eq!(pass(&[None, Some(&[11])]), (vec![11], vec![]));
-    assert_eq!(pass(&[]).1, [10, 11, 12, 13]);
+    assert_eq!(
+        left(&[Some(each(10..13)), Some(each(11..13))]),
+        (each(11..13), each(11..13))
+    );
+    assert_eq!(left(&[None, Some(each([11]))]), (each([11]), each([])));
+    assert_eq!(left(&[]).1, each(10..14));
+}
+
+#[test]
+fn the_work_grows_with_extents_and_not_with_records() {
+    let all = 0..100 * EXTENT_RECORDS;
+    let scattered = each(all.clone().step_by(35));
+    // A reader has met the first record of one, and the storage has found all of the other.
+    for (damaged, listed, reads) in [
+        (all.clone().into(), each([0]), 101),
+        (scattered.clone(), scattered, 2),
+    ] {
+        let others = [Some(all.clone().into()), Some(each([]))];
+        let outcome = run(Pass::new(2, Offsets::default()), damaged, listed, &others);
+        assert!(outcome.damaged.is_empty());
+        assert_eq!(outcome.reads, reads);
+        assert!(outcome.fetches <= 5);
+    }
+}
+
+#[test]
+fn confirmed_damage_is_not_read_again() {
+    let outcome = run(Pass::new(1, each(5..9)), each(5..9), each(5..9), &[None]);
+    assert_eq!((outcome.reads, outcome.fetches), (0, 1));
 }
 
 fn replica(writer: u64, tail: u64) -> FetchAnswer {

@@ -58,9 +58,10 @@ pub struct FetchAnswer {
     pub writer: Option<Generation>,
     /// The log is closed because of damage, so its offsets may say less than it once held.
     pub is_damaged: bool,
-    /// The record at `next` is held but cannot be read.
+    /// The first record that is not in `data` is held but cannot be read.
     pub is_unreadable: bool,
-    /// One past the last record in `data`. It may lie before the end of the requested range.
+    /// One past the last record in `data`. It may lie before the end of the requested range. If the first of
+    /// the requested [`FetchForm::Records`] is unreadable, so are all below this offset.
     pub next: u64,
     /// The records from the requested offset up to `next`; empty if there are none.
     pub data: Bytes,

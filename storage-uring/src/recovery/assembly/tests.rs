@@ -140,7 +140,12 @@ fn a_log_is_suspected_of_what_was_lost_before_its_first_extent_of_an_epoch() {
             core: 0,
         };
         assert!(chapters.on_extent(1, &header(0, 0), place(4096), &[]));
-        chapters.on_unknown_loss(is_lost_in, &"a lost group".into());
+        chapters.on_unknown_loss(&UnknownLoss {
+            core: 0,
+            epoch: is_lost_in,
+            is_restated: false,
+            detail: "a lost group".into(),
+        });
         assert!(chapters.on_extent(2, &header(10, 2), place(8192), &[]));
         let events = chapters.events(log, 2);
         events.push(restated(0, 20, 2));
@@ -174,6 +179,7 @@ fn a_log_of_another_core_is_cleared_by_known_numbers_of_cores_alone() {
         let loss = UnknownLoss {
             core: 1,
             epoch: 2,
+            is_restated: false,
             detail: "a loss".into(),
         };
         let counts = counts.iter().copied().collect();

@@ -24,6 +24,8 @@ const PASS_OVER: Duration = Duration::from_secs(6 * 3600);
 const RETURN_PAUSE: Duration = Duration::from_secs(3600);
 /// The time that a newly registered broker is given to report a full disk, before its disk is assumed to have room.
 const DISKS_ARE_KNOWN: Duration = Duration::from_secs(5);
+/// How long a leader may try to repair its damage, while reads of it fail, before a sound replica takes over.
+const REPAIR_PATIENCE: Duration = Duration::from_secs(3);
 /// Concurrent hand-overs from a stopping broker. The limit is high because its shutdown has a deadline.
 const HANDOVERS_AT_STOP: usize = 1000;
 
@@ -34,6 +36,7 @@ enum Timer {
     Stalled(NodeId),
     HandingOver(Generation),
     HandOverFailed,
+    LeaderDamaged,
     TimedOut(NodeId),
     /// A hand-over to the preferred leader was requested at this generation.
     Returned(Generation),
@@ -78,6 +81,7 @@ impl<'a> Moves<'a> {
                 Timer::TimedOut(_) => now.since(*began) < PASS_OVER,
                 Timer::HandingOver(at) => at == state.generation && state.successor.is_some(),
                 Timer::HandOverFailed => now.since(*began) < HANDOVER_TIMEOUT,
+                Timer::LeaderDamaged => view.may_be_damaged(&state.leader.node, id),
                 Timer::Returned(_) => now.since(*began) < RETURN_PAUSE,
             });
             !timers.is_empty()
@@ -267,7 +271,10 @@ impl<'a> Moves<'a> {
         // A leader with a full disk can serve everything but publishes, so it keeps leading unless a successor has
         // space.
         let is_full = !has_room(leader);
-        if is_active && preferred == leader && !is_full {
+        let is_sound = |node: &NodeId| !view.may_be_damaged(node, id);
+        let is_damaged =
+            !is_sound(leader) && self.elapsed(id, Timer::LeaderDamaged) >= REPAIR_PATIENCE;
+        if is_active && preferred == leader && !is_full && !is_damaged {
             return None;
         }
         let limit = match view.live.get(leader)?.stopping {
@@ -284,8 +291,11 @@ impl<'a> Moves<'a> {
         {
             return None;
         }
-        // Do not hand over from a broker with disk space to a full one, which would only hand the shard back.
-        let is_ready = self.can_take_over(id, state, preferred) && (is_full || has_room(preferred));
+        // Do not hand over from a broker with disk space to a full one, or from a sound replica to a damaged one,
+        // which would only hand the shard back.
+        let is_ready = self.can_take_over(id, state, preferred)
+            && (is_full || has_room(preferred))
+            && (!is_sound(leader) || is_sound(preferred));
         let is_filled = target.iter().all(|node| state.replicas.contains(node));
         let successor =
             if is_active && is_ready && state.goal.as_ref().is_some_and(|goal| goal.first_leads) {
@@ -305,14 +315,19 @@ impl<'a> Moves<'a> {
                             !target.contains(node),
                         )
                     })?
-            } else if is_full {
+            } else if is_full || is_damaged {
                 let has_reported = |node| {
                     presence
                         .registered_at(node)
                         .is_some_and(|at| now >= at + DISKS_ARE_KNOWN)
                 };
                 let able = target.iter().filter(|node| {
-                    has_reported(*node) && has_room(node) && self.can_take_over(id, state, node)
+                    let is_better = if has_room(node) {
+                        is_full || is_sound(node)
+                    } else {
+                        is_full && is_damaged && is_sound(node)
+                    };
+                    has_reported(*node) && is_better && self.can_take_over(id, state, node)
                 });
                 able.min_by_key(|node| (self.timed_out_at(id, node), !state.is_in_sync(node)))?
             } else {
