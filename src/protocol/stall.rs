@@ -30,29 +30,41 @@ pub enum DiskPace {
     Stalled,
 }
 
+/// A count of begun writes, and when it was first seen.
+#[derive(Debug)]
+struct Sample {
+    begun: u64,
+    at: MonoTime,
+}
+
 /// The unfinished writes of one writer, which end in the order in which they began.
 #[derive(Debug, Default)]
 struct Backlog {
-    /// A count of begun writes, and when it was first seen.
-    samples: VecDeque<(u64, MonoTime)>,
+    samples: VecDeque<Sample>,
     ended: u64,
 }
 
 impl Backlog {
     /// Returns when the newest of the writes that have ended since the last call began.
-    fn advance(&mut self, (begun, ended): (u64, u64), now: MonoTime) -> Option<MonoTime> {
+    fn advance(&mut self, begun: u64, ended: u64, now: MonoTime) -> Option<MonoTime> {
         // A write that the last sample counted may have been refused since.
-        for sample in self.samples.iter_mut().rev().take_while(|it| it.0 > begun) {
-            sample.0 = begun;
+        for sample in &mut self.samples {
+            sample.begun = sample.begun.min(begun);
         }
-        let known = self.samples.back().map_or(self.ended, |it| it.0);
+        let known = self.samples.back().map_or(self.ended, |last| last.begun);
         if begun > known && self.samples.len() < MAX_SAMPLES {
-            self.samples.push_back((begun, now));
+            self.samples.push_back(Sample { begun, at: now });
         }
-        let has_advanced = std::mem::replace(&mut self.ended, ended) < ended;
-        let newest = self.samples.iter().find(|it| it.0 >= ended).map(|it| it.1);
-        self.samples.retain(|it| it.0 > ended);
-        newest.filter(|_| has_advanced)
+        let has_advanced = self.ended < ended;
+        self.ended = ended;
+        let newest = self.samples.iter().find(|sample| sample.begun >= ended);
+        let began = newest.map(|sample| sample.at);
+        self.samples.retain(|sample| sample.begun > ended);
+        began.filter(|_| has_advanced)
+    }
+
+    fn waits_since(&self) -> Option<MonoTime> {
+        self.samples.front().map(|sample| sample.at)
     }
 }
 
@@ -84,39 +96,63 @@ impl StallDetector {
 
     /// The age of the oldest unfinished write at the last sample; zero if there was none.
     pub fn oldest_write(&self) -> Duration {
-        let oldest = self.writers.iter().filter_map(|it| it.samples.front());
-        let ages = oldest.map(|(_, began)| self.clock.since(*began));
-        ages.max().unwrap_or_default()
+        let oldest = self.writers.iter().filter_map(Backlog::waits_since).min();
+        oldest.map_or(Duration::ZERO, |since| self.clock.since(since))
     }
 
     /// Takes each writer's counts of begun and ended writes, always in the same order. Call it several times a second.
     pub fn sample(&mut self, counts: &[(u64, u64)], now: MonoTime) -> DiskPace {
-        let gap = now.since(std::mem::replace(&mut self.sampled_at, now));
-        self.clock = self.clock + gap.min(LONGEST_GAP);
-        let (now, quick) = (self.clock, self.limit / 2);
-        self.writers.resize_with(counts.len(), Backlog::default);
-        let writers = self.writers.iter_mut().zip(counts);
-        let ended = writers.filter_map(|(writer, counts)| writer.advance(*counts, now));
-        let was_quick = ended.max().is_some_and(|began| now.since(began) < quick);
+        self.clock = self.clock + now.since(self.sampled_at).min(LONGEST_GAP);
+        self.sampled_at = now;
+
+        let has_quick_write = self.advance_writers(counts);
         let age = self.oldest_write();
-        if age >= self.limit {
-            self.stalls += usize::from(!self.is_stalled);
+        let is_slow = age >= self.slow_limit();
+        if age >= self.limit && !self.is_stalled {
+            self.stalls += 1;
             self.is_stalled = true;
-        } else if was_quick && age < quick {
+        } else if has_quick_write && !is_slow {
             self.is_stalled = false;
         }
-        if self.is_stalled || age >= quick {
-            self.slow_at = Some(now);
+        if self.is_stalled || is_slow {
+            self.slow_at = Some(self.clock);
         }
-        let calm = self.slow_at.map_or(Duration::MAX, |at| now.since(at));
-        if calm >= self.limit * FORGOTTEN_AFTER {
+        if self.time_since_slow() >= self.limit * FORGOTTEN_AFTER {
             self.stalls = 0;
         }
+        self.pace()
+    }
+
+    /// Returns whether a write has ended that was not slow.
+    fn advance_writers(&mut self, counts: &[(u64, u64)]) -> bool {
+        self.writers.resize_with(counts.len(), Backlog::default);
+        let slow_limit = self.slow_limit();
+        let mut has_quick_write = false;
+        for (writer, &(begun, ended)) in self.writers.iter_mut().zip(counts) {
+            if let Some(began) = writer.advance(begun, ended, self.clock) {
+                has_quick_write |= self.clock.since(began) < slow_limit;
+            }
+        }
+        has_quick_write
+    }
+
+    fn slow_limit(&self) -> Duration {
+        self.limit / 2
+    }
+
+    fn time_since_slow(&self) -> Duration {
+        self.slow_at
+            .map_or(Duration::MAX, |at| self.clock.since(at))
+    }
+
+    fn pace(&self) -> DiskPace {
         let probation = self.limit * PROBATIONS[self.stalls.clamp(1, PROBATIONS.len()) - 1];
-        match self.is_stalled {
-            true => DiskPace::Stalled,
-            false if calm < probation => DiskPace::Slow,
-            false => DiskPace::Normal,
+        if self.is_stalled {
+            DiskPace::Stalled
+        } else if self.time_since_slow() < probation {
+            DiskPace::Slow
+        } else {
+            DiskPace::Normal
         }
     }
 }

@@ -18,7 +18,10 @@ impl<H: Host> EventLoop<H> {
         }
         for (token, log) in cx.writes_in_flight() {
             let is_lost = cx.check_settled(log).is_err();
-            let Some(writer) = cx.writer_mut(token).filter(|_| is_lost) else {
+            if !is_lost {
+                continue;
+            }
+            let Some(writer) = cx.writer_mut(token) else {
                 continue;
             };
             let ticket = match writer {

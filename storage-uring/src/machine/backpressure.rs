@@ -30,14 +30,16 @@ impl CommitMachine {
             total_cost: upkeep_cost,
             is_busy: self.reclaim.leaving.is_some() || self.reclaim.rewriting.is_running(),
         };
-        let (state, total) = (&mut self.backpressure, self.stats.committed_bytes);
-        let committed = total - std::mem::replace(&mut state.charged_bytes, total);
+        let state = &mut self.backpressure;
+        let committed = self.stats.committed_bytes - state.charged_bytes;
+        state.charged_bytes = self.stats.committed_bytes;
         let now = Duration::from_micros(now_us);
         if committed > 0 {
             state.last_commit = now;
         }
         if weight <= FOREGROUND_WEIGHT || self.close_requested || self.space.is_exhausted {
-            (state.share, state.is_holding) = (None, false);
+            state.share = None;
+            state.is_holding = false;
             return;
         }
         let share = state.share.get_or_insert_with(|| DiskShare::new(upkeep));
@@ -45,7 +47,9 @@ impl CommitMachine {
         share.charge(committed, now);
         let is_holding =
             share.poll_wait(upkeep, now).is_some() && now < state.last_commit + LONGEST_WAIT;
-        state.holds += u64::from(is_holding && !state.is_holding);
+        if is_holding && !state.is_holding {
+            state.holds += 1;
+        }
         state.is_holding = is_holding;
     }
 
@@ -57,18 +61,18 @@ impl CommitMachine {
         self.backpressure.is_holding && !self.is_idle()
     }
 
+    /// The weight of upkeep, which rises with the growth of the files since upkeep last kept up.
     fn weight_against_commits(&mut self) -> u32 {
-        let (debt, files) = (
-            self.debt_bytes().min(self.excess_bytes()),
-            self.segment_bytes(),
-        );
+        let debt_bytes = self.debt_bytes().min(self.excess_bytes());
+        let file_bytes = self.segment_bytes();
+        let needed_bytes = file_bytes.saturating_sub(debt_bytes);
+        let state = &mut self.backpressure;
+        state.low_file_bytes = state.low_file_bytes.clamp(needed_bytes, file_bytes);
+        let grown_bytes = file_bytes - state.low_file_bytes;
+
         // A burst that the append queue can hold is not slowed.
-        let burst = (self.config.max_queued_bytes as u64).min(self.room_bytes());
-        let low = &mut self.backpressure.low_file_bytes;
-        *low = (*low).clamp(files.saturating_sub(debt), files);
-        upkeep_weight(
-            (files - *low).saturating_sub(burst),
-            self.config.segment_bytes,
-        )
+        let burst_bytes = (self.config.max_queued_bytes as u64).min(self.room_bytes());
+        let owed_bytes = grown_bytes.saturating_sub(burst_bytes);
+        upkeep_weight(owed_bytes, self.config.segment_bytes)
     }
 }

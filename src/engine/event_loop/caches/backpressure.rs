@@ -38,27 +38,34 @@ impl Caches {
         admitted: Admitted,
     ) -> Result<(), Failure> {
         let may_hold = !self.held.logs.is_empty() || self.compactions.is_catching_up(cx);
-        if may_hold && admitted.request.forward_op().is_write() {
-            if let Some(log) = self.slowed_log(cx, key) {
-                let held = &mut self.held;
-                let waits = held.credit_bytes < 0 || held.logs.contains(&log);
-                held.credit_bytes -= (HEAD_BYTES + admitted.request.held_bytes()) as i64;
-                if waits {
-                    held.logs.insert(log);
-                    held.writes.push((key.clone(), admitted));
-                    return Ok(());
-                }
-            }
+        let is_write = admitted.request.forward_op().is_write();
+        if !may_hold || !is_write {
+            return self.handle_request(cx, key, admitted);
         }
-        self.handle_request(cx, key, admitted)
+        let Some(log) = self.slowed_log(cx, key) else {
+            return self.handle_request(cx, key, admitted);
+        };
+        let must_wait = self.held.credit_bytes < 0 || self.held.logs.contains(&log);
+        self.held.credit_bytes -= (HEAD_BYTES + admitted.request.held_bytes()) as i64;
+        if !must_wait {
+            return self.handle_request(cx, key, admitted);
+        }
+        self.held.logs.insert(log);
+        self.held.writes.push((key.clone(), admitted));
+        Ok(())
     }
 
+    /// The cache's log, if writes to it need credit.
     fn slowed_log(&self, cx: &Leading<impl Host>, key: &CacheKey) -> Option<LogRef> {
         let log = *self.by_key.get(key)?;
         let usage = self.caches.get(&log)?.index.log_use();
-        let is_far_over = usage.excess_bytes(&cx.limits.compaction(key.1)) > usage.log_bytes() / 3;
-        (self.held.logs.contains(&log) || is_far_over && self.compactions.is_counted(log))
-            .then_some(log)
+        if self.held.logs.contains(&log) {
+            return Some(log);
+        }
+        let (_, kind) = key;
+        let excess_bytes = usage.excess_bytes(&cx.limits.compaction(*kind));
+        let is_far_over = excess_bytes > usage.log_bytes() / 3;
+        (is_far_over && self.compactions.is_counted(log)).then_some(log)
     }
 
     /// Serves the held writes if they are paid for, if waiting would not help, or if they are `is_late`.
