@@ -1,17 +1,17 @@
-//! Decides from the age of a disk's oldest unfinished write whether the disk is slow or stalled.
+//! Decides whether a disk is slow or stalled, from how long it leaves a writer without any completion.
+//!
+//! A write's age counts from the end of the write before it. The time in the writer's own queue says how much load there
+//! is, and nothing about the device.
 //!
 //! Writers only count the writes that they begin and end. Another thread samples the counts, so a stall is noticed even
 //! if it blocks the writer's thread.
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::time::MonoTime;
 
 /// A longer gap between two samples counts as this long: the process was paused, which says nothing about the disk.
 const LONGEST_GAP: Duration = Duration::from_millis(500);
-/// The most samples kept for one writer. Beyond it, the newest writes seem younger than they are.
-const MAX_SAMPLES: usize = 1024;
 /// How long a disk stays slow after its first, second, third and any further stall, in multiples of the limit. The time
 /// grows so that disks which stall in turn do not pass their shards around for ever.
 const PROBATIONS: [u32; 4] = [1, 3, 9, 27];
@@ -30,41 +30,28 @@ pub enum DiskPace {
     Stalled,
 }
 
-/// A count of begun writes, and when it was first seen.
-#[derive(Debug)]
-struct Sample {
-    begun: u64,
-    at: MonoTime,
-}
-
-/// The unfinished writes of one writer, which end in the order in which they began.
+/// The unfinished writes of one writer.
 #[derive(Debug, Default)]
 struct Backlog {
-    samples: VecDeque<Sample>,
     ended: u64,
+    /// Since when the oldest of them has been the oldest. `None` if there is none.
+    waits_since: Option<MonoTime>,
 }
 
 impl Backlog {
-    /// Returns when the newest of the writes that have ended since the last call began.
+    /// If a write has ended since the last call, returns since when the writer had been waiting for that.
     fn advance(&mut self, begun: u64, ended: u64, now: MonoTime) -> Option<MonoTime> {
-        // A write that the last sample counted may have been refused since.
-        for sample in &mut self.samples {
-            sample.begun = sample.begun.min(begun);
-        }
-        let known = self.samples.back().map_or(self.ended, |last| last.begun);
-        if begun > known && self.samples.len() < MAX_SAMPLES {
-            self.samples.push_back(Sample { begun, at: now });
-        }
+        let waited_since = self.waits_since.unwrap_or(now);
         let has_advanced = self.ended < ended;
         self.ended = ended;
-        let newest = self.samples.iter().find(|sample| sample.begun >= ended);
-        let began = newest.map(|sample| sample.at);
-        self.samples.retain(|sample| sample.begun > ended);
-        began.filter(|_| has_advanced)
-    }
-
-    fn waits_since(&self) -> Option<MonoTime> {
-        self.samples.front().map(|sample| sample.at)
+        self.waits_since = if begun <= ended {
+            None
+        } else if has_advanced {
+            Some(now)
+        } else {
+            Some(waited_since)
+        };
+        has_advanced.then_some(waited_since)
     }
 }
 
@@ -96,7 +83,11 @@ impl StallDetector {
 
     /// The age of the oldest unfinished write at the last sample; zero if there was none.
     pub fn oldest_write(&self) -> Duration {
-        let oldest = self.writers.iter().filter_map(Backlog::waits_since).min();
+        let oldest = self
+            .writers
+            .iter()
+            .filter_map(|writer| writer.waits_since)
+            .min();
         oldest.map_or(Duration::ZERO, |since| self.clock.since(since))
     }
 
@@ -184,12 +175,19 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_disk_is_judged_by_its_oldest_write() {
-        let (keeps_up, falls_behind) = (&mut detector(), &mut detector());
+    fn a_growing_queue_is_no_stall() {
+        let disk = &mut detector();
         for n in 1..200 {
-            assert_eq!(after(100, keeps_up, &[(n + 10, n)]), Normal);
-            let pace = after(100, falls_behind, &[(n, n / 2), (n, n)]);
-            assert_eq!(pace == Stalled, n > 100, "{n}");
+            assert_eq!(after(1_000, disk, &[(5 * n, n)]), Normal);
+        }
+    }
+
+    #[test]
+    fn a_writer_without_completions_is_not_hidden_by_another() {
+        let disk = &mut detector();
+        for n in 1..100 {
+            let pace = after(100, disk, &[(n, 0), (n, n)]);
+            assert_eq!(pace == Stalled, n > 50, "{n}");
         }
     }
 

@@ -259,6 +259,7 @@ impl<H: Host> EventLoop<H> {
     pub(super) fn take_completions(&mut self) {
         let mut completions = std::mem::take(&mut self.completions);
         self.cx.storage.poll_completions(&mut completions);
+        self.cx.note_device_progress();
         if !completions.is_empty() {
             self.copy_commit_totals();
         }

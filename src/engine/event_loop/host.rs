@@ -302,6 +302,7 @@ pub trait Storage {
         usize::MAX
     }
     fn undos(&self) -> u64;
+    fn device_writes(&self) -> u64;
     fn machine_stats(&self) -> MachineStats;
     fn stats(&self) -> StorageStats;
 

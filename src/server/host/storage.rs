@@ -132,6 +132,7 @@ impl Storage for Disk {
         fn queued_bytes(&self) -> usize;
         fn max_queued_bytes(&self) -> usize;
         fn undos(&self) -> u64;
+        fn device_writes(&self) -> u64;
         fn machine_stats(&self) -> MachineStats;
         fn stats(&self) -> StorageStats;
         fn damage(&self, log: LogRef) -> Option<String>;

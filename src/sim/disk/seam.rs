@@ -263,6 +263,10 @@ impl Storage for SimStorage {
         self.disk().sim.machine.stats().clone()
     }
 
+    fn device_writes(&self) -> u64 {
+        self.disk().sim.machine.device_writes()
+    }
+
     fn undos(&self) -> u64 {
         self.disk().sim.machine.stats().undos
     }

@@ -127,6 +127,11 @@ impl Storage {
         self.machine().owed_bytes()
     }
 
+    /// How many write operations the device has answered. A large append takes many.
+    pub fn device_writes(&self) -> u64 {
+        self.machine().device_writes()
+    }
+
     /// How often commits were held back because segments were freed too slowly.
     pub fn upkeep_holds(&self) -> u64 {
         self.machine().upkeep_holds()

@@ -157,6 +157,8 @@ pub(super) struct LogIo {
     replicated_bytes: Pool,
     /// By the index of the log.
     plain_runs: Vec<PlainRun>,
+    /// The storage's count when the disk watch was last told of it.
+    device_writes: u64,
 }
 
 impl LogIo {
@@ -380,6 +382,16 @@ impl<H: Host> Context<H> {
     pub(crate) fn take_writer(&mut self, token: u64) -> Option<Writer> {
         self.remove_write(token)
             .inspect(|_| self.write_counts.end())
+    }
+
+    /// Shows the disk watch that the device works, even if no append has completed because the oldest is large.
+    pub(crate) fn note_device_progress(&mut self) {
+        let device_writes = self.storage.device_writes();
+        if device_writes != self.io.device_writes {
+            self.io.device_writes = device_writes;
+            self.write_counts.begin();
+            self.write_counts.end();
+        }
     }
 
     fn remove_write(&mut self, token: u64) -> Option<Writer> {
