@@ -1,7 +1,8 @@
 //! Watches the data directories for writes that do not end.
 //!
 //! The `disk-watch` thread never touches a disk. Each directory also has a `disk-probe` thread, which writes to it while
-//! the cores do not, so that an idle disk is judged too.
+//! the cores do not, so that an idle disk is judged too. If the device fails that write, the logs of its cores end, as after
+//! a failed commit.
 
 use std::fs::File;
 use std::io;
@@ -11,13 +12,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{bounded, Receiver, RecvTimeoutError, Sender};
+use felix_uring_engine::event_loop::Control;
 use felix_uring_engine::shared::WriteCounts;
 use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::stall::{DiskPace, StallDetector};
+use shard_executor::InboxSender;
 
 use crate::admin::SharedState;
 
 const SAMPLE_PERIOD: Duration = Duration::from_millis(100);
+/// A high `disk-stall-ms` must not hide a disk that returns errors.
+const LONGEST_PROBE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Dropping it ends the threads. Nobody waits for them, because a probe may hang.
 pub(super) struct DiskWatch {
@@ -25,7 +30,11 @@ pub(super) struct DiskWatch {
 }
 
 impl DiskWatch {
-    pub(super) fn start(state: &Arc<SharedState>, limit: Duration) -> io::Result<Self> {
+    pub(super) fn start(
+        state: &Arc<SharedState>,
+        inboxes: &[InboxSender<Control>],
+        limit: Duration,
+    ) -> io::Result<Self> {
         let (_running, stop) = bounded(0);
         let mut disks = Vec::new();
         let dirs = state.disks.get().into_iter().flat_map(|it| &it.dirs);
@@ -36,6 +45,7 @@ impl DiskWatch {
                 // Opened now, since descriptors may have run out when the disk first falls idle.
                 file: unnamed_file(dir).ok(),
                 cores: cores.iter().map(writes).collect(),
+                inboxes: cores.iter().map(|core| inboxes[*core].clone()).collect(),
                 ..Probe::default()
             };
             let disk = Disk {
@@ -45,7 +55,7 @@ impl DiskWatch {
                 detector: StallDetector::new(limit),
                 pace: DiskPace::Normal,
             };
-            let period = disk.detector.probe_period();
+            let period = disk.detector.probe_period().min(LONGEST_PROBE_PERIOD);
             repeat("disk-probe", period, stop.clone(), move || probe.run())?;
             disks.push(disk);
         }
@@ -110,22 +120,43 @@ struct Probe {
     file: Option<File>,
     own: Arc<WriteCounts>,
     cores: Vec<Arc<WriteCounts>>,
+    inboxes: Vec<InboxSender<Control>>,
+    /// Why the disk counts as failed.
+    failure: Option<String>,
     /// The writes that the cores had ended at the last run.
     ended: u64,
 }
 
 impl Probe {
     fn run(&mut self) {
-        let ended = self.cores.iter().map(|it| it.get().1).sum();
-        if std::mem::replace(&mut self.ended, ended) != ended {
-            return;
+        let ended = self.cores.iter().map(|counts| counts.get().1).sum();
+        let is_idle = ended == self.ended;
+        self.ended = ended;
+        if is_idle {
+            self.probe();
         }
+        if let Some(why) = &self.failure {
+            // A core whose inbox is full is told at the next run.
+            self.inboxes
+                .retain(|inbox| inbox.try_send(Control::EndLog(why.clone())).is_err());
+        }
+    }
+
+    fn probe(&mut self) {
         self.own.begin();
-        // An error is an answer too. The cores' own writes find out about a full or failed disk.
-        if let Err(error) = self.write() {
-            tracing::debug!(dir = %self.dir.display(), %error, "the disk refused a probe");
-        }
+        // Unlike a commit, a probe loses nothing by a passing error, so it gets a second try.
+        let result = self.write().or_else(|_| self.write());
         self.own.end();
+        let Err(error) = result else {
+            return;
+        };
+        let dir = self.dir.display();
+        if is_device_failure(&error) && self.failure.is_none() {
+            tracing::error!(%dir, %error, "the disk fails writes; repair or replace it, and restart the broker");
+            self.failure = Some(format!("a test write to {dir} failed: {error}"));
+        } else {
+            tracing::debug!(%dir, %error, "the disk refused a probe");
+        }
     }
 
     fn write(&mut self) -> io::Result<()> {
@@ -136,6 +167,28 @@ impl Probe {
         file.write_all_at(&[1], 0)?;
         file.sync_data()
     }
+}
+
+/// Whether the device or its file system is broken. A lack of space, descriptors or permission says nothing about that.
+fn is_device_failure(error: &io::Error) -> bool {
+    const ERRNOS: [i32; 13] = [
+        libc::EIO,
+        libc::EROFS,
+        libc::ENXIO,
+        libc::ENODEV,
+        libc::ENODATA,
+        libc::ENOLINK,
+        libc::ENOTCONN,
+        libc::EREMOTEIO,
+        libc::ETIMEDOUT,
+        libc::EBADE,
+        libc::EILSEQ,
+        libc::EBADMSG,
+        libc::EUCLEAN,
+    ];
+    error
+        .raw_os_error()
+        .is_some_and(|errno| ERRNOS.contains(&errno))
 }
 
 fn unnamed_file(dir: &Path) -> io::Result<File> {

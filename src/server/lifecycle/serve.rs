@@ -333,7 +333,7 @@ impl Broker {
             .collect();
         let resolver = Resolver::start(config.node_id.clone())
             .map_err(|error| start_error("cannot start the resolver", &error))?;
-        let disk_watch = DiskWatch::start(&state, config.disk_stall)
+        let disk_watch = DiskWatch::start(&state, &senders, config.disk_stall)
             .map_err(|error| start_error("cannot start to watch the disks", &error))?;
         state.release_start();
         tracing::info!(node = %config.node_id, cores = core_count, client = %config.client_listen, internal = %config.internal_listen, admin = %config.admin_listen, "ready");

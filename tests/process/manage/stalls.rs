@@ -1,6 +1,7 @@
-//! Disks that hang: file systems that are frozen under running brokers.
+//! Disks that hang or die: file systems that are frozen or shut down under running brokers.
 
 use std::io::Read;
+use std::os::fd::AsRawFd;
 use std::process::{Child, Command, Stdio};
 
 use super::{Operator, S0};
@@ -103,4 +104,29 @@ fn an_idle_broker_with_a_catalog_file_reports_a_frozen_disk_until_it_thaws() {
     brokers.wait_log(0, "the disk is stalled; check the device");
     drop(frozen);
     eventually("health", || status("--check").code() == 0);
+}
+
+/// Makes every further write to the file system fail.
+fn shut_down(disk: &SmallDisk) {
+    const EXT4_IOC_SHUTDOWN: u32 = 0x8004_587d;
+    const WITHOUT_FLUSH: u32 = 2;
+    let root = std::fs::File::open(&disk.at).unwrap();
+    // SAFETY: the descriptor is open, and this request reads one `u32`.
+    let result = unsafe { libc::ioctl(root.as_raw_fd(), EXT4_IOC_SHUTDOWN as _, &WITHOUT_FLUSH) };
+    assert_eq!(result, 0, "{}", std::io::Error::last_os_error());
+}
+
+#[test]
+fn an_idle_broker_reports_a_disk_that_fails_writes() {
+    let mut brokers = Brokers::prepare_with(1, declare);
+    let Some(disk) = own_disk(&brokers) else {
+        return;
+    };
+    brokers.start_node(0);
+    shut_down(&disk);
+    brokers.wait_log(0, "the disk fails writes");
+    let admin = brokers.cluster.node(0).admin_addr().to_string();
+    eventually("a failed check", || {
+        run(&mut felix(&["status", "--check", &admin]), PATIENCE).code() == 1
+    });
 }
