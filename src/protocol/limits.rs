@@ -107,6 +107,7 @@ pub enum Limit {
     BufferedBytes,
     CoreQueue,
     PeerRequests,
+    WaitingTime,
 }
 
 impl Limit {
@@ -124,6 +125,7 @@ impl Limit {
             Self::BufferedBytes => "unfinished frames fill the connection's or the tenant's share of client-buffered-bytes",
             Self::CoreQueue => "the queue to the shard's core is full (lane-capacity)",
             Self::PeerRequests => "the tenant holds its share of the owner's peer-inbound-in-flight",
+            Self::WaitingTime => "the shard's core, disk or followers are too busy to answer in time; send less, or add shards and brokers",
         }
     }
 }

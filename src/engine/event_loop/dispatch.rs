@@ -1,5 +1,7 @@
 //! Carries requests, replies and storage completions to the part they are for.
 
+use std::sync::Arc;
+
 use felix_uring_protocol::machines::group::GroupRefusal;
 use felix_uring_protocol::machines::replication::ReplicaLogKey;
 use storage_uring::{Completion, ReadError};
@@ -8,7 +10,7 @@ use super::caches::Admitted;
 use super::clients::Router;
 use super::context::{Failure, Reader, Reply, Request, Response, Ticket, Waiter, Work, Writer};
 use super::groups::GroupRequest;
-use super::host::{Host, Storage};
+use super::host::{Decision, Host, Storage};
 use super::logs::StreamRequest;
 use super::repair::Input;
 use super::replication::LinkState;
@@ -46,7 +48,35 @@ impl<H: Host> EventLoop<H> {
         }
     }
 
+    /// Call it after each catalog, so that the writes of shards that have moved are told at once.
+    pub(super) fn restart_waiting_writes(&mut self) {
+        self.forwards
+            .restart_waiting(&mut self.cx, &mut self.links, &mut self.leader);
+        for (ticket, request) in self.cx.writes.admission.on_routes_changed() {
+            self.serve_now(ticket, request);
+        }
+    }
+
+    fn serve_waiting_write(&mut self, ticket: Ticket, request: Request) {
+        if self.cx.is_overdue(&request) {
+            return self.cx.refuse_overdue(ticket);
+        }
+        let shard = Arc::clone(&request.shard);
+        if let Some(request) = self.pass_leader(ticket, request) {
+            self.cx.count_write(ticket, &request);
+            return self.execute(ticket, request);
+        }
+        // The leader holds the write. The later ones have to wait in the same queue, or they would overtake it.
+        for (ticket, request) in self.cx.writes.admission.take(&shard) {
+            self.serve_now(ticket, request);
+        }
+    }
+
     pub(super) fn serve_deferred(&mut self) {
+        while let Some((ticket, request)) = self.cx.poll_waiting_write() {
+            self.serve_waiting_write(ticket, request);
+            self.dispatch();
+        }
         while let Some((ticket, request)) = self.cx.poll_deferred() {
             self.serve_now(ticket, request);
             self.dispatch();
@@ -82,6 +112,7 @@ impl<H: Host> EventLoop<H> {
     fn has_deferred(&self) -> bool {
         self.clients.has_deferred(&self.cx)
             || self.cx.has_requests_to_resume()
+            || self.forwards.has_ready()
             || self.cx.has_finished_reads()
             || self.backups.has_blocks()
             || self.caches.has_chores(&self.cx)
@@ -89,28 +120,43 @@ impl<H: Host> EventLoop<H> {
 
     /// Work on a shard of this core, from any core.
     pub(super) fn serve(&mut self, ticket: Ticket, request: Request) {
-        match self.cx.has_turn(&request) {
-            true => self.serve_now(ticket, request),
-            false => {
-                let is_write = match &request.work {
-                    Work::Cache(it, _) => it.forward_op().is_write(),
-                    work => matches!(work, Work::Append(..)),
-                };
-                self.cx
-                    .host
-                    .observe(super::host::Decision::Deferred { is_write });
-                self.cx.defer_request(ticket, request)
-            }
+        if self.cx.has_turn(&request) {
+            return self.serve_now(ticket, request);
+        }
+        let is_write = request.work.is_client_write();
+        self.cx.host.observe(Decision::Deferred { is_write });
+        self.cx.defer_request(ticket, request);
+    }
+
+    /// Serves a request whose tenant has its turn, unless it has to wait for its shard or its window.
+    fn serve_now(&mut self, ticket: Ticket, request: Request) {
+        if self.cx.is_overdue(&request) {
+            return self.cx.refuse_overdue(ticket);
+        }
+        let is_write = request.work.is_client_write();
+        if is_write && self.cx.writes.admission.holds(&request.shard) {
+            return self.cx.defer_write(ticket, request);
+        }
+        let Some(request) = self.pass_leader(ticket, request) else {
+            return;
+        };
+        if is_write && !self.cx.admit_write(ticket, &request) {
+            return self.cx.defer_write(ticket, request);
+        }
+        self.execute(ticket, request);
+    }
+
+    /// Returns the request unless the shard's leader holds or refuses it.
+    #[inline]
+    fn pass_leader(&mut self, ticket: Ticket, request: Request) -> Option<Request> {
+        if self.cx.is_on_etcd() {
+            self.leader.admit(&mut self.cx, ticket, request)
+        } else {
+            Some(request)
         }
     }
 
-    fn serve_now(&mut self, ticket: Ticket, mut request: Request) {
-        if self.cx.is_on_etcd() {
-            match self.leader.admit(&mut self.cx, ticket, request) {
-                Some(admitted) => request = admitted,
-                None => return,
-            }
-        }
+    fn execute(&mut self, ticket: Ticket, request: Request) {
         let (shard, generation) = (request.shard, request.generation);
         let (logs, caches) = (&mut self.logs, &mut self.caches);
         let cx = &mut self.leader.with(&mut self.cx);

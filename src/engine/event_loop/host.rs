@@ -153,6 +153,8 @@ pub struct Limits {
     pub peer_replication_bytes: usize,
     /// With so many requests in flight, a link asks its peer whether publishes or batches may share frames.
     pub multi_publish_from: usize,
+    /// The bytes of writes that are admitted before anything is known of how fast they are answered.
+    pub first_window_bytes: usize,
 }
 
 impl Limits {
@@ -184,6 +186,7 @@ impl Default for Limits {
             bulk_piece_bytes: 1 << 20,
             peer_replication_bytes: felix_uring_protocol::limits::PEER_REPLICATION_BYTES,
             multi_publish_from: 8,
+            first_window_bytes: 2 << 20,
         }
     }
 }

@@ -90,7 +90,7 @@ impl<H: Host> EventLoop<H> {
             caches: caches::Caches::default(),
             groups: groups::Groups::default(),
             links: links::Links::default(),
-            forwards: forwarding::Forwards::new(),
+            forwards: forwarding::Forwards::new(&cx),
             peers: peers::Peers::new(cx.settings.max_peer_connections_per_node),
             clients: clients::Clients::default(),
             repairs: repair::Repairs::default(),

@@ -16,6 +16,11 @@ use crate::metrics::CoreMetrics;
 use crate::shared::{SharedAgreement, SharedState};
 use crate::transport::TransportSettings;
 
+/// With a shorter goal, the usual latency of a disk would look like a queue.
+const MIN_WRITE_GOAL: Duration = Duration::from_millis(100);
+/// With a longer goal, the answers of a busy follower would come too late to renew its leader's lease.
+const MAX_WRITE_GOAL: Duration = Duration::from_millis(625);
+
 /// What a core is told once, the same for all cores.
 #[derive(Debug, Clone)]
 pub struct Settings {
@@ -76,6 +81,33 @@ impl Settings {
     /// again that waits for the follower's disk.
     pub(super) fn replication_window_bytes(&self) -> u64 {
         2 * self.peer_transport.send_window_bytes
+    }
+
+    /// How long an admitted write should take on each disk that it has to reach. The other brokers' timeouts are taken to be
+    /// the same as this one's.
+    pub(super) fn write_goal(&self) -> Duration {
+        let timeout = self
+            .link_limits
+            .request_timeout
+            .min(self.quorum_timeout)
+            .min(self.max_client_wait());
+        (timeout / 8).clamp(MIN_WRITE_GOAL, MAX_WRITE_GOAL)
+    }
+
+    /// How long a follower should take to answer. It exceeds the goal of that broker's own writes, which therefore give way
+    /// to records that are already stored elsewhere.
+    pub(super) fn replication_goal(&self) -> Duration {
+        self.write_goal() * 8 / 5
+    }
+
+    /// How long a client's request may wait before it is served or forwarded.
+    pub(super) fn max_client_wait(&self) -> Duration {
+        self.stream_limits.answer_timeout / 2
+    }
+
+    /// How long a peer's forward may wait before it is served. The rest of its timeout is for the link and the disks.
+    pub(super) fn max_forward_wait(&self) -> Duration {
+        self.link_limits.request_timeout.min(self.max_client_wait()) * 2 / 5
     }
 }
 

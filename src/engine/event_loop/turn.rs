@@ -83,6 +83,8 @@ impl<H: Host> EventLoop<H> {
         }
         self.forwards
             .run(&mut self.cx, &mut self.links, &mut self.leader);
+        self.forwards
+            .start_ready(&mut self.cx, &mut self.links, &mut self.leader);
         self.logs.append_piece(&mut self.leader.with(&mut self.cx));
         self.dispatch();
         if self
@@ -127,6 +129,7 @@ impl<H: Host> EventLoop<H> {
         self.check_isolation();
         self.cx.log_trims();
         self.cx.prune_answers();
+        self.cx.writes.admission.housekeep();
         self.follower.housekeep(&self.cx);
         self.housekeep_repairs();
         self.delete_unassigned();
@@ -211,6 +214,8 @@ impl<H: Host> EventLoop<H> {
                     self.clients.release(cx, waiter);
                 }
             }
+            Timer::WaitingWrites => cx.expire_writes(),
+            Timer::WaitingForwards => self.forwards.expire_waiting(cx),
             Timer::Compaction => self.caches.compact(&mut self.leader.with(cx)),
         }
     }
@@ -220,6 +225,7 @@ impl<H: Host> EventLoop<H> {
             Control::Catalog(catalog) => {
                 self.on_catalog(&catalog);
                 self.abandon_stalled_writes();
+                self.restart_waiting_writes();
             }
             Control::Stored(proposal) => self.leader.handle_stored(&mut self.cx, &proposal),
             Control::Resolved { node, addr } => self.links.handle_resolved(node, vec![addr]),

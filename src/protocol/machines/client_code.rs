@@ -100,7 +100,7 @@ pub fn of_refused(refused: &Refused) -> Refusal {
         },
         Refused::NotSent(cause) => match cause {
             NotSentCause::InFlightFull => overloaded(
-                "too much is unanswered at the owner (peer-in-flight, peer-in-flight-bytes)",
+                "too much is unanswered at the owner (peer-in-flight, peer-in-flight-bytes), or it answers too slowly; send less",
             ),
             NotSentCause::Backoff { .. } | NotSentCause::Unreachable | NotSentCause::Draining => {
                 unavailable("the owner cannot be reached", "owner_unavailable")

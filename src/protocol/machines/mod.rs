@@ -19,6 +19,7 @@
 //! * [`digest`]: digests of records, by which replicas are compared.
 //! * [`convert`]: converts wire messages to these machines' inputs.
 
+pub mod admission;
 pub mod agreement;
 pub mod backoff;
 pub mod cache;
@@ -43,5 +44,6 @@ pub mod scheduler;
 pub mod shares;
 pub mod stream;
 pub mod subscription;
+pub mod window;
 
 pub use crate::time::MonoTime;

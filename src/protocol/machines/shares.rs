@@ -12,7 +12,7 @@ use storage_uring::fair_queue::FairQueue;
 const HELD_TO_FREE: usize = 3;
 
 /// A tenant's index in one core's per-tenant tables.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct Tenant(pub usize);
 
 impl Tenant {

@@ -92,7 +92,9 @@ impl<H: Host> Context<H> {
         }
     }
 
-    pub(crate) fn reply(&mut self, Ticket { core, id }: Ticket, reply: Reply) {
+    pub(crate) fn reply(&mut self, ticket: Ticket, reply: Reply) {
+        self.writes.on_reply(ticket, reply.is_ok(), self.mono);
+        let Ticket { core, id } = ticket;
         if core == self.index {
             self.exchange.replies.push_back((id, reply));
         } else if let Err(message) = self.try_send(core, CoreMessage::Reply { id, reply }) {

@@ -13,6 +13,7 @@ use felix_uring_protocol::machines::group::{GroupOp, GroupRefusal, GroupReply};
 use felix_uring_protocol::machines::outcome::Appended;
 use felix_uring_protocol::machines::replication::{ReplicateAnswer, ReplicateBody};
 use felix_uring_protocol::machines::stream::{Produced, Sequenced, StateAt};
+use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::wire::client::later::ListedGroup;
 use felix_uring_protocol::wire::client::messages::{
     InspectedSubscription, ShardInspection, SubscriptionCursor, SubscriptionFilter,
@@ -84,6 +85,10 @@ pub struct Request {
     /// The generation it was admitted at. Reads and cancellations ignore it.
     pub generation: Generation,
     pub work: Work,
+    /// Another broker waits for the answer, with a shorter timeout than a client's.
+    pub(crate) is_forwarded: bool,
+    /// When it first had to wait on the shard's core.
+    pub(crate) waits_since: Option<MonoTime>,
 }
 
 impl Request {
@@ -92,6 +97,8 @@ impl Request {
             shard,
             generation,
             work,
+            is_forwarded: false,
+            waits_since: None,
         }
     }
 }
@@ -135,6 +142,24 @@ pub enum Work {
 }
 
 impl Work {
+    /// Whether it is a client's write to a stream or cache.
+    pub(crate) fn is_client_write(&self) -> bool {
+        match self {
+            Self::Append(..) => true,
+            Self::Stream(op, _) => !matches!(op, StreamOp::State { .. }),
+            Self::Cache(request, _) => request.forward_op().is_write(),
+            _ => false,
+        }
+    }
+
+    /// Whether its caller waits only for a limited time, and repeats it after a refusal.
+    pub(crate) fn has_timeout(&self) -> bool {
+        matches!(
+            self,
+            Self::Append(..) | Self::Stream(..) | Self::Cache(..) | Self::Group { .. }
+        )
+    }
+
     /// Bytes of a client that it holds while it waits.
     pub(crate) fn held_bytes(&self) -> usize {
         match self {

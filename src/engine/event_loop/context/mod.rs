@@ -20,6 +20,7 @@ mod streams;
 mod tenants;
 mod timers;
 mod waiter;
+mod writes;
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -80,6 +81,7 @@ pub struct Context<H: Host> {
     pub agreed: agreement::Agreed,
     pub timers: timers::Timers,
     pub meters: meters::Meters,
+    pub(crate) writes: writes::Writes,
     /// Streams with bytes left unread by a quantum or a bound.
     pub read_again: Vec<(ConnId, StreamId)>,
 
@@ -147,6 +149,7 @@ impl<H: Host> Context<H> {
             floors: floors::Floors::default(),
             held: held::Held::default(),
             io: storage::LogIo::default(),
+            writes: writes::Writes::new(host.limits().first_window_bytes),
             settings,
             host,
             pump,

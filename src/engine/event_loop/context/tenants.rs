@@ -9,7 +9,7 @@ use felix_uring_protocol::machines::scheduler::{Activity, Scheduler};
 use felix_uring_protocol::machines::shares::{Cap, Queues, Tenant};
 use felix_uring_protocol::machines::MonoTime;
 
-use super::{Context, Request, StreamOp, Ticket, Work};
+use super::{Context, Request, Ticket, Work};
 use crate::event_loop::host::Host;
 
 pub(super) struct Tenants {
@@ -153,10 +153,7 @@ impl<H: Host> Context<H> {
             Work::Read(_) | Work::Watch(_) => {
                 return is_first_read && self.start_slice(tenant, Activity::Reading)
             }
-            Work::Append(..) => true,
-            Work::Stream(op, _) => !matches!(op, StreamOp::State { .. }),
-            Work::Cache(it, _) => it.forward_op().is_write(),
-            _ => false,
+            work => work.is_client_write(),
         };
         // The appends that one read has brought are timed together, which saves reading the clock for each.
         let is_timed = matches!(request.work, Work::Append(..))
@@ -170,7 +167,8 @@ impl<H: Host> Context<H> {
     }
 
     /// Has a request served when it is its tenant's turn.
-    pub(crate) fn defer_request(&mut self, ticket: Ticket, request: Request) {
+    pub(crate) fn defer_request(&mut self, ticket: Ticket, mut request: Request) {
+        self.start_waiting(&mut request);
         let tenant = self.tenant(&request.shard.tenant);
         let queue = match request.work {
             Work::Read(_) | Work::Watch(_) | Work::Cancel => &mut self.tenants.deferred_reads,
@@ -198,20 +196,31 @@ impl<H: Host> Context<H> {
             return None;
         }
         let mut requests = std::mem::take(&mut self.tenants.deferred);
-        let next =
-            requests.pop(|it| !self.waits_for_disk(it) && self.start_slice(it, Activity::Serving));
+        let next = requests.pop(|tenant| self.start_serving(tenant));
         self.tenants.deferred = requests;
         next
     }
 
-    /// Whether a deferred request waits for nothing but a slice.
+    /// Whether a request of the tenant that has waited may be served now. If so, what follows is charged to the tenant.
+    pub(super) fn start_serving(&mut self, tenant: Tenant) -> bool {
+        !self.waits_for_disk(tenant) && self.start_slice(tenant, Activity::Serving)
+    }
+
+    /// Whether a request that has waited needs nothing but a slice.
     pub(crate) fn has_requests_to_resume(&self) -> bool {
-        let (scheduler, mut waiting) = (&self.tenants.scheduler, self.tenants.deferred.tenants());
-        waiting.any(|it| !scheduler.is_paused(it) && !self.waits_for_disk(it))
+        let scheduler = &self.tenants.scheduler;
+        let mut waiting = self
+            .tenants
+            .deferred
+            .tenants()
+            .chain(self.writes.admission.ready_tenants());
+        waiting.any(|tenant| !scheduler.is_paused(tenant) && !self.waits_for_disk(tenant))
             || self.has_runnable(&self.tenants.deferred_reads)
     }
 
     pub(crate) fn deferred_requests(&self) -> usize {
-        self.tenants.deferred.len() + self.tenants.deferred_reads.len()
+        self.tenants.deferred.len()
+            + self.tenants.deferred_reads.len()
+            + self.writes.admission.waiting()
     }
 }

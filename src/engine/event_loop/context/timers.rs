@@ -17,21 +17,37 @@ use crate::transport::{ConnId, StreamId};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Timer {
     /// Ask the forward's machine what to do next.
-    Forward { token: u64 },
+    Forward {
+        token: u64,
+    },
     /// Look at a peer link's deadlines.
-    Link { node: NodeId },
+    Link {
+        node: NodeId,
+    },
     /// Ping the peers.
     Ping,
     /// Close a connection whose refusal had time to leave.
-    ClosePeer { conn: ConnId, reason: &'static str },
+    ClosePeer {
+        conn: ConnId,
+        reason: &'static str,
+    },
     /// Look at a client connection's deadline.
-    ClientConn { conn: ConnId },
+    ClientConn {
+        conn: ConnId,
+    },
     /// Look at a client stream's deadline.
-    ClientStream { conn: ConnId, stream: StreamId },
+    ClientStream {
+        conn: ConnId,
+        stream: StreamId,
+    },
     /// Look at a led shard's deadlines.
-    Leader { led: u64 },
+    Leader {
+        led: u64,
+    },
     /// Look at the link of a replication queue that has something to send.
-    ReplicationQueue { node: NodeId },
+    ReplicationQueue {
+        node: NodeId,
+    },
     /// Look at a consumer group's deadlines.
     Group(GroupKey),
     /// Release those that wait for a tenant's rate.
@@ -41,6 +57,9 @@ pub(crate) enum Timer {
     },
     /// Go on with the compaction of a log.
     Compaction,
+    /// Writes that wait for their window may be overdue.
+    WaitingWrites,
+    WaitingForwards,
 }
 
 /// The timers of one core.

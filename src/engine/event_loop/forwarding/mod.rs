@@ -5,6 +5,7 @@
 //!
 //! Invariant INV-4: a forwarded request is answered from the owner's answer and from nothing else.
 
+mod admission;
 mod body;
 mod order;
 
@@ -16,6 +17,7 @@ use std::time::Instant;
 use bytes::BytesMut;
 use felix_uring_protocol::catalog::{NameSet, RouteTable, ShardRoute};
 use felix_uring_protocol::ids::{NodeId, ShardId};
+use felix_uring_protocol::machines::admission::{Admission, Permit};
 use felix_uring_protocol::machines::cache::CacheReply;
 use felix_uring_protocol::machines::convert::{family_of_op, PeerReply};
 use felix_uring_protocol::machines::forward::{Forward, Step};
@@ -25,6 +27,7 @@ use felix_uring_protocol::machines::outcome::{
     SendResult, Target, UnknownCause,
 };
 use felix_uring_protocol::machines::peer::{self, Streams};
+use felix_uring_protocol::machines::MonoTime;
 
 use super::context::{
     peer_code, Context, Failure, Reply, Request, Response, Slots, Timer, Waiter, Work,
@@ -32,8 +35,9 @@ use super::context::{
 use super::host::Host;
 use super::links::{ForwardEvent, LinkPlace, Links, Publish, Requester};
 use super::replication::Leader;
-use crate::metrics::{self, CoreMetrics};
+use crate::metrics;
 use crate::transport::{ConnId, StreamId};
+use admission::Unsent;
 use order::{ChainId, ForwardOrders};
 
 pub(super) use body::{ForwardBody, ForwardWork};
@@ -44,6 +48,9 @@ struct Pending {
     /// Of the current attempt.
     target: Target,
     sent_at: Instant,
+    /// When the client's request was read.
+    since: MonoTime,
+    permit: Option<Permit>,
     /// The attempt waits for others of its chain.
     held: Option<ForwardKind>,
     /// Cache operations have none.
@@ -52,8 +59,9 @@ struct Pending {
     place: Option<LinkPlace>,
 }
 
-#[derive(Default)]
 pub(super) struct Forwards {
+    admission: Admission<Unsent>,
+    expiry_at: Option<MonoTime>,
     pending: Slots<Pending>,
     orders: ForwardOrders,
     finished: VecDeque<(ForwardWork, Outcome<PeerReply>)>,
@@ -66,16 +74,22 @@ pub(super) struct Forwards {
 }
 
 impl Forwards {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(cx: &Context<impl Host>) -> Self {
         Self {
+            admission: Admission::new(cx.limits.first_window_bytes),
+            expiry_at: None,
+            pending: Slots::default(),
+            orders: ForwardOrders::default(),
+            finished: VecDeque::new(),
+            opening_rounds: 0,
+            unversioned: NameSet::default(),
             scratch: BytesMut::with_capacity(64 << 10),
-            ..Self::default()
         }
     }
 
     /// Forwards whose outcome has not been polled.
     pub(super) fn len(&self) -> usize {
-        self.pending.len() + self.finished.len()
+        self.admission.waiting() + self.pending.len() + self.finished.len()
     }
 
     pub(super) fn start<H: Host>(
@@ -86,6 +100,34 @@ impl Forwards {
         target: Target,
         body: ForwardBody,
     ) {
+        cx.metrics.forwards_in_flight.add(body.requests());
+        let since = cx.mono;
+        self.offer(
+            cx,
+            links,
+            leader,
+            Unsent {
+                target,
+                body,
+                since,
+            },
+        );
+    }
+
+    /// Makes the first attempt.
+    fn begin<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        links: &mut Links,
+        leader: &mut Leader,
+        forward: Unsent,
+        permit: Option<Permit>,
+    ) {
+        let Unsent {
+            target,
+            body,
+            since,
+        } = forward;
         let limits = cx.settings.forward_limits;
         let (mut machine, step) = Forward::start(body.op(), target.clone(), cx.mono, limits);
         if cx.routes.catalog().view().is_some() {
@@ -94,12 +136,13 @@ impl Forwards {
         let (conn, stream) = body.origin;
         let is_ordered = matches!(body.work, ForwardWork::Publish(..));
         let chain = is_ordered.then(|| self.orders.chain((conn, stream, body.shard_id.clone())));
-        cx.metrics.forwards_in_flight.add(body.requests());
         let id = self.pending.insert(Pending {
             machine,
             body,
             target,
             sent_at: cx.now,
+            since,
+            permit,
             held: None,
             chain,
             place: None,
@@ -118,7 +161,8 @@ impl Forwards {
         shard: &ShardRoute,
     ) -> Option<Target> {
         let key = || (conn, stream, Arc::clone(&shard.shard_id));
-        let must_queue = self.pending.len() > 0 && !self.orders.try_bypass(&key(), me);
+        let must_queue = self.admission.holds(&shard.shard_id)
+            || (self.pending.len() > 0 && !self.orders.try_bypass(&key(), me));
         must_queue.then(|| Target {
             node: me.clone(),
             generation: shard.generation,
@@ -166,7 +210,7 @@ impl Forwards {
         match (step, self.pending.get_mut(id)) {
             (Step::Nothing, _) | (_, None) => {}
             (Step::WaitUntil(at), _) => cx.timers.push(at, Timer::Forward { token: id }),
-            (Step::Finish(outcome), _) => self.finish(&cx.metrics, id, outcome),
+            (Step::Finish(outcome), _) => self.finish(cx, id, outcome),
             (Step::Send { target, kind }, Some(pending)) => {
                 let turn = match (pending.chain, pending.machine.attempts()) {
                     (None, _) => Turn::Send,
@@ -335,10 +379,15 @@ impl Forwards {
         self.step(cx, links, id, step);
     }
 
-    fn finish(&mut self, m: &CoreMetrics, id: u64, outcome: Outcome<PeerReply>) {
+    fn finish(&mut self, cx: &Context<impl Host>, id: u64, outcome: Outcome<PeerReply>) {
         let Some(pending) = self.pending.remove(id) else {
             return;
         };
+        if let Some(permit) = pending.permit {
+            let is_done = matches!(outcome, Outcome::Done { .. });
+            self.admission.release(permit, is_done, cx.mono);
+        }
+        let m = &cx.metrics;
         let n = pending.body.requests();
         m.forwards_in_flight.sub(n);
         if let Some(chain) = pending.chain {
@@ -363,7 +412,7 @@ impl Forwards {
 
     pub(super) fn handle_timer(&mut self, cx: &mut Context<impl Host>, links: &mut Links, id: u64) {
         if let Some(pending) = self.pending.get_mut(id) {
-            let owner = pending.current_owner(cx);
+            let owner = current_owner(cx, &pending.body.shard_id);
             let step = pending.machine.on_time(cx.mono, owner.as_ref());
             self.step(cx, links, id, step);
         }
@@ -374,7 +423,7 @@ impl Forwards {
         self.opening_rounds = 3;
         for id in self.pending.tokens() {
             let step = self.pending.get_mut(id).and_then(|pending| {
-                let owner = pending.current_owner(cx)?;
+                let owner = current_owner(cx, &pending.body.shard_id)?;
                 Some(pending.machine.on_route_changed(cx.mono, &owner))
             });
             self.step(cx, links, id, step.unwrap_or(Step::Nothing));
@@ -382,6 +431,7 @@ impl Forwards {
     }
 
     pub(super) fn housekeep(&mut self) {
+        self.admission.housekeep();
         self.unversioned.clear();
         self.opening_rounds = self.opening_rounds.saturating_sub(1);
     }
@@ -400,6 +450,10 @@ impl Pending {
         let link = link.ok_or(NotSentCause::UnknownPeer)?;
         if links.is_silent(link) {
             return Err(NotSentCause::Unreachable);
+        }
+        // After retries, or a wait for those of its chain, the answer might not reach the client in time.
+        if self.since < cx.mono && cx.mono >= self.since + cx.settings.max_client_wait() {
+            return Err(NotSentCause::InFlightFull);
         }
         let bytes = self.body.frame_bytes().ok_or(NotSentCause::Unencodable)?;
         let place = links.take_place(cx, link, cx.tenant(&self.body.shard_id.tenant), bytes);
@@ -451,14 +505,14 @@ impl Pending {
         let request = Request::new(shard, self.target.generation, work);
         cx.request(core, request, Waiter::Forward { token: id });
     }
+}
 
-    fn current_owner(&self, cx: &Context<impl Host>) -> Option<Target> {
-        let route = cx.routes.shard(&self.body.shard_id)?;
-        Some(Target {
-            node: cx.routes.node(route.leader).node_id.clone(),
-            generation: route.generation,
-        })
-    }
+fn current_owner(cx: &Context<impl Host>, shard: &ShardId) -> Option<Target> {
+    let route = cx.routes.shard(shard)?;
+    Some(Target {
+        node: cx.routes.node(route.leader).node_id.clone(),
+        generation: route.generation,
+    })
 }
 
 fn unknown_label(cause: IndeterminateCause) -> metrics::UnknownCause {

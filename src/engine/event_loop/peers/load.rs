@@ -2,9 +2,13 @@
 //!
 //! With one tenant, streams are not read past `peer-inbound-in-flight`. Several tenants share the streams, so pausing
 //! one would stop them all: each may take its share of a larger limit instead, and is refused past that.
+//!
+//! That larger limit also applies while forwards end slowly. Unread ones would then use up their timeout where this broker
+//! cannot see their age.
 
 use felix_uring_protocol::catalog::NameSet;
 use felix_uring_protocol::machines::shares::{Pool, Tenant};
+use felix_uring_protocol::machines::MonoTime;
 
 use super::stream::StreamState;
 use crate::event_loop::context::Context;
@@ -14,11 +18,23 @@ use crate::transport::{ConnId, StreamId};
 /// How much larger the limit is that several tenants share. A refusal costs more than a pause.
 const SHARED_FACTOR: usize = 16;
 
+/// Forwards end slowly if `peer-inbound-in-flight` of them take this fraction of the time that one may wait.
+const SLOW_DIVISOR: u32 = 20;
+
+/// Times how long it takes `peer-inbound-in-flight` forwards to end.
+struct Round {
+    began: MonoTime,
+    forwards_left: usize,
+}
+
 /// Of all peers together.
 #[derive(Default)]
 pub(super) struct Load {
     forwards: Pool,
     replication: usize,
+    /// Set while the forwards are at their limit.
+    round: Option<Round>,
+    is_slow: bool,
     pub paused: NameSet<(ConnId, StreamId)>,
 }
 
@@ -32,9 +48,25 @@ impl Load {
         let max = cx.settings.peer_inbound_in_flight;
         match (is_replication, cx.has_several_tenants()) {
             (true, _) => self.replication >= max,
-            (false, false) => self.forwards.total() >= max,
+            (false, false) => self.forwards.total() >= max && !self.is_slow,
             (false, true) => false,
         }
+    }
+
+    /// Call it once a turn.
+    pub(super) fn review_pace(&mut self, cx: &Context<impl Host>) {
+        let max = cx.settings.peer_inbound_in_flight;
+        if self.forwards.total() < max && self.paused.is_empty() {
+            self.round = None;
+            self.is_slow = false;
+            return;
+        }
+        self.round.take_if(|round| round.forwards_left == 0);
+        let round = self.round.get_or_insert(Round {
+            began: cx.mono,
+            forwards_left: max,
+        });
+        self.is_slow |= cx.mono >= round.began + cx.settings.max_forward_wait() / SLOW_DIVISOR;
     }
 
     /// Counts a forward of a tenant, or replication as that of none. False if it must be refused.
@@ -60,7 +92,12 @@ impl Load {
     pub(super) fn release(&mut self, tenant: Tenant) {
         match tenant {
             Tenant::NONE => self.replication -= 1,
-            tenant => self.forwards.release(tenant, 1),
+            tenant => {
+                self.forwards.release(tenant, 1);
+                if let Some(round) = &mut self.round {
+                    round.forwards_left = round.forwards_left.saturating_sub(1);
+                }
+            }
         }
     }
 }

@@ -183,6 +183,7 @@ impl Peers {
 
     /// Call after the flush: paused streams are read again as soon as there is room.
     pub(super) fn resume(&mut self, cx: &mut Context<impl Host>) {
+        self.load.review_pace(cx);
         let is_full = [false, true].map(|it| self.load.is_full(cx, it));
         self.load.paused.retain(|&id| {
             let state = self.conns.get(&id.0).and_then(|it| it.1.get(&id.1));

@@ -203,8 +203,9 @@ impl<H: Host> PeerStream<'_, H> {
             ForwardAdmission::Refuse { code, detail } => self.refuse(kind, id, (code, detail)),
             ForwardAdmission::Serve => match route.zip(allowed.map(work)) {
                 Some((route, Ok(work))) => {
-                    let asked = Request::new(Arc::clone(&route.shard_id), generation, work);
-                    self.submit(request, route.core.0, asked, 0)
+                    let mut forward = Request::new(Arc::clone(&route.shard_id), generation, work);
+                    forward.is_forwarded = true;
+                    self.submit(request, route.core.0, forward, 0)
                 }
                 Some((_, Err(failure))) => self.refuse(kind, id, failure.to_peer()),
                 None => self.cx.metrics.internal_faults.inc(),

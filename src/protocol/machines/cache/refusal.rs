@@ -93,7 +93,10 @@ impl CacheFailure {
                 Refusal::new(ErrorCode::Overloaded, INDEX_FULL).with_retry_after_ms(1000)
             }
             Self::Full(limit) => {
-                let wait_ms = if limit == Limit::CoreQueue { 50 } else { 1000 };
+                let wait_ms = match limit {
+                    Limit::CoreQueue | Limit::WaitingTime => 50,
+                    _ => 1000,
+                };
                 Refusal::new(ErrorCode::Overloaded, limit.text()).with_retry_after_ms(wait_ms)
             }
             Self::NeedsRoom(_) => Self::Full(Limit::QueuedBytes).to_client(is_write),

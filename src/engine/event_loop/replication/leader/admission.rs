@@ -26,6 +26,8 @@ const MAX_HELD: usize = 65_536;
 const MAX_HELD_BYTES: usize = 64 << 20;
 /// Longer than a hand-over may take, and shorter than a peer waits for its answer.
 const MAX_WAIT: Duration = Duration::from_millis(2500);
+/// At most so much of that counts towards a request's limit on waiting, which a change of leader would use up otherwise.
+const MAX_COUNTED_WAIT: Duration = Duration::from_secs(1);
 
 /// What a request needs of its shard. Each has a queue, in which requests keep their order.
 #[derive(Clone, Copy, PartialEq)]
@@ -145,7 +147,7 @@ impl Held {
         cx: &mut Context<impl Host>,
         queue: &mut HeldQueue,
         ticket: Ticket,
-        request: Request,
+        mut request: Request,
     ) {
         let (tenant, bytes) = (cx.tenant(&request.shard.tenant), request.work.held_bytes());
         if !self.count.has_room(tenant, cx.cap(MAX_HELD))
@@ -156,6 +158,7 @@ impl Held {
         self.count.take(tenant, 1);
         self.bytes.take(tenant, bytes);
         queue.tenant = tenant;
+        cx.start_waiting(&mut request);
         queue.requests.push((ticket, request));
         queue.until.get_or_insert(cx.mono + MAX_WAIT);
     }
@@ -205,7 +208,14 @@ impl Held {
 
     /// The requests start over, at the shard's present generation.
     pub(super) fn release(&mut self, cx: &Context<impl Host>, queue: &mut HeldQueue) {
+        let held_for = queue
+            .until
+            .map_or(Duration::ZERO, |until| (cx.mono + MAX_WAIT).since(until));
+        let uncounted = held_for.saturating_sub(MAX_COUNTED_WAIT);
         for (ticket, mut request) in self.take(queue) {
+            request.waits_since = request
+                .waits_since
+                .map(|since| cx.mono.min(since + uncounted));
             if let Some(route) = cx.routes.shard(&request.shard) {
                 request.generation = route.generation;
             }

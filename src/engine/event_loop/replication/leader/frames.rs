@@ -164,10 +164,18 @@ impl Leader {
             return;
         };
         let first = &requests[0].origin;
-        self.shipping
-            .wake(first.broker)
-            .queue
-            .ended(first.tenant, bytes + FRAME_COST_BYTES);
+        let bytes = bytes + FRAME_COST_BYTES;
+        let done_bytes = if matches!(result, SendResult::Ok(_)) {
+            bytes as usize
+        } else {
+            0
+        };
+        let broker = self.shipping.wake(first.broker);
+        let in_flight_bytes = broker.queue.in_flight_bytes();
+        broker
+            .window(cx)
+            .on_end(first.start, done_bytes, in_flight_bytes, cx.mono);
+        broker.queue.ended(first.tenant, bytes);
         let sent = requests.iter().filter(|it| it.body.is_none()).count();
         let mut answers = batch_answers(&result)
             .filter(|it| it.len() == sent)

@@ -47,6 +47,10 @@ impl<P: Copy + Eq + Hash> ReplicationQueue<P> {
         !self.ready.is_empty() || !self.waiting_reads.is_empty()
     }
 
+    pub(super) fn in_flight_bytes(&self) -> usize {
+        self.in_flight.total()
+    }
+
     pub(super) fn contains(&self, place: P) -> bool {
         self.queued.contains(&place)
     }
@@ -79,8 +83,8 @@ impl<P: Copy + Eq + Hash> ReplicationQueue<P> {
 
     /// The next fetch that may begin; it counts as a read until [`Self::read_ended`].
     pub(super) fn pop_read(&mut self, window: Cap, max_reads: usize) -> Option<u64> {
-        let may_read =
-            self.disk_reads < max_reads && self.disk_reads * self.read_bytes < IN_FLIGHT_BYTES;
+        let may_read = self.disk_reads < max_reads
+            && self.disk_reads * self.read_bytes < IN_FLIGHT_BYTES.min(window.max);
         let token = self
             .waiting_reads
             .pop(|it| may_read && self.in_flight.has_room(it, window))?;

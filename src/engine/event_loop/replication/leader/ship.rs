@@ -8,10 +8,12 @@ use bytes::BytesMut;
 use felix_uring_protocol::catalog::NameMap;
 use felix_uring_protocol::ids::{NodeId, Offset};
 use felix_uring_protocol::limits::SHIP_LANE_DISK_READS;
+use felix_uring_protocol::machines::admission::MIN_WINDOW_DIVISOR;
 use felix_uring_protocol::machines::replication::leader::{Ask, AskId, Fetched, FollowerIdx};
 use felix_uring_protocol::machines::replication::ReplicateBody;
 use felix_uring_protocol::machines::shares::Tenant;
 use felix_uring_protocol::machines::stream::marks_of;
+use felix_uring_protocol::machines::window::{Start, Window};
 use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::wire::internal::{Payloads, ReplicaLog};
 use storage_uring::{LogRef, ReadBatch, ReadError};
@@ -64,6 +66,19 @@ pub(super) struct Broker {
     has_timer: bool,
     /// When it last accepted a request.
     pub heard_at: MonoTime,
+    /// Created at first use.
+    window: Option<Window>,
+}
+
+impl Broker {
+    /// Keeps the requests in flight to what the broker answers well within their timeout and the leader's lease.
+    pub(super) fn window(&mut self, cx: &Context<impl Host>) -> &mut Window {
+        self.window.get_or_insert_with(|| {
+            let max_bytes = cx.settings.replication_window_bytes() as usize;
+            let min_bytes = cx.limits.first_window_bytes / MIN_WINDOW_DIVISOR;
+            Window::new(max_bytes, min_bytes, cx.settings.replication_goal())
+        })
+    }
 }
 
 /// A follower of one shard.
@@ -84,6 +99,7 @@ pub(super) struct Origin {
     pub broker: usize,
     /// On the clock of leases.
     pub asked_at: MonoTime,
+    pub start: Start,
 }
 
 struct Fetch {
@@ -106,6 +122,7 @@ impl Shipping {
             is_woken: false,
             has_timer: false,
             heard_at: MonoTime::ZERO,
+            window: None,
         });
         self.brokers.len() - 1
     }
@@ -188,7 +205,8 @@ impl Leader {
         cx: &mut Context<H>,
         broker: usize,
     ) -> Option<Prepared> {
-        let window = cx.cap(cx.settings.replication_window_bytes() as usize);
+        let timely_bytes = self.shipping.brokers[broker].window(cx).bytes();
+        let window = cx.cap(timely_bytes.min(cx.settings.replication_window_bytes() as usize));
         loop {
             let queue = &mut self.shipping.brokers[broker].queue;
             // The other half is for other followers and for clients.
@@ -244,6 +262,7 @@ impl Leader {
                 id: next.id,
                 broker,
                 asked_at: cx.lease_time(),
+                start: self.shipping.brokers[broker].window(cx).start(cx.mono),
             };
             let request = self.prepare(cx, origin, next.ask);
             if let Some(led) = self.shards.get_mut(id) {

@@ -1,0 +1,135 @@
+//! The [`Admission`](felix_uring_protocol::machines::admission) of forwarded writes.
+//!
+//! Once a write is sent, a timeout leaves its outcome unknown. So if the network or the owner is too slow, writes wait
+//! here, where they can still be refused. Reads pass them.
+//!
+//! Bounds: a write waits for [`max_wait`]; a standing queue holds `peer-in-flight-bytes`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use felix_uring_protocol::machines::admission::{Path, EXPIRY_PERIOD};
+use felix_uring_protocol::machines::outcome::{NotSentCause, Outcome, Refused, Target};
+use felix_uring_protocol::machines::MonoTime;
+
+use super::{current_owner, ForwardBody, ForwardWork, Forwards};
+use crate::event_loop::context::{Context, Timer};
+use crate::event_loop::host::Host;
+use crate::event_loop::links::Links;
+use crate::event_loop::replication::Leader;
+
+/// A forward before its first attempt.
+pub(super) struct Unsent {
+    pub target: Target,
+    pub body: ForwardBody,
+    pub since: MonoTime,
+}
+
+impl Unsent {
+    fn bytes(&self) -> usize {
+        match &self.body.work {
+            ForwardWork::Publish(payloads, _) => payloads.as_wire().len(),
+            ForwardWork::Cache(request, _) => request.held_bytes(),
+        }
+    }
+}
+
+/// It leaves some of the client's time for retries.
+fn max_wait(cx: &Context<impl Host>) -> Duration {
+    cx.settings.max_client_wait() * 4 / 5
+}
+
+impl Forwards {
+    /// Sends a forward, queues it, or refuses it.
+    #[inline]
+    pub(super) fn offer<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        links: &mut Links,
+        leader: &mut Leader,
+        forward: Unsent,
+    ) {
+        let bytes = forward.bytes();
+        if !forward.body.op().is_write() || self.admission.try_pass(bytes) {
+            return self.begin(cx, links, leader, forward, None);
+        }
+        let shard = &forward.body.shard_id;
+        if self.admission.needs_path(shard) {
+            let path = Path {
+                tenant: cx.tenant(&shard.tenant),
+                brokers: vec![forward.target.node.clone()],
+                // One more step than at the owner. The surplus then waits here, where it costs the owner nothing.
+                goal: cx.write_goal_of(shard) + cx.settings.write_goal(),
+            };
+            self.admission.set_path(shard, path);
+        }
+        if !self.admission.holds(shard) && self.admission.has_room(shard) {
+            let permit = self.admission.admit(shard, bytes, cx.mono);
+            return self.begin(cx, links, leader, forward, Some(permit));
+        }
+        let cap = cx.cap(cx.settings.link_limits.in_flight_bytes as usize);
+        if self.admission.is_full(shard, cap, cx.mono) {
+            return self.shed(cx, forward);
+        }
+        let since = forward.since;
+        self.admission
+            .push(Arc::clone(shard), forward, bytes, since);
+        self.arm_expiry(cx);
+    }
+
+    /// Whether there is room for a write that waits.
+    pub(crate) fn has_ready(&self) -> bool {
+        self.admission.ready_tenants().next().is_some()
+    }
+
+    pub(crate) fn start_ready<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        links: &mut Links,
+        leader: &mut Leader,
+    ) {
+        while let Some(forward) = self.admission.pop_ready(|_| true) {
+            let permit = self
+                .admission
+                .admit(&forward.body.shard_id, forward.bytes(), cx.mono);
+            self.begin(cx, links, leader, forward, Some(permit));
+        }
+    }
+
+    /// Directs the writes that wait to the owners that a new catalog names.
+    pub(crate) fn restart_waiting<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        links: &mut Links,
+        leader: &mut Leader,
+    ) {
+        for mut forward in self.admission.on_routes_changed() {
+            if let Some(owner) = current_owner(cx, &forward.body.shard_id) {
+                forward.target = owner;
+            }
+            self.offer(cx, links, leader, forward);
+        }
+    }
+
+    pub(crate) fn expire_waiting(&mut self, cx: &mut Context<impl Host>) {
+        for forward in self.admission.take_overdue(max_wait(cx), cx.mono) {
+            self.shed(cx, forward);
+        }
+        self.expiry_at = None;
+        self.arm_expiry(cx);
+    }
+
+    fn arm_expiry(&mut self, cx: &mut Context<impl Host>) {
+        let due = (self.admission.waiting() > 0).then(|| cx.mono + EXPIRY_PERIOD);
+        cx.timers
+            .arm(&mut self.expiry_at, due, || Timer::WaitingForwards);
+    }
+
+    fn shed(&mut self, cx: &Context<impl Host>, forward: Unsent) {
+        cx.metrics.forwards_shed.add(forward.body.requests());
+        cx.metrics.forwards_in_flight.sub(forward.body.requests());
+        let refusal = Refused::NotSent(NotSentCause::InFlightFull);
+        self.finished
+            .push_back((forward.body.work, Outcome::Refused(refusal)));
+    }
+}
