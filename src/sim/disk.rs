@@ -219,6 +219,20 @@ impl Journal {
         self.storage.disk().start_writes()
     }
 
+    /// The bytes that the device is writing.
+    pub(crate) fn bytes_in_flight(&self) -> usize {
+        let disk = self.storage.disk();
+        let sizes = disk
+            .sim
+            .pending
+            .iter()
+            .map(|pending| match &pending.action {
+                storage_uring::machine::Action::Write { data, .. } => data.len(),
+                _ => 0,
+            });
+        sizes.sum()
+    }
+
     /// Ends the commit group in flight, and returns its operations.
     pub fn finish_group(&mut self, end: GroupEnd, choices: &mut Choices) -> Vec<Done> {
         match end {

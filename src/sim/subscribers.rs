@@ -44,6 +44,8 @@ pub struct Subscribers {
     connections: u32,
     /// Frames that arrived on connections which a scripted scenario opened.
     unclaimed: Vec<(u32, ToClient)>,
+    /// The connections of a script's clients in a run that also has subscribers.
+    pub(super) scripted: Vec<u32>,
 }
 
 impl World {
@@ -148,7 +150,7 @@ impl World {
         for (conn, bytes, frame) in self.nodes[node][core].take_subscriber_frames() {
             let (all, on) = (&self.subscribers.all, (self.nodes[node][core].at, conn));
             let Some(number) = all.iter().position(|it| it.connection == Some(on)) else {
-                if all.is_empty() {
+                if all.is_empty() || self.subscribers.scripted.contains(&conn) {
                     self.nodes[node][core].take_events(&mut self.env, conn, bytes);
                     self.subscribers.unclaimed.push((conn, frame));
                 }

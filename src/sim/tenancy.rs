@@ -1,4 +1,4 @@
-//! Runs with several tenants, in which work takes time: floods of requests, quotas on rates, and a revocation.
+//! The load of a run: tenants, the cost of work, slow disks, floods of requests, quotas on rates, and a revocation.
 //!
 //! The tenants' requests go through the same checkers as all others. This module adds I81, on revoked tokens.
 
@@ -19,7 +19,7 @@ const FLOOD: u64 = 16;
 
 #[derive(Debug)]
 pub(super) struct Tenancy {
-    choices: Choices,
+    pub choices: Choices,
     /// The tenants that own shards are the first so many of `TENANTS`.
     pub tenants: usize,
     /// The virtual time that one step of a core's work takes. With 0 the clock stands still within a turn.
@@ -28,6 +28,13 @@ pub(super) struct Tenancy {
     pub has_wide_limits: bool,
     /// One write in flight fills a tenant's room on the disk, so that its further writes wait for a commit.
     pub holds_writes: bool,
+    /// Brokers admit only a write or two at first, so that the others wait for their window.
+    pub has_narrow_windows: bool,
+    /// Brokers have their default timeouts, and their default sizes at the scale of the simulated disk. A random run then
+    /// ends with an overload.
+    pub has_scaled_limits: bool,
+    /// The bytes that each core's disk writes in a second, by broker. Without an entry, the size of a write costs no time.
+    pub disk_rates: Vec<u64>,
     /// How many more of the workload's requests come before the revocation.
     until_revocation: Option<u64>,
     next_id: u64,
@@ -42,21 +49,36 @@ impl Tenancy {
             step_ns: 0,
             has_wide_limits: false,
             holds_writes: false,
+            has_narrow_windows: false,
+            has_scaled_limits: false,
+            disk_rates: Vec::new(),
             until_revocation: None,
             next_id: FIRST_ID,
         }
     }
 
-    /// A seed's last two digits decide whether it has several tenants. None of the seeds that were stored before there
-    /// were tenants ends in these digits, so those runs are unchanged.
+    /// Switches each feature on independently of the others.
     pub(super) fn drawn(seed: u64) -> Self {
-        let mut it = Self::new(seed);
-        if matches!(seed % 100, 76..=81 | 86..=91) {
-            it.tenants = it.choices.between(2, TENANTS.len() as u64) as usize;
-            it.step_ns = *it.choices.pick(&[5_000, 40_000, 200_000]);
-            it.until_revocation = it.choices.chance(600).then(|| it.choices.below(20));
+        let mut tenancy = Self::new(seed);
+        let choices = &mut tenancy.choices;
+        if choices.chance(200) {
+            tenancy.tenants = choices.between(2, TENANTS.len() as u64) as usize;
+            tenancy.until_revocation = choices.chance(600).then(|| choices.below(20));
         }
-        it
+        if choices.chance(250) {
+            tenancy.step_ns = *choices.pick(&[5_000, 40_000, 200_000]);
+        }
+        // An overload is judged by the default windows.
+        tenancy.has_scaled_limits = choices.chance(60);
+        tenancy.has_narrow_windows = choices.chance(150) && !tenancy.has_scaled_limits;
+        tenancy
+    }
+
+    /// How long a disk of this broker takes for `bytes`, beyond its latency.
+    pub(super) fn transfer_us(&self, node: usize, bytes: usize) -> u64 {
+        self.disk_rates
+            .get(node)
+            .map_or(0, |rate| bytes as u64 * 1_000_000 / rate)
     }
 
     /// The tenant of shard `index`. Each has one of the first shards, so the others share a tenant with one of those.
@@ -100,7 +122,7 @@ impl World {
     /// Called with each request of the workload. Sometimes floods a shard, and revokes tokens when that is due.
     pub(super) fn step_tenancy(&mut self) {
         let tenancy = &mut self.env.tenancy;
-        if tenancy.tenants == 1 {
+        if tenancy.tenants == 1 && !tenancy.has_narrow_windows {
             return;
         }
         let is_due = tenancy.until_revocation == Some(0);

@@ -115,12 +115,22 @@ impl RecordMark {
         let (request, rest) = record.split_first_chunk::<8>()?;
         let (place, rest) = rest.split_first_chunk::<2>()?;
         let (shard, _) = rest.split_first_chunk::<2>()?;
-        Some(Self {
+        (*request != NO_REQUEST).then(|| Self {
             request: u64::from_be_bytes(*request),
             place: u16::from_be_bytes(*place),
             shard: u16::from_be_bytes(*shard),
         })
     }
+}
+
+/// Begins a record that has no [`RecordMark`].
+const NO_REQUEST: [u8; 8] = [0xff; 8];
+
+/// A record of `bytes` that the checkers of single requests pass over. `id` makes it unique.
+pub(crate) fn unmarked_record(id: u64, bytes: usize) -> Bytes {
+    let mut record = [NO_REQUEST, id.to_be_bytes()].concat();
+    record.resize(bytes, 0);
+    record.into()
 }
 
 /// A record that consists of a [`RecordMark`] and `fill` further bytes.

@@ -258,6 +258,18 @@ impl Core {
         if env.tenancy.holds_writes {
             settings.bulk_queued_bytes = 1;
         }
+        let mut limits = settings::limits(
+            &mut choices,
+            env.etcd.is_hurried,
+            env.plan.legacy_nodes.contains(&true),
+            env.has_checkpoints,
+        );
+        if env.tenancy.has_narrow_windows {
+            limits.first_window_bytes = 100;
+        }
+        if env.tenancy.has_scaled_limits {
+            settings::scale(&mut settings, &mut limits);
+        }
         let setup = Setup {
             index: self.at.core as u16,
             settings: settings.into(),
@@ -288,12 +300,7 @@ impl Core {
             storage: storage.clone(),
             shards: self.shards.clone(),
             epoch,
-            limits: settings::limits(
-                &mut choices,
-                env.etcd.is_hurried,
-                env.plan.legacy_nodes.contains(&true),
-                env.has_checkpoints,
-            ),
+            limits,
             choices,
         };
         let mut event_loop = Box::new(EventLoop::new(
@@ -370,7 +377,10 @@ impl Core {
                 true => GroupEnd::Failed,
                 false => GroupEnd::Synced,
             };
-            let takes_us = usual_us / 2 + env.random.disk.below(usual_us);
+            let transfer_us = env
+                .tenancy
+                .transfer_us(self.at.node, self.journal.bytes_in_flight());
+            let takes_us = usual_us / 2 + env.random.disk.below(usual_us) + transfer_us;
             env.to_core(takes_us, self.at, CoreInput::GroupEnds(end));
         }
         while self.reads_in_flight < self.journal.pending_reads() {

@@ -87,6 +87,23 @@ pub(super) fn widen(settings: &mut Settings) {
     settings.client_queued_bytes = 1 << 20;
 }
 
+/// The simulated disk's commit groups and append queue are so many times smaller than a broker's.
+const SCALE: usize = 64;
+
+/// Sets a broker's default timeouts, and its default sizes divided by `SCALE`.
+pub(super) fn scale(settings: &mut Settings, limits: &mut Limits) {
+    widen(settings);
+    settings.quorum_timeout = Duration::from_secs(5);
+    settings.bulk_queued_bytes = (2 << 20) / SCALE;
+    settings.link_limits.in_flight_bytes /= SCALE as u64;
+    settings.peer_transport.send_window_bytes /= SCALE as u64;
+    settings.ship_limits.window_bytes /= SCALE as u64;
+    // The simulated disk cannot pause within a batch.
+    settings.ship_limits.batch_records = 1;
+    settings.ship_limits.window_batches = 32;
+    limits.first_window_bytes /= SCALE;
+}
+
 pub(super) fn settings(node_id: NodeId, cores: usize, choices: &mut Choices) -> Settings {
     Settings {
         node_id,

@@ -259,6 +259,10 @@ impl Storage for SimStorage {
         self.disk().sim.machine.queued_bytes()
     }
 
+    fn max_queued_bytes(&self) -> usize {
+        1 << 20
+    }
+
     fn machine_stats(&self) -> MachineStats {
         self.disk().sim.machine.stats().clone()
     }

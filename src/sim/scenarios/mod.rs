@@ -38,6 +38,7 @@ macro_rules! scenarios {
 mod failover;
 mod fairness;
 mod histories;
+mod overload;
 mod promises;
 mod replication;
 mod reuse;
@@ -54,6 +55,7 @@ pub(super) fn all() -> impl Iterator<Item = &'static Scenario> {
         .chain(failover::ALL)
         .chain(fairness::ALL)
         .chain(histories::ALL)
+        .chain(overload::ALL)
         .chain(promises::ALL)
         .chain(reuse::ALL)
         .chain(stalls::ALL)

@@ -1,6 +1,6 @@
 //! Clients for scenarios about load. Each has a connection, keeps a number of requests in flight, and times them.
 //!
-//! Their records are too short to name a request, so the checkers of single requests, whose work grows with the square
+//! Their records name no request, so the checkers of single requests, whose work grows with the square
 //! of the requests, pass them over. Those of logs and replicas apply.
 
 use std::collections::BTreeMap;
@@ -8,15 +8,17 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use felix_uring_protocol::wire::client::ack::PublishOutcome;
 use felix_uring_protocol::wire::client::blob::Blob;
-use felix_uring_protocol::wire::client::{Answer, ToClient};
+use felix_uring_protocol::wire::client::{Answer, Refusal, RetryClass, ToClient};
 use felix_uring_protocol::wire::internal::Payloads;
 use serde_json::json;
 
-use crate::workload::Subject;
+use crate::workload::{unmarked_record, Subject};
 use crate::world::World;
 
 /// The keys that puts and gets go round.
 const KEYS: u64 = 4;
+/// How long the published clients wait for an answer.
+const CLIENT_TIMEOUT_US: u64 = 30_000_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Ask {
@@ -32,7 +34,9 @@ pub(super) struct Tally {
     pub served: u64,
     /// The bytes of the frames of the publishes among them.
     pub served_bytes: u64,
+    /// Failures of any kind, and those of them whose outcome is unknown.
     pub refused: u64,
+    pub unknown: u64,
     /// The longest wait for an answer, also for one that has not come yet.
     pub longest_us: u64,
 }
@@ -48,6 +52,8 @@ struct Client {
     next_us: u64,
     /// By request id: when it was sent, and the size of a publish's frame.
     pending: BTreeMap<u64, (u64, u64)>,
+    /// So many of `pending` have got an error, which names no request.
+    unnamed_errors: usize,
     tally: Tally,
 }
 
@@ -55,6 +61,8 @@ pub(super) struct Traffic<'a> {
     pub world: &'a mut World,
     /// Whose token further clients use.
     pub subject: Subject,
+    /// The size of records and values, if they are to be longer than a few bytes.
+    pub record_bytes: Option<usize>,
     clients: Vec<Client>,
     requests: u64,
 }
@@ -64,6 +72,7 @@ impl<'a> Traffic<'a> {
         Self {
             world,
             subject: Subject::Allowed,
+            record_bytes: None,
             clients: Vec::new(),
             requests: 0,
         }
@@ -72,6 +81,7 @@ impl<'a> Traffic<'a> {
     /// Adds a client of broker `node` that keeps `window` requests in flight. Returns its number.
     pub(super) fn add(&mut self, node: usize, shard: usize, ask: Ask, window: usize) -> usize {
         let conn = self.world.new_connection();
+        self.world.subscribers.scripted.push(conn);
         self.world.nodes[node][0].authenticate(conn, 0, shard, self.subject);
         self.clients.push(Client {
             node,
@@ -82,6 +92,7 @@ impl<'a> Traffic<'a> {
             gap_us: 0,
             next_us: 0,
             pending: BTreeMap::new(),
+            unnamed_errors: 0,
             tally: Tally::default(),
         });
         self.clients.len() - 1
@@ -92,6 +103,30 @@ impl<'a> Traffic<'a> {
         let number = self.add(node, shard, ask, 1);
         self.clients[number].gap_us = gap_us;
         number
+    }
+
+    /// Makes a client send at most `per_s` requests a second.
+    pub(super) fn set_rate(&mut self, client: usize, per_s: f64) {
+        self.clients[client].gap_us = (1e6 / per_s) as u64;
+    }
+
+    /// Ends the requests of all clients so far, and waits for their answers.
+    pub(super) fn finish(&mut self) {
+        for client in &mut self.clients {
+            client.window = 0;
+        }
+        let deadline_us = self.world.env.now_us + CLIENT_TIMEOUT_US;
+        while self
+            .clients
+            .iter()
+            .any(|client| client.pending.len() > client.unnamed_errors)
+        {
+            assert!(
+                self.world.env.now_us < deadline_us,
+                "I40: a request gets no answer"
+            );
+            self.run(100);
+        }
     }
 
     pub(super) fn run(&mut self, ms: u64) {
@@ -127,6 +162,7 @@ impl<'a> Traffic<'a> {
             sum.served += client.tally.served;
             sum.served_bytes += client.tally.served_bytes;
             sum.refused += client.tally.refused;
+            sum.unknown += client.tally.unknown;
             sum.longest_us = sum.longest_us.max(client.tally.longest_us).max(waited_us);
         }
         sum
@@ -138,10 +174,11 @@ impl<'a> Traffic<'a> {
         while client.pending.len() < client.window && client.next_us <= env.now_us {
             self.requests += 1;
             let (id, conn, shard) = (self.requests, client.conn, client.shard);
-            let (value, key) = (
-                Bytes::from(id.to_string()),
-                format!("k{}", client.tally.served % KEYS),
-            );
+            let value = match self.record_bytes {
+                Some(bytes) => unmarked_record(id, bytes),
+                None => Bytes::from(id.to_string()),
+            };
+            let key = format!("k{}", client.tally.served % KEYS);
             let mut frame_bytes = 0;
             let mut json = |request| core.send_json(env, conn, shard, request);
             match client.ask {
@@ -162,17 +199,31 @@ impl<'a> Traffic<'a> {
 }
 
 impl Client {
+    fn count_unknown(&mut self, refusal: &Refusal) {
+        if refusal.class() == Some(RetryClass::OutcomeUnknown) {
+            self.tally.unknown += 1;
+        }
+    }
+
     fn on_frame(&mut self, frame: ToClient, now_us: u64) {
         let (id, is_served) = match frame {
-            ToClient::Ack(it) => {
-                let is_accepted = matches!(it.outcome, PublishOutcome::Accepted { .. });
-                (Some(it.request_id), is_accepted)
-            }
+            ToClient::Ack(ack) => match &ack.outcome {
+                PublishOutcome::Accepted { .. } => (Some(ack.request_id), true),
+                PublishOutcome::Failed(refusal) => {
+                    self.count_unknown(refusal);
+                    (Some(ack.request_id), false)
+                }
+            },
             ToClient::Events(it) => return self.tally.served += it.payloads.len() as u64,
             ToClient::Answer(Answer::Subscribed(_) | Answer::EventStreamHello(_)) => return,
             ToClient::Answer(Answer::CacheOk(it)) => (Some(it.request_id), true),
             ToClient::Answer(Answer::CacheValue(it)) => (it.request_id, true),
             // An error names no request, so that request keeps its place in the window.
+            ToClient::Answer(Answer::ErrorAnswer(error)) => {
+                self.count_unknown(&error.into());
+                self.unnamed_errors += 1;
+                (None, false)
+            }
             ToClient::Answer(_) => (None, false),
         };
         let sent = id.and_then(|id| self.pending.remove(&id));

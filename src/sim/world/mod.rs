@@ -247,6 +247,7 @@ impl World {
         self.check_metadata();
         let Self { env, nodes, .. } = self;
         env.judge.at_the_end(nodes, &env.catalog);
+        self.run_overload_drill();
     }
 
     pub fn is_up(&self, node: usize) -> bool {
