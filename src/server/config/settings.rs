@@ -238,7 +238,7 @@ pub const SETTINGS: &[Setting] = &[
     setting(STORAGE, "sync-method", Choice(&["odsync", "fdatasync"]), Default("odsync"),
         "How a commit reaches stable storage: O_DSYNC writes, or a write and fdatasync"),
     setting(STORAGE, "disk-stall-ms", Whole(500, 60 * MINUTE_MS), Default("5000"),
-        "A disk is stalled once a write has waited this long, in ms; with etcd, other replicas then take over its shards"),
+        "A disk is stalled once it has completed no pending write for this long, in ms; with etcd, other replicas then take over its shards"),
     setting(STORAGE, "max-queued-bytes", Whole(MIB, 16 * GIB), Default("67108864"),
         "Bytes a core may hold that are not on disk yet; beyond it publishes are refused as overloaded"),
     setting(STORAGE, "prewritten-segments", Whole(1, 64), Default("4"),
