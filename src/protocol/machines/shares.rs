@@ -152,6 +152,11 @@ impl<T> Queues<T> {
         self.len > 0 && self.by_tenant.get(index).is_some_and(|it| !it.is_empty())
     }
 
+    /// The tenant's queue, unless it is empty.
+    pub fn of(&self, tenant: Tenant) -> Option<&VecDeque<T>> {
+        self.holds(tenant).then(|| &self.by_tenant[tenant.0])
+    }
+
     pub fn push(&mut self, tenant: Tenant, item: T) {
         self.count_one_more(tenant).push_back(item);
     }

@@ -2,7 +2,6 @@
 //!
 //! A connection counts for the tenant that authenticated on it first.
 
-use felix_uring_protocol::machines::scheduler::Activity;
 use felix_uring_protocol::machines::shares::{Pool, Queues, Tenant};
 
 use super::stream::Stream;
@@ -115,9 +114,7 @@ impl<H: Host> Stream<'_, H> {
     }
 
     fn has_time_to_read(&mut self) -> bool {
-        let has_time = self
-            .cx
-            .start_slice(self.conn.usage.tenant, Activity::Receiving);
+        let has_time = self.cx.start_receiving(self.conn.usage.tenant);
         if !has_time {
             self.defer();
         }
@@ -165,7 +162,7 @@ impl Clients {
                 .shared
                 .usage
                 .deferred
-                .pop(|it| cx.start_slice(it, Activity::Receiving))?;
+                .pop(|tenant| cx.start_receiving(tenant))?;
             if let Some(state) = self.conns.get_mut(&id.0).and_then(|it| it.1.get_mut(&id.1)) {
                 (state.usage.is_deferred, state.usage.has_turn) = (false, true);
                 return Some(id);

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use felix_uring_protocol::catalog::{Catalog, NameMap};
 use felix_uring_protocol::ids::TenantId;
 use felix_uring_protocol::machines::scheduler::{Activity, Scheduler};
-use felix_uring_protocol::machines::shares::{Cap, Queues, Tenant};
+use felix_uring_protocol::machines::shares::{Cap, Pool, Queues, Tenant};
 use felix_uring_protocol::machines::MonoTime;
 
 use super::{Context, Request, Ticket, Work};
@@ -26,6 +26,8 @@ pub(super) struct Tenants {
     deferred: Queues<(Ticket, Request)>,
     /// Reads have a queue of their own, so that subscribers do not wait behind their tenant's publishers.
     deferred_reads: Queues<(Ticket, Request)>,
+    /// How many of `deferred` are writes of this core's own clients.
+    own_writes: Pool,
 }
 
 impl Tenants {
@@ -39,6 +41,7 @@ impl Tenants {
             is_disk_stalled: false,
             deferred: Queues::default(),
             deferred_reads: Queues::default(),
+            own_writes: Pool::default(),
         };
         tenants.add(catalog);
         tenants
@@ -170,6 +173,9 @@ impl<H: Host> Context<H> {
     pub(crate) fn defer_request(&mut self, ticket: Ticket, mut request: Request) {
         self.start_waiting(&mut request);
         let tenant = self.tenant(&request.shard.tenant);
+        if self.is_own_write(ticket, &request) {
+            self.tenants.own_writes.take(tenant, 1);
+        }
         let queue = match request.work {
             Work::Read(_) | Work::Watch(_) | Work::Cancel => &mut self.tenants.deferred_reads,
             _ => &mut self.tenants.deferred,
@@ -198,7 +204,36 @@ impl<H: Host> Context<H> {
         let mut requests = std::mem::take(&mut self.tenants.deferred);
         let next = requests.pop(|tenant| self.start_serving(tenant));
         self.tenants.deferred = requests;
-        next
+        let (ticket, request) = next?;
+        if self.is_own_write(ticket, &request) {
+            let tenant = self.tenant(&request.shard.tenant);
+            self.tenants.own_writes.release(tenant, 1);
+        }
+        Some((ticket, request))
+    }
+
+    fn is_own_write(&self, ticket: Ticket, request: &Request) -> bool {
+        ticket.core == self.index && !request.is_forwarded && request.work.is_client_write()
+    }
+
+    /// Whether the tenant's clients may be read now. If so, what follows is charged to the tenant.
+    pub(crate) fn start_receiving(&mut self, tenant: Tenant) -> bool {
+        !self.is_outrun_by_clients(tenant) && self.start_slice(tenant, Activity::Receiving)
+    }
+
+    /// Whether the tenant's clients on this core write more than the core has time for. Receiving their surplus only to
+    /// refuse it would take yet more of that time, so flow control has to hold them back.
+    fn is_outrun_by_clients(&self, tenant: Tenant) -> bool {
+        let Some(queue) = self.tenants.deferred.of(tenant) else {
+            return false;
+        };
+        let oldest = queue.front().and_then(|(_, request)| request.waits_since);
+        let is_standing =
+            oldest.is_some_and(|since| self.mono >= since + self.settings.write_goal() / 4);
+        // A flood from other cores or brokers must not shut this core's clients out.
+        let sources = usize::from(self.settings.cores) + 1;
+        let has_share = self.tenants.own_writes.held_by(tenant) * sources >= queue.len();
+        is_standing && has_share && !self.waits_for_disk(tenant)
     }
 
     /// Whether a request of the tenant that has waited may be served now. If so, what follows is charged to the tenant.
