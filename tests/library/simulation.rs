@@ -187,15 +187,15 @@ fn clusters_on_etcd_keep_their_invariants() {
     }
 }
 
-/// Seeds 76 to 81 have several tenants, and their work takes time.
+/// Seeds 8 and 11 have several tenants and a revocation, and in 11 work takes time.
 #[test]
 fn seeds_with_tenants_defer_writes_and_refuse_revoked_tokens() {
     keep_panics_for_reports();
     let mut readings = ReadingCounts::new();
-    for seed in 76..=81 {
+    for seed in 8..=11 {
         let report = run_seed(seed, false);
         assert_eq!(report.failure, None, "seed {seed}");
-        assert!(seed > 76 || report == run_seed(seed, false), "no replay");
+        assert!(seed < 11 || report == run_seed(seed, false), "no replay");
         for (what, count) in report.readings {
             *readings.entry(what).or_default() += count;
         }

@@ -54,6 +54,8 @@ struct Client {
     pending: BTreeMap<u64, (u64, u64)>,
     /// So many of `pending` have got an error, which names no request.
     unnamed_errors: usize,
+    /// The request id and offset of the publish that was acknowledged last.
+    last_stored: Option<(u64, u64)>,
     tally: Tally,
 }
 
@@ -93,6 +95,7 @@ impl<'a> Traffic<'a> {
             next_us: 0,
             pending: BTreeMap::new(),
             unnamed_errors: 0,
+            last_stored: None,
             tally: Tally::default(),
         });
         self.clients.len() - 1
@@ -199,6 +202,18 @@ impl<'a> Traffic<'a> {
 }
 
 impl Client {
+    fn check_order(&mut self, id: u64, offset: Option<u64>) {
+        let Some(offset) = offset else {
+            return;
+        };
+        if let Some((last_id, last_offset)) = self.last_stored.replace((id, offset)) {
+            assert!(
+                (last_id < id) == (last_offset < offset),
+                "I39: the publishes {last_id} and {id} are stored out of order"
+            );
+        }
+    }
+
     fn count_unknown(&mut self, refusal: &Refusal) {
         if refusal.class() == Some(RetryClass::OutcomeUnknown) {
             self.tally.unknown += 1;
@@ -208,7 +223,10 @@ impl Client {
     fn on_frame(&mut self, frame: ToClient, now_us: u64) {
         let (id, is_served) = match frame {
             ToClient::Ack(ack) => match &ack.outcome {
-                PublishOutcome::Accepted { .. } => (Some(ack.request_id), true),
+                PublishOutcome::Accepted { offset } => {
+                    self.check_order(ack.request_id, *offset);
+                    (Some(ack.request_id), true)
+                }
                 PublishOutcome::Failed(refusal) => {
                     self.count_unknown(refusal);
                     (Some(ack.request_id), false)
