@@ -42,6 +42,9 @@ const COST_DECAY: f64 = 0.99;
 const LONGEST_JOURNAL_COMMIT: Duration = Duration::from_millis(1);
 /// The time over which the commit rate is measured.
 const WINDOW: Duration = Duration::from_millis(100);
+/// While a commit is in flight, a measurement also lasts for this many commits. A slow device that is saturated may
+/// finish none within `WINDOW`, and would look idle.
+const WINDOW_COMMITS: u64 = 8;
 /// The number of ready segments that a core keeps beside the one it writes.
 const READY_SEGMENTS: u64 = 2;
 
@@ -179,6 +182,14 @@ impl Meter {
         }
     }
 
+    /// Like [`Self::look`], while a commit is in flight.
+    fn look_while_busy(&mut self, now: Instant, commits: u64, bytes: u64) -> Load {
+        if commits < self.commits + WINDOW_COMMITS {
+            return self.load;
+        }
+        self.look(now, commits, bytes)
+    }
+
     /// Takes the core's running totals of commits and committed bytes, and returns the load of the last complete
     /// `WINDOW`.
     pub(super) fn look(&mut self, now: Instant, commits: u64, bytes: u64) -> Load {
@@ -265,7 +276,11 @@ impl Worker {
     fn load(&mut self, now: Instant) -> Load {
         let commits = self.gauges.commits.load(Ordering::Relaxed);
         let bytes = self.gauges.committed_bytes.load(Ordering::Relaxed);
-        self.meter.look(now, commits, bytes)
+        if self.gauges.foreground.usage().is_busy {
+            self.meter.look_while_busy(now, commits, bytes)
+        } else {
+            self.meter.look(now, commits, bytes)
+        }
     }
 
     pub(super) fn situation(&mut self, now: Instant) -> FillInputs {
@@ -305,6 +320,17 @@ mod tests {
             made: 2,
             zeros: SegmentZeros::WhileTheyPay,
             can_allocate: true,
+        }
+    }
+
+    #[test]
+    fn a_slow_device_is_not_idle_between_two_commits() {
+        let start = Instant::now();
+        let mut meter = Meter::new(start);
+        for step in 30..100 {
+            let commits = u64::from(step / 3);
+            let load = meter.look_while_busy(start + WINDOW * step, commits, commits << 20);
+            assert_eq!(load.commit_bytes, 1 << 20);
         }
     }
 
