@@ -102,6 +102,7 @@ pub(super) fn scale(settings: &mut Settings, limits: &mut Limits) {
     settings.ship_limits.batch_records = 1;
     settings.ship_limits.window_batches = 32;
     limits.first_window_bytes /= SCALE;
+    limits.bulk_piece_bytes = Limits::default().bulk_piece_bytes / SCALE;
 }
 
 pub(super) fn settings(node_id: NodeId, cores: usize, choices: &mut Choices) -> Settings {

@@ -13,6 +13,7 @@ use crate::world::World;
 scenarios! {
     a_flood_meets_slow_followers: Cluster::QUORUM,
     a_flood_of_many_shards_meets_slow_followers: Cluster { streams: 12, ..Cluster::QUORUM } => a_flood_meets_slow_followers,
+    a_busy_core_leaves_the_surplus_with_its_clients: SlowCore,
     a_flood_comes_through_every_broker: Cluster::QUORUM,
     a_flood_of_puts_is_forwarded: Cluster::QUORUM,
     a_quiet_shard_passes_a_flooded_one: Cluster { streams: 2, ..Cluster::QUORUM },
@@ -54,6 +55,20 @@ impl Cluster {
         world.env.tenancy.has_scaled_limits = true;
         world.env.tenancy.step_ns = self.step_ns;
         world.env.start_etcd();
+        world
+    }
+}
+
+/// One broker that appends 250 records a second.
+struct SlowCore;
+
+impl SlowCore {
+    fn world(self, seed: u64, is_shown: bool) -> World {
+        let shards = [(ShardKind::Stream, 0), (ShardKind::Cache, 0)];
+        let mut world = Setup::leader(1).stopped(seed, is_shown, &shards);
+        world.env.tenancy.has_scaled_limits = true;
+        world.env.tenancy.step_ns = 4_000_000;
+        world.boot(0);
         world
     }
 }
@@ -192,6 +207,22 @@ fn a_flood_meets_slow_followers(world: &mut World) {
     };
     let mut traffic = world.with_disk_rates(vec![100 * DISK_RATE, slow_rate, slow_rate]);
     flood.run(&mut traffic).check_goodput(0.8);
+}
+
+/// Batches of small records are read much faster than they are appended, and the clients have 10 s of them in flight.
+fn a_busy_core_leaves_the_surplus_with_its_clients(world: &mut World) {
+    world.pass(2_000);
+    let mut traffic = Traffic::new(world);
+    traffic.batch_records = 16;
+    let clients: Vec<usize> = (0..160)
+        .map(|_| traffic.add(0, STREAM, Ask::Publish, 1))
+        .collect();
+    traffic.run(9_000);
+    let tally = traffic.tally(&clients);
+    assert!(
+        tally.served > 50 && tally.refused == 0,
+        "I91: a core reads more than it can serve: {tally:?}"
+    );
 }
 
 fn a_flood_comes_through_every_broker(world: &mut World) {

@@ -65,6 +65,8 @@ pub(super) struct Traffic<'a> {
     pub subject: Subject,
     /// The size of records and values, if they are to be longer than a few bytes.
     pub record_bytes: Option<usize>,
+    /// The records of each publish.
+    pub batch_records: usize,
     clients: Vec<Client>,
     requests: u64,
 }
@@ -75,6 +77,7 @@ impl<'a> Traffic<'a> {
             world,
             subject: Subject::Allowed,
             record_bytes: None,
+            batch_records: 1,
             clients: Vec::new(),
             requests: 0,
         }
@@ -191,7 +194,8 @@ impl<'a> Traffic<'a> {
                 Ask::Get => json(json!({"type": "cache_get", "key": key, "request_id": id})),
                 Ask::Subscribe => json(json!({"type": "subscribe", "start": "earliest"})),
                 Ask::Publish => {
-                    let payloads = Payloads::from_slices([value]).expect("it fits");
+                    let payloads =
+                        Payloads::from_slices(vec![value; self.batch_records]).expect("it fits");
                     frame_bytes = core.send_publish(env, conn, shard, id, payloads);
                 }
             }
