@@ -171,6 +171,10 @@ impl World {
             if self.leads_openly(shard) {
                 self.incidents.unsettled.remove(&shard);
             }
+            if let Some(node) = self.damaged_leftover(shard) {
+                self.delete_replica(shard, node);
+                has_acted = true;
+            }
             let current = self.env.catalog.current(shard).clone();
             let mut halts =
                 self.nodes[current.leader][self.env.core_of(current.leader, shard)].halts(shard);

@@ -372,17 +372,7 @@ impl World {
             let journal = &self.nodes[node][env.core_of(node, shard)].journal;
             let has_records =
                 |key: LogKey| journal.on_disk(key).is_some_and(|it| it.tail() > it.base);
-            // A replica that an accepted loss left behind is kept, as it may have the only copy of those records.
-            let accepted = logs_of_shard(env, shard)
-                .into_iter()
-                .map(|key| journal.seen(key).accepted())
-                .max();
-            let is_kept = env
-                .state(shard)
-                .accepted_loss
-                .map(|generation| generation.0)
-                > accepted;
-            !is_kept
+            !self.predates_loss(shard, node)
                 && !env.state(shard).holders().any(|it| node_index(it) == node)
                 && logs_of_shard(env, shard).into_iter().any(has_records)
         })

@@ -25,6 +25,29 @@ impl World {
         true
     }
 
+    /// Whether the broker has followed no leader of the shard since its last accepted loss. Such a replica is kept even
+    /// outside the replica set, as it may have the only copy of the records that were given up.
+    pub(super) fn predates_loss(&self, shard: usize, node: usize) -> bool {
+        self.env.state(shard).accepted_loss.is_some_and(|loss| {
+            let images = self.images(shard, node);
+            images.iter().all(|image| image.accepted < loss.0)
+        })
+    }
+
+    /// A damaged replica that an accepted loss left behind, which `cluster status` tells the operator to delete.
+    pub(crate) fn damaged_leftover(&self, shard: usize) -> Option<usize> {
+        let catalog = &self.env.catalog;
+        (0..self.nodes.len()).find(|node| {
+            self.env
+                .etcd
+                .view
+                .is_damaged(&catalog.nodes[*node], &catalog.shards[shard].id)
+                && self.is_up(*node)
+                && !catalog.current(shard).replicas.contains(node)
+                && self.predates_loss(shard, *node)
+        })
+    }
+
     pub(super) fn accept_loss(&mut self, shard: usize, node: usize) {
         let leader = self.env.etcd.view.replica(&self.env.catalog.nodes[node]);
         let is_replica =

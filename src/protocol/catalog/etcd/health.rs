@@ -191,9 +191,21 @@ impl View {
             ..Attention::new(
                 "damaged",
                 format!("its replica on {id} is damaged"),
-                "it is rebuilt if the shard has another; otherwise see `felix-uring status` on that broker",
+                self.remedy_for_damage(id, shard),
             )
         }));
+    }
+
+    fn remedy_for_damage(&self, node: &NodeId, shard: &str) -> &'static str {
+        let state = Name::parse_shard(shard).and_then(|id| self.shards.get(&id));
+        let is_left_behind = state.is_some_and(|state| {
+            state.accepted_loss.is_some() && !state.holders().any(|holder| holder == node)
+        });
+        if is_left_behind {
+            "it is kept only for records that were given up; save them with `felix-uring log dump`, stop that broker and run `felix-uring log delete` there"
+        } else {
+            "it is rebuilt if the shard has another; otherwise see `felix-uring status` on that broker"
+        }
     }
 
     pub fn shard_attention(&self, id: &ShardId, state: &ShardState) -> Option<Attention> {
