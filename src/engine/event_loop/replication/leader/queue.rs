@@ -83,8 +83,9 @@ impl<P: Copy + Eq + Hash> ReplicationQueue<P> {
 
     /// The next fetch that may begin; it counts as a read until [`Self::read_ended`].
     pub(super) fn pop_read(&mut self, window: Cap, max_reads: usize) -> Option<u64> {
-        let may_read = self.disk_reads < max_reads
-            && self.disk_reads * self.read_bytes < IN_FLIGHT_BYTES.min(window.max);
+        // Even a small window allows a few reads, so that a slow one does not hold up all shards.
+        let max_bytes = window.max.clamp(IN_FLIGHT_BYTES / 2, IN_FLIGHT_BYTES);
+        let may_read = self.disk_reads < max_reads && self.disk_reads * self.read_bytes < max_bytes;
         let token = self
             .waiting_reads
             .pop(|it| may_read && self.in_flight.has_room(it, window))?;
