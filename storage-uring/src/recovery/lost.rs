@@ -42,7 +42,10 @@ impl Scanner<'_> {
         let segment = &self.segments[at];
         let until = segment.born.map_or(0, |(born, _)| born.saturating_sub(1));
         let file = segment.file.clone();
-        let next_group = segment.first_group_with_freed();
+        let next_group = segment.first_group_with_freed().or_else(|| {
+            let later = self.find_later_groups(at, SEGMENT_HEADER_BYTES, 0).ok()?;
+            Some(self.group_after_loss(at, later.first()?))
+        });
         self.report_stretch(
             file,
             SEGMENT_HEADER_BYTES,

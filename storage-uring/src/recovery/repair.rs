@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use super::events::UnknownLoss;
 use super::scan::{note_log, note_name, note_use, Cut, Damage, Scanner};
+use super::verdict::LaterGroup;
 use crate::error::StorageError;
 use crate::format::extent::{ExtentHeader, ExtentKind};
 use crate::format::group::{GroupHeader, GROUP_HEADER_BYTES};
@@ -131,13 +132,7 @@ impl Scanner<'_> {
         let here = next.filter(|later| later.segment_at == at);
         let born = self.segments[at].born.map(|(epoch, _)| epoch);
         let epoch = born.unwrap_or(here.map_or(self.epoch, |later| later.header.boot_epoch));
-        let next_group = next.map(|later| {
-            let segment = &self.segments[later.segment_at];
-            let first = segment
-                .first_group_with_freed()
-                .filter(|_| here.is_none() && segment.first_group() == Some(later.header.group));
-            first.unwrap_or(later.header.group)
-        });
+        let next_group = next.map(|later| self.group_after_loss(at, &later));
         self.report_damage(at, position, reason, epoch, next_group);
         match here {
             Some(later) => {
@@ -160,6 +155,17 @@ impl Scanner<'_> {
                 Ok(end)
             }
         }
+    }
+
+    /// The first group that a loss in `segments[at]` has not taken: `later`, or a freed one just before it.
+    pub(super) fn group_after_loss(&self, at: usize, later: &LaterGroup) -> u64 {
+        let segment = &self.segments[later.segment_at];
+        let begins_segment =
+            later.segment_at > at && segment.first_group() == Some(later.header.group);
+        segment
+            .first_group_with_freed()
+            .filter(|_| begins_segment)
+            .unwrap_or(later.header.group)
     }
 
     /// Recovers the intact extents of a group with a bad body checksum, and refuses the logs of its damaged extents.

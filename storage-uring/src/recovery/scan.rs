@@ -464,7 +464,11 @@ impl Scanner<'_> {
             self.expected = freed
                 .map(|(_, last)| last.saturating_add(1))
                 .filter(|_| !missing);
-        } else if let Some((_, last)) = freed.filter(|(first, _)| self.expected == Some(*first)) {
+        } else if let Some((_, last)) = freed.filter(|(first, last)| {
+            self.expected
+                .is_some_and(|group| (*first..=*last).contains(&group))
+        }) {
+            // The numbers overlap if a freed segment had lost the link that left out undone groups.
             self.expected = Some(last.saturating_add(1));
         } else if let Some((_, last)) =
             freed.filter(|(first, _)| self.expected.is_some_and(|group| group < *first))
