@@ -18,6 +18,8 @@ pub(crate) enum Feature {
     IdleShards,
     HastyOperator,
     OutageDrill,
+    DamagedStretches,
+    SlowRepairs,
 }
 
 impl Feature {
@@ -26,7 +28,8 @@ impl Feature {
         match self {
             Self::SharedBatches => 750,
             Self::Incidents => 400,
-            Self::UnequalCores => 300,
+            Self::UnequalCores | Self::SlowRepairs => 300,
+            Self::DamagedStretches => 250,
             Self::ChangesOfCores | Self::AcceptedLosses | Self::RepeatedPayloads => 200,
             Self::IdleShards | Self::HastyOperator | Self::OutageDrill => 150,
         }

@@ -10,16 +10,17 @@ use felix_uring_protocol::wire::internal::Payloads;
 use super::core::{logs_of_shard, CoreInput, Work};
 use super::disk::{Journal, LogKey};
 use super::env::Fault;
+use super::features::Feature;
 use super::random::Choices;
 use super::workload::{record, Request};
 use super::world::World;
 
 const RUNS_PER_MILLE: u64 = 500;
-const STRETCHES_PER_MILLE: u64 = 250;
-const SLOW_REPAIRS_PER_MILLE: u64 = 300;
 /// The records of a long batch, and the most that one damage takes.
 const STRETCH_RECORDS: u64 = 64;
 const LONG_BATCHES: u32 = 2;
+/// Once faults have ended, a damaged leader gives way within this time, which allows for a hand-over that times out.
+const GIVE_WAY_US: u64 = 30_000_000;
 /// The longest time between two rounds of damage or of the scrub.
 const GAP_US: u64 = 1_000_000;
 
@@ -33,6 +34,17 @@ struct Endangered {
     good: Vec<usize>,
 }
 
+/// A leader whose patches of one log are refused.
+#[derive(Debug)]
+struct HeldBack {
+    node: usize,
+    key: LogKey,
+    /// When it last had followers that lacked nothing.
+    could_give_way_us: u64,
+    /// When other faults were last possible.
+    disturbed_us: u64,
+}
+
 #[derive(Debug)]
 pub(super) struct Rot {
     choices: Choices,
@@ -42,20 +54,19 @@ pub(super) struct Rot {
     has_stretches: bool,
     long_batches: u32,
     has_slow_repairs: bool,
-    /// The leader whose patches of this log are refused.
-    held_back: Option<(usize, LogKey)>,
+    held_back: Option<HeldBack>,
 }
 
 impl Rot {
     pub(super) fn new(seed: u64) -> Self {
         let mut choices = Choices::new(seed, 76);
         let has_single_records = choices.chance(RUNS_PER_MILLE);
-        let has_stretches = choices.chance(STRETCHES_PER_MILLE);
+        let has_stretches = Feature::DamagedStretches.is_on(seed);
         Self {
             next_at_us: (has_single_records || has_stretches).then_some(0),
             has_stretches,
             long_batches: 0,
-            has_slow_repairs: choices.chance(SLOW_REPAIRS_PER_MILLE),
+            has_slow_repairs: Feature::SlowRepairs.is_on(seed),
             held_back: None,
             choices,
             endangered: Vec::new(),
@@ -138,19 +149,30 @@ impl World {
 
     /// A leader's repair is held back for as long as it could hand over to a replica that lacks nothing.
     fn review_held_back(&mut self) {
-        let Some((node, key)) = self.rot.held_back else {
+        let Some(mut held) = self.rot.held_back.take() else {
             return;
         };
+        let HeldBack { node, key, .. } = held;
+        let now_us = self.env.now_us;
         let current = self.env.catalog.current(key.shard);
-        let can_give_way = current.leader == node
-            && current.replicas.len() > 1
-            && self.rot.affects(key.shard)
-            && self.leads_openly(key.shard)
-            && self.is_caught_up(key.shard);
-        if !can_give_way {
-            self.disk_of(node, key).refuse_patches(None);
-            self.rot.held_back = None;
+        let leads =
+            current.leader == node && current.replicas.len() > 1 && self.rot.affects(key.shard);
+        if leads && self.leads_openly(key.shard) && self.is_caught_up(key.shard) {
+            held.could_give_way_us = now_us;
         }
+        if self.env.may_inject {
+            held.disturbed_us = now_us;
+        }
+        if !leads || now_us > held.could_give_way_us + 2 * GAP_US {
+            return self.disk_of(node, key).refuse_patches(None);
+        }
+        if now_us > held.disturbed_us + GIVE_WAY_US {
+            self.env.judge.fail(
+                77,
+                format!("n{node} cannot read {key:?}, and keeps leading"),
+            );
+        }
+        self.rot.held_back = Some(held);
     }
 
     /// Checks I76, and sometimes lets the scrub find the damage. Returns whether a damaged copy is left.
@@ -177,7 +199,11 @@ impl World {
             return false;
         }
         for node in &damaged {
-            if self.is_up(*node) && self.rot.choices.chance(300) {
+            // Finding the rest of a stretch is left to the repair.
+            let journal = self.disk_of(*node, key);
+            let base = journal.on_disk(key).map_or(0, |image| image.base);
+            let is_first = it.offset <= base || journal.is_readable(key, it.offset - 1);
+            if is_first && self.is_up(*node) && self.rot.choices.chance(300) {
                 self.disk_of(*node, key).scrub(key, it.offset);
             }
         }
@@ -232,7 +258,12 @@ impl World {
         let mut victims = current.replicas.repeat(2);
         if self.rot.has_slow_repairs && self.env.etcd.is_on && self.rot.held_back.is_none() {
             victims = vec![current.leader];
-            self.rot.held_back = Some((current.leader, key));
+            self.rot.held_back = Some(HeldBack {
+                node: current.leader,
+                key,
+                could_give_way_us: self.env.now_us,
+                disturbed_us: self.env.now_us,
+            });
             self.disk_of(current.leader, key).refuse_patches(Some(key));
         }
         let end = shared.last().map_or(0, |last| last.offset + 1);
