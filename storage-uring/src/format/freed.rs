@@ -82,7 +82,8 @@ impl FreedRuns {
         {
             let after = self.runs.remove(at);
             joined.last_seq = after.last_seq;
-            joined.last_group = after.last_group;
+            // A segment before a lost end also counts the lost groups, which may go beyond `after`.
+            joined.last_group = joined.last_group.max(after.last_group);
         }
         let before = at.checked_sub(1).map(|before| self.runs[before]);
         if let Some(before) = before.filter(|before| before.last_seq == new.link.0) {

@@ -149,6 +149,12 @@ impl Scanner<'_> {
                 self.out.end = (segment.seq, end);
                 self.expected = next.map(|later| later.header.group);
                 self.resumes_at = next.map_or(0, |later| later.segment_at);
+                let following = self.segments.get(at + 1);
+                if following.is_some_and(|segment| segment.first_group() == Some(bad_group)) {
+                    // The run after damage to the last group may have used its number again.
+                    self.expected = Some(bad_group);
+                    self.resumes_at = at + 1;
+                }
                 if next.is_none() {
                     self.out.next_group = bad_group.max(self.out.next_group) + 1;
                 }

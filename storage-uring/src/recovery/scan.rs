@@ -468,7 +468,7 @@ impl Scanner<'_> {
             self.expected
                 .is_some_and(|group| (*first..=*last).contains(&group))
         }) {
-            // The numbers overlap if a freed segment had lost the link that left out undone groups.
+            // The numbers overlap if no group was left in a damaged segment that has been freed.
             self.expected = Some(last.saturating_add(1));
         } else if let Some((_, last)) =
             freed.filter(|(first, _)| self.expected.is_some_and(|group| group < *first))

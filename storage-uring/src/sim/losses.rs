@@ -99,7 +99,7 @@ impl Rig {
                 "shard {shard} was to keep {kept:?} and is {is:?}: {notes}"
             );
         }
-        self.check_freeing(last, since, rng);
+        self.check_freeing(last, since, &mut Rng(rng.0));
     }
 
     pub(super) fn check_whole_or_refused(&self, recovered: &Recovered) {

@@ -10,7 +10,7 @@ use super::recovered::{recover, recover_since, Recovered};
 use super::rig::{found, Rig, LEADERS};
 use super::violation::holds;
 use super::{name, Rng};
-use crate::format::ALIGN;
+use crate::format::{is_zero, ALIGN};
 use crate::machine::moved::Remnant;
 use crate::machine::{CommitMachine, ControlEvent, Loss, MachineConfig};
 use crate::offsets::Offsets;
@@ -28,10 +28,23 @@ impl Rig {
         let Some((seq, _)) = before.segments.iter().nth(nth) else {
             return;
         };
+        // Undone groups count again once the link that leaves them out is lost, which is a documented limit.
+        let has_undone = before
+            .segments
+            .iter()
+            .take(nth)
+            .last()
+            .is_some_and(|(previous, used)| {
+                let rest = before.images[&previous].get(used.end as usize..);
+                !rest.is_none_or(is_zero)
+            });
+        let spared = if has_undone { 2 } else { 0 };
         let image = self.sim.durable.get_mut(&seq).expect("it was recovered");
         let blocks = (image.len() / ALIGN) as u64;
         let count = [1, 1 + rng.below(blocks)][rng.below(2) as usize];
-        let stretch = image.chunks_mut(ALIGN).skip(rng.below(blocks) as usize);
+        let stretch = image
+            .chunks_mut(ALIGN)
+            .skip(rng.below(blocks).max(spared) as usize);
         stretch.take(count as usize).for_each(|block| block.fill(0));
 
         let core = rng.below(2) as u16;
