@@ -33,6 +33,8 @@ pub struct Path {
     pub brokers: Vec<NodeId>,
     /// How long an admitted write should take.
     pub goal: Duration,
+    /// The path's first window is so many times the usual one.
+    pub first_windows: usize,
 }
 
 /// What an admitted write takes of its window, until [`Admission::release`].
@@ -130,7 +132,11 @@ impl<T> Admission<T> {
             let first_bytes = self.first_window_bytes;
             self.paths.push(PathState {
                 tenant: path.tenant,
-                window: Window::new(first_bytes, first_bytes / MIN_WINDOW_DIVISOR, path.goal),
+                window: Window::new(
+                    first_bytes * path.first_windows,
+                    first_bytes / MIN_WINDOW_DIVISOR,
+                    path.goal,
+                ),
                 charged_bytes: 0,
                 turns: VecDeque::new(),
             });
@@ -346,6 +352,7 @@ mod tests {
             tenant: Tenant(1),
             brokers: vec![NodeId::new(broker).unwrap()],
             goal: GOAL,
+            first_windows: 1,
         };
         admission.set_path(&shard, path);
         shard

@@ -7,12 +7,17 @@ use std::time::Duration;
 
 use super::MonoTime;
 
+/// The goal of a path with a long latency of its own is raised up to this.
+const MAX_RAISED_GOAL: Duration = Duration::from_secs(2);
+
 #[derive(Debug)]
 pub struct Window {
     bytes: usize,
     first_bytes: usize,
     min_bytes: usize,
     goal: Duration,
+    /// The shortest time in which any work has succeeded.
+    latency: Option<Duration>,
     /// The running total of the work that has succeeded.
     delivered_bytes: u64,
 }
@@ -31,6 +36,7 @@ impl Window {
             first_bytes,
             min_bytes: min_bytes.clamp(1, first_bytes),
             goal,
+            latency: None,
             delivered_bytes: 0,
         }
     }
@@ -39,8 +45,10 @@ impl Window {
         self.bytes
     }
 
+    /// At least twice the path's own latency, such as a commit delay, which a smaller window would not shorten.
     pub fn goal(&self) -> Duration {
-        self.goal
+        let raised = self.latency.unwrap_or_default() * 2;
+        self.goal.max(raised.min(MAX_RAISED_GOAL))
     }
 
     pub fn start(&self, now: MonoTime) -> Start {
@@ -61,8 +69,12 @@ impl Window {
         self.delivered_bytes += done_bytes as u64;
         let delivered = self.delivered_bytes - start.delivered_bytes;
         let took = now.since(start.at).max(Duration::from_micros(1));
-        let bytes_in_goal = (delivered as f64 * self.goal.div_duration_f64(took)) as usize;
-        if took > self.goal {
+        if done_bytes > 0 && self.latency.is_none_or(|latency| took < latency) {
+            self.latency = Some(took);
+        }
+        let goal = self.goal();
+        let bytes_in_goal = (delivered as f64 * goal.div_duration_f64(took)) as usize;
+        if took > goal {
             self.bytes = bytes_in_goal.clamp(self.min_bytes, self.bytes);
         } else {
             // A throttled device takes a short burst at a rate that it cannot keep up.
@@ -87,8 +99,21 @@ mod tests {
         Window::new(FIRST_BYTES, 1_000, Duration::from_secs(1))
     }
 
+    #[test]
+    fn latency_without_a_queue_shrinks_nothing() {
+        let mut window = window();
+        window.on_end(
+            window.start(MonoTime::ZERO),
+            100,
+            100,
+            MonoTime::from_micros(1_500_000),
+        );
+        assert_eq!(window.bytes(), FIRST_BYTES);
+    }
+
     /// Passes one full window through a server of this rate, and returns the new size.
     fn round(window: &mut Window, bytes_per_s: u64) -> usize {
+        window.latency = Some(Duration::ZERO);
         let bytes = window.bytes();
         let end = MonoTime::from_micros(bytes as u64 * 1_000_000 / bytes_per_s);
         window.on_end(window.start(MonoTime::ZERO), bytes, bytes, end);

@@ -27,7 +27,15 @@ fn one_of_two() -> Brokers {
 async fn small_forwards_pass_large_ones_on_the_same_link() {
     // More large publishes than the link has QUIC streams, so that the small one cannot get an idle stream by chance.
     const LARGE: usize = 8;
-    let brokers = one_of_two();
+    // A timeout of one of them would shrink the link's window.
+    let mut brokers = Brokers::prepare_with(2, |spec| {
+        let flags = [
+            "--peer-request-timeout-ms=300000",
+            "--publish-answer-timeout-ms=600000",
+        ];
+        spec.extra_args.extend(flags.map(String::from));
+    });
+    brokers.start_node(0);
     let mut owner = ScriptedOwner::start(&brokers, 1);
     let token = brokers.token();
     let (mut clients, mut unanswered) = (Vec::new(), Vec::new());

@@ -108,6 +108,7 @@ impl<H: Host> Context<H> {
             tenant: self.tenant(&shard.tenant),
             brokers: Vec::new(),
             goal: self.write_goal_of(shard),
+            first_windows: 1,
         };
         if let Some(route) = self.routes.shard(shard).filter(|_| self.is_quorum(shard)) {
             for node in route.replicas.iter() {

@@ -18,6 +18,9 @@ use crate::event_loop::host::Host;
 use crate::event_loop::links::Links;
 use crate::event_loop::replication::Leader;
 
+/// A link starts with room for a burst of large batches. The owner's own window protects its disk from them.
+const FIRST_WINDOWS: usize = 6;
+
 /// A forward before its first attempt.
 pub(super) struct Unsent {
     pub target: Target,
@@ -60,6 +63,7 @@ impl Forwards {
                 brokers: vec![forward.target.node.clone()],
                 // One more step than at the owner. The surplus then waits here, where it costs the owner nothing.
                 goal: cx.write_goal_of(shard) + cx.settings.write_goal(),
+                first_windows: FIRST_WINDOWS,
             };
             self.admission.set_path(shard, path);
         }
