@@ -46,6 +46,7 @@ pub struct Permit {
     /// At most a shard's share of the window, so that one large batch does not shut the other shards out.
     charged_bytes: usize,
     start: Start,
+    is_from_reserve: bool,
 }
 
 /// `T` is a write that waits.
@@ -66,8 +67,21 @@ struct PathState {
     tenant: Tenant,
     window: Window,
     charged_bytes: usize,
+    /// The part of `charged_bytes` that was admitted beyond the window.
+    reserve_bytes: usize,
     /// The shards whose writes wait, in the order of their turns.
     turns: VecDeque<Arc<ShardId>>,
+}
+
+impl PathState {
+    /// Whether the window has room for a shard that holds `shard_bytes` of it.
+    fn admits(&self, shard_bytes: usize) -> bool {
+        let window = Cap {
+            max: self.window.bytes(),
+            is_shared: true,
+        };
+        window.admits(shard_bytes, self.charged_bytes)
+    }
 }
 
 struct ShardState<T> {
@@ -138,6 +152,7 @@ impl<T> Admission<T> {
                     path.goal,
                 ),
                 charged_bytes: 0,
+                reserve_bytes: 0,
                 turns: VecDeque::new(),
             });
             self.paths.len() - 1
@@ -159,17 +174,12 @@ impl<T> Admission<T> {
     pub fn has_room(&self, shard: &ShardId) -> bool {
         let state = &self.shards[shard];
         let path = &self.paths[state.path];
-        let window = Cap {
-            max: path.window.bytes(),
-            is_shared: true,
-        };
-        window.admits(state.charged_bytes, path.charged_bytes)
-            || (state.charged_bytes == 0 && self.has_reserve(path))
+        path.admits(state.charged_bytes) || (state.charged_bytes == 0 && self.has_reserve(path))
     }
 
-    /// A shard with nothing in flight may go a little beyond the window, which several stuck shards can fill.
+    /// Shards with nothing in flight may go a little beyond a window that has shrunk, or that stuck shards have filled.
     fn has_reserve(&self, path: &PathState) -> bool {
-        path.charged_bytes < path.window.bytes() + self.first_window_bytes / MIN_WINDOW_DIVISOR
+        path.reserve_bytes < self.first_window_bytes / MIN_WINDOW_DIVISOR
     }
 
     pub fn admit(&mut self, shard: &Arc<ShardId>, bytes: usize, now: MonoTime) -> Permit {
@@ -177,6 +187,10 @@ impl<T> Admission<T> {
         let path = &mut self.paths[state.path];
         let bytes = std::mem::take(&mut self.uncounted_bytes) + WRITE_COST_BYTES + bytes;
         let charged_bytes = bytes.min(path.window.bytes().div_ceil(4) * 3);
+        let is_from_reserve = !path.admits(state.charged_bytes);
+        if is_from_reserve {
+            path.reserve_bytes += charged_bytes;
+        }
         state.charged_bytes += charged_bytes;
         path.charged_bytes += charged_bytes;
         Permit {
@@ -185,6 +199,7 @@ impl<T> Admission<T> {
             bytes,
             charged_bytes,
             start: path.window.start(now),
+            is_from_reserve,
         }
     }
 
@@ -194,6 +209,9 @@ impl<T> Admission<T> {
         path.window
             .on_end(permit.start, done_bytes, path.charged_bytes, now);
         path.charged_bytes -= permit.charged_bytes;
+        if permit.is_from_reserve {
+            path.reserve_bytes -= permit.charged_bytes;
+        }
         let state = self.shards.get_mut(&permit.shard);
         if let Some(state) = state.filter(|state| state.path == permit.path) {
             state.charged_bytes = state.charged_bytes.saturating_sub(permit.charged_bytes);
@@ -307,7 +325,7 @@ impl<T> Admission<T> {
     /// The position in the path's `turns` of the first shard that has room.
     fn next_shard(&self, path: usize) -> Option<usize> {
         let path = &self.paths[path];
-        if !self.has_reserve(path) {
+        if !path.admits(0) && !self.has_reserve(path) {
             return None;
         }
         path.turns.iter().position(|shard| self.has_room(shard))

@@ -100,6 +100,7 @@ pub(super) fn scale(settings: &mut Settings, limits: &mut Limits) {
     settings.ship_limits.window_bytes /= SCALE as u64;
     // The simulated disk cannot pause within a batch.
     settings.ship_limits.batch_records = 1;
+    settings.ship_limits.batch_bytes = 1;
     settings.ship_limits.window_batches = 32;
     limits.first_window_bytes /= SCALE;
     limits.bulk_piece_bytes = Limits::default().bulk_piece_bytes / SCALE;
