@@ -212,6 +212,7 @@ mod tests {
         let rounds = [(5, 2), (15, 2), (45, 2), (135, 2), (135, 600), (5, 2)];
         for (n, (probation_s, rest_s)) in (0..).step_by(2).zip(rounds) {
             assert_eq!(after(6_000, disk, &[(n + 1, n)]), Stalled);
+            assert_eq!(after(100, disk, &[(n + 1, n + 1)]), Stalled);
             let idle = [(n + 2, n + 2)];
             assert_eq!(after((probation_s - 1) * 1000, disk, &idle), Slow);
             assert_eq!(after(rest_s * 1000, disk, &idle), Normal);
