@@ -201,11 +201,11 @@ impl LogIndex {
         is_inside
     }
 
-    /// The first offset of the oldest interval that may reach into `segment`, in which the records end at `end`.
-    pub(crate) fn start_in(&self, segment: SegmentId, end: u64) -> u64 {
+    /// The first offset of the oldest interval that may reach into a segment whose records end at or below `end`.
+    pub(crate) fn start_in(&self, (core, seq): SegmentId, end: u64) -> u64 {
         let after = self.entries.partition_point(|entry| entry.offset < end);
         let mut older = self.entries.range(..after);
-        let before = older.rfind(|entry| entry.place.segment_id() != segment);
+        let before = older.rfind(|entry| entry.place.core != core || entry.place.segment < seq);
         before.map_or(0, |entry| entry.offset)
     }
 

@@ -585,14 +585,22 @@ fn merge_scans(boot_epoch: u64, scans: Vec<CoreScan>) -> MergedScans {
 /// Counts the bytes of each log's untrimmed records in the segments of one core directory.
 pub(crate) fn count_held(table: &mut SegmentTable, logs: &mut Logs) {
     let mut given_up = Vec::new();
+    let mut truncated = Vec::new();
     for (seq, segment) in table.iter() {
         for (at, entry) in segment.logs.iter().enumerate() {
             match logs.get_mut(&entry.log) {
+                // The event that truncated the log is gone, and must not keep the segment for ever.
+                Some((_, seed)) if entry.end > seed.tail && seed.damage.is_none() => {
+                    truncated.push((seq, at, seed.tail))
+                }
                 Some((_, seed)) if entry.end > seed.base => seed.held_bytes += entry.bytes,
                 Some(_) if entry.bytes > 0 => given_up.push((seq, at)),
                 _ => {}
             }
         }
+    }
+    for (seq, at, tail) in truncated {
+        table.cut_entry(seq, at, tail);
     }
     // `held_bytes` omits trimmed records, so zero their bytes in `table`, or the sweep would later subtract them.
     for (seq, at) in given_up {

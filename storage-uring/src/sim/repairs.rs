@@ -116,7 +116,7 @@ impl Rig {
     fn patch(&mut self, shard: u32, offsets: &Offsets) {
         let log = self.sim.logs[&shard];
         let plain = &self.logs[&shard].acked;
-        for range in offsets.iter() {
+        for range in offsets.within(0..plain.tail()) {
             let first = range.start;
             let records = Vec::from_iter(range.map_while(|offset| plain.record(offset)));
             let queued = self
