@@ -49,6 +49,7 @@ impl Rig {
 
         let core = rng.below(2) as u16;
         for (shard, suspects) in self.suspects_on(core, seq, before) {
+            self.check_failed_reads(seq, shard, suspects.clone());
             self.patch(shard, &suspects);
             self.check_readable(shard);
         }
@@ -111,6 +112,24 @@ impl Rig {
             suspects.insert(shard, machine.suspects_in((0, seq), log, &survey));
         }
         suspects
+    }
+
+    /// I78: reads the suspects as the driver does.
+    fn check_failed_reads(&mut self, seq: u64, shard: u32, mut suspects: Offsets) {
+        let log = self.sim.logs[&shard];
+        let mut errors = Vec::new();
+        while let Some(from) = self.sim.machine.next_suspect((0, seq), log, &mut suspects) {
+            suspects.remove_below(from + 1);
+            if let Err(error) = self.sim.read(log, from, 1) {
+                let repeats = errors.iter().filter(|earlier| **earlier == error).count();
+                holds!(
+                    78,
+                    repeats < 2,
+                    "shard {shard} is read for each record: {error}"
+                );
+                errors.push(error);
+            }
+        }
     }
 
     fn patch(&mut self, shard: u32, offsets: &Offsets) {
