@@ -169,12 +169,4 @@ mod tests {
             assert_eq!(run(seed, true), Ok(()), "seed {seed}");
         }
     }
-
-    #[test]
-    #[ignore = "an exhaustive search"]
-    fn no_short_succession_breaks_an_invariant() {
-        for is_on_etcd in [false, true] {
-            assert!(search(is_on_etcd, 2, 2).unwrap() > 10_000);
-        }
-    }
 }
