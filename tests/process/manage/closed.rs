@@ -2,7 +2,7 @@
 
 use tokio::runtime::Runtime;
 
-use super::Operator;
+use super::{Operator, S0};
 use crate::etcd::harness::{eventually, start};
 use crate::replication::damaged_replica::zero;
 use crate::support::brokers::Brokers;
@@ -44,22 +44,23 @@ fn start_filled() -> Option<Brokers> {
     Some(brokers)
 }
 
+/// What is wrong with `s0`. The cluster's default stream and cache may close later, or not at all.
+fn attention(brokers: &Brokers) -> serde_json::Value {
+    Operator::of(brokers).json(&format!("status --shard {S0}/0"))["attention"].take()
+}
+
 fn wait_closed(brokers: &Brokers) {
-    let operator = Operator::of(brokers);
     eventually("a leader that names the damage", || {
-        let found = operator.wait_attention("no_live_in_sync_replica");
-        found["detail"].as_str().unwrap().contains("lost its end")
+        let found = attention(brokers);
+        found["cause"] == "no_live_in_sync_replica"
+            && found["detail"].as_str().unwrap().contains("lost its end")
     });
-    assert_eq!(operator.json("status")["shards"]["open"], 0);
+    let open = Operator::of(brokers).json("status")["shards"]["open"].as_u64();
+    assert!(open.unwrap() < 3);
 }
 
 fn assert_served(brokers: &Brokers) {
-    let operator = Operator::of(brokers);
-    eventually("a repaired and open shard", || {
-        let status = operator.json("status");
-        let attention = status["attention"].as_array().unwrap();
-        attention.iter().all(|found| found["shard"].is_null())
-    });
+    eventually("a repaired and open shard", || attention(brokers).is_null());
     let leader = brokers.shard("s0").leader;
     let read = Runtime::new()
         .unwrap()

@@ -26,16 +26,20 @@ fn a_shard_waits_for_its_leader_or_an_in_sync_replica_to_return() {
     let (in_sync, other) = (before.in_sync[0], 3 - before.in_sync[0]);
     brokers.kill(0);
     brokers.kill(in_sync);
-    operator.wait_attention("no_live_in_sync_replica");
-    let attention = &operator.json(&format!("status --shard {S0}/0"))["attention"];
-    assert_eq!(
-        (&attention["last_leader"], &attention["in_sync"]),
-        (&json!("node-1"), &json!([node(in_sync)]))
-    );
+    let attention = || operator.json(&format!("status --shard {S0}/0"))["attention"].take();
+    eventually("a shard without a leader", || {
+        attention()["cause"] == "no_live_in_sync_replica"
+    });
+    // If the leader's lease ends first, the dead replica is promoted, and the two change places.
+    let before = brokers.shard("s0");
+    let dead = [before.leader, before.in_sync[0]];
+    assert!(dead.contains(&0) && dead.contains(&in_sync), "{before:?}");
+    assert_eq!(attention()["last_leader"], node(before.leader));
+    assert_eq!(attention()["in_sync"], json!([node(before.in_sync[0])]));
     operator.is_refused(
         "status --check",
         1,
-        &format!("start node-1 or {}", node(in_sync)),
+        &format!("start {}", dead.map(node).join(" or ")),
     );
     operator.is_refused(
         &format!("promote {S0}/0 --to {} --yes", node(other)),
