@@ -20,7 +20,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::AsRawFd;
 use std::process::{Command, Stdio};
 
-use felix_uring::cluster::NodeSite;
+use felix_uring::cluster::{ChildProcess, ChildSpec, NodeSite};
 
 const HUB: u8 = 254;
 
@@ -96,10 +96,23 @@ pub struct Net {
     hosts: Vec<Space>,
 }
 
+/// All children are started by one thread, which inherits the namespace of the first caller. If that were a hub, the
+/// brokers of all later tests would listen in it.
+fn start_spawner_outside() {
+    let nothing = ChildSpec {
+        program: "true".into(),
+        args: Vec::new(),
+        env: Vec::new(),
+        log: "/dev/null".into(),
+    };
+    ChildProcess::start(&nothing).expect("a child");
+}
+
 impl Net {
     /// Creates the namespaces and connects each host to the hub. The error says why this system does not allow that.
     pub fn of(hosts: usize) -> Result<Self, String> {
         assert!(hosts < usize::from(HUB), "one octet numbers the hosts");
+        start_spawner_outside();
         let net = Self {
             hub: Space::make()?,
             hosts: (0..hosts)
