@@ -69,6 +69,8 @@ def manifest(package: Table, today: list[Table]) -> Table:
     for dependency in package["dependencies"]:
         key = key_of(dependency)
         tables.setdefault(SECTIONS[dependency["kind"]], {})[key] = replaced.get(key) or requirement(dependency)
+    if "felix-uring-server" in tables["dependencies"]:
+        tables["dependencies"]["felix-uring-cli"] = replaced["felix-uring-cli"]
     for target in package["targets"]:
         kind, entry = target["kind"][0], {"name": target["name"], "path": target["src_path"]}
         if kind in ("bin", "test", "example", "bench"):
@@ -83,6 +85,10 @@ def unpack(commit: str, tree: Path, today: list[Table]) -> None:
     tree.mkdir(parents=True)
     archive = subprocess.check_output(["git", "archive", commit], cwd=ROOT)
     subprocess.run(["tar", "-x"], input=archive, cwd=tree, check=True)
+    # The programs of 0.3.0 name `felix_uring::cli` by its place in an internal package, which it has left.
+    for source in tree.rglob("*.rs"):
+        if "felix_uring_server::cli" in (text := source.read_text()):
+            source.write_text(text.replace("felix_uring_server::cli", "felix_uring_cli"))
     # A package that is nothing but a library is replaced whole, and Cargo refuses a manifest without targets.
     packages = [it for it in metadata(tree)["packages"] if any(target["kind"] != ["lib"] for target in it["targets"])]
     for package in packages:
