@@ -2,9 +2,15 @@
 
 pub use felix_uring_cli as cli;
 pub use felix_uring_engine::metrics;
-pub use felix_uring_protocol::machines as proto;
 pub use felix_uring_server::{admin, cluster, config, preflight};
 pub use felix_uring_sim as sim;
+
+#[doc(hidden)]
+pub mod proto {
+    pub use felix_uring_protocol::machines::*;
+
+    pub mod repair;
+}
 
 #[doc(hidden)]
 pub mod driver {

@@ -4,7 +4,7 @@ use crate::ids::TenantId;
 
 use super::error::AuthError;
 use super::LEEWAY_S;
-use crate::permission::{Action, Permission};
+use crate::permission::{Action, Permission, TRIM_PREFIX};
 
 /// What an operation touches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -154,6 +154,19 @@ impl Grant {
                 let covers =
                     |it: &Permission| it.pattern.covers_key(cache, key.as_bytes(), is_prefix);
                 self.holds(action, cache) || self.granting(action).any(covers)
+            })
+    }
+
+    /// Whether the holder has `stream.trim` or `stream.manage` on a stream. Only for a grant from `Verifier::verify`.
+    #[doc(hidden)]
+    #[deprecated(since = "0.4.0", note = "use `Issue::allows_trim`")]
+    pub fn allows_trim(&self, tenant: &str, namespace: &str, stream: &str) -> bool {
+        let resource = format!("{TRIM_PREFIX}stream:{tenant}/{namespace}/{stream}");
+        self.is_own(tenant)
+            && self.granting(Action::StreamManage).any(|it| {
+                let is_trim = it.pattern.as_str().starts_with(TRIM_PREFIX);
+                let start = if is_trim { 0 } else { TRIM_PREFIX.len() };
+                it.pattern.matches(&resource.as_bytes()[start..])
             })
     }
 

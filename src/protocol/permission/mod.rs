@@ -7,7 +7,7 @@ pub use pattern::Pattern;
 pub(crate) use right::Right;
 
 /// Marks the pattern of the [`Permission`] that shows a [`Right::Trim`] to users of the library. No resource begins so.
-const TRIM_PREFIX: &str = "trim:";
+pub(crate) const TRIM_PREFIX: &str = "trim:";
 
 named_enum! {
     /// What a permission allows. Some are for other services and only need to be known.

@@ -132,3 +132,23 @@ fn read_body<M: DeserializeOwned>(extension: Extension) -> Result<M, Malformed> 
         why: short(error.to_string()),
     })
 }
+
+#[deprecated(since = "0.4.0", note = "use `Inbound::decode`")]
+pub fn is_served(name: &str) -> bool {
+    [TrimBefore::TYPE, TRIM, GroupList::TYPE].contains(&name)
+}
+
+#[deprecated(since = "0.4.0", note = "use `Inbound::decode`")]
+pub fn unwrap<M: DeserializeOwned>(extension: Extension) -> Result<M, String> {
+    read_body(extension).map_err(|error| error.to_string())
+}
+
+#[deprecated(since = "0.4.0", note = "use `Inbound::decode`")]
+pub fn decode(frame: Frame) -> Result<ToBroker, FrameError> {
+    let Ok(Inbound::Later(LaterRequest::TrimBefore(trim))) = Inbound::decode(frame.clone()) else {
+        return ToBroker::decode(frame);
+    };
+    let mut extension = wrap(TrimBefore::TYPE, &trim);
+    extension.request_id = Some(trim.request_id);
+    Ok(ToBroker::Request(extension.into()))
+}
