@@ -1,7 +1,7 @@
 //! Several data directories as one.
 //!
 //! The main directory is an ordinary data directory, in which the log of a core on another disk is a symbolic
-//! link. Every directory has a [`Record`] of the whole set, so they are known by id and not by path or order.
+//! link. Every directory has a `Record` of the whole set, so they are known by id and not by path or order.
 //! A broker with one directory has no record, and nothing here touches it.
 
 mod find;
