@@ -12,6 +12,7 @@
 //!   limit is exceeded only by a single record that is larger than a batch.
 //! * SUB-3: nothing at or past the readable end is ever fetched.
 //! * SUB-4: a subscription ends exactly once, and nothing is sent afterwards.
+//! * SUB-5: a range is complete only if every event in it was delivered.
 
 use std::ops::Range;
 
@@ -166,6 +167,8 @@ impl SubscriptionLimits {
 pub struct Subscription {
     limits: SubscriptionLimits,
     next: Offset,
+    /// The first offset that the client does not want.
+    range_end: Option<Offset>,
     /// The number of hidden records (such as copy records) just below `next` that the client has yet to be told of.
     skipped: u64,
     readable_end: Offset,
@@ -211,6 +214,7 @@ impl Subscription {
         let subscription = Self {
             limits,
             next,
+            range_end: None,
             skipped: 0,
             readable_end: log.end,
             in_flight_bytes: 0,
@@ -226,6 +230,24 @@ impl Subscription {
             live: log.end,
         };
         Ok((subscription, opened))
+    }
+
+    /// Limits the subscription to the offsets below `end`. The caller cuts fetched records there, and asks
+    /// [`Self::completed_range_end`] before each step.
+    pub fn until(mut self, end: Option<Offset>) -> Self {
+        self.range_end = end;
+        self
+    }
+
+    /// The first offset that the client does not want.
+    pub fn range_end(&self) -> Option<Offset> {
+        self.range_end
+    }
+
+    /// The end of the range, once all its events are delivered. A trim that moves the cursor past it completes nothing.
+    pub fn completed_range_end(&self) -> Option<Offset> {
+        self.range_end
+            .filter(|end| self.next >= *end && !self.is_ending())
     }
 
     /// The next offset to deliver.

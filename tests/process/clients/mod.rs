@@ -1,5 +1,6 @@
 //! What clients see: the protocol, subscriptions, caches, groups and quotas.
 
+mod baseline;
 mod cache;
 mod conditional;
 mod groups;

@@ -11,7 +11,7 @@ async fn open(brokers: &Brokers, client: &Client, action: &str) -> Stream {
     let token = brokers.token_of(|it| it.perms.extend(perms));
     let mut stream = client.open().await;
     let auth = json!({"type": "auth", "token": token, "client_flags": 0x7FFF, "client_features": u32::MAX, "client_features_hi": 0x1F});
-    assert_eq!(ask(&mut stream, auth).await["server_features_hi"], 0x1F);
+    assert_eq!(ask(&mut stream, auth).await["server_features_hi"], 0x19F);
     stream
 }
 

@@ -15,7 +15,7 @@ use felix_uring_protocol::auth::{AuthError, Denial, Refused};
 use felix_uring_protocol::machines::client_session::{ConnectionClose, ConnectionSession};
 use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::wire::client::messages::GroupRecords;
-use felix_uring_protocol::wire::client::{ErrorCode, Refusal};
+use felix_uring_protocol::wire::client::{ClientOffer, ErrorCode, Refusal};
 
 use super::auth::Identity;
 use super::{cancel_poll, Clients};
@@ -99,9 +99,11 @@ impl Schedule {
     }
 }
 
-fn refusal_of(denial: Denial) -> Refusal {
+pub(super) fn refusal_of(denial: Denial, offer: &ClientOffer) -> Refusal {
     let code = match denial {
         Denial::KeyRemoved | Denial::Revoked | Denial::Suspended => ErrorCode::Revoked,
+        // Felix 0.8 reports an expiry with this code, so its clients expect it.
+        Denial::Token(AuthError::Expired) if offer.meets_baseline() => ErrorCode::Revoked,
         _ => ErrorCode::Unauthenticated,
     };
     Refusal::new(code, denial.client_text())
@@ -218,22 +220,23 @@ impl Clients {
             });
             holders
                 .iter()
-                .for_each(|(holder, _)| self.send_away(cx, id, *holder, refusal_of(denial)));
+                .for_each(|(holder, _)| self.send_away(cx, id, *holder, denial));
             self.handle_access_timer(cx, id);
         } else {
             cx.timers.push(deadline, Timer::ClientConn { conn: id });
             for (holder, _, denial) in lapsed {
-                self.withdraw(cx, id, holder, refusal_of(denial));
+                self.withdraw(cx, id, holder, denial);
             }
         }
         holders.len()
     }
 
-    fn withdraw(&mut self, cx: &mut Context<impl Host>, id: ConnId, holder: Holder, why: Refusal) {
+    fn withdraw(&mut self, cx: &mut Context<impl Host>, id: ConnId, holder: Holder, why: Denial) {
         match holder {
             Holder::Subscription(token) => self.shared.subscriptions.withdraw(cx, token, why),
             Holder::Stream(stream) => self.respond(cx, (id, stream), 0, |stream| {
-                stream.state.session.withdraw(why);
+                let refusal = refusal_of(why, stream.state.session.offer());
+                stream.state.session.withdraw(refusal);
                 if let Some(poll) = stream.state.poll.take() {
                     cancel_poll(stream.cx, poll);
                     stream.state.session.abandon_request();
@@ -242,7 +245,7 @@ impl Clients {
         }
     }
 
-    fn send_away(&mut self, cx: &mut Context<impl Host>, id: ConnId, holder: Holder, why: Refusal) {
+    fn send_away(&mut self, cx: &mut Context<impl Host>, id: ConnId, holder: Holder, why: Denial) {
         match holder {
             Holder::Subscription(token) => self.shared.subscriptions.withdraw(cx, token, why),
             Holder::Stream(stream) => self.respond(cx, (id, stream), 0, |stream| {
@@ -279,7 +282,7 @@ impl Clients {
         for (token, _) in &opened {
             self.shared
                 .subscriptions
-                .withdraw(cx, *token, refusal_of(closing.denial));
+                .withdraw(cx, *token, closing.denial);
         }
         let is_quiet = opened.is_empty()
             && streams.values().all(|it| it.session.owed() == 0)

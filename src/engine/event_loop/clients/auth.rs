@@ -67,8 +67,8 @@ impl Identity {
 /// What this broker serves. A bit may stand here only if all it promises works.
 fn server_offer(publish_window: usize) -> ServerOffer {
     ServerOffer {
-        // It sends neither event batches that name their subscription, nor offsets without an event.
-        flags: Flags::ALL.bits() & !(Flags::EVENT_BATCH | Flags::EVENT_SKIPPED).bits(),
+        // A flag of frames to the client does not oblige a broker to send any.
+        flags: Flags::ALL.bits(),
         features: Features::ALL,
         listener_ports: Vec::new(),
         publish_window: u32::try_from(publish_window).ok(),

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use felix_uring_protocol::catalog::{RouteTable, ShardRoute, StreamRoute};
+use felix_uring_protocol::catalog::{Consistency, RouteTable, ShardRoute, StreamRoute};
+use felix_uring_protocol::ids::Offset;
 use felix_uring_protocol::machines::client_code::{
     invalid, of_indeterminate, of_refused, of_route_refusal,
 };
@@ -11,12 +12,12 @@ use felix_uring_protocol::machines::convert::PeerReply;
 use felix_uring_protocol::machines::forward::ForwardOp;
 use felix_uring_protocol::machines::outcome::{IndeterminateCause, Outcome, Target, UnknownCause};
 use felix_uring_protocol::machines::ownership::{route_local, Load, LocalRoute, RouteRefusal};
-use felix_uring_protocol::wire::client::later::LaterRequest;
+use felix_uring_protocol::wire::client::later::{DurableShardsView, LaterRequest};
 use felix_uring_protocol::wire::client::messages::{
     BrokerAddress, CacheShardsView, OwnedKind, ProducerInitOk, RoutingMode, ShardOwnerView,
-    ShardOwnersView, StreamShardsView, TopologyView,
+    ShardOwnersView, StreamShards, StreamShardsView, TopologyView,
 };
-use felix_uring_protocol::wire::client::{ErrorCode, Refusal, Request, ShardOwner};
+use felix_uring_protocol::wire::client::{ErrorCode, Features, Refusal, Request, ShardOwner};
 use felix_uring_protocol::wire::routing::Routing;
 
 use super::auth::Identity;
@@ -42,6 +43,10 @@ impl<H: Host> Stream<'_, H> {
                 Ok(())
             }
             LaterRequest::GroupList(list) => self.list_groups(routes, identity, list),
+            LaterRequest::SubscribeUntil { subscribe, end } => {
+                let class = Requested::OneShotAtLeader;
+                self.subscribe(routes, identity, class, &subscribe, Some(Offset(end)))
+            }
         }
     }
 
@@ -74,14 +79,7 @@ impl<H: Host> Stream<'_, H> {
                 let brokers = brokers.collect();
                 self.answer(TopologyView { brokers });
             }
-            Request::StreamShards(m) => {
-                let route = routes.stream(&m.tenant_id, &m.namespace, &m.stream);
-                self.answer(StreamShardsView {
-                    shards: route.map_or(0, |route| route.shards.len() as u32),
-                    request_id: m.request_id,
-                    routing: route.and_then(route_mode),
-                });
-            }
+            Request::StreamShards(m) => self.describe_stream(routes, &m),
             Request::CacheShards(m) => {
                 let route = routes.cache(&m.tenant_id, &m.namespace, &m.cache);
                 self.answer(CacheShardsView {
@@ -104,7 +102,7 @@ impl<H: Host> Stream<'_, H> {
                     request_id: m.request_id,
                 });
             }
-            Request::Subscribe(m) => self.subscribe(routes, identity, class, &m)?,
+            Request::Subscribe(m) => self.subscribe(routes, identity, class, &m, None)?,
             Request::CacheWatch(m) => self.watch(routes, identity, class, &m)?,
             Request::ProducerInit(m) => {
                 let (request_id, producer_id) = (m.request_id, self.cx.host.random_u64());
@@ -124,6 +122,23 @@ impl<H: Host> Stream<'_, H> {
             m => self.cache(router, routes, identity, class, m)?,
         }
         Ok(())
+    }
+
+    fn describe_stream(&mut self, routes: &RouteTable, request: &StreamShards) {
+        let route = routes.stream(&request.tenant_id, &request.namespace, &request.stream);
+        let view = StreamShardsView {
+            shards: route.map_or(0, |route| route.shards.len() as u32),
+            request_id: request.request_id,
+            routing: route.and_then(route_mode),
+        };
+        let offered = self.state.session.offer().features();
+        match route.filter(|_| offered.contains(Features::ACK_DURABILITY)) {
+            Some(route) => self.answer_later(&DurableShardsView::new(
+                view,
+                acks_from_quorum(routes, route),
+            )),
+            None => self.answer(view),
+        }
     }
 
     /// Notes the shard count a client routes keys by. There is no answer; a wrong one fails its publishes.
@@ -256,6 +271,16 @@ fn owner_view(routes: &RouteTable, shard: &ShardRoute) -> ShardOwnerView {
         generation: owner.generation,
         unavailable: None,
     }
+}
+
+/// Whether every shard waits for a majority of two replicas or more. Replicas that are still joining do not count.
+fn acks_from_quorum(routes: &RouteTable, route: &StreamRoute) -> bool {
+    let view = routes.catalog().view();
+    let is_replicated = |shard: &ShardRoute| {
+        let state = view.and_then(|view| view.shards.get(&*shard.shard_id));
+        state.map_or(shard.replicas.len(), |state| state.replicas.len()) >= 2
+    };
+    route.consistency == Consistency::Quorum && route.shards.iter().all(is_replicated)
 }
 
 fn route_mode(route: &StreamRoute) -> Option<RoutingMode> {

@@ -6,10 +6,13 @@ use felix_uring_protocol::auth::{Action, Resource};
 use felix_uring_protocol::catalog::{RouteTable, ShardRoute};
 use felix_uring_protocol::ids::Offset;
 use felix_uring_protocol::limits::Limit;
+use felix_uring_protocol::machines::client_code::invalid;
 use felix_uring_protocol::machines::client_session::{cursor_error, subscribed, Requested};
 use felix_uring_protocol::machines::subscription::{Opened, Readable, StartPosition, Subscription};
 use felix_uring_protocol::wire::client::messages::{EventStreamHello, StartAt, Subscribe};
-use felix_uring_protocol::wire::client::{encode_message, Answer, ErrorCode, Refusal, RetryClass};
+use felix_uring_protocol::wire::client::{
+    encode_message, Answer, ErrorCode, Flags, Refusal, RetryClass,
+};
 
 use super::auth::Identity;
 use super::events::Share;
@@ -58,7 +61,13 @@ impl<H: Host> Stream<'_, H> {
         identity: &Identity,
         class: Requested,
         m: &Subscribe,
+        end: Option<Offset>,
     ) -> Result<(), Refusal> {
+        if end.is_some() && !self.state.session.offer().may_send(Flags::EVENT_OFFSETS) {
+            return Err(invalid(
+                "a subscription with an end needs event offsets; offer the flag 0x0020",
+            ));
+        }
         let resource = Resource::stream(&m.tenant_id, &m.namespace, &m.stream);
         identity.authorize(Action::StreamSubscribe, resource)?;
         let route = found(routes.stream(&m.tenant_id, &m.namespace, &m.stream))?;
@@ -69,6 +78,7 @@ impl<H: Host> Stream<'_, H> {
             Some(StartAt::Offset(at)) => (StartPosition::At(Offset(at)), ReadRequest::Bounds),
         };
         if let Some(waiter) = self.begin_subscription(class, shard, (start, 1), m.queue_capacity)? {
+            let waiter = ClientSubscribe { end, ..waiter };
             self.submit(shard, Work::Read(read), Waiter::Subscribe(waiter));
         }
         Ok(())
@@ -99,6 +109,7 @@ impl<H: Host> Stream<'_, H> {
             core: shard.core.0,
             shard: Arc::clone(&shard.shard_id),
             start,
+            end: None,
             capacity,
             tenant,
             weight,
@@ -189,7 +200,7 @@ impl<H: Host> Stream<'_, H> {
             grant: self.state.identity.as_ref().map(|it| Arc::clone(&it.grant)),
             identity: self.state.identity.clone(),
             remote: self.conn.remote,
-            cursor,
+            cursor: cursor.until(request.end),
             watch: watch.map(Box::new),
             serial: 0,
             connection: self.conn.serial,

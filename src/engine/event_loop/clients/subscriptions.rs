@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use felix_uring_protocol::auth::Grant;
+use felix_uring_protocol::auth::{Denial, Grant};
 use felix_uring_protocol::catalog::{NameMap, NameSet};
 use felix_uring_protocol::ids::{Generation, Offset, ShardId};
 use felix_uring_protocol::limits::SNAPSHOT_KEYS_PER_CORE;
@@ -20,9 +20,11 @@ use felix_uring_protocol::machines::subscription::{
     Delivery, EndReason, Ended, Subscription, SubscriptionLimits, SubscriptionStep,
 };
 use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::wire::client::answers::ErrorAnswer;
-use felix_uring_protocol::wire::client::{Answer, ClientOffer, Features, Flags, Refusal};
+use felix_uring_protocol::wire::client::answers::{ErrorAnswer, SubscriptionLagged};
+use felix_uring_protocol::wire::client::later::SubscriptionEnded;
+use felix_uring_protocol::wire::client::{encode_message, Answer, ClientOffer, Features, Flags};
 
+use super::access::refusal_of;
 use super::auth::Identity;
 use super::events::{EventMemory, Share};
 use super::requests::owner_of;
@@ -329,7 +331,7 @@ impl Subscriptions {
 
     /// Ends one whose token has lapsed. A client that can follow a move is told where to resume before it is told
     /// why: the published clients then subscribe again with a new token, but give up after an error.
-    pub(super) fn withdraw(&mut self, cx: &mut Context<impl Host>, token: u64, why: Refusal) {
+    pub(super) fn withdraw(&mut self, cx: &mut Context<impl Host>, token: u64, why: Denial) {
         let Some(it) = self.running.get(token) else {
             return;
         };
@@ -342,7 +344,8 @@ impl Subscriptions {
                 send(cx, it.events, moved.encode());
             }
         }
-        let error = Answer::from(ErrorAnswer::from(why.for_json(&it.offer)));
+        let refusal = refusal_of(why, &it.offer);
+        let error = Answer::from(ErrorAnswer::from(refusal.for_json(&it.offer)));
         send(cx, it.events, error.encode());
         // An error means that the stream is gone already.
         let _ = cx.pump.finish(it.events.0, it.events.1);
@@ -406,6 +409,11 @@ impl Subscriptions {
         let Some(subscriber) = self.running.get_mut(token) else {
             return;
         };
+        if let Some(end) = subscriber.cursor.completed_range_end() {
+            subscriber.complete(cx, end);
+            // The client has asked for this end.
+            return self.remove(cx, token, SubscriberEnd::StoppedByClient);
+        }
         let (conn, share) = (subscriber.events.0, &mut subscriber.share);
         let queued = self.memory.recount(cx, subscriber.events, share);
         let cursor = &mut subscriber.cursor;
@@ -520,6 +528,10 @@ impl Subscriber {
             // It resumes with what it has missed, and is then told that it gets the current values instead.
             Ok(Read::Trimmed { .. }) if self.watch.is_some() => self.cursor.end(EndReason::Lagged),
             Ok(Read::Run { run, readable_end }) => {
+                let run = match self.cursor.range_end() {
+                    Some(Offset(end)) if end < run.next_offset() => Arc::new(run.below(end)),
+                    _ => run,
+                };
                 self.cursor.on_readable(Offset(readable_end));
                 if let Some(watch) = &mut self.watch {
                     watch.adapt_step(run.records(), cx.limits.subscriptions);
@@ -593,10 +605,28 @@ impl Subscriber {
             resume_from,
             ..ended.clone()
         };
+        // A client that names an end reads this message, whatever features it has offered.
+        if ended.reason == EndReason::Lagged && self.cursor.range_end().is_some() {
+            return EventStreamEnd::Message(Answer::from(SubscriptionLagged {
+                subscription_id: self.id,
+                resume_from: resume_from.0,
+            }));
+        }
         match self.watch {
             Some(_) => watch_end(self.id, &ended, owner, generation, &self.offer),
             None => event_stream_end(self.id, &ended, owner, generation, &self.offer),
         }
+    }
+
+    /// Tells the client that it has every event below `end`, and ends its stream.
+    fn complete(&self, cx: &mut Context<impl Host>, end: Offset) {
+        send(
+            cx,
+            self.events,
+            encode_message(&SubscriptionEnded::new(self.id, end.0)),
+        );
+        // An error means that the stream is gone already.
+        let _ = cx.pump.finish(self.events.0, self.events.1);
     }
 
     /// Tells the client why the subscription ends, and ends its stream.

@@ -63,7 +63,10 @@ impl EventRun {
         if is_copy {
             return Self::of_changes(batch.first_offset..batch.next_offset, Vec::new());
         }
-        let batch = into_events(batch);
+        Self::of_events(into_events(batch))
+    }
+
+    fn of_events(batch: ReadBatch) -> Self {
         Self {
             records: batch.records.len() as u64,
             payload_bytes: batch.records.iter().map(Bytes::len).sum(),
@@ -90,6 +93,15 @@ impl EventRun {
         };
         run.frames[0] = OnceLock::from(Ok(parts.into()));
         run
+    }
+
+    /// The part of a stream's run below `end`, with frames of its own.
+    pub(crate) fn below(&self, end: u64) -> Self {
+        let batch = clip(self.batch.clone(), end);
+        if batch.records.is_empty() {
+            return Self::of_changes(self.first_offset()..self.next_offset(), Vec::new());
+        }
+        Self::of_events(batch)
     }
 
     /// The offset of the first record.

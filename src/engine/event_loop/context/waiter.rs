@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use felix_uring_protocol::ids::{CorrelationId, ShardId};
+use felix_uring_protocol::ids::{CorrelationId, Offset, ShardId};
 use felix_uring_protocol::machines::cache::watch::WatchFilter;
 use felix_uring_protocol::machines::cache::CacheRequest;
 use felix_uring_protocol::machines::client_session::{OwedId, Requested};
@@ -131,6 +131,8 @@ pub(crate) struct ClientSubscribe {
     pub core: u16,
     pub shard: Arc<ShardId>,
     pub start: StartPosition,
+    /// The first offset that the client does not want.
+    pub end: Option<Offset>,
     /// Batches that the client wants queued for it at most.
     pub capacity: Option<u32>,
     /// Whose share of `max-subscriptions` it counts against, and as how many.

@@ -102,6 +102,10 @@ features! {
     EXPLICIT_SHARD = 35;
     /// Serves `trim_before`; reads `trim_headers`.
     HEAD_TRIM = 36;
+    /// Obeys `end` on `subscribe`; reads `subscription_ended`.
+    SUBSCRIBE_END = 39;
+    /// Reports and reads `ack_durability`.
+    ACK_DURABILITY = 40;
 }
 
 impl Features {
@@ -208,6 +212,13 @@ impl ClientOffer {
     /// The features offered.
     pub fn features(&self) -> Features {
         self.features
+    }
+
+    /// Whether the client offers the features that every client of Felix 0.8 does, and no earlier one.
+    #[doc(hidden)]
+    pub fn meets_baseline(&self) -> bool {
+        self.features
+            .contains(Features::from_words(0xFB77_FFFF, 0x1FF))
     }
 
     /// Whether a frame with all these bits may be sent to this client.

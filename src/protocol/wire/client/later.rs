@@ -3,11 +3,12 @@
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use super::blob::Blob;
 use super::messages::{
     message, read_object, short, CursorErrorReason, Envelope, Extension, Malformed, Message,
-    Request,
+    Request, RoutingMode, StreamShardsView, Subscribe,
 };
 use super::{cache_get, Flags, Frame, FrameError, ToBroker};
 
@@ -72,6 +73,54 @@ pub struct ListedGroup {
     pub lag: u64,
 }
 
+message! {
+    /// Every event below the subscription's `end` has been delivered.
+    #[non_exhaustive]
+    "subscription_ended" SubscriptionEnded {
+        subscription_id: u64,
+        end: u64,
+    }
+}
+
+impl SubscriptionEnded {
+    pub fn new(subscription_id: u64, end: u64) -> Self {
+        Self {
+            subscription_id,
+            end,
+        }
+    }
+}
+
+message! {
+    /// The width of a stream, and what its acknowledgements mean.
+    #[non_exhaustive]
+    "stream_shards_view" DurableShardsView {
+        shards: u32,
+        request_id: u64,
+        routing?: RoutingMode,
+        ack_durability: serde_json::Value,
+    }
+}
+
+impl DurableShardsView {
+    /// This broker acknowledges only what is written and synced, so streams differ only in their copies.
+    pub fn new(view: StreamShardsView, is_quorum: bool) -> Self {
+        let copies = if is_quorum { "quorum" } else { "leader" };
+        Self {
+            shards: view.shards,
+            request_id: view.request_id,
+            routing: view.routing,
+            ack_durability: json!({"ack_at": "write", "copies": copies, "fsync": "on_commit"}),
+        }
+    }
+}
+
+/// The field of `subscribe` that [`Subscribe`] lacks.
+#[derive(Deserialize)]
+struct SubscribeEnd {
+    end: Option<u64>,
+}
+
 /// `message` as the body of the extension `name`.
 pub fn wrap(name: &str, message: &impl Message) -> Extension {
     Extension {
@@ -89,6 +138,11 @@ pub enum LaterRequest {
     /// The extension [`TRIM`].
     Trim(TrimBefore),
     GroupList(GroupList),
+    /// `subscribe` with the first offset that is not wanted.
+    SubscribeUntil {
+        subscribe: Box<Subscribe>,
+        end: u64,
+    },
 }
 
 /// A client's frame, as the broker reads it.
@@ -114,6 +168,13 @@ impl Inbound {
             Request::Extension(extension) if extension.name == GroupList::TYPE => {
                 LaterRequest::GroupList(read_body(extension)?)
             }
+            Request::Subscribe(subscribe) => match read_message::<SubscribeEnd>(&frame.body)?.end {
+                Some(end) => LaterRequest::SubscribeUntil {
+                    subscribe: Box::new(subscribe),
+                    end,
+                },
+                None => return Ok(Self::Base(ToBroker::Request(subscribe.into()))),
+            },
             request => return Ok(Self::Base(ToBroker::Request(request))),
         };
         Ok(Self::Later(later))
