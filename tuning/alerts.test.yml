@@ -22,6 +22,8 @@ tests:
       - {series: 'felix_storage_headroom_bytes', values: 2000000000x10 1000000000x9}
       - {series: 'felix_catalog_trouble', values: 0x10 1x9}
       - {series: 'felix_tls_certificate_expiry_seconds', values: 2000000x10 1000000x9}
+      - {series: 'felix_key_sources_without_keys', values: 0x10 1x9}
+      - {series: 'felix_key_sources_ageing', values: 0x10 1x9}
       - {series: 'felix_publishes_unknown_total', values: 0x10 1x9}
       - {series: 'felix_publishes_refused_total{code="overloaded"}', values: 0x10 1x9}
       - {series: 'felix_follower_conflicts_total', values: 0x10 1x9}
@@ -37,7 +39,7 @@ tests:
       - {expr: ALERTS, eval_time: 10m, exp_samples: []}
       - expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
         eval_time: 17m
-        exp_samples: [{labels: "{}", value: 26}]
+        exp_samples: [{labels: "{}", value: 28}]
   - name: a lag that grows fires, and one that shrinks does not
     interval: 1m
     input_series:

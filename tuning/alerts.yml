@@ -105,6 +105,18 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A certificate expires within 14 days; renew it.
+      - alert: FelixTokenKeysMissing
+        expr: felix_key_sources_without_keys > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The broker has no key of an issuer and refuses its tokens; `felix-uring status` names it, and the log says why.
+      - alert: FelixTokenKeysAgeing
+        expr: felix_key_sources_ageing > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: An issuer's keys have not been renewed for an hour, and expire after 24; `felix-uring status` names it.
       - alert: FelixUnknownOutcomes
         expr: increase(felix_publishes_unknown_total[10m]) > 0 or increase(felix_forwards_unknown_total[10m]) > 0
         labels: {severity: warning}

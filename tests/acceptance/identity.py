@@ -5,12 +5,15 @@ tests/acceptance/identity.py DIRECTORY_OF_THE_PROGRAMS DIRECTORY_WITH_NODE_MODUL
 """
 
 import base64
+import contextlib
 import functools
 import http.server
 import json
 import os
 import re
+import select
 import signal
+import socket
 import ssl
 import subprocess
 import sys
@@ -25,12 +28,14 @@ AUDIENCE = "https://felix.example.com"
 ORDERS = "stream/shop/default/orders"
 STREAM = '[[stream]]\ntenant = "{}"\nnamespace = "default"\nname = "orders"\n'
 CERTIFICATE = """openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key.pem -out cert.pem
-    -subj /CN=issuer -addext subjectAltName=DNS:localhost -addext basicConstraints=critical,CA:FALSE"""
+    -subj /CN=issuer -addext subjectAltName=DNS:localhost,DNS:keys.invalid
+    -addext basicConstraints=critical,CA:FALSE"""
 
 
 class Issuer:
-    def __init__(self, c, port="0"):
-        command = ["node", Path(__file__).resolve().with_name("issuer.mjs"), Path(sys.argv[2]).resolve(), port]
+    def __init__(self, c, port="0", tls="1.3"):
+        script = Path(__file__).resolve().with_name("issuer.mjs")
+        command = ["node", f"--tls-max-v{tls}", script, Path(sys.argv[2]).resolve(), port]
         self.process = subprocess.Popen([*command, "cert.pem", "key.pem"], cwd=c.work, stdout=subprocess.PIPE)
         c.children.append(self.process)
         self.url = next(line for line in self.process.stdout if line.startswith(b"https")).decode().strip()
@@ -41,6 +46,9 @@ class Issuer:
         form = f"grant_type=client_credentials&resource={audience}".encode()
         request = urllib.request.Request(f"{self.url}/token", form, headers)
         return json.load(urllib.request.urlopen(request, context=self.tls))["access_token"]
+
+    def keys(self):
+        return urllib.request.urlopen(f"{self.url}/jwks", context=self.tls).read()
 
     def stop(self):
         self.process.terminate()
@@ -97,13 +105,87 @@ def serve_own_keys(c):
     return f'[[tenant]]\nid = "own"\njwks_url = "http://127.0.0.1:{server.server_port}/k1.jwks.json"\n'
 
 
+def tenant_of_the_manual(issuer, settings=""):
+    shop = re.search(r"```toml(.*?)```", (ROOT / "docs/identity.md").read_text(), re.DOTALL)[1]
+    return shop.replace('"https://login.example.com"', f'"{issuer.url}"\n{settings}')
+
+
+def serve_proxy(issuer):
+    """Returns the address of a proxy that asks for a password, and knows the issuer as keys.invalid."""
+
+    class Proxy(http.server.BaseHTTPRequestHandler):
+        def do_CONNECT(self):
+            if self.headers["Proxy-Authorization"] != "Basic " + base64.b64encode(b"broker:p@ss").decode():
+                return self.send_error(407)
+            if self.path != "keys.invalid:443":
+                return self.send_error(403)
+            with socket.create_connection(("localhost", int(issuer.url.rsplit(":", 1)[1]))) as upstream:
+                self.send_response(200)
+                self.end_headers()
+                other = {upstream: self.connection, self.connection: upstream}
+                with contextlib.suppress(ConnectionError):
+                    while data := (ready := select.select(list(other), [], [])[0][0]).recv(65536):
+                        other[ready].sendall(data)
+
+    server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Proxy)
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    return f"127.0.0.1:{server.server_port}"
+
+
+def check_proxy(c, issuer):
+    """`token inspect` fetches with the broker's code."""
+    node = 'node = [{ id = "n", client = "127.0.0.1:1", internal = "127.0.0.1:2" }]\n'
+    for name, settings in [("remote", 'jwks_url = "https://keys.invalid/jwks"'), ("loopback", "")]:
+        (c.work / name).write_text(node + tenant_of_the_manual(issuer, settings))
+    proxy = serve_proxy(issuer)
+    inspect = f"NO_PROXY= felix-uring token inspect --tenant shop --token {issuer.token()} --catalog"
+    c.run(f"HTTPS_PROXY=http://broker:p%40ss@{proxy} {inspect} remote")
+    said = c.run(f"HTTPS_PROXY=http://broker:mistyped@{proxy} {inspect} remote 2>&1", status=3)
+    assert b"proxy authorization required" in said and b"mistyped" not in said, said
+    c.run(f"HTTPS_PROXY=socks5://{proxy} {inspect} remote", status=3, says="SOCKS")
+    c.run(f"HTTPS_PROXY=http://{proxy} {inspect} loopback")
+
+
+def apply(c, text, **expected):
+    return c.run("cat > shop.toml; felix-uring cluster apply shop.toml --yes", text.encode(), **expected)
+
+
+def check_missing_keys(c, issuer):
+    apply(c, tenant_of_the_manual(issuer, f'jwks_url = "{issuer.url}/mistyped"'))
+    until(lambda: metric(c, "key_sources_without_keys") == 2, "missing keys on each broker")
+    assert metric(c, "problems") >= 2
+    for command in ("cluster status", f"status {c.facts['nodes'][0]['admin']}"):
+        assert f"no usable key of {issuer.url}/mistyped" in c.run(f"felix-uring {command} --check", status=1).decode()
+
+
+def check_key_file(c, issuer):
+    """The issuer is stopped, and the audience is in `client_id`, as with Cognito."""
+    token = issuer.token(audience="https://mail.example.com")
+    of_another_client = issuer.token("ann")
+    keys = issuer.keys()
+    issuer.stop()
+    shop = tenant_of_the_manual(issuer, 'jwks_file = "keys.json"\naudience_claim = "client_id"')
+    shop = shop.replace(AUDIENCE, "checkout")
+    (c.work / "keys.json").write_bytes(keys)
+    apply(c, shop)
+    until(lambda: metric(c, "key_sources_without_keys") == 0, "the keys of the file")
+    c.run("felix-uring cluster status --wait")
+    publish(c, token)
+    refused(c, of_another_client, "wrong_audience")
+    assert b"change nothing" in apply(c, shop)
+
+    others = [key for key in json.loads(keys)["keys"] if key["kty"] != "RSA"]
+    (c.work / "keys.json").write_text(json.dumps({"keys": others}))
+    assert b"no longer trusts key" in apply(c, shop)
+    until(lambda: c.start(f"echo | felix-uring publish {ORDERS} --token {token}").wait() == 4, "the end of the key")
+
+
 def check(c, catalog):
     subprocess.run(CERTIFICATE.split(), cwd=c.work, check=True, capture_output=True)
     c.env["SSL_CERT_FILE"] = str(c.work / "cert.pem")
-    issuer, other = Issuer(c), Issuer(c)
+    issuer, other = Issuer(c, tls="1.2"), Issuer(c)
     c.up(f"--nodes 2 --replicas 1 --catalog {catalog}")
-    shop = re.search(r"```toml(.*?)```", (ROOT / "docs/identity.md").read_text(), re.DOTALL)[1]
-    shop = shop.replace("https://login.example.com", issuer.url)
+    shop = tenant_of_the_manual(issuer)
     stored = declare(c, catalog, shop + serve_own_keys(c) + STREAM.format("shop") + STREAM.format("own"))
 
     publish(c, c.run("felix-uring token --tenant own --key-file pki/k1.pem").decode().strip(), "own")
@@ -138,6 +220,9 @@ def check(c, catalog):
         until(lambda: metric(c, "key_sources_failing") == 2, "a failed fetch on each broker")
         c.run("felix-uring cluster status --wait")
         publish(c, unseen)
+        check_proxy(c, other)
+        check_missing_keys(c, other)
+        check_key_file(c, other)
 
 
 if __name__ == "__main__":

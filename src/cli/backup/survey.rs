@@ -9,7 +9,7 @@ use felix_uring_protocol::catalog::etcd::key::{Key, Name};
 use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::ids::NodeId;
 
-use super::format::{access_digest, BrokerFacts, Gap};
+use super::format::{full_access_digest, BrokerFacts, Gap};
 use super::{Result, Selection};
 use crate::remote::cluster::Cluster;
 use crate::remote::workers::{Pool, RETRY_PAUSE};
@@ -104,7 +104,7 @@ fn differences(view: &View, selection: &Selection, node: &NodeId, facts: &Broker
     {
         let (key, expected) = (
             Key::Tenant(id.clone()),
-            access_digest(&tenant.keys, &tenant.policy()),
+            full_access_digest(&tenant.keys, &tenant.policy(), &tenant.trust_options()),
         );
         if facts
             .access

@@ -225,6 +225,7 @@ impl Planner<'_> {
             unknown: old.unknown.clone(),
             ..wanted.clone()
         };
+        new.set_trust_options(&wanted.trust_options());
         // Tokens are revoked in a hurry, and the next routine run must not bring them back.
         for (subject, time) in &old.revoked {
             let was_shown = self

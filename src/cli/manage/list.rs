@@ -54,6 +54,7 @@ impl List {
             .filter(|it| !it.1.trust.is_empty())
         {
             json["trusts"] = json!(tenant.trust);
+            json["issuer_options"] = json!(tenant.trust_options());
         }
         let (mut declared, mut rows) = (Vec::new(), Vec::new());
         for (name, spec) in &view.specs {

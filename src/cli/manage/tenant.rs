@@ -12,7 +12,8 @@ use felix_uring_protocol::catalog::etcd::import::tenant_keys;
 use felix_uring_protocol::catalog::etcd::key::Key;
 use felix_uring_protocol::catalog::etcd::store::{Change, Step};
 use felix_uring_protocol::catalog::etcd::values::{
-    encode, Cluster, ClusterState, PublicKey, TenantKeys, IDENTITY_PROVIDERS, TENANT_RESTRICTIONS,
+    encode, Cluster, ClusterState, PublicKey, TenantKeys, IDENTITY_PROVIDERS, ISSUER_OPTIONS,
+    TENANT_RESTRICTIONS,
 };
 use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::catalog::policy::{
@@ -192,6 +193,7 @@ pub(super) fn differences(old: &TenantKeys, new: &TenantKeys) -> Vec<String> {
     let is_removed = |key: &&PublicKey| new.keys.iter().all(|it| it.x != key.x);
     let removed = key_names(old.keys.iter().filter(is_removed));
     let mut lines = new.trust.changes_since(&old.trust);
+    lines.extend(new.trust_options().changes_since(&old.trust_options()));
     if !removed.is_empty() {
         lines.push(format!("tokens signed with {removed} end"));
     }
@@ -248,6 +250,14 @@ pub(super) fn step(view: &View, id: &TenantId, new: Option<&TenantKeys>) -> Resu
     let fetches = |it: &TenantKeys| !it.trust.is_empty();
     if new.is_some_and(fetches) && !view.tenants.get(id).is_some_and(|old| fetches(old)) {
         refuse_older_brokers(view, IDENTITY_PROVIDERS, "jwks_url and issuers")?;
+    }
+    let has_options = |tenant: &TenantKeys| !tenant.trust_options().is_empty();
+    if new.is_some_and(has_options) && !view.tenants.get(id).is_some_and(|old| has_options(old)) {
+        refuse_older_brokers(
+            view,
+            ISSUER_OPTIONS,
+            "an issuer's audience_claim and jwks_file",
+        )?;
     }
     let is_restricted = |tenant: &TenantKeys| tenant.policy().is_restrictive();
     let was = view.tenants.get(id).is_some_and(|old| is_restricted(old));

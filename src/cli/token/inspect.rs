@@ -8,10 +8,11 @@ use clap::Args;
 use felix_uring_protocol::auth::jwt::Jwt;
 use felix_uring_protocol::auth::key_ring::KeyRing;
 use felix_uring_protocol::auth::{
-    source_for, AuthError, Credential, Denial, Grant, Verified, Verifier, AUDIENCE, ISSUER,
+    claim, is_unverified, source_for, AuthError, Credential, Denial, Grant, Verified, Verifier,
+    AUDIENCE, ISSUER,
 };
 use felix_uring_protocol::catalog::policy::format_time;
-use felix_uring_protocol::catalog::trust::{KeySource, Trust};
+use felix_uring_protocol::catalog::trust::KeySource;
 use felix_uring_protocol::catalog::{Catalog, CatalogFile};
 use felix_uring_server::config::EtcdArgs;
 use felix_uring_server::logging::one_line;
@@ -53,7 +54,6 @@ impl Inspect {
             .ok_or_else(|| CommandError::usage("the token names no tenant; add --tenant"))?;
         let catalog = self.load_catalog()?;
         let verdict = self.judge(&catalog, tenant, &token)?;
-        let trust = &catalog.policy(tenant).trust;
         let mut report = json!({ "accepted": verdict.is_ok(), "tenant": tenant, "alg": token.header.alg, "kid": token.header.kid, "claims": claims });
         let mut lines = vec![
             format!("algorithm {}, key id {}", report["alg"], report["kid"]),
@@ -71,7 +71,7 @@ impl Inspect {
                 (report["subject"], report["permissions"]) = (json!(grant.sub), json!(permissions));
             }
             Err(denial) => {
-                let (reason, why) = explain(*denial, trust, &claims);
+                let (reason, why) = explain(*denial, &catalog, tenant, &token, &claims);
                 lines.push(format!("refused for tenant {tenant}: {why}"));
                 (report["reason"], report["why"]) = (reason.into(), why.into());
             }
@@ -136,7 +136,14 @@ fn fetch_into(ring: &KeyRing, source: &KeySource) -> Result<bool, Box<dyn std::e
 }
 
 /// A short name for the cause, and a sentence.
-fn explain(denial: Denial, trust: &Trust, claims: &Value) -> (&'static str, String) {
+fn explain(
+    denial: Denial,
+    catalog: &Catalog,
+    tenant: &str,
+    token: &Jwt,
+    claims: &Value,
+) -> (&'static str, String) {
+    let trust = &catalog.policy(tenant).trust;
     let issuer = trust.issuers.iter().find(|it| claims["iss"] == it.url);
     if issuer.is_none() && claims["iss"] != ISSUER && denial != AuthError::UnknownTenant.into() {
         let trusted = Vec::from_iter(trust.issuers.iter().map(|it| &*it.url).chain([ISSUER]));
@@ -149,10 +156,23 @@ fn explain(denial: Denial, trust: &Trust, claims: &Value) -> (&'static str, Stri
         );
     }
     let time = |claim: &str| format_time(claims[claim].as_f64().unwrap_or(0.0) as u64);
+    let options = catalog.trust_options(tenant);
+    let audience_claim = issuer.map_or("aud", |issuer| options.of(&issuer.url).audience_claim());
     let why = match (denial, issuer) {
+        (Denial::MissingClaim, _) if token.is_security_event() => {
+            let why = "it announces a logout or another event, and is no access token";
+            return ("no_access_token", why.to_owned());
+        }
+        (Denial::MissingClaim, Some(issuer)) if is_unverified(claims, &issuer.subject_claim) => {
+            let subject = claim(claims, &issuer.subject_claim);
+            return (
+                "unverified_subject",
+                format!("the issuer marks the subject {subject} as unverified"),
+            );
+        }
         (Denial::Token(AuthError::WrongAudience), _) => format!(
-            "the audience is {}, and must be {:?}",
-            claims["aud"],
+            "the audience is {}, and must be {:?} in the claim {audience_claim:?}",
+            claim(claims, audience_claim),
             issuer.map_or(AUDIENCE, |it| &it.audience)
         ),
         (Denial::Token(AuthError::WrongAlgorithm), Some(it)) => {

@@ -14,6 +14,7 @@ pub enum Denial {
     UnknownKey,
     /// The same while a fetch is due or in flight.
     FetchingKey,
+    /// It is no access token with an expiry and a verified subject.
     MissingClaim,
     NoRule,
     RulesChanged,
@@ -32,7 +33,7 @@ impl Denial {
         match self {
             Self::Token(error) => error.client_text(),
             Self::UnknownKey | Self::FetchingKey => AuthError::BadSignature.client_text(),
-            Self::MissingClaim => "the token lacks exp, or the claim that names its subject",
+            Self::MissingClaim => "the token lacks exp or a subject, names an unverified e-mail address, or is a logout token",
             Self::NoRule => "no rule of the tenant names the token's subject or one of its groups",
             Self::RulesChanged => "the tenant's rules have taken a permission away; connect again",
             Self::KeyRemoved => "the key that signed the token was removed; get a new token",

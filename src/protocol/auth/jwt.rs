@@ -2,23 +2,22 @@
 
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use base64::Engine;
-use ring::digest::{digest, SHA256};
 use ring::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey};
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::AuthError;
+use crate::catalog::jwk::{algorithm, Material};
 use crate::catalog::TenantKey;
 use crate::limits::MAX_CREDENTIAL_BYTES;
-
-/// A token without a key id is checked against every key.
-const MAX_KEYS: usize = 32;
 
 /// Nothing else is read of it, least of all a key or its address.
 #[derive(Deserialize)]
 pub struct Header {
     pub alg: String,
     pub kid: Option<String>,
+    #[serde(default)]
+    typ: Value,
     /// Extensions a verifier must understand; this one understands none.
     crit: Option<serde::de::IgnoredAny>,
 }
@@ -51,6 +50,24 @@ impl<'a> Jwt<'a> {
         })
     }
 
+    /// Whether it announces a logout or another security event (RFC 8417). Issuers sign those with the key, audience
+    /// and subject of access tokens, and not all give them a type.
+    pub fn is_security_event(&self) -> bool {
+        let claims: Value = serde_json::from_slice(&self.claims).unwrap_or_default();
+        let is_event_type = |kind: &Value| {
+            let kind = kind.as_str().unwrap_or_default().to_ascii_lowercase();
+            matches!(
+                kind.trim_start_matches("application/"),
+                "logout+jwt" | "secevent+jwt" | "logout"
+            )
+        };
+        // Events are named by URIs, which tells them from an application's own claim of that name.
+        let events = claims["events"].as_object();
+        is_event_type(&self.header.typ)
+            || is_event_type(&claims["typ"])
+            || events.is_some_and(|events| events.keys().any(|name| name.contains(':')))
+    }
+
     /// Who the token says has issued it.
     pub fn issuer(&self) -> Option<String> {
         #[derive(Deserialize)]
@@ -59,26 +76,6 @@ impl<'a> Jwt<'a> {
         }
         Some(serde_json::from_slice::<Claims>(&self.claims).ok()?.iss)
     }
-}
-
-/// RFC 9864 gives EdDSA on this curve a second name.
-pub(super) fn algorithm(name: &str) -> &str {
-    if name == "Ed25519" {
-        "EdDSA"
-    } else {
-        name
-    }
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum Material {
-    Ed25519(Vec<u8>),
-    /// The uncompressed point.
-    P256(Vec<u8>),
-    Rsa {
-        n: Vec<u8>,
-        e: Vec<u8>,
-    },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -97,70 +94,31 @@ impl From<&TenantKey> for Key {
 
 impl Key {
     fn new(kid: &str, material: Material) -> Self {
-        let (Material::Ed25519(bytes) | Material::P256(bytes) | Material::Rsa { n: bytes, .. }) =
-            &material;
-        let mut fingerprint = [0; 32];
-        fingerprint.copy_from_slice(digest(&SHA256, bytes).as_ref());
         Self {
             kid: kid.to_owned(),
-            fingerprint,
+            fingerprint: material.fingerprint(),
             material,
         }
     }
 
-    fn of_jwk(jwk: &Value) -> Option<Self> {
-        let bytes = |name: &str| {
-            URL_SAFE_NO_PAD
-                .decode(jwk[name].as_str()?.trim_end_matches('='))
-                .ok()
-        };
-        let coordinate = |name| bytes(name).filter(|it| it.len() == 32);
-        // Some issuers write a sign byte before the modulus.
-        let number = |name| {
-            Some(Vec::from_iter(
-                bytes(name)?.into_iter().skip_while(|it| *it == 0),
-            ))
-        };
-        let material = match (jwk["kty"].as_str()?, jwk["crv"].as_str()) {
-            ("OKP", Some("Ed25519")) => Material::Ed25519(coordinate("x")?),
-            ("EC", Some("P-256")) => {
-                Material::P256([vec![4], coordinate("x")?, coordinate("y")?].concat())
-            }
-            ("RSA", _) => Material::Rsa {
-                n: number("n").filter(|it| (256..=1024).contains(&it.len()))?,
-                e: number("e")?,
-            },
-            _ => return None,
-        };
-        let key = Self::new(jwk["kid"].as_str().unwrap_or_default(), material);
-        let signs = jwk["use"].as_str().is_none_or(|it| it == "sig");
-        (signs
-            && jwk["alg"]
-                .as_str()
-                .is_none_or(|it| algorithm(it) == key.algorithm()))
-        .then_some(key)
+    pub(super) fn of_jwk(jwk: &Value) -> Option<Self> {
+        let kid = jwk["kid"].as_str().unwrap_or_default();
+        Some(Self::new(kid, Material::of_jwk(jwk)?))
     }
 
-    /// The keys of a key set, without those for other algorithms or for encryption.
+    /// The keys of a key set, without those for other algorithms or for encryption. There may be none: such a set
+    /// still says that all earlier keys are withdrawn.
     pub fn of_set(set: &Value) -> Result<Vec<Self>, String> {
-        let listed = set["keys"]
-            .as_array()
-            .ok_or("the answer is no JSON Web Key Set")?;
-        let keys = Vec::from_iter(listed.iter().filter_map(Self::of_jwk));
-        match keys.len() {
-            1..=MAX_KEYS => Ok(keys),
-            count => Err(format!(
-                "the key set has {count} keys for RS256, ES256 or EdDSA, and needs 1 to {MAX_KEYS}"
-            )),
+        match set.get("keys") {
+            Some(Value::Array(listed)) => Ok(listed.iter().filter_map(Self::of_jwk).collect()),
+            // Programs in Go write an empty list so.
+            Some(Value::Null) => Ok(Vec::new()),
+            Some(_) | None => Err("the answer is no JSON Web Key Set".to_owned()),
         }
     }
 
-    fn algorithm(&self) -> &'static str {
-        match self.material {
-            Material::Ed25519(_) => "EdDSA",
-            Material::P256(_) => "ES256",
-            Material::Rsa { .. } => "RS256",
-        }
+    pub(super) fn algorithm(&self) -> &'static str {
+        self.material.algorithm()
     }
 
     pub(super) fn is_named_by(&self, token: &Jwt) -> bool {

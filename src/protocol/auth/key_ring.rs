@@ -27,6 +27,8 @@ const COOL_DOWN: Duration = Duration::from_secs(10);
 const BURST: u64 = 5;
 /// A key may have been withdrawn while its source cannot be reached, so it is not used for ever.
 const MAX_AGE_S: u64 = 24 * 3600;
+/// Keys that have not been renewed for this long need attention. A shorter outage of an issuer harms nobody.
+const AGEING_S: u64 = 3600;
 
 /// A key set as it is kept for the next start.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -37,14 +39,62 @@ pub struct Fetched {
     pub set: serde_json::Value,
 }
 
+/// A source whose tokens are refused, or will be.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct KeyTrouble {
+    pub url: String,
+    /// For how many more seconds its keys serve; 0 if there is no usable key.
+    pub serves_s: u64,
+}
+
 #[derive(Debug, Default)]
 struct Entry {
+    /// The algorithms that each tenant accepts from this source.
+    accepted: BTreeSet<Vec<String>>,
     good: Option<(Fetched, Arc<[Key]>)>,
     due: Duration,
     retry: Duration,
     cool_at: Duration,
     is_wanted: bool,
     is_in_flight: bool,
+}
+
+impl Entry {
+    /// Whether every tenant that trusts the source has a key from it that it accepts.
+    fn has_usable_keys(&self) -> bool {
+        let keys = self.good.as_ref().map_or(&[][..], |(_, keys)| keys);
+        let has_key = |algorithm: &String| keys.iter().any(|key| key.algorithm() == algorithm);
+        self.accepted
+            .iter()
+            .all(|algorithms| algorithms.iter().any(has_key))
+    }
+
+    /// Seconds until the keys are too old to use.
+    fn left_s(&self, now_s: u64) -> u64 {
+        self.good.as_ref().map_or(0, |(fetched, _)| {
+            let end_s = fetched.fetched_s.saturating_add(MAX_AGE_S);
+            end_s.saturating_sub(now_s)
+        })
+    }
+
+    fn is_failing(&self) -> bool {
+        !self.retry.is_zero()
+    }
+
+    fn back_off(&mut self, now: Duration) {
+        self.retry = (2 * self.retry).clamp(FIRST_RETRY, LONGEST_RETRY);
+        self.due = now + self.retry;
+    }
+
+    /// The `serves_s` of its [`KeyTrouble`]. A source whose first fetch has not ended is in no trouble yet.
+    fn trouble(&self, now_s: u64) -> Option<u64> {
+        if !self.has_usable_keys() {
+            return (self.is_failing() || self.good.is_some()).then_some(0);
+        }
+        let left_s = self.left_s(now_s);
+        (self.is_failing() && left_s <= MAX_AGE_S - AGEING_S).then_some(left_s)
+    }
 }
 
 #[derive(Debug, Default)]
@@ -87,14 +137,22 @@ impl KeyRing {
     }
 
     pub fn on_catalog(&self, catalog: &Catalog) {
-        let sources = BTreeSet::from_iter(catalog.policies().flat_map(|it| it.1.trust.sources()));
-        let mut state = self.lock();
-        if !state.entries.keys().eq(&sources) {
-            state.entries.retain(|source, _| sources.contains(source));
-            for source in sources {
-                state.entries.entry(source).or_default();
+        let mut sources = BTreeMap::<_, BTreeSet<_>>::new();
+        for (tenant, policy) in catalog.policies() {
+            let options = catalog.trust_options(tenant.as_str());
+            for (source, algorithms) in options.sources(&policy.trust) {
+                sources.entry(source).or_default().insert(algorithms);
             }
+        }
+        let mut state = self.lock();
+        if !state.entries.keys().eq(sources.keys()) {
+            state
+                .entries
+                .retain(|source, _| sources.contains_key(source));
             state.fetcher.iter().for_each(Waker::wake_by_ref);
+        }
+        for (source, accepted) in sources {
+            state.entries.entry(source).or_default().accepted = accepted;
         }
     }
 
@@ -134,29 +192,36 @@ impl KeyRing {
     /// Takes a key set of the last run, unless it is too old or the catalog no longer names its source.
     pub fn restore(&self, stored: Fetched, now_s: u64) -> Result<(), String> {
         match now_s.saturating_sub(stored.fetched_s) < MAX_AGE_S {
-            true => self.insert(stored, Duration::ZERO).map(drop),
+            true => self.insert(stored, None).map(drop),
             false => Ok(()),
         }
     }
 
-    /// Returns whether the keys have changed. After an error the fetch has yet to end.
+    /// The set replaces the earlier one, even if it has no usable key. Returns whether the keys have changed.
+    /// After an error the fetch has yet to end.
     pub fn on_fetched(&self, fetched: Fetched, now: Duration) -> Result<bool, String> {
-        self.insert(fetched, now + RENEWAL)
+        self.insert(fetched, Some(now))
     }
 
-    fn insert(&self, fetched: Fetched, due: Duration) -> Result<bool, String> {
+    /// `ended` is the time of the fetch, if it was made in this run.
+    fn insert(&self, fetched: Fetched, ended: Option<Duration>) -> Result<bool, String> {
         let keys: Arc<[Key]> = Key::of_set(&fetched.set)?.into();
         let mut state = self.lock();
         let Some(entry) = state.entries.get_mut(&fetched.source) else {
             return Ok(false);
         };
         let is_new = entry.good.as_ref().is_none_or(|it| it.1 != keys);
-        *entry = Entry {
-            good: Some((fetched, keys)),
-            due,
-            cool_at: entry.cool_at,
-            ..Entry::default()
-        };
+        entry.good = Some((fetched, keys));
+        entry.is_in_flight = false;
+        entry.is_wanted = false;
+        match ended {
+            Some(now) if entry.has_usable_keys() => {
+                entry.retry = Duration::ZERO;
+                entry.due = now + RENEWAL;
+            }
+            Some(now) => entry.back_off(now),
+            None => entry.due = Duration::ZERO,
+        }
         self.version.fetch_add(is_new.into(), Ordering::Release);
         Ok(is_new)
     }
@@ -167,14 +232,10 @@ impl KeyRing {
         let Some(entry) = state.entries.get_mut(source) else {
             return 0;
         };
-        entry.retry = (2 * entry.retry).clamp(FIRST_RETRY, LONGEST_RETRY);
-        (entry.due, entry.is_in_flight) = (now + entry.retry, false);
+        entry.back_off(now);
+        entry.is_in_flight = false;
         entry.cool_at = entry.cool_at.max(now + FETCH_TIMEOUT);
-        let left_s = entry.good.as_ref().map_or(0, |it| {
-            it.0.fetched_s
-                .saturating_add(MAX_AGE_S)
-                .saturating_sub(now_s)
-        });
+        let left_s = entry.left_s(now_s);
         if entry.good.take_if(|_| left_s == 0).is_some() {
             self.version.fetch_add(1, Ordering::Release);
         }
@@ -186,8 +247,28 @@ impl KeyRing {
         self.lock()
             .entries
             .values()
-            .filter(|it| !it.retry.is_zero())
+            .filter(|entry| entry.is_failing())
             .count()
+    }
+
+    /// The sources whose keys are missing or ageing.
+    pub fn troubles(&self, now_s: u64) -> Vec<KeyTrouble> {
+        let state = self.lock();
+        let troubled = state.entries.iter().filter_map(|(source, entry)| {
+            Some(KeyTrouble {
+                serves_s: entry.trouble(now_s)?,
+                url: source.url().to_owned(),
+            })
+        });
+        troubled.collect()
+    }
+
+    /// Whether a tenant that trusts `source` has no key from it that it accepts.
+    pub fn lacks_keys(&self, source: &KeySource) -> bool {
+        self.lock()
+            .entries
+            .get(source)
+            .is_some_and(|entry| !entry.has_usable_keys())
     }
 
     pub fn to_store(&self) -> Vec<Fetched> {

@@ -43,6 +43,7 @@ pub use refusals::Refused;
 pub use verify::{Verifier, VerifierStats};
 #[doc(hidden)]
 pub use {
+    oidc::{claim, is_unverified},
     tenant::{source_for, Issue},
     verify::Verified,
 };

@@ -7,18 +7,24 @@ use std::sync::Arc;
 
 use serde::Deserialize;
 
-use super::jwt::{algorithm, Jwt, Key};
+use super::jwt::{Jwt, Key};
 use super::key_ring::KeyRing;
 use super::{oidc, Action, AuthError, Denial, Grant, Resource, Verified, AUDIENCE, ISSUER};
+use crate::catalog::issuer_options::TrustOptions;
+use crate::catalog::jwk::algorithm;
 use crate::catalog::trust::{Issuer, KeySource, Trust};
-use crate::catalog::{TenantKey, TenantPolicy};
+use crate::catalog::{Catalog, Tenant, TenantKey, TenantPolicy};
 use crate::ids::TenantId;
 use crate::permission::Right;
+
+/// Bounds the work for a token that names no key, however many keys a fetched set has.
+const MAX_TRIED_KEYS: usize = 48;
 
 #[derive(Debug)]
 pub(super) struct TenantAccess {
     listed: Vec<TenantKey>,
     policy: TenantPolicy,
+    options: TrustOptions,
     /// `listed`, and those from `jwks_url`.
     own_keys: Vec<Key>,
     /// For each issuer of the policy.
@@ -117,10 +123,11 @@ struct Claims {
 }
 
 impl TenantAccess {
-    pub(super) fn new(listed: &[TenantKey], policy: &TenantPolicy, ring: &KeyRing) -> Self {
+    pub(super) fn new(catalog: &Catalog, tenant: &Tenant, ring: &KeyRing) -> Self {
         let mut access = Self {
-            listed: listed.to_vec(),
-            policy: policy.clone(),
+            listed: tenant.keys.clone(),
+            policy: catalog.policy(tenant.id.as_str()).clone(),
+            options: catalog.trust_options(tenant.id.as_str()).clone(),
             own_keys: Vec::new(),
             issuer_keys: Vec::new(),
         };
@@ -140,17 +147,23 @@ impl TenantAccess {
             .map(Key::from)
             .chain(fetched.iter().cloned())
             .collect();
-        self.issuer_keys = trust
-            .issuers
-            .iter()
-            .map(|it| ring.keys(&it.source()))
-            .collect();
+        let keys_of = |issuer: &Issuer| {
+            let options = self.options.of(&issuer.url);
+            if options.fetches_keys() {
+                ring.keys(&issuer.source())
+            } else {
+                options.keys.iter().filter_map(Key::of_jwk).collect()
+            }
+        };
+        self.issuer_keys = trust.issuers.iter().map(keys_of).collect();
     }
 
-    /// Whether these keys and this policy accept the same tokens.
-    pub(super) fn is_same(&self, listed: &[TenantKey], policy: &TenantPolicy) -> bool {
+    /// Whether the tenant accepts the same tokens by this catalog.
+    pub(super) fn is_same(&self, catalog: &Catalog, tenant: &Tenant) -> bool {
         let own = &self.policy;
-        self.listed == listed
+        let policy = catalog.policy(tenant.id.as_str());
+        self.listed == tenant.keys
+            && self.options == *catalog.trust_options(tenant.id.as_str())
             && own.is_suspended == policy.is_suspended
             && own.revoked == policy.revoked
             && own.trust == policy.trust
@@ -167,7 +180,8 @@ impl TenantAccess {
 
     /// Where the key of this token would be fetched.
     pub(super) fn source_for(&self, token: &Jwt) -> Option<KeySource> {
-        source_for(&self.policy.trust, token)
+        let options = self.options.of(&token.issuer()?);
+        source_for(&self.policy.trust, token).filter(|_| options.fetches_keys())
     }
 
     /// Checks everything but times and standing.
@@ -180,13 +194,17 @@ impl TenantAccess {
         if !issuer.algorithms.contains(&algorithm) {
             return Err(AuthError::WrongAlgorithm.into());
         }
-        let mut candidates = keys
+        let candidates = keys
             .iter()
             .filter(|it| token.header.kid.is_none() || it.kid.is_empty() || it.is_named_by(token));
         let key = candidates
+            .take(MAX_TRIED_KEYS)
             .find(|it| it.verifies(token))
             .ok_or_else(|| self.unverified(token, keys))?;
-        let accepted = oidc::accept(issuer, &token.claims, tenant)?;
+        if token.is_security_event() {
+            return Err(Denial::MissingClaim);
+        }
+        let accepted = oidc::accept(issuer, self.options.of(&issuer.url), &token.claims, tenant)?;
         let foreign = Foreign {
             issuer: issuer.url.clone(),
             algorithm,
@@ -205,7 +223,10 @@ impl TenantAccess {
                 .iter()
                 .filter(move |it| it.is_named_by(token) == is_named)
         };
-        let key = keys(true).chain(keys(false)).find(|it| it.verifies(token));
+        let key = keys(true)
+            .chain(keys(false))
+            .take(MAX_TRIED_KEYS)
+            .find(|it| it.verifies(token));
         let key = key
             .ok_or_else(|| self.unverified(token, &self.own_keys))?
             .fingerprint;
@@ -228,7 +249,8 @@ impl TenantAccess {
                 .issuer(&token.issuer)
                 .filter(|it| it.0.algorithms.contains(&token.algorithm));
             let (issuer, issuer_keys) = found.ok_or(Denial::KeyRemoved)?;
-            let now = oidc::accept(issuer, &token.claims, &grant.tenant);
+            let options = self.options.of(&issuer.url);
+            let now = oidc::accept(issuer, options, &token.claims, &grant.tenant);
             if !now.is_ok_and(|now| now.includes(grant, issue)) {
                 return Err(Denial::RulesChanged);
             }

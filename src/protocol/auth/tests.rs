@@ -9,15 +9,21 @@ use serde_json::{json, Value};
 use super::key_ring::{Fetched, KeyRing};
 use super::{AuthError, Denial, SigningKey, Verifier};
 use crate::catalog::trust::KeySource;
-use crate::catalog::Catalog;
+use crate::catalog::{describe_changes, parse_catalog, Catalog};
 
 const URL: &str = "https://login.invalid";
 const TENANT: &str = "[[tenant]]\nid = 't'\n[[tenant.issuer]]\nurl = 'https://login.invalid'\naudience = 'felix'\n\
     groups_claim = 'realm.roles'\n[[tenant.issuer.rule]]\ngroup = 'ops'\npermissions = ['stream.trim:stream:t/*']\n";
 
 fn catalog(tenants: &str) -> Result<Catalog, String> {
+    catalog_with_file(tenants, "")
+}
+
+/// `keys` is the content of every file that the catalog names.
+fn catalog_with_file(tenants: &str, keys: &str) -> Result<Catalog, String> {
     let text = format!("node = [{{ id = 'n', client = 'n:1', internal = 'n:2' }}]\n{tenants}");
-    Catalog::of_text("c.toml".as_ref(), &text).map_err(|it| it.to_string())
+    parse_catalog("c.toml".as_ref(), &text, &mut |_| Ok(keys.to_owned()))
+        .map_err(|errors| errors.to_string())
 }
 
 fn fetched(source: &KeySource, key: u8) -> Fetched {
@@ -165,6 +171,201 @@ fn the_catalog_refuses_trust_that_is_unsafe_or_without_effect() {
         ("stream.trim", "stream.write", "unknown"),
     ] {
         let error = catalog(&TENANT.replace(right, wrong)).unwrap_err();
+        assert!(error.contains(says), "{error}");
+    }
+}
+
+fn source() -> KeySource {
+    KeySource::Issuer(URL.into())
+}
+
+fn tenant_with(setting: &str) -> String {
+    TENANT.replace("groups_claim", &format!("{setting}\ngroups_claim"))
+}
+
+fn subject(verifier: &mut Verifier, key: u8, changes: Value) -> Result<String, Denial> {
+    let verified = verifier.verify_stream(&token(key, changes), "t", 0)?;
+    Ok(verified.grant.sub.clone())
+}
+
+#[test]
+fn the_names_along_a_path_may_have_dots() {
+    let (_, mut verifier) = start(&tenant_with("subject_claim = 'kubernetes.io.pod.name'"));
+    for claims in [
+        json!({"kubernetes.io.pod.name": "web"}),
+        json!({"kubernetes": {"io": {"pod": {"name": "web"}}}}),
+        json!({"kubernetes.io": {"pod": {"name": "web"}}}),
+        json!({"kubernetes": {"io": 1}, "kubernetes.io": {"pod.name": "web"}}),
+    ] {
+        assert_eq!(subject(&mut verifier, 1, claims), Ok("web".into()));
+    }
+}
+
+#[test]
+fn another_claim_takes_the_place_of_the_audience() {
+    let (_, mut verifier) = start(&tenant_with("audience_claim = 'client_id'"));
+    let access = token(1, json!({"aud": null, "client_id": "felix"}));
+    let open = verifier.verify_stream(&access, "t", 0).unwrap();
+    for claims in [json!({}), json!({"client_id": "other"})] {
+        assert_eq!(
+            subject(&mut verifier, 1, claims),
+            Err(AuthError::WrongAudience.into())
+        );
+    }
+    verifier.replace_keys(&catalog(TENANT).unwrap());
+    assert_eq!(
+        verifier.check_standing(&open.grant, &open.issue),
+        Err(Denial::RulesChanged)
+    );
+}
+
+#[test]
+fn an_unverified_address_is_no_subject_and_no_group() {
+    for (claim, mut claims, is_accepted) in [
+        ("email", json!({}), true),
+        ("email", json!({"email_verified": true}), true),
+        ("email", json!({"email_verified": "true"}), true),
+        ("sub", json!({"email_verified": false}), true),
+        ("email", json!({"email_verified": false}), false),
+        ("email", json!({"email_verified": "false"}), false),
+        (
+            "sub",
+            json!({"sub": "Ann@a", "email_verified": false}),
+            false,
+        ),
+        (
+            "me.email",
+            json!({"me": {"email": "b@a", "email_verified": false}}),
+            false,
+        ),
+    ] {
+        let (_, mut verifier) = start(&tenant_with(&format!("subject_claim = '{claim}'")));
+        claims["email"] = "ann@a".into();
+        let verdict = subject(&mut verifier, 1, claims.clone());
+        assert_eq!(verdict.is_ok(), is_accepted, "{claim} of {claims}");
+    }
+    let (_, mut verifier) = start(&TENANT.replace("realm.roles", "email"));
+    let claims = json!({"email": "ops", "email_verified": false});
+    assert_eq!(subject(&mut verifier, 1, claims), Err(Denial::NoRule));
+}
+
+#[test]
+fn a_logout_token_is_no_access_token() {
+    let (_, mut verifier) = start(TENANT);
+    let logout = "http://schemas.openid.net/event/backchannel-logout";
+    for (changes, is_accepted) in [
+        (json!({"typ": "at+jwt", "events": {"read": true}}), true),
+        (json!({"typ": "JWT", "events": {logout: {}}}), false),
+        (json!({"typ": "application/Logout+JWT"}), false),
+        (json!({"typ": "secevent+jwt"}), false),
+    ] {
+        let verdict = subject(&mut verifier, 1, changes.clone());
+        assert_eq!(verdict.is_ok(), is_accepted, "{changes}");
+    }
+}
+
+#[test]
+fn any_set_without_a_key_withdraws_it_for_good() {
+    let many = (2..70).map(|key| fetched(&source(), key).set["keys"][0].take());
+    let unreadable = json!([{"kty": "EC", "crv": "P-521"}]);
+    for keys in [unreadable, json!([]), Value::Null, many.collect()] {
+        let (ring, mut verifier) = start(TENANT);
+        let open = verifier
+            .verify_stream(&token(1, json!({})), "t", 0)
+            .unwrap();
+        let mut next = fetched(&source(), 1);
+        next.set = json!({"error": "try later"});
+        assert!(ring.on_fetched(next.clone(), Duration::ZERO).is_err());
+        next.set = json!({ "keys": keys });
+        assert_eq!(ring.on_fetched(next, Duration::ZERO), Ok(true));
+        verifier.load_fetched_keys();
+        assert_eq!(
+            verifier.check_standing(&open.grant, &open.issue),
+            Err(Denial::KeyRemoved)
+        );
+        assert!(subject(&mut verifier, 1, json!({})).is_err());
+        let is_many = keys[1].is_object();
+        assert_eq!(subject(&mut verifier, 69, json!({})).is_ok(), is_many);
+        let stored = ring.to_store().remove(0);
+        assert_eq!(stored.set["keys"], keys);
+        assert_eq!(ring.restore(stored, 0), Ok(()));
+    }
+}
+
+#[test]
+fn missing_and_ageing_keys_are_trouble_and_a_short_outage_is_not() {
+    let ring = KeyRing::default();
+    let serves_s = |now_s| ring.troubles(now_s).pop().map(|trouble| trouble.serves_s);
+    let succeed = || {
+        ring.on_fetched(fetched(&source(), 1), Duration::ZERO)
+            .unwrap()
+    };
+    ring.on_catalog(&catalog(TENANT).unwrap());
+    assert_eq!(serves_s(0), None, "the first fetch has not ended");
+    ring.on_failed(&source(), Duration::ZERO, 0);
+    assert_eq!(serves_s(0), Some(0));
+    succeed();
+    assert_eq!(serves_s(0), None);
+    ring.on_failed(&source(), Duration::ZERO, 600);
+    assert_eq!(
+        [3599, 3600, 86_400].map(serves_s),
+        [None, Some(82_800), Some(0)]
+    );
+
+    succeed();
+    ring.on_catalog(&catalog(&tenant_with("algorithms = ['ES256']")).unwrap());
+    assert_eq!(serves_s(0), Some(0), "no key has that algorithm");
+    succeed();
+    assert_eq!(ring.poll_due(Duration::from_secs(15)), [source()]);
+}
+
+#[test]
+fn keys_from_a_file_verify_without_a_fetch_and_end_with_it() {
+    let [first, second] = [1, 2].map(|key| {
+        let mut set = fetched(&source(), key).set;
+        set["keys"][0]["d"] = "private part".into();
+        let file = format!("\u{feff}{set:#}\r\n");
+        catalog_with_file(&tenant_with("jwks_file = 'keys.json'"), &file).unwrap()
+    });
+    assert!(!format!("{first:?}").contains("private part"));
+    let ring = Arc::<KeyRing>::default();
+    ring.on_catalog(&first);
+    let mut verifier = Verifier::new(&first, 8).with_key_ring(Arc::clone(&ring));
+    let open = verifier
+        .verify_stream(&token(1, json!({})), "t", 0)
+        .unwrap();
+    assert_eq!(
+        subject(&mut verifier, 2, json!({})),
+        Err(AuthError::BadSignature.into())
+    );
+    assert_eq!(ring.poll_due(Duration::ZERO), []);
+
+    verifier.replace_keys(&second);
+    assert!(subject(&mut verifier, 2, json!({})).is_ok());
+    assert_eq!(
+        verifier.check_standing(&open.grant, &open.issue),
+        Err(Denial::KeyRemoved)
+    );
+    assert!(describe_changes(&first, &second)[0].contains("no longer trusts key \"1\""));
+}
+
+#[test]
+fn a_key_file_that_would_verify_nothing_is_refused() {
+    let good = fetched(&source(), 1).set.to_string();
+    for (setting, file, says) in [
+        ("", "<html>", "is not JSON"),
+        ("", "{}", "has no list"),
+        (
+            "",
+            r#"{"keys": [{"kty": "oct"}]}"#,
+            "no usable signature key",
+        ),
+        ("key = [{ kty = 'RSA' }]", &good, "no usable public key"),
+        ("algorithms = ['RS256']", &good, "no key for RS256"),
+        ("jwks_url = 'https://a.invalid'", &good, "both"),
+    ] {
+        let tenant = tenant_with(&format!("jwks_file = 'keys.json'\n{setting}"));
+        let error = catalog_with_file(&tenant, file).unwrap_err();
         assert!(error.contains(says), "{error}");
     }
 }

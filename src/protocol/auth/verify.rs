@@ -66,8 +66,7 @@ impl Verified {
 
 fn tenants_of(catalog: &Catalog, ring: &KeyRing) -> NameMap<TenantId, TenantAccess> {
     let entry = |tenant: &Tenant| {
-        let policy = catalog.policy(tenant.id.as_str());
-        let access = TenantAccess::new(&tenant.keys, policy, ring);
+        let access = TenantAccess::new(catalog, tenant, ring);
         (tenant.id.clone(), access)
     };
     catalog.tenants().iter().map(entry).collect()
@@ -127,10 +126,9 @@ impl Verifier {
     /// Takes over the keys, revocations and suspensions of a new catalog. If they differ, tokens are verified again.
     pub fn replace_keys(&mut self, catalog: &Catalog) {
         let is_known = |tenant: &Tenant| {
-            let policy = catalog.policy(tenant.id.as_str());
             self.tenants
                 .get(&tenant.id)
-                .is_some_and(|known| known.is_same(&tenant.keys, policy))
+                .is_some_and(|known| known.is_same(catalog, tenant))
         };
         if catalog.tenants().len() != self.tenants.len() || !catalog.tenants().iter().all(is_known)
         {

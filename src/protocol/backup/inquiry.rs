@@ -9,6 +9,7 @@ use serde_json::json;
 
 use super::digest;
 use crate::catalog::etcd::values::PublicKey;
+use crate::catalog::issuer_options::TrustOptions;
 use crate::catalog::TenantPolicy;
 
 pub trait Inquiry: Serialize + DeserializeOwned {
@@ -67,4 +68,17 @@ pub fn access_digest(keys: &[PublicKey], policy: &TenantPolicy) -> u64 {
     keys.sort();
     let access = json!([keys, policy.is_suspended, policy.revoked, policy.trust]);
     digest(&[access.to_string().as_bytes()])
+}
+
+/// [`access_digest`] with the issuers' options. Without any it is the same, as brokers of 0.3.0 report it.
+pub fn full_access_digest(
+    keys: &[PublicKey],
+    policy: &TenantPolicy,
+    options: &TrustOptions,
+) -> u64 {
+    let base = access_digest(keys, policy);
+    if options.is_empty() {
+        return base;
+    }
+    digest(&[json!([base, options]).to_string().as_bytes()])
 }

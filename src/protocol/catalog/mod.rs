@@ -12,6 +12,8 @@ pub mod etcd;
 mod fault;
 mod floor;
 pub mod guard;
+pub mod issuer_options;
+pub(crate) mod jwk;
 mod jwks;
 pub mod layout;
 mod model;

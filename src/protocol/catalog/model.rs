@@ -10,6 +10,7 @@ use std::time::Duration;
 use super::assignments::ByHandMap;
 use super::etcd::view::View;
 use super::fault::CatalogError;
+use super::issuer_options::TrustOptions;
 use super::policy::TenantPolicy;
 use super::routes::NameMap;
 use crate::ids::{Generation, Namespace, NodeId, ShardId, ShardKind, StreamName, TenantId};
@@ -232,6 +233,7 @@ pub struct Catalog {
     pub(super) tenant_index: HashMap<TenantId, usize>,
     /// Each tenant's policy (such as quotas, suspension and revoked tokens), unless it is the default.
     pub(super) policies: NameMap<TenantId, TenantPolicy>,
+    pub(super) trust_options: NameMap<TenantId, TrustOptions>,
     pub(super) sharded: Vec<ShardedSpec>,
     pub(super) cluster: Option<String>,
     pub(super) by_hand: ByHandMap,

@@ -10,12 +10,14 @@ use super::assignments::{place, read_assignments};
 use super::declared::{read_sharded, Declared, MAX_GENERATION};
 use super::document::{parse, Document};
 use super::fault::{CatalogErrors, Faults};
+use super::issuer_options::{KeyFiles, TrustOptions};
 use super::jwks::{decode_x, parse_jwks};
 use super::model::{Catalog, HostPort, NodeIdx, NodeInfo, Tenant, TenantKey};
 use super::names::{named, plain};
 use super::policy::{read_policy, TenantPolicy};
 use super::routes::NameMap;
 use super::section::{Located, Section};
+use super::trust::read_trust;
 
 /// The maximum number of nodes in a cluster.
 pub(super) const MAX_NODES: usize = 1024;
@@ -85,7 +87,9 @@ fn read_root(
     }
     let (nodes, node_index) = read_nodes(purpose, root, faults);
     let mut policies = NameMap::default();
-    let (tenants, tenant_index) = read_tenants(root, path, faults, read, &mut policies);
+    let mut trust_options = NameMap::default();
+    let (tenants, tenant_index) =
+        read_tenants(root, path, faults, read, &mut policies, &mut trust_options);
     let mut declared: Vec<Declared> = Vec::new();
     let mut names = HashMap::new();
     for (kind, title) in [
@@ -141,6 +145,7 @@ fn read_root(
         tenants,
         tenant_index,
         policies,
+        trust_options,
         sharded,
         cluster: cluster.map(|name| name.value.to_owned()),
         by_hand,
@@ -234,6 +239,7 @@ fn read_tenants(
     faults: &mut Faults,
     read: &mut dyn FnMut(&Path) -> std::io::Result<String>,
     policies: &mut NameMap<TenantId, TenantPolicy>,
+    trust_options: &mut NameMap<TenantId, TrustOptions>,
 ) -> (Vec<Tenant>, HashMap<TenantId, usize>) {
     let mut tenants: Vec<Tenant> = Vec::new();
     let mut index = HashMap::new();
@@ -241,11 +247,13 @@ fn read_tenants(
         let text = section.required_text(faults, "id", "\"t1\"");
         let id = plain(faults, text, TenantId::new);
         let line = section.line;
-        let policy = read_policy(
-            &mut section,
-            id.as_ref().map_or("", TenantId::as_str),
-            faults,
-        );
+        let name = id.as_ref().map_or("", TenantId::as_str);
+        let mut files = KeyFiles {
+            catalog: path,
+            read: &mut *read,
+        };
+        let (trust, options) = read_trust(&mut section, name, &mut files, faults);
+        let policy = read_policy(&mut section, trust, faults);
         let keys = read_keys(&mut section, &policy, path, faults, read);
         section.finish(faults);
         let Some(id) = id else { continue };
@@ -256,6 +264,9 @@ fn read_tenants(
         }
         if policy != TenantPolicy::default() {
             policies.insert(id.clone(), policy);
+        }
+        if !options.is_empty() {
+            trust_options.insert(id.clone(), options);
         }
         index.insert(id.clone(), tenants.len());
         tenants.push(Tenant { id, keys });

@@ -11,7 +11,7 @@ use super::fault::Faults;
 use super::model::Catalog;
 use super::routes::RouteTable;
 use super::section::Section;
-use super::trust::{read_trust, Trust};
+use super::trust::Trust;
 use crate::ids::TenantId;
 
 /// The largest quota. It is TOML's largest integer, so that every quota can be exported to a catalog file.
@@ -141,7 +141,7 @@ pub fn format_time(seconds: u64) -> String {
         .unwrap_or_else(|| seconds.to_string())
 }
 
-pub(super) fn read_policy(tenant: &mut Section, id: &str, faults: &mut Faults) -> TenantPolicy {
+pub(super) fn read_policy(tenant: &mut Section, trust: Trust, faults: &mut Faults) -> TenantPolicy {
     let mut size = |key| tenant.size(faults, key, MAX_QUOTA).filter(|it| *it > 0);
     let quotas = Quotas {
         in_bytes_per_s: size("in_bytes_per_s"),
@@ -157,7 +157,7 @@ pub(super) fn read_policy(tenant: &mut Section, id: &str, faults: &mut Faults) -
         is_suspended: flag("suspended"),
         is_operator: flag("operator"),
         revoked: read_revoked(tenant, faults),
-        trust: read_trust(tenant, id, faults),
+        trust,
     }
 }
 

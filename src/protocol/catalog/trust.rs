@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::declared::choice;
 use super::fault::Faults;
+use super::issuer_options::{read_options, KeyFiles, TrustOptions};
 use super::section::{Located, Section};
 use crate::permission::Right;
 
@@ -96,9 +97,13 @@ impl Trust {
     pub fn describe(&self) -> Vec<String> {
         let mut lines = Vec::from_iter(self.jwks_url.iter().map(|url| format!("keys from {url}")));
         for it in &self.issuers {
-            let (url, keys) = (&it.url, it.jwks_url.as_deref().unwrap_or("discovery"));
+            let url = &it.url;
+            let origin = it
+                .jwks_url
+                .as_ref()
+                .map_or(String::new(), |keys| format!(" from {keys}"));
             lines.push(format!(
-                "issuer {url}: audience {:?}, {} keys from {keys}, claims {:?} and {:?}",
+                "issuer {url}: audience {:?}, {} keys{origin}, claims {:?} and {:?}",
                 it.audience,
                 it.algorithms.join("/"),
                 it.subject_claim,
@@ -122,19 +127,18 @@ impl Trust {
         if self == old {
             return Vec::new();
         }
-        let (old, new) = (old.describe(), self.describe());
-        let removed = old
-            .iter()
-            .filter(|it| !new.contains(it))
-            .map(|it| format!("no longer trusts {it}"));
-        removed
-            .chain(
-                new.iter()
-                    .filter(|it| !old.contains(it))
-                    .map(|it| format!("trusts {it}")),
-            )
-            .collect()
+        changed_lines(&old.describe(), &self.describe())
     }
+}
+
+/// The differences between two descriptions of what a tenant trusts.
+pub(super) fn changed_lines(old: &[String], new: &[String]) -> Vec<String> {
+    let removed = old.iter().filter(|line| !new.contains(line));
+    let added = new.iter().filter(|line| !old.contains(line));
+    removed
+        .map(|line| format!("no longer trusts {line}"))
+        .chain(added.map(|line| format!("trusts {line}")))
+        .collect()
 }
 
 /// A URL from which keys may be fetched: HTTPS, or HTTP on this host.
@@ -189,7 +193,7 @@ fn url(text: Option<Located<&str>>, faults: &mut Faults) -> Option<String> {
 }
 
 /// A value that tokens must have exactly.
-fn exact(text: Option<Located<&str>>, faults: &mut Faults) -> Option<String> {
+pub(super) fn exact(text: Option<Located<&str>>, faults: &mut Faults) -> Option<String> {
     let Located { value, line } = text?;
     if value.is_empty() || value != value.trim() || value.contains('*') {
         faults.at(
@@ -201,14 +205,25 @@ fn exact(text: Option<Located<&str>>, faults: &mut Faults) -> Option<String> {
     Some(value.to_owned())
 }
 
-pub(super) fn read_trust(tenant: &mut Section, id: &str, faults: &mut Faults) -> Trust {
+pub(super) fn read_trust(
+    tenant: &mut Section,
+    id: &str,
+    files: &mut KeyFiles,
+    faults: &mut Faults,
+) -> (Trust, TrustOptions) {
+    let mut options = TrustOptions::default();
     let mut trust = Trust {
         jwks_url: url(tenant.text(faults, "jwks_url"), faults),
         issuers: Vec::new(),
     };
-    for section in tenant.tables(faults, "issuer", "[[tenant.issuer]]") {
+    for mut section in tenant.tables(faults, "issuer", "[[tenant.issuer]]") {
         let line = section.line;
-        let issuer = read_issuer(section, id, faults);
+        let issuer = read_issuer(&mut section, id, faults);
+        options.insert(
+            &issuer.url,
+            read_options(&mut section, &issuer, files, faults),
+        );
+        section.finish(faults);
         if trust.issuers.len() == MAX_ISSUERS || trust.issuers.iter().any(|it| it.url == issuer.url)
         {
             faults.at(
@@ -219,10 +234,10 @@ pub(super) fn read_trust(tenant: &mut Section, id: &str, faults: &mut Faults) ->
         }
         trust.issuers.push(issuer);
     }
-    trust
+    (trust, options)
 }
 
-fn read_issuer(mut section: Section, tenant: &str, faults: &mut Faults) -> Issuer {
+fn read_issuer(section: &mut Section, tenant: &str, faults: &mut Faults) -> Issuer {
     let known = ["RS256", "ES256", "EdDSA"].map(|it| (it, it));
     let algorithms: Vec<&str> = match section.text_list(faults, "algorithms") {
         Some(list) => list
@@ -244,7 +259,7 @@ fn read_issuer(mut section: Section, tenant: &str, faults: &mut Faults) -> Issue
             format!("give it an algorithm, and 1 to {MAX_RULES} [[tenant.issuer.rule]]"),
         );
     }
-    let issuer = Issuer {
+    Issuer {
         url: url(
             section.required_text(faults, "url", "\"https://login.example.com\""),
             faults,
@@ -264,9 +279,7 @@ fn read_issuer(mut section: Section, tenant: &str, faults: &mut Faults) -> Issue
             .into_iter()
             .map(|it| read_rule(it, tenant, faults))
             .collect(),
-    };
-    section.finish(faults);
-    issuer
+    }
 }
 
 fn read_rule(mut section: Section, tenant: &str, faults: &mut Faults) -> Rule {

@@ -1,5 +1,6 @@
 //! What needs attention at one broker. `status --check`, `cluster status --check` and `felix_problems` go by it.
 
+use felix_uring_protocol::auth::key_ring::KeyTrouble;
 use serde_json::Value;
 
 /// Of the cluster's problems, `/status` lists this many.
@@ -9,9 +10,21 @@ pub fn items(list: &Value) -> &[Value] {
     list.as_array().map_or(&[], Vec::as_slice)
 }
 
+pub(super) fn key_troubles(state: &super::SharedState) -> Vec<KeyTrouble> {
+    let now_s = crate::host::wall_us() / 1_000_000;
+    state.agreement.keys.troubles(now_s)
+}
+
+/// The part of `/status` that [`own_problems`] reads.
+pub(super) fn own_status(state: &super::SharedState) -> Value {
+    let mut status = state.status();
+    status["key_troubles"] = serde_json::json!(key_troubles(state));
+    status
+}
+
 /// `/status`, with what needs attention in the cluster.
 pub(super) fn status(state: &super::SharedState) -> Value {
-    let mut status = state.status();
+    let mut status = own_status(state);
     if let Some(all) = state.attention() {
         status["catalog"]["attention"] = serde_json::json!(all[..all.len().min(MAX_LISTED)]);
         status["catalog"]["attention_total"] = all.len().into();
@@ -105,7 +118,20 @@ pub fn own_problems(status: &Value) -> Vec<String> {
             .filter(|(holds, _)| *holds)
             .map(|(_, what)| what.to_string()),
     );
+    problems.extend(items(&status["key_troubles"]).iter().map(key_problem));
     problems
+}
+
+fn key_problem(trouble: &Value) -> String {
+    let url = trouble["url"].as_str().unwrap_or_default();
+    match trouble["serves_s"].as_u64().unwrap_or(0).div_ceil(3600) {
+        0 => {
+            format!("there is no usable key of {url}, so its tokens are refused (the log says why)")
+        }
+        hours => format!(
+            "the keys of {url} cannot be renewed, and expire within {hours} h (the log says why)"
+        ),
+    }
 }
 
 #[cfg(test)]

@@ -121,6 +121,7 @@ fn metrics_text(state: &SharedState) -> String {
         info.node_id, info.version
     );
     text.push_str(&problems_text(state));
+    text.push_str(&key_sources_text(state));
     text.push_str(&expiry_text(state));
     text.push_str(&stalls_text(state));
     text.push_str(&ProcessUsage::read().render());
@@ -129,8 +130,22 @@ fn metrics_text(state: &SharedState) -> String {
     text
 }
 
+fn key_sources_text(state: &SharedState) -> String {
+    let troubles = health::key_troubles(state);
+    let ageing = troubles.iter().filter(|source| source.serves_s > 0).count();
+    format!(
+        "# HELP felix_key_sources_without_keys Issuers and key URLs of which this broker has no usable key.\n\
+         # TYPE felix_key_sources_without_keys gauge\n\
+         felix_key_sources_without_keys {}\n\
+         # HELP felix_key_sources_ageing Issuers and key URLs whose keys are over an hour old and cannot be renewed.\n\
+         # TYPE felix_key_sources_ageing gauge\n\
+         felix_key_sources_ageing {ageing}\n",
+        troubles.len() - ageing
+    )
+}
+
 fn problems_text(state: &SharedState) -> String {
-    let own = health::own_problems(&state.status()).len();
+    let own = health::own_problems(&health::own_status(state)).len();
     let cluster = state.attention().unwrap_or_default();
     let mut text = format!(
         "# HELP felix_problems What `status --check` finds here; 0 when it passes.\n\

@@ -94,6 +94,10 @@ async fn run(state: Weak<SharedState>, ring: Arc<KeyRing>, path: PathBuf) {
         let result = result.and_then(|it| ring.on_fetched(it, started.elapsed()));
         is_unstored |= result.is_ok();
         match result {
+            Ok(_) if ring.lacks_keys(&source) => tracing::warn!(
+                url = source.url(),
+                "the fetched key set has no key for the accepted algorithms, so its tokens are refused"
+            ),
             Ok(true) => tracing::info!(url = source.url(), "new token keys were fetched"),
             Ok(false) => {}
             Err(error) => {

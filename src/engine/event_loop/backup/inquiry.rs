@@ -1,6 +1,6 @@
 //! Answers the backup commands' questions about this broker.
 
-use felix_uring_protocol::backup::{access_digest, BrokerFacts, ShardRoom};
+use felix_uring_protocol::backup::{full_access_digest, BrokerFacts, ShardRoom};
 use felix_uring_protocol::catalog::etcd::import::tenant_keys;
 use felix_uring_protocol::catalog::etcd::key::Name;
 use felix_uring_protocol::ids::ShardId;
@@ -26,9 +26,10 @@ pub(super) fn facts(cx: &Context<impl Host>) -> BrokerFacts {
     let names = catalog.sharded().iter().map(|it| Name::of(&it.shard_id(0)));
     facts.names = names.map(|it| it.to_string()).collect();
     for tenant in catalog.tenants() {
-        let digest = access_digest(
+        let digest = full_access_digest(
             &tenant_keys(&tenant.keys),
             catalog.policy(tenant.id.as_str()),
+            catalog.trust_options(tenant.id.as_str()),
         );
         facts.access.insert(tenant.id.to_string(), digest);
     }

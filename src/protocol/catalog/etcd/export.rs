@@ -4,8 +4,9 @@ use serde::Serialize;
 
 use super::values::{PublicKey, TenantKeys};
 use super::view::View;
+use crate::catalog::issuer_options::IssuerOptions;
 use crate::catalog::policy::format_time;
-use crate::catalog::trust::Trust;
+use crate::catalog::trust;
 use crate::catalog::{DraftAssignment, DraftNode, DraftSharded, Quotas};
 use crate::ids::ShardKind;
 use crate::wire::routing::Routing;
@@ -38,10 +39,20 @@ struct Tenant<'a> {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     operator: bool,
     key: &'a [PublicKey],
-    #[serde(flatten)]
-    trust: &'a Trust,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    jwks_url: Option<&'a str>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    issuer: Vec<Issuer<'a>>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     revoked: Vec<Revoked<'a>>,
+}
+
+#[derive(Serialize)]
+struct Issuer<'a> {
+    #[serde(flatten)]
+    issuer: &'a trust::Issuer,
+    #[serde(flatten)]
+    options: IssuerOptions,
 }
 
 #[derive(Serialize)]
@@ -56,13 +67,19 @@ impl<'a> Tenant<'a> {
             sub,
             issued_before: format_time(*time),
         });
+        let options = tenant.trust_options();
+        let issuers = tenant.trust.issuers.iter().map(|issuer| Issuer {
+            issuer,
+            options: options.of(&issuer.url).clone(),
+        });
         Self {
             id,
             quotas: tenant.quotas,
             suspended: tenant.suspended,
             operator: tenant.operator,
             key: &tenant.keys,
-            trust: &tenant.trust,
+            jwks_url: tenant.trust.jwks_url.as_deref(),
+            issuer: issuers.collect(),
             revoked: revoked.collect(),
         }
     }

@@ -75,7 +75,7 @@ pub fn steps_with_slots(catalog: &Catalog, slots: &[Vec<u32>]) -> Vec<Step> {
 
 fn tenant_of(catalog: &Catalog, tenant: &Tenant) -> TenantKeys {
     let policy = catalog.policy(tenant.id.as_str());
-    TenantKeys {
+    let mut value = TenantKeys {
         keys: tenant_keys(&tenant.keys),
         quotas: policy.quotas,
         suspended: policy.is_suspended,
@@ -83,7 +83,9 @@ fn tenant_of(catalog: &Catalog, tenant: &Tenant) -> TenantKeys {
         revoked: policy.revoked.clone(),
         trust: policy.trust.clone(),
         unknown: Unknown::new(),
-    }
+    };
+    value.set_trust_options(catalog.trust_options(tenant.id.as_str()));
+    value
 }
 
 fn spec_of(declared: &ShardedSpec) -> Spec {

@@ -58,6 +58,10 @@ impl View {
                 .map(|(id, tenant)| (id.clone(), tenant.policy()))
                 .filter(|(_, policy)| *policy != TenantPolicy::default())
                 .collect(),
+            trust_options: (self.tenants.iter())
+                .map(|(id, tenant)| (id.clone(), tenant.trust_options()))
+                .filter(|(_, options)| !options.is_empty())
+                .collect(),
             cluster: self
                 .cluster
                 .as_ref()

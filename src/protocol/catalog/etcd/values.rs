@@ -31,6 +31,8 @@ pub const SHORT_LEASES: &str = "short-leases";
 pub const TENANT_RESTRICTIONS: &str = "tenant-restrictions";
 /// Feature flag: the broker fetches keys and accepts the tokens of issuers. Others refuse such tokens.
 pub const IDENTITY_PROVIDERS: &str = "identity-providers";
+/// Feature flag: the broker obeys an issuer's `audience_claim` and its keys in the catalog.
+pub const ISSUER_OPTIONS: &str = "issuer-options";
 /// The features that this release supports. They are checked against [`Cluster::needs`] and registered in
 /// [`Node::features`].
 pub(crate) const FEATURES: &[&str] = &[
@@ -42,6 +44,7 @@ pub(crate) const FEATURES: &[&str] = &[
     RESTORES,
     REMOVAL_GRACE,
     IDENTITY_PROVIDERS,
+    ISSUER_OPTIONS,
 ];
 /// The most shards in one cluster.
 pub const MAX_SHARDS: usize = 100_000;

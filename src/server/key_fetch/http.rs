@@ -1,0 +1,214 @@
+//! Gets JSON documents with hyper's client, within bounds of time and size. It follows no redirect.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::error::Error;
+use std::future::{ready, Future};
+use std::iter;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use bytes::Bytes;
+use felix_uring_protocol::auth::key_ring::FETCH_TIMEOUT;
+use felix_uring_protocol::catalog::trust::KeyUrl;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use http_body_util::{BodyExt, Empty, Limited};
+use hyper::header::{ACCEPT, USER_AGENT};
+use hyper::{Request, StatusCode, Uri};
+use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
+use hyper_util::client::legacy::connect::proxy::Tunnel;
+use hyper_util::client::legacy::connect::{Connect, HttpConnector};
+use hyper_util::client::legacy::Client;
+use hyper_util::client::proxy::matcher::{Intercept, Matcher};
+use hyper_util::rt::TokioExecutor;
+use rustls::{ClientConfig, RootCertStore};
+use serde_json::Value;
+use tokio::time::{timeout, timeout_at, Instant};
+
+pub(super) const MAX_BODY_BYTES: usize = 256 << 10;
+/// How long an address is tried alone before the next one is tried too.
+const HEAD_START: Duration = Duration::from_millis(500);
+/// All addresses of a name are tried within this time, which leaves a fetch time for both its requests.
+const ALL_TRIED_WITHIN: Duration = Duration::from_millis(1500);
+
+type AnyResult<T> = Result<T, Box<dyn Error + Send + Sync>>;
+
+/// The client for the requests of one fetch.
+pub(super) struct Http {
+    tls: ClientConfig,
+    proxies: Matcher,
+    deadline: Instant,
+}
+
+impl Http {
+    /// Uses the host's authorities or `SSL_CERT_FILE`, and `HTTPS_PROXY`, `ALL_PROXY` and `NO_PROXY`.
+    pub(super) fn from_env() -> Result<Self, String> {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        // Unlike the broker's own provider, this one has the suites of TLS 1.2, where many load balancers end.
+        let provider = rustls::crypto::ring::default_provider();
+        let tls = ClientConfig::builder_with_provider(provider.into())
+            .with_safe_default_protocol_versions()
+            .map_err(|error| error.to_string())?;
+        Ok(Self {
+            tls: tls.with_root_certificates(roots).with_no_client_auth(),
+            proxies: Matcher::from_env(),
+            deadline: Instant::now() + FETCH_TIMEOUT,
+        })
+    }
+
+    /// The error is a message for operators, without the proxy's password.
+    pub(super) async fn get(&self, text: &str) -> Result<Value, String> {
+        let url = KeyUrl::parse(text).map_err(|why| format!("{text:.200}: {why}"))?;
+        // A proxy would reach its own loopback, and could alter an answer without TLS.
+        let proxy = self
+            .proxies
+            .intercept(&url.uri)
+            .filter(|_| !url.is_loopback);
+        let answer = async {
+            let addresses = self.in_time(first_hop(&url, proxy.as_ref())).await?;
+            let attempt = |address| self.in_time(self.get_at(address, &url.uri, proxy.as_ref()));
+            first_success(&addresses, attempt).await
+        };
+        answer.await.map_err(|why| match &proxy {
+            Some(proxy) => format!(
+                "{text:.200} through the proxy {}: {why}",
+                host_of(proxy.uri())
+            ),
+            None => format!("{text:.200}: {why}"),
+        })
+    }
+
+    async fn in_time<T>(&self, work: impl Future<Output = AnyResult<T>>) -> Result<T, String> {
+        match timeout_at(self.deadline, work).await {
+            Ok(result) => result.map_err(|error| with_causes(&*error)),
+            Err(_) => Err(format!("no answer within {} s", FETCH_TIMEOUT.as_secs())),
+        }
+    }
+
+    /// `address` is the proxy's, if there is one.
+    async fn get_at(
+        &self,
+        address: SocketAddr,
+        uri: &Uri,
+        proxy: Option<&Intercept>,
+    ) -> AnyResult<Value> {
+        let resolver = tower::service_fn(move |_| ready(Ok::<_, Infallible>(iter::once(address))));
+        let mut tcp = HttpConnector::new_with_resolver(resolver);
+        tcp.enforce_http(false);
+        let Some(proxy) = proxy else {
+            return get_json(self.with_tls(tcp), uri).await;
+        };
+        let mut tunnel = Tunnel::new(proxy.uri().clone(), self.with_tls(tcp));
+        if let Some(credentials) = proxy.basic_auth() {
+            tunnel = tunnel.with_auth(credentials.clone());
+        }
+        get_json(self.with_tls(tunnel), uri).await
+    }
+
+    fn with_tls<C>(&self, connector: C) -> HttpsConnector<C> {
+        HttpsConnectorBuilder::new()
+            .with_tls_config(self.tls.clone())
+            .https_or_http()
+            .enable_http1()
+            .wrap_connector(connector)
+    }
+}
+
+fn host_of(uri: &Uri) -> &str {
+    uri.host().unwrap_or_default().trim_matches(['[', ']'])
+}
+
+/// The addresses of the proxy, or else of the URL's host. The connector adds the port.
+async fn first_hop(url: &KeyUrl, proxy: Option<&Intercept>) -> AnyResult<Vec<SocketAddr>> {
+    let uri = proxy.map_or(&url.uri, Intercept::uri);
+    if !matches!(uri.scheme_str(), Some("http" | "https")) {
+        return Err(
+            "SOCKS is not supported; name an HTTP proxy in HTTPS_PROXY, or the host in NO_PROXY"
+                .into(),
+        );
+    }
+    let found = tokio::net::lookup_host((host_of(uri), 0)).await?;
+    let addresses =
+        Vec::from_iter(found.filter(|address| url.has_tls || address.ip().is_loopback()));
+    if addresses.is_empty() {
+        return Err("the name is not this host's; use https".into());
+    }
+    Ok(addresses)
+}
+
+/// Tries the next address when one fails or is slow, and gives up on none. hyper would only do so for the TCP
+/// handshake, which a load balancer without a working server still completes.
+async fn first_success<T, F>(
+    addresses: &[SocketAddr],
+    attempt: impl Fn(SocketAddr) -> F,
+) -> Result<T, String>
+where
+    F: Future<Output = Result<T, String>>,
+{
+    let head_start = HEAD_START.min(ALL_TRIED_WITHIN / addresses.len().max(1) as u32);
+    let mut untried = addresses.iter().copied();
+    let mut running = FuturesUnordered::new();
+    let mut errors = BTreeSet::new();
+    loop {
+        running.extend(untried.next().map(&attempt));
+        match timeout(head_start, running.next()).await {
+            Ok(Some(Ok(answer))) => return Ok(answer),
+            Ok(Some(Err(error))) => _ = errors.insert(error),
+            Ok(None) => return Err(Vec::from_iter(errors).join("; ")),
+            Err(_still_running) => {}
+        }
+    }
+}
+
+async fn get_json(
+    connector: impl Connect + Clone + Send + Sync + 'static,
+    uri: &Uri,
+) -> AnyResult<Value> {
+    let request = Request::get(uri)
+        .header(ACCEPT, "application/json, application/jwk-set+json")
+        .header(USER_AGENT, "felix-uring")
+        .body(Empty::<Bytes>::new())?;
+    let client = Client::builder(TokioExecutor::new())
+        .pool_max_idle_per_host(0)
+        .build(connector);
+    let response = client.request(request).await?;
+    if response.status() != StatusCode::OK {
+        return Err(format!("the answer is {}", response.status()).into());
+    }
+    let body = Limited::new(response.into_body(), MAX_BODY_BYTES);
+    let body = body.collect().await?.to_bytes();
+    let json = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&body);
+    serde_json::from_slice(json).map_err(|error| format!("the answer is not JSON: {error}").into())
+}
+
+/// hyper's own message only names the step that failed.
+fn with_causes(error: &(dyn Error + 'static)) -> String {
+    let chain = iter::successors(Some(error), |&error| error.source());
+    Vec::from_iter(chain.map(ToString::to_string)).join(": ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn silent_and_failing_addresses_do_not_hide_a_working_one() {
+        let attempt = |address: SocketAddr| async move {
+            match address.port() {
+                0 => std::future::pending().await,
+                200 => Ok(()),
+                status => Err(status.to_string()),
+            }
+        };
+        let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
+        let one_works = [0, 503, 0, 200].map(address);
+        let answer = timeout(Duration::from_secs(60), first_success(&one_works, attempt));
+        assert_eq!(answer.await, Ok(Ok(())));
+        let all_fail = [503, 403, 503].map(address);
+        assert_eq!(
+            first_success(&all_fail, attempt).await,
+            Err("403; 503".into())
+        );
+    }
+}
