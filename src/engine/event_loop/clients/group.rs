@@ -16,7 +16,9 @@ use felix_uring_protocol::machines::client_session::Requested;
 use felix_uring_protocol::machines::group::{
     Delivered, GroupOp, GroupRefusal, GroupReply, Member, Poll, SeekTo,
 };
-use felix_uring_protocol::wire::client::later::{GroupList, GroupPage};
+use felix_uring_protocol::wire::client::later::{
+    GroupDefaultsView, GroupList, GroupPage, GroupRelease,
+};
 use felix_uring_protocol::wire::client::messages::{
     CacheOk, GroupDeadLetterList, GroupDeleted, GroupExtended, GroupInfo, GroupPosition,
     GroupRecord, GroupRecords, StartAt,
@@ -29,7 +31,8 @@ use super::requests::{found, shard_at};
 use super::stream::Stream;
 use super::Clients;
 use crate::event_loop::context::{
-    self, ClientGroup, ClientQuery, Context, Failure, Query, Reply, Response, Room, Waiter, Work,
+    self, ClientGroup, ClientQuery, Context, Failure, GroupWork, Query, Reply, Response, Room,
+    Waiter, Work,
 };
 use crate::event_loop::host::Host;
 
@@ -42,7 +45,7 @@ struct Parsed {
     group: String,
     request_id: u64,
     action: Action,
-    op: GroupOp,
+    op: GroupWork,
 }
 
 /// Splits a message into what all of them have and its operation.
@@ -56,7 +59,7 @@ macro_rules! parsed {
             group: $m.group,
             request_id: $m.request_id,
             action: Action::$action,
-            op: $op,
+            op: GroupWork::Op($op),
         })
     };
 }
@@ -144,6 +147,43 @@ impl<H: Host> Stream<'_, H> {
         request: Request,
     ) -> Result<(), Refusal> {
         let m = Parsed::of(request, &identity.grant.sub, self.conn.serial)?;
+        self.start_group(routes, identity, class, m)
+    }
+
+    pub(super) fn release_claim(
+        &mut self,
+        routes: &RouteTable,
+        identity: &Identity,
+        m: GroupRelease,
+    ) -> Result<(), Refusal> {
+        let parsed = Parsed {
+            tenant_id: m.tenant_id,
+            namespace: m.namespace,
+            stream: m.stream,
+            shard: m.shard,
+            group: m.group,
+            request_id: m.request_id,
+            action: Action::GroupConsume,
+            op: GroupWork::Release {
+                offset: m.offset,
+                attempts: m.attempts,
+            },
+        };
+        self.start_group(routes, identity, Requested::OneShotAtLeader, parsed)
+    }
+
+    pub(super) fn answer_group_defaults(&mut self, request_id: u64) {
+        let visibility_ms = self.cx.limits.groups.claim.as_millis() as u64;
+        self.answer_later(&GroupDefaultsView::new(visibility_ms, request_id));
+    }
+
+    fn start_group(
+        &mut self,
+        routes: &RouteTable,
+        identity: &Identity,
+        class: Requested,
+        m: Parsed,
+    ) -> Result<(), Refusal> {
         let resource = Resource::Group {
             tenant: &m.tenant_id,
             namespace: &m.namespace,
@@ -162,8 +202,8 @@ impl<H: Host> Stream<'_, H> {
         }
         let features = self.state.session.offer().features();
         let room = match m.op {
-            GroupOp::Poll(_) if self.state.poll.is_none() => Room::unreserved(),
-            GroupOp::Poll(_) | GroupOp::ListDead => self.reserve(USUAL_ANSWER_BYTES),
+            GroupWork::Op(GroupOp::Poll(_)) if self.state.poll.is_none() => Room::unreserved(),
+            GroupWork::Op(GroupOp::Poll(_) | GroupOp::ListDead) => self.reserve(USUAL_ANSWER_BYTES),
             _ => Room::default(),
         };
         self.send_group(Box::new(ClientGroup {
@@ -234,8 +274,8 @@ impl<H: Host> Stream<'_, H> {
 
     pub(super) fn send_group(&mut self, taken: Box<ClientGroup>) {
         let (mut op, route) = (taken.op.clone(), self.cx.routes.shard(&taken.shard));
-        let is_poll = matches!(op, GroupOp::Poll(_));
-        if let GroupOp::Poll(poll) = &mut op {
+        let is_poll = op.is_poll();
+        if let GroupWork::Op(GroupOp::Poll(poll)) = &mut op {
             // A poll does not hold on to much room while it waits.
             poll.wait = if taken.room.is_large() {
                 Duration::ZERO
@@ -258,7 +298,7 @@ impl<H: Host> Stream<'_, H> {
 }
 
 fn wait_left(cx: &Context<impl Host>, request: &ClientGroup) -> Duration {
-    let GroupOp::Poll(poll) = &request.op else {
+    let GroupWork::Op(GroupOp::Poll(poll)) = &request.op else {
         return Duration::ZERO;
     };
     let wait = poll.wait.min(cx.limits.groups.longest_wait);

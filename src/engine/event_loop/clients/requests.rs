@@ -47,6 +47,11 @@ impl<H: Host> Stream<'_, H> {
                 let class = Requested::OneShotAtLeader;
                 self.subscribe(routes, identity, class, &subscribe, Some(Offset(end)))
             }
+            LaterRequest::GroupRelease(claim) => self.release_claim(routes, identity, claim),
+            LaterRequest::GroupDefaults(query) => {
+                self.answer_group_defaults(query.request_id);
+                Ok(())
+            }
         }
     }
 

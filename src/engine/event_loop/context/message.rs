@@ -103,6 +103,19 @@ impl Request {
     }
 }
 
+/// A request to a consumer group. [`GroupOp`] is public, and so cannot grow.
+#[derive(Debug, Clone)]
+pub enum GroupWork {
+    Op(GroupOp),
+    Release { offset: u64, attempts: u32 },
+}
+
+impl GroupWork {
+    pub(crate) fn is_poll(&self) -> bool {
+        matches!(self, Self::Op(GroupOp::Poll(_)))
+    }
+}
+
 pub enum Work {
     /// With who has published it.
     Append(Payloads, Arc<Grant>),
@@ -114,7 +127,7 @@ pub enum Work {
     Cache(CacheRequest, usize),
     Group {
         group: Arc<str>,
-        op: GroupOp,
+        op: GroupWork,
         /// Bytes that its answer has room for.
         room: usize,
     },

@@ -41,7 +41,7 @@ pub(super) use event_run::{EventFields, EventRun, EventRuns};
 pub(super) use exchange::Ticket;
 pub use message::{Control, CoreMessage};
 pub(super) use message::{
-    Failure, Inspection, Listing, Read, ReadRequest, Reply, Request, Response, StreamOp,
+    Failure, GroupWork, Inspection, Listing, Read, ReadRequest, Reply, Request, Response, StreamOp,
     StreamReply, TrimOp, TrimReply, WatchRead, Work,
 };
 pub(super) use meters::{Admission, Meter, Throttled};

@@ -8,7 +8,6 @@ use felix_uring_protocol::machines::cache::watch::WatchFilter;
 use felix_uring_protocol::machines::cache::CacheRequest;
 use felix_uring_protocol::machines::client_session::{OwedId, Requested};
 use felix_uring_protocol::machines::forward::ForwardOp;
-use felix_uring_protocol::machines::group::GroupOp;
 use felix_uring_protocol::machines::shares::Tenant;
 use felix_uring_protocol::machines::stream::{StateAt, TimeSearch};
 use felix_uring_protocol::machines::subscription::StartPosition;
@@ -16,7 +15,7 @@ use felix_uring_protocol::wire::client::messages::StreamRecord;
 use felix_uring_protocol::wire::client::Features;
 use felix_uring_protocol::wire::internal::Kind;
 
-use super::Room;
+use super::{GroupWork, Room};
 use crate::transport::{ConnId, StreamId};
 
 pub(crate) enum Waiter {
@@ -120,7 +119,7 @@ pub(crate) struct ClientGroup {
     pub room: Room,
     /// For sending it again if its answer needs more room.
     pub group: Arc<str>,
-    pub op: GroupOp,
+    pub op: GroupWork,
     pub taken_at: Instant,
 }
 

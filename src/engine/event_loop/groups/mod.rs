@@ -24,14 +24,14 @@ use felix_uring_protocol::limits::{Limit, MAX_GROUPS_PER_CORE, MAX_GROUP_HELD_PE
 use felix_uring_protocol::machines::cache::CacheLog;
 use felix_uring_protocol::machines::group::entry::{restore, KnownEnds};
 use felix_uring_protocol::machines::group::progress::Progress;
-use felix_uring_protocol::machines::group::{Group, GroupAction, GroupOp, GroupRefusal};
+use felix_uring_protocol::machines::group::{Group, GroupAction, GroupRefusal};
 use felix_uring_protocol::machines::replication::leader::Readable;
 use felix_uring_protocol::machines::shares::{Pool, Tenant};
 use felix_uring_protocol::machines::MonoTime;
 use storage_uring::LogRef;
 
 use super::caches::Caches;
-use super::context::{Context, Failure, GroupKey, Slots, Ticket};
+use super::context::{Context, Failure, GroupKey, GroupWork, Slots, Ticket};
 use super::host::{Decision, Host, Storage};
 use super::replication::Leading;
 
@@ -76,7 +76,7 @@ pub(crate) struct GroupRequest {
     pub ticket: Ticket,
     pub key: GroupKey,
     pub generation: Generation,
-    pub op: GroupOp,
+    pub op: GroupWork,
     pub room: usize,
     pub since: Instant,
 }
@@ -182,7 +182,7 @@ impl Groups {
 
     fn serve(&mut self, cx: &mut Leading<impl Host>, log: LogRef, request: GroupRequest) {
         let (ticket, key) = (request.ticket, request.key);
-        let is_poll = matches!(request.op, GroupOp::Poll(_));
+        let is_poll = request.op.is_poll();
         let cap = cx.cap(MAX_GROUP_HELD_PER_CORE);
         if is_poll && !self.held.has_room(cx.tenant(&key.0.tenant), cap) {
             return cx.reply(ticket, Err(Failure::Full(Limit::GroupRecords)));
@@ -195,7 +195,12 @@ impl Groups {
         let is_draining = cx.is_draining;
         self.drive(cx, &key, |group, now| {
             group.on_bounds(now, base, end);
-            group.on_request_within(now, number, request.op, request.room);
+            match request.op {
+                GroupWork::Op(op) => group.on_request_within(now, number, op, request.room),
+                GroupWork::Release { offset, attempts } => {
+                    group.on_release(now, number, offset, attempts)
+                }
+            }
             if is_draining {
                 group.end_waits();
                 group.save();

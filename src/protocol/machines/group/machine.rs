@@ -208,6 +208,23 @@ impl Group {
         self.run_polls(now);
     }
 
+    /// Ends a claim whose member has not worked on the record. The delivery does not count towards a dead letter.
+    #[doc(hidden)]
+    pub fn on_release(&mut self, now: MonoTime, ticket: u64, offset: u64, attempts: u32) {
+        self.last_asked = now;
+        if self.deleting.is_some() {
+            return self.answer(ticket, Err(GroupRefusal::Busy));
+        }
+        self.lapse(now);
+        // An `attempts` of 0 would also match a record that is not claimed.
+        let claim = self.check_claim(offset, attempts.max(1));
+        if claim.is_ok() {
+            self.give_back(offset);
+        }
+        self.answer(ticket, claim.map(|()| GroupReply::Settled));
+        self.run_polls(now);
+    }
+
     pub fn on_time(&mut self, now: MonoTime) {
         self.lapse(now);
         self.retry_cursor(now);

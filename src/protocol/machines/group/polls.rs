@@ -410,8 +410,8 @@ impl Group {
             .is_some_and(|delivery| matches!(delivery.state, DeliveryState::Taken))
     }
 
-    /// Undoes a delivery that never reached a member.
-    fn give_back(&mut self, offset: u64) {
+    /// Undoes a delivery that never reached a member, or that the member released.
+    pub(super) fn give_back(&mut self, offset: u64) {
         if let Some(delivery) = self.delivery_mut(offset) {
             delivery.attempts -= 1;
         }

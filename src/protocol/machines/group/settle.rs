@@ -192,7 +192,7 @@ impl Group {
 
     /// Checks that the record was delivered and is not finished. If `attempts` is nonzero, the record must also be
     /// claimed, with that delivery count.
-    fn check_claim(&self, offset: u64, attempts: u32) -> Result<(), GroupRefusal> {
+    pub(super) fn check_claim(&self, offset: u64, attempts: u32) -> Result<(), GroupRefusal> {
         if self.is_past_tail(offset) {
             return Err(GroupRefusal::PastTail);
         }

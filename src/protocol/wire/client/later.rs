@@ -7,8 +7,8 @@ use serde_json::json;
 
 use super::blob::Blob;
 use super::messages::{
-    message, read_object, short, CursorErrorReason, Envelope, Extension, Malformed, Message,
-    Request, RoutingMode, StreamShardsView, Subscribe,
+    message, read_object, short, CursorErrorReason, Envelope, Extension, GroupNack, Malformed,
+    Message, Request, RoutingMode, StreamShardsView, Subscribe,
 };
 use super::{cache_get, Flags, Frame, FrameError, ToBroker};
 
@@ -121,6 +121,63 @@ struct SubscribeEnd {
     end: Option<u64>,
 }
 
+message! {
+    /// The body of the extension of this name: gives back a claimed record on which the member has not worked. Unlike a
+    /// nack, this does not count as a delivery.
+    #[non_exhaustive]
+    scoped "felix-uring.group_release" GroupRelease {
+        stream: String,
+        shard: u32,
+        group: String,
+        offset: u64,
+        attempts: u32,
+        request_id: u64,
+    }
+}
+
+impl GroupRelease {
+    /// Releases the claim that `nack` names.
+    pub fn in_place_of(nack: GroupNack) -> Self {
+        Self {
+            tenant_id: nack.tenant_id,
+            namespace: nack.namespace,
+            stream: nack.stream,
+            shard: nack.shard,
+            group: nack.group,
+            offset: nack.offset,
+            attempts: nack.attempts,
+            request_id: nack.request_id,
+        }
+    }
+}
+
+message! {
+    /// The body of the extension of this name: asks how long this broker's claims last by default.
+    #[non_exhaustive]
+    #[derive(Default)]
+    "felix-uring.group_defaults" GroupDefaults {
+        request_id: u64,
+    }
+}
+
+message! {
+    /// The answer to [`GroupDefaults`].
+    #[non_exhaustive]
+    "felix-uring.group_defaults_view" GroupDefaultsView {
+        visibility_ms: u64,
+        request_id: u64,
+    }
+}
+
+impl GroupDefaultsView {
+    pub fn new(visibility_ms: u64, request_id: u64) -> Self {
+        Self {
+            visibility_ms,
+            request_id,
+        }
+    }
+}
+
 /// `message` as the body of the extension `name`.
 pub fn wrap(name: &str, message: &impl Message) -> Extension {
     Extension {
@@ -130,7 +187,7 @@ pub fn wrap(name: &str, message: &impl Message) -> Extension {
     }
 }
 
-/// A request that [`Request`] lacks. Only a shard's leader serves these.
+/// A request that [`Request`] lacks. Only a shard's leader serves those that name a shard.
 #[derive(Debug, Clone, PartialEq)]
 pub enum LaterRequest {
     /// `trim_before`, which must name the shard's tail.
@@ -143,6 +200,8 @@ pub enum LaterRequest {
         subscribe: Box<Subscribe>,
         end: u64,
     },
+    GroupRelease(GroupRelease),
+    GroupDefaults(GroupDefaults),
 }
 
 /// A client's frame, as the broker reads it.
@@ -175,6 +234,12 @@ impl Inbound {
                 },
                 None => return Ok(Self::Base(ToBroker::Request(subscribe.into()))),
             },
+            Request::Extension(extension) if extension.name == GroupRelease::TYPE => {
+                LaterRequest::GroupRelease(read_body(extension)?)
+            }
+            Request::Extension(extension) if extension.name == GroupDefaults::TYPE => {
+                LaterRequest::GroupDefaults(read_body(extension)?)
+            }
             request => return Ok(Self::Base(ToBroker::Request(request))),
         };
         Ok(Self::Later(later))
