@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::ops::Range;
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use felix_uring_protocol::catalog::etcd::key::Name;
@@ -13,11 +13,12 @@ use felix_uring_protocol::ids::ShardKind;
 use felix_uring_protocol::wire::client::messages::{
     OwnedKind, ShardOwners, ShardOwnersView, StartAt, Subscribe, Topology, TopologyView,
 };
-use felix_uring_protocol::wire::client::{encode_message, ErrorCode, Message, RetryClass};
+use felix_uring_protocol::wire::client::{encode_message, Message, RetryClass};
 use futures_util::future::{join_all, select_ok};
 use serde::de::DeserializeOwned;
 use tokio::sync::OnceCell;
 
+use crate::clock::Clock;
 use crate::{Attempt, Connection, Dialler, Fault, Subscription};
 
 const FIRST_PAUSE: Duration = Duration::from_millis(10);
@@ -43,14 +44,15 @@ pub struct Client {
     pub name: Name,
     dialler: Dialler,
     timeout: Duration,
+    clock: Clock,
     brokers: RefCell<BTreeMap<String, Dial>>,
     /// The address at which each shard is tried next.
     leaders: RefCell<BTreeMap<u32, String>>,
 }
 
-/// When the present series of failures began.
+/// When the present series of failures began, by the client's clock.
 #[derive(Default)]
-pub struct Outage(Cell<Option<Instant>>);
+pub struct Outage(Cell<Option<Duration>>);
 
 impl Outage {
     pub fn end(&self) {
@@ -70,6 +72,7 @@ impl Client {
             name,
             dialler,
             timeout,
+            clock: Clock::new(),
             brokers: RefCell::new(brokers.collect()),
             leaders: RefCell::default(),
         }
@@ -164,11 +167,26 @@ impl Client {
         }
     }
 
+    /// Runs `work`, which blocks this thread, as a write to a pager does. Its time counts towards no timeout.
+    pub fn blocking<T>(&self, work: impl FnOnce() -> T) -> T {
+        self.clock.stop_during(work)
+    }
+
+    /// Awaits something other than a broker in an attempt of [`Self::at_leader`], without prolonging the outage.
+    pub async fn aside<T>(&self, outage: &Outage, wait: impl Future<Output = T>) -> T {
+        let began = self.clock.now();
+        let result = wait.await;
+        let waited = self.clock.since(began);
+        outage.0.set(outage.0.get().map(|since| since + waited));
+        result
+    }
+
     pub async fn in_time<T>(&self, attempt: impl Future<Output = Attempt<T>>) -> Attempt<T> {
-        let late = |_| Fault::Lost(format!("waited for {} s", self.timeout.as_secs()));
-        tokio::time::timeout(self.timeout, attempt)
+        let late = || Fault::Lost(format!("waited for {} s", self.timeout.as_secs()));
+        self.clock
+            .timeout(self.timeout, attempt)
             .await
-            .map_err(late)?
+            .ok_or_else(late)?
     }
 
     /// Repeats `attempt` at the shard's leader until it succeeds, cannot succeed, or has failed for the timeout.
@@ -182,23 +200,29 @@ impl Client {
         loop {
             let leader = self.leaders.borrow().get(&shard).cloned();
             let addr = leader.unwrap_or_else(|| self.other_than(String::new()));
+            let token_serial = self.dialler.login.current().serial;
             let fault =
                 match async { attempt(&*self.connection(&addr).await?, &outage).await }.await {
                     Ok(done) => return Ok(done),
                     Err(fault) => fault,
                 };
-            let since = outage.0.get().unwrap_or_else(Instant::now);
+            let since = outage.0.get().unwrap_or_else(|| self.clock.now());
             outage.0.set(Some(since));
-            let mut pause = (since.elapsed() / 2).clamp(FIRST_PAUSE, LONGEST_PAUSE);
-            let next = match &fault {
-                _ if since.elapsed() >= self.timeout || fault.has_code(ErrorCode::NotFound) => {
-                    return Err(fault)
+            let failed_for = self.clock.since(since);
+            if failed_for >= self.timeout {
+                return Err(fault);
+            }
+            if fault.is_about_token() {
+                let renewal = self.dialler.login.wait_for_other_than(token_serial);
+                if self.clock.timeout(self.timeout, renewal).await == Some(true) {
+                    continue;
                 }
-                Fault::OutOfRange(_)
-                | Fault::Untrusted(_)
-                | Fault::Missing(_)
-                | Fault::Fatal(_) => return Err(fault),
-                Fault::Refused(it) if it.class() == Some(RetryClass::Fatal) => return Err(fault),
+            }
+            if !fault.is_transient() {
+                return Err(fault);
+            }
+            let mut pause = (failed_for / 2).clamp(FIRST_PAUSE, LONGEST_PAUSE);
+            let next = match &fault {
                 Fault::Refused(it) if it.class() == Some(RetryClass::RetryAfter) => {
                     let wanted_ms = it.detail.as_ref().and_then(|it| it.retry_after_ms);
                     pause = wanted_ms
@@ -207,7 +231,7 @@ impl Client {
                     addr
                 }
                 Fault::Moved(Some(leader)) => leader.clone(),
-                Fault::Moved(None) | Fault::Refused(_) | Fault::Lost(_) => self.other_than(addr),
+                _ => self.other_than(addr),
             };
             tracing::debug!(shard, ?fault, next, "trying again");
             self.leaders.borrow_mut().insert(shard, next);
@@ -245,7 +269,12 @@ impl Client {
                 queue_capacity: None
             }
         );
-        self.in_time(broker.subscribe(encode(&request)?)).await
+        // The wait for earlier subscriptions has no limit: their answers queue behind the events of a backlog.
+        let mut count = broker.subscriptions.lock().await;
+        let subscribe = broker.subscribe(&mut count, encode(&request)?);
+        let answer = self.in_time(async { Ok(subscribe.await) }).await;
+        // The event stream of a late answer would never be read, and would fill the connection's window.
+        answer.inspect_err(|_| broker.quic.close(0u32.into(), b""))?
     }
 
     /// The answer of the shard's leader to a request that may be repeated.

@@ -12,11 +12,13 @@ use felix_uring_protocol::wire::client::messages::{Auth, AuthOk, EventStreamHell
 use felix_uring_protocol::wire::client::{
     Frame, FrameReader, Message, ReadEvent, ReadLimits, ToClient,
 };
-use futures_util::future::select_ok;
+use futures_util::future::{select_ok, try_join};
 use quinn::{ClientConfig, ConnectionError, Endpoint, RecvStream, SendStream};
 use serde::de::DeserializeOwned;
+use tokio::sync::Semaphore;
 
-use crate::{encode, Attempt, Fault};
+use crate::login::Login;
+use crate::{Attempt, Fault};
 
 const KEEP_ALIVES_IN_A_TIMEOUT: u32 = 6;
 const LONGEST_KEEP_ALIVE: Duration = Duration::from_secs(2);
@@ -27,14 +29,16 @@ const WINDOW_BYTES: u32 = 4 << 20;
 const FIRST_EVENT_STREAMS: u32 = 200;
 /// Authenticated QUIC streams that are kept for later requests.
 const IDLE_STREAMS: usize = 64;
+/// Calls in flight. Further ones wait in order. They must not wait for QUIC's limit of streams, 128 or more, which
+/// never rises while earlier callers reuse their streams.
+const CALLS: usize = IDLE_STREAMS;
 
 /// How to connect to brokers and authenticate.
 #[derive(Clone)]
 pub struct Dialler {
     config: ClientConfig,
     server_name: Option<String>,
-    /// The first frame of every QUIC stream.
-    auth: Bytes,
+    pub(crate) login: Arc<Login>,
 }
 
 impl Dialler {
@@ -59,8 +63,13 @@ impl Dialler {
         Ok(Self {
             config,
             server_name,
-            auth: encode(auth)?,
+            login: Arc::new(Login::new(auth.clone())?),
         })
+    }
+
+    /// Takes later tokens from `source`. While that returns `None`, the last token stays in use.
+    pub fn renew_token_from(&self, source: impl Fn() -> Option<String> + Send + 'static) {
+        self.login.renew_from(Box::new(source));
     }
 
     /// Connects to the first address of `addr`, a `HOST:PORT`, that answers.
@@ -90,7 +99,8 @@ impl Dialler {
         let quic = select_ok(attempts).await?.0?;
         Ok(Connection {
             quic,
-            auth: self.auth.clone(),
+            login: Arc::clone(&self.login),
+            calls: Semaphore::new(CALLS),
             idle: RefCell::default(),
             subscriptions: Default::default(),
         })
@@ -99,10 +109,11 @@ impl Dialler {
 
 pub struct Connection {
     pub quic: quinn::Connection,
-    auth: Bytes,
+    login: Arc<Login>,
+    calls: Semaphore,
     idle: RefCell<Vec<Stream>>,
     /// Counts subscriptions. Locked from a subscribe request until its event stream has arrived.
-    subscriptions: tokio::sync::Mutex<u32>,
+    pub(crate) subscriptions: tokio::sync::Mutex<u32>,
 }
 
 pub struct Subscription {
@@ -114,15 +125,21 @@ pub struct Subscription {
 impl Connection {
     /// An authenticated QUIC stream.
     pub async fn open(&self) -> Attempt<Stream> {
+        let token = self.login.current();
+        // A stream ends when the token with which it was opened expires.
+        self.idle
+            .borrow_mut()
+            .retain(|stream| stream.token_serial == token.serial);
         if let Some(stream) = self.idle.borrow_mut().pop() {
             return Ok(stream);
         }
         let (send, receive) = self.quic.open_bi().await.map_err(Fault::lost)?;
         let mut stream = Stream {
             send,
+            token_serial: token.serial,
             answers: Frames::new(receive),
         };
-        stream.send(self.auth.clone()).await;
+        stream.send(token.frame).await;
         stream.answers.expect::<AuthOk>().await?;
         Ok(stream)
     }
@@ -136,6 +153,7 @@ impl Connection {
     }
 
     pub async fn call<A: Message + DeserializeOwned>(&self, request: Bytes) -> Attempt<A> {
+        let _turn = self.calls.acquire().await;
         let mut stream = self.open().await?;
         stream.send(request).await;
         let answer = stream.answers.expect().await?;
@@ -143,8 +161,32 @@ impl Connection {
         Ok(answer)
     }
 
-    pub async fn subscribe(&self, request: Bytes) -> Attempt<Subscription> {
-        let mut count = self.subscriptions.lock().await;
+    /// Sends several requests at once. The answers come in any order, and none follows a refusal.
+    pub async fn call_all<A: Message + DeserializeOwned>(
+        &self,
+        requests: &[Bytes],
+        mut on_answer: impl FnMut(A),
+    ) -> Attempt<()> {
+        let _turn = self.calls.acquire().await;
+        let mut stream = self.open().await?;
+        let send = async {
+            // If this fails, the reads do too, and have the broker's reason.
+            let _ = stream.send.write_chunk(requests.concat().into()).await;
+            Attempt::Ok(())
+        };
+        let receive = async {
+            for _ in requests {
+                on_answer(stream.answers.expect().await?);
+            }
+            Ok(())
+        };
+        try_join(send, receive).await?;
+        self.release(stream);
+        Ok(())
+    }
+
+    /// `count` is the locked `subscriptions`.
+    pub(crate) async fn subscribe(&self, count: &mut u32, request: Bytes) -> Attempt<Subscription> {
         *count = (*count + 1).min(MAX_SHARDS as u32);
         // quinn tells the broker of a higher limit only once it has risen by an eighth.
         self.quic
@@ -194,6 +236,7 @@ fn endpoint_for(remote: SocketAddr) -> std::io::Result<Endpoint> {
 
 pub struct Stream {
     send: SendStream,
+    token_serial: u64,
     pub answers: Frames,
 }
 

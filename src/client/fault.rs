@@ -21,6 +21,11 @@ pub enum Fault {
     Refused(Refusal),
     #[error("offset {} is not in the shard; the nearest is {}", .0.requested, .0.available)]
     OutOfRange(SubscribeCursorError),
+    /// The shard has forgotten an idle producer, or has lost all of its batches.
+    #[error("the shard no longer knows this publisher")]
+    UnknownProducer,
+    #[error("the broker runs a release without this command; upgrade it")]
+    Unsupported,
     /// The TLS handshake was refused.
     #[error("{0}; check --ca and --server-name")]
     Untrusted(String),
@@ -41,6 +46,33 @@ impl Fault {
 
     pub(crate) fn lost(why: impl Display) -> Self {
         Self::Lost(why.to_string())
+    }
+
+    pub fn lost_batches() -> Self {
+        Self::failed("the shard no longer knows of lines that it had acknowledged; a failover can lose them unless the stream's consistency is quorum")
+    }
+
+    /// Whether the broker no longer accepts the token at all.
+    pub fn is_about_token(&self) -> bool {
+        self.has_code(ErrorCode::Unauthenticated) || self.has_code(ErrorCode::Revoked)
+    }
+
+    /// Whether the same request can succeed later, or at another broker.
+    pub fn is_transient(&self) -> bool {
+        match self {
+            Self::Lost(_) | Self::Moved(_) => true,
+            Self::Refused(refusal) => {
+                refusal.class() != Some(RetryClass::Fatal)
+                    && !self.has_code(ErrorCode::NotFound)
+                    && !self.has_code(ErrorCode::StaleClaim)
+            }
+            Self::OutOfRange(_)
+            | Self::UnknownProducer
+            | Self::Unsupported
+            | Self::Untrusted(_)
+            | Self::Missing(_)
+            | Self::Fatal(_) => false,
+        }
     }
 
     pub fn has_code(&self, code: ErrorCode) -> bool {
@@ -68,12 +100,12 @@ impl Fault {
             Answer::SubscribeCursorError(it) => Self::OutOfRange(it),
             Answer::PublishRefused(it) => match it.reason {
                 RefusedReason::NotLeader { addr, .. } => Self::Moved(addr),
-                RefusedReason::SequenceGap { .. } | RefusedReason::UnknownProducer => Self::failed(
-                    "the shard no longer knows of lines that it had acknowledged; a failover can lose them unless the stream's consistency is quorum"),
+                RefusedReason::SequenceGap { .. } => Self::lost_batches(),
+                RefusedReason::UnknownProducer => Self::UnknownProducer,
                 _ => Self::failed(it.message),
             },
             Answer::StreamDeleted(_) => Self::failed("the stream was removed"),
-            Answer::Unsupported(_) => Self::failed("the broker runs a release without this command; upgrade it"),
+            Answer::Unsupported(_) => Self::Unsupported,
             other => Self::lost(format!("the unexpected answer {}", other.type_name())),
         }
     }
@@ -85,6 +117,8 @@ impl Fault {
             Self::Refused(it) => it.class().is_none_or(|it| it == RetryClass::OutcomeUnknown),
             Self::Moved(_)
             | Self::OutOfRange(_)
+            | Self::UnknownProducer
+            | Self::Unsupported
             | Self::Untrusted(_)
             | Self::Missing(_)
             | Self::Fatal(_) => false,

@@ -8,10 +8,13 @@
 #![warn(unreachable_pub)]
 
 mod client;
+mod clock;
 mod connection;
 mod fault;
+mod login;
 mod offsets;
 
 pub use client::{encode, Client, Outage};
 pub use connection::{Connection, Dialler, Frames, Stream, Subscription};
 pub use fault::{Attempt, Fault};
+pub use offsets::Lookup;

@@ -2,11 +2,19 @@
 
 use std::ops::Range;
 
-use felix_uring_protocol::wire::client::messages::{StreamRead, StreamRecords};
+use felix_uring_protocol::wire::client::messages::{StreamRead, StreamRecord, StreamRecords};
 
-use crate::{request, Attempt, Client, Fault};
+use crate::{encode, request, Attempt, Client, Connection, Fault};
 
 const PAGE_BYTES: u64 = 256 << 10;
+
+/// What a shard holds at one offset.
+pub enum Lookup {
+    Event(StreamRecord),
+    NoEvent,
+    Trimmed,
+    BeyondEnd,
+}
 
 impl Client {
     /// `max_records` of 0 is as many as fit a page.
@@ -25,6 +33,38 @@ impl Client {
                 request_id: 0
             }
         )
+    }
+
+    /// Reads at most one record at `broker`, in an attempt of [`Self::at_leader`].
+    pub async fn read_first(
+        &self,
+        broker: &Connection,
+        shard: u32,
+        offsets: Range<u64>,
+    ) -> Attempt<StreamRecords> {
+        let request = encode(&self.read_request(shard, offsets, 1))?;
+        self.in_time(broker.call(request)).await
+    }
+
+    /// Asks `broker` about one offset, in an attempt of [`Self::at_leader`].
+    pub async fn look_up(&self, broker: &Connection, shard: u32, offset: u64) -> Attempt<Lookup> {
+        let next = offset + 1;
+        let found = async {
+            let mut page = self.read_first(broker, shard, offset..next).await?;
+            if page.next_offset > offset {
+                return Ok(page.records.pop().map_or(Lookup::NoEvent, Lookup::Event));
+            }
+            // Either the log ends here, so that this read is refused, or a new leader has yet to commit the record.
+            self.read_first(broker, shard, next..next).await?;
+            Err(Fault::lost(format!("offset {offset} is not committed yet")))
+        };
+        match found.await {
+            Err(Fault::OutOfRange(range)) if range.available > range.requested => {
+                Ok(Lookup::Trimmed)
+            }
+            Err(Fault::OutOfRange(_)) => Ok(Lookup::BeyondEnd),
+            found => found,
+        }
     }
 
     /// The offset in the shard that is nearest to `offset`.
@@ -58,9 +98,14 @@ impl Client {
             }
             start = unread.start;
             while !unread.is_empty() {
-                let page: StreamRecords = self
-                    .call(shard, &self.read_request(shard, unread.clone(), 0))
-                    .await?;
+                let request = self.read_request(shard, unread.clone(), 0);
+                let page: StreamRecords = match self.call(shard, &request).await {
+                    // Retention has overtaken the search.
+                    Err(Fault::OutOfRange(range)) if range.available > range.requested => {
+                        return Ok(range.available)
+                    }
+                    page => page?,
+                };
                 count = count.saturating_sub(page.records.len() as u64);
                 unread.start = page.next_offset.max(unread.start + 1);
             }

@@ -107,7 +107,10 @@ impl ReadPlan {
                 let code = refusal.code.as_ref().map_or("no code", |code| code.name());
                 LoadError::Refused(format!("{code}: {}", refusal.message))
             }
-            Fault::OutOfRange(_) | Fault::Missing(_) => LoadError::Refused(fault.to_string()),
+            Fault::OutOfRange(_)
+            | Fault::Missing(_)
+            | Fault::UnknownProducer
+            | Fault::Unsupported => LoadError::Refused(fault.to_string()),
             Fault::Fatal(error) => LoadError::setup(error),
         }
     }

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::os::unix::ffi::OsStringExt;
 
 use clap::{Args, Subcommand};
-use felix_uring_client::{encode, request, Client, Connection, Fault, Outage};
+use felix_uring_client::{encode, request, Client, Connection, Outage};
 use felix_uring_protocol::ids::ShardKind;
 use felix_uring_protocol::wire::client::messages::{
     CacheDelete, CacheGet, CacheOk, CachePut, CacheValue,
@@ -14,7 +14,7 @@ use felix_uring_protocol::wire::client::{Blob, Message};
 use felix_uring_protocol::wire::routing::{shard_for_key, Routing};
 use serde::de::DeserializeOwned;
 
-use super::client::ClientArgs;
+use super::client::{lookup_error, ClientArgs};
 use super::lines::read_whole;
 use super::print::{escaped, Format};
 use super::{name_of, CommandError, Name, Result};
@@ -27,7 +27,7 @@ pub(super) const HELP: &str = "Examples:\n  \
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Cache {
-    /// Print a key's value; the status is 1 if it has none
+    /// Print a key's value; the status is 1 if it has none, and 3 in an outage
     #[command(after_help = HELP)]
     Get(Entry),
     /// Set a key's value
@@ -91,7 +91,8 @@ impl Cache {
                             }
                         ),
                     )
-                    .await?;
+                    .await
+                    .map_err(lookup_error)?;
                 let Blob(value) = found.value.ok_or_else(|| {
                     CommandError::failed(format!("{} has no key {:?}", client.name, found.key))
                 })?;
@@ -153,10 +154,11 @@ async fn write<A: Message + DeserializeOwned>(
         .in_time(broker.call::<A>(encode(request)?))
         .await
     {
-        Err(fault) if fault.is_unknown() => Err(Fault::failed(format!(
-            "{}; the key may or may not have changed",
-            CommandError::from(fault)
-        ))),
+        Err(fault) if fault.is_unknown() => {
+            let mut error = CommandError::from(fault);
+            error.message += "; the key may or may not have changed";
+            Err(error.into())
+        }
         answer => answer.map(drop),
     };
     Ok(client.at_leader(shard, attempt).await?)

@@ -1,6 +1,7 @@
 //! The flags with which a command connects, and the exit statuses of what goes wrong then.
 
-use std::path::PathBuf;
+use std::io::Read;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use clap::Args;
 use felix_uring_client::{Client, Dialler, Fault};
 use felix_uring_protocol::auth::Credential;
 use felix_uring_protocol::catalog::HostPort;
+use felix_uring_protocol::limits::MAX_CREDENTIAL_BYTES;
 use felix_uring_protocol::wire::client::messages::Auth;
 use felix_uring_protocol::wire::client::{ErrorCode, Features, Flags};
 use felix_uring_server::tls::admin::{client_config, system_client_config};
@@ -38,6 +40,9 @@ pub(super) struct ClientArgs {
     /// A token of the tenant. Other users of this host can see a flag, so prefer the variable
     #[arg(long, env = "FELIX_AUTH_TOKEN", hide_env_values = true, value_parser = crate::token::credential)]
     token: Option<Credential>,
+    /// A file with the token, in place of --token. It is read again while the command runs
+    #[arg(long, value_name = "FILE")]
+    token_file: Option<PathBuf>,
     /// How long to keep trying a shard that is not served
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = seconds)]
     timeout: u64,
@@ -53,14 +58,18 @@ impl ClientArgs {
         let client = self.client(name)?;
         let result = match client.discover().await {
             Ok(()) => work(&client).await,
-            Err(fault) => Err(fault.into()),
+            Err(fault) => Err(lookup_error(fault)),
         };
         client.close().await;
         result
     }
 
     fn client(&self, name: &Name) -> Result<Client> {
-        let token = self.token.as_ref().filter(|_| !self.addr.is_empty()).ok_or_else(|| CommandError::usage(
+        let token = match &self.token_file {
+            Some(path) => Some(read_token(path)?),
+            None => self.token.clone(),
+        };
+        let token = token.filter(|_| !self.addr.is_empty()).ok_or_else(|| CommandError::usage(
             "give --addr and --token, or set FELIX_BROKERS and FELIX_AUTH_TOKEN; for a local cluster, source the file env in its directory"))?;
         let tls = self
             .ca
@@ -78,9 +87,28 @@ impl ClientArgs {
         let mut tls = rustls::ClientConfig::clone(&tls);
         tls.alpn_protocols = vec![CLIENT_ALPN.to_vec()];
         let dialler = Dialler::new(Arc::new(tls), self.server_name.clone(), &auth, IDLE_TIMEOUT)?;
+        // A pipe can be read only once.
+        if let Some(path) = self.token_file.clone().filter(|path| path.is_file()) {
+            dialler.renew_token_from(move || {
+                let token = read_token(&path).ok()?;
+                Some(token.expose().to_owned())
+            });
+        }
         let timeout = Duration::from_secs(self.timeout.max(1));
         Ok(Client::new(name.clone(), dialler, &self.addr, timeout))
     }
+}
+
+fn read_token(path: &Path) -> Result<Credential> {
+    let mut text = String::new();
+    std::fs::File::open(path)
+        .and_then(|file| {
+            file.take(2 * MAX_CREDENTIAL_BYTES as u64)
+                .read_to_string(&mut text)
+        })
+        .map_err(|error| error.to_string())
+        .and_then(|_| crate::token::credential(&text))
+        .map_err(|why| CommandError::usage(format!("--token-file {}: {why}", path.display())))
 }
 
 impl From<CommandError> for Fault {
@@ -91,28 +119,43 @@ impl From<CommandError> for Fault {
 
 impl From<Fault> for CommandError {
     fn from(fault: Fault) -> Self {
-        let denials = [
-            ErrorCode::Unauthenticated,
-            ErrorCode::Forbidden,
-            ErrorCode::Revoked,
-        ];
-        if denials.into_iter().any(|code| fault.has_code(code)) {
+        if fault.is_about_token() || fault.has_code(ErrorCode::Forbidden) {
             return Self::new(
                 Exit::Refused,
                 format!("{fault}; see `felix-uring token inspect`"),
             );
         }
         let exit = match &fault {
-            Fault::Lost(_) => Exit::Unreachable,
+            Fault::Lost(_) | Fault::Moved(_) => Exit::Unreachable,
+            // A quota or a full disk is an answer, not an outage.
+            Fault::Refused(_) if fault.has_code(ErrorCode::Overloaded) => Exit::Failed,
+            Fault::Refused(_) if fault.is_transient() => Exit::Unreachable,
             Fault::Untrusted(_) => Exit::Refused,
             Fault::Missing(_) => Exit::Usage,
-            Fault::Moved(_) | Fault::Refused(_) | Fault::OutOfRange(_) => Exit::Failed,
+            Fault::Refused(_)
+            | Fault::OutOfRange(_)
+            | Fault::UnknownProducer
+            | Fault::Unsupported => Exit::Failed,
             Fault::Fatal(error) => error
                 .downcast_ref::<Self>()
                 .map_or(Exit::Failed, |own| own.exit),
         };
         Self::new(exit, fault)
     }
+}
+
+/// The error of a command whose status 1 means that a key or a group does not exist.
+pub(super) fn lookup_error(fault: Fault) -> CommandError {
+    let exit = if fault.is_transient() {
+        Exit::Unreachable
+    } else {
+        Exit::Usage
+    };
+    let mut error = CommandError::from(fault);
+    if error.exit == Exit::Failed {
+        error.exit = exit;
+    }
+    error
 }
 
 /// Does `work` for several shards at once, and returns the results in order.

@@ -9,10 +9,10 @@ use felix_uring_protocol::wire::client::later::{self, GroupList, GroupPage, List
 use felix_uring_protocol::wire::client::messages::{
     GroupDelete, GroupDeleted, GroupDescribe, GroupInfo, GroupPosition, GroupSeek, StartAt,
 };
-use felix_uring_protocol::wire::client::Message;
+use felix_uring_protocol::wire::client::{ErrorCode, Message};
 use serde_json::{json, Value};
 
-use super::client::each;
+use super::client::{each, lookup_error};
 use super::position::Position;
 use super::target::{Consent, Output, Target};
 use super::{CommandError, Result};
@@ -108,7 +108,7 @@ pub(super) async fn describe(client: &Client, shard: u32, group: &str) -> Result
             request_id: 0
         }
     );
-    Ok(client.call(shard, &request).await?)
+    client.call(shard, &request).await.map_err(lookup_error)
 }
 
 async fn groups_of(client: &Client, shard: u32) -> Result<Vec<ListedGroup>> {
@@ -132,19 +132,53 @@ async fn groups_of(client: &Client, shard: u32) -> Result<Vec<ListedGroup>> {
     Ok(groups)
 }
 
-async fn list(client: &Client, shard: Option<u32>) -> Result<Output> {
-    let mut totals = BTreeMap::<String, (u32, u64)>::new();
-    for listed in each(client.shards(shard)?, async |shard| {
-        groups_of(client, shard).await
-    })
-    .await?
-    .into_iter()
-    .flatten()
-    {
-        let (shards, lag) = totals.entry(listed.group).or_default();
-        (*shards, *lag) = (*shards + 1, *lag + listed.lag);
+/// The lag of a `group` that has never read this shard, and so will begin at its start.
+async fn unread_lag(client: &Client, shard: u32, group: &str) -> Result<u64> {
+    match client.bounds(shard).await {
+        Ok(bounds) => Ok(bounds.end.saturating_sub(bounds.start)),
+        // A token that is only for groups cannot ask where the shard starts.
+        Err(fault) if fault.has_code(ErrorCode::Forbidden) => {
+            Ok(describe(client, shard, group).await?.tail)
+        }
+        Err(fault) => Err(fault.into()),
     }
-    let row = |(group, (shards, lag))| json!({ "group": group, "shards": shards, "lag": lag });
+}
+
+/// One group, over the shards that know it.
+#[derive(Default)]
+struct Total {
+    shards: u32,
+    lag: u64,
+    /// The sum of [`unread_lag`] of those shards.
+    unread_lag: u64,
+}
+
+async fn list(client: &Client, shard: Option<u32>) -> Result<Output> {
+    let shards = client.shards(shard)?;
+    let lists = each(shards.clone(), async |shard| groups_of(client, shard).await).await?;
+    let unread_lags = match lists.iter().flatten().next() {
+        Some(any) => {
+            each(shards, async |shard| {
+                unread_lag(client, shard, &any.group).await
+            })
+            .await?
+        }
+        None => Vec::new(),
+    };
+    let mut totals = BTreeMap::<String, Total>::new();
+    for (groups, unread_lag) in lists.into_iter().zip(&unread_lags) {
+        for listed in groups {
+            let total = totals.entry(listed.group).or_default();
+            total.shards += 1;
+            total.lag += listed.lag;
+            total.unread_lag += unread_lag;
+        }
+    }
+    let whole_stream: u64 = unread_lags.iter().sum();
+    let row = |(group, total): (String, Total)| {
+        let lag = total.lag + (whole_stream - total.unread_lag);
+        json!({ "group": group, "shards": total.shards, "lag": lag })
+    };
     let rows = Vec::from_iter(totals.into_iter().map(row));
     Ok((
         json!({ "groups": rows }),
@@ -157,7 +191,7 @@ impl Named {
     async fn rows(&self, client: &Client) -> Result<Vec<Value>> {
         let rows = each(client.shards(self.target.shard)?, async |shard| {
             let (oldest, it) = (
-                client.bounds(shard).await?.start,
+                client.bounds(shard).await.map_err(lookup_error)?.start,
                 describe(client, shard, &self.group).await?,
             );
             // A group that has only been polled has no position yet.

@@ -1,5 +1,6 @@
 //! Cuts the input of `publish` into records, and sorts them into a batch for each shard.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::io::{BufRead, ErrorKind, Read};
 use std::ops::Range;
@@ -9,15 +10,39 @@ use felix_uring_protocol::limits::MAX_RECORD_BYTES;
 use felix_uring_protocol::wire::internal::Payloads;
 use felix_uring_protocol::wire::routing::{shard_for_key, Routing};
 
+use super::print::parse_json;
+
 /// The most that one read takes, and so about the size of a batch.
 pub(super) const READ_BYTES: usize = 256 << 10;
 const MAX_LINES: usize = 4096;
 const MAX_KEY_BYTES: usize = u16::MAX as usize;
+/// JSON can take six bytes for one of a record.
+const MAX_JSON_LINE_BYTES: usize = 6 * MAX_RECORD_BYTES as usize + 1024;
 
 pub(super) enum Keys {
     Fixed(Option<Vec<u8>>),
     /// Each line up to this delimiter.
     Before(Vec<u8>),
+    /// A key for each shard, so that a copied record keeps its shard.
+    OfShards(Vec<[u8; 8]>),
+}
+
+impl Keys {
+    pub(super) fn of_shards(shards: u32, routing: Routing) -> Self {
+        let mut keys = BTreeMap::new();
+        while keys.len() < shards as usize {
+            let key: [u8; 8] = rand::random();
+            keys.insert(shard_for_key(Some(&key), shards, routing), key);
+        }
+        Self::OfShards(keys.into_values().collect())
+    }
+}
+
+/// The record in one line.
+struct Line<'a> {
+    payload: Cow<'a, [u8]>,
+    /// The shard that a line of JSON names.
+    shard: u32,
 }
 
 pub(super) struct Batch {
@@ -31,6 +56,7 @@ pub(super) struct Batch {
 
 pub(super) struct Splitter {
     pub keys: Keys,
+    pub is_json: bool,
     pub shards: u32,
     pub routing: Routing,
     pub lines_done: u64,
@@ -64,6 +90,11 @@ impl Splitter {
     pub(super) fn read(&mut self, input: &mut impl BufRead) -> Result<Vec<Batch>, String> {
         let number = self.lines_done + 1;
         let unreadable = |error| format!("line {number} cannot be read: {error}");
+        let longest = if self.is_json {
+            MAX_JSON_LINE_BYTES
+        } else {
+            MAX_RECORD_BYTES as usize
+        };
         let mut first = Vec::new();
         let buffer = loop {
             let buffer = match input.fill_buf() {
@@ -73,7 +104,7 @@ impl Splitter {
             let end = memchr::memchr(b'\n', buffer);
             let taken = end.unwrap_or(buffer.len());
             first.extend_from_slice(&buffer[..taken]);
-            if first.len() > MAX_RECORD_BYTES as usize {
+            if first.len() > longest {
                 return Err(format!(
                     "line {number} is longer than the {MAX_RECORD_BYTES} bytes of a record"
                 ));
@@ -82,7 +113,7 @@ impl Splitter {
                 Some(_) => break buffer,
                 None if taken > 0 => input.consume(taken),
                 None if first.is_empty() => return Ok(Vec::new()),
-                None => return self.sort(&[&first]),
+                None => return self.one(&first),
             }
         };
         let (mut lines, mut start) = (Vec::new(), 0);
@@ -96,7 +127,11 @@ impl Splitter {
             if start > 0 && line.len() > MAX_KEY_BYTES {
                 break;
             }
-            lines.push(line);
+            match self.decode(line) {
+                Ok(line) => lines.push(line),
+                Err(_) if start > 0 => break,
+                Err(why) => return Err(why),
+            }
             start = end + 1;
         }
         let batches = self.sort(&lines);
@@ -104,8 +139,37 @@ impl Splitter {
         batches
     }
 
-    fn key_of<'a>(&'a self, line: &'a [u8]) -> Option<&'a [u8]> {
+    /// The batch of a single line or file.
+    pub(super) fn one(&mut self, line: &[u8]) -> Result<Vec<Batch>, String> {
+        self.sort(&[self.decode(line)?])
+    }
+
+    /// An error names the first line that is not sorted yet.
+    fn decode<'a>(&self, line: &'a [u8]) -> Result<Line<'a>, String> {
+        if !self.is_json {
+            return Ok(Line {
+                payload: line.into(),
+                shard: 0,
+            });
+        }
+        let number = self.lines_done + 1;
+        let (shard, payload) = parse_json(line)
+            .map_err(|why| format!("line {number} is not a record of `consume --json`: {why}"))?;
+        if payload.len() > MAX_RECORD_BYTES as usize {
+            return Err(format!(
+                "line {number} is longer than the {MAX_RECORD_BYTES} bytes of a record"
+            ));
+        }
+        Ok(Line {
+            payload: payload.into(),
+            shard,
+        })
+    }
+
+    fn key_of<'a>(&'a self, record: &'a Line) -> Option<&'a [u8]> {
+        let line = &*record.payload;
         match &self.keys {
+            Keys::OfShards(keys) => Some(&keys[record.shard as usize % keys.len()]),
             Keys::Fixed(key) => key.as_deref(),
             Keys::Before(delimiter) => Some(
                 match line.windows(delimiter.len()).position(|it| it == delimiter) {
@@ -116,9 +180,9 @@ impl Splitter {
         }
     }
 
-    pub(super) fn sort(&mut self, records: &[&[u8]]) -> Result<Vec<Batch>, String> {
+    fn sort(&mut self, records: &[Line]) -> Result<Vec<Batch>, String> {
         let mut by_shard = BTreeMap::new();
-        for (number, &record) in (self.lines_done + 1..).zip(records) {
+        for (number, record) in (self.lines_done + 1..).zip(records) {
             let key = self.key_of(record);
             if key.is_some_and(|it| it.len() > MAX_KEY_BYTES) {
                 return Err(format!(
@@ -130,7 +194,7 @@ impl Splitter {
                 by_shard
                     .entry(shard)
                     .or_insert((key, Vec::new(), Vec::new()));
-            records.push(record);
+            records.push(&*record.payload);
             add_lines(lines, number..number + 1);
         }
         let mut batches = Vec::new();
@@ -159,7 +223,7 @@ mod tests {
         #[test]
         fn every_line_keeps_its_number_and_shard_however_reads_cut_it(text in "[ab,\r\n]{0,60}", capacity in 1..20usize) {
             let (shards, routing) = (3, Routing::Modulo);
-            let mut splitter = Splitter { keys: Keys::Before(b",".into()), shards, routing, lines_done: 0 };
+            let mut splitter = Splitter { keys: Keys::Before(b",".into()), is_json: false, shards, routing, lines_done: 0 };
             let mut input = std::io::BufReader::with_capacity(capacity, text.as_bytes());
             let mut found = Vec::new();
             while let batches @ [_, ..] = &splitter.read(&mut input).unwrap()[..] {

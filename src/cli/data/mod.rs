@@ -7,9 +7,13 @@ mod group;
 mod lines;
 mod position;
 mod print;
+mod producer;
 mod publish;
+mod reader;
+mod signals;
 mod target;
 mod trim;
+mod worker;
 
 use std::io::Write;
 

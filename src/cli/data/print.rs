@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal, Write};
 use bytes::Bytes;
 use felix_uring_protocol::wire::client::Blob;
 use felix_uring_server::logging::one_line;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use time::macros::format_description;
 use time::OffsetDateTime;
 
@@ -32,6 +32,26 @@ struct JsonRecord<'a> {
     payload: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     payload_base64: Option<Blob>,
+}
+
+/// What `publish` reads of a [`JsonRecord`].
+#[derive(Deserialize)]
+struct JsonInput {
+    #[serde(default)]
+    shard: u32,
+    payload: Option<String>,
+    payload_base64: Option<Blob>,
+}
+
+/// The shard and the payload of a line in [`Format::Json`].
+pub(super) fn parse_json(line: &[u8]) -> Result<(u32, Vec<u8>), String> {
+    let input: JsonInput = serde_json::from_slice(line)
+        .map_err(|error| error.to_string().replace("at line 1 ", "at "))?;
+    match (input.payload, input.payload_base64) {
+        (Some(text), None) => Ok((input.shard, text.into())),
+        (None, Some(Blob(bytes))) => Ok((input.shard, bytes.into())),
+        _ => Err("it needs either payload or payload_base64".into()),
+    }
 }
 
 impl Format {

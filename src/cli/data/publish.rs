@@ -1,8 +1,7 @@
-//! `publish`: an idempotent producer for each shard, so that a batch can be resent to a new leader and is stored once.
+//! `publish`: hands the input to a producer for each shard, and reports what became of every line.
 //!
-//! Bounds: [`QUEUED_BYTES`] for all shards, beyond which the input is not read; [`WINDOW`] batches in flight for each.
+//! Bound: [`QUEUED_BYTES`] for all shards, beyond which the input is not read.
 
-use std::collections::VecDeque;
 use std::ffi::OsString;
 use std::io::{BufReader, Write};
 use std::ops::Range;
@@ -11,32 +10,29 @@ use std::path::PathBuf;
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::Args;
-use felix_uring_client::{request, Attempt, Client, Connection, Fault, Outage};
-use felix_uring_protocol::wire::client::messages::{PublishOk, StreamShards, StreamShardsView};
-use felix_uring_protocol::wire::client::{
-    AckGranularity, AckRequest, ProducerSequence, PublishBatch,
-};
+use felix_uring_client::{request, Client};
+use felix_uring_protocol::wire::client::messages::{StreamShards, StreamShardsView};
 use felix_uring_protocol::wire::routing::Routing;
 use futures_util::future::{join, join_all};
 use serde_json::json;
-use tokio::sync::{mpsc, Semaphore, SemaphorePermit};
+use tokio::sync::{mpsc, Semaphore};
 
 use super::client::ClientArgs;
 use super::lines::{add_lines, read_whole, Batch, Keys, Splitter, READ_BYTES};
-use super::{stream_name, CommandError, Name, Result};
+use super::producer::{Producer, Queued};
+use super::{signals, stream_name, CommandError, Name, Result};
 use crate::exit::output_error;
 
 pub(super) const HELP: &str = "Examples:\n  \
     echo hello | felix-uring publish stream/t1/default/events\n  \
     felix-uring publish stream/t1/default/orders --key-delimiter , < orders.csv\n  \
+    felix-uring consume stream/t1/default/a --json | felix-uring publish stream/t1/default/b --from-json\n  \
     felix-uring publish stream/t1/default/images --file logo.png --key logo\n\n\
     A record is a line without its newline: any bytes, a carriage return too, or none. Records\n\
     without a key go to shard 0. The status is 0 only if every line is durable; otherwise the\n\
     lines that are not, or may not be, are listed.";
 
 const QUEUED_BYTES: usize = 8 << 20;
-/// A leader recognises a resend among a producer's last 64 batches.
-const WINDOW: usize = 32;
 /// Ranges of lines in a message; JSON has all.
 const LISTED: usize = 20;
 
@@ -54,6 +50,9 @@ pub(crate) struct Publish {
     /// Each line's key is what stands before this text (\t is a tab), or else the whole line. The record keeps it
     #[arg(long, value_name = "TEXT", conflicts_with_all = ["key", "file"], value_parser = NonEmptyStringValueParser::new())]
     key_delimiter: Option<String>,
+    /// Read lines as `consume --json` prints them. Without a key, each record keeps its shard
+    #[arg(long, conflicts_with = "file")]
+    from_json: bool,
     /// Print the result as one JSON object
     #[arg(long)]
     json: bool,
@@ -62,7 +61,6 @@ pub(crate) struct Publish {
 }
 
 type Input = mpsc::Receiver<std::result::Result<Vec<Batch>, String>>;
-type Queued<'a> = (Batch, Option<SemaphorePermit<'a>>);
 
 impl Publish {
     pub(super) async fn run(&self, out: &mut dyn Write) -> Result<()> {
@@ -90,7 +88,11 @@ impl Publish {
             width.routing.map_or(Routing::Modulo, Routing::from),
         )?;
         let (stop, mut stops) = mpsc::channel(1);
-        stop_on_signal(stop.clone()).map_err(CommandError::failed)?;
+        let interrupt = stop.clone();
+        // A signal ends only the input, so that the result is still reported.
+        signals::on_first(move |_| {
+            let _ = interrupt.try_send(CommandError::failed("interrupted"));
+        })?;
         let room = Semaphore::new(QUEUED_BYTES);
         let (queues, mut producers): (Vec<_>, Vec<_>) =
             shards.map(|shard| Producer::new(client, shard)).unzip();
@@ -141,10 +143,12 @@ impl Publish {
     fn start_reading(&self, shards: u32, routing: Routing) -> Result<Input> {
         let keys = match &self.key_delimiter {
             Some(delimiter) => Keys::Before(delimiter.replace("\\t", "\t").into()),
+            None if self.from_json && self.key.is_none() => Keys::of_shards(shards, routing),
             None => Keys::Fixed(self.key.clone().map(OsString::into_vec)),
         };
         let mut splitter = Splitter {
             keys,
+            is_json: self.from_json,
             shards,
             routing,
             lines_done: 0,
@@ -157,7 +161,7 @@ impl Publish {
                 .and_then(read_whole)
                 .map_err(|why| CommandError::usage(format!("{} {why}", path.display())))?;
             sender
-                .try_send(splitter.sort(&[&record]))
+                .try_send(splitter.one(&record))
                 .map_err(CommandError::failed)?;
             return Ok(input);
         }
@@ -179,23 +183,6 @@ impl Publish {
             .map_err(CommandError::failed)?;
         Ok(input)
     }
-}
-
-/// The first signal ends the input, so that the result is still reported. The second ends the process.
-fn stop_on_signal(stop: mpsc::Sender<CommandError>) -> std::io::Result<()> {
-    let mut signals = signal_hook::iterator::Signals::new([libc::SIGINT, libc::SIGTERM])?;
-    let watch = move || {
-        signals.forever().next();
-        let _ = stop.try_send(CommandError::failed("interrupted"));
-        signals
-            .forever()
-            .next()
-            .map(signal_hook::low_level::emulate_default_handler)
-    };
-    std::thread::Builder::new()
-        .name("signals".into())
-        .spawn(watch)
-        .map(drop)
 }
 
 /// Hands the input to the producers, and counts its `lines`. Fails if it stops before the end.
@@ -225,130 +212,6 @@ async fn feed<'a>(
                 .send((batch, permit))
                 .map_err(CommandError::failed)?;
         }
-    }
-}
-
-struct Producer<'a> {
-    client: &'a Client,
-    shard: u32,
-    /// Of the first batch in `unacked`.
-    first: ProducerSequence,
-    queue: mpsc::UnboundedReceiver<Queued<'a>>,
-    unacked: VecDeque<Queued<'a>>,
-    /// How many of `unacked` the present attempt has sent, and how many an earlier one may have stored.
-    sent: usize,
-    unknown: usize,
-}
-
-impl<'a> Producer<'a> {
-    fn new(client: &'a Client, shard: u32) -> (mpsc::UnboundedSender<Queued<'a>>, Self) {
-        let (sender, queue) = mpsc::unbounded_channel();
-        let first = ProducerSequence {
-            producer_id: rand::random(),
-            sequence: 0,
-        };
-        (
-            sender,
-            Self {
-                client,
-                shard,
-                first,
-                queue,
-                unacked: VecDeque::new(),
-                sent: 0,
-                unknown: 0,
-            },
-        )
-    }
-
-    async fn run(&mut self) -> Attempt<()> {
-        let (client, shard) = (self.client, self.shard);
-        while let Some(batch) = self.queue.recv().await {
-            self.unacked.push_back(batch);
-            let attempt = async |broker: &Connection, outage: &Outage| {
-                let result = self.drain(broker, outage).await;
-                // Behind a batch that is certainly not stored, the leader refuses all others for their sequence.
-                if self.unknown > 0 || result.as_ref().is_err_and(Fault::is_unknown) {
-                    self.unknown = self.unknown.max(self.sent);
-                }
-                result
-            };
-            Box::pin(client.at_leader(shard, attempt)).await?;
-        }
-        Ok(())
-    }
-
-    /// Sends until every batch is acknowledged. The answers come in order.
-    async fn drain(&mut self, broker: &Connection, outage: &Outage) -> Attempt<()> {
-        self.sent = 0;
-        let mut stream = self.client.in_time(broker.open()).await?;
-        while !self.unacked.is_empty() {
-            while self.sent < self.unacked.len() {
-                let parts = self
-                    .frame(self.sent)
-                    .encode_parts()
-                    .map_err(Fault::failed)?;
-                self.sent += 1;
-                self.client
-                    .in_time(async {
-                        for part in parts {
-                            stream.send(part).await;
-                        }
-                        Ok(())
-                    })
-                    .await?;
-            }
-            tokio::select! {
-                Some(batch) = self.queue.recv(), if self.sent < WINDOW => self.unacked.push_back(batch),
-                answer = self.client.in_time(stream.answers.expect::<PublishOk>()) => {
-                    self.on_ack(&answer?)?;
-                    outage.end();
-                }
-            }
-        }
-        broker.release(stream);
-        Ok(())
-    }
-
-    fn on_ack(&mut self, ack: &PublishOk) -> Attempt<()> {
-        if ack.request_id != self.first.sequence {
-            return Err(Fault::Lost("an acknowledgement came out of order".into()));
-        }
-        self.unacked.pop_front();
-        self.first.sequence += 1;
-        (self.sent, self.unknown) = (self.sent - 1, self.unknown.saturating_sub(1));
-        Ok(())
-    }
-
-    fn frame(&self, index: usize) -> PublishBatch {
-        let (name, (batch, _)) = (&self.client.name, &self.unacked[index]);
-        let sequence = self.first.sequence + index as u64;
-        PublishBatch {
-            ack: Some(AckRequest {
-                request_id: sequence,
-                granularity: AckGranularity::PerBatch,
-            }),
-            producer: Some(ProducerSequence {
-                sequence,
-                ..self.first
-            }),
-            key: batch.key.clone(),
-            tenant_id: name.tenant.as_str().into(),
-            namespace: name.namespace.as_str().into(),
-            stream: name.name.as_str().into(),
-            payloads: batch.payloads.clone(),
-        }
-    }
-
-    fn add_leftovers(mut self, unknown: &mut Vec<Range<u64>>, unpublished: &mut Vec<Range<u64>>) {
-        unknown.extend(self.unacked.drain(..self.unknown).flat_map(|it| it.0.lines));
-        let queued = std::iter::from_fn(|| self.queue.try_recv().ok());
-        unpublished.extend(
-            self.unacked
-                .into_iter()
-                .chain(queued)
-                .flat_map(|it| it.0.lines),
-        );
     }
 }
 

@@ -1,0 +1,321 @@
+//! `consume` without a group: prints from subscriptions, and warns wherever it may have missed records.
+
+use std::cell::RefCell;
+use std::io::Write;
+use std::ops::Range;
+use std::time::Duration;
+
+use felix_uring_client::{Attempt, Client, Connection, Fault, Lookup, Outage};
+use felix_uring_protocol::wire::client::messages::{StartAt, StreamRecords};
+use felix_uring_protocol::wire::client::{EventBatch, ToClient};
+use futures_util::{stream, TryStreamExt};
+
+use super::client::each;
+use super::consume::Consume;
+use super::position::Position;
+use super::print::{Format, Record};
+use super::{CommandError, Exit, Result};
+use crate::exit::output_error;
+use crate::since_epoch;
+
+/// After so long without an event, the leader is asked whether the remaining offsets hold any. It doubles each time.
+const FIRST_SILENCE: Duration = Duration::from_millis(20);
+const LONGEST_SILENCE: Duration = Duration::from_secs(1);
+
+/// What is left to read of one shard.
+struct Cursor {
+    shard: u32,
+    offsets: Range<u64>,
+    /// Where the shard ended when the command began.
+    stored_end: u64,
+    previous: Option<Previous>,
+    /// A `--from` and an `--until` that are still to come, so that their offsets are not known.
+    from_us: Option<u64>,
+    until_us: Option<u64>,
+}
+
+/// The last event before a cursor. A leader that lacks it has lost the end of the log, and reuses those offsets.
+#[derive(Clone, Copy)]
+struct Previous {
+    offset: u64,
+    time_us: u64,
+}
+
+/// Why a subscription is over.
+enum Ending {
+    Complete,
+    /// The leader does not have the log that the cursor points into.
+    Diverged,
+}
+
+struct Printer<'a> {
+    out: &'a mut dyn Write,
+    format: Format,
+    text: Vec<u8>,
+    /// What remains of `--count`.
+    left: u64,
+}
+
+impl Printer<'_> {
+    /// After the last record of `--count`, ends the command as quietly as a closed pipe does.
+    fn print(&mut self, records: impl Iterator<Item = Record>) -> Result<()> {
+        self.text.clear();
+        for record in records.take(self.left as usize) {
+            self.format
+                .write_line(&mut self.text, &record)
+                .map_err(output_error)?;
+            self.left -= 1;
+        }
+        self.out.write_all(&self.text).map_err(output_error)?;
+        self.out.flush().map_err(output_error)?;
+        if self.left == 0 {
+            return Err(CommandError::new(Exit::Done, ""));
+        }
+        Ok(())
+    }
+}
+
+struct Reader<'a> {
+    args: &'a Consume,
+    client: &'a Client,
+    printer: RefCell<Printer<'a>>,
+}
+
+fn now_us() -> u64 {
+    since_epoch().as_micros() as u64
+}
+
+pub(super) async fn run(args: &Consume, client: &Client, out: &mut dyn Write) -> Result<()> {
+    let shards = client.shards(args.shard)?;
+    for position in args.until.iter().chain([&args.from]) {
+        position.check_shards(&shards)?;
+    }
+    let printer = RefCell::new(Printer {
+        out,
+        format: Format::of(args.json),
+        text: Vec::new(),
+        left: args.count.unwrap_or(u64::MAX),
+    });
+    let reader = Reader {
+        args,
+        client,
+        printer,
+    };
+    let cursors = each(shards, async |shard| reader.cursor(shard).await).await?;
+    // Without `--follow`, one shard comes after another, so that the same records always give the same output.
+    let at_once = if args.follow { None } else { Some(1) };
+    stream::iter(cursors.into_iter().map(Ok))
+        .try_for_each_concurrent(at_once, |cursor| reader.read(cursor))
+        .await
+}
+
+impl Reader<'_> {
+    async fn cursor(&self, shard: u32) -> Result<Cursor> {
+        let (args, client, began_us) = (self.args, self.client, now_us());
+        let bounds = client.bounds(shard).await?;
+        let (end, until_us) = match args.until {
+            None => (u64::MAX, None),
+            Some(Position::Time(at_us)) if args.follow && at_us > began_us => {
+                (u64::MAX, Some(at_us))
+            }
+            Some(until) => (until.resolve(client, shard, &bounds).await?, None),
+        };
+        let stored_end = end.min(bounds.end);
+        let start = match args.last {
+            Some(count) => {
+                client
+                    .start_of_last(shard, bounds.start..stored_end, count)
+                    .await?
+            }
+            None => args.from.locate(client, shard, &bounds).await?,
+        };
+        let offsets = start..if args.follow { end } else { stored_end };
+        let from_us = match args.from {
+            Position::Time(at_us) if at_us > began_us => Some(at_us),
+            _ => None,
+        };
+        Ok(Cursor {
+            shard,
+            offsets,
+            stored_end: bounds.end,
+            previous: self.previous(shard, bounds.start..start).await?,
+            from_us,
+            until_us,
+        })
+    }
+
+    /// The last event among `offsets`, for a follower that has yet to receive one.
+    async fn previous(&self, shard: u32, offsets: Range<u64>) -> Attempt<Option<Previous>> {
+        if !self.args.follow {
+            return Ok(None);
+        }
+        for offset in offsets.rev() {
+            let request = self.client.read_request(shard, offset..offset + 1, 1);
+            let page: StreamRecords = match self.client.call(shard, &request).await {
+                Err(Fault::OutOfRange(_)) => break,
+                page => page?,
+            };
+            if let Some(record) = page.records.first() {
+                let time_us = record.timestamp_micros;
+                return Ok(Some(Previous { offset, time_us }));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn read(&self, mut cursor: Cursor) -> Result<()> {
+        let shard = cursor.shard;
+        while !cursor.offsets.is_empty() {
+            let subscribe = async |broker: &Connection, outage: &Outage| {
+                self.subscribe(broker, outage, &mut cursor).await
+            };
+            match self.client.at_leader(shard, subscribe).await {
+                Ok(Ending::Complete) => break,
+                Err(Fault::OutOfRange(range)) if range.available > range.requested => {
+                    let last = range.available - 1;
+                    tracing::warn!(
+                        "shard {shard}: the offsets {} to {last} were trimmed",
+                        range.requested
+                    );
+                    cursor.offsets.start = range.available;
+                    cursor.previous = None;
+                }
+                Ok(Ending::Diverged) | Err(Fault::OutOfRange(_)) => {
+                    self.rewind(&mut cursor).await?
+                }
+                Err(fault) => return Err(fault.into()),
+            }
+        }
+        Ok(())
+    }
+
+    /// Goes back to the first record that was appended after the last one seen. That compares two leaders' clocks.
+    async fn rewind(&self, cursor: &mut Cursor) -> Result<()> {
+        let shard = cursor.shard;
+        let bounds = self.client.bounds(shard).await?;
+        let newer = match cursor.previous {
+            Some(previous) => Position::Time(previous.time_us + 1),
+            None => Position::Latest,
+        };
+        let newer = newer.resolve(self.client, shard, &bounds).await?;
+        let start = newer.min(cursor.offsets.start);
+        tracing::warn!(
+            "shard {shard} has lost its last records, as it can in a failover unless its consistency is quorum; \
+             going on at offset {start}, and records may have been missed"
+        );
+        cursor.offsets.start = start;
+        if cursor.offsets.end <= cursor.stored_end {
+            cursor.offsets.end = cursor.offsets.end.min(bounds.end);
+        }
+        cursor.previous = self.previous(shard, bounds.start..start).await?;
+        Ok(())
+    }
+
+    async fn subscribe(
+        &self,
+        broker: &Connection,
+        outage: &Outage,
+        cursor: &mut Cursor,
+    ) -> Attempt<Ending> {
+        let shard = cursor.shard;
+        if let Some(previous) = cursor.previous {
+            match self.client.look_up(broker, shard, previous.offset).await? {
+                // The offsets between that event and the cursor held none, but may have been reused.
+                Lookup::Event(record) if record.timestamp_micros == previous.time_us => {
+                    cursor.offsets.start = previous.offset + 1
+                }
+                Lookup::Trimmed => {}
+                Lookup::Event(_) | Lookup::NoEvent | Lookup::BeyondEnd => {
+                    return Ok(Ending::Diverged)
+                }
+            }
+        }
+        let start = StartAt::Offset(cursor.offsets.start);
+        let mut events = self.client.subscribe(broker, shard, start).await?.events;
+        let mut silence = FIRST_SILENCE;
+        while !cursor.offsets.is_empty() {
+            // Events are read during the search for the end: unread ones fill the window that its answers need.
+            let frame = tokio::select! {
+                biased;
+                frame = events.next() => frame?,
+                end = self.wait_for_end(broker, outage, cursor, &mut silence) => return end.map(|()| Ending::Complete),
+            };
+            let ToClient::Events(batch) = frame else {
+                return Err(Fault::of(frame));
+            };
+            outage.end();
+            self.print(cursor, batch)?;
+            // With a slow reader the next batch is always there, and would keep the other shards waiting.
+            tokio::task::yield_now().await;
+        }
+        Ok(Ending::Complete)
+    }
+
+    /// Returns once no event is left to read. A subscriber hears nothing of offsets that hold no event, or of time
+    /// that passes.
+    async fn wait_for_end(
+        &self,
+        broker: &Connection,
+        outage: &Outage,
+        cursor: &Cursor,
+        silence: &mut Duration,
+    ) -> Attempt<()> {
+        let shard = cursor.shard;
+        let end = cursor.offsets.end;
+        let mut is_event_coming = false;
+        loop {
+            tokio::time::sleep(*silence).await;
+            let has_lasted = *silence == LONGEST_SILENCE;
+            *silence = LONGEST_SILENCE.min(2 * *silence);
+            let is_late = cursor
+                .until_us
+                .is_some_and(|until_us| until_us + (LONGEST_SILENCE.as_micros() as u64) < now_us());
+            if !is_event_coming && (end < u64::MAX || is_late) {
+                let page = self
+                    .client
+                    .read_first(broker, shard, cursor.offsets.clone())
+                    .await?;
+                is_event_coming = !page.records.is_empty();
+                if !is_event_coming && (is_late || page.next_offset >= end) {
+                    return Ok(());
+                }
+                if !is_event_coming && end <= cursor.stored_end {
+                    // This read is refused if a new leader's log ends earlier.
+                    self.client.read_first(broker, shard, end..end).await?;
+                }
+            }
+            if has_lasted {
+                outage.end();
+            }
+        }
+    }
+
+    fn print(&self, cursor: &mut Cursor, batch: EventBatch) -> Result<()> {
+        let shard = cursor.shard;
+        let first = batch.base_offset.unwrap_or(cursor.offsets.start);
+        let times = batch
+            .times_us
+            .ok_or_else(|| CommandError::failed("the broker sends no times; upgrade it"))?;
+        let first_late = |until_us| times.iter().position(|time_us| *time_us >= until_us);
+        if let Some(late) = cursor.until_us.and_then(first_late) {
+            cursor.offsets.end = first + late as u64;
+        }
+        cursor.offsets.start = first + times.len() as u64;
+        if let Some(&time_us) = times.last() {
+            let offset = cursor.offsets.start - 1;
+            cursor.previous = Some(Previous { offset, time_us });
+        }
+        let records = (first..cursor.offsets.end)
+            .zip(times)
+            .zip(batch.payloads)
+            .map(|((offset, time_us), payload)| Record {
+                shard,
+                offset,
+                time_us,
+                payload,
+            })
+            .skip_while(|record| Some(record.time_us) < cursor.from_us);
+        self.client
+            .blocking(|| self.printer.borrow_mut().print(records))
+    }
+}

@@ -1,0 +1,146 @@
+//! `consume --group`: a member of a consumer group that loses no record.
+//!
+//! [`claims`] decides. Each shard has a task that claims records ([`fetch`]) and one that reports their outcomes
+//! ([`settle`]). The [`sink`] has a thread, so that a slow reader or command delays neither.
+//!
+//! Invariants:
+//! * A record is acknowledged only after it has left the pipe, or its command has succeeded.
+//! * No claim lapses while the worker runs and reaches the leader: it is extended, or given back early.
+//! * The worker exits only when its polls are answered and its claims settled, or their leader has timed out.
+
+mod claims;
+mod exec;
+mod fetch;
+mod output;
+mod settle;
+mod shared;
+mod sink;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use felix_uring_client::{Attempt, Client, Fault};
+use felix_uring_protocol::machines::group::GroupLimits;
+use felix_uring_protocol::wire::client::later::{self, GroupDefaults, GroupDefaultsView};
+use felix_uring_protocol::wire::client::Message;
+use futures_util::future::join4;
+use futures_util::{stream, StreamExt};
+
+use super::consume::Consume;
+use super::{signals, CommandError, Result};
+use claims::{Claims, Outcome};
+use shared::Shared;
+use sink::Sink;
+
+const TICK: Duration = Duration::from_millis(100);
+/// A shorter claim could lapse between two extensions.
+const SHORTEST_CLAIM: Duration = Duration::from_secs(1);
+/// How long a claimed record may wait for the sink, and a stopping worker for the reader of its pipe.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+struct Worker<'a> {
+    client: &'a Client,
+    group: &'a str,
+    follows: bool,
+    shard_count: u32,
+    /// How long a claim lasts, from a poll or from an extension.
+    claim_time: Duration,
+    shared: &'a Shared,
+}
+
+pub(super) async fn run(args: &Consume, client: &Client, group: &str) -> Result<()> {
+    let shards = client.shards(args.shard)?;
+    let sink = Arc::new(Sink::of(args)?);
+    let claims = Claims::new(sink.max_window(), args.count.unwrap_or(u64::MAX));
+    let shared = Arc::new(Shared::new(claims, shards.clone()));
+    let worker = Worker {
+        client,
+        group,
+        follows: args.follow,
+        shard_count: shards.end - shards.start,
+        claim_time: claim_time(client, shards.start).await?,
+        shared: &shared,
+    };
+    start_threads(Arc::clone(&sink), Arc::clone(&shared))?;
+    // Short runs begin at different shards, so that a busy one does not keep them from the others.
+    let first = rand::random_range(shards.clone());
+    let order = stream::iter((first..shards.end).chain(shards.start..first));
+    let fetch = async {
+        order
+            .for_each_concurrent(None, |shard| worker.fetch(shard))
+            .await;
+        shared.stop();
+    };
+    let settle = stream::iter(shards).for_each_concurrent(None, |shard| worker.settle(shard));
+    tokio::select! {
+        _ = join4(fetch, settle, worker.extend_claims(), worker.watch(&sink)) => {}
+        () = shared.wait_until_over() => {}
+    }
+    worker.exit().await
+}
+
+/// The broker's default, so that its operator decides how soon a dead worker's records come again.
+async fn claim_time(client: &Client, shard: u32) -> Attempt<Duration> {
+    let request = later::wrap(GroupDefaults::TYPE, &GroupDefaults::default());
+    match client.call::<GroupDefaultsView>(shard, &request).await {
+        Ok(defaults) => Ok(Duration::from_millis(defaults.visibility_ms).max(SHORTEST_CLAIM)),
+        Err(Fault::Unsupported) => Ok(GroupLimits::default().claim),
+        Err(fault) => Err(fault),
+    }
+}
+
+fn start_threads(sink: Arc<Sink>, shared: Arc<Shared>) -> Result<()> {
+    let signalled = Arc::clone(&shared);
+    signals::on_first(move |signal| {
+        signalled.signal.get_or_init(|| signal);
+        signalled.stop();
+    })?;
+    let thread = std::thread::Builder::new().name("sink".into());
+    thread
+        .spawn(move || sink.run(&shared))
+        .map(drop)
+        .map_err(CommandError::failed)
+}
+
+impl Worker<'_> {
+    /// Notices a reader that has stalled or gone.
+    async fn watch(&self, sink: &Sink) {
+        let Sink::Print(output, _) = sink else {
+            return;
+        };
+        let shared = self.shared;
+        let patience = PATIENCE.min(self.claim_time / 4);
+        loop {
+            tokio::time::sleep(TICK).await;
+            shared.with(|claims| claims.on_tick(Instant::now(), patience));
+            if output.is_closed() {
+                shared.stop();
+            }
+            if shared
+                .stopped_at
+                .get()
+                .is_some_and(|at| at.elapsed() >= PATIENCE)
+            {
+                shared.with(|claims| claims.finish_job(Outcome::Unused, PATIENCE));
+            }
+        }
+    }
+
+    async fn exit(&self) -> Result<()> {
+        if let Some(error) = self.shared.error.get() {
+            return Err(CommandError::new(error.exit, error));
+        }
+        if let Some(&signal) = self.shared.signal.get() {
+            self.client.close().await;
+            felix_uring_server::logging::flush();
+            signals::die_of(signal);
+        }
+        match self.shared.with(|claims| claims.failures()) {
+            0 => Ok(()),
+            count => Err(CommandError::failed(format!(
+                "the command failed for {count} of the records, which come again or are dead letters; \
+                 see `felix-uring group describe`"
+            ))),
+        }
+    }
+}

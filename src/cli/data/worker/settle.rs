@@ -1,0 +1,173 @@
+//! Tells the leaders what has become of a worker's claims, and extends the one that the sink works on.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use felix_uring_client::{encode, request, Attempt, Connection, Fault, Outage};
+use felix_uring_protocol::wire::client::later::{self, GroupRelease};
+use felix_uring_protocol::wire::client::messages::{
+    CacheOk, GroupAck, GroupExtend, GroupExtended, GroupNack,
+};
+use felix_uring_protocol::wire::client::{ErrorCode, Message};
+
+use super::claims::{Claim, Finished, Outcome};
+use super::{Worker, TICK};
+
+/// Outcomes that one shard's leader has yet to confirm.
+struct Report {
+    /// By request id.
+    unanswered: BTreeMap<u64, Finished>,
+    /// False once a claim has turned out to be over.
+    were_valid: bool,
+    /// False for a broker before 0.4.0, to which an unused record goes back with a nack.
+    can_release: bool,
+}
+
+impl Worker<'_> {
+    /// Runs until the worker ends.
+    pub(super) async fn settle(&self, shard: u32) {
+        loop {
+            let batch = self.shared.next_finished(shard).await;
+            let mut report = Report {
+                // Only an ack that moves the group's position waits for the disk, so the lowest goes last.
+                unanswered: (0..).zip(batch.iter().rev().copied()).collect(),
+                were_valid: true,
+                can_release: true,
+            };
+            let send = async |broker: &Connection, _: &Outage| self.send(broker, &mut report).await;
+            if let Err(fault) = Box::pin(self.client.at_leader(shard, send)).await {
+                self.shared.fail(fault);
+            }
+            if !report.were_valid {
+                tracing::warn!("shard {shard}: claims have ended early, as in a failover; some records come again");
+            }
+            self.shared.on_settled(shard, &batch, report.were_valid);
+        }
+    }
+
+    async fn send(&self, broker: &Connection, report: &mut Report) -> Attempt<()> {
+        while !report.unanswered.is_empty() {
+            // A refusal does not name its request, so after one the others go singly.
+            let at_once = if report.were_valid { usize::MAX } else { 1 };
+            let requests = report
+                .unanswered
+                .iter()
+                .take(at_once)
+                .map(|(id, finished)| self.request_for(*finished, *id, report.can_release))
+                .collect::<Attempt<Vec<_>>>()?;
+            let answers = broker.call_all(&requests, |answer: CacheOk| {
+                report.unanswered.remove(&answer.request_id);
+            });
+            match self.client.in_time(answers).await {
+                Err(Fault::Unsupported) if report.can_release => report.can_release = false,
+                Err(fault) if is_claim_over(&fault) => {
+                    report.were_valid = false;
+                    if requests.len() == 1 {
+                        report.unanswered.pop_first();
+                    }
+                }
+                answered => answered?,
+            }
+        }
+        Ok(())
+    }
+
+    fn request_for(
+        &self,
+        finished: Finished,
+        request_id: u64,
+        can_release: bool,
+    ) -> Attempt<Bytes> {
+        let Claim {
+            shard,
+            offset,
+            attempts,
+        } = finished.claim;
+        let group = self.group.to_owned();
+        let delay_ms = match finished.outcome {
+            Outcome::Done => {
+                return encode(&request!(
+                    self.client,
+                    GroupAck {
+                        stream,
+                        shard,
+                        group,
+                        offset,
+                        request_id
+                    }
+                ));
+            }
+            Outcome::Unused => 0,
+            Outcome::Failed => finished.claim.retry_delay().as_millis() as u64,
+        };
+        let nack = request!(
+            self.client,
+            GroupNack {
+                stream,
+                shard,
+                group,
+                offset,
+                delay_ms,
+                attempts,
+                request_id
+            }
+        );
+        if finished.outcome == Outcome::Unused && can_release {
+            let release = GroupRelease::in_place_of(nack);
+            return encode(&later::wrap(GroupRelease::TYPE, &release));
+        }
+        encode(&nack)
+    }
+
+    /// Runs until the worker ends.
+    pub(super) async fn extend_claims(&self) {
+        let current = || self.shared.with(|claims| claims.current());
+        loop {
+            tokio::time::sleep(TICK).await;
+            let Some(claim) = current() else { continue };
+            let finished = async {
+                while current() == Some(claim) {
+                    tokio::time::sleep(TICK).await;
+                }
+            };
+            tokio::select! {
+                biased;
+                () = finished => {}
+                () = self.keep_alive(claim) => {}
+            }
+        }
+    }
+
+    async fn keep_alive(&self, claim: Claim) {
+        let extend = request!(
+            self.client,
+            GroupExtend {
+                stream,
+                shard: claim.shard,
+                group: self.group.to_owned(),
+                offset: claim.offset,
+                attempts: claim.attempts,
+                extend_ms: self.claim_time.as_millis() as u64,
+                request_id: 0,
+            }
+        );
+        loop {
+            tokio::time::sleep(self.claim_time / 5).await;
+            match self
+                .client
+                .call::<GroupExtended>(claim.shard, &extend)
+                .await
+            {
+                Ok(_) => {}
+                // The job goes on, and its ack may still count.
+                Err(fault) if is_claim_over(&fault) => std::future::pending().await,
+                Err(fault) => self.shared.fail(fault),
+            }
+        }
+    }
+}
+
+/// The request is invalid if the record lies beyond the end of a new leader's log.
+fn is_claim_over(fault: &Fault) -> bool {
+    fault.has_code(ErrorCode::StaleClaim) || fault.has_code(ErrorCode::InvalidRequest)
+}
