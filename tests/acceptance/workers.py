@@ -1,0 +1,91 @@
+#!/usr/bin/env python3
+"""Eight slow `consume --group --exec` workers do every job once, and at least once if workers and a leader are killed."""
+
+import argparse
+import json
+import os
+import re
+import signal
+import time
+
+from local import PATIENCE_S, local, until
+
+JOBS = "stream/t1/default/jobs"
+WORKERS = 8
+
+
+class Crew:
+    """The workers of one group. Each job adds its number to a file."""
+
+    def __init__(self, cluster, group, options):
+        self.cluster = cluster
+        self.group = group
+        self.options = options
+        self.began = time.monotonic()
+        (cluster.work / group).touch()
+        self.workers = [self.start_worker() for _ in range(WORKERS)]
+
+    def start_worker(self):
+        job = f"read -r job; sleep {self.options.job_seconds}; echo $job >> {self.group}"
+        command = f"exec felix-uring consume {JOBS} --group {self.group} --follow --exec '{job}'"
+        return self.cluster.start(command, stderr=None)
+
+    def done(self):
+        assert all(worker.poll() is None for worker in self.workers), "a worker has ended"
+        return (self.cluster.work / self.group).read_bytes().split()
+
+    def wait_for(self, count):
+        while (before := len(set(self.done()))) < count:
+            time.sleep(0.5)
+            until(lambda: len(set(self.done())) > before, "another job is done")
+
+    def kill_two(self):
+        for _ in range(2):
+            self.workers.pop(0).kill()
+            self.workers.append(self.start_worker())
+
+    def total(self, column):
+        shards = json.loads(self.cluster.run(f"felix-uring group describe {JOBS} {self.group} --json"))["shards"]
+        return sum(shard[column] for shard in shards)
+
+    def finish(self):
+        """Returns how many jobs were repeated."""
+        jobs = self.options.jobs
+        self.wait_for(jobs)
+        until(lambda: self.total("lag") == 0, "every job is acknowledged")
+        done = self.done()
+        for worker in self.workers:
+            worker.terminate()
+            assert worker.wait(PATIENCE_S) == -signal.SIGTERM
+        assert set(map(int, done)) == set(range(1, jobs + 1)) and self.total("dead_letters") == 0
+        seconds = time.monotonic() - self.began
+        print(f"{self.group}: {jobs} jobs done {len(done)} times in {seconds:.0f} s, no dead letter", flush=True)
+        return len(done) - jobs
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("programs", help="the directory of felix-uring")
+    parser.add_argument("--shards", type=int, default=512)
+    parser.add_argument("--jobs", type=int, default=20_000)
+    parser.add_argument("--job-seconds", type=float, default=0.02)
+    options = parser.parse_args()
+    with local(options.programs) as cluster:
+        cluster.up("--nodes 3 --catalog etcd -- --group-visibility-timeout-ms 10000")
+        shape = f"--shards {options.shards} --replicas 3 --consistency quorum"
+        cluster.run(f"felix-uring cluster create {JOBS} {shape} --yes --wait")
+        cluster.run(f"seq {options.jobs} | felix-uring publish {JOBS} --key-delimiter ,")
+        assert Crew(cluster, "healthy", options).finish() == 0
+
+        leader = int(re.search(rb"leader node-(\d)", cluster.run(f"felix-uring cluster status --shard {JOBS}/0"))[1])
+        crew = Crew(cluster, "killed", options)
+        crew.wait_for(options.jobs // 4)
+        crew.kill_two()
+        os.kill(cluster.facts["nodes"][leader - 1]["pid"], signal.SIGKILL)
+        crew.wait_for(options.jobs // 2)
+        crew.kill_two()
+        crew.finish()
+
+
+if __name__ == "__main__":
+    main()
