@@ -307,7 +307,7 @@ mod tests {
     fn the_bits_are_those_of_the_protocol() {
         let low: u64 = (0..32).map(|bit| 1u64 << bit).sum();
         let all = Features::NAMES.iter().fold(0, |sum, (_, f)| sum | f.0);
-        assert_eq!(all, low | 0x1F_0000_0000);
+        assert_eq!(all, low | 0x19F_0000_0000);
         assert_eq!(Features::COUNTERS.0, 0x100);
         assert_eq!(Features::ACK_ON_COMMIT.0, 0x80000);
         assert_eq!(Features::EXPLICIT_SHARD.0 >> 32, 8);
