@@ -350,11 +350,16 @@ fn keys_from_a_file_verify_without_a_fetch_and_end_with_it() {
 }
 
 #[test]
-fn a_key_file_that_would_verify_nothing_is_refused() {
+fn a_key_file_with_a_mistake_is_refused() {
     let good = fetched(&source(), 1).set.to_string();
+    let mistyped = good.replace(
+        '[',
+        r#"[{"kty": "RSA", "alg": "PS256"}, {"kty": "rsa", "kid": "k"},"#,
+    );
     for (setting, file, says) in [
         ("", "<html>", "is not JSON"),
         ("", "{}", "has no list"),
+        ("", &mistyped, "\"k\" that is malformed"),
         (
             "",
             r#"{"keys": [{"kty": "oct"}]}"#,

@@ -237,16 +237,36 @@ fn read_key(mut table: Section, faults: &mut Faults) -> Option<Value> {
     key
 }
 
-/// Keys for other algorithms or for encryption are left out, as they are of a fetched set.
+/// Whether the key says that it is for encryption, or for an algorithm that brokers do not verify.
+fn has_other_purpose(jwk: &Value) -> bool {
+    let text = |name: &str| jwk[name].as_str().unwrap_or_default();
+    let other_algorithms = ["PS", "RS384", "RS512", "RSA", "ECDH"];
+    text("use") == "enc"
+        || matches!(text("kty"), "oct" | "AKP")
+        || matches!(
+            text("crv"),
+            "P-384" | "P-521" | "secp256k1" | "Ed448" | "X25519" | "X448"
+        )
+        || other_algorithms
+            .iter()
+            .any(|prefix| text("alg").starts_with(prefix))
+}
+
+/// A mistyped key is an error: leaving it out would end its tokens without a word.
 fn parse_key_set(text: &str) -> Result<Vec<Value>, String> {
     let set: Value = serde_json::from_str(text.trim_start_matches('\u{feff}'))
         .map_err(|error| format!("is not JSON: {error}"))?;
     let listed = set["keys"].as_array().ok_or("has no list \"keys\"")?;
-    let keys = Vec::from_iter(
-        listed
-            .iter()
-            .filter_map(|jwk| public_key(|name| jwk[name].as_str())),
-    );
+    let mut keys = Vec::new();
+    for jwk in listed.iter().filter(|jwk| !has_other_purpose(jwk)) {
+        let key = public_key(|name| jwk[name].as_str()).ok_or_else(|| {
+            format!(
+                "has a key with the id {} that is malformed, or not {USABLE_KEYS}",
+                jwk["kid"]
+            )
+        })?;
+        keys.push(key);
+    }
     if keys.is_empty() {
         return Err(format!("holds no usable signature key ({USABLE_KEYS})"));
     }
