@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use felix_uring_protocol::auth::key_ring::KeyRing;
+use felix_uring_protocol::catalog::guard::Limits;
 use felix_uring_protocol::machines::agreement::Agreement;
 use felix_uring_protocol::machines::client_session::Isolation;
 
@@ -16,6 +17,8 @@ use felix_uring_protocol::machines::client_session::Isolation;
 pub struct SharedAgreement {
     /// The setting `retention-grace-s`.
     pub grace: OnceLock<Duration>,
+    /// The settings `retention-bytes` and `retention-age-s`.
+    pub default_retention: OnceLock<Limits>,
     /// The setting `streams-outlive-tokens`.
     pub streams_outlive_tokens: OnceLock<bool>,
     /// The setting `busy-tenant-percent`.

@@ -22,6 +22,13 @@ pub struct Routing {
 }
 
 impl Routing {
+    /// The newest catalog that has gone to the cores.
+    pub fn catalog(&self) -> Option<Arc<Catalog>> {
+        lock(&self.tables)
+            .last()
+            .map(|table| Arc::clone(table.catalog()))
+    }
+
     /// The table of `catalog` for the broker `me`. Call it before the catalog goes to the cores, which then find the
     /// table built.
     pub fn routes(&self, catalog: &Arc<Catalog>, me: &NodeId, cores: u16) -> RouteTable {

@@ -9,6 +9,8 @@ use crate::ids::{Generation, NameError, NodeId, ShardKind, TenantId};
 use super::assignments::{place, read_assignments};
 use super::declared::{read_sharded, Declared, MAX_GENERATION};
 use super::document::{parse, Document};
+use super::etcd::import::Omissions;
+use super::etcd::key::Name;
 use super::fault::{CatalogErrors, Faults};
 use super::issuer_options::{KeyFiles, TrustOptions};
 use super::jwks::{decode_x, parse_jwks};
@@ -33,18 +35,17 @@ pub fn parse_catalog(
     text: &str,
     read: &mut dyn FnMut(&Path) -> std::io::Result<String>,
 ) -> Result<Catalog, CatalogErrors> {
-    parse_for(Purpose::Serving, path, text, read)
+    parse_for(&mut Purpose::Serving, path, text, read)
 }
 
-#[derive(Clone, Copy, PartialEq)]
-pub(super) enum Purpose {
+pub(super) enum Purpose<'a> {
     Serving,
     /// Tenants, streams and caches for a cluster on etcd, which has its own nodes and placement.
-    Declaring,
+    Declaring(&'a mut Omissions),
 }
 
 pub(super) fn parse_for(
-    purpose: Purpose,
+    purpose: &mut Purpose,
     path: &Path,
     text: &str,
     read: &mut dyn FnMut(&Path) -> std::io::Result<String>,
@@ -67,7 +68,7 @@ pub(super) fn parse_for(
 }
 
 fn read_root(
-    purpose: Purpose,
+    purpose: &mut Purpose,
     document: &Document,
     root: &mut Section,
     path: &Path,
@@ -88,8 +89,15 @@ fn read_root(
     let (nodes, node_index) = read_nodes(purpose, root, faults);
     let mut policies = NameMap::default();
     let mut trust_options = NameMap::default();
-    let (tenants, tenant_index) =
-        read_tenants(root, path, faults, read, &mut policies, &mut trust_options);
+    let (tenants, tenant_index) = read_tenants(
+        purpose,
+        root,
+        path,
+        faults,
+        read,
+        &mut policies,
+        &mut trust_options,
+    );
     let mut declared: Vec<Declared> = Vec::new();
     let mut names = HashMap::new();
     for (kind, title) in [
@@ -97,10 +105,17 @@ fn read_root(
         (ShardKind::Cache, "[[cache]]"),
     ] {
         document.visit(root, faults, title, |section, faults| {
+            let has_replicas = section.has("replicas");
+            let has_consistency = section.has("consistency");
             let Some(read) = read_sharded(section, kind, faults) else {
                 return;
             };
             let spec = &read.spec;
+            if let Purpose::Declaring(omitted) = purpose {
+                let name = || Name::of(&spec.shard_id(0));
+                omitted.replicas.extend((!has_replicas).then(name));
+                omitted.consistency.extend((!has_consistency).then(name));
+            }
             if !tenant_index.contains_key(&spec.tenant) {
                 let cause = format!("{} names tenant {:?}", spec.title(), spec.tenant.as_str());
                 faults.at(spec.line, cause, "add a [[tenant]] with that id");
@@ -130,7 +145,7 @@ fn read_root(
             format!("use at most {MAX_SHARDS_IN_ALL}"),
         );
         Vec::new()
-    } else if purpose == Purpose::Declaring {
+    } else if matches!(purpose, Purpose::Declaring(_)) {
         declared.into_iter().map(Declared::unplaced).collect()
     } else if faults.is_empty() {
         place(declared, &nodes, &by_hand, default_generation)
@@ -173,7 +188,7 @@ fn address(faults: &mut Faults, text: Option<Located<&str>>) -> Option<Located<H
 }
 
 fn read_nodes(
-    purpose: Purpose,
+    purpose: &Purpose,
     root: &mut Section,
     faults: &mut Faults,
 ) -> (Vec<NodeInfo>, HashMap<NodeId, NodeIdx>) {
@@ -181,7 +196,7 @@ fn read_nodes(
     let mut index = HashMap::new();
     let mut addresses: HashMap<HostPort, u32> = HashMap::new();
     let sections = root.tables(faults, "node", "[[node]]");
-    if sections.is_empty() && purpose == Purpose::Serving {
+    if sections.is_empty() && matches!(purpose, Purpose::Serving) {
         faults.whole("there is no [[node]]", "add one for every broker");
     }
     if sections.len() > MAX_NODES {
@@ -234,6 +249,7 @@ fn node_id(text: &str) -> Result<NodeId, NameError> {
 }
 
 fn read_tenants(
+    purpose: &mut Purpose,
     root: &mut Section,
     path: &Path,
     faults: &mut Faults,
@@ -246,6 +262,11 @@ fn read_tenants(
     for mut section in root.tables(faults, "tenant", "[[tenant]]") {
         let text = section.required_text(faults, "id", "\"t1\"");
         let id = plain(faults, text, TenantId::new);
+        if let Purpose::Declaring(omitted) = purpose {
+            omitted
+                .suspended
+                .extend(id.clone().filter(|_| !section.has("suspended")));
+        }
         let line = section.line;
         let name = id.as_ref().map_or("", TenantId::as_str);
         let mut files = KeyFiles {

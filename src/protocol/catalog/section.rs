@@ -79,6 +79,11 @@ impl<'t, 'i> Section<'t, 'i> {
         value.map(|value| Located { value, line })
     }
 
+    /// Whether the table has a key of exactly this spelling.
+    pub(super) fn has(&self, key: &str) -> bool {
+        self.table.contains_key(key)
+    }
+
     /// Reports that a required key is missing.
     pub fn missing(&self, faults: &mut Faults, key: &str, example: &str) {
         faults.at(

@@ -29,6 +29,8 @@ pub(super) fn status(state: &super::SharedState) -> Value {
         status["catalog"]["attention"] = serde_json::json!(all[..all.len().min(MAX_LISTED)]);
         status["catalog"]["attention_total"] = all.len().into();
     }
+    status["time_ms"] = (crate::host::wall_us() / 1000).into();
+    status["default_retention"] = serde_json::json!(state.agreement.default_retention.get());
     status["problems"] = problems(&status).into();
     status
 }

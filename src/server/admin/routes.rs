@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use felix_uring_protocol::catalog::etcd::health::CAUSES;
+use felix_uring_protocol::catalog::etcd::import::Digests;
 use felix_uring_protocol::catalog::etcd::key::Name;
 use hyper::header::{HeaderValue, ALLOW, CACHE_CONTROL, CONTENT_TYPE};
 use hyper::{Response, StatusCode};
@@ -30,6 +31,7 @@ pub(super) fn answer(path: &str, state: &SharedState) -> Response<String> {
         "/ready" => ready(state),
         "/status" => ok( &health::status(state)),
         "/sizes" => sizes(state),
+        "/digests" => digests(state),
         "/shards" => shards(state),
         "/usage" => usage(state),
         "/replication/halted" => ok( &state.halted_replicas()),
@@ -62,6 +64,13 @@ fn sizes(state: &SharedState) -> Response<String> {
         .collect();
     let (node_id, headroom_bytes) = (&state.info().node_id, state.headroom_bytes());
     ok(&json!({ "node_id": node_id, "headroom_bytes": headroom_bytes, "shards": shards }))
+}
+
+fn digests(state: &SharedState) -> Response<String> {
+    let Some(catalog) = state.routing.catalog() else {
+        return pending("the broker is starting; ask again in a second\n");
+    };
+    ok(&json!({ "node_id": state.info().node_id, "digests": Digests::of(&catalog) }))
 }
 
 fn shards(state: &SharedState) -> Response<String> {

@@ -364,6 +364,10 @@ fn watch_dirs(
     state: &SharedState,
 ) -> Result<Vec<WatchedDir>, ServeError> {
     state.agreement.grace.get_or_init(|| config.retention_grace);
+    state
+        .agreement
+        .default_retention
+        .get_or_init(|| super::identity::default_retention(config));
     let layout = state.disks.get_or_init(|| DiskLayout {
         dirs: disks.layout(config.executor.cores.count()),
         min_free_bytes: config.storage.reserve_bytes + config.storage.segment_bytes,

@@ -12,7 +12,7 @@ use felix_uring_protocol::machines::convert::PeerReply;
 use felix_uring_protocol::machines::forward::ForwardOp;
 use felix_uring_protocol::machines::outcome::{IndeterminateCause, Outcome, Target, UnknownCause};
 use felix_uring_protocol::machines::ownership::{route_local, Load, LocalRoute, RouteRefusal};
-use felix_uring_protocol::wire::client::later::{DurableShardsView, LaterRequest};
+use felix_uring_protocol::wire::client::later::{ClockReading, DurableShardsView, LaterRequest};
 use felix_uring_protocol::wire::client::messages::{
     BrokerAddress, CacheShardsView, OwnedKind, ProducerInitOk, RoutingMode, ShardOwnerView,
     ShardOwnersView, StreamShards, StreamShardsView, TopologyView,
@@ -35,6 +35,11 @@ impl<H: Host> Stream<'_, H> {
     ) -> Result<(), Refusal> {
         let routes = &*Arc::clone(&self.cx.routes);
         match request {
+            LaterRequest::Clock(request) => {
+                let reading = ClockReading::new(&request, self.cx.agreed.steady_us());
+                self.answer_later(&reading);
+                Ok(())
+            }
             LaterRequest::TrimBefore(trim) if trim.expected_offset.is_none() => {
                 Err(invalid("a trim needs expected_offset"))
             }

@@ -1,8 +1,10 @@
-//! Exports a cluster's keys in etcd as a catalog file, with an explicit assignment for every shard.
+//! Exports a cluster's keys in etcd as a catalog file, with an explicit assignment for every shard, or as a file
+//! for `cluster apply`.
 
 use serde::Serialize;
 
-use super::values::{PublicKey, TenantKeys};
+use super::key::Name;
+use super::values::{PublicKey, Spec, TenantKeys};
 use super::view::View;
 use crate::catalog::issuer_options::IssuerOptions;
 use crate::catalog::policy::format_time;
@@ -16,8 +18,9 @@ use crate::wire::routing::Routing;
 struct File<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     cluster: Option<&'a str>,
-    generation: u64,
-    #[serde(rename = "node")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    generation: Option<u64>,
+    #[serde(rename = "node", skip_serializing_if = "Vec::is_empty")]
     nodes: Vec<DraftNode>,
     #[serde(rename = "tenant", skip_serializing_if = "Vec::is_empty")]
     tenants: Vec<Tenant<'a>>,
@@ -38,6 +41,7 @@ struct Tenant<'a> {
     suspended: bool,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     operator: bool,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
     key: &'a [PublicKey],
     #[serde(skip_serializing_if = "Option::is_none")]
     jwks_url: Option<&'a str>,
@@ -85,6 +89,51 @@ impl<'a> Tenant<'a> {
     }
 }
 
+/// In the largest unit that divides it: `7d`, `90s`.
+pub fn format_age(seconds: u64) -> String {
+    let (size, unit) = [(86_400, "d"), (3600, "h"), (60, "m")]
+        .into_iter()
+        .find(|(size, _)| seconds > 0 && seconds.is_multiple_of(*size))
+        .unwrap_or((1, "s"));
+    format!("{}{unit}", seconds / size)
+}
+
+fn sharded(name: &Name, spec: &Spec) -> DraftSharded {
+    DraftSharded {
+        tenant: name.tenant.to_string(),
+        namespace: name.namespace.to_string(),
+        name: name.name.to_string(),
+        shards: spec.shards,
+        replicas: spec.replicas,
+        routing: (spec.routing == Routing::JumpHash).then(|| "jump_hash".to_owned()),
+        consistency: Some(spec.consistency.as_str().to_owned()),
+        retention_bytes: spec.retention_bytes,
+        retention_age: spec.retention_age_s.map(format_age),
+    }
+}
+
+/// The tenants, streams and caches, without nodes and placement.
+pub fn declarations_to_toml(view: &View) -> Result<String, toml::ser::Error> {
+    let cluster = view
+        .cluster
+        .as_ref()
+        .and_then(|cluster| cluster.name.as_deref());
+    let mut file = File {
+        cluster: cluster.filter(|name| !name.trim().is_empty()),
+        ..File::default()
+    };
+    for (id, tenant) in &view.tenants {
+        file.tenants.push(Tenant::new(id.as_str(), tenant));
+    }
+    for (name, spec) in &view.specs {
+        match name.kind {
+            ShardKind::Stream => file.streams.push(sharded(name, spec)),
+            ShardKind::Cache => file.caches.push(sharded(name, spec)),
+        }
+    }
+    toml::to_string(&file)
+}
+
 pub fn to_toml(view: &View) -> Result<String, toml::ser::Error> {
     let generations = view
         .served_shards()
@@ -92,7 +141,7 @@ pub fn to_toml(view: &View) -> Result<String, toml::ser::Error> {
         .chain(view.gone.values().map(|gone| gone.generation));
     let mut draft = File {
         cluster: view.cluster.as_ref().and_then(|it| it.name.as_deref()),
-        generation: generations.max().map_or(0, |it| it.0),
+        generation: Some(generations.max().map_or(0, |highest| highest.0)),
         ..File::default()
     };
     for (id, node) in &view.nodes {
@@ -111,15 +160,8 @@ pub fn to_toml(view: &View) -> Result<String, toml::ser::Error> {
             ShardKind::Cache => ("cache", &mut draft.caches),
         };
         declared.push(DraftSharded {
-            tenant: name.tenant.to_string(),
-            namespace: name.namespace.to_string(),
-            name: name.name.to_string(),
-            shards: spec.shards,
             replicas: spec.replicas.min(view.nodes.len() as u16),
-            routing: (spec.routing == Routing::JumpHash).then(|| "jump_hash".to_owned()),
-            consistency: Some(spec.consistency.as_str().to_owned()),
-            retention_bytes: spec.retention_bytes,
-            retention_age: spec.retention_age_s.map(|age| format!("{age}s")),
+            ..sharded(name, spec)
         });
         draft
             .assignments

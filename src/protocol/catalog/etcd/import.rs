@@ -1,14 +1,16 @@
 //! Imports a catalog file as keys in etcd.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use base64::prelude::{Engine, BASE64_URL_SAFE_NO_PAD};
+use serde::{Deserialize, Serialize};
 
 use super::key::{Key, Name};
 use super::shard::{Replica, ShardState};
 use super::store::Step;
 use super::values::{Node, PublicKey, Spec, TenantKeys, Unknown};
+use crate::backup::{digest, full_access_digest};
 use crate::catalog::parse::{parse_for, Purpose};
 use crate::catalog::watch::read_text;
 use crate::catalog::{Catalog, NodeIdx, ShardedSpec, Tenant, TenantKey};
@@ -73,7 +75,7 @@ pub fn steps_with_slots(catalog: &Catalog, slots: &[Vec<u32>]) -> Vec<Step> {
     steps
 }
 
-fn tenant_of(catalog: &Catalog, tenant: &Tenant) -> TenantKeys {
+pub fn tenant_of(catalog: &Catalog, tenant: &Tenant) -> TenantKeys {
     let policy = catalog.policy(tenant.id.as_str());
     let mut value = TenantKeys {
         keys: tenant_keys(&tenant.keys),
@@ -88,7 +90,7 @@ fn tenant_of(catalog: &Catalog, tenant: &Tenant) -> TenantKeys {
     value
 }
 
-fn spec_of(declared: &ShardedSpec) -> Spec {
+pub fn spec_of(declared: &ShardedSpec) -> Spec {
     Spec {
         shards: declared.shards(),
         replicas: declared.replicas,
@@ -103,12 +105,48 @@ fn spec_of(declared: &ShardedSpec) -> Spec {
     }
 }
 
+/// Shows whether two catalogs admit the same tokens and keep the same records. The order of their tables plays no part.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Digests {
+    pub access: u64,
+    pub retention: u64,
+}
+
+impl Digests {
+    pub fn of(catalog: &Catalog) -> Self {
+        let mut digests = Self::default();
+        for tenant in catalog.tenants() {
+            let id = tenant.id.as_str();
+            let policy = catalog.policy(id);
+            let keys = tenant_keys(&tenant.keys);
+            let access = full_access_digest(&keys, policy, catalog.trust_options(id)).to_be_bytes();
+            digests.access ^= digest(&[id.as_bytes(), &access, &[policy.is_operator.into()]]);
+        }
+        for stream in catalog.streams() {
+            let spec = spec_of(stream);
+            let limits =
+                serde_json::json!([stream.title(), spec.retention_bytes, spec.retention_age_s]);
+            digests.retention ^= digest(&[limits.to_string().as_bytes()]);
+        }
+        digests
+    }
+}
+
+/// The tables that lack a key whose default would weaken a running cluster.
+#[derive(Default)]
+pub struct Omissions {
+    pub replicas: BTreeSet<Name>,
+    pub consistency: BTreeSet<Name>,
+    pub suspended: BTreeSet<TenantId>,
+}
+
 /// What a file in the catalog's syntax declares, apart from nodes and placement.
 pub struct Declarations {
     pub cluster: Option<String>,
     pub tenants: BTreeMap<TenantId, TenantKeys>,
     pub specs: BTreeMap<Name, Spec>,
     pub warnings: Vec<String>,
+    pub omitted: Omissions,
 }
 
 impl Declarations {
@@ -116,8 +154,18 @@ impl Declarations {
     pub fn load(path: &Path) -> Result<Self, String> {
         let text = read_text(path)
             .map_err(|error| format!("{} cannot be read: {error}", path.display()))?;
-        let catalog = parse_for(Purpose::Declaring, path, &text, &mut read_text)
-            .map_err(|it| it.to_string())?;
+        Self::parse(path, &text)
+    }
+
+    pub fn parse(path: &Path, text: &str) -> Result<Self, String> {
+        let mut omitted = Omissions::default();
+        let catalog = parse_for(
+            &mut Purpose::Declaring(&mut omitted),
+            path,
+            text,
+            &mut read_text,
+        )
+        .map_err(|it| it.to_string())?;
         let ignored = "[[node]] and [[assignment]] are ignored: brokers join by themselves, and the planner places shards";
         let ignored = (!catalog.nodes().is_empty()).then(|| ignored.to_owned());
         Ok(Self {
@@ -133,6 +181,7 @@ impl Declarations {
                 .map(|it| (Name::of(&it.shard_id(0)), spec_of(it)))
                 .collect(),
             warnings: catalog.name_warnings().chain(ignored).collect(),
+            omitted,
         })
     }
 }

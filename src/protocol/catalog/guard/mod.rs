@@ -54,6 +54,11 @@ pub struct Identity {
 }
 
 impl Identity {
+    /// The limits in force for the stream with this title.
+    pub fn retention_of(&self, title: &str) -> Option<Limits> {
+        self.retention.get(title).copied()
+    }
+
     /// Whether `change` may be the correction of a wrong first catalog. A new data directory may have started with a
     /// file that the other brokers refused, and must accept the corrected file for shards that it has not led.
     fn may_be_correction(&self, change: &ShardChange) -> bool {

@@ -178,6 +178,33 @@ impl GroupDefaultsView {
     }
 }
 
+message! {
+    /// The body of the extension of this name: asks any broker for the time by which it ages records.
+    #[derive(Default)]
+    #[non_exhaustive]
+    "felix-uring.clock" ClockRequest {
+        request_id: u64,
+    }
+}
+
+message! {
+    /// The broker's steady clock, in microseconds since 1970.
+    #[non_exhaustive]
+    "felix-uring.time" ClockReading {
+        now_micros: u64,
+        request_id: u64,
+    }
+}
+
+impl ClockReading {
+    pub fn new(request: &ClockRequest, now_micros: u64) -> Self {
+        Self {
+            now_micros,
+            request_id: request.request_id,
+        }
+    }
+}
+
 /// `message` as the body of the extension `name`.
 pub fn wrap(name: &str, message: &impl Message) -> Extension {
     Extension {
@@ -192,6 +219,7 @@ pub fn wrap(name: &str, message: &impl Message) -> Extension {
 pub enum LaterRequest {
     /// `trim_before`, which must name the shard's tail.
     TrimBefore(TrimBefore),
+    Clock(ClockRequest),
     /// The extension [`TRIM`].
     Trim(TrimBefore),
     GroupList(GroupList),
@@ -220,6 +248,9 @@ impl Inbound {
         let later = match cache_get::decode_request(&frame.body)? {
             Request::Unknown { type_name, .. } if type_name == TrimBefore::TYPE => {
                 LaterRequest::TrimBefore(read_message(&frame.body)?)
+            }
+            Request::Extension(extension) if extension.name == ClockRequest::TYPE => {
+                LaterRequest::Clock(read_body(extension)?)
             }
             Request::Extension(extension) if extension.name == TRIM => {
                 LaterRequest::Trim(read_body(extension)?)

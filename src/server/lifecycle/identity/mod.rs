@@ -99,11 +99,7 @@ pub(super) fn open_guard(
             path.display()
         );
     }
-    let defaults = Limits {
-        bytes: Some(config.storage.retention_bytes),
-        age_s: Some(config.storage.retention_age.as_secs()),
-    };
-    let grace = Grace::new(config.retention_grace, defaults);
+    let grace = Grace::new(config.retention_grace, default_retention(config));
     let guard = Guard::new(node, authorities(config), saved.clone(), stored, grace);
     Ok((guard, saved))
 }
@@ -210,4 +206,11 @@ fn stored_shards(logs: impl Iterator<Item = (LogName, u64)>) -> Stored {
         *highest = Generation(accepted).max(*highest);
     }
     stored
+}
+
+pub(super) fn default_retention(config: &Config) -> Limits {
+    Limits {
+        bytes: Some(config.storage.retention_bytes),
+        age_s: Some(config.storage.retention_age.as_secs()),
+    }
 }
