@@ -170,7 +170,11 @@ pub(super) fn run(args: &AcceptLossArgs, out: &mut dyn Write) -> Result<Exit, Co
     let pool = Pool::new(JOBS, 0);
     let found = pool.run("logs asked", &targets, |worker, it| it.find(worker))?;
     // A closed pipe must not pass for success: nothing has been done yet.
-    let mut say = |line: &str| writeln!(out, "{line}").map_err(CommandError::failed);
+    let mut say = |line: &str| {
+        writeln!(out, "{line}")
+            .and_then(|()| out.flush())
+            .map_err(CommandError::failed)
+    };
     let (mut losses, mut exit) = (Vec::new(), Exit::Done);
     for (target, (lost, has_other_damage)) in targets.iter().zip(found) {
         let title = format!(

@@ -1,11 +1,13 @@
 //! `catalog`: what a catalog file means, what an edit would move, and the ways past a refusal.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use clap::{ArgGroup, Args, Subcommand};
-use felix_uring_protocol::catalog::guard::{Grace, Guard};
+use felix_uring_protocol::catalog::etcd::import::{spec_of, tenant_of};
+use felix_uring_protocol::catalog::guard::{Grace, Guard, Identity, Limits};
 use felix_uring_protocol::catalog::layout::Layout;
 use felix_uring_protocol::catalog::pin::pin;
 use felix_uring_protocol::catalog::policy::{format_time, TenantPolicy};
@@ -16,7 +18,8 @@ use felix_uring_server::lifecycle::disks::Disks;
 use felix_uring_server::lifecycle::identity::{files, inspect};
 
 use super::exit::{output_error, CommandError, Exit};
-use super::manage::describe_quotas;
+use super::manage::retention::{deletions, limits_of};
+use super::manage::{access, describe_quotas};
 use super::owner::ActingAs;
 use super::serve::command_error;
 
@@ -34,7 +37,7 @@ enum Command {
         /// The catalog file
         file: PathBuf,
     },
-    /// Show what an edit would move; exit 2 if brokers would refuse the change
+    /// Show what an edit would move, delete or let in; exit 2 if brokers would refuse the change
     #[command(
         after_help = "Example:\n  felix-uring catalog plan catalog.next --from catalog.toml"
     )]
@@ -109,17 +112,66 @@ fn unwritable(path: &Path) -> impl Fn(std::io::Error) -> CommandError + '_ {
     move |error| CommandError::failed(format!("cannot write to {}: {error}", path.display()))
 }
 
-fn in_force(from: &Path) -> Result<Layout, CommandError> {
+/// The catalog before an edit.
+enum InForce {
+    File(Arc<Catalog>),
+    Directory(Box<Identity>),
+}
+
+impl InForce {
+    fn layout(&self) -> Layout {
+        match self {
+            Self::File(catalog) => Layout::of(catalog),
+            Self::Directory(identity) => identity.layout.clone(),
+        }
+    }
+
+    /// The records that `next` deletes and the access that it grants. A data directory does not record access.
+    fn warnings(&self, next: &Catalog) -> Vec<String> {
+        let mut lines = Vec::new();
+        let mut declared = BTreeMap::new();
+        if let Self::File(old) = self {
+            declared.extend(
+                old.streams()
+                    .map(|stream| (stream.title(), limits_of(&spec_of(stream)))),
+            );
+            for tenant in next.tenants() {
+                let id = &tenant.id;
+                let Some(before) = old.tenant(id.as_str()) else {
+                    lines.push(format!("tenant {id}: its tokens are accepted"));
+                    continue;
+                };
+                for line in access::granted(id, &tenant_of(old, before), &tenant_of(next, tenant)) {
+                    lines.push(format!("tenant {id}: {line}"));
+                }
+            }
+        }
+        for stream in next.streams() {
+            let title = stream.title();
+            let new = limits_of(&spec_of(stream));
+            let old = match self {
+                Self::File(_) => declared.get(&title).copied(),
+                Self::Directory(identity) => identity.retention_of(&title),
+            };
+            for line in deletions(old.unwrap_or(new), new, Limits::default()) {
+                lines.push(format!("{title}: {line}"));
+            }
+        }
+        lines
+    }
+}
+
+fn in_force(from: &Path) -> Result<InForce, CommandError> {
     if !from.is_dir() {
-        return Ok(Layout::of(&load(from)?.catalog));
+        return Ok(InForce::File(load(from)?.catalog));
     }
     let identity = Disks::around(from)
         .and_then(|disks| files::read_identity(disks.main()))
         .map_err(command_error)?;
-    let layout = identity
+    let joined = identity
         .filter(|known| known.joined)
-        .map(|known| known.layout);
-    layout.ok_or_else(|| {
+        .map(|known| InForce::Directory(known.into()));
+    joined.ok_or_else(|| {
         CommandError::usage(format!(
             "{} records no catalog in force; name the data directory of an established broker, or the old \
              catalog file",
@@ -198,7 +250,9 @@ fn show(catalog: &Catalog, lines: &mut Vec<String>) {
     }
 }
 
-fn plan(before: &Layout, next: &Catalog, lines: &mut Vec<String>) -> Result<(), CommandError> {
+fn plan(in_force: &InForce, next: &Catalog, lines: &mut Vec<String>) -> Result<(), CommandError> {
+    lines.extend(in_force.warnings(next));
+    let before = &in_force.layout();
     let after = Layout::of(next);
     for (verb, with, without) in [("add", &after, before), ("remove", before, &after)] {
         let nodes = with.nodes.difference(&without.nodes);
@@ -227,7 +281,7 @@ fn plan(before: &Layout, next: &Catalog, lines: &mut Vec<String>) -> Result<(), 
 fn write_pins(edit: &Edit, lines: &mut Vec<String>) -> Result<(), CommandError> {
     let (before, file) = (in_force(&edit.from)?, load(&edit.file)?);
     let name = edit.file.display();
-    let text = pin(&before, &file.catalog, file.text());
+    let text = pin(&before.layout(), &file.catalog, file.text());
     let pinned = Catalog::of_text(&edit.file, &text).map_err(|_| {
         CommandError::usage(format!(
             "{name} cannot be extended; write its assignments as [[assignment]] tables, without empty replicas"
@@ -288,6 +342,23 @@ mod tests {
     use felix_uring_protocol::catalog::parse_catalog;
 
     use super::*;
+
+    #[test]
+    fn a_plan_names_deleted_records_and_restored_access() {
+        let catalog = |tenant: &str, stream: &str| {
+            let text = format!(
+                "node = [{{ id = 'a', client = 'a:1', internal = 'a:2' }}]\n\
+                [[tenant]]\nid = 't'\njwks_url = 'http://localhost'\n{tenant}\n\
+                [[stream]]\ntenant = 't'\nnamespace = 'n'\nname = 's'\n{stream}"
+            );
+            parse_catalog(Path::new("c.toml"), &text, &mut |_| unreachable!()).unwrap()
+        };
+        let before = InForce::File(catalog("suspended = true", "retention_age = '7d'").into());
+        let mut lines = Vec::new();
+        plan(&before, &catalog("", ""), &mut lines).unwrap();
+        assert!(lines[0].contains("no longer suspended"), "{lines:?}");
+        assert!(lines[1].contains("records may be deleted"), "{lines:?}");
+    }
 
     #[test]
     fn show_lists_what_restricts_a_tenant() {

@@ -164,7 +164,9 @@ fn finish(
     let disks = check_data_dir(&target.dir)?;
     plan.extend(disown.plan().map(str::to_owned));
     // A closed pipe must not pass for success here: nothing has been done yet.
-    writeln!(out, "{}", plan.join("\n")).map_err(CommandError::failed)?;
+    writeln!(out, "{}", plan.join("\n"))
+        .and_then(|()| out.flush())
+        .map_err(CommandError::failed)?;
     if editor.is_some() {
         disown.carry_out(disks.main())?;
     }

@@ -7,7 +7,7 @@ use std::io::Write;
 use std::path::PathBuf;
 
 use clap::Args;
-use felix_uring_protocol::catalog::etcd::import::Declarations;
+use felix_uring_protocol::catalog::etcd::import::{Declarations, Omissions};
 use felix_uring_protocol::catalog::etcd::key::Name;
 use felix_uring_protocol::catalog::etcd::values::{ClusterState, Spec, TenantKeys};
 use felix_uring_protocol::catalog::etcd::view::View;
@@ -15,11 +15,12 @@ use felix_uring_protocol::ids::TenantId;
 
 use super::brokers::Admins;
 use super::declare::{expect_room, next_use};
+use super::effects::Effects;
 use super::removal::Remover;
 use super::restore::refuse_restoring;
-use super::session::{expect_state, refuse_any, Consent, Plan, Store};
+use super::session::{expect_state, names, refuse_any, Consent, Plan, Store};
 use super::sharded::{self, Outdated};
-use super::{tenant, Result};
+use super::{access, tenant, Result};
 use crate::exit::{CommandError, Exit};
 
 #[derive(Debug, Args)]
@@ -29,6 +30,9 @@ pub(crate) struct Apply {
     /// Also remove the tenants, streams, caches and revocations that the file does not have
     #[arg(long)]
     prune: bool,
+    /// Trust the file's keys and issuers although they were removed from the cluster
+    #[arg(long)]
+    restore_access: bool,
     #[command(flatten)]
     admins: Admins,
     #[command(flatten)]
@@ -43,8 +47,17 @@ enum Item<'a> {
     SurplusTenant(&'a TenantId),
 }
 
+/// An item that differs, with the plan that the operator is shown.
+struct Change<'a> {
+    item: Item<'a>,
+    shown: Plan,
+}
+
 struct Planner<'a> {
     prunes: bool,
+    restores_access: bool,
+    omitted: &'a Omissions,
+    effects: &'a Effects<'a>,
     remover: Remover<'a>,
     /// The catalog that the operator was shown the difference to.
     first: &'a View,
@@ -56,11 +69,15 @@ impl Apply {
         for warning in &file.warnings {
             tracing::warn!("{warning}");
         }
-        let (store, view) = self.consent.open()?;
+        let (store, view) = self.consent.access.open_current()?;
         self.check_whole(&view, &file)?;
+        let effects = Effects::new(&self.admins);
         let planner = Planner {
             prunes: self.prune,
-            remover: Remover::new(&self.admins),
+            restores_access: self.restore_access,
+            omitted: &file.omitted,
+            effects: &effects,
+            remover: Remover::new(&effects),
             first: &view,
         };
         let (whole, changed) = planner.plan_all(items(&view, &file))?;
@@ -78,7 +95,11 @@ impl Apply {
             .specs
             .keys()
             .filter(|name| self.prune && !file.specs.contains_key(name));
-        let names = Vec::from_iter(file.specs.keys().chain(removed));
+        let served = file
+            .specs
+            .keys()
+            .filter(|name| view.restoring(name).is_none());
+        let names = Vec::from_iter(served.chain(removed));
         self.consent.finish(out, &store, &whole, |view| {
             names.iter().map(|name| sharded::pending(view, name)).sum()
         })
@@ -88,7 +109,9 @@ impl Apply {
         let cluster = expect_state(view, ClusterState::Running)?;
         let path = self.file.display();
         // A failed command before a redirection leaves an empty file, which must not prune everything.
-        if file.tenants.is_empty() {
+        let has_text = self.file.metadata().is_ok_and(|found| found.len() > 0);
+        let is_of_empty_cluster = has_text && view.tenants.is_empty();
+        if file.tenants.is_empty() && !is_of_empty_cluster {
             return Err(CommandError::usage(format!(
                 "{path} declares nothing; add a [[tenant]]"
             )));
@@ -134,7 +157,7 @@ fn items<'a>(view: &'a View, file: &'a Declarations) -> Vec<Item<'a>> {
 
 impl Planner<'_> {
     /// The plan to show to the operator, and the items that it changes. Fails with the refusals of all items.
-    fn plan_all<'a>(&self, items: Vec<Item<'a>>) -> Result<(Plan, Vec<Item<'a>>)> {
+    fn plan_all<'a>(&self, items: Vec<Item<'a>>) -> Result<(Plan, Vec<Change<'a>>)> {
         let mut whole = Plan::default();
         let mut changed = Vec::new();
         let mut refusals = Vec::new();
@@ -146,19 +169,22 @@ impl Planner<'_> {
                     continue;
                 }
             };
-            if !plan.steps.is_empty() {
-                changed.push(item);
-            }
             if !plan.summary.is_empty() {
-                whole.details.push(plan.summary);
+                whole.details.push(plan.summary.clone());
             }
-            for detail in plan.details {
+            for detail in &plan.details {
                 whole.details.push(format!("  {detail}"));
+            }
+            for warning in &plan.warnings {
+                whole.warnings.push(format!("{}: {warning}", plan.summary));
             }
             if plan.password.is_some() {
                 whole.password = Some("delete".to_owned());
             }
-            whole.goals.extend(plan.goals);
+            whole.goals.extend_from_slice(&plan.goals);
+            if !plan.steps.is_empty() {
+                changed.push(Change { item, shown: plan });
+            }
         }
         refuse_any(
             Exit::Usage,
@@ -175,22 +201,22 @@ impl Planner<'_> {
     }
 
     /// Streams and caches share transactions. The other steps may each rewrite the key `cluster`, and go one by one.
-    fn write(&self, store: &Store, items: &[Item]) -> Result<()> {
-        for together in
-            items.chunk_by(|a, b| matches!((a, b), (Item::Sharded(..), Item::Sharded(..))))
-        {
+    fn write(&self, store: &Store, changes: &[Change]) -> Result<()> {
+        let is_sharded = |change: &Change| matches!(change.item, Item::Sharded(..));
+        for together in changes.chunk_by(|a, b| is_sharded(a) && is_sharded(b)) {
             store.apply(|view| {
                 expect_state(view, ClusterState::Running)?;
                 let mut steps = Vec::new();
-                for item in together {
+                for Change { item, shown } in together {
                     let plan = match item {
                         Item::SurplusTenant(id) => {
-                            self.remover
-                                .tenant(view, id, Some(&self.first.tenants[*id]))
+                            let latest = view.tenants.get(*id).unwrap_or(&self.first.tenants[*id]);
+                            self.remover.tenant(view, id, Some(latest))
                         }
                         item => self.plan(view, item),
-                    };
-                    steps.extend(plan?.steps);
+                    }?;
+                    plan.expect_within(shown)?;
+                    steps.extend(plan.steps);
                 }
                 Ok(steps)
             })?;
@@ -226,7 +252,20 @@ impl Planner<'_> {
             ..wanted.clone()
         };
         new.set_trust_options(&wanted.trust_options());
-        // Tokens are revoked in a hurry, and the next routine run must not bring them back.
+        // Access is ended in a hurry, and the next routine run must not bring it back.
+        let revived = access::revived(view, id, &new);
+        if !revived.is_empty() && !self.restores_access {
+            return Err(CommandError::usage(format!(
+                "tenant/{id} would trust the removed {} again; update the file from \
+                 `felix-uring cluster dump`, or add --restore-access",
+                names(revived)
+            )));
+        }
+        let mut kept = Vec::new();
+        if old.suspended && self.omitted.suspended.contains(id) {
+            new.suspended = true;
+            kept.push("suspended = true".to_owned());
+        }
         for (subject, time) in &old.revoked {
             let was_shown = self
                 .first
@@ -234,19 +273,40 @@ impl Planner<'_> {
                 .get(id)
                 .is_some_and(|shown| shown.revoked.get(subject) == Some(time));
             if !(self.prunes && was_shown) {
-                let kept = new.revoked.entry(subject.clone()).or_default();
-                *kept = *time.max(kept);
+                let latest = new.revoked.entry(subject.clone()).or_default();
+                *latest = *time.max(latest);
             }
         }
+        let note = kept_note(&format!("tenant/{id}"), &kept);
         if new == old {
-            return Ok(Plan::default());
+            return Ok(Plan::empty(note.unwrap_or_default()));
         }
         let mut plan = Plan::new(
             format!("{verb} tenant/{id}"),
             vec![tenant::step(view, id, Some(&new))?],
         );
         plan.details = tenant::differences(&old, &new);
+        plan.details.extend(note);
+        plan.warn(access::widened(view, id, &new));
         Ok(plan)
+    }
+
+    /// The file's defaults are the least durable choices, so a name keeps the replicas and consistency that the file
+    /// leaves out. Also returns a note of that.
+    fn completed(&self, view: &View, name: &Name, wanted: &Spec) -> (Spec, Option<String>) {
+        let mut spec = wanted.clone();
+        let mut kept = Vec::new();
+        if let Some(old) = view.specs.get(name) {
+            if self.omitted.replicas.contains(name) && spec.replicas != old.replicas {
+                spec.replicas = old.replicas;
+                kept.push(format!("replicas = {}", old.replicas));
+            }
+            if self.omitted.consistency.contains(name) && spec.consistency != old.consistency {
+                spec.consistency = old.consistency;
+                kept.push(format!("consistency = {:?}", old.consistency.as_str()));
+            }
+        }
+        (spec, kept_note(&name.to_string(), &kept))
     }
 
     fn sharded(
@@ -256,7 +316,7 @@ impl Planner<'_> {
         wanted: &Spec,
         outdated: &Outdated,
     ) -> Result<Plan> {
-        refuse_restoring(view, name)?;
+        let (wanted, note) = self.completed(view, name, wanted);
         let refuse = |why: String| Err(CommandError::usage(format!("{name} {why}")));
         let replicas = wanted.replicas;
         let brokers = view.nodes.len();
@@ -286,7 +346,7 @@ impl Planner<'_> {
                 &Spec {
                     first_generation,
                     first_offset,
-                    ..wanted.clone()
+                    ..wanted
                 },
             );
             plan.details.extend(decomposed_note(name));
@@ -309,9 +369,17 @@ impl Planner<'_> {
         };
         // Steps apply one by one, so a plan that is made again may find only the shards left to change.
         if new == **old && outdated.get().is_none() {
-            return Ok(Plan::default());
+            return Ok(Plan::empty(note.unwrap_or_default()));
         }
-        let mut plan = sharded::change(view, name, &new, is_resized.then_some(replicas), outdated)?;
+        let mut plan = sharded::change(
+            view,
+            name,
+            &new,
+            is_resized.then_some(replicas),
+            outdated,
+            self.effects,
+        )?;
+        plan.details.extend(note);
         let differences = settings(old)
             .into_iter()
             .zip(settings(&new))
@@ -336,6 +404,11 @@ impl Planner<'_> {
             None => Ok(plan),
         }
     }
+}
+
+fn kept_note(owner: &str, settings: &[String]) -> Option<String> {
+    let settings = settings.join(" and ");
+    (!settings.is_empty()).then(|| format!("keep {settings} of {owner}, which the file leaves out"))
 }
 
 /// Some editors save an accent apart from its letter, which looks the same and is another name.

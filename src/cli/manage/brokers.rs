@@ -19,6 +19,8 @@ use serde::Deserialize;
 use serde_json::Value;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// After this long a broker asks its cores again instead of repeating its last answer.
+pub(super) const NEXT_LISTING: Duration = Duration::from_millis(600);
 
 /// A process runs one command, which asks all brokers with the same credentials.
 static CLIENT: OnceLock<AdminClient> = OnceLock::new();
@@ -70,6 +72,12 @@ impl Logs {
     /// The log end offset: 0 if the broker has no log of the shard, and `None` if it has not answered.
     pub(super) fn end(&self, node: &NodeId, shard: &ShardId) -> Option<u64> {
         Some(self.get(node, shard)?.durable_offset)
+    }
+
+    /// The offsets in a broker's log of the shard; 0 if it has not answered.
+    pub(super) fn records(&self, node: &NodeId, shard: &ShardId) -> u64 {
+        let log = self.get(node, shard).unwrap_or_default();
+        log.durable_offset.saturating_sub(log.base_offset)
     }
 
     /// A line for each broker that has a log of the shard.
@@ -138,9 +146,22 @@ impl Admins {
 
     /// `/status` of each broker of the cluster that answers promptly, and the error of each address that does not.
     pub(super) fn statuses(&self, view: &View) -> (Vec<Value>, Vec<String>) {
+        self.statuses_within(view, TIMEOUT / 5)
+    }
+
+    /// The same answers, with a longer wait if no broker is prompt.
+    pub(super) fn patient_statuses(&self, view: &View) -> Vec<Value> {
+        let (prompt, _) = self.statuses(view);
+        if prompt.is_empty() {
+            return self.statuses_within(view, TIMEOUT).0;
+        }
+        prompt
+    }
+
+    fn statuses_within(&self, view: &View, timeout: Duration) -> (Vec<Value>, Vec<String>) {
         let known = view.nodes.values().filter_map(|node| node.admin.as_ref());
         let answers = in_parallel(known.chain(&self.admin), |address| {
-            let answer = ask::<Value>(address, "/status", TIMEOUT / 5);
+            let answer = ask::<Value>(address, "/status", timeout);
             Some((address.clone(), answer.map_err(|it| it.to_string())))
         });
         let (mut statuses, mut errors) = (BTreeMap::new(), Vec::new());

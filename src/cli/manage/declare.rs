@@ -16,6 +16,8 @@ use felix_uring_protocol::limits::MAX_RETENTION_BYTES;
 use felix_uring_protocol::units::parse_size;
 use felix_uring_protocol::wire::routing::Routing;
 
+use super::brokers::Admins;
+use super::effects::Effects;
 use super::nesting::refuse_nested;
 use super::restore::refuse_restoring;
 use super::session::{expect_state, seconds, size_up_to, Consent, Plan};
@@ -243,7 +245,7 @@ impl Create {
         if view.is_kept(name) {
             plan.steps[0].changes.extend(view.end_grace(name).changes);
             plan.is_final = true;
-            plan.details.push(format!("the records of the removed {name} are deleted, and its removal can no longer be undone"));
+            plan.warn([format!("the records of the removed {name} are deleted, and its removal can no longer be undone")]);
             plan.password = Some(name.to_string());
         }
         Ok(plan)
@@ -333,6 +335,8 @@ pub(crate) struct Set {
     #[command(flatten)]
     limits: Limits,
     #[command(flatten)]
+    admins: Admins,
+    #[command(flatten)]
     consent: Consent,
     #[arg(skip)]
     outdated: Outdated,
@@ -351,20 +355,23 @@ impl Set {
         );
         let is_cluster = matches!(name, Subject::Cluster);
         usage_unless(given == (is_cluster, !is_cluster), "give at least one setting: the planner's limits for `cluster`, the others for a tenant, stream or cache")?;
+        let effects = Effects::new(&self.admins);
         self.consent.run(
             out,
-            |view| self.plan(view),
+            |view| self.plan(view, &effects),
             |view| self.declaration.pending(view),
         )
     }
 
-    fn plan(&self, view: &View) -> Result<Plan> {
+    fn plan(&self, view: &View, effects: &Effects) -> Result<Plan> {
         let cluster = expect_state(view, ClusterState::Running)?;
         match &self.declaration.name {
             Subject::Tenant(id) if view.tenants.contains_key(id) => {
                 self.declaration.tenant(view, id)
             }
-            Subject::Sharded(name) if view.specs.contains_key(name) => self.sharded(view, name),
+            Subject::Sharded(name) if view.specs.contains_key(name) => {
+                self.sharded(view, name, effects)
+            }
             Subject::Cluster => {
                 let (mut next, given) = (Cluster::clone(cluster), &self.limits);
                 let limits = &mut next.limits;
@@ -395,7 +402,7 @@ impl Set {
         }
     }
 
-    fn sharded(&self, view: &View, name: &Name) -> Result<Plan> {
+    fn sharded(&self, view: &View, name: &Name, effects: &Effects) -> Result<Plan> {
         let spec = self
             .declaration
             .applied_to(view, name, Spec::clone(&view.specs[name]))?;
@@ -405,6 +412,7 @@ impl Set {
             &spec,
             self.declaration.sharding.replicas,
             &self.outdated,
+            effects,
         )
     }
 }

@@ -4,6 +4,7 @@ use std::io::Write;
 
 use bytesize::ByteSize;
 use clap::Args;
+use felix_uring_protocol::catalog::etcd::export::format_age;
 use felix_uring_protocol::catalog::etcd::key::Name;
 use felix_uring_protocol::catalog::etcd::values::TenantKeys;
 use felix_uring_protocol::catalog::etcd::view::View;
@@ -140,14 +141,7 @@ fn access(tenant: &TenantKeys) -> String {
 
 /// A limit that is not declared is that of the brokers.
 fn retention(bytes: Option<u64>, age_s: Option<u64>) -> Value {
-    let age = age_s.filter(|it| *it > 0).map(|seconds| {
-        let units = [(86_400, "d"), (3600, "h"), (60, "m")];
-        let (size, unit) = units
-            .into_iter()
-            .find(|(size, _)| seconds % size == 0)
-            .unwrap_or((1, "s"));
-        format!("{}{unit}", seconds / size)
-    });
+    let age = age_s.filter(|seconds| *seconds > 0).map(format_age);
     let size = bytes
         .filter(|it| *it > 0)
         .map(|it| format!("{} a shard", ByteSize(it)));

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use felix_uring_protocol::catalog::etcd::key::Key;
+use felix_uring_protocol::catalog::etcd::key::{Key, Name};
 use felix_uring_protocol::catalog::etcd::shard::ShardState;
 use felix_uring_protocol::catalog::etcd::store::Step;
 use felix_uring_protocol::catalog::etcd::values::{Cluster, ClusterState, Id, MAX_SHARDS};
@@ -118,7 +118,11 @@ impl Import {
             // Data directories remember it from before an export.
             (cluster.id, cluster.epoch) = (earlier.id, earlier.epoch + 1);
         }
-        let faults = differences(&catalog, &self.admins.ask_all(&view, "/status"));
+        let mut faults = differences(&catalog, &self.admins.ask_all(&view, "/status"));
+        faults.extend(other_policies(
+            &catalog,
+            &self.admins.ask_all(&view, "/digests"),
+        ));
         refuse_any(
             Exit::WouldLoseData,
             "every broker must run with this file and lead its shards:",
@@ -134,6 +138,24 @@ impl Import {
         }
         self.consent.finish(out, &store, &plan, |_| 0)
     }
+}
+
+/// An outdated copy of the file would bring back removed keys or a shorter retention. Older releases do not answer.
+fn other_policies(catalog: &Catalog, answers: &[Value]) -> Vec<String> {
+    let expected = import::Digests::of(catalog);
+    let mut faults = Vec::new();
+    for answer in answers {
+        let node = text(&answer["node_id"]);
+        if answer["digests"]["access"] != expected.access {
+            faults.push(format!(
+                "{node} has other tenants, keys, revocations or suspensions"
+            ));
+        }
+        if answer["digests"]["retention"] != expected.retention {
+            faults.push(format!("{node} has another retention in force"));
+        }
+    }
+    faults
 }
 
 /// Where the brokers' status contradicts the file. It uses only fields that every release has.
@@ -232,8 +254,10 @@ impl Export {
             return self.thaw(&store, &view, out);
         }
         let mut plan = Plan::empty("switch failover off and print the catalog as a file");
-        let ended = |name| format!("the removal of {name} can no longer be undone");
-        plan.details.extend(view.kept_names().map(ended));
+        let ended = |name: &Name| {
+            format!("the records of {name} are deleted, and its removal can no longer be undone")
+        };
+        plan.warn(view.kept_names().map(ended));
         view.restoring_names()
             .try_for_each(|name| refuse_restoring(&view, name))?;
         if !is_frozen {
@@ -243,7 +267,12 @@ impl Export {
                 return self.consent.finish(out, &store, &plan, |_| 0);
             }
             // With a file, nothing would end these periods and free the space.
-            store.apply(|view| Ok(view.kept_names().map(|it| view.end_grace(it)).collect()))?;
+            store.apply(|view| {
+                let mut latest = Plan::default();
+                latest.warn(view.kept_names().map(ended));
+                latest.expect_within(&plan)?;
+                Ok(view.kept_names().map(|name| view.end_grace(name)).collect())
+            })?;
             change_state(&store, ClusterState::Running, ClusterState::Frozen)?;
         }
         let file = export::to_toml(&view).map_err(CommandError::failed)?;

@@ -1,9 +1,12 @@
 //! The commands that look at and change a cluster whose catalog is on etcd.
 
+pub(crate) mod access;
 mod apply;
 mod brokers;
 mod client_ports;
 mod declare;
+mod dump;
+mod effects;
 mod list;
 mod migrate;
 mod moves;
@@ -12,6 +15,7 @@ mod promote;
 mod recover;
 mod removal;
 pub(crate) mod restore;
+pub(crate) mod retention;
 mod session;
 mod sharded;
 mod status;
@@ -23,7 +27,7 @@ use std::io::Write;
 use clap::Subcommand;
 
 use super::exit::{CommandError, Exit};
-pub(super) use session::{ask, listing, seconds};
+pub(super) use session::{announce, ask, listing, seconds};
 pub(super) use tenant::describe_quotas;
 
 type Result<T> = std::result::Result<T, CommandError>;
@@ -61,6 +65,9 @@ pub(super) enum Command {
         after_help = "Examples:\n  felix-uring cluster apply streams.toml --dry-run\n  felix-uring cluster apply streams.toml --prune --yes --wait"
     )]
     Apply(apply::Apply),
+    /// Print the tenants, streams and caches as a file for `apply`; this changes nothing
+    #[command(after_help = "Example:\n  felix-uring cluster dump > streams.toml")]
+    Dump(session::Access),
     /// End the tokens that one subject of a tenant has been issued so far
     #[command(
         after_help = "Example:\n  felix-uring cluster revoke tenant/t1 --sub billing --wait"
@@ -119,6 +126,7 @@ pub(super) fn run(command: &Command, out: &mut dyn Write) -> Result<Exit> {
         Command::Create(args) => args.run(out),
         Command::Set(args) => args.run(out),
         Command::Apply(args) => args.run(out),
+        Command::Dump(access) => dump::run(access, out),
         Command::Revoke(args) => args.run(out),
         Command::Remove(args) => args.run(out),
         Command::Drain(args) => args.run(out),

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use clap::Args;
 use felix_uring_protocol::catalog::etcd::dormant::{REMOVAL_GRACE, RESTORES};
@@ -12,19 +11,19 @@ use felix_uring_protocol::catalog::etcd::shard::{min_in_sync, ShardState};
 use felix_uring_protocol::catalog::etcd::store::{Change, Step};
 use felix_uring_protocol::catalog::etcd::values::{Cluster, ClusterState, Gone, Id};
 use felix_uring_protocol::catalog::etcd::view::{Snapshot, View};
+use felix_uring_protocol::catalog::guard::Limits;
 use felix_uring_protocol::catalog::Consistency;
 use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
 use serde::Deserialize;
 
-use super::brokers::{client, cut_off, Admins, Logs};
+use super::brokers::{client, cut_off, Admins, Logs, NEXT_LISTING};
+use super::retention::{self, limits_of};
 use super::session::{cluster_of, names, refuse_any, Consent, Plan};
-use super::Result;
+use super::{access, Result};
 use crate::exit::{CommandError, Exit};
 
 /// Generations skipped, in case a broker that does not answer was given some.
 const RECOVERY_MARGIN: u64 = 100;
-/// After this long a broker lists its logs again instead of repeating its last answer.
-const NEXT_LISTING: Duration = Duration::from_millis(600);
 const PROMOTE: &str = "needs `felix-uring cluster promote`";
 
 /// A broker's answer to `/catalog`.
@@ -138,6 +137,30 @@ fn predict_deletions(merged: &View, brokers: &[Testimony]) -> BTreeSet<String> {
     lines
 }
 
+/// The restrictions and longer retentions that etcd has and the recovered catalog lacks, as when no broker that answers
+/// has learnt of them.
+fn predict_reversals(stored: &View, merged: &View) -> Vec<String> {
+    let mut lines = Vec::new();
+    for (id, tenant) in &merged.tenants {
+        for line in access::restored(stored, id, tenant) {
+            lines.push(format!("tenant/{id}: {line}"));
+        }
+    }
+    for (name, spec) in &merged.specs {
+        let Some(newer) = stored
+            .specs
+            .get(name)
+            .filter(|other| other.revision > spec.revision)
+        else {
+            continue;
+        };
+        for line in retention::deletions(limits_of(newer), limits_of(spec), Limits::default()) {
+            lines.push(format!("{name}: {line}"));
+        }
+    }
+    lines
+}
+
 /// Why a shard will not open under its last leader. The brokers listed their logs first `earlier`, then `later`.
 fn obstacle(
     view: &View,
@@ -197,6 +220,8 @@ impl Recover {
         let obstacles = closed.iter().map(|(id, why)| format!("{id} {why}"));
         plan.details
             .splice(..0, deletions.iter().cloned().chain(obstacles));
+        plan.warn(deletions.iter().cloned());
+        plan.warn(predict_reversals(&view, &merged));
         if self.consent.confirm(&plan)? {
             store.rewrite(&view, &cluster, |view| {
                 // Leaders may have changed until the other writers were shut out.
@@ -411,6 +436,22 @@ mod tests {
             revision: 1,
             entries: entries.into(),
         })
+    }
+
+    #[test]
+    fn a_suspension_that_only_etcd_knows_is_not_lifted_silently() {
+        let [stored, merged] = [true, false].map(|suspended| {
+            let tenant = format!(r#"{{"v":1,"keys":[],"suspended":{suspended}}}"#);
+            let mut view = View::default();
+            view.apply(&Entry {
+                key: "tenant/t".to_owned(),
+                value: Some(tenant.into()),
+                revision: 1,
+            });
+            view
+        });
+        assert!(predict_reversals(&stored, &merged)[0].contains("no longer suspended"));
+        assert!(predict_reversals(&merged, &stored).is_empty());
     }
 
     #[test]

@@ -13,8 +13,9 @@ use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::catalog::policy::format_time;
 use felix_uring_protocol::ids::TenantId;
 
-use super::brokers::{Admins, Logs};
+use super::brokers::Admins;
 use super::declare::{subject, Subject};
+use super::effects::Effects;
 use super::session::{cluster_of, expect_state, names, refuse_any, Consent, Plan};
 use super::{tenant, undo, Result};
 use crate::exit::{CommandError, Exit};
@@ -43,8 +44,7 @@ pub(crate) struct Remove {
 pub(super) struct Remover<'a> {
     now: bool,
     accept_loss: bool,
-    admins: &'a Admins,
-    logs: OnceCell<Logs>,
+    effects: &'a Effects<'a>,
 }
 
 fn unknown() -> CommandError {
@@ -59,10 +59,11 @@ impl Remove {
         let pending = |view: &View| pending(view, |name| self.name.includes(name));
         // Steps apply one by one, so a plan that is made again may find the tenant removed already.
         let keys = OnceCell::new();
+        let effects = Effects::new(&self.admins);
         let remover = Remover {
             now: self.now,
             accept_loss: self.accept_loss,
-            ..Remover::new(&self.admins)
+            ..Remover::new(&effects)
         };
         let plan = |view: &View| {
             expect_state(view, ClusterState::Running)?;
@@ -82,21 +83,16 @@ impl Remove {
 
 impl<'a> Remover<'a> {
     /// For removals with a grace period, which wait for every broker.
-    pub(super) fn new(admins: &'a Admins) -> Self {
+    pub(super) fn new(effects: &'a Effects<'a>) -> Self {
         Self {
             now: false,
             accept_loss: false,
-            admins,
-            logs: OnceCell::new(),
+            effects,
         }
     }
 
-    fn logs(&self, view: &View) -> &Logs {
-        self.logs.get_or_init(|| self.admins.logs(view))
-    }
-
     fn deletion(&self, view: &View, name: &Name) -> String {
-        self.logs(view).contents(view, name) + "; they are deleted"
+        self.effects.logs(view).contents(view, name) + "; they are deleted"
     }
 
     pub(super) fn tenant(
@@ -113,7 +109,7 @@ impl<'a> Remover<'a> {
             let gone = &view.gone[name];
             if self.now {
                 plan.steps.push(view.end_grace(name));
-                plan.details.push(self.deletion(view, name));
+                plan.warn([self.deletion(view, name)]);
                 plan.password = Some(format!("tenant/{id}"));
             } else if let Some(mut kept) = gone.kept().filter(|_| keys.is_some()) {
                 kept.tenant = keys.cloned();
@@ -156,14 +152,14 @@ impl<'a> Remover<'a> {
             ));
         }
         let cluster = cluster_of(view)?;
-        let logs = self.logs(view);
+        let logs = self.effects.logs(view);
         let written = view
             .shards_of(name)
             .filter(|(id, it)| logs.end(&it.leader.node, id) > Some(0));
         let kept = Kept {
             spec: spec.clone(),
             grace_s: cluster.limits.removal_grace_s(),
-            removed_s: crate::now_s(),
+            removed_s: self.effects.clock(view).now().as_secs(),
             epoch: cluster.epoch,
             written: written.map(|(id, _)| id.shard).collect(),
             tenant: None,
@@ -185,7 +181,11 @@ impl<'a> Remover<'a> {
         };
         let mut plan = Plan::new(summary, step(why_final.is_none().then_some(&kept)));
         plan.is_final = why_final.is_some();
-        plan.details = vec![logs.contents(view, name), fate];
+        plan.details.push(logs.contents(view, name));
+        plan.details.extend(self.effects.readers(view, name));
+        plan.details.push(fate);
+        plan.lists_all = true;
+        plan.warnings.push("its records are deleted".to_owned());
         Ok(plan)
     }
 
@@ -218,7 +218,7 @@ impl<'a> Remover<'a> {
                 step.changes[0] = Change::put(&Key::Gone(name.clone()), &gone, None);
             }
             plan.steps.push(step);
-            plan.details.push(self.deletion(view, name));
+            plan.warn([self.deletion(view, name)]);
         } else if view.fence(name).is_some() {
             plan.steps
                 .extend(self.accept_loss.then(|| view.set_fence(name, None)));

@@ -137,6 +137,11 @@ pub(crate) fn ask(would: &str, password: &str) -> Result<bool> {
         .ok_or_else(|| CommandError::failed("nothing was changed"))
 }
 
+/// Says what `--yes` has agreed to before it is done, because a command that fails halfway prints no report.
+pub(crate) fn announce(change: &str) {
+    let _ = writeln!(std::io::stderr(), "about to {change}");
+}
+
 /// Fails with the list, unless it is empty.
 pub(super) fn refuse_any(exit: Exit, heading: &str, lines: &[String]) -> Result<()> {
     lines
@@ -151,6 +156,8 @@ pub(super) struct Plan {
     /// Completes "would ...".
     pub summary: String,
     pub details: Vec<String>,
+    /// The effects that delete records, endanger them or widen access. The details tell of them too.
+    pub warnings: Vec<String>,
     /// A transaction is sent only if those before it were applied whole.
     pub steps: Vec<Step>,
     /// To be typed in place of "yes", because data is given up.
@@ -176,9 +183,46 @@ impl Plan {
         Self::new(summary, Vec::new())
     }
 
+    pub(super) fn warn(&mut self, warnings: impl IntoIterator<Item = String>) {
+        for warning in warnings {
+            if !self.details.contains(&warning) {
+                self.details.push(warning.clone());
+            }
+            self.warnings.push(warning);
+        }
+    }
+
+    /// Fails if this plan, made on a later catalog, does harm that `confirmed` did not name.
+    pub(super) fn expect_within(&self, confirmed: &Self) -> Result<()> {
+        if self.is_final && !confirmed.is_final {
+            let heading = "the catalog has changed meanwhile, and this would now delete records; run the command again if that is intended:";
+            return Err(CommandError::new(
+                Exit::WouldLoseData,
+                listing(heading, &self.details),
+            ));
+        }
+        let mut unconfirmed = self.warnings.clone();
+        unconfirmed.retain(|warning| !confirmed.warnings.contains(warning));
+        let heading =
+            "the catalog has changed meanwhile; run the command again if this is intended too:";
+        refuse_any(Exit::Failed, heading, &unconfirmed)
+    }
+
+    /// A long list is cut, but never before its last warning.
+    fn change(&self) -> String {
+        if self.lists_all {
+            return listing_up_to(usize::MAX, &self.summary, &self.details);
+        }
+        let last_warning = self
+            .details
+            .iter()
+            .rposition(|line| self.warnings.contains(line));
+        let most = last_warning.map_or(LISTED, |at| LISTED.max(at + 1));
+        listing_up_to(most, &self.summary, &self.details)
+    }
+
     fn text(&self, opening: &str) -> String {
-        let most = if self.lists_all { usize::MAX } else { LISTED };
-        listing_up_to(most, &format!("{opening} {}", self.summary), &self.details)
+        format!("{opening} {}", self.change())
     }
 
     /// The moves that have ended otherwise than planned.
@@ -372,6 +416,16 @@ impl Access {
         Store::connect(settings)
     }
 
+    /// Reads the catalog, and fails if the brokers no longer follow it.
+    pub(super) fn open_current(&self) -> Result<(Store, View)> {
+        let store = self.open()?;
+        let view = store.load()?;
+        if has_gone_back(&statuses(&view, view.nodes.keys())) {
+            return Err(CommandError::failed(Trouble::WentBack));
+        }
+        Ok((store, view))
+    }
+
     pub(super) fn print(&self, out: &mut dyn Write, json: &Value, text: &str) -> Result<()> {
         match self.json {
             true => writeln!(out, "{json}"),
@@ -384,8 +438,14 @@ impl Access {
 impl Consent {
     /// Returns whether to go ahead, which a dry run does not.
     pub(super) fn confirm(&self, plan: &Plan) -> Result<bool> {
-        if self.dry_run || self.yes {
-            return Ok(!self.dry_run);
+        if self.dry_run {
+            return Ok(false);
+        }
+        if self.yes {
+            if plan.password.is_some() || !plan.warnings.is_empty() {
+                announce(&plan.change());
+            }
+            return Ok(true);
         }
         let would = plan.text("this would");
         ask(&would, plan.password.as_deref().unwrap_or("yes"))
@@ -418,18 +478,11 @@ impl Consent {
         } else {
             ("started", "started:".to_owned())
         };
-        let json = json!({ "outcome": outcome, "change": plan.summary, "details": plan.details });
+        let json = json!({
+            "outcome": outcome, "change": plan.summary, "details": plan.details,
+            "warnings": plan.warnings,
+        });
         self.access.print(out, &json, &plan.text(&opening))
-    }
-
-    /// Reads the catalog, and fails if the brokers no longer follow it.
-    pub(super) fn open(&self) -> Result<(Store, View)> {
-        let store = self.access.open()?;
-        let view = store.load()?;
-        if has_gone_back(&statuses(&view, view.nodes.keys())) {
-            return Err(CommandError::failed(Trouble::WentBack));
-        }
-        Ok((store, view))
     }
 
     /// The whole of a command that only writes keys.
@@ -439,19 +492,31 @@ impl Consent {
         plan: impl Fn(&View) -> Result<Plan>,
         pending: impl Fn(&View) -> usize,
     ) -> Result<()> {
-        let (store, view) = self.open()?;
+        let (store, view) = self.access.open_current()?;
         let mut first = plan(&view)?;
         if !first.steps.is_empty() && self.confirm(&first)? {
             store.apply(|view| {
                 let latest = plan(view)?;
-                if latest.is_final && !first.is_final {
-let heading = "the catalog has changed meanwhile, and this would now delete records; run the command again if that is intended:";
-return Err(CommandError::new(Exit::WouldLoseData, listing(heading, &latest.details)));
-}
-first.goals = latest.goals;
+                latest.expect_within(&first)?;
+                first.goals = latest.goals;
                 Ok(latest.steps)
             })?;
         }
         self.finish(out, &store, &first, pending)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_warning_is_neither_cut_off_nor_added_after_the_confirmation() {
+        let mut harmful = Plan::empty("change");
+        harmful.details = vec![String::new(); 2 * LISTED];
+        harmful.warn(["records are deleted".to_owned()]);
+        assert!(harmful.change().ends_with("records are deleted"));
+        assert!(harmful.expect_within(&Plan::default()).is_err());
+        assert!(Plan::default().expect_within(&harmful).is_ok());
     }
 }

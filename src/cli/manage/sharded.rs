@@ -11,8 +11,10 @@ use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::catalog::Consistency;
 use felix_uring_protocol::ids::{Generation, ShardId};
 
+use super::effects::Effects;
 use super::moves::{aim, is_moving};
 use super::restore::refuse_restoring;
+use super::retention::{deletions, limits_of};
 use super::session::Plan;
 use super::{removal, Result};
 use crate::catalog::risk;
@@ -51,6 +53,7 @@ pub(super) fn change(
     spec: &Spec,
     replicas: Option<u16>,
     outdated: &Outdated,
+    effects: &Effects,
 ) -> Result<Plan> {
     refuse_restoring(view, name)?;
     let old = &view.specs[name];
@@ -70,22 +73,16 @@ pub(super) fn change(
             .filter(|_| is_quorum && old.consistency != spec.consistency);
         shards.map(|(id, it)| (id.clone(), it.generation)).collect()
     });
-    // Without a limit of its own a stream has the brokers', which is not known here.
-    let is_lowered = |old: Option<u64>, new: Option<u64>| {
-        new.is_some_and(|new| new > 0 && old.is_none_or(|old| old == 0 || new < old))
-    };
-    for (old, new, unit) in [
-        (old.retention_bytes, spec.retention_bytes, "bytes"),
-        (old.retention_age_s, spec.retention_age_s, "seconds"),
-    ] {
-        if is_lowered(old, new) {
-            plan.details.push(format!(
-                    "all but the newest {} {unit} of each shard are deleted after the brokers' retention-grace-s",
-                    new.unwrap_or(0)
-                ));
-            plan.password = Some(name.to_string());
-        }
+    if old.consistency == Consistency::Quorum && !is_quorum {
+        plan.warn(["writes are no longer acknowledged by a majority".to_owned()]);
     }
+    if spec.replicas < old.replicas {
+        plan.warn([format!(
+            "all but {} of each shard's replicas are deleted",
+            spec.replicas
+        )]);
+    }
+    note_deletions(&mut plan, view, name, spec, effects);
     if usize::from(spec.replicas) < 3 && old.replicas >= 3 {
         plan.details.push(
             "with fewer than 3 replicas its shards have no majority once a broker is lost"
@@ -115,6 +112,22 @@ pub(super) fn change(
         }
     }
     Ok(plan)
+}
+
+/// Adds what a change of retention deletes, and who has yet to read the stream.
+fn note_deletions(plan: &mut Plan, view: &View, name: &Name, spec: &Spec, effects: &Effects) {
+    let old = limits_of(&view.specs[name]);
+    let new = limits_of(spec);
+    if old == new {
+        return;
+    }
+    let deletions = deletions(old, new, effects.default_retention(view));
+    if !deletions.is_empty() {
+        plan.warn(deletions);
+        plan.details.push(effects.logs(view).contents(view, name));
+        plan.details.extend(effects.readers(view, name));
+        plan.password = Some(name.to_string());
+    }
 }
 
 /// The shards of a name that are not yet as declared.

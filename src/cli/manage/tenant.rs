@@ -23,10 +23,11 @@ use felix_uring_protocol::catalog::trust::KeyUrl;
 use felix_uring_protocol::catalog::{parse_jwks, Quotas, MAX_KEYS_PER_TENANT};
 use felix_uring_protocol::ids::TenantId;
 
+use super::brokers::Admins;
+use super::effects::{Clock, Effects};
 use super::session::{cluster_of, expect_state, names, refuse_any, size_up_to, Consent, Plan};
-use super::Result;
+use super::{access, Result};
 use crate::exit::{CommandError, Exit};
-use crate::since_epoch;
 
 /// Of a tenant's value, well below what etcd takes in one request.
 const MAX_VALUE_BYTES: usize = 512 << 10;
@@ -166,6 +167,7 @@ impl TenantSettings {
         };
         let mut plan = Plan::new(summary, vec![step(view, id, Some(&new))?]);
         plan.details = differences(&old, &new);
+        plan.warn(access::widened(view, id, &new));
         Ok(plan)
     }
 }
@@ -189,22 +191,23 @@ pub(crate) fn describe_quotas(quotas: &Quotas) -> String {
     names(limits.into_iter().flatten())
 }
 
+/// All changes but those that [`access::restored`] names.
 pub(super) fn differences(old: &TenantKeys, new: &TenantKeys) -> Vec<String> {
     let is_removed = |key: &&PublicKey| new.keys.iter().all(|it| it.x != key.x);
     let removed = key_names(old.keys.iter().filter(is_removed));
     let mut lines = new.trust.changes_since(&old.trust);
     lines.extend(new.trust_options().changes_since(&old.trust_options()));
     if !removed.is_empty() {
-        lines.push(format!("tokens signed with {removed} end"));
+        lines.push(match &new.trust.jwks_url {
+            Some(url) => format!("tokens signed with {removed} end, unless {url} lists the key"),
+            None => format!("tokens signed with {removed} end"),
+        });
     }
     if !old.keys.is_empty() && old.keys != new.keys {
         lines.push(format!("its keys are {}", key_names(&new.keys)));
     }
-    if old.suspended != new.suspended {
-        lines.push(match new.suspended {
-            true => "it is suspended: its open streams end, and its tokens are refused".into(),
-            false => "it is no longer suspended".into(),
-        });
+    if new.suspended && !old.suspended {
+        lines.push("it is suspended: its open streams end, and its tokens are refused".into());
     }
     if old.operator != new.operator {
         lines.push(match new.operator {
@@ -222,13 +225,6 @@ pub(super) fn differences(old: &TenantKeys, new: &TenantKeys) -> Vec<String> {
             format_time(*time)
         ));
     }
-    for subject in old
-        .revoked
-        .keys()
-        .filter(|it| !new.revoked.contains_key(*it))
-    {
-        lines.push(format!("tokens of {subject:?} are no longer revoked"));
-    }
     if old.quotas != new.quotas {
         lines.push(match new.quotas.is_unlimited() {
             true => "it has no quotas".into(),
@@ -242,13 +238,18 @@ pub(super) fn differences(old: &TenantKeys, new: &TenantKeys) -> Vec<String> {
 /// releases lack, so that none of them can join and ignore the restriction.
 pub(super) fn step(view: &View, id: &TenantId, new: Option<&TenantKeys>) -> Result<Step> {
     let key = Key::Tenant(id.clone());
-    let mut step = match new {
+    let old = view.tenants.get(id);
+    let mut recorded = new.cloned();
+    if let (Some(old), Some(new)) = (old, &mut recorded) {
+        access::record_change(id, old, new);
+    }
+    let mut step = match &recorded {
         Some(new) if encode(new).len() > MAX_VALUE_BYTES => return Err(too_many_revoked()),
         Some(new) => Step::put(&key, view.revision_of(&key), new),
         None => Step::delete(&key, view.revision_of(&key)),
     };
     let fetches = |it: &TenantKeys| !it.trust.is_empty();
-    if new.is_some_and(fetches) && !view.tenants.get(id).is_some_and(|old| fetches(old)) {
+    if new.is_some_and(fetches) && !old.is_some_and(|old| fetches(old)) {
         refuse_older_brokers(view, IDENTITY_PROVIDERS, "jwks_url and issuers")?;
     }
     let has_options = |tenant: &TenantKeys| !tenant.trust_options().is_empty();
@@ -260,9 +261,10 @@ pub(super) fn step(view: &View, id: &TenantId, new: Option<&TenantKeys>) -> Resu
         )?;
     }
     let is_restricted = |tenant: &TenantKeys| tenant.policy().is_restrictive();
-    let was = view.tenants.get(id).is_some_and(|old| is_restricted(old));
+    let was = old.is_some_and(|old| is_restricted(old));
     let is = new.is_some_and(is_restricted);
-    if was == is {
+    let removed = old.filter(|_| new.is_none());
+    if was == is && removed.is_none() {
         return Ok(step);
     }
     if is {
@@ -276,6 +278,9 @@ pub(super) fn step(view: &View, id: &TenantId, new: Option<&TenantKeys>) -> Resu
     let cluster = cluster_of(view)?;
     let mut next = Cluster::clone(cluster);
     next.set_restricted(is || others.any(|(_, it)| is_restricted(it)));
+    if let Some(removed) = removed {
+        access::record_removal(id, removed, &mut next);
+    }
     // Written even if unchanged, which orders this command with one that lifts the last other restriction.
     step.changes.push(Change::put(&Key::Cluster, &next, None));
     Ok(step.if_unchanged(&Key::Cluster, cluster.revision))
@@ -321,6 +326,8 @@ pub(crate) struct Revoke {
     #[arg(long)]
     literal: bool,
     #[command(flatten)]
+    admins: Admins,
+    #[command(flatten)]
     consent: Consent,
 }
 
@@ -333,14 +340,17 @@ impl Revoke {
         }
         // Tokens tell their time in whole seconds, so all of this second is revoked.
         let next_second = Cell::new(0);
+        let effects = Effects::new(&self.admins);
+        let clock = Cell::new(Clock::Local);
         let plan = |view: &View| {
-            next_second.set(since_epoch().as_secs() + 1);
+            clock.set(effects.clock(view));
+            next_second.set(clock.get().now().as_secs() + 1);
             self.plan(view, next_second.get())
         };
         self.consent.run(out, plan, |_| 0)?;
         if !self.undo && !self.consent.dry_run {
             // A token that is issued once the command has ended must be valid.
-            let left = Duration::from_secs(next_second.get()).saturating_sub(since_epoch());
+            let left = Duration::from_secs(next_second.get()).saturating_sub(clock.get().now());
             std::thread::sleep(left.min(Duration::from_secs(1)));
         }
         Ok(())
@@ -367,6 +377,8 @@ impl Revoke {
         if new.revoked.len() > MAX_REVOKED_SUBJECTS {
             return Err(too_many_revoked());
         }
-        Ok(Plan::new(summary, vec![step(view, id, Some(&new))?]))
+        let mut plan = Plan::new(summary, vec![step(view, id, Some(&new))?]);
+        plan.warn(access::restored(view, id, &new));
+        Ok(plan)
     }
 }

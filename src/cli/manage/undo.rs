@@ -37,7 +37,7 @@ struct Undo<'a> {
 
 pub(super) fn run(args: &Remove, out: &mut dyn Write) -> Result<()> {
     let (subject, consent) = (&args.name, &args.consent);
-    let (store, view) = consent.open()?;
+    let (store, view) = consent.access.open_current()?;
     expect_state(&view, ClusterState::Running)?;
     let logs = &args.admins.logs(&view);
     let chosen = view.kept_names().filter(|name| subject.includes(name));
@@ -69,8 +69,7 @@ pub(super) fn run(args: &Remove, out: &mut dyn Write) -> Result<()> {
     };
     let mut plan = Plan::new(summary, tenant_steps(&view)?);
     if !plan.steps.is_empty() {
-        plan.details
-            .push("the tenant's tokens are accepted again".into());
+        plan.warn(["the tenant's tokens are accepted again".to_owned()]);
     }
     let mut lost = BTreeSet::new();
     for undo in &undos {

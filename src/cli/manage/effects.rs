@@ -1,0 +1,172 @@
+//! What a plan must know of the running brokers to state its effect: their time, defaults, records and readers.
+//!
+//! Each question is asked at most once, and only if a plan needs it.
+
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::catalog::guard::Limits;
+use felix_uring_protocol::ids::ShardKind;
+use serde_json::Value;
+
+use super::brokers::{items, text, Admins, Logs, NEXT_LISTING};
+
+/// How far this host's clock may be ahead of the brokers' and still be used. Tokens have the same leeway.
+const CLOCK_LEEWAY: Duration = Duration::from_secs(60);
+/// The first question makes a new leader load the positions of idle groups.
+const LAG_ATTEMPTS: usize = 4;
+
+/// The unfinished records by stream, consumer group and shard.
+type Lags = BTreeMap<Name, BTreeMap<String, BTreeMap<u32, u64>>>;
+
+pub(super) struct Effects<'a> {
+    admins: &'a Admins,
+    defaults: OnceCell<Limits>,
+    logs: OnceCell<Logs>,
+    lags: OnceCell<Lags>,
+    clock: OnceCell<Clock>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum Clock {
+    /// This host's clock, which agrees with the brokers' or cannot be compared.
+    Local,
+    Brokers {
+        reading: Duration,
+        asked_at: Instant,
+    },
+}
+
+impl Clock {
+    /// Since the Unix epoch.
+    pub(super) fn now(self) -> Duration {
+        match self {
+            Self::Local => crate::since_epoch(),
+            Self::Brokers { reading, asked_at } => reading + asked_at.elapsed(),
+        }
+    }
+}
+
+impl<'a> Effects<'a> {
+    pub(super) fn new(admins: &'a Admins) -> Self {
+        Self {
+            admins,
+            defaults: OnceCell::new(),
+            logs: OnceCell::new(),
+            lags: OnceCell::new(),
+            clock: OnceCell::new(),
+        }
+    }
+
+    pub(super) fn logs(&self, view: &View) -> &Logs {
+        self.logs.get_or_init(|| self.admins.logs(view))
+    }
+
+    /// Of each limit, the default that keeps most; `None` if that may be the one of a broker that does not tell.
+    pub(super) fn default_retention(&self, view: &View) -> Limits {
+        *self.defaults.get_or_init(|| {
+            let statuses = self.admins.patient_statuses(view);
+            let longest = |key: &str| {
+                let limits = Vec::from_iter(
+                    statuses
+                        .iter()
+                        .filter_map(|status| status["default_retention"][key].as_u64()),
+                );
+                if limits.contains(&0) {
+                    return Some(0);
+                }
+                let is_complete = limits.len() == view.nodes.len();
+                limits.into_iter().max().filter(|_| is_complete)
+            };
+            Limits {
+                bytes: longest("bytes"),
+                age_s: longest("age_s"),
+            }
+        })
+    }
+
+    /// Follows the median of the brokers' wall clocks.
+    pub(super) fn clock(&self, view: &View) -> Clock {
+        *self.clock.get_or_init(|| {
+            let asked_at = Instant::now();
+            let statuses = self.admins.patient_statuses(view);
+            let mut times_ms = Vec::from_iter(
+                statuses
+                    .iter()
+                    .filter_map(|status| status["time_ms"].as_u64()),
+            );
+            times_ms.sort_unstable();
+            let Some(median_ms) = times_ms.get(times_ms.len() / 2) else {
+                return Clock::Local;
+            };
+            let reading = Duration::from_millis(*median_ms);
+            let local = crate::since_epoch();
+            let skew = local.abs_diff(reading);
+            if skew > CLOCK_LEEWAY {
+                tracing::warn!(
+                    "this host's clock is {} s from the brokers'; going by theirs",
+                    skew.as_secs()
+                );
+            } else if local >= reading {
+                return Clock::Local;
+            }
+            Clock::Brokers { reading, asked_at }
+        })
+    }
+
+    /// A line for each consumer group that has unfinished records in the stream.
+    pub(super) fn readers(&self, view: &View, name: &Name) -> Vec<String> {
+        if name.kind != ShardKind::Stream {
+            return Vec::new();
+        }
+        let groups = self.lags.get_or_init(|| self.ask_lags(view)).get(name);
+        let mut lines = Vec::new();
+        for (group, lags) in groups.into_iter().flatten() {
+            let mut total = 0;
+            for (id, state) in view.shards_of(name) {
+                // A group that the shard does not know has read nothing there.
+                let unread = || self.logs(view).records(&state.leader.node, id);
+                total += lags.get(&id.shard).copied().unwrap_or_else(unread);
+            }
+            if total > 0 {
+                lines.push(format!(
+                    "the group {group:?} has not finished {total} of them"
+                ));
+            }
+        }
+        lines
+    }
+
+    fn ask_lags(&self, view: &View) -> Lags {
+        let is_loading = |answer: &Value| answer["shards_loading"].as_u64() > Some(0);
+        let mut answers = self.admins.ask_all::<Value>(view, "/lag");
+        for _ in 1..LAG_ATTEMPTS {
+            if answers.iter().any(is_loading) {
+                std::thread::sleep(NEXT_LISTING);
+                answers = self.admins.ask_all(view, "/lag");
+            }
+        }
+        let mut lags = Lags::new();
+        for answer in &answers {
+            let node = text(&answer["node_id"]);
+            let listed = items(&answer["groups"]).count() as u64;
+            if is_loading(answer) || answer["totals"]["groups"].as_u64() > Some(listed) {
+                tracing::warn!(
+                    "{node} has not listed all its consumer groups; see `felix-uring group list`"
+                );
+            }
+            for row in items(&answer["groups"]) {
+                let shard = Name::parse_shard(text(&row["shard"]));
+                if let (Some(shard), Some(lag)) = (shard, row["lag_records"].as_u64()) {
+                    let groups = lags.entry(Name::of(&shard)).or_default();
+                    let shards = groups.entry(text(&row["group"]).to_owned()).or_default();
+                    shards.insert(shard.shard, lag);
+                }
+            }
+        }
+        lags
+    }
+}
