@@ -13,7 +13,7 @@ use felix_uring_protocol::wire::client::{ErrorCode, Message};
 use serde_json::{json, Value};
 
 use super::client::{each, lookup_error};
-use super::position::Position;
+use super::clock::PositionOrAge;
 use super::target::{Consent, Output, Target};
 use super::{CommandError, Result};
 use crate::status::table;
@@ -37,7 +37,7 @@ pub(crate) enum Group {
     Seek {
         /// earliest, latest, an offset, a time with its zone, or an age such as 15m
         #[arg(long, value_name = "POSITION")]
-        to: Position,
+        to: PositionOrAge,
         #[command(flatten)]
         consent: Consent,
         #[command(flatten)]
@@ -111,7 +111,7 @@ pub(super) async fn describe(client: &Client, shard: u32, group: &str) -> Result
     client.call(shard, &request).await.map_err(lookup_error)
 }
 
-async fn groups_of(client: &Client, shard: u32) -> Result<Vec<ListedGroup>> {
+pub(super) async fn groups_of(client: &Client, shard: u32) -> Result<Vec<ListedGroup>> {
     let (mut groups, mut next) = (Vec::new(), Some(String::new()));
     while let Some(after) = next {
         let request = request!(
@@ -220,8 +220,9 @@ impl Named {
         }
     }
 
-    async fn seek(&self, client: &Client, to: Position, consent: &Consent) -> Result<Output> {
+    async fn seek(&self, client: &Client, to: PositionOrAge, consent: &Consent) -> Result<Output> {
         let shards = client.shards(self.target.shard)?;
+        let to = to.dated(client, shards.start).await?.position;
         to.check_shards(&shards)?;
         let moves = each(shards, async |shard| {
             let bounds = client.bounds(shard).await?;

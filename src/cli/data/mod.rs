@@ -2,6 +2,7 @@
 
 mod cache;
 mod client;
+mod clock;
 mod consume;
 mod group;
 mod lines;

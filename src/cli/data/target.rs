@@ -10,7 +10,7 @@ use serde_json::{json, Value};
 use super::client::ClientArgs;
 use super::{stream_name, CommandError, Exit, Name, Result};
 use crate::exit::output_error;
-use crate::manage::ask;
+use crate::manage::{announce, ask};
 use crate::status::table;
 
 #[derive(Debug, Args)]
@@ -67,6 +67,9 @@ impl Consent {
         } else {
             ("done", "done:")
         };
+        if self.yes && !self.dry_run {
+            announce(change);
+        }
         if !self.dry_run && (self.yes || ask(&format!("this would {text}"), password)?) {
             work.await.map_err(|error| match error.exit {
                 Exit::Refused => error,

@@ -1,16 +1,26 @@
 //! `trim`: raises the floors of a stream's shards.
 
+use std::collections::BTreeSet;
 use std::io::Write;
 
 use clap::Args;
 use felix_uring_client::{request, Client};
+use felix_uring_protocol::catalog::policy::format_time;
 use felix_uring_protocol::wire::client::later::{self, TrimBefore, TrimOk};
+use felix_uring_protocol::wire::client::messages::{GroupDeadLetterList, GroupDeadLetters};
+use serde::Serialize;
 use serde_json::json;
 
 use super::client::each;
+use super::clock::{Dated, PositionOrAge, SECOND_US};
+use super::group::{describe, groups_of};
 use super::position::Position;
 use super::target::{Consent, Output, Target};
-use super::Result;
+use super::{CommandError, Result};
+use crate::manage::listing;
+
+/// How far a time may be ahead of the brokers', so that a script can pass the present one.
+const CLOCK_SLACK_US: u64 = 2 * SECOND_US;
 
 pub(super) const HELP: &str = "Examples:\n  \
     felix-uring trim stream/t1/default/events --before 7d --dry-run\n  \
@@ -20,9 +30,9 @@ pub(super) const HELP: &str = "Examples:\n  \
 
 #[derive(Debug, Args)]
 pub(crate) struct Trim {
-    /// Delete the records before this offset, time with its zone, or age such as 7d
+    /// Delete the records before this offset, time with its zone, or age such as 7d by the brokers' clock
     #[arg(long, value_name = "POSITION", required_unless_present = "all")]
-    before: Option<Position>,
+    before: Option<PositionOrAge>,
     /// Delete every record that the stream has now
     #[arg(long, conflicts_with = "before")]
     all: bool,
@@ -41,55 +51,167 @@ impl Trim {
 
     /// The offsets are fixed before the question, so nothing that is published meanwhile is deleted.
     async fn trim(&self, client: &Client) -> Result<Output> {
-        let (shards, before) = (
-            client.shards(self.target.shard)?,
-            self.before.unwrap_or(Position::Latest),
-        );
-        before.check_shards(&shards)?;
-        let plan = each(shards, async |shard| {
+        let shards = client.shards(self.target.shard)?;
+        let before = self.before.unwrap_or(PositionOrAge::LATEST);
+        let before = before.dated(client, shards.start).await?;
+        before.position.check_shards(&shards)?;
+        let cuts = each(shards, async |shard| {
             let bounds = client.bounds(shard).await?;
-            Ok((
+            let offset = before.position.locate(client, shard, &bounds).await?;
+            Ok(Cut {
                 shard,
-                before
-                    .locate(client, shard, &bounds)
-                    .await?
-                    .max(bounds.start),
-                bounds,
-            ))
+                before: offset.max(bounds.start),
+                oldest: bounds.start,
+                end: bounds.end,
+            })
         })
         .await?;
-        let offsets: u64 = plan
-            .iter()
-            .map(|(_, before, bounds)| before - bounds.start)
-            .sum();
-        let rows = Vec::from_iter(plan.iter().map(|(shard, before, bounds)| {
-            json!({ "shard": shard, "oldest": bounds.start, "before": before, "end": bounds.end })
-        }));
-        let trim = each(plan, async |(shard, before, _)| {
+        check_time(&before, &cuts)?;
+
+        let name = client.name.to_string();
+        let offsets: u64 = cuts.iter().map(|cut| cut.before - cut.oldest).sum();
+        let mut change = format!("delete the records at {offsets} offsets of {name}");
+        if let Position::Time(time_us) = before.position {
+            change += &format!(
+                ", which are from before {}",
+                format_time(time_us / SECOND_US)
+            );
+        }
+        // A trim may be what frees a full disk, so it does not depend on the groups' logs.
+        let warnings = losses_of_groups(client, &cuts)
+            .await
+            .unwrap_or_else(|error| {
+                vec![format!(
+                    "consumer groups may lose records, and could not be asked: {error}"
+                )]
+            });
+        let rows = Vec::from_iter(cuts.iter().map(|cut| json!(cut)));
+        let columns = ["shard", "oldest", "before", "end"];
+        let trim = each(&cuts, async |cut| cut.apply(client).await);
+        let (mut json, text) = self
+            .consent
+            .run(&listing(&change, &warnings), (&columns, &rows), &name, trim)
+            .await?;
+        json["change"] = change.into();
+        json["warnings"] = warnings.into();
+        Ok((json, text))
+    }
+}
+
+/// The trim of one shard.
+#[derive(Serialize)]
+struct Cut {
+    shard: u32,
+    oldest: u64,
+    before: u64,
+    end: u64,
+}
+
+/// What a trim takes from one consumer group.
+struct Loss {
+    unfinished: u64,
+    dead_letters: usize,
+}
+
+impl Cut {
+    fn deletes(&self) -> bool {
+        self.before > self.oldest
+    }
+
+    async fn apply(&self, client: &Client) -> Result<TrimOk> {
+        let Self { shard, before, .. } = *self;
+        let request = request!(
+            client,
+            TrimBefore {
+                stream,
+                shard,
+                before,
+                expected_offset: None,
+                headers: None,
+                request_id: 0
+            }
+        );
+        Ok(client
+            .call(shard, &later::wrap(later::TRIM, &request))
+            .await?)
+    }
+
+    async fn loss_of(&self, client: &Client, group: &str) -> Result<Loss> {
+        let Self {
+            shard,
+            oldest,
+            before,
+            ..
+        } = *self;
+        let info = describe(client, shard, group).await?;
+        let position = info.committed.unwrap_or(0).max(oldest);
+        let mut loss = Loss {
+            unfinished: before.saturating_sub(position),
+            dead_letters: 0,
+        };
+        if info.dead_letters > 0 {
             let request = request!(
                 client,
-                TrimBefore {
+                GroupDeadLetters {
                     stream,
                     shard,
-                    before,
-                    expected_offset: None,
-                    headers: None,
+                    group: group.to_owned(),
                     request_id: 0
                 }
             );
-            Ok(client
-                .call::<TrimOk>(shard, &later::wrap(later::TRIM, &request))
-                .await?)
-        });
-        let name = client.name.to_string();
-        let change = format!("delete the records at {offsets} offsets of {name}");
-        self.consent
-            .run(
-                &change,
-                (&["shard", "oldest", "before", "end"], &rows),
-                &name,
-                trim,
-            )
-            .await
+            let listed: GroupDeadLetterList = client.call(shard, &request).await?;
+            loss.dead_letters = listed
+                .offsets
+                .iter()
+                .filter(|offset| (oldest..before).contains(offset))
+                .count();
+        }
+        Ok(loss)
     }
+}
+
+/// Refuses a time that has not come yet, as from a mistyped year or a wrong clock.
+fn check_time(before: &Dated, cuts: &[Cut]) -> Result<()> {
+    let Position::Time(time_us) = before.position else {
+        return Ok(());
+    };
+    let deletes_all = cuts.iter().all(|cut| cut.before == cut.end) && cuts.iter().any(Cut::deletes);
+    let doubt = match before.now_us {
+        Some(now_us) if time_us > now_us + CLOCK_SLACK_US => format!(
+            "is in the future of the brokers, whose time is {}",
+            format_time(now_us / SECOND_US)
+        ),
+        None if deletes_all => {
+            "is after the newest record, and may be in the brokers' future".to_owned()
+        }
+        _ => return Ok(()),
+    };
+    Err(CommandError::usage(format!(
+        "{} {doubt}; check the time, or delete every record with --all",
+        format_time(time_us / SECOND_US)
+    )))
+}
+
+/// A line for each loss of a group. A group that some shard does not know has read nothing there.
+async fn losses_of_groups(client: &Client, cuts: &[Cut]) -> Result<Vec<String>> {
+    let listed = each(cuts, async |cut| groups_of(client, cut.shard).await).await?;
+    let groups = BTreeSet::from_iter(listed.into_iter().flatten().map(|listed| listed.group));
+    let mut lines = Vec::new();
+    for group in groups {
+        let deleting = cuts.iter().filter(|cut| cut.deletes());
+        let losses = each(deleting, async |cut| cut.loss_of(client, &group).await).await?;
+        let unfinished: u64 = losses.iter().map(|loss| loss.unfinished).sum();
+        if unfinished > 0 {
+            lines.push(format!(
+                "the group {group:?} has not finished {unfinished} of them"
+            ));
+        }
+        let dead_letters: usize = losses.iter().map(|loss| loss.dead_letters).sum();
+        if dead_letters > 0 {
+            lines.push(format!(
+                "the group {group:?} loses the records of {dead_letters} dead letters"
+            ));
+        }
+    }
+    Ok(lines)
 }

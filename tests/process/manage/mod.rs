@@ -4,6 +4,8 @@ mod apply;
 mod checks;
 mod closed;
 mod drills;
+mod dump;
+mod effects;
 mod migration;
 mod moves;
 mod nesting;

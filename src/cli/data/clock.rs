@@ -1,0 +1,74 @@
+//! Positions for commands that change something. Brokers date the records, so an age counts from their clock.
+
+use std::str::FromStr;
+
+use felix_uring_client::{Client, Fault};
+use felix_uring_protocol::units::seconds_with_unit;
+use felix_uring_protocol::wire::client::later::{self, ClockReading, ClockRequest};
+use felix_uring_protocol::wire::client::Message;
+
+use super::position::Position;
+use super::Result;
+
+pub(super) const SECOND_US: u64 = 1_000_000;
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct PositionOrAge {
+    /// By this host's clock.
+    position: Position,
+    age_s: Option<u64>,
+}
+
+/// A position by the brokers' clock.
+pub(super) struct Dated {
+    pub position: Position,
+    /// The brokers' time, if the position is a time and their release tells it.
+    pub now_us: Option<u64>,
+}
+
+impl FromStr for PositionOrAge {
+    type Err = <Position as FromStr>::Err;
+
+    fn from_str(text: &str) -> std::result::Result<Self, Self::Err> {
+        Ok(Self {
+            position: text.parse()?,
+            age_s: seconds_with_unit(text),
+        })
+    }
+}
+
+impl PositionOrAge {
+    pub(super) const LATEST: Self = Self {
+        position: Position::Latest,
+        age_s: None,
+    };
+
+    /// Asks the leader of `shard` for the time, if that is needed.
+    pub(super) async fn dated(self, client: &Client, shard: u32) -> Result<Dated> {
+        let now_us = match self.position {
+            Position::Time(_) => brokers_time_us(client, shard).await?,
+            _ => None,
+        };
+        let position = match now_us.zip(self.age_s) {
+            Some((now_us, age_s)) => {
+                Position::Time(now_us.saturating_sub(age_s.saturating_mul(SECOND_US)))
+            }
+            None => self.position,
+        };
+        Ok(Dated { position, now_us })
+    }
+}
+
+async fn brokers_time_us(client: &Client, shard: u32) -> Result<Option<u64>> {
+    let request = later::wrap(ClockRequest::TYPE, &ClockRequest::default());
+    match client.call::<ClockReading>(shard, &request).await {
+        Ok(reading) => Ok(Some(reading.now_micros)),
+        Err(Fault::Unsupported) => {
+            tracing::warn!(
+                "the broker's release does not tell its time, so this host's clock is trusted"
+            );
+            Ok(None)
+        }
+        Err(fault) => Err(fault.into()),
+    }
+}
