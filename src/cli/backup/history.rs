@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use felix_uring_protocol::catalog::etcd::key::Name;
 use felix_uring_protocol::catalog::etcd::values::Id;
 use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::ids::ShardKind;
 
 use super::directory::{Directory, Files, Stock};
 use super::format::{totals, Gap, Manifest, Notes};
@@ -25,6 +26,8 @@ pub(super) enum Origin {
 pub(super) struct Extent {
     pub records: u64,
     pub bytes: u64,
+    /// The start offset of each shard.
+    pub bases: Vec<u64>,
     /// The end offset of each shard.
     pub ends: Vec<u64>,
 }
@@ -63,6 +66,7 @@ impl Summary {
                 Extent {
                     records,
                     bytes,
+                    bases: shards.iter().map(|logs| logs[0].base).collect(),
                     ends,
                 },
             )
@@ -122,6 +126,19 @@ impl Summary {
         self.selection.selects(name)
             && !self.names.contains_key(name)
             && self.gaps_of(name).next().is_none()
+    }
+
+    /// How many of this backup's records of a stream had been trimmed when `later` was made.
+    pub(super) fn trimmed_by(&self, later: &Self, name: &Name) -> u64 {
+        if name.kind != ShardKind::Stream || !later.continues(self, name) {
+            return 0;
+        }
+        let saved = &self.names[name];
+        let bounds = saved.bases.iter().zip(&saved.ends);
+        bounds
+            .zip(&later.names[name].bases)
+            .map(|((base, end), later_base)| end.min(later_base).saturating_sub(*base))
+            .sum()
     }
 
     /// Whether the name's offsets here can be a later state of those in `earlier`.

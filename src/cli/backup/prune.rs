@@ -13,7 +13,7 @@ use super::findings::{refuse_faults, Findings};
 use super::history::{History, Summary};
 use super::lock::Mode;
 use super::{now_s, seconds, size, CommandError, Common, Consent, Exit, Result};
-use crate::manage::listing;
+use crate::manage::{announce, listing};
 
 #[derive(Debug, Args)]
 pub(super) struct PruneArgs {
@@ -55,6 +55,7 @@ pub(super) fn run(args: &PruneArgs, out: &mut dyn Write) -> Result<()> {
             );
         }
     }
+    note_last_copies(&old, &kept, &mut findings);
     let files = unneeded_files(&directory, &history, &old, &kept)?;
     let old = Vec::from_iter(old.iter().map(|it| it.id.clone()));
     let bytes: u64 = files
@@ -72,6 +73,9 @@ pub(super) fn run(args: &PruneArgs, out: &mut dyn Write) -> Result<()> {
         &old,
     );
     findings.print_warnings();
+    if args.consent.yes && !args.consent.dry_run && !old.is_empty() {
+        announce(&change);
+    }
     let (outcome, opening) = if args.consent.confirm(&change)? {
         findings.faults = directory.delete(&old, &files)?;
         ("done", "done:")
@@ -85,6 +89,21 @@ pub(super) fn run(args: &PruneArgs, out: &mut dyn Write) -> Result<()> {
         &format!("{opening} {change}"),
     )?;
     refuse_faults(&findings.faults, "the rest was deleted")
+}
+
+/// Names the records that the cluster has trimmed, and that only `old` backups still have.
+fn note_last_copies(old: &[&Summary], kept: &[&Summary], findings: &mut Findings) {
+    for backup in old {
+        for name in backup.names.keys() {
+            let later = kept.iter().filter(|other| other.continues(backup, name));
+            if let Some(count @ 1..) = later.map(|other| backup.trimmed_by(other, name)).min() {
+                findings.warn(
+                    "these records were trimmed since, and no later backup that stays has them",
+                    format!("{count} of {name} in backup {}", backup.id),
+                );
+            }
+        }
+    }
 }
 
 impl PruneArgs {

@@ -1,5 +1,6 @@
 //! `felix-uring backup` against real brokers. `tests/acceptance/backup.py` covers failovers and the loss of a site.
 
+mod access;
 mod complete;
 mod contained;
 mod content;

@@ -2,12 +2,12 @@
 
 use serde_json::json;
 
-use super::{call, read, Backups};
+use super::{call, next_second, read, warns, Backups};
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::client::Client;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restore_hides_trimmed_records_that_the_backup_still_has() {
+async fn a_restore_hides_trimmed_records_and_says_which_backup_has_them() {
     let brokers = Brokers::start(1);
     let (backups, client) = (Backups::of(&brokers), Client::connect(&brokers, 0).await);
     let token = brokers.token_of(|it| {
@@ -18,7 +18,8 @@ async fn a_restore_hides_trimmed_records_that_the_backup_still_has() {
     for payload in ["a", "b", "c"] {
         s.must_publish(FIRST, payload).await;
     }
-    backups.run("create");
+    let whole = backups.create("");
+    let before_trim = next_second().await;
     let trim = json!({"type": "trim_before", "shard": 0, "before": 2, "expected_offset": 3, "request_id": 1});
     s.send(super::json_request(FIRST, trim)).await;
     assert_eq!(s.answers.answer().await.type_name(), "trim_ok");
@@ -26,4 +27,15 @@ async fn a_restore_hides_trimmed_records_that_the_backup_still_has() {
     backups.run("restore @first --as @again");
     assert_eq!(call(s, "again", read(1)).await["available"], 2);
     assert_eq!(call(s, "again", read(2)).await["records"][0]["offset"], 2);
+
+    brokers.wait_log(0, "trim has deleted records");
+    backups.run("create");
+    let report = backups.run(&format!("restore @first --as @then --until {before_trim}"));
+    warns(&report, &[&format!("--backup {whole} has 2 of")]);
+    warns(
+        &backups.run("prune --keep 1 --yes"),
+        &["no later backup that stays"],
+    );
+    let report = backups.run(&format!("restore @first --as @late --until {before_trim}"));
+    warns(&report, &["perhaps after --until"]);
 }

@@ -16,6 +16,7 @@ use super::upload::Upload;
 use super::{Restore, UNCHANGED};
 use crate::backup::files::read_blocks;
 use crate::backup::findings::{refuse_faults, Findings};
+use crate::backup::history::CLOCK_SLACK_S;
 use crate::backup::{now_s, size, CommandError, Result};
 use crate::manage::restore::{check_additions, Reservation};
 use crate::remote::cluster::Source;
@@ -144,6 +145,7 @@ impl Restore<'_> {
             total += item.total();
             saved += item.backup.names[&item.source].records;
             self.note_retention(item, &mut plan.findings);
+            self.note_trimmed(item, &mut plan.findings);
             for ((number, logs), footprint) in (0..).zip(&item.shards).zip(&item.footprints) {
                 if self.args.until.is_some()
                     && footprint.events == 0
@@ -155,6 +157,7 @@ impl Restore<'_> {
             }
         }
         if self.args.until.is_some() && saved > 0 && total.events == 0 {
+            plan.findings.print_warnings();
             return Err(CommandError::usage("every saved record is later than --until; check the time, or choose an older --backup"));
         }
         if total.events > 0
@@ -165,6 +168,47 @@ impl Restore<'_> {
             return Err(CommandError::usage(format!("retention would at once trim all {} records; say how long to keep them with --retention-age, where 0s is for ever\n{UNCHANGED}", total.events)));
         }
         Ok(())
+    }
+
+    /// A backup that began after `--until` lacks what was trimmed in between. Names the older ones that have some of it.
+    fn note_trimmed(&self, item: &Item, findings: &mut Findings) {
+        let Some(until_s) = self.args.until else {
+            return;
+        };
+        let name = &item.source;
+        let bases = &item.backup.names[name].bases;
+        let mut earlier = Vec::from_iter(
+            self.history
+                .backups
+                .iter()
+                .skip_while(|backup| backup.id != item.backup.id)
+                .filter(|backup| item.backup.continues(backup, name)),
+        );
+        // What a backup from before that time lacks was gone by then. Backups are dated by their own host's clock.
+        if let Some(at) = earlier
+            .iter()
+            .position(|backup| backup.started_s + CLOCK_SLACK_S < until_s)
+        {
+            if earlier[at].names[name].bases == *bases {
+                return;
+            }
+            earlier.truncate(at + 1);
+        }
+        if bases.iter().any(|base| *base > start_of_use(*base)) {
+            findings.warn(
+                "these come back without the records that were trimmed before their backup, \
+                 perhaps after --until",
+                name,
+            );
+        }
+        for backup in earlier {
+            if let count @ 1.. = backup.trimmed_by(item.backup, name) {
+                findings.warn(
+                    "older backups have trimmed records",
+                    format!("--backup {} has {count} of {name}", backup.id),
+                );
+            }
+        }
     }
 
     fn note_retention(&self, item: &Item, findings: &mut Findings) {

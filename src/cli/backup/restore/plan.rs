@@ -19,6 +19,7 @@ use crate::backup::directory::Stock;
 use crate::backup::findings::{about, refuse_faults, Findings};
 use crate::backup::history::{highest_removed_offset, Summary};
 use crate::backup::{size, CommandError, Exit, Result};
+use crate::manage::access::{has_removed, revived};
 use crate::manage::restore::{Declaration, State};
 
 /// Where a saved shard has the log of its records, before those of its counters or groups.
@@ -410,10 +411,19 @@ impl<'a> Restore<'a> {
                         id,
                     );
                 }
+                let later = self.history.after(backup).map(|later| &later.catalog);
+                for view in later.chain([&*self.survey.view]) {
+                    for title in revived(view, id, &saved) {
+                        plan.findings.warn(
+                            "these were removed after the backup, and are trusted again",
+                            format!("{title} of tenant/{id}"),
+                        );
+                    }
+                }
                 plan.tenants.insert(id.clone(), saved);
             }
             (Some(saved), Some(live)) => {
-                for lack in lacks(live, &saved) {
+                for lack in lacks(id, live, &saved) {
                     let warning =
                         "tenants that exist stay as they are; repeat what is still meant \
                         with `felix-uring cluster revoke` or `set`, or in the catalog file";
@@ -427,7 +437,7 @@ impl<'a> Restore<'a> {
 }
 
 /// What the saved tenant had, and the live one has not.
-fn lacks(live: &TenantKeys, saved: &TenantKeys) -> Vec<String> {
+fn lacks(id: &TenantId, live: &TenantKeys, saved: &TenantKeys) -> Vec<String> {
     let mut lacks = Vec::new();
     for (subject, time) in &saved.revoked {
         if live.revoked.get(subject) < Some(time) {
@@ -436,7 +446,12 @@ fn lacks(live: &TenantKeys, saved: &TenantKeys) -> Vec<String> {
         }
     }
     for key in saved.keys.iter().filter(|key| !live.keys.contains(key)) {
-        lacks.push(format!("the saved key {:?}", key.kid));
+        if !has_removed(id, live, key) {
+            lacks.push(format!("the saved key {:?}", key.kid));
+        }
+    }
+    for key in live.keys.iter().filter(|key| has_removed(id, saved, key)) {
+        lacks.push(format!("the removal of the key {:?}", key.kid));
     }
     if saved.suspended && !live.suspended {
         lacks.push("its suspension".into());
