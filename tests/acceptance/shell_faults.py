@@ -162,6 +162,14 @@ def copies(c):
         assert json.loads(report)["published"] == 1
 
 
+def wrong_clock(c):
+    fill(c, 3)
+    # `faketime` fails if a killed process with the same pid has left its shared memory behind; its library does not.
+    library = next(Path("/usr/lib").glob("*/faketime/libfaketime.so.1"))
+    ahead = f"LD_PRELOAD={library} FAKETIME=+2h FAKETIME_DONT_FAKE_MONOTONIC=1"
+    assert c.run(f"{ahead} felix-uring consume {EVENTS} --from 1h") == numbers(1, 3)
+
+
 def write_token(c, life_s):
     now = int(time.time())
     claims = {"iss": "felix-auth", "aud": "felix-broker", "tid": "t1", "sub": "shell", "iat": now - 2 * LEEWAY_S}
@@ -292,7 +300,7 @@ def outage(c):
 
 
 PARTS = [dying_readers, stalled_reader, counts, commands, long_job, trimmed_group, wide_group, unread_shards, token_file]
-PARTS += [lost_records, outage, backlog, copies, forgotten_publisher]
+PARTS += [wrong_clock, lost_records, outage, backlog, copies, forgotten_publisher]
 
 if __name__ == "__main__":
     signal.signal(signal.SIGALRM, lambda *_: sys.exit("timed out"))

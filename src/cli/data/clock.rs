@@ -1,4 +1,4 @@
-//! Positions for commands that change something. Brokers date the records, so an age counts from their clock.
+//! Positions that may be ages. Brokers date the records, so an age counts from their clock.
 
 use std::str::FromStr;
 

@@ -6,7 +6,7 @@ use std::io::Write;
 use clap::Args;
 
 use super::client::ClientArgs;
-use super::position::Position;
+use super::clock::PositionOrAge;
 use super::{reader, stream_name, worker, Name, Result};
 
 pub(super) const HELP: &str = "Examples:\n  \
@@ -24,13 +24,13 @@ pub(crate) struct Consume {
     name: Name,
     /// Where to begin
     #[arg(long, value_name = "POSITION", default_value = "earliest")]
-    pub(super) from: Position,
+    pub(super) from: PositionOrAge,
     /// Begin at the last N records of each shard
     #[arg(long, value_name = "N", conflicts_with = "from")]
     pub(super) last: Option<u64>,
     /// Stop before this position
     #[arg(long, value_name = "POSITION")]
-    pub(super) until: Option<Position>,
+    pub(super) until: Option<PositionOrAge>,
     /// Read only this shard
     #[arg(long, value_name = "N")]
     pub(super) shard: Option<u32>,

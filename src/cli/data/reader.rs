@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::io::Write;
 use std::ops::Range;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use felix_uring_client::{Attempt, Client, Connection, Fault, Lookup, Outage};
 use felix_uring_protocol::wire::client::messages::{StartAt, StreamRecords};
@@ -11,6 +11,7 @@ use felix_uring_protocol::wire::client::{EventBatch, ToClient};
 use futures_util::{stream, TryStreamExt};
 
 use super::client::each;
+use super::clock::Dated;
 use super::consume::Consume;
 use super::position::Position;
 use super::print::{Format, Record};
@@ -78,16 +79,27 @@ impl Printer<'_> {
 struct Reader<'a> {
     args: &'a Consume,
     client: &'a Client,
+    from: Position,
+    until: Option<Position>,
+    /// The brokers' time at `began`. They date the records, and this host's clock may differ.
+    began_us: u64,
+    began: Instant,
     printer: RefCell<Printer<'a>>,
-}
-
-fn now_us() -> u64 {
-    since_epoch().as_micros() as u64
 }
 
 pub(super) async fn run(args: &Consume, client: &Client, out: &mut dyn Write) -> Result<()> {
     let shards = client.shards(args.shard)?;
-    for position in args.until.iter().chain([&args.from]) {
+    let Dated {
+        position: from,
+        mut now_us,
+    } = args.from.dated(client, shards.start).await?;
+    let mut until = None;
+    if let Some(given) = args.until {
+        let dated = given.dated(client, shards.start).await?;
+        until = Some(dated.position);
+        now_us = dated.now_us.or(now_us);
+    }
+    for position in until.iter().chain([&from]) {
         position.check_shards(&shards)?;
     }
     let printer = RefCell::new(Printer {
@@ -99,6 +111,10 @@ pub(super) async fn run(args: &Consume, client: &Client, out: &mut dyn Write) ->
     let reader = Reader {
         args,
         client,
+        from,
+        until,
+        began_us: now_us.unwrap_or_else(|| since_epoch().as_micros() as u64),
+        began: Instant::now(),
         printer,
     };
     let cursors = each(shards, async |shard| reader.cursor(shard).await).await?;
@@ -110,10 +126,19 @@ pub(super) async fn run(args: &Consume, client: &Client, out: &mut dyn Write) ->
 }
 
 impl Reader<'_> {
+    fn now_us(&self) -> u64 {
+        self.began_us + self.began.elapsed().as_micros() as u64
+    }
+
     async fn cursor(&self, shard: u32) -> Result<Cursor> {
-        let (args, client, began_us) = (self.args, self.client, now_us());
+        let Self {
+            args,
+            client,
+            began_us,
+            ..
+        } = *self;
         let bounds = client.bounds(shard).await?;
-        let (end, until_us) = match args.until {
+        let (end, until_us) = match self.until {
             None => (u64::MAX, None),
             Some(Position::Time(at_us)) if args.follow && at_us > began_us => {
                 (u64::MAX, Some(at_us))
@@ -127,10 +152,10 @@ impl Reader<'_> {
                     .start_of_last(shard, bounds.start..stored_end, count)
                     .await?
             }
-            None => args.from.locate(client, shard, &bounds).await?,
+            None => self.from.locate(client, shard, &bounds).await?,
         };
         let offsets = start..if args.follow { end } else { stored_end };
-        let from_us = match args.from {
+        let from_us = match self.from {
             Position::Time(at_us) if at_us > began_us => Some(at_us),
             _ => None,
         };
@@ -267,9 +292,9 @@ impl Reader<'_> {
             tokio::time::sleep(*silence).await;
             let has_lasted = *silence == LONGEST_SILENCE;
             *silence = LONGEST_SILENCE.min(2 * *silence);
-            let is_late = cursor
-                .until_us
-                .is_some_and(|until_us| until_us + (LONGEST_SILENCE.as_micros() as u64) < now_us());
+            let is_late = cursor.until_us.is_some_and(|until_us| {
+                until_us + (LONGEST_SILENCE.as_micros() as u64) < self.now_us()
+            });
             if !is_event_coming && (end < u64::MAX || is_late) {
                 let page = self
                     .client
