@@ -173,11 +173,14 @@ def check_key_file(c, issuer):
     publish(c, token)
     refused(c, of_another_client, "wrong_audience")
     assert b"change nothing" in apply(c, shop)
+    assert b"change nothing" in apply(c, c.run("felix-uring cluster dump").decode())
 
     others = [key for key in json.loads(keys)["keys"] if key["kty"] != "RSA"]
     (c.work / "keys.json").write_text(json.dumps({"keys": others}))
     assert b"no longer trusts key" in apply(c, shop)
     until(lambda: c.start(f"echo | felix-uring publish {ORDERS} --token {token}").wait() == 4, "the end of the key")
+    (c.work / "keys.json").write_bytes(keys)
+    apply(c, shop, status=2, says="removed key")
 
 
 def check(c, catalog):
