@@ -18,6 +18,9 @@ use felix_uring_sim::{
     scenario_aliases, scenario_names, search_successions, SeedReport,
 };
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Simulates clusters on virtual time, one for each seed, and checks their invariants.
 #[derive(Debug, Clone, Parser)]
 #[command(name = "sim", version)]
