@@ -1,12 +1,13 @@
-//! Runs simulated clusters, seed by seed. The long tests run a hundred seeds, or `SIM_SEEDS`. For many, use `cargo run
-//! --release --bin sim -- --seeds 10000`.
+//! Runs simulated clusters, seed by seed.
+//!
+//! The long tests run the program `sim`, or the build that `FELIX_TEST_SIM` names, on a hundred seeds or `SIM_SEEDS`.
 
-use std::collections::BTreeMap;
+use std::process::Command;
 
 use felix_uring::sim::check::readings::ReadingCounts;
 use felix_uring::sim::seeds::kept_seeds;
-use felix_uring::sim::{keep_panics_for_reports, run_etcd_seed, run_scenario, run_seed};
-use storage_uring::sim::HistoryCounts;
+use felix_uring::sim::{keep_panics_for_reports, run_scenario, run_seed};
+use serde_json::Value;
 
 const SEEDS: u64 = 100;
 
@@ -15,15 +16,39 @@ fn seeds() -> u64 {
     asked.and_then(|text| text.parse().ok()).unwrap_or(SEEDS)
 }
 
+/// Returns the totals of a run in which every seed has passed.
+fn simulate(arguments: &str) -> Value {
+    let program = std::env::var_os("FELIX_TEST_SIM").unwrap_or(env!("CARGO_BIN_EXE_sim").into());
+    let ran = Command::new(program)
+        .args(arguments.split(' '))
+        .output()
+        .unwrap();
+    let output = String::from_utf8(ran.stdout).unwrap();
+    assert!(
+        ran.status.success(),
+        "sim {arguments}: {}\n{output}",
+        ran.status
+    );
+    serde_json::from_str(&output).unwrap()
+}
+
+#[track_caller]
+fn assert_counts_above(least: u64, counts: &Value, names: &[&str]) {
+    for name in names {
+        assert!(
+            counts[name].as_u64() > Some(least),
+            "the seeds have too few {name}: {counts}"
+        );
+    }
+}
+
 #[test]
 #[ignore = "long; run with --include-ignored"]
 fn histories_of_producers_locks_commits_and_watches_hold() {
-    keep_panics_for_reports();
     for name in ["histories_on_etcd", "histories_on_a_file"] {
-        for seed in 1..=seeds() / 10 {
-            let report = run_scenario(name, seed, false).unwrap();
-            assert_eq!(report.failure, None, "{name}, seed {seed}");
-            assert!(report.readings["writes_stored"] > 50, "{name}, seed {seed}");
+        for seed in 1..=10 {
+            let totals = simulate(&format!("--scenario {name} --start {seed} --seeds 1"));
+            assert_counts_above(50, &totals["readings"], &["writes_stored"]);
         }
     }
 }
@@ -32,68 +57,30 @@ fn histories_of_producers_locks_commits_and_watches_hold() {
 #[test]
 #[ignore = "long; run with --include-ignored"]
 fn simulated_clusters_keep_their_invariants() {
-    keep_panics_for_reports();
-    let kept = kept_seeds().unwrap();
-    let mut failures = Vec::new();
-    let mut faults: BTreeMap<&str, u64> = BTreeMap::new();
-    let (mut acked, mut cached, mut refused, mut unknown) = (0, 0, 0, 0);
-    let (mut quorum, mut truncations, mut bootstraps, mut rebuilds) = (0, 0, 0, 0);
-    let mut to_refuse = 0;
-    let mut readings = ReadingCounts::new();
-    let mut storage = HistoryCounts::default();
-    for seed in kept.iter().map(|kept| kept.seed).chain(0..seeds()) {
-        let report = run_seed(seed, false);
-        if let Some(failure) = report.failure {
-            failures.push(format!("seed {seed}: {failure}"));
-        }
-        for (fault, count) in report.faults {
-            *faults.entry(fault.name()).or_default() += count;
-        }
-        acked += report.acked_records;
-        cached += report.acked_cache_writes;
-        refused += report.refused;
-        unknown += report.indeterminate;
-        quorum += report.acked_quorum;
-        truncations += report.replication.truncations;
-        bootstraps += report.replication.bootstraps;
-        rebuilds += report.replication.rebuilds;
-        to_refuse += report.replication.refused_requests;
-        storage += report.storage;
-        for (what, count) in report.readings {
-            *readings.entry(what).or_default() += count;
-        }
-    }
-    assert!(failures.is_empty(), "{}", failures.join("\n"));
-    for (what, count) in [
-        ("acked", acked),
-        ("cached", cached),
-        ("refused", refused),
-        ("unknown", unknown),
-        ("acked by a majority", quorum),
-        ("requests copies have to refuse", to_refuse),
-    ] {
-        assert!(count > 100, "{what}: {count}: the workload does not work");
-    }
-    for (what, count) in [
-        ("truncations", truncations),
-        ("bootstraps", bootstraps),
-        ("rebuilds", rebuilds),
-    ] {
-        assert!(count > 0, "no {what}: repair is not exercised");
-    }
-    for (what, count) in [
-        ("power cuts", storage.power_cuts),
-        ("restarts", storage.restarts),
-        ("events", storage.events),
-        ("full disks", storage.full_disks),
-        ("failed syncs", storage.failed_syncs),
-        ("rewritten segments", storage.rewritten_segments),
-        ("freed segments", storage.freed_segments),
-        ("flipped bits", storage.flipped_bits),
-    ] {
-        assert!(count > 20, "{what}: {count}: the histories are too tame");
-    }
-    for must in [
+    let totals = simulate(&format!("--seeds {}", seeds()));
+    let outcomes = [
+        "acked_records",
+        "acked_cache_writes",
+        "acked_quorum_records",
+        "refused",
+        "indeterminate",
+    ];
+    assert_counts_above(100, &totals, &outcomes);
+    assert_counts_above(100, &totals["replication"], &["refused_requests"]);
+    let repairs = ["truncations", "bootstraps", "rebuilds"];
+    assert_counts_above(0, &totals["replication"], &repairs);
+    let storage = [
+        "power_cuts",
+        "restarts",
+        "events",
+        "full_disks",
+        "failed_syncs",
+        "rewritten_segments",
+        "freed_segments",
+        "flipped_bits",
+    ];
+    assert_counts_above(20, &totals["storage"], &storage);
+    let readings = [
         "compactions",
         "heads_given_up_by_followers",
         "copies",
@@ -113,10 +100,9 @@ fn simulated_clusters_keep_their_invariants() {
         "subscriptions",
         "subscriber_deliveries",
         "subscriptions_ended_moved",
-    ] {
-        assert!(readings.get(must) > Some(&0), "{must}: {readings:?}");
-    }
-    for must in [
+    ];
+    assert_counts_above(0, &totals["readings"], &readings);
+    let faults = [
         "drop_connection",
         "reset_mid_frame",
         "one_way_cut",
@@ -151,40 +137,38 @@ fn simulated_clusters_keep_their_invariants() {
         "disk_lost",
         "disk_restored",
         "careless_promotion",
-    ] {
-        assert!(faults.contains_key(must), "{must} was never injected");
-    }
+    ];
+    assert_counts_above(0, &totals["faults_by_kind"], &faults);
 }
 
 #[test]
 #[ignore = "long; run with --include-ignored"]
 fn clusters_on_etcd_keep_their_invariants() {
-    keep_panics_for_reports();
-    let mut seen = std::collections::BTreeSet::new();
-    let kept = kept_seeds().unwrap();
-    for seed in kept.iter().map(|kept| kept.seed).chain(0..seeds()) {
-        let report = run_etcd_seed(seed, false);
-        assert_eq!(report.failure, None, "seed {seed}");
-        assert!(
-            seed >= 5 || report == run_etcd_seed(seed, false),
-            "seed {seed} does not repeat"
-        );
-        seen.extend(report.faults.keys().map(|fault| fault.name()));
-        seen.extend(
-            report
-                .readings
-                .iter()
-                .filter(|it| *it.1 > 0)
-                .map(|it| *it.0),
-        );
+    for kept in kept_seeds().unwrap() {
+        simulate(&format!("--catalog etcd --start {} --seeds 1", kept.seed));
     }
-    let expected =
-        "promotions handovers replica_changes groups_taken_over disk_lost second_planner \
-        late_store_request store_answer_lost store_outage silent_watch orderly_stop accepted_losses \
-        changes_of_cores outage_drills";
-    for must in expected.split(' ') {
-        assert!(seen.contains(must), "no {must}");
-    }
+    simulate("--catalog etcd --seeds 5 --check-determinism");
+    let totals = simulate(&format!("--catalog etcd --seeds {}", seeds()));
+    let readings = [
+        "promotions",
+        "handovers",
+        "replica_changes",
+        "groups_taken_over",
+        "accepted_losses",
+        "changes_of_cores",
+        "outage_drills",
+    ];
+    assert_counts_above(0, &totals["readings"], &readings);
+    let faults = [
+        "disk_lost",
+        "second_planner",
+        "late_store_request",
+        "store_answer_lost",
+        "store_outage",
+        "silent_watch",
+        "orderly_stop",
+    ];
+    assert_counts_above(0, &totals["faults_by_kind"], &faults);
 }
 
 /// Seeds 8 and 11 have several tenants and a revocation, and in 11 work takes time.
