@@ -4,7 +4,7 @@
 Usage: released.py [COMMIT...]    (default: all of .ci/released-commits)
 
 Each commit is unpacked below the target directory. There its packages get new manifests, in which today's libraries
-take the place of their own.
+take the place of their own. All commits form one workspace, so that those libraries are checked only once.
 """
 
 import json
@@ -52,7 +52,7 @@ def requirement(dependency: Table) -> Table:
     }
 
 
-def manifest(package: Table, today: list[Table]) -> Table:
+def manifest(commit: str, package: Table, today: list[Table]) -> Table:
     """The manifest of a released package, with all its features on."""
     replaced = {it["name"]: {"path": str(Path(it["manifest_path"]).parent)} for it in today if it["name"] in LIBRARIES}
     executor = next(it for it in today if it["name"] == "shard-executor")
@@ -60,7 +60,7 @@ def manifest(package: Table, today: list[Table]) -> Table:
     name = package["name"]
     automatic = dict.fromkeys(["autolib", "autobins", "autotests", "autoexamples", "autobenches"], False)
     tables: Table = {
-        "package": {"name": f"released-{name}", "version": package["version"], "edition": package["edition"]},
+        "package": {"name": f"{name}-{commit}", "version": package["version"], "edition": package["edition"]},
         "features": {feature: [] for feature in package["features"]} | {"default": []},
         "dependencies": {name: replaced[name]} if name in LIBRARIES else {},
     }
@@ -80,8 +80,12 @@ def manifest(package: Table, today: list[Table]) -> Table:
     return tables
 
 
-def unpack(commit: str, tree: Path, today: list[Table]) -> None:
-    shutil.rmtree(tree, ignore_errors=True)
+def write_manifest(path: Path, tables: Table) -> None:
+    path.write_text("".join(f"{key} = {toml(value)}\n" for key, value in tables.items()))
+
+
+def unpack(commit: str, tree: Path, today: list[Table]) -> list[Path]:
+    """Returns the directories of the commit's packages."""
     tree.mkdir(parents=True)
     archive = subprocess.check_output(["git", "archive", commit], cwd=ROOT)
     subprocess.run(["tar", "-x"], input=archive, cwd=tree, check=True)
@@ -92,14 +96,8 @@ def unpack(commit: str, tree: Path, today: list[Table]) -> None:
     # A package that is nothing but a library is replaced whole, and Cargo refuses a manifest without targets.
     packages = [it for it in metadata(tree)["packages"] if any(target["kind"] != ["lib"] for target in it["targets"])]
     for package in packages:
-        path, tables = Path(package["manifest_path"]), manifest(package, today)
-        if path.parent == tree:
-            members = [str(Path(it["manifest_path"]).parent.relative_to(tree)) for it in packages]
-            tables["workspace"] = {"members": members, "resolver": "2"}
-            # With the same profile, dependencies that are already compiled are used again.
-            tables["profile"] = {"dev": tomllib.loads((ROOT / "Cargo.toml").read_text())["profile"]["dev"]}
-        path.write_text("".join(f"{key} = {toml(value)}\n" for key, value in tables.items()))
-    shutil.copy(ROOT / "Cargo.lock", tree)
+        write_manifest(Path(package["manifest_path"]), manifest(commit, package, today))
+    return [Path(package["manifest_path"]).parent for package in packages]
 
 
 def compiles(tree: Path, target: Path) -> bool:
@@ -112,14 +110,19 @@ def main() -> None:
     commits = sys.argv[1:] or [line.split()[0] for line in lines if line and not line.startswith("#")]
     today = metadata(ROOT)
     target = Path(today["target_directory"]).resolve()
-    failed = []
-    for commit in commits:
-        print(f"--- {commit}", flush=True)
-        unpack(commit, target / "released" / commit, today["packages"])
-        if not compiles(target / "released" / commit, target):
-            failed.append(commit)
-    if failed:
-        sys.exit(f"today's crates break the code of {', '.join(failed)}")
+    workspace = target / "released"
+    shutil.rmtree(workspace, ignore_errors=True)
+    members = [
+        str(directory.relative_to(workspace))
+        for commit in commits
+        for directory in unpack(commit, workspace / commit, today["packages"])
+    ]
+    # With the same profile, dependencies that are already compiled are used again.
+    profile = {"dev": tomllib.loads((ROOT / "Cargo.toml").read_text())["profile"]["dev"]}
+    write_manifest(workspace / "Cargo.toml", {"workspace": {"members": members, "resolver": "2"}, "profile": profile})
+    shutil.copy(ROOT / "Cargo.lock", workspace)
+    if not compiles(workspace, target):
+        sys.exit("today's crates break released code; the paths above name its commit")
     print(f"the code of {', '.join(commits)} compiles")
 
 
