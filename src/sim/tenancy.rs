@@ -33,6 +33,8 @@ pub(super) struct Tenancy {
     /// Brokers have their default timeouts, and their default sizes at the scale of the simulated disk. A random run then
     /// ends with an overload.
     pub has_scaled_limits: bool,
+    /// Replaces every broker's `peer-inbound-in-flight`.
+    pub peer_inbound_in_flight: Option<usize>,
     /// The bytes that each core's disk writes in a second, by broker. Without an entry, the size of a write costs no time.
     pub disk_rates: Vec<u64>,
     /// How many more of the workload's requests come before the revocation.
@@ -51,6 +53,7 @@ impl Tenancy {
             holds_writes: false,
             has_narrow_windows: false,
             has_scaled_limits: false,
+            peer_inbound_in_flight: None,
             disk_rates: Vec::new(),
             until_revocation: None,
             next_id: FIRST_ID,

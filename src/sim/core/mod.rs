@@ -270,6 +270,9 @@ impl Core {
         if env.tenancy.has_scaled_limits {
             settings::scale(&mut settings, &mut limits);
         }
+        if let Some(requests) = env.tenancy.peer_inbound_in_flight {
+            settings.peer_inbound_in_flight = requests;
+        }
         let setup = Setup {
             index: self.at.core as u16,
             settings: settings.into(),
