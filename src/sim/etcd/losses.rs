@@ -57,6 +57,12 @@ impl World {
         }
         // Without a running broker, no answer from before the loss can reach a client after it.
         (0..self.nodes.len()).for_each(|any| self.crash(any));
+        self.promote_with_loss(shard, node);
+    }
+
+    /// All brokers must be down.
+    pub(crate) fn promote_with_loss(&mut self, shard: usize, node: usize) {
+        let leader = self.env.etcd.view.replica(&self.env.catalog.nodes[node]);
         let keys = logs_of_shard(&self.env, shard);
         let images = self.images(shard, node);
         // The checkers have no model of a cache that lacks a part of its compacted values.

@@ -6,6 +6,7 @@ use felix_uring_protocol::catalog::etcd::member::{Task, Trouble};
 use felix_uring_protocol::catalog::etcd::store::StoreError;
 use felix_uring_protocol::catalog::etcd::values::Intent;
 use felix_uring_protocol::machines::cache::Operation;
+use felix_uring_protocol::machines::group::GroupOp;
 
 use super::script::{key, Setup, CACHE, STREAM};
 use super::traffic::{Ask, Traffic};
@@ -51,6 +52,7 @@ scenarios! {
     the_disks_of_two_leaders_fail: Setup::etcd(4),
     reads_resume_soon_after_a_kill: Setup::etcd(4),
     idle_logs_can_be_verified_after_a_restart: Setup::etcd(4),
+    a_group_gets_the_records_that_replace_lost_ones: Setup::etcd(4),
     a_drain_fails_no_request: Setup::etcd(4),
     a_cache_is_emptied_while_its_old_leader_is_away: Setup::etcd(4),
 }
@@ -623,4 +625,24 @@ fn idle_logs_can_be_verified_after_a_restart(w: &mut World) {
     w.update(0, "key");
     w.pass(1_000);
     w.check_outage(Some(c), &[b]);
+}
+
+/// The promoted replica has the group's position, but not the last two records that it has passed.
+fn a_group_gets_the_records_that_replace_lost_ones(world: &mut World) {
+    let (_, c) = world.begin();
+    world.until_caught_up(c, Stream);
+    world.starve(c, Stream);
+    assert_eq!(world.publish(0, 2), 2);
+    for offset in 0..5 {
+        assert_eq!(world.poll(1), 1);
+        world.group(GroupOp::Ack { offset });
+    }
+    world.pass(2_000);
+    (0..=PLANNER).for_each(|node| world.kill(node));
+    world.stop_tampering();
+    world.promote_with_loss(STREAM, c);
+    world.boot_all();
+    world.pass(5_000);
+    assert_eq!(world.publish(c, 1), 1);
+    assert_eq!(world.poll(4), 1, "I46: the group skips a new record");
 }

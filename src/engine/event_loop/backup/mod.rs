@@ -102,10 +102,10 @@ impl Backups {
         }
         if request.op == BackupOp::Bounds {
             let mut history = Vec::new();
-            if request.log == ReplicaLog::Stream && !cx.needs_quorum(log) {
-                for entry in cx.storage.state(log).history {
-                    history.put_u64(entry.generation);
-                    history.put_u64(entry.start);
+            if request.log == ReplicaLog::Stream {
+                for (generation, start) in cx.lossy_generations(log) {
+                    history.put_u64(generation.0);
+                    history.put_u64(start);
                 }
             }
             // Answering once the tail is committed includes everything that an earlier leader acknowledged.

@@ -339,15 +339,7 @@ fn restore_group(
     (shard, group): &GroupKey,
     log: LogRef,
 ) -> Result<Group, Failure> {
-    // What a `quorum` stream has handed out is never lost.
-    let ends = match cx.needs_quorum(log) {
-        true => KnownEnds::default(),
-        false => {
-            let history = cx.storage.state(log).history;
-            let starts = history.iter();
-            KnownEnds::of(starts.map(|entry| (Generation(entry.generation), entry.start)))
-        }
-    };
+    let ends = KnownEnds::of(cx.lossy_generations(log));
     let index = |kind| caches.index(&(Arc::clone(shard), kind))?.values();
     let cursor = index(CacheLog::Cursors).and_then(|cursors| cursors.resident(group));
     let cursor = cursor.map(|value| value.as_ref());

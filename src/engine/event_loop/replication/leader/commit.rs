@@ -19,6 +19,7 @@ use felix_uring_protocol::machines::replication::leader::{
 use felix_uring_protocol::machines::MonoTime;
 use storage_uring::{AppendError, CommitError, Completion, LogRef};
 
+use super::shard_state::state_of;
 use super::{Leader, LedShard};
 use crate::event_loop::context::{Context, Failure, Response, StreamReply, Ticket, Writer};
 use crate::event_loop::host::{Host, Storage};
@@ -204,8 +205,28 @@ impl<H: Host> Leading<'_, H> {
         self.leader.readable(self.cx, log)
     }
 
-    pub(crate) fn needs_quorum(&self, log: LogRef) -> bool {
-        self.leader.quorum_shard(log).is_some()
+    /// The generations of a stream that may have begun below records that groups had been given, with their first offsets.
+    ///
+    /// At `quorum` that takes an accepted loss. Later generations are left out there, because a replica of an earlier
+    /// release may list one too early, and finished records would be delivered again.
+    pub(crate) fn lossy_generations(&self, log: LogRef) -> Vec<(Generation, u64)> {
+        let history = self.storage.state(log).history;
+        let starts = history
+            .iter()
+            .map(|entry| (Generation(entry.generation), entry.start));
+        let Some(led) = self.leader.quorum_shard(log) else {
+            return starts.collect();
+        };
+        let state = state_of(&self.routes, &led.shard);
+        let Some(loss) = state.and_then(|state| state.accepted_loss) else {
+            return Vec::new();
+        };
+        // If the generation of the loss wrote nothing, only the next one shows where it began.
+        let before_loss = history.partition_point(|entry| entry.generation < loss.0);
+        starts
+            .take(before_loss + 1)
+            .map(|(generation, start)| (generation.min(loss), start))
+            .collect()
     }
 
     /// Whether the log can have no commit offset until something is written under this generation.
