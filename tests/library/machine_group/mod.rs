@@ -177,3 +177,44 @@ fn no_history_loses_a_record_or_breaks_a_bound() {
         "{dead_lettered} dead letters"
     );
 }
+
+/// The two logs are committed independently, so an entry's removal can outrun the position that has passed it.
+#[test]
+fn a_dead_letter_is_finished_only_once_the_position_past_it_is_durable() {
+    let now = MonoTime::ZERO;
+    let offset = 0;
+    let is_answered = |group: &mut Group| {
+        let actions = Vec::from_iter(std::iter::from_fn(|| group.poll_action()));
+        actions.contains(&GroupAction::Answer {
+            ticket: 9,
+            result: Ok(GroupReply::Settled),
+        })
+    };
+    let deliver = |group: &mut Group, ticket| {
+        let poll = Poll {
+            max_records: 1,
+            wait: Duration::ZERO,
+            visibility: None,
+            member: None,
+            reclaim: false,
+        };
+        group.on_request(now, ticket, GroupOp::Poll(poll));
+        group.on_records(now, offset, vec![payload(offset)]);
+    };
+    for finish in [GroupOp::Discard { offset }, GroupOp::Ack { offset }] {
+        let mut group = Group::new(LIMITS, now, Restored::default(), 0, 1);
+        deliver(&mut group, 1);
+        group.on_request(now, 2, GroupOp::DeadLetter { offset });
+        group.on_entry_written(now, offset, Ok(()));
+        if matches!(finish, GroupOp::Ack { .. }) {
+            group.on_request(now, 3, GroupOp::Redrive { offset });
+            group.on_entry_written(now, offset, Ok(()));
+            deliver(&mut group, 4);
+        }
+        group.on_request(now, 9, finish);
+        group.on_entry_written(now, offset, Ok(()));
+        assert!(!is_answered(&mut group));
+        group.on_cursor_written(now, Ok(()));
+        assert!(is_answered(&mut group));
+    }
+}

@@ -26,6 +26,9 @@ impl World {
                     self.dead_lettered.insert(offset);
                     self.redriven.remove(&offset);
                 }
+                if result.is_ok() && entry.is_none() {
+                    self.redriven.remove(&offset);
+                }
                 self.group.on_entry_written(self.now, offset, result);
             }
         }

@@ -128,10 +128,15 @@ impl Group {
         if self.is_new(offset) {
             return self.answer(ticket, Err(GroupRefusal::NotHandedOut));
         }
+        self.confirm_finished(ticket, offset);
+    }
+
+    /// Answers a request for a record that is finished.
+    fn confirm_finished(&mut self, ticket: u64, offset: u64) {
         let is_durable = self.cursor.committed.is_some_and(|at| offset < at);
         if is_durable || offset >= self.position || offset < self.base {
-            // Answer at once: the earlier ack is durable, or was out of order and is stored with the next write of the
-            // position, or the record is trimmed.
+            // Answer at once: the stored position has passed the record, or it was finished out of order and is stored
+            // with the next write of the position, or it is trimmed.
             return self.answer(ticket, Ok(GroupReply::Settled));
         }
         // The position has passed the record but is not durable yet, so answer after the next write of the position.
@@ -322,8 +327,17 @@ impl Group {
             (EntryWrite::Tidy, _) => {}
             (EntryWrite::Delete, result) => self.on_deleted_entry(offset, result),
         }
-        if let Some(ticket) = write.waiter() {
-            self.answer(ticket, outcome.map(|()| GroupReply::Settled));
+        let is_finishing = matches!(
+            write,
+            EntryWrite::Finish { .. } | EntryWrite::Discard { .. }
+        );
+        match write.waiter() {
+            // Without its entry, only the position keeps the record from being delivered again.
+            Some(ticket) if is_finishing && outcome.is_ok() => {
+                self.confirm_finished(ticket, offset)
+            }
+            Some(ticket) => self.answer(ticket, outcome.map(|()| GroupReply::Settled)),
+            None => {}
         }
         self.run_polls(now);
     }
