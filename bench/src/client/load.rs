@@ -24,6 +24,7 @@ use super::alternation::{Next, TURN};
 use super::connection::{Conn, Op, Phase, Slot};
 use super::cores::Cores;
 use super::encode::Encoder;
+use super::keys::ShardDraw;
 use super::spec::{LoadError, LoadReport, LoadSpec, Progress, Tally};
 use crate::cpu::{on_executor, thread_cpu_seconds};
 use crate::meter::Meter;
@@ -96,6 +97,8 @@ pub(super) struct Load {
     pub(super) free: VecDeque<Slot>,
     pub(super) retries: VecDeque<Retry>,
     pub(super) encoder: Encoder,
+    /// One for each target, unless the shards are taken in order.
+    pub(super) draws: Vec<ShardDraw>,
     /// The QUIC streams, as (connection index, stream index), with buffered requests that have not been passed to
     /// `pump` yet.
     pub(super) unflushed: Vec<(usize, usize)>,
@@ -135,6 +138,11 @@ impl Load {
         let conns = (0..spec.connections)
             .map(|i| Conn::new(i % spec.targets.len(), endpoints[i % endpoints.len()]))
             .collect();
+        let seeds = (u64::from(spec.first_writer) << 32)..;
+        let draws = seeds
+            .zip(&spec.targets)
+            .filter_map(|(seed, target)| Some(ShardDraw::new(&target.shards, progress.keys?, seed)))
+            .collect();
         let measure_from_ns = spec.warmup.as_nanos() as u64;
         let end_ns = measure_from_ns + spec.duration.as_nanos() as u64;
         Ok(Self {
@@ -145,6 +153,7 @@ impl Load {
             free: VecDeque::new(),
             retries: VecDeque::new(),
             encoder: Encoder::new(&spec, progress.tap.as_deref()).map_err(LoadError::Setup)?,
+            draws,
             unflushed: Vec::new(),
             cores,
             sockets,

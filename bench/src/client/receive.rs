@@ -7,7 +7,7 @@ use felix_uring_server::quic::{ConnId, PumpEvent, StreamId};
 
 use super::connection::{Pending, Phase, PublishStream};
 use super::load::{Load, Retry};
-use super::protocol::{verdict, Response, Verdict};
+use super::protocol::{verdict, Protocol, Response, Verdict};
 use super::spec::LoadError;
 use crate::relay::net;
 
@@ -53,9 +53,23 @@ impl Load {
         self.check_ready(index);
     }
 
+    /// The protocol with the token of the connection `index`.
+    fn protocol_of(&self, index: usize) -> Protocol {
+        let mut protocol = self.spec.protocol.clone();
+        // The load's cores have consecutive first writers.
+        let number = index * self.cores.count as usize + self.spec.first_writer as usize;
+        let tokens = &self.progress.tokens;
+        if let Protocol::Felix(names) | Protocol::Idempotent(names) = &mut protocol {
+            if !tokens.is_empty() {
+                names.token.clone_from(&tokens[number % tokens.len()]);
+            }
+        }
+        protocol
+    }
+
     fn open_lane(&mut self, index: usize, id: ConnId) -> Result<(), String> {
         let stream = self.pump.open_bi(id).map_err(|e| e.to_string())?;
-        let (decoder, hello) = self.spec.protocol.open()?;
+        let (decoder, hello) = self.protocol_of(index).open()?;
         if let Some(hello) = hello {
             self.pump
                 .send(id, stream, hello)

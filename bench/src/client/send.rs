@@ -61,7 +61,10 @@ impl Load {
         let Some(lane) = conn.lanes.get_mut(lane_index) else {
             return;
         };
-        let place = lane.next_shard % shards.len();
+        let place = match self.draws.get_mut(conn.target) {
+            Some(shards) => shards.draw(),
+            None => lane.next_shard % shards.len(),
+        };
         lane.next_shard = place + 1;
         let (shard, first_sequence) = (shards[place], lane.next_sequence[place]);
         if lane.out.is_empty() {

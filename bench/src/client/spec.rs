@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::alternation::Seat;
 use super::gaps::Gaps;
+use super::keys::KeyArgs;
 use super::protocol::Protocol;
 use super::tap::Tap;
 use crate::cpu::CpuShare;
@@ -188,6 +189,9 @@ pub struct Progress {
     pub(super) tap: Option<Arc<Tap>>,
     pub(super) seat: Option<Seat>,
     pub(super) not_before: Option<Instant>,
+    /// Without them each QUIC stream takes the shards in order, so that a pause of any shard shows at once.
+    pub(super) keys: Option<KeyArgs>,
+    pub(super) tokens: Vec<String>,
 }
 
 impl Progress {
@@ -215,6 +219,15 @@ impl Progress {
     /// The load connects at once, but does not start before `not_before`.
     pub(crate) fn starting_at(self, not_before: Option<Instant>) -> Self {
         Self { not_before, ..self }
+    }
+
+    /// The connections act as independent clients: they draw their keys, and each takes one of `tokens`, if there are any.
+    pub(crate) fn of_clients(self, keys: KeyArgs, tokens: Vec<String>) -> Self {
+        Self {
+            keys: Some(keys),
+            tokens,
+            ..self
+        }
     }
 
     /// How long the load has run, without the turns of another load.

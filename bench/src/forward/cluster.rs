@@ -164,6 +164,16 @@ impl Destination {
         Ok(it)
     }
 
+    /// Tokens that differ in their expiry. Empty unless this tool started the cluster.
+    pub(super) fn distinct_tokens(&self, count: usize) -> Result<Vec<String>> {
+        let Some(cluster) = &self.own else {
+            return Ok(Vec::new());
+        };
+        (0..count as u64)
+            .map(|number| Ok(cluster.token(TOKEN_TTL + Duration::from_secs(number))?))
+            .collect()
+    }
+
     pub(crate) fn cluster(&mut self) -> Result<&mut Cluster> {
         self.own.as_mut().context("no cluster of our own")
     }

@@ -8,7 +8,7 @@ use felix_uring_server::config::AdminArgs;
 
 use super::args::ForwardArgs;
 use super::sustained::Scene;
-use crate::client::Seat;
+use crate::client::{KeyArgs, Seat};
 use crate::cpu::{plan_cpus, CpuPlan};
 
 #[derive(Debug, Clone, Default, Args)]
@@ -39,6 +39,8 @@ pub(crate) struct Launch {
     /// `--connections` was not given, so there are as many as it takes to reach every core.
     #[arg(skip)]
     pub reaches_every_core: bool,
+    #[command(flatten)]
+    pub keys: KeyArgs,
     #[command(flatten)]
     pub admin_access: AdminArgs,
     #[command(flatten)]
@@ -77,6 +79,7 @@ pub(crate) struct Placement {
     /// Subscribers replay the stream during every other round.
     pub replays: bool,
     pub readers: u32,
+    pub keys: KeyArgs,
     pub start_at: Option<SystemTime>,
     pub seat: Option<Seat>,
     pub scene: Scene,
@@ -128,6 +131,7 @@ impl Placement {
             program: launch.broker_program.clone(),
             replays: launch.replay,
             readers: launch.readers.unwrap_or(super::replay::READERS),
+            keys: launch.keys,
             start_at: launch.start_at,
             seat: launch.seat.clone(),
             scene: launch.scene.clone(),

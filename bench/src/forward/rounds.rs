@@ -212,7 +212,11 @@ impl<'a> Rounds<'a> {
         let mut snapshots: [Vec<Usage>; 2] = Default::default();
         let tap = self.monitor.as_mut().map(|it| it.start_round(destination));
         let tap = tap.transpose().map_err(setup)?;
-        let progress = Progress::with_tap(tap).alternating(self.placed.seat.clone());
+        let clients = spec.connections.next_multiple_of(self.placed.load.len());
+        let tokens = destination.distinct_tokens(clients).map_err(setup)?;
+        let progress = Progress::with_tap(tap)
+            .of_clients(self.placed.keys, tokens)
+            .alternating(self.placed.seat.clone());
         let progress = Arc::new(progress.starting_at(self.next_start()));
         let watched = RefCell::new((&mut self.monitor, destination));
         let load = drive_on(

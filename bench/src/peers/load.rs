@@ -12,6 +12,7 @@ use bytes::{Buf, BytesMut};
 use super::protocol::{Incoming, Peer};
 use super::report::Sample;
 use super::server::Server;
+use crate::client::{KeyArgs, ShardDraw};
 use crate::cpu::thread_cpu_seconds;
 use crate::forward::ForwardArgs;
 use crate::meter::{Latency, Meter};
@@ -109,14 +110,14 @@ struct Writer {
 }
 
 /// Runs the workload on the calling thread, and checks that the server holds what it acknowledged.
-pub(super) fn run(server: &Server, args: &ForwardArgs) -> Result<Sample> {
+pub(super) fn run(server: &Server, args: &ForwardArgs, keys: KeyArgs) -> Result<Sample> {
     let (batch, maker) = (
         u64::from(args.batch),
         RecordMaker::new(random_u64(), args.payload_bytes as usize),
     );
     // Called only for its side effect: it creates the streams on NATS.
     stored(server.peer, server.addr, args.shards, args.request_timeout)?;
-    let mut streams = (0..args.shards as usize).cycle();
+    let mut streams = ShardDraw::new(&Vec::from_iter(0..args.shards), keys, 0);
     let (mut writers, mut sockets) = (Vec::new(), Vec::new());
     for index in 0..args.connections.into() {
         let mut conn = Connection::open(server.peer, server.addr, index)?;
@@ -165,7 +166,7 @@ pub(super) fn run(server: &Server, args: &ForwardArgs) -> Result<Sample> {
             }
             while now_ns < edges[1] && writer.batches.len() < args.in_flight as usize {
                 let out = &mut writer.conn.output;
-                let header = &writer.headers[streams.next().unwrap_or(0)];
+                let header = &writer.headers[streams.draw()];
                 for sequence in writer.sent..writer.sent + batch {
                     out.extend_from_slice(header.as_bytes());
                     maker.put(out, index, 0, sequence);

@@ -15,6 +15,7 @@ use felix_uring_cli::{CommandError, Exit};
 use serde::{Deserialize, Serialize};
 
 use crate::chart;
+use crate::client::KeyArgs;
 use crate::cpu::usable_cpus;
 use crate::forward::{measure, ForwardArgs, Launch, Placement};
 use crate::quic::tokio_side::block_on_cpu;
@@ -67,6 +68,8 @@ pub(crate) struct PeersArgs {
     #[arg(long, value_name = "FILE")]
     plot: Option<PathBuf>,
     #[command(flatten)]
+    keys: KeyArgs,
+    #[command(flatten)]
     output: OutputArgs,
     #[command(flatten)]
     serve: ServeArgs,
@@ -85,10 +88,10 @@ enum LoadShape {
     Pipelined,
     /// Batches of 64 records of 1 KiB, on 4 connections with 16 in flight on each
     Batches,
-    /// As 8x64, each record to the next of 256 shards or streams
+    /// As 8x64, each record to a random one of 256 shards or streams
     #[value(name = "keyed-8x64")]
     KeyedPipelined,
-    /// As batches, each batch to the next of 256 shards or streams
+    /// As batches, each batch to a random one of 256 shards or streams
     KeyedBatches,
 }
 
@@ -127,6 +130,7 @@ impl System {
 pub(crate) fn run_peers(args: &PeersArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
     let launch = Launch {
         broker_program: args.broker_program.clone(),
+        keys: args.keys,
         is_confined: true,
         ..Launch::default()
     };
@@ -163,7 +167,9 @@ pub(crate) fn run_peers(args: &PeersArgs, out: &mut dyn Write) -> Result<Exit, C
             return measure(&load, &launch).map(|run| Sample::of(&run.report));
         };
         Server::start(peer, dir.path(), plan.brokers[0][0])
-            .and_then(|server| block_on_cpu(plan.client, async || load::run(&server, load)))
+            .and_then(|server| {
+                block_on_cpu(plan.client, async || load::run(&server, load, args.keys))
+            })
             .context(peer.program())
             .map_err(failed)
     };

@@ -137,9 +137,10 @@ fn keys_spread_records_evenly_over_shards() {
     assert_eq!(per_shard.len(), 8);
     let least = *per_shard.iter().min().unwrap();
     let most = *per_shard.iter().max().unwrap();
-    // Each of the 4 connections publishes to the shards round-robin; allow it an imbalance of 4 batches of 4 records.
+    // Six standard deviations on either side, for batches of 4 records.
+    let tolerance = 12 * (4 * most).isqrt();
     // The run also reads the records back, which tests that 16 batches in flight to several leaders keep their order.
-    assert!(most - least <= 4 * 4 * 4 && least > 0, "{per_shard:?}");
+    assert!(most - least <= tolerance && least > 0, "{per_shard:?}");
     let owners = report["brokers"].as_array().unwrap();
     for owner in &owners[1..] {
         assert!(owner["fsyncs"].as_u64().unwrap() > 0, "{owner}");
