@@ -1,7 +1,7 @@
 //! A follower's checks of every replication request: offset overflow, generation, sender, checksum and log health.
 
 use super::position::mark_at_first_contact;
-use super::{DiskWork, FollowerLog, FollowerNote, FollowerRequest, LogHealth, Matched};
+use super::{DiskWork, FollowerLog, FollowerNote, FollowerRequest, LogHealth, Matched, Stage};
 use crate::ids::{Generation, NodeId};
 use crate::machines::outcome::PeerCode;
 use crate::machines::ownership::{check_replication, ReplicaSetView};
@@ -49,6 +49,9 @@ impl FollowerLog {
                 self.decide_records(request)
             }
             ReplicateBody::Status { confirm } => self.decide_status(&request, confirm),
+            ReplicateBody::Trim { base_offset } if self.is_syncing_up_to(base_offset) => {
+                self.wait(request, Stage::DecideWhenQuiet)
+            }
             ReplicateBody::Trim { base_offset } => self.decide_trim(&request, base_offset),
             ReplicateBody::Bootstrap { base_offset } => self.decide_bootstrap(request, base_offset),
             ReplicateBody::Rebuild { base_offset } => self.decide_rebuild(request, base_offset),

@@ -105,6 +105,8 @@ struct Current {
 enum Stage {
     /// The request must be decided again, starting with the checks.
     Decide,
+    /// The same, once all pending disk work has ended.
+    DecideWhenQuiet,
     /// Records up to `until` must be durable before they can be read.
     AwaitDurable { from: u64, until: u64 },
     /// A read of the stored records to compare is in flight.
@@ -472,13 +474,17 @@ impl FollowerLog {
         let Current { request, stage } = current;
         match stage {
             Stage::Decide => self.decide(request),
+            Stage::DecideWhenQuiet if self.pending.is_empty() => self.decide(request),
             Stage::AwaitDurable { from, until } if self.at.durable_tail >= until => {
                 self.ask_stored(request, from..until)
             }
             Stage::AwaitQuiet(change) if self.pending.is_empty() => {
                 self.make_change(request, change)
             }
-            Stage::AwaitDurable { .. } | Stage::AwaitQuiet(_) | Stage::Reading { .. } => {
+            Stage::DecideWhenQuiet
+            | Stage::AwaitDurable { .. }
+            | Stage::AwaitQuiet(_)
+            | Stage::Reading { .. } => {
                 self.wait(request, stage);
                 return false;
             }

@@ -28,6 +28,13 @@ impl FollowerLog {
         self.refuse(&request, PeerCode::LogConflict, detail);
     }
 
+    /// Whether a stream reaches `base` only with records that are being written. A trim waits for them: its refusal would
+    /// make the leader rebuild a sound replica.
+    pub(super) fn is_syncing_up_to(&self, base: u64) -> bool {
+        let is_unsynced = self.at.durable_tail < base && base <= self.at.tail;
+        !self.takes_base && is_unsynced && !self.pending.is_empty()
+    }
+
     /// Handles the notice that the leader has trimmed its log to `base`.
     ///
     /// A compacted log that matches the leader's up to `base` is trimmed too; the leader sends the notice only once

@@ -152,6 +152,20 @@ fn a_replica_trims_no_records_that_it_has_not_matched() {
     assert_eq!(f.applied.base, 20);
 }
 
+#[test]
+fn the_trim_of_a_stream_waits_for_the_records_below_it() {
+    let mut f = holding(50);
+    f.syncs_at_once = false;
+    f.send_from(
+        "a",
+        1,
+        ReplicateBody::records(50, payloads(&["a50", "a51"])),
+    );
+    let trim = f.send_from("a", 1, ReplicateBody::Trim { base_offset: 51 });
+    f.sync_all();
+    assert_eq!(f.answer(trim), Some(ok(52)));
+}
+
 /// The unsynced records may be compaction's copies of the records to be trimmed. A trim followed by a crash could lose
 /// both originals and copies.
 #[test]
