@@ -52,7 +52,16 @@ impl<H: Host> EventLoop<H> {
     pub(super) fn restart_waiting_writes(&mut self) {
         self.forwards
             .restart_waiting(&mut self.cx, &mut self.links, &mut self.leader);
-        for (ticket, request) in self.cx.writes.admission.on_routes_changed() {
+        let writes = self.cx.writes.admission.on_routes_changed();
+        self.serve_in_order(writes);
+    }
+
+    fn serve_in_order(&mut self, writes: Vec<(Ticket, Request)>) {
+        for (ticket, request) in writes {
+            // The leader may have held an earlier one, and released it at once.
+            while let Some((ticket, earlier)) = self.leader.poll_released() {
+                self.serve_now(ticket, earlier);
+            }
             self.serve_now(ticket, request);
         }
     }
@@ -67,9 +76,8 @@ impl<H: Host> EventLoop<H> {
             return self.execute(ticket, request);
         }
         // The leader holds the write. The later ones have to wait in the same queue, or they would overtake it.
-        for (ticket, request) in self.cx.writes.admission.take(&shard) {
-            self.serve_now(ticket, request);
-        }
+        let later = self.cx.writes.admission.take(&shard);
+        self.serve_in_order(later);
     }
 
     pub(super) fn serve_deferred(&mut self) {

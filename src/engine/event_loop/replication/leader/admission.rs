@@ -270,7 +270,7 @@ impl Leader {
         &mut self,
         cx: &mut Context<H>,
         ticket: Ticket,
-        request: Request,
+        mut request: Request,
     ) -> Option<Request> {
         if matches!(
             request.work,
@@ -278,10 +278,9 @@ impl Leader {
         ) {
             return Some(request);
         }
-        let request = match self.held.on_one_disk.is_empty() {
-            true => request,
-            false => self.held.wait_for_replica(cx, ticket, request)?,
-        };
+        if !self.held.on_one_disk.is_empty() {
+            request = self.held.wait_for_replica(cx, ticket, request)?;
+        }
         let Some(&id) = self.by_shard.get(&request.shard) else {
             // It may have become the sole holder right after its promotion.
             let must_wait = self.followed_at.contains_key(&request.shard)
@@ -302,8 +301,13 @@ impl Leader {
             }
             return Some(request);
         };
-        let is_current = request.generation == led.assignment.generation;
-        if is_current && led.held[need as usize].until.is_none() && led.meets(cx, need) {
+        if !(led.since..=led.assignment.generation).contains(&request.generation) {
+            cx.reply(ticket, Err(Failure::Moved));
+            return None;
+        }
+        // Held only for its generation, it would be overtaken by requests that have the present one.
+        request.generation = led.assignment.generation;
+        if led.held[need as usize].until.is_none() && led.meets(cx, need) {
             // Written, it would end in a timeout and yet hold its key against everybody.
             if is_conditional_write(&request.work)
                 && led.machine.as_ref().is_some_and(|it| it.lacks_majority())
@@ -322,13 +326,9 @@ impl Leader {
             }
             return Some(request);
         }
-        if !(led.since..=led.assignment.generation).contains(&request.generation) {
-            cx.reply(ticket, Err(Failure::Moved));
-        } else {
-            self.held
-                .push(cx, &mut led.held[need as usize], ticket, request);
-            self.run(cx, id);
-        }
+        self.held
+            .push(cx, &mut led.held[need as usize], ticket, request);
+        self.run(cx, id);
         None
     }
 
