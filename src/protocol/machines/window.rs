@@ -20,6 +20,7 @@ pub struct Window {
     latency: Option<Duration>,
     /// The running total of the work that has succeeded.
     delivered_bytes: u64,
+    capacity: Option<usize>,
 }
 
 /// The beginning of one piece of work.
@@ -38,11 +39,17 @@ impl Window {
             goal,
             latency: None,
             delivered_bytes: 0,
+            capacity: None,
         }
     }
 
     pub fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// The bytes that the server finishes within the goal. `None` unless the latest work met a full queue.
+    pub fn capacity(&self) -> Option<usize> {
+        self.capacity
     }
 
     /// At least twice the path's own latency, such as a commit delay, which a smaller window would not shorten.
@@ -74,6 +81,8 @@ impl Window {
         }
         let goal = self.goal();
         let bytes_in_goal = (delivered as f64 * goal.div_duration_f64(took)) as usize;
+        let is_busy = in_flight_bytes >= self.bytes.min(self.first_bytes) / 2;
+        self.capacity = is_busy.then_some(bytes_in_goal);
         if took > goal {
             self.bytes = bytes_in_goal.clamp(self.min_bytes, self.bytes);
         } else {
@@ -109,6 +118,16 @@ mod tests {
             MonoTime::from_micros(1_500_000),
         );
         assert_eq!(window.bytes(), FIRST_BYTES);
+    }
+
+    #[test]
+    fn only_a_full_queue_shows_the_capacity() {
+        let mut window = window();
+        round(&mut window, 100_000);
+        assert_eq!(window.capacity(), Some(100_000));
+        let start = window.start(MonoTime::ZERO);
+        window.on_end(start, 100, 100, MonoTime::from_micros(1_000));
+        assert_eq!(window.capacity(), None);
     }
 
     /// Passes one full window through a server of this rate, and returns the new size.

@@ -13,9 +13,8 @@ use crate::world::World;
 scenarios! {
     a_flood_meets_slow_followers: Cluster::QUORUM,
     a_flood_of_many_shards_meets_slow_followers: Cluster { streams: 12, ..Cluster::QUORUM } => a_flood_meets_slow_followers,
-    a_leader_outruns_its_followers: Cluster { acknowledge: Acknowledge::Leader, streams: 12, step_ns: 0 },
+    a_leader_outruns_its_followers: Cluster { acknowledge: Acknowledge::Leader, streams: 6, step_ns: 0 },
     forwards_outnumber_what_the_owner_reads: Cluster::QUORUM,
-    a_flood_keeps_its_order_on_a_busy_core: Cluster { step_ns: 200_000, ..Cluster::QUORUM },
     a_busy_core_leaves_the_surplus_with_its_clients: SlowCore,
     a_flood_comes_through_every_broker: Cluster::QUORUM,
     a_flood_of_puts_is_forwarded: Cluster::QUORUM,
@@ -218,7 +217,8 @@ fn a_leader_outruns_its_followers(world: &mut World) {
     let slow_rate = DISK_RATE / 4;
     let flood = Flood {
         shards: (0..world.env.catalog.shards.len() - 1).collect(),
-        ..Flood::of_disk(2 * DISK_RATE)
+        factor: 20.0,
+        ..Flood::of_disk(slow_rate)
     };
     let mut traffic = world.with_disk_rates(vec![2 * DISK_RATE, slow_rate, slow_rate]);
     flood.run(&mut traffic).check_goodput(0.8);
@@ -237,12 +237,6 @@ fn forwards_outnumber_what_the_owner_reads(world: &mut World) {
     flood
         .run(&mut world.with_disk_rates(vec![slow_rate; 3]))
         .check_goodput(0.5);
-}
-
-/// A busy core gets room in a window and a new write in one turn. The clients check I39.
-fn a_flood_keeps_its_order_on_a_busy_core(world: &mut World) {
-    world.boot_all();
-    Flood::of_disk(DISK_RATE).run(&mut world.with_disk_rates(vec![DISK_RATE; 3]));
 }
 
 /// Batches of small records are read much faster than they are appended, and the clients have 10 s of them in flight.

@@ -8,10 +8,13 @@ use std::hash::Hash;
 use std::time::Duration;
 
 use felix_uring_protocol::catalog::NameSet;
-use felix_uring_protocol::limits::SHIP_BATCH_BYTES;
+use felix_uring_protocol::limits::{SHIP_BATCH_BYTES, SHIP_LANE_DISK_READS};
 use felix_uring_protocol::machines::scheduler::IN_FLIGHT_BYTES;
 use felix_uring_protocol::machines::shares::{Cap, Pool, Queues, Tenant};
 use storage_uring::fair_queue::FairQueue;
+
+/// Smaller batches would cost more than they carry.
+const MIN_SHARE_BYTES: usize = 4 << 10;
 
 /// `P` names a shard and one of its followers.
 #[derive(Debug)]
@@ -51,6 +54,16 @@ impl<P: Copy + Eq + Hash> ReplicationQueue<P> {
         self.in_flight.total()
     }
 
+    /// The size of a batch with which each shard that waits gets two turns within `capacity` bytes.
+    ///
+    /// Only a shard's own requests renew its lease. Behind full batches of many lagging shards, it would lapse.
+    pub(super) fn share_of(&self, capacity: Option<usize>) -> usize {
+        let shards = self.ready.len() + self.waiting_reads.len() + self.disk_reads + 1;
+        capacity.map_or(usize::MAX, |bytes| {
+            (bytes / 2 / shards).max(MIN_SHARE_BYTES)
+        })
+    }
+
     pub(super) fn contains(&self, place: P) -> bool {
         self.queued.contains(&place)
     }
@@ -84,7 +97,10 @@ impl<P: Copy + Eq + Hash> ReplicationQueue<P> {
     /// The next fetch that may begin; it counts as a read until [`Self::read_ended`].
     pub(super) fn pop_read(&mut self, window: Cap, max_reads: usize) -> Option<u64> {
         // Even a small window allows a few reads, so that a slow one does not hold up all shards.
-        let max_bytes = window.max.clamp(IN_FLIGHT_BYTES / 2, IN_FLIGHT_BYTES);
+        let max_bytes = window
+            .max
+            .max(SHIP_LANE_DISK_READS * self.read_bytes)
+            .min(IN_FLIGHT_BYTES);
         let may_read = self.disk_reads < max_reads && self.disk_reads * self.read_bytes < max_bytes;
         let token = self
             .waiting_reads
@@ -123,6 +139,16 @@ mod tests {
         is_shared: true,
         ..WHOLE
     };
+
+    #[test]
+    fn lagging_shards_share_what_a_slow_follower_takes() {
+        let mut queue = ReplicationQueue::default();
+        (0..31).for_each(|shard| queue.push(A, shard));
+        (0..32).for_each(|fetch| queue.push_read(A, fetch));
+        assert_eq!(queue.share_of(Some(8 << 20)), 64 << 10);
+        assert_eq!(queue.share_of(Some(0)), MIN_SHARE_BYTES);
+        assert_eq!(queue.share_of(None), usize::MAX);
+    }
 
     #[test]
     fn a_tenant_leaves_room_in_flight_to_another() {

@@ -298,11 +298,13 @@ impl Leader {
                 max_bytes,
                 max_records,
             } => {
+                let broker = &mut self.shipping.brokers[origin.broker];
+                let capacity = broker.window(cx).capacity();
                 let fetch = Fetch {
                     log: self.shards.get(origin.led)?.log(origin.log)?,
                     origin,
                     from: from.0,
-                    max_bytes: max_bytes as usize,
+                    max_bytes: broker.queue.share_of(capacity).min(max_bytes as usize),
                     max_records: max_records as usize,
                 };
                 return self.fetch(cx, fetch);
@@ -325,7 +327,13 @@ impl Leader {
     /// Takes the batch another follower got, or recent commits, or queues a read from the disk.
     fn fetch<H: Host>(&mut self, cx: &mut Context<H>, fetch: Fetch) -> Option<Prepared> {
         let recent = self.shipping.batches.get(fetch.log, fetch.from);
-        if let Some(batch) = recent.filter(|batch| batch.payloads.len() <= fetch.max_records) {
+        // A read may end a record beyond its limit.
+        let fits = |batch: &Batch| {
+            let records = batch.payloads.len();
+            records <= fetch.max_records
+                && (records == 1 || batch.payloads.total_payload_bytes() <= 2 * fetch.max_bytes)
+        };
+        if let Some(batch) = recent.filter(fits) {
             return self.send_batch(cx, fetch, Ok(batch));
         }
         if let Some(read) = cx
@@ -347,8 +355,11 @@ impl Leader {
         id: u64,
         read: ReadResult,
     ) -> Option<(NodeId, Outgoing)> {
-        let fetch = self.shipping.fetches.remove(id)?;
+        let mut fetch = self.shipping.fetches.remove(id)?;
         let broker = fetch.origin.broker;
+        // The request is sent only now. The wait for the read shortens no lease, and says nothing about the follower.
+        fetch.origin.asked_at = cx.lease_time();
+        fetch.origin.start = self.shipping.brokers[broker].window(cx).start(cx.mono);
         let bytes = read.iter().flat_map(|it| &it.records).map(|it| it.len());
         self.shipping.wake(broker).queue.read_ended(bytes.sum());
         // What an earlier machine read may have been replaced since: it must not be kept for others.
