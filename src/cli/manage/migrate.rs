@@ -4,6 +4,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use felix_uring_protocol::backup::CatalogDigests;
 use felix_uring_protocol::catalog::etcd::key::{Key, Name};
 use felix_uring_protocol::catalog::etcd::shard::ShardState;
 use felix_uring_protocol::catalog::etcd::store::Step;
@@ -142,7 +143,7 @@ impl Import {
 
 /// An outdated copy of the file would bring back removed keys or a shorter retention. Older releases do not answer.
 fn other_policies(catalog: &Catalog, answers: &[Value]) -> Vec<String> {
-    let expected = import::Digests::of(catalog);
+    let expected = CatalogDigests::of(catalog);
     let mut faults = Vec::new();
     for answer in answers {
         let node = text(&answer["node_id"]);

@@ -8,9 +8,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::digest;
+use crate::catalog::etcd::import::{spec_of, tenant_keys};
 use crate::catalog::etcd::values::PublicKey;
 use crate::catalog::issuer_options::TrustOptions;
-use crate::catalog::TenantPolicy;
+use crate::catalog::{Catalog, TenantPolicy};
 
 pub trait Inquiry: Serialize + DeserializeOwned {
     const ARGUMENT: u64;
@@ -81,4 +82,31 @@ pub fn full_access_digest(
         return base;
     }
     digest(&[json!([base, options]).to_string().as_bytes()])
+}
+
+/// Shows whether two catalogs admit the same tokens and keep the same records. The order of their tables plays no part.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct CatalogDigests {
+    pub access: u64,
+    pub retention: u64,
+}
+
+impl CatalogDigests {
+    pub fn of(catalog: &Catalog) -> Self {
+        let mut digests = Self::default();
+        for tenant in catalog.tenants() {
+            let id = tenant.id.as_str();
+            let policy = catalog.policy(id);
+            let keys = tenant_keys(&tenant.keys);
+            let access = full_access_digest(&keys, policy, catalog.trust_options(id)).to_be_bytes();
+            digests.access ^= digest(&[id.as_bytes(), &access, &[policy.is_operator.into()]]);
+        }
+        for stream in catalog.streams() {
+            let spec = spec_of(stream);
+            let limits = json!([stream.title(), spec.retention_bytes, spec.retention_age_s]);
+            digests.retention ^= digest(&[limits.to_string().as_bytes()]);
+        }
+        digests
+    }
 }

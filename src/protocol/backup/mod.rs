@@ -16,7 +16,9 @@ mod tests;
 pub use block::{encode_batch, Block, BLOCK_BYTES, BLOCK_RECORDS};
 pub use data_file::{DataFile, FileReader, FileWriter};
 pub use footprint::{Footprint, FootprintMeter};
-pub use inquiry::{access_digest, full_access_digest, BrokerFacts, Inquiry, ShardRoom};
+pub use inquiry::{
+    access_digest, full_access_digest, BrokerFacts, CatalogDigests, Inquiry, ShardRoom,
+};
 pub use manifest::{log_directory, totals, Gap, Manifest, Notes, SavedLog, SavedShard};
 pub use pins::{Pins, UNPINNED};
 pub use rebase::{rebase_groups, TimeLimit};

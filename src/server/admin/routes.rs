@@ -2,8 +2,8 @@
 
 use std::time::Instant;
 
+use felix_uring_protocol::backup::CatalogDigests;
 use felix_uring_protocol::catalog::etcd::health::CAUSES;
-use felix_uring_protocol::catalog::etcd::import::Digests;
 use felix_uring_protocol::catalog::etcd::key::Name;
 use hyper::header::{HeaderValue, ALLOW, CACHE_CONTROL, CONTENT_TYPE};
 use hyper::{Response, StatusCode};
@@ -70,7 +70,7 @@ fn digests(state: &SharedState) -> Response<String> {
     let Some(catalog) = state.routing.catalog() else {
         return pending("the broker is starting; ask again in a second\n");
     };
-    ok(&json!({ "node_id": state.info().node_id, "digests": Digests::of(&catalog) }))
+    ok(&json!({ "node_id": state.info().node_id, "digests": CatalogDigests::of(&catalog) }))
 }
 
 fn shards(state: &SharedState) -> Response<String> {

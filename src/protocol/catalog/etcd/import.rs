@@ -4,13 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use base64::prelude::{Engine, BASE64_URL_SAFE_NO_PAD};
-use serde::{Deserialize, Serialize};
 
 use super::key::{Key, Name};
 use super::shard::{Replica, ShardState};
 use super::store::Step;
 use super::values::{Node, PublicKey, Spec, TenantKeys, Unknown};
-use crate::backup::{digest, full_access_digest};
 use crate::catalog::parse::{parse_for, Purpose};
 use crate::catalog::watch::read_text;
 use crate::catalog::{Catalog, NodeIdx, ShardedSpec, Tenant, TenantKey};
@@ -102,33 +100,6 @@ pub fn spec_of(declared: &ShardedSpec) -> Spec {
         first_generation: Generation(0),
         first_offset: 0,
         unknown: Unknown::new(),
-    }
-}
-
-/// Shows whether two catalogs admit the same tokens and keep the same records. The order of their tables plays no part.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Digests {
-    pub access: u64,
-    pub retention: u64,
-}
-
-impl Digests {
-    pub fn of(catalog: &Catalog) -> Self {
-        let mut digests = Self::default();
-        for tenant in catalog.tenants() {
-            let id = tenant.id.as_str();
-            let policy = catalog.policy(id);
-            let keys = tenant_keys(&tenant.keys);
-            let access = full_access_digest(&keys, policy, catalog.trust_options(id)).to_be_bytes();
-            digests.access ^= digest(&[id.as_bytes(), &access, &[policy.is_operator.into()]]);
-        }
-        for stream in catalog.streams() {
-            let spec = spec_of(stream);
-            let limits =
-                serde_json::json!([stream.title(), spec.retention_bytes, spec.retention_age_s]);
-            digests.retention ^= digest(&[limits.to_string().as_bytes()]);
-        }
-        digests
     }
 }
 
