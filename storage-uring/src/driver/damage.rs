@@ -2,7 +2,8 @@
 //!
 //! The scrub reports only which segment is damaged, and a reader only the records that it wanted. Every core then
 //! *verifies* the segment: it reads those records of its logs that a survey does not show to be intact. That lists
-//! them as unreadable, so that a replicated log can be repaired.
+//! them as unreadable, so that a replicated log can be repaired. Those that it can read are stored again: their commit's
+//! header is lost, so the next start would not find them.
 
 use std::collections::{BTreeMap, HashSet};
 use std::ops::Range;
@@ -22,14 +23,23 @@ use crate::offsets::Offsets;
 use crate::segment_index::scrub::Notice;
 use crate::survey::SegmentId;
 use crate::walk::Unreadable;
+use crate::ReadBatch;
 
 /// How often a task looks whether a survey has ended.
 const SURVEY_POLL: Duration = Duration::from_millis(5);
 
+/// The records of one log that a survey has not shown to be intact.
+struct Suspects {
+    log: LogRef,
+    offsets: Offsets,
+    /// Where the segment ended at the survey, if it can still get patches.
+    surveyed_end: Option<u64>,
+}
+
 #[derive(Default)]
 pub(super) struct FoundDamage {
     /// The records that this core has yet to read in each verification. No entry while it surveys or reads.
-    suspects: BTreeMap<Round, Vec<(LogRef, Offsets)>>,
+    suspects: BTreeMap<Round, Vec<Suspects>>,
     /// The unreadable extent headers before which a search has found nothing.
     searched: HashSet<(SegmentId, u32)>,
 }
@@ -215,10 +225,10 @@ impl Storage {
                 Some(suspects) => suspects,
                 None => self.suspects_in(round.segment).await,
             };
-            for (log, offsets) in &mut suspects {
-                self.read_suspects(round.segment, *log, offsets).await;
+            for of_log in &mut suspects {
+                self.read_suspects(round.segment, of_log).await;
             }
-            suspects.retain(|(_, offsets)| !offsets.is_empty());
+            suspects.retain(|of_log| !of_log.offsets.is_empty());
             self.shared
                 .core
                 .borrow_mut()
@@ -228,13 +238,14 @@ impl Storage {
         }
     }
 
-    async fn suspects_in(&self, segment: SegmentId) -> Vec<(LogRef, Offsets)> {
+    async fn suspects_in(&self, segment: SegmentId) -> Vec<Suspects> {
         let logs = self.machine().logs_in(segment);
         if logs.is_empty() {
             return Vec::new();
         }
         // Records that are appended during the survey are not in it.
         let tails = Vec::from_iter(logs.iter().map(|log| self.durable_tail(*log)));
+        let surveyed_end = self.machine().durable_end_of(segment);
         let survey = survey(&self.shared, segment, u64::MAX).await;
         let mut suspects = Vec::new();
         for (log, tail) in logs.into_iter().zip(tails) {
@@ -251,24 +262,70 @@ impl Storage {
                     .damage
                     .on_failed_read(segment);
             }
-            suspects.push((log, offsets));
+            suspects.push(Suspects {
+                log,
+                offsets,
+                surveyed_end,
+            });
             yield_if_needed().await;
         }
         suspects
     }
 
-    /// Leaves in `suspects` the records that cannot be tried now: the log is closed, or serves them from memory.
-    async fn read_suspects(&self, segment: SegmentId, log: LogRef, suspects: &mut Offsets) {
+    /// Leaves in `suspects` the records whose copies are not durable yet, and those that cannot be tried now: the log is
+    /// closed, or serves them from memory.
+    async fn read_suspects(&self, segment: SegmentId, suspects: &mut Suspects) {
+        let log = suspects.log;
+        let offsets = &mut suspects.offsets;
+        if let Some(end) = suspects.surveyed_end {
+            for patched in self.machine().patched_from(segment, log, end).iter() {
+                offsets.remove(&patched);
+            }
+        }
+        let mut copied = Offsets::default();
         loop {
-            let Some(from) = self.machine().next_suspect(segment, log, suspects) else {
-                return;
+            let Some(from) = self.machine().next_suspect(segment, log, offsets) else {
+                break;
             };
             let next = match read::from_disk(&self.shared, log, from, usize::MAX, false).await {
-                Ok(Some(batch)) => batch.next_offset,
+                Ok(Some(batch)) => {
+                    copied.extend(self.copy_suspects(segment, log, &batch, offsets));
+                    batch.next_offset
+                }
                 Err(ReadError::Damaged { .. } | ReadError::Io(_)) => from,
-                Ok(None) | Err(_) => return,
+                Ok(None) | Err(_) => break,
             };
-            suspects.remove_below(next.max(from + 1));
+            offsets.remove_below(next.max(from + 1));
         }
+        offsets.extend(copied.iter());
+    }
+
+    /// Returns the suspects in `batch` that need a copy, and queues those copies for which there is room.
+    fn copy_suspects(
+        &self,
+        segment: SegmentId,
+        log: LogRef,
+        batch: &ReadBatch,
+        suspects: &Offsets,
+    ) -> Vec<Range<u64>> {
+        let endangered = self
+            .machine()
+            .stored_in(segment, log)
+            .intersection(suspects);
+        let ranges = Vec::from_iter(endangered.within(batch.first_offset..batch.next_offset));
+        for offsets in &ranges {
+            let mut core = self.shared.core.borrow_mut();
+            let now_us = core.append_time_us();
+            if core
+                .machine
+                .store_again(log, batch, offsets.clone(), now_us)
+                .is_err()
+            {
+                // The next call tries again, and the segment counts as damaged until then.
+                break;
+            }
+        }
+        self.kick();
+        ranges
     }
 }

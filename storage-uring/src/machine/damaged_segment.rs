@@ -4,9 +4,11 @@
 use std::ops::Range;
 
 use super::{CommitMachine, LogRef};
+use crate::error::AppendError;
 use crate::format::Place;
 use crate::offsets::Offsets;
 use crate::survey::{SegmentId, Survey};
+use crate::ReadBatch;
 
 impl CommitMachine {
     /// The segments in the directory of `core` that hold records of the log from `offset` on, each with their end.
@@ -124,6 +126,68 @@ impl CommitMachine {
             };
             suspects.remove_below(end);
         }
+    }
+
+    /// The log's offsets that lie in `segment` itself, and not only on the way to it.
+    pub(crate) fn stored_in(&self, segment: SegmentId, log: LogRef) -> Offsets {
+        let state = self.logs.get(log);
+        let mut stored = Offsets::from(self.offsets_in(segment, log).unwrap_or_default());
+        let earlier = self
+            .parts_in(segment.0, log, state.base)
+            .filter(|(seq, _)| *seq < segment.1);
+        stored.remove_below(earlier.map(|(_, end)| end).max().unwrap_or(0));
+        for offsets in state.index.overlaid() {
+            stored.remove(offsets);
+        }
+        stored.extend(state.index.patches_in(segment).map(|(offsets, _)| offsets));
+        stored.remove_below(state.queued_base);
+        stored
+    }
+
+    /// How far `segment` is durable, if this core is still writing it.
+    pub(crate) fn durable_end_of(&self, segment: SegmentId) -> Option<u64> {
+        (segment == (self.config.core, self.durable_segment)).then_some(self.durable_end)
+    }
+
+    /// The log's offsets that are read from patches in `segment` from `position` on.
+    pub(crate) fn patched_from(&self, segment: SegmentId, log: LogRef, position: u64) -> Offsets {
+        let patches = self.logs.get(log).index.patches_in(segment);
+        patches
+            .filter(|(_, place)| u64::from(place.position) >= position)
+            .map(|(offsets, _)| offsets)
+            .collect()
+    }
+
+    /// Patches `offsets` with their own records in `batch`, which keep their times and labels.
+    pub(crate) fn store_again(
+        &mut self,
+        log: LogRef,
+        batch: &ReadBatch,
+        offsets: Range<u64>,
+        now_us: u64,
+    ) -> Result<(), AppendError> {
+        let index_of = |offset: u64| (offset - batch.first_offset) as usize;
+        let wanted = index_of(offsets.start)..index_of(offsets.end);
+        let runs = batch
+            .runs()
+            .map(|(run, stamp)| (run.start.max(wanted.start)..run.end.min(wanted.end), stamp));
+        let runs = Vec::from_iter(runs.filter(|(run, _)| !run.is_empty()));
+        // A patch has one time.
+        for together in runs.chunk_by(|(_, one), (_, next)| one.time_us == next.time_us) {
+            let (first, stamp) = &together[0];
+            let count = together.iter().map(|(run, _)| run.len()).sum();
+            let records = batch.records[first.start..][..count]
+                .iter()
+                .map(|record| &record[..]);
+            let labels = Vec::from_iter(
+                together
+                    .iter()
+                    .map(|(run, stamp)| (run.start - first.start, &stamp.label[..])),
+            );
+            let at = (log, batch.first_offset + first.start as u64);
+            self.queue_patch(at, (stamp.time_us, now_us), records, &labels, None)?;
+        }
+        Ok(())
     }
 
     /// Whether records that are read from `segment` wait for a repair.

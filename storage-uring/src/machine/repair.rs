@@ -199,11 +199,26 @@ impl CommitMachine {
     /// completion are those of [`Self::append_labelled`].
     pub fn patch<'a, I>(
         &mut self,
+        at: (LogRef, u64),
+        times: (u64, u64),
+        payloads: I,
+        labels: &[(usize, &[u8])],
+        token: u64,
+    ) -> Result<(), AppendError>
+    where
+        I: ExactSizeIterator<Item = &'a [u8]> + Clone,
+    {
+        self.queue_patch(at, times, payloads, labels, Some(token))
+    }
+
+    /// Without a `token` there is no completion.
+    pub(super) fn queue_patch<'a, I>(
+        &mut self,
         (log, first): (LogRef, u64),
         (time_us, now_us): (u64, u64),
         payloads: I,
         labels: &[(usize, &[u8])],
-        token: u64,
+        token: Option<u64>,
     ) -> Result<(), AppendError>
     where
         I: ExactSizeIterator<Item = &'a [u8]> + Clone,
@@ -248,13 +263,15 @@ impl CommitMachine {
         }
         self.logs.get_mut(log).tail = tail;
         self.close_open();
-        self.wait_for_newest(Waiter {
-            token,
-            log,
-            range,
-            first_group,
-            refused: None,
-        });
+        if let Some(token) = token {
+            self.wait_for_newest(Waiter {
+                token,
+                log,
+                range,
+                first_group,
+                refused: None,
+            });
+        }
         Ok(())
     }
 

@@ -1,5 +1,6 @@
 //! Damage in a segment whose logs have changed cores, from the scrub that finds it to the freeing of the segment.
 
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -68,8 +69,8 @@ async fn fill(storage: &Storage) {
     }
 }
 
-/// Zeroes all but the first headers and keeps the file's time, so that a start trusts the segment's index.
-fn decay(segment: &Path) {
+/// Zeroes `bytes` and keeps the file's time, so that a start trusts the segment's index.
+fn decay(segment: &Path, bytes: Range<usize>) {
     let file = std::fs::File::options()
         .write(true)
         .open(segment)
@@ -78,7 +79,7 @@ fn decay(segment: &Path) {
         .metadata()
         .and_then(|found| found.modified())
         .expect("a time");
-    file.write_all_at(&vec![0; SEGMENT_BYTES - 8192], 8192)
+    file.write_all_at(&vec![0; bytes.len()], bytes.start as u64)
         .expect("writes");
     file.set_modified(time).expect("sets");
 }
@@ -131,7 +132,7 @@ fn damage_is_repaired_and_over(cores: u16, owner: u16) {
     let dir = disk_dir();
     let damaged = Layout::new(dir.path()).segment(1, 2);
     run(dir.path(), 2, 1, async |_, owner, _| fill(owner).await);
-    decay(&damaged);
+    decay(&damaged, 8192..SEGMENT_BYTES);
     run(dir.path(), cores, owner, async |all, owner, dir| {
         repair(all, owner).await;
         let read_bytes = owner.stats().read_bytes;
@@ -168,4 +169,29 @@ fn damage_of_logs_that_have_changed_cores() {
 #[test]
 fn damage_in_the_directory_of_a_former_core() {
     damage_is_repaired_and_over(1, 0);
+}
+
+/// Reads reach the second log's extent through the index, but a start finds it only through its commit's header.
+#[test]
+fn readable_records_behind_a_destroyed_commit_header_survive_a_restart() {
+    let dir = disk_dir();
+    let damaged = Layout::new(dir.path()).segment(0, 2);
+    run(dir.path(), 1, 0, async |_, owner, _| fill(owner).await);
+    let bytes = std::fs::read(&damaged).expect("reads");
+    let mut headers = (0..bytes.len())
+        .step_by(4096)
+        .filter(|at| bytes[*at..].starts_with(b"FXGROUP1"));
+    let header = headers.nth(5).expect("six commits");
+    decay(&damaged, header..header + 4096);
+    run(dir.path(), 1, 0, async |all, owner, dir| {
+        repair(all, owner).await;
+        until("a record of the repair", || {
+            dir.join("core-log/0/restated").exists()
+        })
+        .await;
+    });
+    run(dir.path(), 1, 0, async |_, owner, _| {
+        assert_eq!(owner.damaged_logs(), []);
+        assert_whole(owner).await;
+    });
 }
