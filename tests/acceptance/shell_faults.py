@@ -93,7 +93,9 @@ def commands(c):
     c.run(f"cat > odd; felix-uring publish {EVENTS} --file odd", odd)
     c.run(f"{worker} ' '", status=2, says="needs a command")
     c.run(f"{worker} 'if'", status=2, says="not a valid command")
-    c.run(f"{worker} ./misspelt", status=2, says="is missing")
+    # As often as a record has attempts.
+    for _ in range(2):
+        c.run(f"{worker} ./misspelt", status=2, says="is missing")
     assert c.run(f"{worker} cat") == odd and not (c.work / "ran").exists()
     fill(c, 2)
     printed = c.run(f"{worker} 'test $FELIX_RECORD_ATTEMPT = 2 && cat' --json", says="attempt 1")
@@ -113,6 +115,16 @@ def long_job(c):
     assert c.run(f"felix-uring consume {EVENTS} --group g") == numbers(2, 3)
     (c.work / "finish").touch()
     assert worker.wait(PATIENCE_S) == -signal.SIGTERM and total(c, "lag") == 0
+
+
+def interrupted_job(c):
+    fill(c, 1)
+    consume = f"exec felix-uring consume {EVENTS} --group g --exec"
+    worker = c.start(f"{consume} 'echo; exec sleep {PATIENCE_S}'", start_new_session=True)
+    worker.stdout.readline()
+    os.killpg(worker.pid, signal.SIGTERM)
+    assert worker.wait(PATIENCE_S) == -signal.SIGTERM
+    assert c.run(f"{consume} 'echo $FELIX_RECORD_ATTEMPT'") == b"1\n"
 
 
 def trimmed_group(c):
@@ -300,7 +312,7 @@ def outage(c):
 
 
 PARTS = [dying_readers, stalled_reader, counts, commands, long_job, trimmed_group, wide_group, unread_shards, token_file]
-PARTS += [wrong_clock, lost_records, outage, backlog, copies, forgotten_publisher]
+PARTS += [interrupted_job, wrong_clock, lost_records, outage, backlog, copies, forgotten_publisher]
 
 if __name__ == "__main__":
     signal.signal(signal.SIGALRM, lambda *_: sys.exit("timed out"))

@@ -1,8 +1,13 @@
 //! SIGINT and SIGTERM, for commands that have something to finish.
 
+use std::time::{Duration, Instant};
+
 use signal_hook::iterator::Signals;
 
 use super::{CommandError, Result};
+
+/// Signals this close together count as one: `timeout` signals a process, and then its group.
+const SAME_REQUEST: Duration = Duration::from_millis(200);
 
 /// Calls `stop` with the first signal. The second one ends the process.
 pub(super) fn on_first(stop: impl FnOnce(i32) + Send + 'static) -> Result<()> {
@@ -11,7 +16,11 @@ pub(super) fn on_first(stop: impl FnOnce(i32) + Send + 'static) -> Result<()> {
         if let Some(first) = signals.forever().next() {
             stop(first);
         }
-        if let Some(second) = signals.forever().next() {
+        let first_at = Instant::now();
+        if let Some(second) = signals
+            .forever()
+            .find(|_| first_at.elapsed() > SAME_REQUEST)
+        {
             die_of(second);
         }
     };

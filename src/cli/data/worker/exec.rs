@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::FromRawFd;
 use std::os::unix::fs::FileExt;
+use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, ExitStatus, Stdio};
 
 use super::claims::Job;
@@ -63,6 +64,12 @@ impl Exec {
 /// Whether the shell says that it has not found a program, or may not run it.
 pub(super) fn could_not_start(status: ExitStatus) -> bool {
     matches!(status.code(), Some(126 | 127))
+}
+
+/// Whether SIGINT or SIGTERM has ended the shell or its last program.
+pub(super) fn was_interrupted(status: ExitStatus) -> bool {
+    let signal = status.signal().or(status.code().map(|code| code - 128));
+    matches!(signal, Some(libc::SIGINT | libc::SIGTERM))
 }
 
 /// Unlike a pipe, a file gives the command its whole record even if the worker is killed.

@@ -1,10 +1,10 @@
 //! The thread that hands a worker's records, one at a time, to standard output or to a command.
 
 use std::io::ErrorKind;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::claims::{Job, Outcome};
-use super::exec::{could_not_start, Exec};
+use super::exec::{could_not_start, was_interrupted, Exec};
 use super::output::Output;
 use super::shared::Shared;
 use crate::data::consume::Consume;
@@ -14,6 +14,8 @@ use crate::exit::output_error;
 
 /// Two polls of the most that a broker delivers at once.
 const PRINT_WINDOW: usize = 2000;
+/// How much later than its command the worker may learn of a signal to both.
+const SIGNAL_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) enum Sink {
     Print(Output, Format),
@@ -77,16 +79,24 @@ fn execute(shared: &Shared, exec: &Exec, job: &Job, has_succeeded: bool) -> Outc
             return Outcome::Unused;
         }
     };
+    // A terminal and a service manager signal the command together with the worker, which is no fault of the record.
+    if was_interrupted(status) {
+        std::thread::sleep(SIGNAL_DELAY);
+    }
+    if shared.signal.get().is_some() {
+        return Outcome::Unused;
+    }
     let Record { shard, offset, .. } = job.record;
     tracing::warn!(
         "shard {shard}, offset {offset}, attempt {}: the command ended with {status}",
         job.attempts
     );
     if could_not_start(status) && !has_succeeded {
-        // Going on would make a dead letter of every record.
+        // Going on, or being restarted again and again, must not make a dead letter of every record.
         shared.fail(CommandError::usage(
             "a program of --exec is missing or not executable",
         ));
+        return Outcome::Unused;
     }
     Outcome::Failed
 }
