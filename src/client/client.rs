@@ -210,7 +210,10 @@ impl Client {
             outage.0.set(Some(since));
             let failed_for = self.clock.since(since);
             if failed_for >= self.timeout {
-                return Err(fault);
+                return Err(match fault {
+                    Fault::Lost(why) => Fault::Lost(format!("shard {shard}: {why}")),
+                    other => other,
+                });
             }
             if fault.is_about_token() {
                 let renewal = self.dialler.login.wait_for_other_than(token_serial);
