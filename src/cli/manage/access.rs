@@ -141,7 +141,7 @@ pub(super) fn restored(view: &View, id: &TenantId, new: &TenantKeys) -> Vec<Stri
     lines
 }
 
-/// [`restored`], and whatever else an existing tenant grants anew: the catalog does not remember every removal.
+/// [`restored`], and whatever else an existing tenant newly allows: the catalog does not remember every removal.
 pub(super) fn widened(view: &View, id: &TenantId, new: &TenantKeys) -> Vec<String> {
     let mut lines = revivals(view, id, new);
     if let Some(old) = view.tenants.get(id) {
