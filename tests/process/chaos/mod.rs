@@ -4,7 +4,13 @@
 //! `FELIX_CHAOS_SECONDS` (default 40) is how long faults go on, `FELIX_CHAOS_SEED` (1) picks them, and
 //! `FELIX_CHAOS_BROKERS` (4) sets 3 to 5 brokers on etcd. Their logs are kept in `FELIX_CHAOS_LOGS`, if set. Long runs
 //! need a release build as `FELIX_TEST_BROKER`: a debug build recovers its logs too slowly.
+//!
+//! On etcd the faults named in `FELIX_CHAOS_FIRST` (`MoveReplica,DamageRecord,FillAllDisks`) run before that time starts,
+//! so that a slow host covers them too.
 
+mod checks;
+mod clients;
+mod disks;
 mod operator;
 
 use std::collections::BTreeMap;
@@ -12,18 +18,23 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use felix_uring::cluster::{EtcdSpec, ShardedSpec};
-use felix_uring::wire::client::PublishOutcome;
-use tokio::time::timeout;
 
+use self::checks::until;
+use self::clients::{keep_working, BULK};
+use self::disks::DAMAGED;
 use self::operator::{Operator, LOG};
 use crate::etcd::harness::{declare, prepare, STREAMS};
 use crate::etcd::load::Load;
 use crate::support::brokers::{default_timeouts, Brokers};
+use crate::support::cache_client::CACHE;
+use crate::support::client::Way;
 use crate::support::faults::{number, small_disk, Random, SmallDisk, WallClock};
 use crate::support::netns::Net;
-use crate::support::replica_set::{client, History};
+use crate::support::replica_set::{replicated, History};
 
 const MEMBERS: usize = 3;
+/// What a full disk has left: half of the brokers' `--reserve-bytes`.
+const RESERVE_LEFT: u64 = 32 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Fault {
@@ -38,16 +49,22 @@ enum Fault {
     KillEtcdLeader,
     FreezeEtcdLeader,
     StepClock,
-    FillDisk,
+    FillReserve,
     Compact,
     KillAll,
+    FillDisk,
+    FillAllDisks,
+    MoveReplica,
+    Rebalance,
+    DamageRecord,
+    LoseDisk,
     ReplaceKilledLeader,
     ReplaceFrozenLeader,
     MoveLeader,
 }
 use Fault::*;
 
-const FAULTS: [Fault; 14] = [
+const FAULTS: [Fault; 20] = [
     Kill,
     Freeze,
     Stop,
@@ -59,12 +76,20 @@ const FAULTS: [Fault; 14] = [
     KillEtcdLeader,
     FreezeEtcdLeader,
     StepClock,
-    FillDisk,
+    FillReserve,
     Compact,
     KillAll,
+    FillDisk,
+    FillAllDisks,
+    MoveReplica,
+    Rebalance,
+    DamageRecord,
+    LoseDisk,
 ];
 /// The faults that can be injected on top of another, because they work even if their target is already down.
 const SECOND_FAULTS: &[Fault] = FAULTS.split_at(11).0;
+/// The faults on top of which another can be injected.
+const FIRST_FAULTS: &[Fault] = FAULTS.split_at(14).0;
 const FAULTS_WITH_A_FILE: [Fault; 9] = [
     ReplaceKilledLeader,
     CutOneWay,
@@ -83,12 +108,34 @@ struct Chaos<'a> {
     brokers: Brokers,
     /// Empty with a catalog file.
     hosts: &'a [(SmallDisk, WallClock)],
-    filler: Option<PathBuf>,
+    /// The free bytes of an empty disk.
+    capacity: u64,
+    /// The file that fills a disk, by broker.
+    fillers: BTreeMap<usize, PathBuf>,
+    random: Random,
+    /// The pauses of publishers, by the kind of fault.
+    pauses: BTreeMap<String, Vec<Duration>>,
+    slowest_healing: Duration,
     /// `None` with etcd.
     operator: Option<Operator>,
 }
 
-impl Chaos<'_> {
+impl<'a> Chaos<'a> {
+    fn new(net: &'a Net, brokers: Brokers, pace: Duration) -> Self {
+        Self {
+            net,
+            load: Load::paced(&brokers, pace),
+            brokers,
+            hosts: &[],
+            capacity: 0,
+            fillers: BTreeMap::new(),
+            random: Random(number("FELIX_CHAOS_SEED", 1)),
+            pauses: BTreeMap::new(),
+            slowest_healing: Duration::ZERO,
+            operator: None,
+        }
+    }
+
     fn strike(&mut self, fault: Fault, [node, other]: [usize; 2], etcd_leader: Option<usize>) {
         let net = self.net;
         let nodes = self.brokers.cluster.nodes().len();
@@ -118,7 +165,13 @@ impl Chaos<'_> {
             StepClock => self.hosts[node]
                 .1
                 .set_offset(if node < other { 86_400 } else { -1800 }),
-            FillDisk => self.fill_disk(node),
+            FillReserve => self.fill_disks(node..node + 1, 1 << 20),
+            FillDisk => self.fill_disks(node..node + 1, RESERVE_LEFT),
+            FillAllDisks => self.fill_disks(0..nodes, RESERVE_LEFT),
+            MoveReplica => self.move_replica(),
+            Rebalance => until(|| self.change("rebalance")),
+            DamageRecord => until(|| self.damage_record()),
+            LoseDisk => self.lose_disk(node),
             Compact => self.brokers.compact(),
             KillAll => self.brokers.cluster.kill(),
             ReplaceKilledLeader => self.change_leader(&[Kill], Operator::replace_leader),
@@ -151,13 +204,13 @@ impl Chaos<'_> {
     }
 
     /// The replicas of a shard to strike, the leader first.
-    fn pick_replicas(&self, random: &mut Random) -> Vec<usize> {
+    fn pick_replicas(&mut self) -> Vec<usize> {
         if let Some(operator) = &self.operator {
             return operator.replicas.clone();
         }
         let mut shard = self
             .brokers
-            .shard(random.pick(&STREAMS[..self.hosts.len()]));
+            .shard(self.random.pick(&STREAMS[..self.hosts.len()]));
         shard.replicas.sort_by_key(|node| *node != shard.leader);
         shard.replicas
     }
@@ -168,27 +221,8 @@ impl Chaos<'_> {
         }
     }
 
-    /// Fills a broker's disk with a file, then publishes until its preallocated segments are full too.
-    fn fill_disk(&mut self, node: usize) {
-        // Undoing an earlier `StepClock` takes up to two seconds to reach the broker. Wait, or the broker could reject
-        // the client's token as expired.
-        std::thread::sleep(Duration::from_secs(3));
-        self.filler = Some(self.hosts[node].0.fill(1 << 20));
-        self.load.runtime.block_on(async {
-            for bytes in [256 << 10, 4 << 10] {
-                let (_client, mut stream) = client(&self.brokers, node).await;
-                let (name, record) = (ballast(node).name, vec![0; bytes]);
-                // Also stop on a timeout: the last publish may wait for disk space instead of being refused.
-                let patience = Duration::from_secs(5);
-                while let Ok(PublishOutcome::Accepted { .. }) =
-                    timeout(patience, stream.publish(&name, &record)).await
-                {}
-            }
-        });
-    }
-
     fn heal(&mut self) {
-        if let Some(filler) = self.filler.take() {
+        for filler in self.fillers.values() {
             std::fs::remove_file(filler).unwrap();
         }
         for (_, clock) in self.hosts {
@@ -211,56 +245,83 @@ impl Chaos<'_> {
         self.load.wait_progress();
     }
 
-    fn run(mut self) {
+    /// Injects `faults`, undoes them, and waits for the cluster to recover.
+    fn round(&mut self, faults: &[Fault]) {
+        let has_etcd = self.operator.is_none();
+        let etcd_leader = has_etcd.then(|| self.brokers.etcd_leader());
+        let replicas = self.pick_replicas();
+        for fault in faults {
+            let mut pair = [replicas[0], self.random.pick(&replicas[1..])];
+            pair.rotate_left(usize::from(self.random.below(3) == 0));
+            let now = time::OffsetDateTime::now_utc().time();
+            println!("{now}: {fault:?} {pair:?} of {replicas:?}");
+            if has_etcd && faults == [Stop] {
+                // In a healthy cluster a broker has no reason to abandon requests.
+                let exit = self.brokers.cluster.node_mut(pair[0]).stop().unwrap();
+                assert!(exit.is_clean(), "{exit}");
+            } else {
+                self.strike(*fault, pair, etcd_leader);
+            }
+            if has_etcd && faults.len() == 1 {
+                self.check_during(*fault, pair[0]);
+            }
+            std::thread::sleep(self.random.span(0, 2_500));
+        }
+        // Let some faults outlast the etcd lease of a broker's registration.
+        let longest_ms = self.random.pick(if has_etcd {
+            &[2_000, 6_000, 15_000]
+        } else {
+            &[100, 1_000, 6_000]
+        });
+        let duration = self.random.span(longest_ms / 2, longest_ms);
+        if !matches!(
+            faults,
+            [MoveReplica | Rebalance | DamageRecord | FillAllDisks]
+        ) {
+            std::thread::sleep(duration);
+        }
+        let undone = Instant::now();
+        self.heal();
+        let healed = undone.elapsed();
+        self.slowest_healing = self.slowest_healing.max(healed);
+        let pause = self.load.take_longest_pause();
+        println!("  pause {pause:.1?}; all in sync {healed:.1?} after the faults ended");
+        let kind = match faults {
+            [fault] => format!("{fault:?}"),
+            _ => "two at once".to_owned(),
+        };
+        self.pauses.entry(kind).or_default().push(pause);
+        if has_etcd {
+            self.check_healthy();
+            self.remove_ballast();
+        }
+    }
+
+    fn inject_random_faults(&mut self) {
         let started = Instant::now();
         let span = Duration::from_secs(seconds());
-        let mut random = Random(number("FELIX_CHAOS_SEED", 1));
         let has_etcd = self.operator.is_none();
-        let mut pauses: BTreeMap<String, Vec<Duration>> = BTreeMap::new();
-        let mut slowest_healing = Duration::ZERO;
         let mut untried = if has_etcd {
             FAULTS.to_vec()
         } else {
             FAULTS_WITH_A_FILE.to_vec()
         };
         while started.elapsed() < span {
+            let random = &mut self.random;
             let faults = match untried.len() as u64 {
                 0 if !has_etcd => vec![random.pick(&FAULTS_WITH_A_FILE)],
                 _ if !has_etcd => vec![untried.remove(0)],
                 0 if random.below(2) == 0 => vec![random.pick(&FAULTS)],
-                0 => vec![random.pick(&FAULTS), random.pick(SECOND_FAULTS)],
+                0 => vec![random.pick(FIRST_FAULTS), random.pick(SECOND_FAULTS)],
                 left => vec![untried.remove(random.below(left) as usize)],
             };
-            let etcd_leader = has_etcd.then(|| self.brokers.etcd_leader());
-            let replicas = self.pick_replicas(&mut random);
-            for fault in &faults {
-                let mut pair = [replicas[0], random.pick(&replicas[1..])];
-                pair.rotate_left(usize::from(random.below(3) == 0));
-                let now = time::OffsetDateTime::now_utc().time();
-                println!("{now}: {fault:?} {pair:?} of {replicas:?}");
-                self.strike(*fault, pair, etcd_leader);
-                std::thread::sleep(random.span(0, 2_500));
-            }
-            // Let some faults outlast the etcd lease of a broker's registration.
-            let longest_ms = random.pick(if has_etcd {
-                &[2_000, 6_000, 15_000]
-            } else {
-                &[100, 1_000, 6_000]
-            });
-            std::thread::sleep(random.span(longest_ms / 2, longest_ms));
-            let undone = Instant::now();
-            self.heal();
-            let healed = undone.elapsed();
-            slowest_healing = slowest_healing.max(healed);
-            let pause = self.load.take_longest_pause();
-            println!("  pause {pause:.1?}; all in sync {healed:.1?} after the faults ended");
-            let kind = match faults[..] {
-                [fault] => format!("{fault:?}"),
-                _ => "two at once".to_owned(),
-            };
-            pauses.entry(kind).or_default().push(pause);
+            self.round(&faults);
         }
-        for (kind, pauses) in &mut pauses {
+    }
+
+    fn finish(mut self) {
+        let slowest_healing = self.slowest_healing;
+        for (kind, pauses) in &mut self.pauses {
             pauses.sort();
             let count = pauses.len();
             println!(
@@ -272,11 +333,8 @@ impl Chaos<'_> {
         println!("pauses include the time without a majority; all were in sync at most {slowest_healing:.1?} after it");
         println!("not acknowledged: {:?}", self.load.failures());
         let acked = self.load.verify(&mut self.brokers);
-        let longest = pauses.values().flatten().max().unwrap();
-        println!(
-            "{:.0?}: {acked} acknowledged, none lost, replicas equal, longest pause {longest:.1?}",
-            started.elapsed()
-        );
+        let longest = self.pauses.values().flatten().max().unwrap();
+        println!("{acked} acknowledged, none lost, replicas equal, longest pause {longest:.1?}");
     }
 }
 
@@ -284,8 +342,17 @@ fn seconds() -> u64 {
     number("FELIX_CHAOS_SECONDS", 40)
 }
 
-fn ballast(node: usize) -> ShardedSpec {
-    ShardedSpec::new(&format!("ballast{node}"), 1).led_by(&[node])
+fn opening_faults() -> Vec<Fault> {
+    let Ok(names) = std::env::var("FELIX_CHAOS_FIRST") else {
+        return vec![MoveReplica, DamageRecord, FillAllDisks];
+    };
+    let named = |name| {
+        FAULTS
+            .into_iter()
+            .find(|fault| format!("{fault:?}") == name)
+            .expect(name)
+    };
+    names.split(',').map(named).collect()
 }
 
 fn run_on_etcd() -> Option<()> {
@@ -293,6 +360,7 @@ fn run_on_etcd() -> Option<()> {
     let net = &Net::or_skip(nodes + MEMBERS, "chaos")?;
     let host = |_| Some((small_disk((512 + seconds()) << 20)?, WallClock::or_skip()?));
     let hosts = &(0..nodes).map(host).collect::<Option<Vec<_>>>()?;
+    let capacity = hosts[0].0.free();
     net.run(|| {
         let mut brokers = prepare(nodes, |spec| {
             default_timeouts(spec);
@@ -301,7 +369,15 @@ fn run_on_etcd() -> Option<()> {
                 sites: spec.sites.split_off(nodes),
                 ..EtcdSpec::new(MEMBERS)
             });
-            spec.streams.extend((0..nodes).map(ballast));
+            spec.caches = vec![replicated(CACHE, 3, "quorum")];
+            spec.streams.push(replicated(DAMAGED, 3, "quorum"));
+            spec.streams.push(ShardedSpec {
+                retention_bytes: Some(32 << 20),
+                ..replicated(BULK, 3, "quorum")
+            });
+            // Only a read from the disk meets a damaged record.
+            spec.extra_args.push("--recent-bytes=0".into());
+            spec.extra_args.push("--retention-grace-s=0".into());
         })?;
         for (node, (disk, clock)) in brokers.cluster.nodes_mut().iter_mut().zip(hosts) {
             std::fs::remove_dir_all(node.data_dir()).unwrap();
@@ -312,16 +388,28 @@ fn run_on_etcd() -> Option<()> {
             }
         }
         brokers.start_all();
-        let load = Load::paced(&brokers, Duration::from_millis(250));
-        let chaos = Chaos {
-            net,
-            load,
-            brokers,
+        let mut chaos = Chaos {
             hosts,
-            filler: None,
-            operator: None,
+            capacity,
+            ..Chaos::new(net, brokers, Duration::from_millis(250))
         };
-        chaos.run();
+        until(|| chaos.change("set cluster --removal-grace 0s"));
+        let (acked, keys) = std::sync::mpsc::channel();
+        for node in 0..nodes {
+            let work = keep_working(Way::to(&chaos.brokers, node), node, acked.clone());
+            chaos.load.runtime.spawn(work);
+        }
+        chaos.check_healthy();
+        for fault in opening_faults() {
+            chaos.round(&[fault]);
+        }
+        chaos.inject_random_faults();
+        (0..nodes).for_each(|node| until(|| chaos.check_space(node)));
+        let keys: Vec<_> = keys.try_iter().collect();
+        until(|| chaos.load.runtime.block_on(chaos.read_back(&keys)));
+        println!("{} acknowledged puts were read back", keys.len());
+        chaos.check_healthy();
+        chaos.finish();
         Some(())
     })
 }
@@ -344,17 +432,12 @@ fn with_a_catalog_file_nothing_acknowledged_is_lost() {
             declare(spec);
             spec.extra_args.push("--quorum-timeout-ms=2000".into());
         });
-        let chaos = Chaos {
-            net,
-            load: Load::paced(&brokers, Duration::from_millis(5)),
-            brokers,
-            hosts: &[],
-            filler: None,
-            operator: Some(Operator {
-                replicas: vec![0, 1, 2],
-                generation: 1,
-            }),
-        };
-        chaos.run();
+        let mut chaos = Chaos::new(net, brokers, Duration::from_millis(5));
+        chaos.operator = Some(Operator {
+            replicas: vec![0, 1, 2],
+            generation: 1,
+        });
+        chaos.inject_random_faults();
+        chaos.finish();
     });
 }

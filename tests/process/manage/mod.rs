@@ -34,7 +34,7 @@ impl Operator {
         Self(brokers.etcd().url())
     }
 
-    fn run(&self, line: &str) -> Ran {
+    pub fn run(&self, line: &str) -> Ran {
         run(
             felix(&["cluster"])
                 .args(line.split(' '))
@@ -105,6 +105,6 @@ impl Operator {
     }
 }
 
-fn node(index: usize) -> String {
+pub fn node(index: usize) -> String {
     format!("node-{}", index + 1)
 }
