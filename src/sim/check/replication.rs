@@ -54,6 +54,16 @@ pub struct Committed {
 }
 
 impl Committed {
+    /// Whether `image` has the committed record at `offset`. Whole logs are compared at every commit, so bytes are read
+    /// only if the two records do not share them.
+    fn is_held(&self, offset: u64, image: &LogImage) -> bool {
+        let pair = self.get(offset).zip(image.record(offset));
+        pair.is_some_and(|(ours, theirs)| {
+            ours.len() == theirs.len()
+                && (ours.is_empty() || ours.as_ptr() == theirs.as_ptr() || ours == theirs)
+        })
+    }
+
     pub fn tail(&self) -> u64 {
         self.base + self.records.len() as u64
     }
@@ -200,7 +210,7 @@ impl Judge {
         };
         let base = image.map_or(0, |image| image.base).max(committed.base);
         let lost = (base..committed.tail())
-            .find(|offset| image.and_then(|image| image.record(*offset)) != committed.get(*offset));
+            .find(|offset| !image.is_some_and(|image| committed.is_held(*offset, image)));
         if let Some(offset) = lost {
             let rank = image.map(LogImage::rank);
             let seen = format!("n{node} lacks committed record {offset} of {key:?}; has {rank:?}");
@@ -335,8 +345,8 @@ impl Judge {
             };
         }
         let base = image.base.max(committed.base);
-        let changed = (base..mark.min(committed.tail()))
-            .find(|offset| image.record(*offset) != committed.get(*offset));
+        let changed =
+            (base..mark.min(committed.tail())).find(|offset| !committed.is_held(*offset, image));
         for offset in committed.tail()..mark {
             committed.records.extend(image.record(offset).cloned());
         }
