@@ -151,10 +151,16 @@ impl World {
     }
 
     fn name_leader(&mut self, shard: usize, leader: usize) {
-        let replicas = self.env.catalog.current(shard).replicas.clone();
-        let holders = self.holders_after_replacement(shard, &replicas);
+        let current = self.env.catalog.current(shard).clone();
+        let holders = self.holders_after_replacement(shard, &current.replicas);
         self.incidents.unsettled.insert(shard);
         self.reassign_shard(shard, leader, holders);
+        // A replica that answers no status request would vote for both leaders, so the remedy says to stop the old one.
+        let is_legacy = |node: &usize| self.env.plan.legacy_nodes[*node];
+        if leader != current.leader && current.replicas.iter().any(is_legacy) {
+            self.crash_if_up(current.leader);
+            self.forbid_catalogs_before(current.leader, self.env.catalog.newest());
+        }
     }
 
     /// Deletes a broker's replica of a shard, as `felix-uring log delete` does.

@@ -154,9 +154,7 @@ impl World {
             let version = self.env.catalog.assign(shard, leader, holders);
             self.env
                 .note(|| format!("shard {shard} to n{leader}, version {version}; saw {seen:?}"));
-            // The stopped broker must never restart with a catalog from before its replacement.
-            self.files[old] = self.files[old].max(version);
-            self.file_floor[old] = self.files[old];
+            self.forbid_catalogs_before(old, version);
             self.distribute(version);
         } else {
             self.env
@@ -165,6 +163,12 @@ impl World {
         self.held[old] = false;
         let after_us = self.env.random.schedule.below(2_000_000);
         self.env.schedule(after_us, Event::Restart { node: old });
+    }
+
+    /// A stopped leader must never restart with a catalog from before its replacement.
+    pub(super) fn forbid_catalogs_before(&mut self, node: usize, version: usize) {
+        self.files[node] = self.files[node].max(version);
+        self.file_floor[node] = self.files[node];
     }
 
     /// The replica set for a new leader: normally `narrowed`, the current set. A planned move shrinks the set to the
