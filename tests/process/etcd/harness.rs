@@ -89,6 +89,7 @@ pub fn refused_start(spec: &ChildSpec) -> String {
 #[derive(Debug, PartialEq, Eq)]
 pub struct Shard {
     pub generation: u64,
+    pub is_open: bool,
     pub leader: usize,
     pub replicas: Vec<usize>,
     pub in_sync: Vec<usize>,
@@ -189,6 +190,7 @@ impl Brokers {
         let list = |name| state[name].as_array().unwrap().iter().map(index).collect();
         Shard {
             generation: state["generation"].as_u64().unwrap(),
+            is_open: state["phase"] == "open",
             leader: index(&state["leader"]),
             replicas: list("replicas"),
             in_sync: list("in_sync"),

@@ -123,7 +123,6 @@ fn a_full_cluster_refuses_only_publishes_and_puts_and_can_be_emptied() {
         return;
     };
     let Some(mut brokers) = prepare(3, |spec| {
-        fails_over(spec);
         spec.caches = vec![replicated(CACHE, 3, "quorum")];
         spec.extra_args
             .retain(|it| !it.starts_with("--reserve-bytes"));
@@ -176,7 +175,13 @@ fn a_full_cluster_refuses_only_publishes_and_puts_and_can_be_emptied() {
         }
     });
     operator.wait_attention("disk_full");
-    let dead = brokers.shard("s0").leader;
+    // A full leader may be handing over just now, and the next can be replaced only once it has an in-sync replica.
+    let mut dead = 0;
+    eventually("a leader with an in-sync replica", || {
+        let shard = brokers.shard("s0");
+        dead = shard.leader;
+        shard.is_open && !shard.in_sync.is_empty()
+    });
     brokers.kill(dead);
     eventually("another leader", || {
         let shard = brokers.shard("s0");

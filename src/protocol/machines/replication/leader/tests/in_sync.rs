@@ -474,3 +474,32 @@ fn a_refusal_for_a_full_disk_is_withdrawn() {
         }
     ));
 }
+
+/// A new leader whose followers have told their statuses, but have answered no probe for a second.
+fn with_slow_probes(is_quorum: bool) -> Rig {
+    let mut rig = Rig::with(&[100, 100], is_quorum, |_| ());
+    for follower in [B, B, C, C] {
+        rig.step(follower);
+    }
+    assert_eq!(rig.lead.leader.opening(), OpeningPhase::Probing);
+    rig.pass(1000);
+    rig
+}
+
+#[test]
+fn a_quorum_leader_opens_with_a_slow_follower_rather_than_with_none() {
+    let mut rig = with_slow_probes(true);
+    assert!(rig.proposals.is_empty(), "{:?}", rig.proposals);
+    rig.serve(C);
+    rig.store();
+    assert_eq!(rig.named(), "c");
+}
+
+#[test]
+fn followers_that_answer_no_probe_do_not_keep_a_shard_closed() {
+    assert_eq!(with_slow_probes(false).proposals.len(), 1);
+    let mut rig = with_slow_probes(true);
+    rig.pass(1000);
+    rig.store();
+    assert!(rig.lead.leader.is_open());
+}

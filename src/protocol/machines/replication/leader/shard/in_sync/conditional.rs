@@ -9,7 +9,7 @@ use super::super::{ReportGate, ShardLeader};
 use super::{Follower, InSync};
 
 impl InSync {
-    fn counted(&self) -> impl Iterator<Item = &Follower> {
+    pub(super) fn counted(&self) -> impl Iterator<Item = &Follower> {
         self.followers.iter().filter(|it| !it.facts.is_joining)
     }
 }

@@ -102,8 +102,8 @@ pub(super) struct InSync {
     promised: u64,
     /// Commits are paused so that a follower can catch up and join the in-sync set.
     is_held: bool,
-    /// Until when the leader delays its first report while followers have yet to answer its probes and status requests.
-    open_by: Option<MonoTime>,
+    /// Since when the leader delays its first report because followers have yet to answer its probes and status requests.
+    probing_since: Option<MonoTime>,
     /// When commits were last paused for a follower to catch up.
     held_at: Option<MonoTime>,
     hand_over: HandOver,

@@ -4,6 +4,8 @@
 //! followers' statuses are requested only because a follower that is ahead of the leader can reveal that the leader's
 //! disk was restored from a backup.
 
+use std::time::Duration;
+
 use super::super::{ReportGate, ShardLeader, ShardSpec};
 use super::{Follower, FollowerFacts, InSync, InSyncSpec};
 use crate::ids::NodeId;
@@ -11,11 +13,15 @@ use crate::machines::replication::leader::cursor::Want;
 use crate::machines::replication::leader::opening::{LeadRefusal, LogStart};
 use crate::machines::MonoTime;
 
+/// How long the leader of a `quorum` shard waits for a live follower that it needs for a majority. It could commit
+/// nothing without one, and a report that lists none leaves nobody to promote if the leader then fails. The limit is
+/// well below the time after which the planner replaces a leader that does not open.
+const MAJORITY_PATIENCE: Duration = Duration::from_secs(2);
+
 impl ShardLeader {
     /// Starts leading a shard that has followers and whose shard state is in etcd.
     pub fn begin_in_sync(
         mut spec: ShardSpec,
-
         logs: &[LogStart],
         in_sync: InSyncSpec,
         facts_of: impl Fn(&NodeId) -> FollowerFacts,
@@ -67,7 +73,7 @@ impl<G: ReportGate> ShardLeader<G> {
 
     /// Whether the leader may make its first report of in-sync replicas. That report replaces the previous generation's
     /// set and can list only followers that have answered their probes, so the leader waits up to `patience` for those
-    /// answers.
+    /// answers, or up to [`MAJORITY_PATIENCE`].
     pub(super) fn may_report_first(&self, set: &mut InSync, now: MonoTime) -> bool {
         if set.pending.is_some() || set.fault.is_some() {
             return false;
@@ -83,7 +89,16 @@ impl<G: ReportGate> ShardLeader<G> {
             !(facts.is_joining || facts.is_absent || facts.is_unreachable)
                 && (0..self.logs.len()).any(is_busy)
         };
-        let open_by = *set.open_by.get_or_insert(now + set.spec.patience);
+        let complete = set
+            .counted()
+            .filter(|follower| follower.progress.is_complete)
+            .count();
+        let patience = if self.spec.is_quorum && complete < set.minimum {
+            set.spec.patience.max(MAJORITY_PATIENCE)
+        } else {
+            set.spec.patience
+        };
+        let open_by = *set.probing_since.get_or_insert(now) + patience;
         !set.followers.iter().enumerate().any(is_probed) || set.is_due(open_by, now)
     }
 }
