@@ -2,7 +2,6 @@
 
 use std::cell::RefCell;
 use std::fmt::Display;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,12 +12,12 @@ use felix_uring_protocol::wire::client::{
     Frame, FrameReader, Message, ReadEvent, ReadLimits, ToClient,
 };
 use futures_util::future::{select_ok, try_join};
-use quinn::{ClientConfig, ConnectionError, Endpoint, RecvStream, SendStream};
+use quinn::{ClientConfig, ConnectionError, RecvStream, SendStream};
 use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
 
 use crate::login::Login;
-use crate::{Attempt, Fault};
+use crate::{endpoint_for, Attempt, Fault};
 
 const KEEP_ALIVES_IN_A_TIMEOUT: u32 = 6;
 const LONGEST_KEEP_ALIVE: Duration = Duration::from_secs(2);
@@ -78,7 +77,8 @@ impl Dialler {
         let host = HostPort::parse(addr).map_err(|it| lost(&it))?;
         let server_name = self.server_name.as_deref().unwrap_or(host.host());
         let connect = async |remote| {
-            let endpoint = endpoint_for(remote).map_err(|it| lost(&it))?;
+            let endpoint =
+                endpoint_for(remote, WINDOW_BYTES as usize).map_err(|error| lost(&error))?;
             let connecting = endpoint.connect_with(self.config.clone(), remote, server_name);
             match connecting.map_err(Fault::failed)?.await {
                 Ok(quic) => Ok(Ok(quic)),
@@ -218,20 +218,6 @@ impl Connection {
             }
         }
     }
-}
-
-fn endpoint_for(remote: SocketAddr) -> std::io::Result<Endpoint> {
-    let socket = match remote {
-        SocketAddr::V4(_) => UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)),
-        SocketAddr::V6(_) => UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)),
-    }?;
-    socket2::SockRef::from(&socket).set_recv_buffer_size(WINDOW_BYTES as usize)?;
-    Endpoint::new(
-        Default::default(),
-        None,
-        socket,
-        Arc::new(quinn::TokioRuntime),
-    )
 }
 
 pub struct Stream {

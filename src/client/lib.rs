@@ -13,8 +13,10 @@ mod connection;
 mod fault;
 mod login;
 mod offsets;
+mod socket;
 
 pub use client::{encode, Client, Outage};
 pub use connection::{Connection, Dialler, Frames, Stream, Subscription};
 pub use fault::{Attempt, Fault};
 pub use offsets::Lookup;
+pub use socket::{any_local, endpoint_for};

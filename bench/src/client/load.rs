@@ -9,12 +9,12 @@
 //! appear in a log.
 
 use std::collections::{HashMap, VecDeque};
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use felix_uring_client::any_local;
 use felix_uring_server::quic::{
     bind_udp, client_config, ConnId, EndpointId, Pump, TransportSettings, UdpIo,
 };
@@ -442,14 +442,6 @@ pub fn load_pump(
         .map(|is_v4| add_socket(&mut pump, is_v4).map(|(endpoint, _)| endpoint))
         .collect::<Result<_, _>>()?;
     Ok((pump, dial, endpoints))
-}
-
-/// The wildcard address with port 0, so that the kernel picks the port.
-pub(crate) fn any_local(is_v4: bool) -> SocketAddr {
-    match is_v4 {
-        true => SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
-        false => SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)),
-    }
 }
 
 fn add_socket(pump: &mut Pump, is_v4: bool) -> Result<(EndpointId, libc::pollfd), LoadError> {

@@ -27,7 +27,6 @@ pub(crate) use consumer::{Consumer, Subscription};
 pub(crate) use cores::run_load_on;
 pub(crate) use gaps::Gaps;
 pub(crate) use keys::{KeyArgs, ShardDraw};
-pub(crate) use load::any_local;
 pub use load::{load_pump, run_load, transport_settings, wait};
 pub(crate) use protocol::next_frame;
 pub use protocol::{

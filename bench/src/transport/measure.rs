@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use felix_uring_client::any_local;
 use felix_uring_server::quic::probe::{self, ProbeReport};
 use felix_uring_server::quic::{bind_udp, TransportSettings};
 
 use super::server::{ServerProcess, Side};
-use crate::client::any_local;
 use crate::cpu::on_executor;
 use crate::quic::tokio_side;
 

@@ -4,9 +4,10 @@
 //! takes no certificate and no token, and leaves nothing behind at the broker.
 
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
+use std::net::{SocketAddr, ToSocketAddrs, UdpSocket};
 use std::time::Duration;
 
+use felix_uring_client::any_local;
 use felix_uring_protocol::catalog::etcd::health::Attention;
 use felix_uring_protocol::catalog::etcd::view::View;
 
@@ -45,10 +46,7 @@ fn reach(address: &str) -> io::Result<()> {
 }
 
 fn negotiate(remote: SocketAddr) -> io::Result<()> {
-    let socket = match remote {
-        SocketAddr::V4(_) => UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)),
-        SocketAddr::V6(_) => UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)),
-    }?;
+    let socket = UdpSocket::bind(any_local(remote.is_ipv4()))?;
     socket.connect(remote)?;
     socket.set_read_timeout(Some(ATTEMPT_TIMEOUT))?;
     // One connection id, behind its length, serves as both destination and source.

@@ -2,12 +2,13 @@
 
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::error::Error;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use felix_uring_client::{any_local, endpoint_for};
 use felix_uring_protocol::backup::Inquiry;
 use felix_uring_protocol::ids::{CorrelationId, Generation, NodeId, ShardId};
 use felix_uring_protocol::machines::replication::types::logs_of;
@@ -110,21 +111,11 @@ impl Dialler {
     }
 
     fn endpoint(&self, remote: SocketAddr) -> AnyResult<Endpoint> {
-        let local = match remote {
-            SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
-            SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
-        };
+        let local = any_local(remote.is_ipv4());
         match locked(&self.endpoints).entry(local) {
-            Entry::Occupied(it) => Ok(it.get().clone()),
+            Entry::Occupied(known) => Ok(known.get().clone()),
             Entry::Vacant(place) => {
-                let socket = UdpSocket::bind(local)?;
-                socket2::SockRef::from(&socket).set_recv_buffer_size(RECEIVE_BUFFER_BYTES)?;
-                let endpoint = Endpoint::new(
-                    Default::default(),
-                    None,
-                    socket,
-                    Arc::new(quinn::TokioRuntime),
-                )?;
+                let endpoint = endpoint_for(remote, RECEIVE_BUFFER_BYTES)?;
                 Ok(place.insert(endpoint).clone())
             }
         }
