@@ -7,7 +7,7 @@ use clap::Args;
 use felix_uring_cli::CommandError;
 use serde_json::Value;
 
-use crate::report::{count, micros};
+use crate::report::{count, micros, read_json};
 
 /// Flags of `compare`.
 #[derive(Debug, Clone, Args)]
@@ -95,17 +95,14 @@ fn leaves(path: &str, value: &Value, out: &mut Vec<(String, Value)>) {
 }
 
 fn read(path: &Path) -> Result<Value, CommandError> {
-    let text = std::fs::read_to_string(path)
-        .map_err(|e| CommandError::usage(format!("{}: {e}", path.display())))?;
-    let value: Value = serde_json::from_str(&text)
-        .map_err(|e| CommandError::usage(format!("{} is not a report: {e}", path.display())))?;
-    match value["schema"].is_string() {
-        true => Ok(value),
-        false => Err(CommandError::usage(format!(
+    let value: Value = read_json(path, "is not a report")?;
+    if !value["schema"].is_string() {
+        return Err(CommandError::usage(format!(
             "{} is not a report of felix-bench: it names no schema",
             path.display()
-        ))),
+        )));
     }
+    Ok(value)
 }
 
 /// Whether a field is shown only with `--all`.

@@ -88,13 +88,7 @@ pub(crate) fn run_merge(args: &MergeArgs, out: &mut dyn Write) -> Result<Exit, C
 }
 
 fn read(path: &Path) -> Result<Part, CommandError> {
-    let (text, path) = (std::fs::read_to_string(path), path.display());
-    let text = text.map_err(|error| CommandError::usage(format!("{path}: {error}")))?;
-    serde_json::from_str(&text).map_err(|error| {
-        CommandError::usage(format!(
-            "{path} is no report of `forward --start-at`: {error}"
-        ))
-    })
+    report::read_json(path, "is no report of `forward --start-at`")
 }
 
 impl Part {

@@ -12,7 +12,7 @@ use serde::Deserialize;
 use crate::chart::{self, Line, Lines};
 use crate::forward::{Point, Sustained};
 use crate::meter::{SeriesPoint, POINT_NS};
-use crate::report::{count, micros, RunReport, Workload};
+use crate::report::{count, micros, read_json, RunReport, Workload};
 use crate::{peers, sweep};
 
 /// Flags of `plot`.
@@ -85,11 +85,7 @@ pub(crate) fn run_overlay(
 }
 
 fn read<T: DeserializeOwned>(path: &Path) -> Result<T, CommandError> {
-    let name = path.display();
-    let text =
-        std::fs::read_to_string(path).map_err(|e| CommandError::usage(format!("{name}: {e}")))?;
-    serde_json::from_str(&text)
-        .map_err(|e| CommandError::usage(format!("{name} is not a report of forward: {e}")))
+    read_json(path, "is not a report of forward")
 }
 
 /// Draws a report as SVG.

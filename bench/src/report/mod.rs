@@ -13,6 +13,7 @@ pub use model::{
     BrokerAccount, Host, Limits, OneOutstanding, ReplicaCounts, Round, RunReport, RunResult,
     Workload, SCHEMA,
 };
+pub(crate) use record::read_json;
 pub use record::{record_dir, write_json};
 pub(crate) use row::Row;
 pub(crate) use text::{checked, forwarded};

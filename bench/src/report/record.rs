@@ -1,8 +1,10 @@
-//! Writes benchmark results (*reports*) to JSON files.
+//! Writes benchmark results (*reports*) to JSON files, and reads them.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use felix_uring_cli::CommandError;
+use serde::de::DeserializeOwned;
 use serde::Serialize;
 
 use super::host::{commit, utc_now};
@@ -28,6 +30,18 @@ pub fn write_json(path: &Path, report: &impl Serialize) -> Result<()> {
     }
     storage_uring::atomic_file::replace(path, text.as_bytes())
         .with_context(|| format!("{} cannot be written", path.display()))
+}
+
+/// Reads a report that the user has named. If the file holds something else, the error is its name and `complaint`.
+pub(crate) fn read_json<T: DeserializeOwned>(
+    path: &Path,
+    complaint: &str,
+) -> Result<T, CommandError> {
+    let name = path.display();
+    let text = std::fs::read_to_string(path)
+        .map_err(|error| CommandError::usage(format!("{name}: {error}")))?;
+    serde_json::from_str(&text)
+        .map_err(|error| CommandError::usage(format!("{name} {complaint}: {error}")))
 }
 
 /// The directory in which `--record` keeps reports: `bench/runs/DATE-HOST-COMMIT`.
