@@ -109,18 +109,11 @@ fn measure_both(
     })
 }
 
-fn cpu_us_per_record(run: &RunReport) -> f64 {
-    run.brokers
-        .iter()
-        .map(|it| it.cpu_s_per_million_records)
-        .sum()
-}
-
 fn summary(run: &Described<RunReport>) -> String {
     format!(
         "{} records/s, {:.1} us of CPU each, {} verified, packets of {} bytes",
         count(run.report.result.records_per_s),
-        cpu_us_per_record(&run.report),
+        run.report.cpu_us_per_record(),
         count(run.report.verify.checked as f64),
         run.packet_bytes.unwrap_or(0)
     )
@@ -135,7 +128,7 @@ impl Ratios {
         Self {
             records_per_s: ratio(|run| run.result.records_per_s),
             p99: ratio(|run| run.result.latency_us.p99),
-            cpu_per_record: ratio(cpu_us_per_record),
+            cpu_per_record: ratio(RunReport::cpu_us_per_record),
         }
     }
 

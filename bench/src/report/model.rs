@@ -40,6 +40,16 @@ pub struct RunReport {
     pub latency_curve: Vec<(f64, f64)>,
 }
 
+impl RunReport {
+    /// The CPU time of all brokers together.
+    pub(crate) fn cpu_us_per_record(&self) -> f64 {
+        self.brokers
+            .iter()
+            .map(|broker| broker.cpu_s_per_million_records)
+            .sum()
+    }
+}
+
 /// The comparison of the followers' logs with their leader's, after the run.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct ReplicaCounts {

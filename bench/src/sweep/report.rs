@@ -66,12 +66,7 @@ impl Point {
             records_per_s: spread(|run| middle(run).records_per_s),
             p50_us: spread(|run| middle(run).latency_us.p50).median,
             p99_us: spread(|run| middle(run).latency_us.p99).median,
-            cpu_us_per_record: spread(|run| {
-                run.brokers
-                    .iter()
-                    .map(|it| it.cpu_s_per_million_records)
-                    .sum()
-            }),
+            cpu_us_per_record: spread(RunReport::cpu_us_per_record),
             load_busy: spread(|run| {
                 run.result.client_cpu_s / run.workload.duration_s / run.rounds.len() as f64
             })
