@@ -14,7 +14,7 @@ use felix_uring_protocol::wire::client::messages::{
 use felix_uring_protocol::wire::client::{encode_message, Blob, Features, ToClient};
 use felix_uring_server::cluster::Cluster;
 
-use crate::client::ReadPlan;
+use crate::client::{refusal_text, ReadPlan};
 
 /// After this long without an answer, a request fails.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -120,10 +120,7 @@ impl Session {
             Answer::CacheOk(_) | Answer::PlainOk(_) => Reply::Done,
             Answer::CacheValue(value) => Reply::Value(value.value.map(|blob| blob.0)),
             Answer::CounterValue(sum) => Reply::Sum(sum.value),
-            Answer::ErrorAnswer(error) => {
-                let code = error.code.as_ref().map_or("no code", |code| code.name());
-                Reply::Refused(format!("{code}: {}", error.message))
-            }
+            Answer::ErrorAnswer(error) => Reply::Refused(refusal_text(&error.into())),
             other => bail!("an unexpected answer: {other:?}"),
         })
     }

@@ -28,10 +28,10 @@ pub(crate) use cores::run_load_on;
 pub(crate) use gaps::Gaps;
 pub(crate) use keys::{KeyArgs, ShardDraw};
 pub use load::{load_pump, run_load, transport_settings, wait};
-pub(crate) use protocol::next_frame;
 pub use protocol::{
     auth_message, key_of_put, FelixNames, Protocol, Response, ResponseDecoder, KEYS_OF_A_WRITER,
 };
+pub(crate) use protocol::{next_frame, refusal_text};
 pub(crate) use reader::{fetch_layout, follow_shard, replay_shards};
 pub use reader::{fetch_owners, fetch_width, read_shard, ReadPlan, StreamWidth};
 pub use spec::{LoadError, LoadReport, LoadSpec, Progress, Tally, Target};

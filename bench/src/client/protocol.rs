@@ -303,6 +303,12 @@ fn refused(request_id: u64, refusal: Refusal) -> Response {
     }
 }
 
+/// A refusal as reports and errors show it: its code, then its message.
+pub(crate) fn refusal_text(refusal: &Refusal) -> String {
+    let code = refusal.code.as_ref().map_or("no code", |code| code.name());
+    format!("{code}: {}", refusal.message)
+}
+
 fn broken(why: impl ToString) -> Response {
     Response::Broken(why.to_string())
 }
@@ -317,10 +323,7 @@ fn classify(answer: Answer, authenticated: &mut bool) -> Option<Response> {
         Answer::PublishErrorAnswer(error) => Some(refused(error.request_id, error.refusal())),
         Answer::CacheOk(ok) => Some(accepted(ok.request_id, None)),
         Answer::CacheConditionResult(it) if it.applied => Some(accepted(it.request_id, it.version)),
-        Answer::ErrorAnswer(error) => {
-            let code = error.code.as_ref().map_or("no code", |code| code.name());
-            Some(broken(format!("{code}: {}", error.message)))
-        }
+        Answer::ErrorAnswer(error) => Some(broken(refusal_text(&error.into()))),
         // Ignore unknown messages: later protocol versions may add some, but not as answers to a publish.
         Answer::Unknown { .. } => None,
         other => Some(broken(format!("an unexpected {}", other.type_name()))),

@@ -22,7 +22,7 @@ use felix_uring_protocol::wire::routing::Routing;
 use futures_util::future::try_join_all;
 
 use super::gaps::Gaps;
-use super::protocol::{auth_message, FelixNames};
+use super::protocol::{auth_message, refusal_text, FelixNames};
 use super::spec::{LoadError, Progress};
 use crate::quic::tokio_side::block_on;
 use crate::remote::{resolve, Layout};
@@ -103,10 +103,7 @@ impl ReadPlan {
                 addr: self.addr,
                 reason: fault.to_string(),
             },
-            Fault::Refused(refusal) => {
-                let code = refusal.code.as_ref().map_or("no code", |code| code.name());
-                LoadError::Refused(format!("{code}: {}", refusal.message))
-            }
+            Fault::Refused(refusal) => LoadError::Refused(refusal_text(&refusal)),
             Fault::OutOfRange(_)
             | Fault::Missing(_)
             | Fault::UnknownProducer

@@ -7,7 +7,7 @@ use felix_uring_server::quic::{ConnId, PumpEvent, StreamId};
 
 use super::connection::{Pending, Phase, PublishStream};
 use super::load::{Load, Retry};
-use super::protocol::{verdict, Protocol, Response, Verdict};
+use super::protocol::{refusal_text, verdict, Protocol, Response, Verdict};
 use super::spec::LoadError;
 use crate::relay::net;
 
@@ -193,8 +193,7 @@ impl Load {
         refusal: &Refusal,
         now: Instant,
     ) {
-        let code = refusal.code.as_ref().map_or("no code", WireCode::name);
-        self.tally.note(&format!("{code}: {}", refusal.message));
+        self.tally.note(&refusal_text(refusal));
         let verdict = verdict(refusal);
         if verdict == Verdict::Unknown {
             self.tally.unknown += 1;
@@ -220,7 +219,7 @@ impl Load {
             }
         }
         if self.tally.acked == 0 && is_hopeless(refusal) {
-            self.fatal = Some(LoadError::Refused(format!("{code}: {}", refusal.message)));
+            self.fatal = Some(LoadError::Refused(refusal_text(refusal)));
         }
     }
 
