@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use felix_uring_protocol::ids::NodeId;
+use felix_uring_server::admin::health::items;
 use felix_uring_server::cluster::{open_or_create_signing_key, Authority, PkiError};
 use serde_json::json;
 
@@ -94,7 +95,7 @@ fn signing_key(args: &CertsArgs, kid: &str) -> Result<(PathBuf, PathBuf), Comman
 fn print_text(report: &serde_json::Value, out: &mut dyn Write) -> std::io::Result<()> {
     let text = |value: &serde_json::Value| value.as_str().unwrap_or_default().to_string();
     writeln!(out, "CA            {}", text(&report["ca"]))?;
-    for node in report["nodes"].as_array().into_iter().flatten() {
+    for node in items(&report["nodes"]) {
         writeln!(out, "{}", text(&node["node_id"]))?;
         for key in ["client_cert", "client_key", "peer_cert", "peer_key"] {
             writeln!(out, "  {key:<12}{}", text(&node[key]))?;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 use felix_uring_protocol::units::time_flag;
+use felix_uring_server::admin::health::items;
 use felix_uring_server::cluster::{
     data_permissions, BrokerProgram, Cluster, ClusterError, ClusterSpec, EtcdSpec, NodeExit,
     PkiError, ShardedSpec, CACHE, NAMESPACE, STREAM, TENANT,
@@ -299,7 +300,7 @@ fn cluster_error(error: ClusterError) -> CommandError {
 /// What a person needs next.
 fn page(report: &Value) -> String {
     let mut page = String::new();
-    for node in report["nodes"].as_array().into_iter().flatten() {
+    for node in items(&report["nodes"]) {
         let form = "clients <client>  brokers <internal>  admin http://<admin>  pid <pid>";
         page += &format!("{:<10} {}\n", fill(node, "<node_id>"), fill(node, form));
     }

@@ -13,6 +13,7 @@ use felix_uring_protocol::catalog::etcd::rebalance::Sizes;
 use felix_uring_protocol::catalog::etcd::store::Revision;
 use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::ids::{NodeId, ShardId};
+use felix_uring_server::admin::health::items;
 use felix_uring_server::admin::AdminClient;
 use serde::de::DeserializeOwned;
 use serde::Deserialize;
@@ -288,8 +289,11 @@ pub(super) fn has_gone_back(statuses: &[Value]) -> bool {
 /// The registered brokers that still send clients away. One that had lost both etcd and its peers does so for a moment
 /// after it has them back.
 pub(super) fn cut_off(view: &View) -> usize {
-    let is_cut_off =
-        |status: &&Value| items(&status["reasons"]).any(|it| text(it).contains("cut off"));
+    let is_cut_off = |status: &&Value| {
+        items(&status["reasons"])
+            .iter()
+            .any(|reason| text(reason).contains("cut off"))
+    };
     statuses(view, view.live.keys())
         .iter()
         .filter(is_cut_off)
@@ -314,8 +318,4 @@ pub(super) fn behind(view: &View, revision: Revision) -> usize {
 
 pub(super) fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
-}
-
-pub(super) fn items(value: &Value) -> impl Iterator<Item = &Value> {
-    value.as_array().into_iter().flatten()
 }

@@ -10,9 +10,10 @@ use felix_uring_protocol::catalog::etcd::key::Name;
 use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::catalog::guard::Limits;
 use felix_uring_protocol::ids::ShardKind;
+use felix_uring_server::admin::health::items;
 use serde_json::Value;
 
-use super::brokers::{items, text, Admins, Logs, NEXT_LISTING};
+use super::brokers::{text, Admins, Logs, NEXT_LISTING};
 
 /// How far this host's clock may be ahead of the brokers' and still be used. Tokens have the same leeway.
 const CLOCK_LEEWAY: Duration = Duration::from_secs(60);
@@ -152,7 +153,7 @@ impl<'a> Effects<'a> {
         let mut lags = Lags::new();
         for answer in &answers {
             let node = text(&answer["node_id"]);
-            let listed = items(&answer["groups"]).count() as u64;
+            let listed = items(&answer["groups"]).len() as u64;
             if is_loading(answer) || answer["totals"]["groups"].as_u64() > Some(listed) {
                 tracing::warn!(
                     "{node} has not listed all its consumer groups; see `felix-uring group list`"

@@ -13,9 +13,10 @@ use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::catalog::etcd::{export, import};
 use felix_uring_protocol::catalog::{Catalog, CatalogFile};
 use felix_uring_protocol::ids::NodeId;
+use felix_uring_server::admin::health::items;
 use serde_json::{json, Value};
 
-use super::brokers::{items, text, Admins};
+use super::brokers::{text, Admins};
 use super::moves::count;
 use super::nesting::refuse_nested;
 use super::restore::refuse_restoring;
@@ -32,7 +33,9 @@ fn status_of<'a>(all: &'a [Value], node: &NodeId) -> std::result::Result<&'a Val
 }
 
 fn replication(status: &Value) -> impl Iterator<Item = &Value> {
-    items(&status["cores"]).map(|core| &core["replication"])
+    items(&status["cores"])
+        .iter()
+        .map(|core| &core["replication"])
 }
 
 /// A failure leaves the previous backup whole.
@@ -193,6 +196,7 @@ fn differences(catalog: &Catalog, statuses: &[Value]) -> Vec<String> {
             );
         }
         let mut listed = items(&status["cores"])
+            .iter()
             .flat_map(|core| items(&core["shards"]))
             .filter(|it| it["role"] == "leader");
         if let Some(other) =
@@ -205,7 +209,7 @@ fn differences(catalog: &Catalog, statuses: &[Value]) -> Vec<String> {
             ));
         }
         let is_open = status["state"] == "ready"
-            && items(&status["failures"]).next().is_none()
+            && items(&status["failures"]).is_empty()
             && replication(status).all(|it| it["shards_led"] == it["shards_open"]);
         is_open
             .then_some(())
@@ -315,8 +319,9 @@ impl Export {
             match status_of(&statuses, node) {
                 Err(fault) => faults.push(fault),
                 Ok(status) => {
-                    let behind = replication(status)
-                        .flat_map(|it| items(&it["behind"]).chain(items(&it["halted"])));
+                    let behind = replication(status).flat_map(|core| {
+                        items(&core["behind"]).iter().chain(items(&core["halted"]))
+                    });
                     faults.extend(behind.map(|it| fill(it, "<shard> is behind on <node>")));
                 }
             }

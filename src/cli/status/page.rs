@@ -13,7 +13,7 @@ const MAX_FOLLOWERS: usize = 10;
 
 pub(super) fn ready_text(addr: SocketAddr, ready: bool, value: &Value) -> String {
     let list = |key: &str| -> String {
-        let lines = value[key].as_array().into_iter().flatten();
+        let lines = items(&value[key]).iter();
         let lines: Vec<&str> = lines.filter_map(Value::as_str).collect();
         one_line(&lines.join("; ")).into_owned()
     };
@@ -64,7 +64,7 @@ pub(super) fn status_text(status: &Value) -> String {
     let mut line = |name: &str, value: String| {
         let _ = writeln!(page, "{name:<12}{}", one_line(&value));
     };
-    let list = |key: &str| status[key].as_array().into_iter().flatten();
+    let list = |key: &str| items(&status[key]).iter();
     let (process, storage, catalog) = (&status["process"], &status["storage"], &status["catalog"]);
 
     let uptime = status["uptime_s"].as_f64().unwrap_or(0.0);
