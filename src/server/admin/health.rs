@@ -11,7 +11,7 @@ pub fn items(list: &Value) -> &[Value] {
 }
 
 pub(super) fn key_troubles(state: &super::SharedState) -> Vec<KeyTrouble> {
-    let now_s = crate::host::wall_us() / 1_000_000;
+    let now_s = crate::host::wall_s();
     state.agreement.keys.troubles(now_s)
 }
 

@@ -118,7 +118,7 @@ impl Cluster {
 
     /// A token with these permissions.
     pub fn token_with(&self, perms: Vec<String>, ttl: Duration) -> Result<String, ClusterError> {
-        let iat = crate::host::wall_us() / 1_000_000;
+        let iat = crate::host::wall_s();
         let request = MintRequest {
             tenant: TENANT.to_string(),
             sub: "local-cluster".to_string(),

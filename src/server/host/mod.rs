@@ -328,6 +328,11 @@ impl Mesh for Lanes {
     }
 }
 
+/// Seconds since the epoch.
+pub(crate) fn wall_s() -> u64 {
+    wall_us() / 1_000_000
+}
+
 /// Microseconds since the epoch.
 pub fn wall_us() -> u64 {
     std::time::SystemTime::now()

@@ -20,7 +20,7 @@ pub async fn fetch(source: &KeySource) -> Result<Fetched, String> {
     };
     Ok(Fetched {
         source: source.clone(),
-        fetched_s: crate::host::wall_us() / 1_000_000,
+        fetched_s: crate::host::wall_s(),
         set,
     })
 }

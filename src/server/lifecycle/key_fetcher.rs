@@ -14,6 +14,7 @@ use tokio::task::JoinHandle;
 
 use super::identity::files;
 use crate::admin::SharedState;
+use crate::host::wall_s;
 use crate::key_fetch::fetch;
 
 const FILE: &str = "fetched-keys.json";
@@ -26,10 +27,6 @@ impl Wake for Doorbell {
     fn wake(self: Arc<Self>) {
         self.0.notify_one();
     }
-}
-
-fn now_s() -> u64 {
-    crate::host::wall_us() / 1_000_000
 }
 
 /// Call it before the cores start. The thread ends with the broker's state.
@@ -56,7 +53,7 @@ pub(super) fn start(
 fn restore(ring: &KeyRing, path: &Path) -> Result<(), Box<dyn std::error::Error>> {
     if let Some(bytes) = files::read_if_present(path)? {
         for stored in serde_json::from_slice::<Vec<Fetched>>(&bytes)? {
-            ring.restore(stored, now_s())?;
+            ring.restore(stored, wall_s())?;
         }
     }
     Ok(())
@@ -101,7 +98,7 @@ async fn run(state: Weak<SharedState>, ring: Arc<KeyRing>, path: PathBuf) {
             Ok(true) => tracing::info!(url = source.url(), "new token keys were fetched"),
             Ok(false) => {}
             Err(error) => {
-                let old_keys_last_s = ring.on_failed(&source, started.elapsed(), now_s());
+                let old_keys_last_s = ring.on_failed(&source, started.elapsed(), wall_s());
                 tracing::warn!(
                     url = source.url(),
                     error,

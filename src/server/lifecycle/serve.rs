@@ -200,7 +200,7 @@ impl Broker {
         );
         state.publish_catalog(catalog_snapshot(&catalog.catalog, &config.node_id, 1));
         let admin_tls = (config.admin)
-            .load_tls(Some(&peer_tls), crate::host::wall_us() / 1_000_000)
+            .load_tls(Some(&peer_tls), crate::host::wall_s())
             .map_err(|faults| ServeError::Start(format!("admin-cert: {}", faults[0])))?;
         let guard = Guard::new(
             admin_tls.as_ref().map(|it| Arc::clone(it.without_alpn())),

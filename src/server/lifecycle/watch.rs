@@ -60,7 +60,7 @@ impl Broker {
     }
 
     fn watch_certificates(&mut self, now: Instant) {
-        let now_s = crate::host::wall_us() / 1_000_000;
+        let now_s = crate::host::wall_s();
         self.state
             .publish_certificate_expiry(self.expiry.remaining_s(now_s as i64));
         for warning in self.expiry.poll_warnings(now_s as i64) {

@@ -24,7 +24,7 @@ use crate::admin::{MemberSnapshot, SharedState};
 use crate::config::Config;
 use crate::etcd::{Client, Settings};
 use crate::host::catalog_outbox::Outbox;
-use crate::host::wall_us;
+use crate::host::wall_s;
 use crate::lifecycle::serve::catalog_snapshot;
 
 /// Timers stand still while the host is suspended, and the member's clock does not.
@@ -45,7 +45,7 @@ pub(super) fn member(config: &Config, storage: Id, remembered: Option<Remembered
         storage,
         process: Id(rand::random()),
         node: Node::default(),
-        started_s: wall_us() / 1_000_000,
+        started_s: wall_s(),
         lease: config.member.lease,
         confirm_after: config.member.suspect_after / 2,
         source: config.catalog.clone(),
