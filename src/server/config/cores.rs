@@ -9,7 +9,7 @@ const MAX_CPU: usize = 8_191;
 const MAX_CORES: usize = 1_024;
 
 /// How many cores the broker runs, or on which CPUs. Has the same text form as `shard_executor`'s `CoreRequest`, but is
-/// a separate type so that builds without that crate can validate a configuration.
+/// a separate type because it is part of the released `Config`, with errors of its own.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CoreSelection {
     /// This many cores, on CPUs that the broker chooses.
