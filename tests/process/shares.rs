@@ -110,21 +110,6 @@ fn publish(payload: &str) -> Value {
     json!({"type": "publish", "payload": payload, "ack": "per_message"})
 }
 
-fn resident_mib(brokers: &Brokers, node: usize) -> u64 {
-    let pid = brokers.cluster.node(node).pid().unwrap();
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-    let line = status
-        .lines()
-        .find_map(|it| it.strip_prefix("VmRSS:"))
-        .unwrap();
-    line.split_whitespace()
-        .next()
-        .unwrap()
-        .parse::<u64>()
-        .unwrap()
-        >> 10
-}
-
 /// Waits until neither broker sends any more bytes to clients.
 async fn until_still(brokers: &Brokers) {
     let sent = || [0, 1].map(|node| brokers.metric(node, "felix_client_sent_bytes_total"));
@@ -155,7 +140,7 @@ async fn unread_answers_are_bounded(node: usize, name: &str, request: impl Fn(us
             )
             .await;
     }
-    let before = [0, 1].map(|node| resident_mib(&brokers, node));
+    let before = [0, 1].map(|node| brokers.memory_mib(node, "VmRSS"));
     let (client, mut sessions) = (Client::connect(&brokers, node).await, Vec::new());
     for _ in 0..8 {
         sessions.push(Session::open(&brokers, &client, TENANT).await);
@@ -167,7 +152,9 @@ async fn unread_answers_are_bounded(node: usize, name: &str, request: impl Fn(us
     }
     until_still(&brokers).await;
     for node in [0, 1] {
-        let grown = resident_mib(&brokers, node).saturating_sub(before[node]);
+        let grown = brokers
+            .memory_mib(node, "VmRSS")
+            .saturating_sub(before[node]);
         assert!(grown < 80, "broker {node} grew by {grown} MiB");
     }
     let other = Client::connect(&brokers, node).await;
@@ -267,7 +254,7 @@ async fn unread_watches_of_a_large_value_are_bounded() {
             json!({"type": "cache_put", "key": "k", "value": text_of(2 * MIB)}),
         )
         .await;
-    let before = resident_mib(&brokers, 0);
+    let before = brokers.memory_mib(0, "VmRSS");
     for _ in 0..40 {
         session
             .must(
@@ -277,7 +264,7 @@ async fn unread_watches_of_a_large_value_are_bounded() {
             .await;
     }
     until_still(&brokers).await;
-    let grown = resident_mib(&brokers, 0).saturating_sub(before);
+    let grown = brokers.memory_mib(0, "VmRSS").saturating_sub(before);
     assert!(grown < 64, "the broker grew by {grown} MiB");
     let mut readers = tokio::task::JoinSet::new();
     for _ in 0..40 {

@@ -62,7 +62,7 @@ fn follow_way_out(brokers: &mut Brokers, shard: &Value, node: usize) {
     let steps = shard["way_out"].as_array().unwrap().iter();
     for (_, line) in steps.filter_map(|it| it.as_str()?.split_once(": felix-uring ")) {
         if line.starts_with("log delete") {
-            brokers.cluster.node_mut(node).stop().unwrap();
+            brokers.stop(node);
         }
         command(
             brokers,
@@ -129,7 +129,7 @@ async fn with_etcd_the_way_out_ends_a_difference_and_damage_is_named() {
     };
     publish(&brokers).await;
     verify(&brokers, "", 0);
-    brokers.cluster.node_mut(0).stop().unwrap();
+    brokers.stop(0);
     flip(&brokers, 0, "record-031", &UNNOTICED);
     brokers.start_all();
     command(
@@ -145,7 +145,7 @@ async fn with_etcd_the_way_out_ends_a_difference_and_damage_is_named() {
     assert!(served.iter().all(|(at, it)| *it == record(*at as usize)));
 
     // After a start, records are read from the disk.
-    brokers.cluster.node_mut(2).stop().unwrap();
+    brokers.stop(2);
     brokers.start_all();
     // The scrub must be past the record, or it might have it repaired before the command begins.
     let stored = (COUNT * record(0).len()) as f64;

@@ -6,8 +6,10 @@ use std::time::{Duration, Instant};
 
 use felix_uring::auth::{mint, MintRequest};
 use felix_uring::cluster::{
-    open_or_create_signing_key, BrokerProgram, Cluster, ClusterSpec, ShardedSpec, KEY_ID, TENANT,
+    open_or_create_signing_key, BrokerProgram, Cluster, ClusterSpec, NodeExit, ShardedSpec, KEY_ID,
+    TENANT,
 };
+use serde_json::Value;
 use tempfile::TempDir;
 
 use super::netns::Net;
@@ -109,6 +111,16 @@ impl Brokers {
         brokers
     }
 
+    /// Starts the first of two brokers, with `flags`. The test plays the other.
+    pub fn one_of_two(flags: &[&str]) -> Self {
+        let mut brokers = Self::prepare_with(2, |spec| {
+            spec.extra_args
+                .extend(flags.iter().map(ToString::to_string));
+        });
+        brokers.start_node(0);
+        brokers
+    }
+
     /// Starts a broker on each of the first `nodes` hosts (network namespaces) of `net`. This call and all later ones
     /// must run inside `Net::run` or `Net::block_on`, from where those hosts are reachable.
     pub fn start_in(net: &Net, nodes: usize, adapt: impl FnOnce(&mut ClusterSpec)) -> Self {
@@ -139,10 +151,42 @@ impl Brokers {
         node.wait_ready().unwrap_or_else(|e| panic!("{e}"));
     }
 
+    /// Stops a broker with SIGTERM, and waits for its exit.
+    pub fn stop(&mut self, index: usize) -> NodeExit {
+        let exit = self.cluster.node_mut(index).stop();
+        exit.unwrap_or_else(|e| panic!("{e}"))
+    }
+
+    /// Kills a broker with SIGKILL, so that it flushes nothing more.
+    pub fn kill(&mut self, index: usize) {
+        let killed = self.cluster.node_mut(index).kill();
+        killed.unwrap_or_else(|e| panic!("{e}"));
+    }
+
+    pub fn kill_and_restart(&mut self, index: usize) {
+        self.kill(index);
+        self.start_node(index);
+    }
+
+    /// A broker's `/status`, which can be a second old.
+    pub fn status(&self, index: usize) -> Value {
+        let status = self.cluster.node(index).status();
+        status.unwrap_or_else(|e| panic!("{e}"))
+    }
+
     /// Asserts that a broker's process is running.
     pub fn assert_alive(&mut self, index: usize) {
         let alive = self.cluster.node_mut(index).check_alive();
         alive.unwrap_or_else(|e| panic!("{e}"));
+    }
+
+    /// A size from a broker's `/proc/PID/status`, such as `VmRSS`.
+    pub fn memory_mib(&self, index: usize, field: &str) -> u64 {
+        let pid = self.cluster.node(index).pid().expect("it runs");
+        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("readable");
+        let line = status.lines().find(|line| line.starts_with(field));
+        let kib = line.and_then(|line| line.split_whitespace().nth(1));
+        kib.expect("the field").parse::<u64>().expect("a number") >> 10
     }
 
     /// A file of one node's directory.
@@ -256,7 +300,7 @@ impl Brokers {
         let waited = since.elapsed();
         let status = self.cluster.node(index).status().unwrap_or_default();
         assert!(waited < PATIENCE, "no report: {status}");
-        let is_fresh = |core: &serde_json::Value| {
+        let is_fresh = |core: &Value| {
             (core["age_ms"].as_u64()).is_some_and(|ms| Duration::from_millis(ms + 1) < waited)
         };
         (status["cores"].as_array()).is_some_and(|cores| cores.iter().all(is_fresh))

@@ -134,8 +134,7 @@ pub fn equal_replicas(brokers: &Brokers, nodes: &[usize], log: Log) -> Copy {
 
 /// A log's entry in a node's `/status`, as leader or follower; `Null` if it is not listed.
 pub fn status_of(brokers: &Brokers, node: usize, log: Log) -> serde_json::Value {
-    let status = brokers.cluster.node(node).status();
-    log_in(&status.unwrap_or_else(|e| panic!("{e}")), log)
+    log_in(&brokers.status(node), log)
 }
 
 /// A log's entry in a `/status` that the caller has fetched, so that it can check other fields of the same snapshot.
@@ -183,8 +182,7 @@ pub async fn wait_level(brokers: &Brokers, leader: usize, log: Log, least: u64) 
     brokers.wait_fresh_status(leader).await;
     let deadline = Instant::now() + PATIENCE;
     loop {
-        let status = brokers.cluster.node(leader).status();
-        let status = status.unwrap_or_else(|e| panic!("{e}"));
+        let status = brokers.status(leader);
         let cores = status["cores"].as_array().cloned().unwrap_or_default();
         let lags = |core: &serde_json::Value| {
             let replication = &core["replication"];

@@ -26,8 +26,7 @@ async fn times_publishers_producers_state_and_versions_are_restored() {
     backups.run("restore @first --as @again");
     backups.run("restore cache/t1/default/primary --as cache/t1/default/again");
 
-    brokers.kill(0);
-    brokers.start_node(0);
+    brokers.kill_and_restart(0);
     let (_client, mut s) = client(&brokers, 0).await;
     assert_eq!(
         call(&mut s, "again", read(0)).await["records"],

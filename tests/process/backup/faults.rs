@@ -79,8 +79,7 @@ async fn killed_commands_leave_nothing_visible_and_go_on_when_repeated() {
     eventually("some blocks", || brokers.metric(0, RECEIVED) > 2.5e6);
     restore.kill().and(restore.wait()).unwrap();
     assert_eq!(call(&mut s, "again", read(0)).await["code"], "not_found");
-    brokers.kill(0);
-    brokers.start_node(0);
+    brokers.kill_and_restart(0);
     backups.is_refused(
         "restore @first --as @again --until 2000000000",
         7,

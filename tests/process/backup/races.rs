@@ -69,8 +69,7 @@ async fn records_are_not_sent_if_the_generation_changed_while_the_disk_was_read(
         .1
         .must_publish(FIRST, "record")
         .await;
-    brokers.kill(0);
-    brokers.start_node(0);
+    brokers.kill_and_restart(0);
     let segment = files_below(brokers.cluster.node(0).data_dir(), "fxl").remove(0);
     let (held, peer) = (lease(&segment), PeerClient::connect(&brokers, 1, 0).await);
     let mut stream = peer.greeted("node-2").await;

@@ -257,7 +257,7 @@ impl<'a> Chaos<'a> {
             println!("{now}: {fault:?} {pair:?} of {replicas:?}");
             if has_etcd && faults == [Stop] {
                 // In a healthy cluster a broker has no reason to abandon requests.
-                let exit = self.brokers.cluster.node_mut(pair[0]).stop().unwrap();
+                let exit = self.brokers.stop(pair[0]);
                 assert!(exit.is_clean(), "{exit}");
             } else {
                 self.strike(*fault, pair, etcd_leader);

@@ -35,13 +35,6 @@ fn caches() -> Vec<ShardedSpec> {
     ]
 }
 
-/// Kills a broker with SIGKILL, so that it flushes nothing more, and restarts it.
-fn kill_and_restart(brokers: &mut Brokers, node: usize) {
-    let killed = brokers.cluster.node_mut(node).kill();
-    killed.unwrap_or_else(|e| panic!("{e}"));
-    brokers.start_node(node);
-}
-
 fn token_with(brokers: &Brokers, perms: &[&str]) -> String {
     brokers.token_of(|claims| claims.perms = perms.iter().map(|perm| perm.to_string()).collect())
 }
@@ -167,7 +160,7 @@ async fn a_time_to_live_holds_from_every_broker_and_over_a_restart() {
         assert_eq!(client.get("max").await.as_deref(), Some(&b"m"[..]));
         assert_eq!(client.get("cleared").await.as_deref(), Some(&b"2"[..]));
     }
-    kill_and_restart(&mut brokers, 0);
+    brokers.kill_and_restart(0);
     let mut owner = CacheClient::connect(&brokers, 0).await;
     assert_eq!(owner.get("short").await, None);
     assert_eq!(owner.get("max").await.as_deref(), Some(&b"m"[..]));
@@ -207,7 +200,7 @@ async fn every_answered_write_survives_a_kill_of_the_owner() {
     }
     drop(clients);
     for node in [0, 1] {
-        kill_and_restart(&mut brokers, node);
+        brokers.kill_and_restart(node);
     }
     for node in [1, 0] {
         let mut client = CacheClient::connect(&brokers, node).await;
@@ -467,7 +460,7 @@ async fn compaction_trims_logs_and_changes_no_value() {
         assert_eq!(kept.as_deref(), Some(&b"never written again"[..]));
         assert_eq!(client.sum(&cold).await, Some(-7));
         assert_eq!(client.add(&hot, 1).await, 301 + restarts);
-        kill_and_restart(&mut brokers, 0);
+        brokers.kill_and_restart(0);
     }
 }
 

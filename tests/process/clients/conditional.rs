@@ -38,8 +38,7 @@ fn put_if(condition: Value) -> Value {
 }
 
 async fn restart(brokers: &mut Brokers) -> (Client, Stream) {
-    brokers.kill(0);
-    brokers.start_node(0);
+    brokers.kill_and_restart(0);
     client(brokers, 0).await
 }
 

@@ -29,12 +29,6 @@ async fn publish(brokers: &Brokers, node: usize, stream: &str, offsets: std::ops
     }
 }
 
-fn kill_and_restart(brokers: &mut Brokers, node: usize) {
-    let killed = brokers.cluster.node_mut(node).kill();
-    killed.unwrap_or_else(|e| panic!("{e}"));
-    brokers.start_node(node);
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn settled_records_stay_settled_and_the_others_come_again() {
     let mut brokers = Brokers::start(1);
@@ -70,7 +64,7 @@ async fn settled_records_stay_settled_and_the_others_come_again() {
     member.group = "others";
     assert_eq!(member.poll(1, 0).await, [(0, 1)]);
 
-    kill_and_restart(&mut brokers, 0);
+    brokers.kill_and_restart(0);
     let mut member = GroupClient::connect(&brokers, 0, FIRST).await;
     assert_eq!(
         member.ack(3).await,
@@ -91,7 +85,7 @@ async fn settled_records_stay_settled_and_the_others_come_again() {
     for offset in 2..6 {
         assert_eq!(member.ack(offset).await, Ok(()));
     }
-    kill_and_restart(&mut brokers, 0);
+    brokers.kill_and_restart(0);
     let mut member = GroupClient::connect(&brokers, 0, FIRST).await;
     assert_eq!(member.poll(10, 0).await, []);
     assert_eq!(member.ack(5).await, Ok(()));
@@ -128,14 +122,14 @@ async fn what_fails_too_often_is_a_dead_letter_until_somebody_decides() {
     assert_eq!(member.discard(3).await, Ok(()));
     assert_eq!(member.dead_letters().await, [0]);
 
-    kill_and_restart(&mut brokers, 0);
+    brokers.kill_and_restart(0);
     let mut member = GroupClient::connect(&brokers, 0, FIRST).await;
     // The redriven offset 2 is delivered after the restart, although the group's position has passed it.
     assert_eq!(member.describe().await.committed, Some(4));
     assert_eq!(member.dead_letters().await, [0]);
     assert_eq!(member.poll(9, 0).await, [(2, 1)]);
     assert_eq!(member.ack(2).await, Ok(()));
-    kill_and_restart(&mut brokers, 0);
+    brokers.kill_and_restart(0);
     let mut member = GroupClient::connect(&brokers, 0, FIRST).await;
     assert_eq!(member.poll(9, 0).await, []);
 
@@ -231,8 +225,7 @@ async fn polls_wait_on_any_core_and_are_not_missed_by_those_who_left() {
     let records = GroupClient::records(answer).expect("records");
     assert_eq!(records[0].offset, 0);
     // The other polls are still waiting, which must not delay the broker's shutdown.
-    let stopped = brokers.cluster.node_mut(0).stop();
-    stopped.unwrap_or_else(|e| panic!("{e}"));
+    brokers.stop(0);
     for (_, waiting) in &mut shards[1..] {
         let answer = within(PATIENCE, "an end", waiting.answers.answer()).await;
         assert_eq!(GroupClient::records(answer).expect("no records").len(), 0);

@@ -236,8 +236,7 @@ async fn replaced_values_do_not_count_even_after_a_restart() {
         cache.put("key", &[7; 100_000]).await;
     }
     set_quota(&brokers, "stored_bytes", 500_000);
-    brokers.kill(0);
-    brokers.start_node(0);
+    brokers.kill_and_restart(0);
     let began = Instant::now();
     while !(100_000.0..200_000.0).contains(&brokers.metric(0, "felix_tenant_stored_bytes")) {
         assert!(began.elapsed() < PATIENCE, "replaced values still count");

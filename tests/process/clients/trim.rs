@@ -52,8 +52,7 @@ async fn the_example_of_the_protocol_and_what_readers_get_after_a_kill() {
     );
     assert_eq!(ask(s, trim(21, 21)).await, ok(21, 21));
 
-    brokers.kill(0);
-    brokers.start_node(0);
+    brokers.kill_and_restart(0);
     let client = Client::connect(&brokers, 0).await;
     let s = &mut open(&brokers, &client, "stream.manage").await;
     let too_old = json!({"type": "subscribe_cursor_error", "reason": "too_old", "requested": 19, "available": 21, "trim_headers": "bm90ZQ=="});

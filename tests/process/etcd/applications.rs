@@ -111,7 +111,7 @@ fn histories_hold_over_kills_moves_and_failovers() {
                     "move {kind}/{TENANT}/{NAMESPACE}/{NAME}/0 --from node-{from} --to node-{to}"
                 ));
             }
-            _ => drop(brokers.cluster.node_mut(shard.leader).stop().unwrap()),
+            _ => drop(brokers.stop(shard.leader)),
         }
         eventually("another leader", || {
             brokers.shard_of(kind, NAME).leader != shard.leader

@@ -110,7 +110,7 @@ fn a_password_is_read_again_and_a_lost_token_replaced() {
     eventually("a new registration", || {
         as_root("get /felix-uring/live/node-1")["count"] == 1
     });
-    let shown = brokers.log(0) + &brokers.cluster.node(0).status().unwrap().to_string();
+    let shown = brokers.log(0) + &brokers.status(0).to_string();
     assert!(!shown.contains("-secret"), "{shown}");
 }
 

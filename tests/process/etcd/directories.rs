@@ -115,7 +115,7 @@ fn a_directory_refuses_another_node_id_and_a_file_that_was_not_exported() {
     };
     let file = brokers.cluster.catalog().to_owned();
     let dir = brokers.cluster.node(0).data_dir().to_owned();
-    brokers.cluster.node_mut(0).stop().unwrap();
+    brokers.stop(0);
     brokers.cluster.node_mut(0).set_flag("--catalog", &file);
     assert!(refused_start(brokers.cluster.node_mut(0).command_mut()).contains("runs on etcd"));
 

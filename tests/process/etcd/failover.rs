@@ -40,7 +40,7 @@ fn a_broker_hands_over_before_it_stops() {
         return;
     };
     let load = Load::start(&brokers);
-    assert!(brokers.cluster.node_mut(0).stop().unwrap().is_clean());
+    assert!(brokers.stop(0).is_clean());
     assert_ne!(brokers.shard("s0").leader, 0);
     assert!(brokers.etcdctl("get /felix-uring/live/node-1")["kvs"].is_null());
     assert!(!brokers.log(0).contains("not every shard was handed over"));

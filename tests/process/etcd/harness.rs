@@ -113,10 +113,6 @@ impl Brokers {
             .unwrap_or_else(|e| panic!("{e}"));
     }
 
-    pub fn kill(&mut self, node: usize) {
-        self.cluster.node_mut(node).kill().unwrap();
-    }
-
     pub fn etcd(&self) -> &LocalEtcd {
         self.cluster.etcd().expect("a cluster on etcd")
     }

@@ -24,8 +24,7 @@ fn a_restarted_leader_takes_no_writes_until_etcd_returns() {
     let load = Load::start(&brokers);
     let before = brokers.leaderships();
     stop_etcd(&mut brokers);
-    brokers.kill(0);
-    brokers.start_node(0);
+    brokers.kill_and_restart(0);
     let acked = load.acked(0);
     sleep_s(2);
     assert_eq!(load.acked(0), acked);
@@ -44,7 +43,7 @@ fn a_new_broker_waits_for_etcd_and_can_be_stopped_meanwhile() {
     brokers.cluster.node_mut(0).start().unwrap();
     brokers.wait_trouble(0, "does not answer");
     assert_eq!(brokers.metric(0, "felix_ready"), 0.0);
-    assert!(brokers.cluster.node_mut(0).stop().unwrap().is_clean());
+    assert!(brokers.stop(0).is_clean());
     brokers.cluster.node_mut(0).start().unwrap();
     brokers.etcd_mut().start_all().unwrap();
     brokers.start_all();

@@ -137,8 +137,7 @@ async fn forwards_survive_loss_delay_reordering_and_doubles() {
 fn path_of(brokers: &Brokers, node: usize) -> serde_json::Value {
     let deadline = Instant::now() + PATIENCE;
     loop {
-        let status = brokers.cluster.node(node).status();
-        let status = status.unwrap_or_else(|e| panic!("{e}"));
+        let status = brokers.status(node);
         let path = &status["peers"][0]["path"];
         if path.is_object() {
             return path.clone();

@@ -332,11 +332,7 @@ async fn a_broken_catalog_keeps_the_running_state() {
         assert_ne!(bad, good);
         replace(&path, bad);
         brokers.wait_metric(0, "felix_catalog_reload_errors_total", nth as f64 + 1.0);
-        let status = brokers
-            .cluster
-            .node(0)
-            .status()
-            .unwrap_or_else(|e| panic!("{e}"));
+        let status = brokers.status(0);
         let error = status["catalog"]["error"].as_str().unwrap_or_default();
         assert!(error.contains("catalog.toml"), "{status}");
         stream.must_publish(FIRST, b"goes on").await;
@@ -344,11 +340,7 @@ async fn a_broken_catalog_keeps_the_running_state() {
     replace(&path, &good);
     let deadline = Instant::now() + PATIENCE;
     loop {
-        let status = brokers
-            .cluster
-            .node(0)
-            .status()
-            .unwrap_or_else(|e| panic!("{e}"));
+        let status = brokers.status(0);
         if status["catalog"]["error"].is_null() {
             break;
         }

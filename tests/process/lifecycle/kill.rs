@@ -182,11 +182,7 @@ async fn an_owner_of_two_cores_is_killed_in_the_middle_of_a_run() {
         while book.unanswered() < WINDOW {
             book.send_batch(&mut stream.send).await;
         }
-        brokers
-            .cluster
-            .node_mut(1)
-            .kill()
-            .unwrap_or_else(|e| panic!("{e}"));
+        brokers.kill(1);
         // In every second round, the owner restarts before the ingress has noticed the kill.
         if round % 2 == 0 {
             brokers.start_node(1);
@@ -221,11 +217,7 @@ async fn an_owner_of_two_cores_is_killed_in_the_middle_of_a_run() {
 
     let owner = Client::connect(&brokers, 1).await;
     let mut events = owner.subscribe(&token, SECOND, StartAt::Earliest).await;
-    brokers
-        .cluster
-        .node_mut(0)
-        .stop()
-        .unwrap_or_else(|e| panic!("{e}"));
+    brokers.stop(0);
     let records = on_disk(&brokers, 1);
     book.check(&records);
     let delivered = events.take(records.len()).await;

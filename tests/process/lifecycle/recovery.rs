@@ -19,8 +19,7 @@ async fn readiness_says_how_far_a_recovery_is() {
     let client = Client::connect(&brokers, 0).await;
     let mut stream = client.stream(&token).await;
     stream.must_publish(FIRST, b"kept").await;
-    let stopped = brokers.cluster.node_mut(0).stop();
-    stopped.unwrap_or_else(|e| panic!("{e}"));
+    brokers.stop(0);
     let core = brokers.cluster.node(0).data_dir().join("core-log/0");
     // Reading `freed` will block until this test opens the pipe for writing.
     let pipe = core.join("freed");

@@ -116,8 +116,7 @@ async fn a_stop_under_load_loses_nothing() {
             within(PATIENCE, "an ack", progress.notified()).await;
         }
         tokio::time::sleep(Duration::from_millis(40 + 53 * round % 300)).await;
-        let exit = brokers.cluster.node_mut(0).stop();
-        let exit = exit.unwrap_or_else(|e| panic!("{e}"));
+        let exit = brokers.stop(0);
         assert!(exit.is_clean(), "{exit}: {}", brokers.log(0));
         for (to, number, task) in tasks {
             let told = task.await.expect("the load ran");
@@ -219,11 +218,7 @@ async fn readiness_turns_first_and_a_stop_waits_for_what_was_accepted() {
         }
         other => panic!("{other}"),
     }
-    let exit = brokers
-        .cluster
-        .node_mut(0)
-        .stop()
-        .unwrap_or_else(|e| panic!("{e}"));
+    let exit = brokers.stop(0);
     assert!(exit.is_clean(), "{exit}");
 }
 
@@ -293,11 +288,7 @@ async fn the_deadline_forces_the_stop_as_a_second_signal_does() {
         owner.next().await;
     }
     let started = Instant::now();
-    let exit = brokers
-        .cluster
-        .node_mut(0)
-        .stop()
-        .unwrap_or_else(|e| panic!("{e}"));
+    let exit = brokers.stop(0);
     let took = started.elapsed();
     assert!(took >= Duration::from_millis(700), "{took:?}");
     assert_eq!(exit.status.expect("it ran").code(), Some(1), "{exit}");
@@ -322,7 +313,6 @@ async fn signals_that_mean_nothing_here_end_nothing() {
     assert!(log.contains("read again by themselves"), "{log}");
     brokers.assert_alive(0);
     assert_eq!(stream.must_publish(FIRST, b"goes on").await, 0);
-    let exit = brokers.cluster.node_mut(0).stop();
-    let exit = exit.unwrap_or_else(|e| panic!("{e}"));
+    let exit = brokers.stop(0);
     assert!(exit.is_clean(), "{exit}: {}", brokers.log(0));
 }

@@ -44,7 +44,7 @@ fn a_shard_without_a_leader_fails_every_check() {
         return;
     };
     eventually("health", || verdicts(&brokers) == [true; 4]);
-    brokers.cluster.node_mut(0).stop().unwrap();
+    brokers.stop(0);
     std::fs::remove_dir_all(brokers.cluster.node(0).data_dir()).unwrap();
     brokers.start_node(0);
     let cause = r#"felix_cluster_problems{cause="no_live_in_sync_replica"} 1"#;

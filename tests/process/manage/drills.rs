@@ -134,7 +134,7 @@ fn disks_of_different_ages_are_recovered_as_predicted_and_promoted_at_once() {
     publish(&brokers, "s0", "b");
     operator.change("remove stream/t1/default/s2 --now");
     eventually("the copy", || brokers.durable_offset(2, "s0") == 2);
-    brokers.cluster.node_mut(2).stop().unwrap();
+    brokers.stop(2);
     brokers.cluster.kill();
     for dir in &dirs[..2] {
         copy(&dir.with_extension("old"), dir);

@@ -115,7 +115,7 @@ fn replicas_are_moved_added_dropped_and_replaced_under_load() {
     }
     operator.change("drain node-2 --remove");
     assert_eq!(operator.column("holds")[1], 0);
-    brokers.cluster.node_mut(1).stop().unwrap();
+    brokers.stop(1);
     operator.wait_healthy();
     brokers.kill(2);
     operator.change("replace node-3");

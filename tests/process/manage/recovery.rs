@@ -75,7 +75,7 @@ fn an_accepted_loss_opens_the_shard_and_fences_replicas_that_return() {
     };
     publish(&brokers, 0, "kept");
     eventually("the copy", || tail_of(&brokers, 2, log) == 1);
-    brokers.cluster.node_mut(2).stop().unwrap();
+    brokers.stop(2);
     for _ in 0..3 {
         publish(&brokers, 0, "lost");
     }

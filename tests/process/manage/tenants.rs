@@ -79,7 +79,7 @@ fn a_restriction_keeps_older_releases_out_for_as_long_as_it_lasts() {
     ] {
         operator.is_refused(&format!("{line} --yes"), 1, "upgrade or stop them first");
     }
-    brokers.cluster.node_mut(0).stop().unwrap();
+    brokers.stop(0);
     eventually("the end of the registration", || {
         brokers.etcdctl("get /felix-uring/live/node-1")["kvs"].is_null()
     });

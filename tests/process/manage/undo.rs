@@ -218,13 +218,13 @@ fn an_undo_never_hides_that_a_replica_was_lost_meanwhile() {
     }
     let dir = brokers.cluster.node(0).data_dir().to_owned();
     let undo = format!("remove {S1} --undo --yes");
-    brokers.cluster.node_mut(0).stop().unwrap();
+    brokers.stop(0);
     let mut delete = felix(&["log", "delete", "--stream", "t1/default/s1", "--yes"]);
     assert_eq!(run(delete.arg(&dir), PATIENCE).code(), 0);
     brokers.start_node(0);
     operator.is_refused(&undo, 7, "node-1 has deleted its log");
 
-    brokers.cluster.node_mut(0).stop().unwrap();
+    brokers.stop(0);
     std::fs::remove_dir_all(dir).unwrap();
     brokers.start_node(0);
     operator.is_refused(&undo, 7, "node-1 has another data directory");

@@ -76,9 +76,7 @@ async fn assert_owner_is_refused(
 const LONG_BACKOFF: &str = "--peer-refused-backoff-ms=3600000";
 
 fn ingress() -> Brokers {
-    let mut brokers = Brokers::prepare_with(2, |spec| spec.extra_args.push(LONG_BACKOFF.into()));
-    brokers.start_node(0);
-    brokers
+    Brokers::one_of_two(&[LONG_BACKOFF])
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -152,11 +150,7 @@ async fn a_broker_whose_own_certificate_is_refused_says_so() {
         let said = refusal(stream.publish(SECOND, b"x").await);
         assert_eq!(said, ("shard_unavailable".to_string(), RetryClass::Retry));
         healthy.must_publish(SECOND, b"healthy").await;
-        let status = brokers
-            .cluster
-            .node(0)
-            .status()
-            .unwrap_or_else(|e| panic!("{e}"));
+        let status = brokers.status(0);
         let peers = status["peers"].as_array().expect("peers").clone();
         assert!(peers.iter().all(|peer| peer["state"] != "up"), "{status}");
         tokio::time::sleep(Duration::from_millis(100)).await;

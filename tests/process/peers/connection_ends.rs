@@ -16,11 +16,7 @@ const OPENED: &str = "felix_connections_opened_total{";
 
 /// One broker runs; the other is played by the test.
 fn one_of_two() -> Brokers {
-    let mut brokers = Brokers::prepare_with(2, |spec| {
-        spec.extra_args.push("--client-idle-timeout-ms=6000".into());
-    });
-    brokers.start_node(0);
-    brokers
+    Brokers::one_of_two(&["--client-idle-timeout-ms=6000"])
 }
 
 /// The non-zero values of a metric family, by label.
@@ -206,9 +202,7 @@ async fn a_link_whose_other_end_forgot_it_is_counted_as_reset() {
     let client = Client::connect(&brokers, 0).await;
     let mut stream = client.stream(&token).await;
     stream.must_publish(SECOND, b"warm").await;
-    let killed = brokers.cluster.node_mut(1).kill();
-    killed.unwrap_or_else(|e| panic!("{e}"));
-    brokers.start_node(1);
+    brokers.kill_and_restart(1);
     ends(&brokers).one_more("peer_reset").await;
     stream.publish_until_taken(SECOND).await;
 }

@@ -104,8 +104,7 @@ async fn a_peer_that_is_removed_from_the_catalog_is_disconnected() {
     let mut stream = client.stream(&token).await;
     stream.must_publish(SECOND, b"forwarded").await;
     let peers = || {
-        let status = brokers.cluster.node(0).status();
-        let status = status.unwrap_or_else(|e| panic!("{e}"));
+        let status = brokers.status(0);
         status["peers"].as_array().cloned().unwrap_or_default()
     };
     let removed = "felix_connections_closed_total{reason=\"peer_removed\"}";

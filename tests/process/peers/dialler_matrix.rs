@@ -380,8 +380,7 @@ async fn serve(
 
 /// The state and last error of node 0's link to the peer `node`, from `/status`.
 fn peer_of(brokers: &Brokers, node: &str) -> (String, String) {
-    let status = brokers.cluster.node(0).status();
-    let status = status.unwrap_or_else(|e| panic!("{e}"));
+    let status = brokers.status(0);
     let peers = status["peers"].as_array().cloned().unwrap_or_default();
     let found = peers.into_iter().find(|peer| peer["node_id"] == node);
     let found = found.unwrap_or_default();

@@ -17,12 +17,6 @@ use crate::support::PATIENCE;
 
 const MIB: usize = 1 << 20;
 
-fn one_of_two() -> Brokers {
-    let mut brokers = Brokers::prepare_with(2, |_| {});
-    brokers.start_node(0);
-    brokers
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn small_forwards_pass_large_ones_on_the_same_link() {
     // More large publishes than the link has QUIC streams, so that the small one cannot get an idle stream by chance.
@@ -65,7 +59,7 @@ async fn small_forwards_pass_large_ones_on_the_same_link() {
 /// different code chooses the stream for a retry than for a first attempt.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_and_small_forwards_that_are_retried_share_no_stream() {
-    let brokers = one_of_two();
+    let brokers = Brokers::one_of_two(&[]);
     let mut owner = ScriptedOwner::start(&brokers, 1);
     let token = brokers.token();
     let client = Client::connect(&brokers, 0).await;
@@ -121,7 +115,7 @@ async fn a_frozen_peer_slows_only_what_goes_to_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_peer_that_opens_every_stream_it_can_starves_nobody() {
-    let mut brokers = one_of_two();
+    let mut brokers = Brokers::one_of_two(&[]);
     let token = brokers.token();
     let flood = PeerClient::connect(&brokers, 1, 0).await;
     drop(flood.greeted("node-2").await);
@@ -164,7 +158,7 @@ async fn a_peer_that_opens_every_stream_it_can_starves_nobody() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_peer_that_sends_a_byte_at_a_time_is_served_and_disturbs_nobody() {
-    let brokers = one_of_two();
+    let brokers = Brokers::one_of_two(&[]);
     let token = brokers.token();
     let slow = PeerClient::connect(&brokers, 1, 0).await;
     let mut trickle = slow.greeted("node-2").await;
@@ -192,8 +186,7 @@ async fn a_peer_that_sends_a_byte_at_a_time_is_served_and_disturbs_nobody() {
 }
 
 fn held(brokers: &Brokers, what: &str) -> u64 {
-    let status = brokers.cluster.node(0).status();
-    let status = status.unwrap_or_else(|e| panic!("{e}"));
+    let status = brokers.status(0);
     let cores = status["cores"].as_array().expect("cores").iter();
     cores
         .map(|core| core["held"][what].as_u64().expect("a number"))

@@ -32,16 +32,9 @@ async fn assert_serves(brokers: &mut Brokers) {
     assert_eq!(brokers.metric(0, "felix_internal_faults_total"), 0.0);
 }
 
-/// One broker runs; the other is played by the test.
-fn one_of_two() -> Brokers {
-    let mut brokers = Brokers::prepare_with(2, |_| {});
-    brokers.start_node(0);
-    brokers
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn frames_that_are_not_ours_close_the_connection() {
-    let mut brokers = one_of_two();
+    let mut brokers = Brokers::one_of_two(&[]);
     let body = [0; 8];
     let over = (64 << 20) + 1;
     let cases: [(&str, Vec<u8>, &str); 6] = [
@@ -92,7 +85,7 @@ async fn frames_that_are_not_ours_close_the_connection() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bodies_that_cannot_be_read_are_answered_and_the_stream_goes_on() {
-    let mut brokers = one_of_two();
+    let mut brokers = Brokers::one_of_two(&[]);
     let token = brokers.token();
     let peer = PeerClient::connect(&brokers, 1, 0).await;
     let mut stream = peer.greeted("node-2").await;
@@ -152,7 +145,7 @@ fn tail(brokers: &Brokers) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unknown_kinds_are_answered_and_answers_are_dropped() {
-    let mut brokers = one_of_two();
+    let mut brokers = Brokers::one_of_two(&[]);
     let token = brokers.token();
     let peer = PeerClient::connect(&brokers, 1, 0).await;
     let mut stream = peer.open().await;
@@ -212,7 +205,7 @@ async fn unknown_kinds_are_answered_and_answers_are_dropped() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_rules_of_hello_are_enforced() {
-    let mut brokers = one_of_two();
+    let mut brokers = Brokers::one_of_two(&[]);
     let token = brokers.token();
 
     // A request before `Hello` ends the stream without an answer.
@@ -271,7 +264,7 @@ async fn the_rules_of_hello_are_enforced() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stream_that_ends_inside_a_frame_is_counted() {
-    let mut brokers = one_of_two();
+    let mut brokers = Brokers::one_of_two(&[]);
     let token = brokers.token();
     let peer = PeerClient::connect(&brokers, 1, 0).await;
     let mut stream = peer.greeted("node-2").await;
@@ -299,7 +292,7 @@ async fn a_stream_that_ends_inside_a_frame_is_counted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_internal_protocol_is_spoken_on_the_internal_port() {
-    let mut brokers = one_of_two();
+    let mut brokers = Brokers::one_of_two(&[]);
     let identity = brokers.peer_identity(1);
     let failed = "felix_handshakes_failed_total{reason=\"peer_tls\"}";
     for alpn in [None, Some(CLIENT_ALPN), Some(b"h3".as_slice())] {
@@ -323,7 +316,7 @@ async fn only_the_internal_protocol_is_spoken_on_the_internal_port() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn random_bytes_do_no_harm() {
-    let mut brokers = one_of_two();
+    let mut brokers = Brokers::one_of_two(&[]);
     // A fixed seed, so that failures repeat.
     let mut state = 0x9E37_79B9_7F4A_7C15u64;
     let mut random = move || {
@@ -357,7 +350,7 @@ async fn random_bytes_do_no_harm() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_before_the_end_of_a_stream_are_all_answered() {
-    let mut brokers = one_of_two();
+    let mut brokers = Brokers::one_of_two(&[]);
     let token = brokers.token();
     let peer = PeerClient::connect(&brokers, 1, 0).await;
     drop(peer.greeted("node-2").await);
@@ -384,15 +377,11 @@ async fn requests_before_the_end_of_a_stream_are_all_answered() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_peer_that_reads_no_answers_cannot_fill_the_broker() {
-    let mut brokers = one_of_two();
+    let mut brokers = Brokers::one_of_two(&[]);
     let peer = PeerClient::connect(&brokers, 1, 0).await;
     let mut stream = peer.greeted("node-2").await;
     let rss = |brokers: &Brokers| {
-        let status = brokers
-            .cluster
-            .node(0)
-            .status()
-            .unwrap_or_else(|e| panic!("{e}"));
+        let status = brokers.status(0);
         status["process"]["max_rss_bytes"]
             .as_u64()
             .expect("a number")

@@ -26,8 +26,7 @@ async fn end_of(peer: &PeerClient) -> quinn::ConnectionError {
 async fn accepted(brokers: &Brokers, expected: &[(&str, u64)]) -> serde_json::Value {
     let deadline = Instant::now() + PATIENCE;
     loop {
-        let status = brokers.cluster.node(0).status();
-        let status = status.unwrap_or_else(|e| panic!("{e}"));
+        let status = brokers.status(0);
         let accepted = status["cores"][0]["accepted_peers"].clone();
         let listed: Vec<_> = accepted["by_certificate"]
             .as_array()

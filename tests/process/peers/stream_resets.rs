@@ -15,13 +15,6 @@ const FAULTS: &str = "felix_internal_faults_total";
 const CLOSED: &str = "felix_connections_closed_total";
 const STORED: &str = "felix_storage_records_total";
 
-/// One broker runs; the other is played by the test.
-fn one_of_two() -> Brokers {
-    let mut brokers = Brokers::prepare_with(2, |_| {});
-    brokers.start_node(0);
-    brokers
-}
-
 /// How a dialler aborts a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Abort {
@@ -95,8 +88,7 @@ impl Stage {
 async fn streams_fall_to(brokers: &Brokers, expected: u64) {
     let deadline = std::time::Instant::now() + PATIENCE;
     loop {
-        let status = brokers.cluster.node(0).status();
-        let status = status.unwrap_or_else(|e| panic!("{e}"));
+        let status = brokers.status(0);
         let held = &status["cores"][0]["held"];
         let streams = held["peer_streams"].as_u64().expect("a number");
         let requests = held["peer_requests"].as_u64().expect("a number");
@@ -113,7 +105,7 @@ async fn streams_fall_to(brokers: &Brokers, expected: u64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dialler_aborts_a_stream_at_every_stage() {
-    let mut brokers = one_of_two();
+    let mut brokers = Brokers::one_of_two(&[]);
     let token = brokers.token();
     let peer = PeerClient::connect(&brokers, 1, 0).await;
     let mut first = peer.greeted("node-2").await;
@@ -150,7 +142,7 @@ async fn a_dialler_aborts_a_stream_at_every_stage() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_asked_on_a_stream_without_answers_is_done_and_its_answers_are_counted() {
     const ASKED: u64 = 50;
-    let mut brokers = one_of_two();
+    let mut brokers = Brokers::one_of_two(&[]);
     let token = brokers.token();
     let peer = PeerClient::connect(&brokers, 1, 0).await;
     let _first = peer.greeted("node-2").await;
@@ -219,7 +211,7 @@ async fn a_connection_whose_first_stream_is_aborted_ends_at_the_hello_timeout() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stream_that_is_aborted_before_hello_is_released_after_it() {
-    let mut brokers = one_of_two();
+    let mut brokers = Brokers::one_of_two(&[]);
     let token = brokers.token();
     for gives_up in Abort::ALL {
         let peer = PeerClient::connect(&brokers, 1, 0).await;

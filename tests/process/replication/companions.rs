@@ -38,7 +38,7 @@ async fn shipped(brokers: &Brokers, log: Log, records: u64) {
 /// Kills the leader and gives the shard to node 1.
 async fn fail_over(brokers: &mut Brokers, kind: &str, name: &str, log: Log) {
     if brokers.cluster.node(0).pid().is_some() {
-        brokers.cluster.node_mut(0).kill().expect("killed");
+        brokers.kill(0);
     }
     assign(brokers, kind, name, 2, &[1, 0, 2]);
     wait_open(brokers, 1, log).await;

@@ -69,7 +69,7 @@ async fn publish(brokers: &Brokers, rounds: usize) {
 
 async fn of_each_core(brokers: &Brokers, node: usize, pointer: &str) -> Vec<u64> {
     brokers.wait_fresh_status(node).await;
-    let status = brokers.cluster.node(node).status().unwrap();
+    let status = brokers.status(node);
     let cores = status["cores"].as_array().unwrap().iter();
     cores
         .map(|it| it.pointer(pointer).unwrap().as_u64().unwrap())
@@ -127,8 +127,7 @@ async fn an_edit_of_the_file_moves_shards_only_at_a_start_and_with_their_records
     brokers.wait_reloads(0, 1.0);
     for _ in 0..2 {
         publish(&brokers, 1).await;
-        brokers.cluster.node_mut(0).kill().unwrap();
-        brokers.start_node(0);
+        brokers.kill_and_restart(0);
     }
     for number in 0..STREAMS {
         let expected = [0, 1, 2].map(|offset| (offset, format!("{number}.0").into()));

@@ -210,7 +210,7 @@ async fn a_catalog_older_than_an_accepted_generation_is_refused() {
     let refused = "felix_catalog_reload_errors_total";
 
     site.brokers.wait_metric(0, refused, 1.0);
-    let status = site.brokers.cluster.node(0).status().expect("a status");
+    let status = site.brokers.status(0);
     let error = status["catalog"]["error"].as_str().unwrap_or_default();
     assert!(error.contains("has accepted 7"), "{status}");
     // A broker also refuses to start with that catalog.

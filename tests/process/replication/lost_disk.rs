@@ -40,7 +40,7 @@ async fn publish(brokers: &Brokers, leader: usize, offsets: std::ops::Range<u64>
 
 /// Stops a broker and returns the path of its data directory.
 fn stop(brokers: &mut Brokers, node: usize) -> PathBuf {
-    brokers.cluster.node_mut(node).stop().expect("stopped");
+    brokers.stop(node);
     brokers.cluster.node(node).data_dir().to_path_buf()
 }
 
@@ -70,7 +70,7 @@ fn replace_disk(brokers: &mut Brokers, node: usize) {
 async fn wait_closed(brokers: &Brokers, leader: usize, reason: &str) -> Value {
     let deadline = Instant::now() + PATIENCE;
     loop {
-        let status = brokers.cluster.node(leader).status().expect("a status");
+        let status = brokers.status(leader);
         let halt = &status["cores"][0]["replication"]["halted"][0];
         let told = [status["failures"].to_string(), brokers.log(leader)];
         if halt["reason"] == reason && told.iter().all(|text| text.contains("the shard is closed"))
@@ -168,7 +168,7 @@ async fn a_quiet_quorum_stream_is_readable_after_a_change_of_leader() {
     let mut brokers = start(5).await;
     // Kill all brokers, so that no commit offset survives in memory.
     for node in 0..3 {
-        brokers.cluster.node_mut(node).kill().expect("killed");
+        brokers.kill(node);
     }
     assign(&brokers, "stream", NAME, 2, &[1, 0, 2]);
     brokers.start_node(1);

@@ -63,7 +63,7 @@ async fn a_shard_without_followers_is_fenced_by_what_it_has_accepted() {
     assign(&brokers, "stream", NAME, 7, &[0]);
     brokers.wait_reloads(0, 1.0);
     publish(&mut stream, "seven", 3).await;
-    let exit = brokers.cluster.node_mut(0).stop().expect("stopped");
+    let exit = brokers.stop(0);
     assert!(exit.is_clean(), "{exit:?}");
     // A catalog with an older generation, as after restoring the wrong backup.
     assign(&brokers, "stream", NAME, 6, &[0]);
@@ -86,7 +86,7 @@ async fn a_broker_that_may_not_lead_shows_nothing() {
         wait_level(&brokers, 0, LOG, 10).await;
     }
     for node in 0..3 {
-        brokers.cluster.node_mut(node).kill().expect("killed");
+        brokers.kill(node);
     }
     assign(&brokers, "stream", NAME, 1, &[1, 0, 2]);
     for node in 0..3 {

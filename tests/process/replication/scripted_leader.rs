@@ -101,7 +101,7 @@ impl Site {
     }
 
     pub async fn kill_and_restart(&mut self) {
-        self.brokers.cluster.node_mut(0).kill().expect("killed");
+        self.brokers.kill(0);
         self.brokers.start_node(0);
     }
 
@@ -110,7 +110,7 @@ impl Site {
     pub async fn listed_replicas(&self, count: usize) -> Vec<serde_json::Value> {
         let deadline = Instant::now() + PATIENCE;
         loop {
-            let status = self.brokers.cluster.node(0).status().expect("a status");
+            let status = self.brokers.status(0);
             let shards = status["cores"][0]["shards"].as_array();
             let copies = shards.into_iter().flatten();
             let copies = copies
@@ -126,7 +126,7 @@ impl Site {
 
     /// Stops the broker, and asserts that `felix-uring log verify` finds no damage in its data directory.
     pub async fn verify_offline(&mut self) {
-        let exit = self.brokers.cluster.node_mut(0).stop().expect("stopped");
+        let exit = self.brokers.stop(0);
         assert!(exit.is_clean(), "{exit:?}");
         let dir = self.brokers.cluster.node(0).data_dir().to_path_buf();
         let mut verify = felix(&["log", "verify", dir.to_str().expect("a path")]);

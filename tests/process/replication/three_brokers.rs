@@ -41,7 +41,7 @@ async fn a_killed_follower_stops_no_publish_and_catches_up() {
     let mut brokers = start("quorum");
     let (_client, mut stream) = client(&brokers, 0).await;
     publish(&mut stream, "all", 30).await;
-    brokers.cluster.node_mut(2).kill().expect("killed");
+    brokers.kill(2);
     publish(&mut stream, "without", 60).await;
     brokers.start_node(2);
     publish(&mut stream, "again", 30).await;
@@ -59,7 +59,7 @@ async fn a_killed_leader_is_replaced_and_no_acknowledged_record_is_missing() {
     let (stop, stopped) = tokio::sync::watch::channel(false);
     let publisher = tokio::spawn(keep_publishing(stream, COPIED, "before", stopped));
     brokers.wait_metric(1, "felix_publishes_acked_total", 100.0);
-    brokers.cluster.node_mut(0).kill().expect("killed");
+    brokers.kill(0);
     tokio::time::sleep(Duration::from_millis(300)).await;
     stop.send(true).expect("it runs");
     let acked = publisher.await.expect("no panic");

@@ -120,7 +120,7 @@ async fn a_broker_that_starts_with_its_clock_ahead_deletes_nothing_as_follower_o
     wait_open(&brokers, 0, KEPT).await;
     publish(&brokers, 0, 3).await;
     wait_level(&brokers, 0, KEPT, 3).await;
-    brokers.cluster.node_mut(1).kill().unwrap();
+    brokers.kill(1);
     clock.set_offset(WRONG_S);
     brokers.start_node(1);
     assert_eq!(base_later(&brokers, 1).await, 0);

@@ -37,7 +37,7 @@ async fn lose_both_followers(mut brokers: Brokers, stream: &str, shards: f64) {
     let (_client, mut publisher) = client(&brokers, 0).await;
     publisher.publish_until_taken(stream).await;
     brokers.wait_metric(2, "felix_stream_records", 1.0);
-    brokers.cluster.node_mut(2).stop().unwrap();
+    brokers.stop(2);
     brokers.wait_metric(0, "felix_shards_under_replicated", shards);
     eventually("a quorum", || {
         brokers.metric(0, "felix_shards_without_quorum") == 0.0
@@ -103,8 +103,7 @@ async fn groups_without_consumers_and_slow_subscribers_are_named() {
     assert!(brokers.metric(0, "felix_storage_commit_seconds_count") >= 40.0);
     let mut member = GroupClient::connect(&brokers, 0, FIRST).await;
     member.seek(StartAt::Offset(3), false).await.unwrap();
-    brokers.kill(0);
-    brokers.start_node(0);
+    brokers.kill_and_restart(0);
     let page = status(&brokers, 0, HEALTHY, 0);
     assert!(page.contains(" 40 records in streams"), "{page}");
 

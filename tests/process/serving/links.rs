@@ -28,7 +28,7 @@ async fn link_after_failures(brokers: &Brokers, failures: u64) -> Value {
     let deadline = Instant::now() + PATIENCE;
     loop {
         stream.publish(SECOND, b"x").await;
-        let link = brokers.cluster.node(0).status().unwrap()["peers"][0].clone();
+        let link = brokers.status(0)["peers"][0].clone();
         if link["failures_in_a_row"].as_u64() >= Some(failures) {
             return link;
         }
@@ -145,7 +145,7 @@ fn mtu_probes_are_not_send_errors() {
         let brokers = Brokers::start_in(&net, 2, |_| {});
         forward(&brokers, 0, SECOND).await;
         eventually("a probe that is too large", || {
-            let status = brokers.cluster.node(0).status().unwrap();
+            let status = brokers.status(0);
             ["udp_oversize", "udp_send_errors"]
                 .iter()
                 .any(|key| status["metrics"][key].as_u64() > Some(0))

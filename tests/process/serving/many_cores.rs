@@ -18,18 +18,6 @@ const CORES: usize = 64;
 const SHARDS: u32 = 256;
 const WIDE: &str = "wide";
 
-fn peak_resident_mib(brokers: &Brokers) -> u64 {
-    let pid = brokers.cluster.node(0).pid().unwrap();
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
-    line.unwrap()
-        .trim_end_matches("kB")
-        .trim()
-        .parse::<u64>()
-        .unwrap()
-        >> 10
-}
-
 fn publish_to(shard: u32) -> Bytes {
     let key = (0..)
         .map(|n| Bytes::from(format!("key-{n}")))
@@ -65,7 +53,7 @@ async fn a_broker_of_64_cores_starts_small_and_takes_the_largest_record_and_256_
         let flags = ["--oversubscribe", "--client-buffered-bytes=256MiB"];
         spec.extra_args.extend(flags.map(String::from));
     });
-    let resident_mib = peak_resident_mib(&brokers);
+    let resident_mib = brokers.memory_mib(0, "VmHWM");
     assert!(resident_mib < 600, "{resident_mib} MiB");
 
     let (client, mut stream) = client(&brokers, 0).await;
@@ -90,7 +78,7 @@ async fn a_broker_of_64_cores_starts_small_and_takes_the_largest_record_and_256_
     let records = events.take(2).await;
     assert!(records[0].1 == largest && records[1].1 == rest);
 
-    let exit = brokers.cluster.node_mut(0).stop().unwrap();
+    let exit = brokers.stop(0);
     assert!(exit.is_clean(), "{exit}");
 }
 

@@ -37,8 +37,7 @@ async fn plain_records_are_skipped_after_a_kill_and_by_a_promoted_follower() {
     for offset in 1..RECORDS {
         assert_eq!(s.must_publish(KEPT, vec![0; 64 << 10]).await, offset);
     }
-    brokers.kill(0);
-    brokers.start_node(0);
+    brokers.kill_and_restart(0);
     assert_reads_at_most(&brokers, 0, RECORDS / 4).await;
     fail_over(&mut brokers).await;
     assert_reads_at_most(&brokers, 1, RECORDS / 4).await;

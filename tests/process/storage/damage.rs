@@ -8,7 +8,7 @@ use std::path::Path;
 use felix_uring::wire::client::messages::StartAt;
 use storage_uring::LogKind;
 
-use super::{eventually, log, publish, segments, status, stop, written};
+use super::{eventually, log, publish, segments, stop, written};
 use crate::replication::damaged_replica::position;
 use crate::support::brokers::{Brokers, FIRST, SECOND};
 use crate::support::cache_client::{CacheClient, CACHE};
@@ -46,7 +46,7 @@ fn crc32c(bytes: &[u8]) -> u32 {
 
 fn wait_listed(brokers: &Brokers) {
     eventually(|| {
-        let failures = status(brokers)["failures"].to_string();
+        let failures = brokers.status(0)["failures"].to_string();
         failures.contains(FIRST) && failures.contains("accept-loss")
     });
     brokers.wait_metric(0, "felix_storage_failed_logs", 1.0);
@@ -109,7 +109,7 @@ async fn the_segments_of_the_last_start_are_known_to_be_missing() {
         brokers.start_node(0);
         publish(&brokers, 25..30).await;
         if crashes {
-            brokers.cluster.node_mut(0).kill().expect("killed");
+            brokers.kill(0);
         } else {
             stop(&mut brokers);
         }
@@ -149,7 +149,7 @@ async fn a_follower_that_lost_all_its_segments_is_rebuilt() {
     wait_open(&brokers, 0, RECORDS).await;
     publish(&brokers, 0..10).await;
     wait_tail(&brokers, 2, RECORDS, 10).await;
-    brokers.cluster.node_mut(2).kill().expect("killed");
+    brokers.kill(2);
     for file in segments(&brokers, 2, 0) {
         std::fs::remove_file(file).expect("removed");
     }
@@ -279,7 +279,7 @@ async fn the_scrub_lists_what_a_start_did_not_read_and_a_restart_rebuilds_the_fo
     let mut brokers = Brokers::start_with(3, |spec| {
         spec.streams = vec![replicated(FIRST, 3, "quorum")]
     });
-    let kill = |brokers: &mut Brokers| brokers.cluster.node_mut(1).kill().expect("killed");
+    let kill = |brokers: &mut Brokers| brokers.kill(1);
     wait_open(&brokers, 0, RECORDS).await;
     // Without a large record, the first segment would be mostly padding, and the sweep could rewrite it before the test
     // corrupts it.
@@ -314,7 +314,7 @@ async fn the_scrub_lists_what_a_start_did_not_read_and_a_restart_rebuilds_the_fo
     brokers.wait_metric(1, "felix_storage_damaged_segments", 1.0);
     brokers.wait_metric(1, "felix_storage_failed_logs", 1.0);
     eventually(|| {
-        let status = brokers.cluster.node(1).status().expect("answers");
+        let status = brokers.status(1);
         status["failures"].to_string().contains("01.fxl is damaged")
     });
 

@@ -40,8 +40,7 @@ async fn a_directory_that_is_renamed_away_ends_writes_and_readiness() {
         ready.body
     );
     assert_eq!(brokers.metric(0, "felix_ready"), 0.0);
-    let exit = brokers.cluster.node_mut(0).stop();
-    let exit = exit.unwrap_or_else(|e| panic!("{e}"));
+    let exit = brokers.stop(0);
     let code = exit.status.and_then(|status| status.code());
     assert_eq!(code, Some(1), "{exit}: {}", brokers.log(0));
     let log = brokers.log(0);
@@ -71,8 +70,7 @@ fn a_directory_the_broker_makes_is_its_own_alone() {
     assert!(!brokers.log(0).contains(warned), "{}", brokers.log(0));
 
     // An existing directory keeps its mode.
-    let stopped = brokers.cluster.node_mut(0).stop();
-    stopped.unwrap_or_else(|e| panic!("{e}"));
+    brokers.stop(0);
     std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o755)).expect("set");
     brokers.start_node(0);
     let mode = std::fs::metadata(&dir).expect("there").permissions().mode();

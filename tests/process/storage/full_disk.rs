@@ -49,7 +49,7 @@ async fn a_disk_is_not_reported_full_while_prewritten_segments_take_publishes() 
     // This gauge starts at 0, so wait for its first update; otherwise the wait for 0 below could end too early.
     brokers.wait_metric(0, "felix_storage_headroom_bytes", 1.0);
     disk.fill(12 << 20);
-    let state = || brokers.cluster.node(0).status().unwrap()["data_dirs"][0]["state"].clone();
+    let state = || brokers.status(0)["data_dirs"][0]["state"].clone();
     let until = async |is_so: &dyn Fn() -> bool| {
         while !is_so() {
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -103,11 +103,7 @@ async fn a_full_disk_refuses_writes_and_heals() {
     brokers.assert_alive(0);
 
     // A broker that restarts on the full disk still serves reads.
-    let exit = brokers
-        .cluster
-        .node_mut(0)
-        .stop()
-        .unwrap_or_else(|e| panic!("{e}"));
+    let exit = brokers.stop(0);
     assert!(exit.is_clean(), "{exit}: {}", brokers.log(0));
     brokers.start_node(0);
     let client = Client::connect(&brokers, 0).await;
@@ -121,11 +117,7 @@ async fn a_full_disk_refuses_writes_and_heals() {
         stream.publish_until_taken(FIRST).await;
     }
     assert_eq!(brokers.metric(0, "felix_storage_failed_logs"), 0.0);
-    brokers
-        .cluster
-        .node_mut(0)
-        .stop()
-        .unwrap_or_else(|e| panic!("{e}"));
+    brokers.stop(0);
     let mut reader = storage_uring::offline::Reader::open(&disk.at, 1).expect("a readable log");
     let report = reader.verify();
     assert!(report.is_clean(), "{report:?}");
@@ -154,11 +146,7 @@ async fn a_disk_of_4096_byte_sectors_is_written_whole() {
         .collect();
     assert_eq!(read, lengths);
     drop(events);
-    brokers
-        .cluster
-        .node_mut(0)
-        .stop()
-        .unwrap_or_else(|e| panic!("{e}"));
+    brokers.stop(0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -194,11 +182,7 @@ async fn a_flush_that_hangs_does_not_hang_the_stop() {
     assert!(log.contains("stopped with unfinished work"), "{log}");
     let named = "core 0: stream/t1/default/first/0: records 1 to 1 not durable";
     assert!(log.contains(named), "{log}");
-    let exit = brokers
-        .cluster
-        .node_mut(0)
-        .stop()
-        .unwrap_or_else(|e| panic!("{e}"));
+    let exit = brokers.stop(0);
     assert_eq!(
         exit.status.expect("it ran").code(),
         Some(1),

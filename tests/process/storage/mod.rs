@@ -75,14 +75,6 @@ fn segments(brokers: &Brokers, node: usize, core: u16) -> Vec<PathBuf> {
     found.map(|seq| layout.segment(core, seq)).collect()
 }
 
-fn status(brokers: &Brokers) -> serde_json::Value {
-    brokers
-        .cluster
-        .node(0)
-        .status()
-        .unwrap_or_else(|e| panic!("{e}"))
-}
-
 #[track_caller]
 fn eventually(mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + PATIENCE;

@@ -18,7 +18,7 @@ async fn version_after_rewriting(flag: &str) -> u8 {
         }
     }
     // A restart and a write seal the segment. The sweep then rewrites it, because it is mostly padding.
-    brokers.cluster.node_mut(0).stop().expect("stops");
+    brokers.stop(0);
     brokers.start_node(0);
     let client = Client::connect(&brokers, 0).await;
     client

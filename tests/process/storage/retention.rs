@@ -133,7 +133,7 @@ async fn a_replica_below_the_leaders_base_is_rebuilt() {
     let (_client, mut stream) = client(&brokers).await;
     publish(&mut stream, 0..3).await;
     brokers.wait_metric(1, "felix_follower_records_total", 3.0);
-    brokers.cluster.node_mut(1).kill().expect("killed");
+    brokers.kill(1);
     publish(&mut stream, 3..MANY).await;
     brokers.wait_metric(0, "felix_storage_segments_freed_total", 2.0);
     brokers.start_node(1);
@@ -154,8 +154,7 @@ async fn a_replica_below_the_leaders_base_is_rebuilt() {
 async fn wait_level(brokers: &Brokers, least: u64) {
     let deadline = Instant::now() + PATIENCE;
     loop {
-        let status = brokers.cluster.node(0).status();
-        let status = status.unwrap_or_else(|e| panic!("{e}"));
+        let status = brokers.status(0);
         let replication = &status["cores"][0]["replication"];
         let shards = status["cores"][0]["shards"].as_array();
         let mut shards = shards.into_iter().flatten();

@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 
 use felix_uring::cluster::{ClusterSpec, NodeSite, ShardedSpec};
 
-use super::{eventually, log, publish, restart_with, segments, status, stop};
+use super::{eventually, log, publish, restart_with, segments, stop};
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::replica_set::client;
 
@@ -63,7 +63,7 @@ async fn retention_frees_the_segments_of_another_number_of_cores() {
 #[test]
 fn the_queue_depth_reaches_the_storage_ring() {
     let brokers = Brokers::start_with(1, |spec| spec.queue_depth = Some(64));
-    eventually(|| status(&brokers)["cores"][0]["storage"]["queue_depth"] == 64);
+    eventually(|| brokers.status(0)["cores"][0]["storage"]["queue_depth"] == 64);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -187,8 +187,7 @@ async fn a_state_larger_than_the_byte_limit_stays_and_leaves_the_limit_to_events
     brokers.wait_metric(0, "felix_storage_segments_freed_total", 3.0);
     assert!(brokers.metric(0, COPIED) < (72 * MIB) as f64);
 
-    brokers.kill(0);
-    brokers.start_node(0);
+    brokers.kill_and_restart(0);
     for key in [0, 15] {
         let (found, version) = get(&brokers, 0, &key.to_string()).await;
         assert_eq!(version, versions[key], "the version of key {key}");
