@@ -278,6 +278,27 @@ impl Brokers {
         }
     }
 
+    /// Waits until a broker's `/status` satisfies `holds`, and returns it.
+    pub async fn wait_status(
+        &self,
+        index: usize,
+        what: &str,
+        holds: impl Fn(&Value) -> bool,
+    ) -> Value {
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            let status = self.status(index);
+            if holds(&status) {
+                return status;
+            }
+            assert!(
+                Instant::now() < deadline,
+                "timed out: {what} on node {index}: {status}"
+            );
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+
     /// Waits until every core of a node has refreshed its part of `/status`, which can otherwise be a second old.
     pub async fn wait_fresh_status(&self, index: usize) {
         let called = Instant::now();

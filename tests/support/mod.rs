@@ -20,10 +20,20 @@ pub mod replica_set;
 pub mod transport;
 pub mod udp_relay;
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The time limit of every wait. It only ends a hang, and says nothing about how fast a broker should be.
 pub const PATIENCE: Duration = Duration::from_secs(120);
+
+/// Blocks until `holds` returns true. Panics, saying what was waited for, after [`PATIENCE`].
+#[track_caller]
+pub fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
+    let deadline = Instant::now() + PATIENCE;
+    while !holds() {
+        assert!(Instant::now() < deadline, "timed out: {what}");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
 
 /// Waits for a future and panics, saying what was waited for, when it does not come in time.
 pub async fn within<T>(

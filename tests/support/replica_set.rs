@@ -1,17 +1,16 @@
 //! Helpers for replicated shards of real brokers: compare replicas on disk, read their status, and edit assignments.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use felix_uring::cluster::{ShardedSpec, NAMESPACE, TENANT};
 use felix_uring::wire::client::messages::StartAt;
+use serde_json::Value;
 use storage_uring::offline::{OfflineLog, Reader};
 use storage_uring::{LogKind, LogName};
 
 use super::brokers::Brokers;
 use super::client::{Client, Stream};
-use super::PATIENCE;
 
 /// One log of one shard.
 #[derive(Debug, Clone, Copy)]
@@ -133,12 +132,12 @@ pub fn equal_replicas(brokers: &Brokers, nodes: &[usize], log: Log) -> Copy {
 }
 
 /// A log's entry in a node's `/status`, as leader or follower; `Null` if it is not listed.
-pub fn status_of(brokers: &Brokers, node: usize, log: Log) -> serde_json::Value {
+pub fn status_of(brokers: &Brokers, node: usize, log: Log) -> Value {
     log_in(&brokers.status(node), log)
 }
 
 /// A log's entry in a `/status` that the caller has fetched, so that it can check other fields of the same snapshot.
-fn log_in(status: &serde_json::Value, log: Log) -> serde_json::Value {
+fn log_in(status: &Value, log: Log) -> Value {
     let (kind, word) = match log.kind {
         LogKind::Stream => ("stream", "stream"),
         LogKind::Cache => ("cache", "cache"),
@@ -167,12 +166,10 @@ pub fn tail_of(brokers: &Brokers, node: usize, log: Log) -> u64 {
 
 /// Waits until a replica's tail is at least `least`.
 pub async fn wait_tail(brokers: &Brokers, node: usize, log: Log, least: u64) {
-    let deadline = Instant::now() + PATIENCE;
-    while tail_of(brokers, node, log) < least {
-        let status = status_of(brokers, node, log);
-        assert!(Instant::now() < deadline, "{log:?} on {node}: {status}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    let reaches =
+        |status: &Value| log_in(status, log)["next_offset"].as_u64().unwrap_or(0) >= least;
+    let what = format!("tail {least} of {log:?}");
+    brokers.wait_status(node, &what, reaches).await;
 }
 
 /// Waits until the leader's `/status` shows at least `least` durable records, and every follower caught up.
@@ -180,76 +177,43 @@ pub async fn wait_level(brokers: &Brokers, leader: usize, log: Log, least: u64) 
     // Wait for a fresh `/status`. A stale one could pass the check below too early: if a retried publish was stored
     // twice, the log had `least` records before the last publish.
     brokers.wait_fresh_status(leader).await;
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        let status = brokers.status(leader);
+    let lags = |core: &Value| {
+        let replication = &core["replication"];
+        replication["lag_records"] != 0 || replication["halted"] != serde_json::json!([])
+    };
+    let is_level = |status: &Value| {
         let cores = status["cores"].as_array().cloned().unwrap_or_default();
-        let lags = |core: &serde_json::Value| {
-            let replication = &core["replication"];
-            replication["lag_records"] != 0 || replication["halted"] != serde_json::json!([])
-        };
-        let shard = log_in(&status, log);
-        let is_level = !cores.iter().any(lags)
+        let shard = log_in(status, log);
+        !cores.iter().any(lags)
             && shard["durable_offset"].as_u64() >= Some(least)
-            && shard["opening"] == "open";
-        if is_level {
-            return;
-        }
-        assert!(Instant::now() < deadline, "followers lag: {shard} {status}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+            && shard["opening"] == "open"
+    };
+    brokers.wait_status(leader, "no lag", is_level).await;
 }
 
 /// Waits until a node leads the shard and takes writes.
 pub async fn wait_open(brokers: &Brokers, leader: usize, log: Log) {
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        let shard = status_of(brokers, leader, log);
-        if shard["opening"] == "open" {
-            return;
-        }
-        assert!(
-            Instant::now() < deadline,
-            "node {leader} does not open: {shard}"
-        );
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let is_open = |status: &Value| log_in(status, log)["opening"] == "open";
+    brokers.wait_status(leader, "an open shard", is_open).await;
 }
 
 /// Waits until a node leads the shard at a generation and takes writes.
-pub async fn wait_open_at(
-    brokers: &Brokers,
-    leader: usize,
-    log: Log,
-    generation: u64,
-) -> serde_json::Value {
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        let shard = status_of(brokers, leader, log);
-        if shard["opening"] == "open" && shard["generation"] == generation {
-            return shard;
-        }
-        assert!(
-            Instant::now() < deadline,
-            "not open at {generation}: {shard}"
-        );
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+pub async fn wait_open_at(brokers: &Brokers, leader: usize, log: Log, generation: u64) -> Value {
+    let is_open = |status: &Value| {
+        let shard = log_in(status, log);
+        shard["opening"] == "open" && shard["generation"] == generation
+    };
+    let what = format!("an open shard at generation {generation}");
+    log_in(&brokers.wait_status(leader, &what, is_open).await, log)
 }
 
 /// Waits until a leader has committed all records that it held when it opened at a generation.
 pub async fn wait_mark_past_all(brokers: &Brokers, leader: usize, log: Log, generation: u64) {
     let held = wait_open_at(brokers, leader, log, generation).await;
     let held = held["next_offset"].as_u64().expect("an offset");
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        let shard = status_of(brokers, leader, log);
-        if shard["mark"].as_u64() >= Some(held) {
-            return;
-        }
-        assert!(Instant::now() < deadline, "no mark at {held}: {shard}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let is_past = |status: &Value| log_in(status, log)["mark"].as_u64() >= Some(held);
+    let what = format!("a mark at {held}");
+    brokers.wait_status(leader, &what, is_past).await;
 }
 
 /// Edits the catalog file: assigns shard 0 of the stream or cache `name` to `nodes`, leader first, at `generation`.

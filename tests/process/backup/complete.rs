@@ -5,9 +5,10 @@ use std::fs;
 use serde_json::json;
 
 use super::{on_etcd, payloads, warns, with_streams, Backups};
-use crate::etcd::harness::{eventually, prepare, sleep_s, start};
+use crate::etcd::harness::{prepare, sleep_s, start};
 use crate::manage::Operator;
 use crate::support::brokers::{Brokers, FIRST};
+use crate::support::eventually;
 use crate::support::replica_set::client;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -13,12 +13,11 @@ use felix_uring::wire::internal::{
 use quinn::crypto::rustls::QuicClientConfig;
 
 use super::{call, read, Backups, RECEIVED};
-use crate::etcd::harness::eventually;
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::command::{felix, run};
 use crate::support::dialler::{hello, shard, PeerStream};
 use crate::support::replica_set::client;
-use crate::support::PATIENCE;
+use crate::support::{eventually, PATIENCE};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_damaged_truncated_or_missing_file_is_named_and_nothing_is_restored() {

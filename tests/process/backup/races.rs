@@ -9,9 +9,9 @@ use felix_uring::ids::CorrelationId;
 use felix_uring::wire::internal::{BackupOp, BackupRequest, Extension, ReplicaLog};
 
 use super::{files_below, payloads, with_streams, Backups, RECEIVED};
-use crate::etcd::harness::eventually;
 use crate::support::brokers::{Brokers, FIRST, SECOND};
 use crate::support::dialler::{shard, PeerClient};
+use crate::support::eventually;
 use crate::support::replica_set::{assign, client};
 
 /// Makes whoever opens the file wait until the result is dropped.

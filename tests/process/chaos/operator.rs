@@ -3,8 +3,9 @@
 use serde_json::Value;
 use storage_uring::LogKind;
 
-use crate::etcd::harness::{eventually, STREAMS};
+use crate::etcd::harness::STREAMS;
 use crate::support::brokers::Brokers;
+use crate::support::eventually;
 use crate::support::replica_set::{assign, status_of, History, Log};
 
 pub const LOG: Log = Log::of(LogKind::Stream, STREAMS[0]);

@@ -15,7 +15,7 @@ use crate::support::cache_client::{CacheClient, Refused, CACHE};
 use crate::support::dialler::{shard, PeerClient, PeerStream};
 use crate::support::owner::ScriptedOwner;
 use crate::support::replica_set::client;
-use crate::support::PATIENCE;
+use crate::support::{eventually, PATIENCE};
 
 /// A cache of eight shards, spread over both nodes and both of their cores.
 const WIDE: &str = "wide";
@@ -165,11 +165,9 @@ async fn a_time_to_live_holds_from_every_broker_and_over_a_restart() {
     assert_eq!(owner.get("short").await, None);
     assert_eq!(owner.get("max").await.as_deref(), Some(&b"m"[..]));
     // Within seconds, the broker writes a delete record for the expired key and drops the key from memory.
-    let deadline = Instant::now() + PATIENCE;
-    while brokers.metric(0, "felix_cache_keys") > 2.0 {
-        assert!(Instant::now() < deadline, "an expired key stays");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    eventually("the expired key is dropped", || {
+        brokers.metric(0, "felix_cache_keys") <= 2.0
+    });
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -11,10 +11,11 @@ use felix_uring::wire::client::{Answer, ToClient};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
-use super::harness::{eventually, sleep_s, start};
+use super::harness::{sleep_s, start};
 use crate::manage::Operator;
 use crate::support::brokers::default_timeouts;
 use crate::support::client::{json_request, Answers, Way};
+use crate::support::eventually;
 use crate::support::replica_set::replicated;
 
 const NAME: &str = "s0";

@@ -7,12 +7,12 @@ use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::RetryClass;
 use serde_json::{json, Value};
 
-use super::harness::{eventually, fails_over, sleep_s, start};
+use super::harness::{fails_over, sleep_s, start};
 use crate::manage::Operator;
 use crate::support::brokers::Brokers;
 use crate::support::client::{auth, json_request, refusal, Answers, Client};
 use crate::support::replica_set::replicated;
-use crate::support::{within, PATIENCE};
+use crate::support::{eventually, within, PATIENCE};
 
 const NAME: &str = "s0";
 

@@ -11,10 +11,10 @@ use std::thread::spawn;
 use felix_uring::cluster::{free_ports, EtcdMember, EtcdSpec};
 use felix_uring::tls::{DevCa, IssueRequest};
 
-use super::harness::{eventually, prepare, refused_start, sleep_s};
+use super::harness::{prepare, refused_start, sleep_s};
 use crate::support::brokers::Brokers;
 use crate::support::command::{felix, run};
-use crate::support::PATIENCE;
+use crate::support::{eventually, PATIENCE};
 
 fn restart_etcd(brokers: &mut Brokers) {
     brokers.etcd_mut().members[0].kill();

@@ -5,10 +5,10 @@ use std::process::Command;
 
 use felix_uring::cluster::free_ports;
 
-use super::harness::{eventually, prepare, refused_start, sleep_s, start};
+use super::harness::{prepare, refused_start, sleep_s, start};
 use super::load::Load;
 use crate::support::command::{felix, run};
-use crate::support::PATIENCE;
+use crate::support::{eventually, PATIENCE};
 
 fn log_command(line: &str, dir: &Path) -> i32 {
     run(felix(&["log"]).args(line.split(' ')).arg(dir), PATIENCE).code()

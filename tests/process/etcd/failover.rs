@@ -2,8 +2,9 @@
 
 use felix_uring::cluster::EtcdSpec;
 
-use super::harness::{eventually, fails_over, prepare, sleep_s, start};
+use super::harness::{fails_over, prepare, sleep_s, start};
 use super::load::Load;
+use crate::support::eventually;
 use crate::support::faults::WallClock;
 
 #[test]

@@ -2,7 +2,7 @@
 //! skipped, or fail if `FELIX_ETCD=required`.
 
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use felix_uring::cluster::{ChildSpec, ClusterSpec, EtcdSpec, LocalEtcd, NAMESPACE, TENANT};
 use serde_json::Value;
@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::support::brokers::Brokers;
 use crate::support::command::{felix, run, Ran};
 use crate::support::replica_set::replicated;
-use crate::support::PATIENCE;
+use crate::support::{eventually, PATIENCE};
 
 /// `quorum` streams of one shard. Node n leads stream n at first.
 pub const STREAMS: [&str; 5] = ["s0", "s1", "s2", "s3", "s4"];
@@ -63,15 +63,6 @@ pub fn start(nodes: usize, adapt: impl FnOnce(&mut ClusterSpec)) -> Option<Broke
     let mut brokers = prepare(nodes, adapt)?;
     brokers.start_all();
     Some(brokers)
-}
-
-#[track_caller]
-pub fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
-    while !holds() {
-        assert!(Instant::now() < deadline, "timed out: {what}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
 }
 
 pub fn sleep_s(seconds: u64) {

@@ -2,7 +2,8 @@
 
 use felix_uring::cluster::EtcdSpec;
 
-use super::harness::{eventually, fails_over, start};
+use super::harness::{fails_over, start};
+use crate::support::eventually;
 
 #[test]
 fn a_member_that_hangs_is_left_before_requests_time_out() {

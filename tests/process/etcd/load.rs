@@ -9,12 +9,12 @@ use storage_uring::LogKind;
 use tokio::runtime::Runtime;
 use tokio::time::{sleep, timeout};
 
-use super::harness::{eventually, STREAMS};
+use super::harness::STREAMS;
 use crate::support::brokers::{broker_program, Brokers};
 use crate::support::client::{code_and_class, Way};
 use crate::support::command::run;
 use crate::support::replica_set::{status_of, Log};
-use crate::support::PATIENCE;
+use crate::support::{eventually, PATIENCE};
 
 /// The outcomes of the publishes to one stream.
 struct Ledger {

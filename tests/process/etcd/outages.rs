@@ -2,9 +2,10 @@
 
 use felix_uring::cluster::ShardedSpec;
 
-use super::harness::{eventually, prepare, sleep_s, start};
+use super::harness::{prepare, sleep_s, start};
 use super::load::Load;
 use crate::support::brokers::Brokers;
+use crate::support::eventually;
 
 fn stop_etcd(brokers: &mut Brokers) {
     brokers.etcd_mut().members[0].kill();

@@ -5,10 +5,10 @@ use std::time::Instant;
 
 use felix_uring::cluster::{ChildProcess, ChildSpec};
 
-use super::harness::{eventually, has_etcd};
+use super::harness::has_etcd;
 use crate::support::brokers::{scratch, small, BROKER};
 use crate::support::command::run;
-use crate::support::PATIENCE;
+use crate::support::{eventually, PATIENCE};
 
 #[test]
 fn the_printed_failover_works_also_at_a_second_start() {

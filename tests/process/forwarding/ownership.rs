@@ -338,18 +338,8 @@ async fn a_broken_catalog_keeps_the_running_state() {
         stream.must_publish(FIRST, b"goes on").await;
     }
     replace(&path, &good);
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        let status = brokers.status(0);
-        if status["catalog"]["error"].is_null() {
-            break;
-        }
-        assert!(
-            Instant::now() < deadline,
-            "a mended catalog is not seen: {status}"
-        );
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let is_mended = |status: &serde_json::Value| status["catalog"]["error"].is_null();
+    brokers.wait_status(0, "a mended catalog", is_mended).await;
     stream.must_publish(FIRST, b"goes on").await;
     brokers.assert_alive(0);
 }

@@ -4,12 +4,12 @@ use felix_uring::wire::client::PublishOutcome;
 use tokio::runtime::Runtime;
 
 use super::{node, Operator, S0};
-use crate::etcd::harness::{eventually, start};
+use crate::etcd::harness::start;
 use crate::support::brokers::Brokers;
 use crate::support::command::{felix, run};
 use crate::support::group_client::GroupClient;
 use crate::support::replica_set::{client, replicated};
-use crate::support::PATIENCE;
+use crate::support::{eventually, PATIENCE};
 
 /// Whether `status --check`, `cluster status --check` and each broker's `felix_problems` gauge report a healthy
 /// cluster.

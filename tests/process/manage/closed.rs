@@ -3,9 +3,10 @@
 use tokio::runtime::Runtime;
 
 use super::{Operator, S0};
-use crate::etcd::harness::{eventually, start};
+use crate::etcd::harness::start;
 use crate::replication::damaged_replica::zero;
 use crate::support::brokers::Brokers;
+use crate::support::eventually;
 use crate::support::replica_set::{client, read_all, replicated, wait_open, Log};
 
 const RECORDS: usize = 10;

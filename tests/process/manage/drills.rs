@@ -8,10 +8,10 @@ use serde_json::Value;
 
 use super::undo::{assert_holds, publish};
 use super::{Operator, S0};
-use crate::etcd::harness::{eventually, prepare, refused_start, start};
+use crate::etcd::harness::{prepare, refused_start, start};
 use crate::support::brokers::Brokers;
 use crate::support::command::{felix, run};
-use crate::support::PATIENCE;
+use crate::support::{eventually, PATIENCE};
 
 fn copy(from: &Path, to: &Path) {
     if to.is_dir() {

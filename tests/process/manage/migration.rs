@@ -5,9 +5,10 @@ use std::ffi::OsString;
 use felix_uring::cluster::{EtcdSpec, LocalEtcd};
 
 use super::{Operator, S0};
-use crate::etcd::harness::{declare, eventually, fails_over, has_etcd, sleep_s, start};
+use crate::etcd::harness::{declare, fails_over, has_etcd, sleep_s, start};
 use crate::etcd::load::Load;
 use crate::support::brokers::{default_timeouts, Brokers, BROKER};
+use crate::support::eventually;
 
 fn restart_with(brokers: &mut Brokers, node: usize, catalog: impl Into<OsString>, load: &Load) {
     let node = brokers.cluster.node_mut(node);

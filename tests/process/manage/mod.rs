@@ -19,10 +19,9 @@ mod undo;
 
 use serde_json::Value;
 
-use crate::etcd::harness::eventually;
 use crate::support::brokers::Brokers;
 use crate::support::command::{felix, run, Ran};
-use crate::support::PATIENCE;
+use crate::support::{eventually, PATIENCE};
 
 const S0: &str = "stream/t1/default/s0";
 

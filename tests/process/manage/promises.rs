@@ -6,13 +6,13 @@ use felix_uring::wire::client::Blob;
 use serde_json::{json, Value};
 
 use super::{node, Operator};
-use crate::etcd::harness::{eventually, start};
+use crate::etcd::harness::start;
 use crate::support::brokers::Brokers;
 use crate::support::client::json_request;
 use crate::support::command::{felix, run};
 use crate::support::group_client::GroupClient;
 use crate::support::replica_set::{client, replicated};
-use crate::support::PATIENCE;
+use crate::support::{eventually, PATIENCE};
 
 const JOBS: &str = "stream/t1/default/jobs";
 

@@ -7,11 +7,11 @@ use storage_uring::LogKind;
 use tokio::runtime::Runtime;
 
 use super::{node, Operator, S0};
-use crate::etcd::harness::{eventually, start};
+use crate::etcd::harness::start;
 use crate::etcd::load::Load;
 use crate::support::brokers::Brokers;
 use crate::support::replica_set::{client, equal_replicas, tail_of, Log};
-use crate::support::PATIENCE;
+use crate::support::{eventually, PATIENCE};
 
 #[test]
 fn a_shard_waits_for_its_leader_or_an_in_sync_replica_to_return() {

@@ -8,7 +8,7 @@ use tokio::runtime::Runtime;
 
 use super::{node, Operator, S0};
 use crate::backup::peer_settings;
-use crate::etcd::harness::{eventually, fails_over, prepare, start};
+use crate::etcd::harness::{fails_over, prepare, start};
 use crate::etcd::load::Load;
 use crate::replication::damaged_replica::zero;
 use crate::support::brokers::Brokers;
@@ -18,7 +18,7 @@ use crate::support::command::{felix, run};
 use crate::support::faults::small_disk;
 use crate::support::group_client::GroupClient;
 use crate::support::replica_set::{client, read_all, replicated};
-use crate::support::PATIENCE;
+use crate::support::{eventually, PATIENCE};
 use crate::verify::command;
 
 async fn publish_all(brokers: &Brokers, node: usize, records: impl Iterator<Item = Vec<u8>>) {

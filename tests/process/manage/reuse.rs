@@ -10,10 +10,11 @@ use serde_json::{json, Value};
 use tokio::runtime::Runtime;
 
 use super::{Operator, S0};
-use crate::etcd::harness::{eventually, prepare, start};
+use crate::etcd::harness::{prepare, start};
 use crate::support::brokers::Brokers;
 use crate::support::cache_client::CACHE;
 use crate::support::client::json_request;
+use crate::support::eventually;
 use crate::support::replica_set::{client, replicated};
 
 const ALONE: &str = "stream/t1/default/alone";

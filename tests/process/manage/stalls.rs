@@ -5,13 +5,13 @@ use std::os::fd::AsRawFd;
 use std::process::{Child, Command, Stdio};
 
 use super::{Operator, S0};
-use crate::etcd::harness::{declare, eventually, prepare};
+use crate::etcd::harness::{declare, prepare};
 use crate::etcd::load::Load;
 use crate::support::brokers::Brokers;
 use crate::support::command::{felix, run};
 use crate::support::faults::{small_disk, SmallDisk};
 use crate::support::replica_set::assign;
-use crate::support::PATIENCE;
+use crate::support::{eventually, PATIENCE};
 
 const STALLED: &str = "felix_storage_stalled_cores";
 

@@ -4,8 +4,9 @@ use felix_uring::auth::SigningKey;
 use serde_json::{json, Value};
 
 use super::Operator;
-use crate::etcd::harness::{eventually, start};
+use crate::etcd::harness::start;
 use crate::support::brokers::Brokers;
+use crate::support::eventually;
 
 fn is_needed(brokers: &Brokers) -> bool {
     let needs = &brokers.etcd().keys().unwrap()["cluster"]["needs"];

@@ -9,7 +9,7 @@ use crate::support::client::{Client, Stream};
 use crate::support::dialler::{hello, PeerClient};
 use crate::support::owner::ScriptedOwner;
 use crate::support::udp_relay::{Path, UdpRelay};
-use crate::support::{within, PATIENCE};
+use crate::support::{eventually, within, PATIENCE};
 
 const CLOSED: &str = "felix_connections_closed_total{";
 const OPENED: &str = "felix_connections_opened_total{";
@@ -82,11 +82,7 @@ async fn assert_none_left(brokers: &Brokers) {
     let sum = |name| family(brokers, name).values().sum::<u64>();
     assert_eq!(sum(OPENED), sum(CLOSED));
     for gauge in ["felix_client_connections", "felix_peer_connections"] {
-        let deadline = Instant::now() + PATIENCE;
-        while brokers.metric(0, gauge) != 0.0 {
-            assert!(Instant::now() < deadline, "{gauge} does not fall to 0");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        eventually(gauge, || brokers.metric(0, gauge) == 0.0);
     }
     assert_eq!(brokers.metric(0, "felix_internal_faults_total"), 0.0);
 }

@@ -13,7 +13,7 @@ use crate::support::brokers::{Brokers, FIRST, SECOND};
 use crate::support::client::Client;
 use crate::support::dialler::{forward, frame, shard, PeerClient};
 use crate::support::owner::ScriptedOwner;
-use crate::support::PATIENCE;
+use crate::support::{eventually, PATIENCE};
 
 const MIB: usize = 1 << 20;
 
@@ -265,11 +265,7 @@ async fn reconnects_leave_nothing_behind() {
     // Some timers may remain: the broker does not cancel a timeout when its request or connection ends.
     held_falls_to(&brokers, "timers", 40).await;
     // Poll, because a connection to the admin port may briefly hold a descriptor.
-    let deadline = Instant::now() + PATIENCE;
-    while descriptors(&brokers) > before {
-        assert!(Instant::now() < deadline, "descriptors are left open");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    eventually("closed descriptors", || descriptors(&brokers) <= before);
 }
 
 /// A large batch is split into several appends, so that other shards' appends can overtake it. Within its shard its

@@ -86,21 +86,12 @@ impl Stage {
 
 /// Waits until node 0 reports `expected` open peer streams.
 async fn streams_fall_to(brokers: &Brokers, expected: u64) {
-    let deadline = std::time::Instant::now() + PATIENCE;
-    loop {
-        let status = brokers.status(0);
+    let have_fallen = |status: &serde_json::Value| {
         let held = &status["cores"][0]["held"];
-        let streams = held["peer_streams"].as_u64().expect("a number");
-        let requests = held["peer_requests"].as_u64().expect("a number");
-        if (streams, requests) == (expected, 0) {
-            return;
-        }
-        assert!(
-            std::time::Instant::now() < deadline,
-            "{streams} streams and {requests} requests are held, not {expected} and none"
-        );
-        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-    }
+        held["peer_streams"] == expected && held["peer_requests"] == 0
+    };
+    let what = format!("{expected} peer streams and no request");
+    brokers.wait_status(0, &what, have_fallen).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

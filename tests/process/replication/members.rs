@@ -1,7 +1,5 @@
 //! Changing a shard's generation, leader and replicas in the catalog file.
 
-use std::time::{Duration, Instant};
-
 use felix_uring::cluster::ShardedSpec;
 use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::{Answer, RetryClass};
@@ -13,7 +11,6 @@ use crate::support::replica_set::{
     assert_replicas_equal, assign, client, read_all, replica_of, replicated, wait_level, wait_open,
     Log,
 };
-use crate::support::PATIENCE;
 
 const NAME: &str = "moved";
 const LOG: Log = Log::of(LogKind::Stream, NAME);
@@ -93,16 +90,9 @@ async fn a_broker_that_may_not_lead_shows_nothing() {
         crate::lifecycle::identity::force_catalog(&brokers, node);
         brokers.start_node(node);
     }
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        let status = brokers.cluster.node(1).status();
-        let failures = &status.unwrap_or_else(|e| panic!("{e}"))["failures"];
-        if failures.to_string().contains("was led by node-1") {
-            break;
-        }
-        assert!(Instant::now() < deadline, "it leads: {failures}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let refuses =
+        |status: &serde_json::Value| status["failures"].to_string().contains("was led by node-1");
+    brokers.wait_status(1, "a refusal to lead", refuses).await;
     let (_client, mut request) = client(&brokers, 1).await;
     request.send(subscribe_frame(NAME, StartAt::Earliest)).await;
     let Answer::ErrorAnswer(error) = request.answers.answer().await else {

@@ -4,10 +4,10 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use super::{eventually, serve, Running};
+use super::{serve, Running};
 use crate::support::brokers::Brokers;
 use crate::support::command::{felix, run};
-use crate::support::PATIENCE;
+use crate::support::{eventually, PATIENCE};
 
 /// Runs a `felix-uring check` command. Returns its exit status, and the entry `name` of its JSON output.
 fn checked(command: &mut Command, name: &str) -> (i32, Value) {

@@ -11,7 +11,7 @@ use crate::support::faults::WallClock;
 use crate::support::replica_set::{
     assign, client, replicated, status_of, wait_level, wait_open, wait_open_at, Log,
 };
-use crate::support::PATIENCE;
+use crate::support::{eventually, PATIENCE};
 
 const KEPT: Log = Log::of(LogKind::Stream, "kept");
 const WRONG_S: i64 = 2700;
@@ -50,11 +50,9 @@ async fn publish(brokers: &Brokers, node: usize, count: usize) {
 /// A replica's base after several retention sweeps.
 async fn base_later(brokers: &Brokers, node: usize) -> u64 {
     // A restarted follower lists a log in its `/status` only after the leader has sent it a request.
-    let deadline = Instant::now() + PATIENCE;
-    while status_of(brokers, node, KEPT).is_null() {
-        assert!(Instant::now() < deadline, "node {node} lists no such log");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    eventually("the log is listed", || {
+        !status_of(brokers, node, KEPT).is_null()
+    });
     brokers.wait_fresh_status(node).await;
     brokers.wait_fresh_status(node).await;
     status_of(brokers, node, KEPT)["base_offset"]

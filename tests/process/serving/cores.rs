@@ -6,11 +6,10 @@ use std::process::Command;
 use felix_uring::cluster::ShardedSpec;
 use shard_executor::topology::{allowed_cpus, parse_cpu_list};
 
-use super::eventually;
 use crate::support::brokers::{has_strace, scratch, under_strace, Brokers, FIRST};
 use crate::support::command::{felix, run};
 use crate::support::replica_set::client;
-use crate::support::PATIENCE;
+use crate::support::{eventually, PATIENCE};
 
 /// The name and CPUs of the thread whose directory in /proc is `task`.
 fn affinity(task: PathBuf) -> Option<(String, Vec<usize>)> {

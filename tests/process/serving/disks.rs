@@ -9,12 +9,12 @@ use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::PublishOutcome;
 
 use super::lag::{status, HEALTHY};
-use super::{eventually, fetch, serve, Running};
+use super::{fetch, serve, Running};
 use crate::support::brokers::{has_strace, Brokers};
 use crate::support::command::{felix, run};
 use crate::support::faults::small_disk;
 use crate::support::replica_set::client;
-use crate::support::PATIENCE;
+use crate::support::{eventually, PATIENCE};
 
 const STREAMS: [&str; 8] = ["s0", "s1", "s2", "s3", "s4", "s5", "s6", "s7"];
 

@@ -7,9 +7,10 @@ use std::net::TcpStream;
 use felix_uring::cluster::EtcdSpec;
 use shard_executor::topology::{allowed_cpus, parse_cpu_list};
 
-use super::{eventually, fetch};
+use super::fetch;
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::client::Client;
+use crate::support::eventually;
 
 #[test]
 fn health_is_answered_beside_idle_connections() {

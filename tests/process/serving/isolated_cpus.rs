@@ -7,7 +7,7 @@ use shard_executor::topology::allowed_cpus;
 use super::{has_namespaces, serve, Running};
 use crate::support::brokers::Brokers;
 use crate::support::command::{felix, run};
-use crate::support::PATIENCE;
+use crate::support::{eventually, PATIENCE};
 
 /// Wraps the command `inner` so that it runs on the CPUs `mask`, and sees the CPUs `isolated` listed as isolated.
 fn on_host(brokers: &Brokers, isolated: &[usize], mask: &[usize], inner: &Command) -> Command {
@@ -62,7 +62,7 @@ fn isolated_cpus_take_the_data_cores_and_no_control_thread() {
 
     let mut command = on_host(&brokers, isolated, others, &serve(&brokers));
     let broker = Running::ready(&brokers, command.stderr(std::process::Stdio::null()));
-    super::eventually("only the data core on the isolated CPU", || {
+    eventually("only the data core on the isolated CPU", || {
         let tasks = std::fs::read_dir(format!("/proc/{}/task", broker.0.id())).unwrap();
         let there: Vec<String> = tasks
             .filter_map(|task| std::fs::read_to_string(task.ok()?.path().join("status")).ok())

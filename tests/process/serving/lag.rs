@@ -4,14 +4,13 @@ use felix_uring::cluster::ShardedSpec;
 use felix_uring::wire::client::messages::StartAt;
 use serde_json::{json, Value};
 
-use super::eventually;
 use crate::etcd::harness;
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::client::Client;
 use crate::support::command::{felix, run};
 use crate::support::group_client::GroupClient;
 use crate::support::replica_set::{client, replicated};
-use crate::support::PATIENCE;
+use crate::support::{eventually, PATIENCE};
 
 #[track_caller]
 pub(super) fn status(brokers: &Brokers, node: usize, flags: &str, code: i32) -> String {

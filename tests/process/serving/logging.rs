@@ -5,10 +5,10 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 
 use super::{serve, Running};
-use crate::etcd::harness::eventually;
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::client::Client;
 use crate::support::command::felix;
+use crate::support::eventually;
 use crate::support::replica_set::replicated;
 
 fn full_disk() -> OwnedFd {

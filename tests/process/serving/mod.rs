@@ -21,20 +21,10 @@ mod rings;
 mod settings;
 
 use std::process::{Child, Command};
-use std::time::{Duration, Instant};
 
 use crate::support::brokers::{patient, small, Brokers};
 use crate::support::command::felix;
-use crate::support::PATIENCE;
-
-#[track_caller]
-fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
-    while !holds() {
-        assert!(Instant::now() < deadline, "never: {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
+use crate::support::{eventually, PATIENCE};
 
 /// GETs `path` from the first broker's admin port. Returns the HTTP status (0 without an answer) and the body.
 fn fetch(brokers: &Brokers, path: &str) -> (u16, String) {

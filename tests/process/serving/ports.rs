@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use felix_uring::driver::quic::client_config;
 use felix_uring::tls::{crypto_provider, CLIENT_ALPN, INTERNAL_ALPN};
 
-use super::eventually;
 use crate::support::brokers::{Brokers, FIRST, SECOND};
 use crate::support::client::Client;
+use crate::support::eventually;
 
 /// A socket at another address than that of the test's clients.
 fn other_host() -> UdpSocket {

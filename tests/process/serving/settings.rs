@@ -4,11 +4,11 @@ use std::process::Command;
 
 use felix_uring::tls::{DevCa, IssueRequest};
 
-use super::{eventually, fetch, has_namespaces, serve, Running};
+use super::{fetch, has_namespaces, serve, Running};
 use crate::support::brokers::{Brokers, BROKER, FIRST};
 use crate::support::client::{refusal, Client};
 use crate::support::command::{felix, run, Ran};
-use crate::support::PATIENCE;
+use crate::support::{eventually, PATIENCE};
 
 /// An X.509 version 1 certificate, which `openssl x509 -req` makes if it is run without `-extfile`.
 const VERSION_1_CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----

@@ -8,11 +8,12 @@ use std::path::Path;
 use felix_uring::wire::client::messages::StartAt;
 use storage_uring::LogKind;
 
-use super::{eventually, log, publish, segments, stop, written};
+use super::{log, publish, segments, stop, written};
 use crate::replication::damaged_replica::position;
 use crate::support::brokers::{Brokers, FIRST, SECOND};
 use crate::support::cache_client::{CacheClient, CACHE};
 use crate::support::client::refusal;
+use crate::support::eventually;
 use crate::support::group_client::GroupClient;
 use crate::support::replica_set::{
     assert_replicas_equal, client, replicated, wait_level, wait_open, wait_tail, Log,
@@ -45,7 +46,7 @@ fn crc32c(bytes: &[u8]) -> u32 {
 }
 
 fn wait_listed(brokers: &Brokers) {
-    eventually(|| {
+    eventually("the failure", || {
         let failures = brokers.status(0)["failures"].to_string();
         failures.contains(FIRST) && failures.contains("accept-loss")
     });
@@ -300,7 +301,9 @@ async fn the_scrub_lists_what_a_start_did_not_read_and_a_restart_rebuilds_the_fo
     }
     let file = &segments(&brokers, 1, 0)[0];
     let index = file.with_file_name("index-0000000000000001.fxi");
-    eventually(|| index.metadata().is_ok_and(|it| it.len() > 0));
+    eventually("the index", || {
+        index.metadata().is_ok_and(|it| it.len() > 0)
+    });
     kill(&mut brokers);
 
     // Corrupt the segment but keep its modification time, so that recovery trusts its index and does not read it.
@@ -313,7 +316,7 @@ async fn the_scrub_lists_what_a_start_did_not_read_and_a_restart_rebuilds_the_fo
     brokers.start_node(1);
     brokers.wait_metric(1, "felix_storage_damaged_segments", 1.0);
     brokers.wait_metric(1, "felix_storage_failed_logs", 1.0);
-    eventually(|| {
+    eventually("the damaged segment", || {
         let status = brokers.status(1);
         status["failures"].to_string().contains("01.fxl is damaged")
     });

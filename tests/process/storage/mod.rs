@@ -12,7 +12,6 @@ mod state_retention;
 mod upgrade;
 
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
 
 use felix_uring::cluster::{Cluster, ClusterSpec};
 
@@ -73,13 +72,4 @@ fn segments(brokers: &Brokers, node: usize, core: u16) -> Vec<PathBuf> {
     let layout = storage_uring::datadir::Layout::new(brokers.cluster.node(node).data_dir());
     let found = layout.segments(core).expect("listed").into_iter();
     found.map(|seq| layout.segment(core, seq)).collect()
-}
-
-#[track_caller]
-fn eventually(mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
-    while !holds() {
-        assert!(Instant::now() < deadline, "waited in vain");
-        std::thread::sleep(Duration::from_millis(50));
-    }
 }

@@ -1,20 +1,19 @@
 //! Retention by size: space is freed, readers of trimmed records learn the new base, and followers below it are
 //! rebuilt.
 
-use std::time::{Duration, Instant};
-
 use bytes::Bytes;
 use felix_uring::cluster::{ShardedSpec, NAMESPACE, TENANT};
 use felix_uring::wire::client::encode_message;
 use felix_uring::wire::client::messages::{Answer, CursorErrorReason, StartAt, Subscribe};
 use storage_uring::offline::Reader;
-use storage_uring::{LogKind, LogName};
+use storage_uring::LogKind;
 
 use crate::support::brokers::Brokers;
 use crate::support::client::{Client, Stream};
-use crate::support::PATIENCE;
+use crate::support::replica_set::{wait_level, Log};
 
 const KEPT: &str = "kept";
+const LOG: Log = Log::of(LogKind::Stream, KEPT);
 const KEPT_BYTES: u64 = 4 << 20;
 const RECORD_BYTES: usize = 1 << 20;
 /// This many records fill more than three segments.
@@ -66,14 +65,7 @@ fn replica_of(brokers: &Brokers, node: usize) -> (u64, Vec<Bytes>) {
     let dir = brokers.cluster.node(node).data_dir();
     let mut reader = Reader::open(dir, 2).unwrap_or_else(|e| panic!("{}: {e}", dir.display()));
     assert!(reader.verify().is_clean());
-    let name = LogName {
-        kind: LogKind::Stream,
-        tenant: TENANT.into(),
-        namespace: NAMESPACE.into(),
-        name: KEPT.into(),
-        shard: 0,
-    };
-    let log = reader.log(&name).expect("a copy");
+    let log = reader.log(&LOG.full_name()).expect("a copy");
     let records = reader.records(log.id).collect::<Result<Vec<_>, _>>();
     let records = records.expect("readable").into_iter();
     (log.base, records.map(|(_, record)| record).collect())
@@ -138,7 +130,7 @@ async fn a_replica_below_the_leaders_base_is_rebuilt() {
     brokers.wait_metric(0, "felix_storage_segments_freed_total", 2.0);
     brokers.start_node(1);
     brokers.wait_metric(1, "felix_follower_rebuilds_total", 1.0);
-    wait_level(&brokers, MANY).await;
+    wait_level(&brokers, 0, LOG, MANY).await;
     brokers.cluster.stop().unwrap_or_else(|e| panic!("{e}"));
     let (base, records) = replica_of(&brokers, 0);
     let (copy_base, copy) = replica_of(&brokers, 1);
@@ -148,23 +140,5 @@ async fn a_replica_below_the_leaders_base_is_rebuilt() {
         for (offset, record) in (at..).zip(&records) {
             assert_eq!(number_of(record), offset);
         }
-    }
-}
-
-async fn wait_level(brokers: &Brokers, least: u64) {
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        let status = brokers.status(0);
-        let replication = &status["cores"][0]["replication"];
-        let shards = status["cores"][0]["shards"].as_array();
-        let mut shards = shards.into_iter().flatten();
-        let reaches = shards.any(|shard| shard["durable_offset"].as_u64() >= Some(least));
-        let is_level =
-            replication["lag_records"] == 0 && replication["halted"] == serde_json::json!([]);
-        if is_level && reaches {
-            return;
-        }
-        assert!(Instant::now() < deadline, "followers lag: {replication}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }

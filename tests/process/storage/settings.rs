@@ -4,8 +4,9 @@ use std::os::unix::fs::PermissionsExt;
 
 use felix_uring::cluster::{ClusterSpec, NodeSite, ShardedSpec};
 
-use super::{eventually, log, publish, restart_with, segments, stop};
+use super::{log, publish, restart_with, segments, stop};
 use crate::support::brokers::{Brokers, FIRST};
+use crate::support::eventually;
 use crate::support::replica_set::client;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -16,9 +17,9 @@ async fn records_expire_on_an_idle_broker() {
     restart_with(&mut brokers, |spec| {
         spec.extra_args.push("--retention-age-s=1".into())
     });
-    eventually(|| !old.exists());
+    eventually("the deletion", || !old.exists());
     publish(&brokers, 25..30).await;
-    eventually(|| {
+    eventually("an empty log", || {
         log(&brokers, "inspect", 0)
             .stdout
             .contains("offsets 30..30")
@@ -42,7 +43,7 @@ async fn retention_frees_the_segments_of_another_number_of_cores() {
         for name in names {
             stream.must_publish(name, [7; 2000]).await;
         }
-        eventually(|| old.iter().all(|file| !file.exists()));
+        eventually("the deletions", || old.iter().all(|file| !file.exists()));
         old = [0, 1]
             .into_iter()
             .flat_map(|core| segments(&brokers, 0, core))
@@ -63,7 +64,9 @@ async fn retention_frees_the_segments_of_another_number_of_cores() {
 #[test]
 fn the_queue_depth_reaches_the_storage_ring() {
     let brokers = Brokers::start_with(1, |spec| spec.queue_depth = Some(64));
-    eventually(|| brokers.status(0)["cores"][0]["storage"]["queue_depth"] == 64);
+    eventually("the queue depth", || {
+        brokers.status(0)["cores"][0]["storage"]["queue_depth"] == 64
+    });
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -105,7 +108,9 @@ async fn a_shortage_of_descriptors_is_logged_once() {
     for _ in 0..40 {
         stream.publish(FIRST, vec![7; 500_000]).await;
     }
-    eventually(|| brokers.log(0).contains("for another segment"));
+    eventually("the warning", || {
+        brokers.log(0).contains("for another segment")
+    });
     tokio::time::sleep(std::time::Duration::from_secs(2)).await;
     let log = brokers.log(0);
     assert_eq!(log.matches("no file descriptor for another").count(), 1);
