@@ -9,7 +9,7 @@ use felix_uring::cluster::{NAMESPACE, TENANT};
 use felix_uring::tls::CLIENT_ALPN;
 use felix_uring::wire::client::messages::{Auth, StartAt, Subscribe};
 use felix_uring::wire::client::{
-    encode_message, AckGranularity, AckRequest, Answer, FrameReader, Payloads, PublishAck,
+    encode_message, AckGranularity, AckRequest, Answer, Blob, FrameReader, Payloads, PublishAck,
     PublishBatch, PublishOutcome, ReadEvent, ReadLimits, Refusal, RetryClass, ToClient,
 };
 use serde_json::Value;
@@ -135,9 +135,26 @@ pub fn json_request(name: &str, mut request: Value) -> Vec<u8> {
     let is_cached = kind.contains("cache") || kind.contains("counter");
     request[if is_cached { "cache" } else { "stream" }] = name.into();
     (request["tenant_id"], request["namespace"]) = (TENANT.into(), NAMESPACE.into());
+    json_frame(&request)
+}
+
+/// Encodes `request` as a JSON frame, as it is.
+pub fn json_frame(request: &Value) -> Vec<u8> {
     let body = request.to_string();
     let length = (body.len() as u32).to_be_bytes();
     [b"FLX1\0\x01\0\0", &length[..], body.as_bytes()].concat()
+}
+
+/// Sends `request` for the stream or cache `name` with request id 1, and returns the answer.
+pub async fn call(stream: &mut Stream, name: &str, mut request: Value) -> Value {
+    request["request_id"] = 1.into();
+    stream.send(json_request(name, request)).await;
+    stream.answers.json().await
+}
+
+/// `text` as a binary field of a JSON request.
+pub fn blob(text: &str) -> Value {
+    serde_json::json!(Blob(text.to_owned().into()))
 }
 
 /// A frame that subscribes to shard 0 of `stream` in `TENANT` and `NAMESPACE`.

@@ -140,7 +140,7 @@ impl Shipped {
 }
 
 /// The frame of the golden vector `name`.
-fn golden(name: &str) -> Vec<u8> {
+pub fn golden(name: &str) -> Vec<u8> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/vectors/internal-valid.jsonl");
     let text = std::fs::read_to_string(path).expect("the vectors");
     let found = text

@@ -5,8 +5,9 @@ use std::fs;
 use felix_uring::cluster::ShardedSpec;
 use serde_json::json;
 
-use super::{blob, bounds, call, flip, next_second, payloads, warns, with_streams, Backups};
+use super::{bounds, flip, next_second, payloads, warns, with_streams, Backups};
 use crate::support::brokers::{Brokers, FIRST, SECOND};
+use crate::support::client::{blob, call};
 use crate::support::faults::WallClock;
 use crate::support::replica_set::client;
 

@@ -3,8 +3,9 @@
 use felix_uring::cluster::{ShardedSpec, CACHE};
 use serde_json::{json, Value};
 
-use super::{blob, call, commit, next_second, poll, read, state_get, Backups, NEXT_USE};
+use super::{commit, next_second, poll, read, state_get, Backups, NEXT_USE};
 use crate::support::brokers::{Brokers, FIRST};
+use crate::support::client::{blob, call};
 use crate::support::replica_set::client;
 use crate::support::{within, PATIENCE};
 

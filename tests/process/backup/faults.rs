@@ -12,8 +12,9 @@ use felix_uring::wire::internal::{
 };
 use quinn::crypto::rustls::QuicClientConfig;
 
-use super::{call, read, Backups, RECEIVED};
+use super::{read, Backups, RECEIVED};
 use crate::support::brokers::{Brokers, FIRST};
+use crate::support::client::call;
 use crate::support::command::{felix, run};
 use crate::support::dialler::{hello, shard, PeerStream};
 use crate::support::replica_set::client;

@@ -8,8 +8,9 @@ use std::process::Command;
 use felix_uring::cluster::CACHE;
 use serde_json::json;
 
-use super::{blob, call, read, Backups};
+use super::{read, Backups};
 use crate::support::brokers::Brokers;
+use crate::support::client::{blob, call};
 use crate::support::replica_set::client;
 
 fn stored(brokers: &Brokers) -> Backups {

@@ -8,11 +8,10 @@ use std::time::UNIX_EPOCH;
 use felix_uring::cluster::CACHE;
 use serde_json::json;
 
-use super::{
-    blob, bounds, call, commit, flip, on_etcd, poll, read, state_get, warns, Backups, NEXT_USE,
-};
+use super::{bounds, commit, flip, on_etcd, poll, read, state_get, warns, Backups, NEXT_USE};
 use crate::manage::Operator;
 use crate::support::brokers::{Brokers, FIRST};
+use crate::support::client::{blob, call};
 use crate::support::faults::small_disk;
 use crate::support::replica_set::client;
 

@@ -23,7 +23,7 @@ use serde_json::{json, Value};
 use tempfile::TempDir;
 
 use crate::support::brokers::{scratch, Brokers};
-use crate::support::client::{json_request, Stream};
+use crate::support::client::{blob, call};
 use crate::support::command::{felix, run};
 use crate::support::replica_set::client;
 use crate::support::PATIENCE;
@@ -123,16 +123,6 @@ impl Backups {
     fn files(&self, extension: &str) -> Vec<PathBuf> {
         files_below(self.dir.path(), extension)
     }
-}
-
-async fn call(stream: &mut Stream, name: &str, mut request: Value) -> Value {
-    request["request_id"] = 1.into();
-    stream.send(json_request(name, request)).await;
-    stream.answers.json().await
-}
-
-fn blob(text: &str) -> Value {
-    json!(Blob(text.to_owned().into()))
 }
 
 fn read(from: u64) -> Value {

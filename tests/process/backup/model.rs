@@ -9,10 +9,11 @@ use std::process::Stdio;
 
 use serde_json::{json, Value};
 
-use super::{blob, bounds, call, flip, payloads, Backups};
+use super::{bounds, flip, payloads, Backups};
 use crate::etcd::harness::start;
 use crate::manage::Operator;
 use crate::support::brokers::Brokers;
+use crate::support::client::{blob, call};
 use crate::support::command::run;
 use crate::support::faults::{number, Random};
 use crate::support::replica_set::client;

@@ -2,9 +2,9 @@
 
 use serde_json::json;
 
-use super::{call, next_second, read, warns, Backups};
+use super::{next_second, read, warns, Backups};
 use crate::support::brokers::{Brokers, FIRST};
-use crate::support::client::Client;
+use crate::support::client::{call, json_request, Client};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_hides_trimmed_records_and_says_which_backup_has_them() {
@@ -21,7 +21,7 @@ async fn a_restore_hides_trimmed_records_and_says_which_backup_has_them() {
     let whole = backups.create("");
     let before_trim = next_second().await;
     let trim = json!({"type": "trim_before", "shard": 0, "before": 2, "expected_offset": 3, "request_id": 1});
-    s.send(super::json_request(FIRST, trim)).await;
+    s.send(json_request(FIRST, trim)).await;
     assert_eq!(s.answers.answer().await.type_name(), "trim_ok");
     backups.run("create");
     backups.run("restore @first --as @again");

@@ -4,25 +4,14 @@
 use std::time::Duration;
 
 use felix_uring::cluster::CACHE;
-use felix_uring::wire::client::Blob;
 use serde_json::{json, Value};
 
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::cache_client::CacheClient;
-use crate::support::client::{json_request, Answers, Client, Stream};
+use crate::support::client::{blob, call, Answers, Client, Stream};
 use crate::support::follower::{ScriptedFollower, RECORDS};
 use crate::support::owner::ScriptedOwner;
 use crate::support::replica_set::{client, replicated};
-
-async fn ask(stream: &mut Stream, name: &str, mut request: Value) -> Value {
-    request["request_id"] = 1.into();
-    stream.send(json_request(name, request)).await;
-    stream.answers.json().await
-}
-
-fn blob(text: &str) -> Value {
-    json!(Blob(text.to_owned().into()))
-}
 
 fn batch(sequence: u64, text: &str) -> Value {
     json!({"type": "publish_idempotent", "producer_id": 7, "sequence": sequence, "payloads": [blob(text)]})
@@ -46,9 +35,9 @@ async fn restart(brokers: &mut Brokers) -> (Client, Stream) {
 async fn producers_state_publishers_and_times_outlive_a_kill() {
     let mut brokers = Brokers::start(1);
     let (_client, mut s) = client(&brokers, 0).await;
-    assert_eq!(ask(&mut s, FIRST, commit("k")).await["offset"], 0);
+    assert_eq!(call(&mut s, FIRST, commit("k")).await["offset"], 0);
     for sequence in 0..70 {
-        let answer = ask(&mut s, FIRST, batch(sequence, "a")).await;
+        let answer = call(&mut s, FIRST, batch(sequence, "a")).await;
         assert_eq!(answer["offset"], sequence + 1);
     }
     // Append 3 MB more, so that a restarted broker needs several reads of the log to restore the producer's sequence
@@ -57,33 +46,33 @@ async fn producers_state_publishers_and_times_outlive_a_kill() {
         s.must_publish(FIRST, vec![0; 500_000]).await;
     }
     let read = json!({"type": "stream_read", "shard": 0, "from": 0, "end": 71});
-    let before = ask(&mut s, FIRST, read.clone()).await;
+    let before = call(&mut s, FIRST, read.clone()).await;
     assert_eq!(before["records"][0]["payload"], blob("event"));
     assert!(before["records"][70]["publisher"].is_string());
 
     let (_client, mut s) = restart(&mut brokers).await;
-    assert_eq!(ask(&mut s, FIRST, batch(6, "a")).await["offset"], 7);
+    assert_eq!(call(&mut s, FIRST, batch(6, "a")).await["offset"], 7);
     for (request, reason) in [
         (batch(5, "a"), "sequence_expired"),
         (batch(69, "b"), "sequence_reused"),
         (batch(71, "a"), "sequence_gap"),
     ] {
-        let answer = ask(&mut s, FIRST, request).await.to_string();
+        let answer = call(&mut s, FIRST, request).await.to_string();
         assert!(answer.contains(reason), "{answer}");
     }
-    assert_eq!(ask(&mut s, FIRST, batch(70, "a")).await["offset"], 77);
+    assert_eq!(call(&mut s, FIRST, batch(70, "a")).await["offset"], 77);
     let get = json!({"type": "state_get", "entity_key": "", "key": "k"});
-    assert_eq!(ask(&mut s, FIRST, get).await["value"], blob("value"));
-    assert_eq!(ask(&mut s, FIRST, read).await, before);
+    assert_eq!(call(&mut s, FIRST, get).await["value"], blob("value"));
+    assert_eq!(call(&mut s, FIRST, read).await, before);
     let at_micros = &before["records"][40]["timestamp_micros"];
     let search = json!({"type": "offset_for_time", "shard": 0, "at_micros": at_micros});
-    assert_eq!(ask(&mut s, FIRST, search).await["offset"], 40);
+    assert_eq!(call(&mut s, FIRST, search).await["offset"], 40);
 }
 
 async fn watch(brokers: &Brokers, from: u64) -> (Client, Value, Answers) {
     let (client, mut stream) = client(brokers, 0).await;
     let request = json!({"type": "cache_watch", "prefix": "", "from_offset": from});
-    let started = ask(&mut stream, CACHE, request).await;
+    let started = call(&mut stream, CACHE, request).await;
     let mut events = Answers::new(client.conn.accept_uni().await.unwrap());
     assert_eq!(events.json().await["type"], "event_stream_hello");
     (client, started, events)
@@ -95,7 +84,7 @@ async fn compaction_keeps_versions_and_tells_a_slow_watcher_what_it_missed() {
     let (_client, mut s) = client(&brokers, 0).await;
     let (_watcher, _, mut slow) = watch(&brokers, 0).await;
     assert_eq!(
-        ask(&mut s, CACHE, put_if(json!("absent"))).await["version"],
+        call(&mut s, CACHE, put_if(json!("absent"))).await["version"],
         0
     );
     let mut writer = CacheClient::connect(&brokers, 0).await;
@@ -122,7 +111,7 @@ async fn compaction_keeps_versions_and_tells_a_slow_watcher_what_it_missed() {
     assert_eq!(started["resnapshot"], true);
     let [lock, busy] = [events.json().await, events.json().await];
     assert!(lock["key"] == "lock" && lock["offset"] == 0 && busy["key"] == "busy");
-    let renewed = ask(&mut s, CACHE, put_if(json!({"version": 0}))).await;
+    let renewed = call(&mut s, CACHE, put_if(json!({"version": 0}))).await;
     assert_eq!(renewed["applied"], true);
     assert_eq!(events.json().await["offset"], renewed["version"]);
 }
@@ -146,12 +135,12 @@ async fn what_an_old_follower_would_lose_is_refused_and_the_rest_goes_on() {
     let (brokers, mut follower) = with_an_old_follower().await;
     for request in [batch(0, "a"), commit("k")] {
         let (_client, mut s) = client(&brokers, 0).await;
-        let answer = ask(&mut s, "copied", request).await.to_string();
+        let answer = call(&mut s, "copied", request).await.to_string();
         assert!(answer.contains("upgrade every broker"), "{answer}");
     }
     let (_client, mut s) = client(&brokers, 0).await;
     let request = json!({"type": "publish_if", "payloads": [blob("a")], "expected_offset": 0});
-    let (answer, ()) = tokio::join!(ask(&mut s, "copied", request), async {
+    let (answer, ()) = tokio::join!(call(&mut s, "copied", request), async {
         let shipped = follower.next_of(RECORDS).await;
         assert_eq!(shipped.payloads, [b"a"]);
         shipped.ok(1).await;
@@ -167,7 +156,7 @@ async fn an_old_owner_is_never_sent_a_put_without_its_condition() {
     let mut owner = ScriptedOwner::start(&brokers, 1);
     brokers.start_node(0);
     let (_client, mut s) = client(&brokers, 0).await;
-    let refused = ask(&mut s, "theirs", put_if(json!("absent"))).await;
+    let refused = call(&mut s, "theirs", put_if(json!("absent"))).await;
     assert!(
         refused["type"] == "error" && refused["retry"] != "outcome_unknown",
         "{refused}"

@@ -5,19 +5,11 @@ use felix_uring::wire::client::{Answer, RetryClass, ToClient};
 
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::client::{auth, code_and_class, publish_frame, refusal, Client, End};
+use crate::support::dialler::raw_frame;
 use crate::support::{within, PATIENCE};
 
-fn frame(magic: &[u8; 4], version: u16, flags: u16, length: u32, body: &[u8]) -> Vec<u8> {
-    let mut bytes = magic.to_vec();
-    bytes.extend(version.to_be_bytes());
-    bytes.extend(flags.to_be_bytes());
-    bytes.extend(length.to_be_bytes());
-    bytes.extend(body);
-    bytes
-}
-
 fn json(text: &str) -> Vec<u8> {
-    frame(b"FLX1", 1, 0, text.len() as u32, text.as_bytes())
+    raw_frame(b"FLX1", 1, 0, text.len() as u32, text.as_bytes())
 }
 
 async fn assert_serves(brokers: &mut Brokers) {
@@ -45,22 +37,30 @@ async fn frames_that_cannot_be_read_end_their_stream_only() {
     let mut bystander = client.stream(&token).await;
     let big = (64 << 20) + 1;
     let cases: [(&str, Vec<u8>, &str); 7] = [
-        ("magic", frame(b"FLXI", 1, 0, 2, b"{}"), "client_magic"),
+        ("magic", raw_frame(b"FLXI", 1, 0, 2, b"{}"), "client_magic"),
         (
             "garbage",
             b"\xff\xfe\xfd this is no frame".to_vec(),
             "client_magic",
         ),
-        ("version", frame(b"FLX1", 9, 0, 2, b"{}"), "client_version"),
-        ("flag", frame(b"FLX1", 1, 0x8000, 2, b"{}"), "client_flags"),
+        (
+            "version",
+            raw_frame(b"FLX1", 9, 0, 2, b"{}"),
+            "client_version",
+        ),
+        (
+            "flag",
+            raw_frame(b"FLX1", 1, 0x8000, 2, b"{}"),
+            "client_flags",
+        ),
         (
             "modifier alone",
-            frame(b"FLX1", 1, 0x0008, 9, &[0; 9]),
+            raw_frame(b"FLX1", 1, 0x0008, 9, &[0; 9]),
             "client_flags",
         ),
         (
             "length",
-            frame(b"FLX1", 1, 1, big, b"x"),
+            raw_frame(b"FLX1", 1, 1, big, b"x"),
             "client_too_large",
         ),
         ("JSON", json("{\"type\":"), "client_json"),
@@ -116,7 +116,7 @@ async fn an_invalid_publish_is_refused_under_its_request_id() {
     let mut bad_count = whole.to_vec();
     let count_at = bad_count.len() - 4 - b"payload".len() - 4;
     bad_count[count_at..count_at + 4].copy_from_slice(&u32::MAX.to_be_bytes());
-    let cut = frame(b"FLX1", 1, 0x0009, 12, &whole[12..24]);
+    let cut = raw_frame(b"FLX1", 1, 0x0009, 12, &whole[12..24]);
     for bytes in [cut, bad_ack, bad_count] {
         stream.send(&bytes).await;
         let ack = stream.answers.ack().await;
@@ -127,7 +127,7 @@ async fn an_invalid_publish_is_refused_under_its_request_id() {
 
     // A frame over the size limit is read to its end and refused, and the stream stays usable.
     let over = (16u32 << 20) + 1;
-    let mut oversize = frame(b"FLX1", 1, 0x0009, over, &77u64.to_be_bytes());
+    let mut oversize = raw_frame(b"FLX1", 1, 0x0009, over, &77u64.to_be_bytes());
     oversize.resize(12 + over as usize, 0);
     stream.send(&oversize).await;
     let ack = stream.answers.ack().await;
@@ -224,7 +224,7 @@ async fn unauthenticated_clients_get_a_refusal_and_nothing_more() {
     // Neither a publish nor an oversized frame is accepted before `auth`.
     for bytes in [
         publish_frame(1, FIRST, &[b"x"]).to_vec(),
-        frame(b"FLX1", 1, 0, (64 << 10) + 1, b"{"),
+        raw_frame(b"FLX1", 1, 0, (64 << 10) + 1, b"{"),
     ] {
         let mut stream = client.open().await;
         stream.send(&bytes).await;

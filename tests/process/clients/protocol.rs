@@ -7,18 +7,10 @@ use felix_uring::wire::client::Answer;
 use serde_json::{json, Value};
 
 use crate::support::brokers::{Brokers, FIRST};
-use crate::support::client::{auth, publish_frame, Client, End, Stream};
-
-fn frame(message: &Value) -> Vec<u8> {
-    let text = message.to_string();
-    let mut bytes = b"FLX1\x00\x01\x00\x00".to_vec();
-    bytes.extend((text.len() as u32).to_be_bytes());
-    bytes.extend(text.as_bytes());
-    bytes
-}
+use crate::support::client::{auth, json_frame, publish_frame, Client, End, Stream};
 
 async fn ask(stream: &mut Stream, message: &Value) -> Answer {
-    stream.send(frame(message)).await;
+    stream.send(json_frame(message)).await;
     stream.answers.answer().await
 }
 
@@ -107,7 +99,7 @@ async fn requests_that_are_not_served_are_named_and_cost_nothing() {
     let mut old = client.open().await;
     let hello = json!({"type": "auth", "tenant_id": TENANT, "token": token});
     assert!(matches!(ask(&mut old, &hello).await, Answer::PlainOk(_)));
-    old.send(frame(&unknown)).await;
+    old.send(json_frame(&unknown)).await;
     let (frames, end) = old.answers.read_to_end().await;
     assert_eq!((frames.len(), end), (0, End::Finished));
 }

@@ -8,7 +8,7 @@ use serde_json::{json, Value};
 use super::{node, Operator};
 use crate::etcd::harness::start;
 use crate::support::brokers::Brokers;
-use crate::support::client::json_request;
+use crate::support::client::call;
 use crate::support::command::{felix, run};
 use crate::support::group_client::GroupClient;
 use crate::support::replica_set::{client, replicated};
@@ -21,11 +21,9 @@ fn publish() -> Value {
 }
 
 /// Sends node 0 a JSON request for the stream or cache named `jobs`, and returns the answer.
-async fn ask(brokers: &Brokers, mut request: Value) -> Value {
+async fn ask(brokers: &Brokers, request: Value) -> Value {
     let (_client, mut stream) = client(brokers, 0).await;
-    request["request_id"] = 1.into();
-    stream.send(json_request("jobs", request)).await;
-    stream.answers.json().await
+    call(&mut stream, "jobs", request).await
 }
 
 fn is_error(answer: &Value) -> bool {

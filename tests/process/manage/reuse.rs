@@ -13,7 +13,7 @@ use super::{Operator, S0};
 use crate::etcd::harness::{prepare, start};
 use crate::support::brokers::Brokers;
 use crate::support::cache_client::CACHE;
-use crate::support::client::json_request;
+use crate::support::client::call;
 use crate::support::eventually;
 use crate::support::replica_set::{client, replicated};
 
@@ -69,12 +69,10 @@ fn publish(brokers: &Brokers, stream: &str) -> Option<u64> {
 }
 
 /// Sends a JSON request to node 0, and returns the answer.
-fn ask(brokers: &Brokers, name: &str, mut request: Value) -> Value {
-    request["request_id"] = 1.into();
+fn ask(brokers: &Brokers, name: &str, request: Value) -> Value {
     Runtime::new().unwrap().block_on(async {
         let (_client, mut stream) = client(brokers, 0).await;
-        stream.send(json_request(name, request)).await;
-        stream.answers.json().await
+        call(&mut stream, name, request).await
     })
 }
 

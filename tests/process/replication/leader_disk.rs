@@ -4,9 +4,9 @@ use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::{PublishOutcome, RetryClass};
 
 use crate::support::brokers::Brokers;
-use crate::support::client::{refusal, Client, Stream};
+use crate::support::client::{refusal, Stream};
 use crate::support::follower::{ScriptedFollower, RECORDS};
-use crate::support::replica_set::replicated;
+use crate::support::replica_set::{client, replicated};
 
 const COPIED: &str = "copied";
 
@@ -29,12 +29,6 @@ async fn opened(fault: &str) -> (Brokers, ScriptedFollower, ScriptedFollower) {
     (brokers, b, c)
 }
 
-async fn client(brokers: &Brokers) -> (Client, Stream) {
-    let client = Client::connect(brokers, 0).await;
-    let stream = client.stream(&brokers.token()).await;
-    (client, stream)
-}
-
 /// Publishes one record that a follower confirms.
 async fn confirmed(stream: &mut Stream, follower: &mut ScriptedFollower, at: u64, record: &str) {
     stream.start_publish(COPIED, &[record]).await;
@@ -54,7 +48,7 @@ async fn a_full_disk_of_a_leader_ships_and_shows_nothing() {
     // Fail the third disk write with ENOSPC. The first stores the generation, and the second the record "kept".
     let full = "{ op = \"write\", nth = 3, count = 1, effect = { error = 28 } }";
     let (brokers, mut b, _c) = opened(full).await;
-    let (reader, mut stream) = client(&brokers).await;
+    let (reader, mut stream) = client(&brokers, 0).await;
     confirmed(&mut stream, &mut b, 0, "kept").await;
     let (code, class) = refusal(stream.publish(COPIED, b"undone").await);
     assert_eq!(
@@ -77,7 +71,7 @@ async fn a_full_disk_of_a_leader_ships_and_shows_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn batches_from_the_disk_do_not_wait_for_the_answers_to_earlier_ones() {
     let (mut brokers, mut b, mut c) = opened("").await;
-    let (_client, mut stream) = client(&brokers).await;
+    let (_client, mut stream) = client(&brokers, 0).await;
     for at in 0..9 {
         confirmed(&mut stream, &mut b, at, &"x".repeat(530_000)).await;
     }
@@ -108,7 +102,7 @@ async fn batches_from_the_disk_do_not_wait_for_the_answers_to_earlier_ones() {
 async fn a_failed_flush_of_a_leader_ends_its_acknowledgements() {
     let failed = "{ op = \"flush\", nth = 3, count = 1, effect = { error = 5 } }";
     let (mut brokers, mut b, mut c) = opened(failed).await;
-    let (_client, mut stream) = client(&brokers).await;
+    let (_client, mut stream) = client(&brokers, 0).await;
     confirmed(&mut stream, &mut b, 0, "kept").await;
     let shipped = c.next_of(RECORDS).await;
     assert_eq!(shipped.payloads, [b"kept"]);

@@ -4,12 +4,10 @@
 //! message kind; the catalog of these tests has both. `node-1` is a real broker; `node-2` and `node-3` are played by
 //! the tests.
 
-use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use felix_uring::ids::{CorrelationId, Generation, Offset};
-use felix_uring::wire::internal::hex::from_hex;
 use felix_uring::wire::internal::{
     decode_frame, Bootstrap, ErrorCode, Message, Payloads, Rebuild, Records, ReplicaLog, ShardRef,
     Text,
@@ -18,6 +16,7 @@ use felix_uring::wire::internal::{
 use crate::support::brokers::Brokers;
 use crate::support::command::{felix, run};
 use crate::support::dialler::{PeerClient, PeerStream};
+use crate::support::follower::golden;
 use crate::support::PATIENCE;
 
 pub const GENERATION: u64 = 7;
@@ -137,15 +136,7 @@ impl Site {
 
 /// The frame of a golden vector.
 pub fn vector(name: &str) -> Bytes {
-    let path: PathBuf =
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/vectors/internal-valid.jsonl");
-    let text = std::fs::read_to_string(path).expect("the vectors");
-    let found = text
-        .lines()
-        .map(|line| serde_json::from_str::<serde_json::Value>(line).expect("JSON"))
-        .find(|vector| vector["name"] == name)
-        .unwrap_or_else(|| panic!("no vector {name}"));
-    Bytes::from(from_hex(found["frame_hex"].as_str().expect("hex")).expect("hex"))
+    Bytes::from(golden(name))
 }
 
 /// The names of the golden vectors for one kind of log.

@@ -11,7 +11,7 @@ use serde_json::{json, Value};
 use crate::manage::Operator;
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::cache_client::{CacheClient, CACHE};
-use crate::support::client::{json_request, Answers, Client, End, Stream};
+use crate::support::client::{json_frame, json_request, Answers, Client, End, Stream};
 use crate::support::group_client::GroupClient;
 use crate::support::{within, PATIENCE};
 
@@ -316,16 +316,6 @@ async fn a_grant_on_keys_covers_those_keys_only() {
     }
 }
 
-fn frame(request: Value) -> Vec<u8> {
-    let body = request.to_string();
-    [
-        b"FLX1\0\x01\0\0",
-        &(body.len() as u32).to_be_bytes()[..],
-        body.as_bytes(),
-    ]
-    .concat()
-}
-
 #[tokio::test]
 async fn only_an_operator_inspects_other_tenants() {
     let brokers = start(&[]);
@@ -348,7 +338,7 @@ async fn only_an_operator_inspects_other_tenants() {
         "type": "shard_inspect", "tenant_id": TENANT, "namespace": "default", "name": FIRST,
         "kind": "stream", "shard": 0, "request_id": 1,
     });
-    let untouched = ask(&client, TENANT, &viewer(TENANT), frame(inspect.clone())).await;
+    let untouched = ask(&client, TENANT, &viewer(TENANT), json_frame(&inspect)).await;
     assert_eq!(untouched["view"]["tail"], 0, "{untouched}");
     let _events = client
         .subscribe(&brokers.token(), FIRST, StartAt::Latest)
@@ -360,14 +350,14 @@ async fn only_an_operator_inspects_other_tenants() {
             for filter in [json!({}), json!({ "tenant_id": TENANT })] {
                 let list =
                     json!({ "type": "subscriptions_list", "filter": filter, "request_id": 1 });
-                let list = ask(&client, tenant, &viewer(tenant), frame(list)).await;
+                let list = ask(&client, tenant, &viewer(tenant), json_frame(&list)).await;
                 assert_eq!(
                     list["subscriptions"].as_array().unwrap().len(),
                     usize::from(sees),
                     "{list}"
                 );
             }
-            let shard = ask(&client, tenant, &viewer(tenant), frame(inspect.clone())).await;
+            let shard = ask(&client, tenant, &viewer(tenant), json_frame(&inspect)).await;
             assert_eq!(shard["code"] == "forbidden", !sees, "{shard}");
         }
     }

@@ -4,9 +4,10 @@ use felix_uring::cluster::ShardedSpec;
 use serde_json::{json, Value};
 use storage_uring::LogKind;
 
-use super::state_retention::{ask, ask_until, blob, commit, fail_over, get, start, KEPT};
+use super::state_retention::{ask, ask_until, commit, fail_over, get, start, KEPT};
 use crate::support::brokers::Brokers;
 use crate::support::cache_client::{CacheClient, CACHE};
+use crate::support::client::blob;
 use crate::support::replica_set::{assign, client, replicated, wait_level, wait_open, Log};
 
 const READ: &str = "felix_stream_index_records_total";

@@ -2,15 +2,14 @@
 //! rebuilt.
 
 use bytes::Bytes;
-use felix_uring::cluster::{ShardedSpec, NAMESPACE, TENANT};
-use felix_uring::wire::client::encode_message;
-use felix_uring::wire::client::messages::{Answer, CursorErrorReason, StartAt, Subscribe};
+use felix_uring::cluster::ShardedSpec;
+use felix_uring::wire::client::messages::{Answer, CursorErrorReason, StartAt};
 use storage_uring::offline::Reader;
 use storage_uring::LogKind;
 
 use crate::support::brokers::Brokers;
-use crate::support::client::{Client, Stream};
-use crate::support::replica_set::{wait_level, Log};
+use crate::support::client::{subscribe_frame, Stream};
+use crate::support::replica_set::{client, wait_level, Log};
 
 const KEPT: &str = "kept";
 const LOG: Log = Log::of(LogKind::Stream, KEPT);
@@ -32,12 +31,6 @@ fn start(replicas: u16) -> Brokers {
         brokers.wait_metric(0, "felix_replicated_shards_open", 1.0);
     }
     brokers
-}
-
-async fn client(brokers: &Brokers) -> (Client, Stream) {
-    let client = Client::connect(brokers, 0).await;
-    let stream = client.stream(&brokers.token()).await;
-    (client, stream)
 }
 
 /// A large record that encodes its number.
@@ -74,21 +67,12 @@ fn replica_of(brokers: &Brokers, node: usize) -> (u64, Vec<Bytes>) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retention_frees_space_and_readers_of_trimmed_records_learn_the_base() {
     let mut brokers = start(1);
-    let (reader, mut stream) = client(&brokers).await;
+    let (reader, mut stream) = client(&brokers, 0).await;
     publish(&mut stream, 0..MANY).await;
     brokers.wait_metric(0, "felix_storage_segments_freed_total", 2.0);
 
-    let subscribe = Subscribe {
-        tenant_id: TENANT.into(),
-        namespace: NAMESPACE.into(),
-        stream: KEPT.into(),
-        subscription_id: None,
-        start: Some(StartAt::Offset(0)),
-        shard: None,
-        queue_capacity: None,
-    };
     let mut request = reader.stream(&brokers.token()).await;
-    let frame = encode_message(&subscribe).expect("a frame");
+    let frame = subscribe_frame(KEPT, StartAt::Offset(0));
     request.send(frame).await;
     let Answer::SubscribeCursorError(told) = request.answers.answer().await else {
         panic!("the first records are gone");
@@ -122,7 +106,7 @@ async fn retention_frees_space_and_readers_of_trimmed_records_learn_the_base() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_below_the_leaders_base_is_rebuilt() {
     let mut brokers = start(2);
-    let (_client, mut stream) = client(&brokers).await;
+    let (_client, mut stream) = client(&brokers, 0).await;
     publish(&mut stream, 0..3).await;
     brokers.wait_metric(1, "felix_follower_records_total", 3.0);
     brokers.kill(1);

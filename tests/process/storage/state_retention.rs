@@ -5,12 +5,11 @@ use std::time::{Duration, Instant};
 
 use felix_uring::cluster::ShardedSpec;
 use felix_uring::wire::client::messages::StartAt;
-use felix_uring::wire::client::Blob;
 use serde_json::{json, Value};
 use storage_uring::LogKind;
 
 use crate::support::brokers::Brokers;
-use crate::support::client::{json_request, Client, Stream};
+use crate::support::client::{blob, call, Client, Stream};
 use crate::support::follower::ScriptedFollower;
 use crate::support::group_client::GroupClient;
 use crate::support::replica_set::{assign, client, replicated, wait_level, wait_open, Log};
@@ -34,10 +33,8 @@ pub(super) async fn start(brokers: &mut Brokers, nodes: usize) -> (Client, Strea
     client(brokers, 0).await
 }
 
-pub(super) async fn ask(stream: &mut Stream, mut request: Value) -> Value {
-    request["request_id"] = 1.into();
-    stream.send(json_request(KEPT, request)).await;
-    stream.answers.json().await
+pub(super) async fn ask(stream: &mut Stream, request: Value) -> Value {
+    call(stream, KEPT, request).await
 }
 
 /// Repeats `request` until its answer `is_wanted`. Each try uses a new QUIC stream, since a refusal may end one.
@@ -73,10 +70,6 @@ pub(super) async fn get(brokers: &Brokers, node: usize, key: &str) -> (Value, Va
     let request = json!({"type": "state_get", "entity_key": "", "key": key});
     let found = ask_until(brokers, node, request, |it| it["type"] == "state_value").await;
     (found["value"].clone(), found["version"].clone())
-}
-
-pub(super) fn blob(text: &str) -> Value {
-    json!(Blob(text.to_owned().into()))
 }
 
 pub(super) fn commit(key: &str, value: Option<&str>) -> Value {
