@@ -15,6 +15,7 @@ use felix_uring_protocol::machines::cache::{
     Lookup, Staged, Written,
 };
 use felix_uring_protocol::machines::MonoTime;
+use storage_uring::sim::Rng;
 
 const LIMITS: CompactionLimits = CompactionLimits {
     ratio: 2,
@@ -25,19 +26,6 @@ const LIMITS: CompactionLimits = CompactionLimits {
     rounds: 3,
     failures: 3,
 };
-
-/// A small random number generator, so that a seed gives the same history everywhere.
-struct Rng(u64);
-
-impl Rng {
-    fn below(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        (z ^ (z >> 31)) % bound.max(1)
-    }
-}
 
 /// An empty *index* (the in-memory map of a cache's values or counters) for a log that starts at `base`.
 fn state(is_counters: bool, base: u64) -> LogIndex {

@@ -18,6 +18,7 @@ use felix_uring_protocol::machines::group::{
     Restored, SeekTo,
 };
 use felix_uring_protocol::machines::MonoTime;
+use storage_uring::sim;
 
 const LIMITS: GroupLimits = GroupLimits {
     claim: Duration::from_secs(30),
@@ -35,25 +36,17 @@ const LIMITS: GroupLimits = GroupLimits {
 };
 
 /// A small random number generator, so that a seed gives the same history everywhere.
-struct Rng(u64);
+struct Rng(sim::Rng);
 
 impl Rng {
     fn new(seed: u64) -> Self {
-        let mut rng = Self(seed ^ 0x9E37_79B9_7F4A_7C15);
-        rng.next();
-        rng
-    }
-
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        z ^ (z >> 31)
+        let mut rng = sim::Rng(seed ^ 0x9E37_79B9_7F4A_7C15);
+        rng.next_u64();
+        Self(rng)
     }
 
     fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound.max(1)
+        self.0.below(bound)
     }
 
     fn chance(&mut self, percent: u64) -> bool {
