@@ -14,6 +14,7 @@ use rustls::{
     AlertDescription, CipherSuite, ClientConfig, ClientConnection, Error, RootCertStore,
     ServerConfig, ServerConnection,
 };
+use tempfile::TempDir;
 use time::{Duration as Span, OffsetDateTime};
 
 fn now_s() -> u64 {
@@ -21,14 +22,22 @@ fn now_s() -> u64 {
     elapsed.expect("after 1970").as_secs()
 }
 
-fn peer(
-    dir: &std::path::Path,
+/// A broker whose certificate is valid for a year.
+fn peer(dir: &TempDir, ca: &DevCa, name: &str, names: &[&str]) -> PeerTls {
+    peer_with(dir, ca, name, names, now_s(), Span::days(365))
+}
+
+/// A broker that loads its certificate at `now_s`. The certificate expires `end` from the real time.
+fn peer_with(
+    dir: &TempDir,
     ca: &DevCa,
     name: &str,
     names: &[&str],
     now_s: u64,
     end: Span,
 ) -> PeerTls {
+    let dir = dir.path().join(name);
+    std::fs::create_dir_all(&dir).expect("dir");
     let names: Vec<String> = names.iter().map(|n| (*n).to_string()).collect();
     let mut request = IssueRequest::for_broker(&names, 365);
     request.not_after = OffsetDateTime::now_utc() + end;
@@ -97,28 +106,10 @@ fn shake(client: &Arc<ClientConfig>, server: &Arc<ServerConfig>, dialled: &str) 
 
 #[test]
 fn two_brokers_prove_their_names_to_each_other() {
-    let dirs = [
-        tempfile::tempdir().expect("dir"),
-        tempfile::tempdir().expect("dir"),
-    ];
+    let dir = tempfile::tempdir().expect("dir");
     let ca = DevCa::generate("ca").expect("made");
-    let year = Span::days(365);
-    let a = peer(
-        dirs[0].path(),
-        &ca,
-        "broker-a",
-        &["broker-a", "localhost"],
-        now_s(),
-        year,
-    );
-    let b = peer(
-        dirs[1].path(),
-        &ca,
-        "broker-b",
-        &["Broker-B"],
-        now_s(),
-        year,
-    );
+    let a = peer(&dir, &ca, "broker-a", &["broker-a", "localhost"]);
+    let b = peer(&dir, &ca, "broker-b", &["Broker-B"]);
     let outcome = shake(a.client_config(), b.server_config(), "broker-b");
     assert_eq!((outcome.client, outcome.server), (Ok(()), Ok(())));
     assert_eq!(outcome.suite, Some(CipherSuite::TLS13_AES_128_GCM_SHA256));
@@ -153,21 +144,10 @@ fn two_brokers_prove_their_names_to_each_other() {
 
 #[test]
 fn a_wildcard_certificate_identifies_no_node() {
-    let dirs = [
-        tempfile::tempdir().expect("dir"),
-        tempfile::tempdir().expect("dir"),
-    ];
+    let dir = tempfile::tempdir().expect("dir");
     let ca = DevCa::generate("ca").expect("made");
-    let year = Span::days(365);
-    let a = peer(dirs[0].path(), &ca, "a.felix", &["a.felix"], now_s(), year);
-    let b = peer(
-        dirs[1].path(),
-        &ca,
-        "b.felix",
-        &["*.felix", "b.felix"],
-        now_s(),
-        year,
-    );
+    let a = peer(&dir, &ca, "a.felix", &["a.felix"]);
+    let b = peer(&dir, &ca, "b.felix", &["*.felix", "b.felix"]);
     assert_eq!(
         shake(a.client_config(), b.server_config(), "b.felix").client,
         Ok(())
@@ -178,39 +158,14 @@ fn a_wildcard_certificate_identifies_no_node() {
 
 #[test]
 fn refusals_have_reasons_on_both_sides() {
-    let dirs = [
-        tempfile::tempdir().expect("dir"),
-        tempfile::tempdir().expect("dir"),
-    ];
+    let dir = tempfile::tempdir().expect("dir");
     let ca = DevCa::generate("ca").expect("made");
-    let year = Span::days(365);
-    let b = peer(
-        dirs[1].path(),
-        &ca,
-        "broker-b",
-        &["broker-b"],
-        now_s(),
-        year,
-    );
+    let b = peer(&dir, &ca, "broker-b", &["broker-b"]);
     let other_ca = DevCa::generate("other").expect("made");
     // A certificate that was valid when loaded, but has long expired at the handshake.
     let then = now_s() - 50 * 86_400;
-    let expired = peer(
-        dirs[0].path(),
-        &ca,
-        "broker-a",
-        &["broker-a"],
-        then,
-        Span::days(-10),
-    );
-    let foreign = peer(
-        dirs[0].path(),
-        &other_ca,
-        "broker-a",
-        &["broker-a"],
-        now_s(),
-        year,
-    );
+    let expired = peer_with(&dir, &ca, "broker-a", &["broker-a"], then, Span::days(-10));
+    let foreign = peer(&dir, &other_ca, "broker-a", &["broker-a"]);
     let nameless = PeerTls::unauthenticated(&NodeId::new("broker-a").expect("name")).expect("made");
     let cases = [
         (&expired, TlsRefusal::OutsideValidity),
@@ -283,40 +238,15 @@ fn refusal_codes_and_texts() {
 
 #[test]
 fn a_renewed_certificate_is_shown_in_the_next_handshake() {
-    let dirs = [
-        tempfile::tempdir().expect("dir"),
-        tempfile::tempdir().expect("dir"),
-    ];
+    let dir = tempfile::tempdir().expect("dir");
     let ca = DevCa::generate("ca").expect("made");
-    let year = Span::days(365);
-    let a = peer(
-        dirs[0].path(),
-        &ca,
-        "broker-a",
-        &["broker-a"],
-        now_s(),
-        year,
-    );
-    let b = peer(
-        dirs[1].path(),
-        &ca,
-        "broker-b",
-        &["broker-b"],
-        now_s(),
-        year,
-    );
+    let a = peer(&dir, &ca, "broker-a", &["broker-a"]);
+    let b = peer(&dir, &ca, "broker-b", &["broker-b"]);
     let start = Instant::now();
     let mut watch = a.watch(start).expect("files");
     let before = shake(a.client_config(), b.server_config(), "broker-b").server_saw;
     // Overwrite broker-a's files with a renewed certificate.
-    peer(
-        dirs[0].path(),
-        &ca,
-        "broker-a",
-        &["broker-a", "new.felix"],
-        now_s(),
-        year,
-    );
+    peer(&dir, &ca, "broker-a", &["broker-a", "new.felix"]);
     watch
         .poll(start + Duration::from_secs(30), now_s())
         .expect("an event");
