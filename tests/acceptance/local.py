@@ -45,6 +45,17 @@ class Local:
         assert process.returncode == status and says in errors.decode(), (script, process.returncode, printed, errors)
         return printed
 
+    def replaceable_leader(self, shard):
+        """Returns the node that leads `shard`, once an in-sync replica could take over from it."""
+        state = {}
+
+        def is_replaceable():
+            state.update(json.loads(self.run(f"felix-uring cluster status --shard {shard} --json"))["state"])
+            return state["phase"] == "open" and state["in_sync"]
+
+        until(is_replaceable, "a leader with an in-sync replica")
+        return next(node for node in self.facts["nodes"] if node["node_id"] == state["leader"]["node"])
+
     def client(self, node=0, token=None, tenant="t1"):
         import felix
 

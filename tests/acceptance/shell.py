@@ -107,12 +107,13 @@ def peak_mib(process):
 
 def killed_leader(c):
     lines = b"".join(b"%099d\n" % number for number in range(LINES))
-    leader = int(re.search(rb"leader node-(\d)", c.run(f"felix-uring cluster status --shard {EVENTS}/0"))[1])
+    leader = c.replaceable_leader(f"{EVENTS}/0")
     follower = c.start(f"exec felix-uring consume {EVENTS} --follow")
     publisher = c.start(f"exec felix-uring publish {EVENTS}")
     publisher.stdin.write(lines[: len(lines) // 2])
     seen = follower.stdout.read(100)
-    os.kill(c.facts["nodes"].pop(leader - 1)["pid"], signal.SIGKILL)
+    os.kill(leader["pid"], signal.SIGKILL)
+    c.facts["nodes"].remove(leader)
     publisher.stdin.write(lines[len(lines) // 2 :])
     publisher.stdin.flush()
     assert seen + follower.stdout.read(len(lines) - 100) == lines

@@ -4,7 +4,6 @@
 import argparse
 import json
 import os
-import re
 import signal
 import time
 
@@ -77,11 +76,10 @@ def main():
         cluster.run(f"seq {options.jobs} | felix-uring publish {JOBS} --key-delimiter ,")
         assert Crew(cluster, "healthy", options).finish() == 0
 
-        leader = int(re.search(rb"leader node-(\d)", cluster.run(f"felix-uring cluster status --shard {JOBS}/0"))[1])
         crew = Crew(cluster, "killed", options)
         crew.wait_for(options.jobs // 4)
         crew.kill_two()
-        os.kill(cluster.facts["nodes"][leader - 1]["pid"], signal.SIGKILL)
+        os.kill(cluster.replaceable_leader(f"{JOBS}/0")["pid"], signal.SIGKILL)
         crew.wait_for(options.jobs // 2)
         crew.kill_two()
         crew.finish()

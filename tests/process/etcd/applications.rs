@@ -102,7 +102,7 @@ fn histories_hold_over_kills_moves_and_failovers() {
         // After a leader change, allow time for the old leader's lease to end and for the new leader to serve clients.
         sleep_s(if round == 0 { 3 } else { 11 });
         let kind = ["stream", "cache"][round % 2];
-        let shard = brokers.shard_of(kind, NAME);
+        let shard = brokers.wait_replaceable(kind, NAME);
         match round % 5 {
             0 | 1 => brokers.kill(shard.leader),
             2 | 3 => {

@@ -16,7 +16,7 @@ fn a_killed_leader_is_replaced_before_its_registration_expires() {
         return;
     };
     let load = Load::start(&brokers);
-    let before = brokers.shard("s0");
+    let before = brokers.wait_replaceable("stream", "s0");
     let registration = format!("get /felix-uring/live/node-{}", before.leader + 1);
     let lease = brokers.etcdctl(&registration)["kvs"][0]["lease"]
         .as_i64()
@@ -60,6 +60,8 @@ fn failover_works_while_etcd_elects_a_leader() {
     };
     let load = Load::start(&brokers);
     let leader = brokers.etcd_leader();
+    // A false suspicion may just have given the first broker a shard.
+    brokers.wait_in_sync();
     brokers.etcd_mut().members[leader].kill();
     brokers.kill(0);
     load.wait_progress();

@@ -104,6 +104,17 @@ impl Brokers {
             .unwrap_or_else(|e| panic!("{e}"));
     }
 
+    /// Waits until the leader of shard 0 could be replaced, and returns the shard's state. A leader that has just taken
+    /// over may have no in-sync replica yet, and killing it then stops the shard.
+    pub fn wait_replaceable(&self, kind: &str, name: &str) -> Shard {
+        let mut found: Option<Shard> = None;
+        eventually("a leader with an in-sync replica", || {
+            let shard = found.insert(self.shard_of(kind, name));
+            shard.is_open && !shard.in_sync.is_empty()
+        });
+        found.unwrap()
+    }
+
     pub fn etcd(&self) -> &LocalEtcd {
         self.cluster.etcd().expect("a cluster on etcd")
     }

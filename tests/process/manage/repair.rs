@@ -175,13 +175,8 @@ fn a_full_cluster_refuses_only_publishes_and_puts_and_can_be_emptied() {
         }
     });
     operator.wait_attention("disk_full");
-    // A full leader may be handing over just now, and the next can be replaced only once it has an in-sync replica.
-    let mut dead = 0;
-    eventually("a leader with an in-sync replica", || {
-        let shard = brokers.shard("s0");
-        dead = shard.leader;
-        shard.is_open && !shard.in_sync.is_empty()
-    });
+    // A full leader may be handing over just now.
+    let dead = brokers.wait_replaceable("stream", "s0").leader;
     brokers.kill(dead);
     eventually("another leader", || {
         let shard = brokers.shard("s0");
@@ -322,6 +317,9 @@ fn beside_an_older_release_reads_wait_for_its_longer_leases() {
         // The put renews the leader's lease.
         let began = Instant::now();
         cache.put("key", b"value").await;
+        // A false suspicion may have changed the leader meanwhile.
+        let leader = brokers.wait_replaceable("cache", CACHE).leader;
+        let mut cache = CacheClient::connect(&brokers, (leader + 1) % 3).await;
         brokers.kill(leader);
         while cache.try_get("key").await.is_err() {
             assert!(began.elapsed() < PATIENCE, "no get is answered");
