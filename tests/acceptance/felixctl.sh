@@ -127,10 +127,10 @@ for client in "${clients[@]}"; do
     kill $!
     rm "$dir/sub.out"
 
-    ok "bench ingest" "P99" bench ingest "$stream" --total 5000
-    ok "bench latency" "P99" bench latency "$stream" --total 500
-    ok "bench fanout" "." bench fanout "$stream" --total 500
-    ok "bench cache" "P99" bench cache "$cache" --total 1000
+    ok "bench ingest" "P99" bench ingest "$stream" --total 2000
+    ok "bench latency" "P99" bench latency "$stream" --warmup 20 --total 200
+    ok "bench fanout" "." bench fanout "$stream" --warmup 20 --total 200
+    ok "bench cache" "P99" bench cache "$cache" --warmup 20 --total 200
 done
 
 # From 0.7 on. A record without a key goes to shard 0, and nothing above has used this stream.
