@@ -149,8 +149,10 @@ impl<G: ReportGate> ShardLeader<G> {
             // would let a process on an outdated copy of the data directory lock out the real leader. The followers
             // answer with new statuses, which reveal whether another process has written since the check.
             (verifying.expected, self.dispute) = (standings.len(), None);
-            for Cursor { exchange, .. } in &mut self.logs[0].cursors {
-                if exchange.status().is_some() {
+            for Cursor { exchange, halt, .. } in &mut self.logs[0].cursors {
+                // A halted follower is asked nothing, so keep the status that will justify its rebuild.
+                let awaits_rebuild = halt.is_some_and(|halt| halt.reason.is_rebuildable());
+                if exchange.status().is_some() && !awaits_rebuild {
                     (exchange.heard, exchange.must_ask, exchange.claims) = (None, true, true);
                 }
             }

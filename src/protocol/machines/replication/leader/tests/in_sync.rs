@@ -503,3 +503,17 @@ fn followers_that_answer_no_probe_do_not_keep_a_shard_closed() {
     rig.store();
     assert!(rig.lead.leader.is_open());
 }
+
+#[test]
+fn a_restarted_leader_rebuilds_followers_with_records_that_were_given_up() {
+    let in_sync = InSyncSpec {
+        accepted_loss: Some(Generation(2)),
+        ..InSyncSpec::default()
+    };
+    let logs = [main_log(0, 90, 100)];
+    let facts = FollowerFacts::default();
+    let mut rig = Rig::of(&logs, &[120, 120], spec(2, true), in_sync, facts).open();
+    assert_eq!(rig.rebuilds, 2);
+    rig.store();
+    assert_eq!(rig.commit(), Some(100));
+}
