@@ -223,6 +223,19 @@ impl World {
     /// Sometimes destroys the state of a log of a broker that is starting, so that it must be rebuilt. It picks only
     /// followers, and one replica of a shard at a time. The `rot` module damages records, on all replicas.
     pub fn maybe_rot(&mut self, node: usize, journals: &mut [Journal]) {
+        // `mended` reads the cores' disks. Without them, this broker's earlier damage would seem to be repaired.
+        self.swap_journals(node, journals);
+        self.maybe_destroy_state(node);
+        self.swap_journals(node, journals);
+    }
+
+    fn swap_journals(&mut self, node: usize, journals: &mut [Journal]) {
+        for (core, journal) in self.nodes[node].iter_mut().zip(journals) {
+            std::mem::swap(&mut core.journal, journal);
+        }
+    }
+
+    fn maybe_destroy_state(&mut self, node: usize) {
         if !self.env.may_inject || !self.env.random.faults.chance(80) {
             return;
         }
@@ -240,7 +253,7 @@ impl World {
             return;
         }
         self.env.count_fault(Fault::DamagedCopy);
-        let journal = &mut journals[self.env.core_of(node, shard)];
+        let journal = &mut self.nodes[node][self.env.core_of(node, shard)].journal;
         journal.damage(key);
         let held = journal.on_disk(key).map_or(0, LogImage::tail);
         let counted_for = if key.log.is_main() { held } else { 0 };
