@@ -12,6 +12,7 @@ use std::ops::Range;
 use crate::format::Place;
 use crate::machine::repair::Findings;
 use crate::offsets::outside;
+use crate::rewrite::Patches;
 use crate::segment_index::Span;
 use crate::survey::SegmentId;
 
@@ -234,6 +235,12 @@ impl LogIndex {
             .iter()
             .filter(move |(_, place)| place.segment_id() == segment)
             .cloned()
+    }
+
+    /// All offsets that are read from patches.
+    pub(crate) fn patches(&self) -> Patches {
+        let stored = self.overlays.iter().filter(|(_, place)| place.is_some());
+        stored.cloned().collect()
     }
 
     /// The offsets that are not read from their original extents.

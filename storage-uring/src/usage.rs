@@ -123,7 +123,7 @@ pub struct SegmentUse {
     /// The damage may hide any log's data, so `logs` may be incomplete. The segment is never rewritten, and is
     /// freed only once the damage is repaired or accepted.
     pub(crate) hides_unknown: bool,
-    /// A rewrite found damage in needed data. The rewrite is retried once any log is emptied, which may drop that data.
+    /// A rewrite found damage in needed data. The rewrite is retried once any log is repaired or emptied.
     pub(crate) has_failed_rewrite: bool,
     /// The segment has records of a log that was emptied after the file was written.
     pub(crate) has_deleted_log: bool,
@@ -529,11 +529,17 @@ impl SegmentTable {
         }
     }
 
+    pub(crate) fn forget_failed_rewrites(&mut self) {
+        for segment in self.segments.values_mut() {
+            segment.has_failed_rewrite = false;
+        }
+    }
+
     /// The log was emptied: nothing of it is needed.
     pub fn on_place(&mut self, log: LogId) {
-        // Allow failed rewrites again: the damage that stopped them may have been in this log's records.
+        // The damage that stopped a rewrite may have been in this log's records.
+        self.forget_failed_rewrites();
         for (seq, segment) in &mut self.segments {
-            segment.has_failed_rewrite = false;
             let slot = match *seq == self.current {
                 true => self.slots.get(&log).copied(),
                 false => segment.logs.binary_search_by_key(&log, |it| it.log).ok(),

@@ -18,7 +18,7 @@ impl Core {
     pub(super) fn start_rewriting(&mut self, plan: Box<RewritePlan>) {
         let segment = plan.segment;
         self.rewriting.reads_before = self.next_read + 1;
-        if !self.pool.request_rewrite(plan) {
+        if !self.pool.request_job(self.machine.rewrite_job(plan)) {
             self.machine.on_rewrite_failed(segment, None);
         }
     }

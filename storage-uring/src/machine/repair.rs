@@ -142,6 +142,7 @@ impl CommitMachine {
             faults.failed.remove(&offsets);
             if faults.offsets.is_empty() {
                 self.repairs.unreadable.remove(&log);
+                self.retry_failed_rewrites();
             }
         }
     }

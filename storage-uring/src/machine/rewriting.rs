@@ -21,7 +21,7 @@ use crate::disk_share::{upkeep_weight, FOREGROUND_WEIGHT};
 use crate::format::rewritten::{FRAME_BYTES, FRAME_HEADER_BYTES, PIECE_HEADER_BYTES};
 use crate::format::segment::SEGMENT_HEADER_BYTES;
 use crate::format::ALIGN;
-use crate::rewrite::{LogNeed, RewriteFault, RewritePlan, RewriteTotals};
+use crate::rewrite::{LogNeed, RewriteFault, RewriteJob, RewritePlan, RewriteTotals};
 use crate::usage::LogUse;
 
 /// A segment is rewritten when its needed data takes at most this fraction of its file. With a half, disk use stays
@@ -91,6 +91,8 @@ pub(super) struct Rewriting {
     /// The disk space that rewriting `waiting` would free, indexed by `Candidate::is_expiring`.
     waiting_bytes: [u64; 2],
     paused_ticks: u32,
+    /// A log was repaired after the rewrite in progress was planned, so damage that fails it may be over already.
+    has_missed_repair: bool,
     /// The monotonic time of the last `reclaim` call.
     now_us: u64,
 }
@@ -208,7 +210,7 @@ impl CommitMachine {
             Some(RewriteFault::Source(_)) => {
                 self.segments.mark_damage(segment, false);
                 if let Some(found) = self.segments.get_mut(segment) {
-                    found.has_failed_rewrite = true;
+                    found.has_failed_rewrite = !self.reclaim.rewriting.has_missed_repair;
                 }
             }
             Some(RewriteFault::NotWorth) => {
@@ -228,6 +230,26 @@ impl CommitMachine {
             None => self.reclaim.rewriting.paused_ticks = PAUSED_TICKS,
         }
         self.rewrite_next();
+    }
+
+    /// Adds the patches of the plan's logs, with which the rewrite gets past repaired records.
+    pub(crate) fn rewrite_job(&self, plan: Box<RewritePlan>) -> RewriteJob {
+        let logs = plan
+            .logs
+            .iter()
+            .filter_map(|need| self.logs.by_id(need.log));
+        let patches = logs
+            .map(|log| self.logs.get(log))
+            .map(|state| (state.id, state.index.patches()))
+            .filter(|(_, patches)| !patches.is_empty())
+            .collect();
+        RewriteJob { plan, patches }
+    }
+
+    /// The last unreadable record of a log was patched or dropped, so the rewrites that met damage are tried again.
+    pub(super) fn retry_failed_rewrites(&mut self) {
+        self.segments.forget_failed_rewrites();
+        self.reclaim.rewriting.has_missed_repair = true;
     }
 
     #[cfg(test)]
@@ -355,6 +377,7 @@ impl CommitMachine {
             }
             if let Some(plan) = self.plan_rewriting(noted) {
                 self.reclaim.rewriting.in_progress = Some(noted);
+                self.reclaim.rewriting.has_missed_repair = false;
                 let plan = Box::new(plan);
                 self.outbox.push_back(Action::Rewrite { plan });
             }

@@ -2,10 +2,12 @@
 
 use std::ops::Range;
 
-use super::{name, scan, write_id, Rng, Sim, SimOptions};
+use super::{name, scan, write_id, Rng, Sim, SimOptions, UUID};
 use crate::format::ALIGN;
 use crate::machine::{ControlEvent, LogSeed, Loss};
+use crate::recovery::images::rewrite_image_for;
 use crate::recovery::settle;
+use crate::rewrite::RewriteFault;
 use crate::AppendError;
 
 fn record(offset: u64) -> Vec<u8> {
@@ -196,6 +198,96 @@ fn patches_survive_truncations_trims_rewrites_and_a_full_disk() {
             );
         }
     }
+}
+
+/// Appends to log 0 beside a much larger log, and trims that one whole.
+fn append_beside_obsolete_records(sim: &mut Sim) {
+    for _ in 0..20 {
+        sim.append(1, &[vec![1; 9000]]);
+        append(sim, 1);
+    }
+    let busy = sim.log(1);
+    let trim = ControlEvent::Base(sim.machine.tail(busy));
+    sim.machine.push_control(busy, trim, 7, 0, 0).unwrap();
+    sim.settle();
+}
+
+/// Carries out the rewrites of several sweeps, and returns the segments whose rewrite met damage.
+fn failed_rewrites(sim: &mut Sim) -> Vec<u64> {
+    let mut failed = Vec::new();
+    for _ in 0..50 {
+        sim.machine.reclaim(0, 0, 1000);
+        sim.settle();
+        let Some(plan) = sim.rewriting.pop_front() else {
+            continue;
+        };
+        let segment = plan.segment;
+        let job = sim.machine.rewrite_job(plan);
+        match rewrite_image_for(&UUID, 0, &sim.durable[&segment], &job) {
+            Ok((file, totals)) => {
+                sim.durable.insert(segment, file);
+                sim.machine.on_segment_rewritten(segment, &totals);
+            }
+            Err(fault) => {
+                failed.push(segment);
+                sim.machine.on_rewrite_failed(segment, Some(fault));
+            }
+        }
+    }
+    failed
+}
+
+#[test]
+fn a_segment_is_rewritten_once_its_damaged_records_are_repaired() {
+    for restarts_after_repair in [false, true] {
+        let mut sim = new_sim();
+        append_beside_obsolete_records(&mut sim);
+        let (segment, _) = sim.flip_record(sim.logs[&0], 4).unwrap();
+        assert_eq!(failed_rewrites(&mut sim), [segment]);
+
+        assert_eq!(unreadable(&mut sim), [4]);
+        queue_patch(&mut sim, 4..5);
+        sim.settle();
+        if restarts_after_repair {
+            restart(&mut sim);
+        }
+        let old_len = sim.durable[&segment].len();
+        assert_eq!(failed_rewrites(&mut sim), [0; 0]);
+        assert!(sim.durable[&segment].len() < old_len / 2);
+        assert_eq!(unreadable(&mut sim), [0; 0]);
+        assert_eq!(super::recover(sim.durable.clone()).damages, 0);
+        restart(&mut sim);
+        assert_eq!(unreadable(&mut sim), [0; 0]);
+    }
+}
+
+#[test]
+fn a_rewrite_that_fails_during_a_repair_is_tried_again() {
+    let mut sim = new_sim();
+    append_beside_obsolete_records(&mut sim);
+    sim.machine.reclaim(0, 0, 1000);
+    sim.settle();
+    let segment = sim.rewriting.pop_front().expect("one is due").segment;
+    sim.flip_record(sim.logs[&0], 4).unwrap();
+    assert_eq!(unreadable(&mut sim), [4]);
+    queue_patch(&mut sim, 4..5);
+    sim.settle();
+
+    let old_len = sim.durable[&segment].len();
+    let fault = RewriteFault::Source("a group is not readable");
+    sim.machine.on_rewrite_failed(segment, Some(fault));
+    assert_eq!(failed_rewrites(&mut sim), [0; 0]);
+    assert!(sim.durable[&segment].len() < old_len / 2);
+}
+
+#[test]
+fn a_damaged_patch_stops_the_rewrite_of_its_segment() {
+    let mut sim = new_sim();
+    append(&mut sim, 2);
+    queue_patch(&mut sim, 4..5);
+    append_beside_obsolete_records(&mut sim);
+    let (segment, _) = sim.flip_record(sim.logs[&0], 4).unwrap();
+    assert_eq!(failed_rewrites(&mut sim), [segment]);
 }
 
 #[test]

@@ -14,7 +14,9 @@ use crate::format::freed::FreedRuns;
 use crate::format::DataUuid;
 use crate::machine::ReadBatch;
 use crate::name::LogId;
-use crate::rewrite::{read_back, RewriteFault, RewritePlan, RewriteTotals, Rewriter, RewrittenMap};
+use crate::rewrite::{
+    read_back, RewriteFault, RewriteJob, RewritePlan, RewriteTotals, Rewriter, RewrittenMap,
+};
 use crate::walk::{ReadWalk, WantedRead};
 
 /// Segment files by core directory and sequence number.
@@ -148,15 +150,24 @@ pub fn rewrite_image(
     image: &[u8],
     plan: &RewritePlan,
 ) -> Result<(Vec<u8>, RewriteTotals), RewriteFault> {
+    rewrite_image_for(uuid, core, image, &Box::new(plan.clone()).into())
+}
+
+pub(crate) fn rewrite_image_for(
+    uuid: &DataUuid,
+    core: u16,
+    image: &[u8],
+    job: &RewriteJob,
+) -> Result<(Vec<u8>, RewriteTotals), RewriteFault> {
     let window = |image: &[u8]| Window::new(Box::new(ImageSource(image.to_vec())));
     let mut source = window(image);
-    let mut rewriter = Rewriter::new(*uuid, core, plan.clone(), &mut source)?;
+    let mut rewriter = Rewriter::new(*uuid, core, job.clone(), &mut source)?;
     let mut file = rewriter.first_block();
     while let Some(frames) = rewriter.step(&mut source)? {
         file.extend(frames);
     }
     let totals = rewriter.into_totals();
-    let found = read_back(*uuid, plan, &mut window(&file), |_| {});
+    let found = read_back(*uuid, &job.plan, &mut window(&file), |_| {});
     match found.is_some_and(|(_, found)| found == totals) {
         true => Ok((file, totals)),
         false => Err(RewriteFault::Source("the new file does not read back")),

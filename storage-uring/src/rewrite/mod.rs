@@ -6,12 +6,14 @@
 //! opens a file.
 
 mod frames;
+mod job;
 mod map;
 mod plan;
 mod read_back;
 mod rewriter;
 
 pub(crate) use frames::SHORT_FRAME_BYTES;
+pub(crate) use job::{Patches, RewriteJob};
 pub use map::RewrittenMap;
 pub(crate) use map::{FrameStart, FrameTable};
 pub use plan::{LogNeed, RewritePlan};

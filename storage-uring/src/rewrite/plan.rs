@@ -49,10 +49,14 @@ impl RewritePlan {
         !self.regroups() || self.expected_bytes <= self.file_bytes / 2
     }
 
+    pub(super) fn need_of(&self, log: LogId) -> Option<LogNeed> {
+        let at = self.logs.binary_search_by_key(&log, |need| need.log);
+        at.ok().map(|at| self.logs[at])
+    }
+
     /// Whether to keep an extent; `None` if the plan does not list its log.
     pub fn keeps(&self, extent: &ExtentHeader) -> Option<bool> {
-        let at = self.logs.binary_search_by_key(&extent.log, |need| need.log);
-        let need = at.ok().map(|at| self.logs[at])?;
+        let need = self.need_of(extent.log)?;
         Some(match extent.kind {
             ExtentKind::Records => extent.end_offset() > need.records_above,
             // Always kept: these events invalidate records in older segments, which may still exist.

@@ -3,13 +3,13 @@
 use std::collections::{HashMap, HashSet};
 
 use super::frames::FrameWriter;
-use super::plan::RewritePlan;
+use super::job::RewriteJob;
 use crate::format::extent::{ExtentHeader, ExtentKind, EXTENT_HEADER_BYTES};
 use crate::format::group::{GroupHeader, GROUP_HEADER_BYTES};
 use crate::format::piece_order::PieceOrder;
 use crate::format::rewritten::{piece_at, FrameHeader, Piece, Rewritten, FRAME_HEADER_BYTES};
 use crate::format::segment::{SegmentHeader, SEGMENT_HEADER_BYTES};
-use crate::format::{DataUuid, ALIGN};
+use crate::format::{DataUuid, Place, ALIGN};
 use crate::name::LogId;
 use crate::recovery::{records_are_good, Window};
 
@@ -64,7 +64,7 @@ impl RewriteTotals {
 /// when regrouping, the kept extents of up to 16 MiB of the segment.
 pub(crate) struct Rewriter {
     uuid: DataUuid,
-    plan: RewritePlan,
+    job: RewriteJob,
     header: SegmentHeader,
     /// Position of the next group or frame in the old file; `None` once all were read.
     position: Option<u64>,
@@ -87,9 +87,10 @@ impl Rewriter {
     pub(crate) fn new(
         uuid: DataUuid,
         core: u16,
-        plan: RewritePlan,
+        job: RewriteJob,
         source: &mut Window,
     ) -> Result<Self, RewriteFault> {
+        let plan = &job.plan;
         let block = source.get(0, ALIGN);
         let order = match plan.regroups() {
             true => PieceOrder::ByLog,
@@ -123,7 +124,7 @@ impl Rewriter {
         };
         Ok(Self {
             uuid,
-            plan,
+            job,
             header,
             position: Some(SEGMENT_HEADER_BYTES),
             expected,
@@ -142,7 +143,7 @@ impl Rewriter {
 
     pub(crate) fn first_block(&self) -> Vec<u8> {
         let header = SegmentHeader {
-            rewritten: Some(self.plan.whole),
+            rewritten: Some(self.job.plan.whole),
             ..self.header
         };
         header.encode_in_order(self.order)
@@ -164,7 +165,8 @@ impl Rewriter {
                 (0, None) => {
                     // Readers detect a replaced file by its length, so add an empty frame if the new file would be as
                     // long as the old.
-                    if self.totals.file_bytes + self.frames.pending_bytes() == self.plan.file_bytes
+                    if self.totals.file_bytes + self.frames.pending_bytes()
+                        == self.job.plan.file_bytes
                     {
                         self.frames.end_frame(false);
                     }
@@ -177,7 +179,7 @@ impl Rewriter {
         }
         let output = self.frames.take_output();
         self.totals.file_bytes += output.len() as u64;
-        if self.totals.file_bytes > self.plan.max_bytes {
+        if self.totals.file_bytes > self.job.plan.max_bytes {
             return Err(RewriteFault::NotWorth);
         }
         Ok(Some(output))
@@ -210,7 +212,7 @@ impl Rewriter {
         let unreadable = RewriteFault::Source("a group is not readable");
         let bytes = source.get(position, GROUP_HEADER_BYTES);
         let header = GroupHeader::decode(&self.uuid, bytes).map_err(|_| unreadable)?;
-        let whole = self.plan.whole;
+        let whole = self.job.plan.whole;
         let is_here = (header.segment, header.core) == (self.header.seq, self.header.core)
             && header.boot_epoch == self.header.boot_epoch
             && header.group == self.expected
@@ -225,8 +227,14 @@ impl Rewriter {
             let bytes = group.get(at..).unwrap_or(&[]);
             let extent = ExtentHeader::decode(bytes).map_err(|_| unreadable)?;
             let extent_bytes = bytes.get(..extent.total_len()).ok_or(unreadable)?;
-            body.note(&self.plan, &extent, extent_bytes);
-            self.take_extent((position + at as u64) as u32, &extent, extent_bytes)?;
+            let extent_position = (position + at as u64) as u32;
+            body.note(
+                &self.job,
+                self.place(extent_position),
+                &extent,
+                extent_bytes,
+            );
+            self.take_extent(extent_position, &extent, extent_bytes)?;
             at += extent.total_len();
         }
         body.is_usable().then_some(()).ok_or(unreadable)?;
@@ -268,7 +276,7 @@ impl Rewriter {
             if extent.total_len() != piece.bytes.len() {
                 return Err(unreadable);
             }
-            body.note(&self.plan, &extent, piece.bytes);
+            body.note(&self.job, self.place(piece.position), &extent, piece.bytes);
             self.take_extent(piece.position, &extent, piece.bytes)?;
         }
         body.is_usable().then_some(()).ok_or(unreadable)?;
@@ -277,13 +285,17 @@ impl Rewriter {
         Ok(header.total_len())
     }
 
+    fn place(&self, position: u32) -> Place {
+        Place::new(self.header.core, self.header.seq, position)
+    }
+
     fn take_extent(
         &mut self,
         position: u32,
         extent: &ExtentHeader,
         bytes: &[u8],
     ) -> Result<(), RewriteFault> {
-        let keeps = self.plan.keeps(extent);
+        let keeps = self.job.plan.keeps(extent);
         let keeps = keeps.ok_or(RewriteFault::Source("the segment holds an unexpected log"))?;
         let is_named = extent.name_len > 0;
         if !keeps {
@@ -308,12 +320,13 @@ impl Rewriter {
 }
 
 /// The state of a group's or frame's body. A body that fails its checksum is usable only if the damage is found in
-/// records that the rewrite drops anyway, and every other extent matches its own checksums.
+/// records that nobody reads any more, and every other extent matches its own checksums. A kept extent is copied with
+/// such records in it, because reads of its neighbours follow its back pointer.
 #[derive(PartialEq)]
 enum Body {
     Whole,
     Unexplained,
-    DamageIsDropped,
+    DamageIsObsolete,
     DamageIsNeeded,
 }
 
@@ -325,7 +338,7 @@ impl Body {
         }
     }
 
-    fn note(&mut self, plan: &RewritePlan, extent: &ExtentHeader, bytes: &[u8]) {
+    fn note(&mut self, job: &RewriteJob, place: Place, extent: &ExtentHeader, bytes: &[u8]) {
         if matches!(self, Self::Whole | Self::DamageIsNeeded) {
             return;
         }
@@ -333,14 +346,15 @@ impl Body {
         if extent.name_len > 0 && name.map(LogId::of_encoded) != Some(extent.log) {
             *self = Self::DamageIsNeeded;
         } else if !records_are_good(bytes, extent) {
-            *self = match extent.kind == ExtentKind::Records && plan.keeps(extent) == Some(false) {
-                true => Self::DamageIsDropped,
-                false => Self::DamageIsNeeded,
+            *self = if job.tolerates(place, extent, bytes) {
+                Self::DamageIsObsolete
+            } else {
+                Self::DamageIsNeeded
             };
         }
     }
 
     fn is_usable(&self) -> bool {
-        matches!(self, Self::Whole | Self::DamageIsDropped)
+        matches!(self, Self::Whole | Self::DamageIsObsolete)
     }
 }

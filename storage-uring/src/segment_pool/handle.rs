@@ -13,7 +13,7 @@ use crate::datadir::{sync_dir, DataDir};
 use crate::disk_share::Foreground;
 use crate::error::StorageError;
 use crate::faults::FaultPlan;
-use crate::rewrite::{RewriteFault, RewritePlan, RewriteTotals, RewrittenMap};
+use crate::rewrite::{RewriteFault, RewriteJob, RewritePlan, RewriteTotals, RewrittenMap};
 
 /// Configuration of the segment thread.
 #[derive(Clone)]
@@ -186,7 +186,11 @@ impl SegmentPool {
 
     /// Requests a rewrite; only one may be pending. Returns false if the request queue is full.
     pub fn request_rewrite(&self, plan: Box<RewritePlan>) -> bool {
-        self.requests.try_send(Request::Rewrite(plan)).is_ok()
+        self.request_job(plan.into())
+    }
+
+    pub(crate) fn request_job(&self, job: RewriteJob) -> bool {
+        self.requests.try_send(Request::Rewrite(job)).is_ok()
     }
 
     /// Lets the thread close the file that the last rewrite replaced.

@@ -34,7 +34,7 @@ use crate::datadir::sync_dir;
 use crate::disk_share::{upkeep_weight, DiskShare, FOREGROUND_WEIGHT};
 use crate::end_marker::EndMarker;
 use crate::faults::{FaultOp, FaultState};
-use crate::rewrite::RewritePlan;
+use crate::rewrite::RewriteJob;
 
 pub use files::free_bytes;
 use fill::{Device, Meter};
@@ -52,7 +52,7 @@ const QUEUE: usize = 8;
 enum Request {
     Next,
     Free(FreeRequest),
-    Rewrite(Box<RewritePlan>),
+    Rewrite(RewriteJob),
     /// The core no longer uses the file that the last rewrite replaced.
     Replaced,
     Stop,
@@ -83,7 +83,7 @@ struct Worker {
     /// See `freeing`.
     has_spare_list: bool,
     /// The segment to be rewritten.
-    rewrite: Option<Box<RewritePlan>>,
+    rewrite: Option<RewriteJob>,
     /// The file that the last rewrite replaced, and when it may be closed.
     replaced: (Option<File>, Option<Instant>),
     /// The origin of the times of a `DiskShare`.
@@ -159,8 +159,8 @@ impl Worker {
             self.serve();
             self.close_replaced();
             self.note_supply();
-            if let Some(plan) = self.rewrite.take().filter(|_| !self.stopped) {
-                self.rewrite(&plan);
+            if let Some(job) = self.rewrite.take().filter(|_| !self.stopped) {
+                self.rewrite(&job);
             }
             if !self.stopped && self.has_to_make_spares() {
                 self.add_spare();
@@ -177,7 +177,7 @@ impl Worker {
         match request {
             Request::Next => self.pending += 1,
             Request::Free(request) => self.to_free.push_back(request),
-            Request::Rewrite(plan) => self.rewrite = Some(plan),
+            Request::Rewrite(job) => self.rewrite = Some(job),
             Request::Replaced => self.replaced.1 = Some(Instant::now() + CLOSE_AFTER),
             Request::Stop => self.stopped = true,
         }

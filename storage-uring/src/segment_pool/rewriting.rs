@@ -18,7 +18,8 @@ use crate::faults::FaultOp;
 use crate::format::segment::SEGMENT_HEADER_BYTES;
 use crate::recovery::{FileSource, Window};
 use crate::rewrite::{
-    read_back, RewriteFault, RewritePlan, RewriteTotals, Rewriter, RewrittenMap, STEP_BYTES,
+    read_back, RewriteFault, RewriteJob, RewritePlan, RewriteTotals, Rewriter, RewrittenMap,
+    STEP_BYTES,
 };
 use crate::slab::SlabWriter;
 
@@ -83,11 +84,12 @@ impl Worker {
         }
     }
 
-    pub(super) fn rewrite(&mut self, plan: &RewritePlan) {
+    pub(super) fn rewrite(&mut self, job: &RewriteJob) {
+        let plan = &job.plan;
         let (core, seq) = (self.config.core, plan.segment);
         let layout = &self.config.data_dir.layout;
         let (old, new) = (layout.segment(core, seq), layout.rewriting(core, seq));
-        let rewritten = self.write_and_replace(plan, &old, &new);
+        let rewritten = self.write_and_replace(job, &old, &new);
         let fault = match rewritten {
             Ok(rewritten) => return self.notify(PoolEvent::Rewritten(Box::new(rewritten))),
             Err(fault) => fault,
@@ -131,10 +133,11 @@ impl Worker {
 
     fn write_and_replace(
         &mut self,
-        plan: &RewritePlan,
+        job: &RewriteJob,
         old: &Path,
         new: &Path,
     ) -> Result<RewrittenSegment, Fault> {
+        let plan = &job.plan;
         // Remove what an earlier attempt may have left.
         drop(std::fs::remove_file(new));
         if plan.frees_space() && self.check_room(plan, plan.expected_bytes).is_err() {
@@ -143,7 +146,7 @@ impl Worker {
         self.check_room(plan, plan.expected_bytes)?;
         let replaced = File::open(old)?;
         let file = self.open(new, true, false)?;
-        let written = self.write_rewritten(plan, old, &file)?;
+        let written = self.write_rewritten(job, old, &file)?;
         self.check_fault(FaultOp::SyncRewritten)?;
         file.sync_all()?;
         let (map, totals) = self.read_back(plan, new)?;
@@ -166,13 +169,14 @@ impl Worker {
 
     fn write_rewritten(
         &mut self,
-        plan: &RewritePlan,
+        job: &RewriteJob,
         old: &Path,
         file: &File,
     ) -> Result<RewriteTotals, Fault> {
+        let plan = &job.plan;
         let uuid = self.config.data_dir.meta.uuid;
         let mut source = open_window(old)?;
-        let rewriter = Rewriter::new(uuid, self.config.core, plan.clone(), &mut source);
+        let rewriter = Rewriter::new(uuid, self.config.core, job.clone(), &mut source);
         opened(&mut source, old)?;
         let mut rewriter = rewriter?;
         write_aligned(file, 0, &rewriter.first_block())?;
@@ -289,7 +293,7 @@ mod tests {
     struct Bench {
         worker: Worker,
         events: crossbeam_channel::Receiver<PoolEvent>,
-        plan: Box<RewritePlan>,
+        job: RewriteJob,
         _dir: tempfile::TempDir,
     }
 
@@ -337,7 +341,7 @@ mod tests {
             faults: None,
         };
         let (worker, _, events) = Worker::new(config, Box::new(|| {}));
-        let plan = Box::new(RewritePlan {
+        let plan = RewritePlan {
             segment: 1,
             whole: Rewritten {
                 first_group: 1,
@@ -351,11 +355,11 @@ mod tests {
             file_bytes: 1 << 20,
             expected_bytes: 8192,
             max_bytes: 1 << 19,
-        });
+        };
         Bench {
             worker,
             events,
-            plan,
+            job: Box::new(plan).into(),
             _dir: dir,
         }
     }
@@ -365,7 +369,7 @@ mod tests {
         let mut bench = bench();
         bench.worker.pending = 1;
         bench.worker.gauges.no_space.store(true, Ordering::Relaxed);
-        bench.worker.rewrite(&bench.plan);
+        bench.worker.rewrite(&bench.job);
         let events: Vec<PoolEvent> = bench.events.try_iter().collect();
         let [PoolEvent::NoSpace, PoolEvent::Rewritten(done)] = &events[..] else {
             panic!("{events:?}");
@@ -386,7 +390,7 @@ mod tests {
                 worker.used.push(used);
                 worker.gauges.no_space.store(true, Ordering::Relaxed);
             }
-            worker.rewrite(&bench.plan);
+            worker.rewrite(&bench.job);
             let events: Vec<PoolEvent> = bench.events.try_iter().collect();
             assert!(
                 matches!(
@@ -407,7 +411,7 @@ mod tests {
             gauges.foreground.is_busy.store(is_busy, Ordering::Relaxed);
             match zeroes {
                 true => bench.worker.add_spare(),
-                false => bench.worker.rewrite(&bench.plan),
+                false => bench.worker.rewrite(&bench.job),
             }
             // The bench has closed the request queue. Only a wait notices that, and then stops the worker.
             assert_eq!(bench.worker.stopped, is_busy);
@@ -418,7 +422,7 @@ mod tests {
     #[test]
     fn a_rewrite_does_not_wait_for_spares() {
         let mut bench = bench();
-        bench.worker.take(Request::Rewrite(bench.plan));
+        bench.worker.take(Request::Rewrite(bench.job));
         bench.worker.pending = 4;
         // The bench has closed the request queue, so the worker stops when it first waits or pauses.
         bench.worker.run();
@@ -429,7 +433,7 @@ mod tests {
     #[test]
     fn the_thread_holds_the_old_file_longer_than_readers_do() {
         let mut bench = bench();
-        bench.worker.rewrite(&bench.plan);
+        bench.worker.rewrite(&bench.job);
         assert!(bench.worker.replaced.0.is_some(), "its own descriptor");
         bench.worker.close_replaced();
         assert!(bench.worker.replaced.0.is_some(), "readers may have it");

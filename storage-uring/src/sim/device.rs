@@ -18,7 +18,7 @@ use crate::machine::{
     Action, CommitMachine, Completion, IoId, LogRef, LogSeed, MachineConfig, ReadBatch,
     ReadySegment,
 };
-use crate::recovery::images::rewrite_image;
+use crate::recovery::images::rewrite_image_for;
 use crate::rewrite::{RewriteFault, RewritePlan};
 use crate::segment_index::file::Stamp;
 
@@ -248,7 +248,8 @@ impl Sim {
     /// replaced before the machine is notified.
     pub fn rewrite_next(&mut self) -> Option<bool> {
         let plan = self.rewriting.pop_front()?;
-        let rewritten = rewrite_image(&UUID, 0, &self.durable[&plan.segment], &plan);
+        let job = self.machine.rewrite_job(plan.clone());
+        let rewritten = rewrite_image_for(&UUID, 0, &self.durable[&plan.segment], &job);
         let is_done = rewritten.is_ok();
         match rewritten {
             Ok((file, totals)) => {

@@ -171,6 +171,36 @@ fn damage_in_the_directory_of_a_former_core() {
     damage_is_repaired_and_over(1, 0);
 }
 
+#[test]
+fn a_segment_with_a_repaired_record_is_rewritten() {
+    const DAMAGED: u64 = 7_000;
+    const BASE: u64 = DAMAGED - BATCH;
+    let dir = disk_dir();
+    let segment = Layout::new(dir.path()).segment(0, 2);
+    run(dir.path(), 1, 0, async |_, owner, _| fill(owner).await);
+    let bytes = std::fs::read(&segment).expect("reads");
+    let damaged = record(DAMAGED);
+    let mut windows = bytes.windows(damaged.len());
+    let at = windows.position(|window| window == damaged);
+    let at = at.expect("the segment holds the record");
+    decay(&segment, at..at + damaged.len());
+    run(dir.path(), 1, 0, async move |all, owner, _| {
+        repair(all, owner).await;
+        for (log, base) in logs(owner).into_iter().zip([BASE, RECORDS]) {
+            owner
+                .control(log, ControlEvent::Base(base), 1, 0)
+                .expect("is taken");
+        }
+        let file_bytes = || segment.metadata().expect("stays").len();
+        until("the rewrite", || file_bytes() < SEGMENT_BYTES as u64 / 2).await;
+    });
+    assert_eq!(recovered(dir.path(), 1).report().damages, []);
+    run(dir.path(), 1, 0, async |_, owner, _| {
+        let records = read_all(owner, logs(owner)[0]).await;
+        assert!(records.into_iter().eq((BASE..RECORDS).map(record)));
+    });
+}
+
 /// Reads reach the second log's extent through the index, but a start finds it only through its commit's header.
 #[test]
 fn readable_records_behind_a_destroyed_commit_header_survive_a_restart() {
