@@ -10,12 +10,13 @@ use std::process::ExitCode;
 use std::sync::{mpsc, Once};
 use std::time::Instant;
 
-use clap::builder::PossibleValue;
+use clap::builder::{PossibleValue, PossibleValuesParser};
 use clap::Parser;
 use felix_uring_sim::seeds::kept_seeds;
 use felix_uring_sim::{
-    keep_panics_for_reports, run_etcd_seed, run_scenario, run_seed, run_seed_with_unsafe_promotion,
-    scenario_aliases, scenario_names, search_successions, SeedReport,
+    keep_panics_for_reports, profile_names, run_etcd_seed, run_profile, run_scenario, run_seed,
+    run_seed_with_unsafe_promotion, scenario_aliases, scenario_names, search_successions,
+    SeedReport,
 };
 
 #[global_allocator]
@@ -65,6 +66,9 @@ struct Args {
     /// The most records in the log of an exhaustive search.
     #[arg(long, default_value_t = 2, requires = "exhaustive")]
     records: usize,
+    /// Instead of seeds, run this scene without faults or checkers, in which a profiler can count instructions.
+    #[arg(long, value_name = "SCENE", exclusive = true, value_parser = PossibleValuesParser::new(profile_names()))]
+    profile: Option<String>,
 }
 
 impl Args {
@@ -188,6 +192,11 @@ fn scenarios() -> Vec<PossibleValue> {
 
 fn main() -> ExitCode {
     let args = Args::parse();
+    if let Some(scene) = &args.profile {
+        let records = run_profile(scene).expect("the parser knows the names");
+        println!("{}", serde_json::json!({"records": records}));
+        return ExitCode::SUCCESS;
+    }
     if let Some(generations) = args.exhaustive {
         let result = search_successions(args.catalog == "etcd", generations, args.records);
         match &result {

@@ -275,29 +275,33 @@ pub fn shard_id(kind: ShardKind, index: u32) -> ShardId {
     }
 }
 
-fn draft(catalog: &SimCatalog, version: usize) -> CatalogDraft {
-    let nodes = catalog.nodes.iter().zip(1..);
-    let owns_a_shard = |id: &&str| catalog.shards.iter().any(|it| it.id.tenant.as_str() == *id);
-    let tenant = |id: &str| DraftTenant {
+pub(super) fn draft_node(node: usize) -> DraftNode {
+    DraftNode {
+        id: format!("n{node}"),
+        client: format!("127.0.0.1:{}", 5001 + node),
+        internal: format!("127.0.0.1:{}", 6001 + node),
+    }
+}
+
+pub(super) fn draft_tenant(id: &str) -> DraftTenant {
+    DraftTenant {
         id: id.to_string(),
         jwks_file: None,
         keys: vec![DraftKey {
             kid: "k".to_string(),
             x: super::workload::signing_key().x(),
         }],
-    };
+    }
+}
+
+fn draft(catalog: &SimCatalog, version: usize) -> CatalogDraft {
+    let owns_a_shard = |id: &&str| catalog.shards.iter().any(|it| it.id.tenant.as_str() == *id);
     let mut draft = CatalogDraft {
-        nodes: nodes
-            .map(|(id, number): (_, u16)| DraftNode {
-                id: id.to_string(),
-                client: format!("127.0.0.1:{}", 5000 + number),
-                internal: format!("127.0.0.1:{}", 6000 + number),
-            })
-            .collect(),
+        nodes: (0..catalog.nodes.len()).map(draft_node).collect(),
         tenants: TENANTS
             .into_iter()
             .filter(owns_a_shard)
-            .map(tenant)
+            .map(draft_tenant)
             .collect(),
         ..CatalogDraft::default()
     };

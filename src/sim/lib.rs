@@ -16,6 +16,7 @@
 //! * `etcd`: runs with automatic failover. `scenarios`: scripted runs.
 //! * `applications`: clients that use producers, locks, commits and a watch, and a check of the answers they get.
 //! * `successions`: changes of leader over the replication machines alone, drawn or searched exhaustively.
+//! * `profile`: fault-free runs on a host without checkers, for counting instructions.
 //! * `administration`: an operator's catalog edits, which the broker's real code accepts or refuses.
 
 #![warn(unreachable_pub)]
@@ -44,6 +45,7 @@ pub mod mistakes;
 pub mod moves;
 pub mod network;
 pub mod operator;
+mod profile;
 pub mod queue;
 pub mod random;
 pub mod reports;
@@ -65,6 +67,7 @@ use std::panic::{catch_unwind, AssertUnwindSafe};
 
 pub use check::readings::ReadingCounts;
 pub use env::Fault;
+pub use profile::{profile_names, run_profile};
 use storage_uring::sim::HistoryCounts;
 pub use successions::search as search_successions;
 use world::World;

@@ -53,7 +53,7 @@ pub(super) fn token_of(tenant: usize, subject: Subject) -> &'static str {
     &TOKENS[tenant][subject as usize]
 }
 
-fn mint_for(tenant: &str, sub: &str, namespace: &str) -> String {
+pub(super) fn mint_for(tenant: &str, sub: &str, namespace: &str) -> String {
     let actions = "stream.publish:stream stream.subscribe:stream stream.trim:stream group.manage:stream cache.read:cache cache.write:cache";
     let perms = actions
         .split(' ')

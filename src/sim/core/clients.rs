@@ -78,12 +78,35 @@ fn json_frame(message: &Value) -> Bytes {
     Bytes::from([&FrameHeader { flags, body_bytes }.encode(), body.as_bytes()].concat())
 }
 
-fn scoped(shard: &ShardId, kind: &str, mut message: Value) -> Bytes {
+pub(crate) fn scoped(shard: &ShardId, kind: &str, mut message: Value) -> Bytes {
     message["type"] = kind.into();
     message["tenant_id"] = shard.tenant.as_str().into();
     message["namespace"] = shard.namespace.as_str().into();
     message[shard.kind.word()] = shard.name.as_str().into();
     json_frame(&message)
+}
+
+pub(crate) fn auth_frame(tenant: &str, token: &str) -> Bytes {
+    json_frame(&json!({
+        "type": "auth", "tenant_id": tenant, "token": token,
+        "client_flags": Flags::ALL.bits(), "client_features": i32::MAX,
+    }))
+}
+
+/// A publish without a key to the stream of `shard`.
+pub(crate) fn publish_batch(shard: &ShardId, request_id: u64, payloads: Payloads) -> PublishBatch {
+    PublishBatch {
+        ack: Some(AckRequest {
+            request_id,
+            granularity: AckGranularity::PerBatch,
+        }),
+        producer: None,
+        key: None,
+        tenant_id: shard.tenant.as_str().into(),
+        namespace: shard.namespace.as_str().into(),
+        stream: shard.name.as_str().into(),
+        payloads,
+    }
 }
 
 impl Core {
@@ -104,11 +127,8 @@ impl Core {
             self.io.borrow_mut().connect(conn_id(conn, CLIENT), "");
         }
         let tenant = self.tenant_of(shard);
-        let auth = json!({
-            "type": "auth", "tenant_id": TENANTS[tenant], "token": token_of(tenant, who),
-            "client_flags": Flags::ALL.bits(), "client_features": i32::MAX,
-        });
-        self.write(conn, stream, json_frame(&auth));
+        let auth = auth_frame(TENANTS[tenant], token_of(tenant, who));
+        self.write(conn, stream, auth);
     }
 
     /// Returns the connection and QUIC stream for a request to `shard`.
@@ -134,19 +154,7 @@ impl Core {
     }
 
     fn publish_frame(&self, shard: usize, request_id: u64, payloads: Payloads) -> Bytes {
-        let (shard, granularity) = (&self.shards[shard], AckGranularity::PerBatch);
-        let batch = PublishBatch {
-            ack: Some(AckRequest {
-                request_id,
-                granularity,
-            }),
-            producer: None,
-            key: None,
-            tenant_id: shard.tenant.as_str().into(),
-            namespace: shard.namespace.as_str().into(),
-            stream: shard.name.as_str().into(),
-            payloads,
-        };
+        let batch = publish_batch(&self.shards[shard], request_id, payloads);
         batch.encode().expect("short records fit")
     }
 

@@ -31,7 +31,9 @@ use super::faults::DiskCrash;
 use super::random::Choices;
 use host::{Io, SimHost};
 
+pub(crate) use clients::{auth_frame, publish_batch, scoped};
 pub use input::{CoreInput, GroupLife, LaneMsg, MemberMsg, ServeRefusal, Work};
+pub(crate) use settings::default_settings;
 pub use settings::GROUP_LIMITS;
 pub use views::{logs_of_shard, stream_of, ReaderAnswer};
 

@@ -106,45 +106,64 @@ pub(super) fn scale(settings: &mut Settings, limits: &mut Limits) {
     limits.bulk_piece_bytes = Limits::default().bulk_piece_bytes / SCALE;
 }
 
-pub(super) fn settings(node_id: NodeId, cores: usize, choices: &mut Choices) -> Settings {
+/// A real broker's defaults, as far as they bear on a request.
+pub(crate) fn default_settings(node_id: NodeId, cores: usize) -> Settings {
     Settings {
         node_id,
         cores: cores as u16,
         client_transport: TransportSettings::client_facing(),
         peer_transport: TransportSettings::peer_link(),
-        link_limits: LinkLimits {
-            in_flight: 24,
-            request_timeout: Duration::from_millis(*choices.pick(&[500, 5_000])),
-            ..LinkLimits::default()
-        },
+        link_limits: LinkLimits::default(),
         forward_limits: Default::default(),
         auth_timeout: Duration::from_secs(10),
         peer_greeting_timeout: Duration::from_secs(2),
-        bulk_queued_bytes: *choices.pick(&[1, 1 << 20]),
-        peer_inbound_in_flight: *choices.pick(&[16, 1024]),
+        bulk_queued_bytes: 2 << 20,
+        peer_inbound_in_flight: 512,
         max_peer_connections: 256,
         max_peer_connections_per_node: 64,
-        client_in_flight_bytes: 1 << 20,
-        max_client_frame_bytes: 1 << 20,
-        max_subscriptions: 64,
-        client_buffered_bytes: 1 << 20,
-        client_queued_bytes: *choices.pick(&[100, 1 << 20]),
+        client_in_flight_bytes: 32 << 20,
+        max_client_frame_bytes: 16 << 20,
+        max_subscriptions: 200_000,
+        client_buffered_bytes: 1 << 30,
+        client_queued_bytes: 1 << 30,
         spin: Duration::ZERO,
-        max_client_connections: 64,
+        max_client_connections: 16_384,
         stream_limits: StreamLimits {
             answer_timeout: Duration::from_millis(9_500),
             ..StreamLimits::default()
         },
         drain_patience: Duration::from_secs(10),
+        token_cache_entries: 4096,
+        ship_limits: ShipLimits::default(),
+        rebuilds: Arc::new(RebuildBudget::new(1)),
+        suspect_after: Duration::from_secs(1),
+        in_sync_patience: Duration::from_millis(100),
+        quorum_timeout: Duration::from_secs(5),
+        retention: Default::default(),
+    }
+}
+
+pub(super) fn settings(node_id: NodeId, cores: usize, choices: &mut Choices) -> Settings {
+    Settings {
+        link_limits: LinkLimits {
+            in_flight: 24,
+            request_timeout: Duration::from_millis(*choices.pick(&[500, 5_000])),
+            ..LinkLimits::default()
+        },
+        bulk_queued_bytes: *choices.pick(&[1, 1 << 20]),
+        peer_inbound_in_flight: *choices.pick(&[16, 1024]),
+        client_in_flight_bytes: 1 << 20,
+        max_client_frame_bytes: 1 << 20,
+        max_subscriptions: 64,
+        client_buffered_bytes: 1 << 20,
+        client_queued_bytes: *choices.pick(&[100, 1 << 20]),
+        max_client_connections: 64,
         token_cache_entries: 4,
         ship_limits: ShipLimits {
             batch_records: choices.between(1, 6) as u32,
             ..ShipLimits::default()
         },
-        rebuilds: Arc::new(RebuildBudget::new(1)),
-        suspect_after: Duration::from_secs(1),
-        in_sync_patience: Duration::from_millis(100),
         quorum_timeout: Duration::from_millis(*choices.pick(&[1_000, 5_000])),
-        retention: Default::default(),
+        ..default_settings(node_id, cores)
     }
 }

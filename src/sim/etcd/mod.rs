@@ -25,9 +25,9 @@ use felix_uring_protocol::catalog::etcd::shard::ShardState;
 use felix_uring_protocol::catalog::etcd::store::{Revision, Step};
 use felix_uring_protocol::catalog::etcd::values::{Cluster, ClusterState, Id, Spec, TenantKeys};
 use felix_uring_protocol::catalog::etcd::view::View;
-use store::Store;
 use transport::Transport;
 
+pub(super) use store::Store;
 pub(super) use transport::Fate;
 
 /// How often the simulated etcd expires leases and sends undelivered changes to the brokers' watches.

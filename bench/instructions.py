@@ -1,0 +1,119 @@
+#!/usr/bin/env python3
+"""Counts the instructions that a record costs the event loops of three brokers, by step, with callgrind.
+
+Needs valgrind and a release build of `sim`. The counts leave out QUIC, the cipher and the kernel.
+Ends with status 1 if a scene exceeds its budget.
+"""
+
+import argparse
+import json
+import os
+import platform
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+# Instructions a record on x86-64: a tenth above the count, which leaves room for another compiler.
+BUDGETS = {
+    "file": 0,
+    "etcd": 0,
+    "file-4-cores": 0,
+    "etcd-4-cores": 0,
+    "one-record": 0,
+    "subscribers": 0,
+}
+# The functions `step_*` of src/sim/profile, in the order of a record's path.
+STEPS = [
+    "ingress_forwards",
+    "leader_appends",
+    "leader_ships",
+    "followers_append",
+    "followers_answer",
+    "leader_commits",
+    "ingress_acknowledges",
+    "other",
+]
+STEP_FUNCTION = re.compile(r"fn=felix_uring_sim::profile::step_(\w+)")
+
+
+def inclusive_costs(profile: Path) -> Counter[str]:
+    """A function's lines of cost are its own instructions and the inclusive ones of its calls."""
+    costs: Counter[str] = Counter()
+    step = None
+    for line in profile.read_text().splitlines():
+        if line.startswith("fn="):
+            step = STEP_FUNCTION.fullmatch(line)
+        elif step and line[:1].isdigit() and " " in line:
+            costs[step[1]] += int(line.split()[1])
+    return costs
+
+
+def count(sim: Path, scene: str, directory: Path) -> dict[str, float]:
+    """The instructions for each record, by step."""
+    profile = directory / f"{scene}.callgrind"
+    command = [
+        "valgrind",
+        "--quiet",
+        "--tool=callgrind",
+        "--toggle-collect=felix_uring_sim::profile::step_*",
+        "--compress-strings=no",
+        "--compress-pos=no",
+        f"--callgrind-out-file={profile}",
+        str(sim),
+        f"--profile={scene}",
+    ]
+    ran = subprocess.run(command, capture_output=True, text=True, check=False)
+    if ran.returncode != 0:
+        sys.exit(f"the scene {scene} fails:\n{ran.stderr}")
+    records = json.loads(ran.stdout)["records"]
+    costs = inclusive_costs(profile)
+    if missing := [step for step in STEPS[:-1] if not costs[step]]:
+        sys.exit(f"the profile of {scene} has no step {missing[0]}; {sim} must keep its symbols")
+    return {step: costs[step] / records for step in STEPS}
+
+
+def print_row(title: str, cells: list[str]) -> None:
+    print(f"{title:<22}" + "".join(f"{cell:>14}" for cell in cells))
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("sim", type=Path, help="the simulator, such as target/release/sim")
+    parser.add_argument("scenes", nargs="*", metavar="SCENE", help=f"default: all of {', '.join(BUDGETS)}")
+    parser.add_argument("--keep", type=Path, metavar="DIR", help="keep the profiles there, for callgrind_annotate")
+    options = parser.parse_args()
+    scenes = options.scenes or list(BUDGETS)
+    if unknown := [scene for scene in scenes if scene not in BUDGETS]:
+        parser.error(f"there is no scene {unknown[0]}; choose from {', '.join(BUDGETS)}")
+    if not shutil.which("valgrind"):
+        parser.error("valgrind is not installed")
+    if not options.sim.is_file():
+        parser.error(f"there is no {options.sim}; build it with `cargo broker --bin sim`")
+
+    with tempfile.TemporaryDirectory() as temporary, ThreadPoolExecutor(os.cpu_count()) as pool:
+        directory = options.keep or Path(temporary)
+        directory.mkdir(parents=True, exist_ok=True)
+        counts = list(pool.map(lambda scene: count(options.sim.resolve(), scene, directory), scenes))
+    sums = [sum(steps.values()) for steps in counts]
+
+    print_row("", scenes)
+    for step in STEPS:
+        print_row(step.replace("_", " "), [f"{steps[step]:,.0f}" for steps in counts])
+    print_row("sum", [f"{total:,.0f}" for total in sums])
+    if platform.machine() != "x86_64":
+        print("BUDGETS NOT CHECKED: they are for x86-64")
+        return 0
+    print_row("budget", [f"{BUDGETS[scene]:,}" for scene in scenes])
+    exceeded = [scene for scene, total in zip(scenes, sums, strict=True) if total > BUDGETS[scene]]
+    if exceeded:
+        print(f"over budget: {', '.join(exceeded)}; compare the steps with those of the commit before")
+    return int(bool(exceeded))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

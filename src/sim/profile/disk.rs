@@ -1,0 +1,241 @@
+//! The real commit machine on a device that keeps nothing. Readers are served from the machine's recent groups.
+
+use std::cell::{Cell, RefCell};
+use std::ops::Range;
+use std::rc::Rc;
+
+use felix_uring_engine::event_loop::host::Storage;
+use storage_uring::machine::{Action, CommitMachine, LogSeed, MachineConfig, ReadySegment};
+use storage_uring::offsets::Offsets;
+use storage_uring::{
+    AppendError, Completion, ControlEvent, LogError, LogName, LogRef, LogView, Loss, MachineStats,
+    ReadBatch, ReadError, ReserveUse, Retention, StorageConfig, StorageStats, Trim,
+};
+
+use super::host::Clock;
+
+/// The writes that the commit machine has started.
+#[derive(Default)]
+pub(super) struct Device {
+    in_flight: Vec<Action>,
+    /// Writes that have ended since the core's last turn.
+    synced: Vec<Action>,
+}
+
+impl Device {
+    pub(super) fn sync(&mut self) {
+        self.synced.append(&mut self.in_flight);
+    }
+
+    pub(super) fn has_completions(&self) -> bool {
+        !self.synced.is_empty()
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.in_flight.is_empty()
+    }
+}
+
+pub(super) struct ProfileDisk {
+    machine: RefCell<CommitMachine>,
+    device: Rc<RefCell<Device>>,
+    clock: Clock,
+    segments: Cell<u64>,
+    queue_depth: usize,
+}
+
+impl ProfileDisk {
+    pub(super) fn new(core: u16, device: Rc<RefCell<Device>>, clock: Clock) -> Self {
+        let defaults = StorageConfig::new("", core, 0);
+        let machine = CommitMachine::new(MachineConfig {
+            uuid: [1; 16],
+            core,
+            boot_epoch: 1,
+            segment_bytes: defaults.segment_bytes,
+            commit_max_bytes: defaults.commit_max_bytes,
+            early_commit_bytes: defaults.early_commit_bytes,
+            commit_max_delay_us: defaults.commit_max_delay_us,
+            commits_in_flight: defaults.commits_in_flight,
+            max_transfer_bytes: defaults.max_transfer_bytes,
+            max_queued_bytes: defaults.max_queued_bytes,
+            recent_bytes: defaults.recent_bytes,
+            flush_after_write: false,
+            next_group: 1,
+            log_end: (0, 0),
+        });
+        Self {
+            machine: machine.into(),
+            device,
+            clock,
+            segments: Cell::new(0),
+            queue_depth: defaults.queue_depth as usize,
+        }
+    }
+}
+
+/// Implements methods by calling those of the same name on the commit machine.
+macro_rules! to_machine {
+    ($(fn $name:ident(&self $(, $arg:ident: $ty:ty)*) $(-> $ret:ty)?;)+) => {
+        $(fn $name(&self $(, $arg: $ty)*) $(-> $ret)? { self.machine.borrow_mut().$name($($arg),*) })+
+    };
+}
+
+impl Storage for ProfileDisk {
+    to_machine! {
+        fn note_commit(&self, log: LogRef, offset: u64);
+        fn read_recent(&self, log: LogRef, from: u64, max_bytes: usize) -> Option<ReadBatch>;
+        fn set_retention(&self, log: LogRef, retention: Retention);
+        fn retention(&self, log: LogRef) -> Retention;
+        fn retention_due(&self, log: LogRef) -> u64;
+        fn hold_retention(&self, log: LogRef, from: u64);
+        fn exempt_from_limit(&self, log: LogRef, bytes: u64);
+        fn bytes_from(&self, log: LogRef, offset: u64) -> u64;
+        fn stored_bytes(&self, log: LogRef) -> u64;
+        fn take_trim(&self, log: LogRef) -> Option<Trim>;
+        fn base(&self, log: LogRef) -> u64;
+        fn tail(&self, log: LogRef) -> u64;
+        fn durable_tail(&self, log: LogRef) -> u64;
+        fn is_settled(&self, log: LogRef) -> bool;
+        fn queued_bytes(&self) -> usize;
+        fn max_queued_bytes(&self) -> usize;
+        fn device_writes(&self) -> u64;
+        fn is_full(&self) -> bool;
+        fn loss(&self, log: LogRef) -> Option<Loss>;
+        fn reopen(&self, log: LogRef, tail: u64) -> bool;
+        fn unreadable(&self, log: LogRef) -> Vec<Range<u64>>;
+        fn take_failed(&self, log: LogRef) -> Offsets;
+        fn fail(&self, reason: String);
+    }
+
+    fn open_log(&self, name: &LogName) -> Result<LogRef, LogError> {
+        let mut machine = self.machine.borrow_mut();
+        match machine.find_log(name)? {
+            Some(log) => Ok(log),
+            None => machine.add_log(name, LogSeed::default()),
+        }
+    }
+
+    fn holds(&self, name: &LogName) -> bool {
+        matches!(self.machine.borrow().find_log(name), Ok(Some(_)))
+    }
+
+    fn recovered_logs(&self) -> Vec<LogName> {
+        Vec::new()
+    }
+
+    fn append<'a>(
+        &self,
+        log: (LogRef, Option<ReserveUse>),
+        generation: u64,
+        time_us: u64,
+        payloads: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
+        labels: &[(usize, &[u8])],
+        token: u64,
+    ) -> Result<Range<u64>, AppendError> {
+        let times = (time_us, self.clock.get());
+        let mut machine = self.machine.borrow_mut();
+        machine.append_with_reserve(log, generation, times, payloads, labels, token)
+    }
+
+    fn control(
+        &self,
+        log: LogRef,
+        event: ControlEvent<'_>,
+        time_us: u64,
+        token: u64,
+    ) -> Result<(), AppendError> {
+        let mut machine = self.machine.borrow_mut();
+        machine.push_control(log, event, time_us, self.clock.get(), token)
+    }
+
+    fn kick(&self) {
+        let mut machine = self.machine.borrow_mut();
+        if machine.ready_segments() == 0 {
+            let seq = self.segments.get() + 1;
+            self.segments.set(seq);
+            machine.on_segment_ready(ReadySegment { seq });
+        }
+        let actions = std::iter::from_fn(|| machine.poll_action(self.clock.get()));
+        self.device.borrow_mut().in_flight.extend(actions);
+    }
+
+    fn poll_completions(&self, out: &mut Vec<Completion>) {
+        let mut machine = self.machine.borrow_mut();
+        for action in self.device.borrow_mut().synced.drain(..) {
+            if let Action::Write { id, data, .. } = &action {
+                machine.on_write_done(*id, &action, Ok(data.len()), self.clock.get());
+            }
+        }
+        machine.take_completions(out);
+    }
+
+    fn start_read(&self, log: LogRef, from: u64, _: usize, _: u64) {
+        panic!("{log:?} is read from the device at {from}, although all its records are recent");
+    }
+
+    fn poll_read(&self) -> Option<(u64, Result<ReadBatch, ReadError>)> {
+        None
+    }
+
+    fn set_retention_bound(&self, log: LogRef, below: u64) {
+        let retention = self.retention(log);
+        self.set_retention(log, Retention { below, ..retention });
+    }
+
+    fn set_retention_time(&self, _: u64) {}
+
+    fn poll_raised(&self, out: &mut Vec<LogRef>) {
+        let mut machine = self.machine.borrow_mut();
+        out.extend(std::iter::from_fn(|| machine.poll_raised()));
+    }
+
+    fn state(&self, log: LogRef) -> LogView {
+        self.machine.borrow().view(log)
+    }
+
+    fn queue_depth(&self) -> usize {
+        self.queue_depth
+    }
+
+    fn undos(&self) -> u64 {
+        self.machine.borrow().stats().undos
+    }
+
+    fn machine_stats(&self) -> MachineStats {
+        self.machine.borrow().stats().clone()
+    }
+
+    fn stats(&self) -> StorageStats {
+        StorageStats {
+            machine: self.machine_stats(),
+            ..StorageStats::default()
+        }
+    }
+
+    fn patch<'a>(
+        &self,
+        at: (LogRef, u64),
+        _: u64,
+        _: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
+        _: &[(usize, &[u8])],
+        _: u64,
+    ) -> Result<(), AppendError> {
+        panic!("{at:?} is repaired without damage");
+    }
+
+    fn damage(&self, log: LogRef) -> Option<String> {
+        self.machine.borrow().damage(log).map(str::to_owned)
+    }
+
+    fn damaged_logs(&self) -> Vec<(LogName, String)> {
+        Vec::new()
+    }
+
+    fn unattributed_loss(&self) -> Option<String> {
+        None
+    }
+
+    fn failure(&self) -> Option<String> {
+        self.machine.borrow().failure().map(str::to_owned)
+    }
+}

@@ -1,0 +1,185 @@
+//! Fault-free runs in which `bench/instructions.py` counts what a record costs the event loop.
+//!
+//! Three brokers run with the limits of a real broker, and without checkers. Clients of broker 0 publish keyed single
+//! records at `quorum` to a stream whose shards the other two lead. The records travel in *rounds*: all of a round take
+//! one [`Step`] before any takes the next, so the instructions of a turn belong to one step whatever the compiler inlines.
+
+mod clients;
+mod cluster;
+mod disk;
+mod host;
+mod members;
+
+use std::hint::black_box;
+
+use felix_uring_engine::event_loop::EventLoop;
+
+use clients::Clients;
+use cluster::Cluster;
+use host::ProfileHost;
+
+/// Rounds that are not counted: links negotiate shared frames in them, and buffers grow.
+const WARM_UP_ROUNDS: usize = 3;
+/// The most steps that the brokers may take to open their shards, or to end a round.
+const MAX_STEPS: usize = 100_000;
+
+#[derive(Debug, Clone, Copy)]
+struct Scene {
+    is_on_etcd: bool,
+    cores: usize,
+    shards: u32,
+    /// Client connections, each with its own token, and the publishes that each sends in a round.
+    connections: usize,
+    in_flight: usize,
+    rounds: usize,
+    has_subscribers: bool,
+}
+
+const FILE: Scene = Scene {
+    is_on_etcd: false,
+    cores: 1,
+    shards: 512,
+    connections: 8,
+    in_flight: 64,
+    rounds: 8,
+    has_subscribers: false,
+};
+
+const ETCD: Scene = Scene {
+    is_on_etcd: true,
+    ..FILE
+};
+
+const SCENES: [(&str, Scene); 6] = [
+    ("file", FILE),
+    ("etcd", ETCD),
+    ("file-4-cores", Scene { cores: 4, ..FILE }),
+    ("etcd-4-cores", Scene { cores: 4, ..ETCD }),
+    (
+        "one-record",
+        Scene {
+            connections: 1,
+            in_flight: 1,
+            rounds: 1024,
+            ..ETCD
+        },
+    ),
+    (
+        "subscribers",
+        Scene {
+            has_subscribers: true,
+            ..ETCD
+        },
+    ),
+];
+
+/// Gives the event loop a turn, and returns whether it has work left.
+type Turn = fn(&mut EventLoop<ProfileHost>) -> bool;
+
+/// Defines functions whose inclusive cost a profiler reports by their names.
+macro_rules! counted_turns {
+    ($($name:ident),*) => {$(
+        #[inline(never)]
+        fn $name(event_loop: &mut EventLoop<ProfileHost>) -> bool {
+            let is_busy = event_loop.turn();
+            // Without this the compiler would merge the functions, or jump to `turn` instead of calling it.
+            black_box(stringify!($name));
+            is_busy
+        }
+    )*};
+}
+
+counted_turns!(
+    step_ingress_forwards,
+    step_leader_appends,
+    step_leader_ships,
+    step_followers_append,
+    step_followers_answer,
+    step_leader_commits,
+    step_ingress_acknowledges,
+    step_other
+);
+
+/// What arrives at the brokers at the start of a step.
+#[derive(Clone, Copy)]
+enum Input {
+    Frames,
+    SyncedWrites,
+    Both,
+}
+
+struct Step(Input, Turn);
+
+/// The path of a forwarded publish.
+const STEPS: [Step; 7] = [
+    Step(Input::Frames, step_ingress_forwards),
+    Step(Input::Frames, step_leader_appends),
+    Step(Input::SyncedWrites, step_leader_ships),
+    Step(Input::Frames, step_followers_append),
+    Step(Input::SyncedWrites, step_followers_answer),
+    Step(Input::Frames, step_leader_commits),
+    Step(Input::Frames, step_ingress_acknowledges),
+];
+
+/// The names that [`run_profile`] takes.
+pub fn profile_names() -> impl Iterator<Item = &'static str> {
+    SCENES.iter().map(|(name, _)| *name)
+}
+
+/// Runs a scene, and returns the number of records in its counted rounds. `None` if there is no such scene.
+///
+/// # Panics
+/// If a request is refused, or a record is not acknowledged or delivered.
+pub fn run_profile(name: &str) -> Option<u64> {
+    let (_, scene) = SCENES.iter().find(|(known, _)| *known == name)?;
+    Some(run(scene))
+}
+
+fn run(scene: &Scene) -> u64 {
+    let mut cluster = Cluster::start(scene);
+    let mut clients = Clients::connect(scene, &mut cluster);
+    finish_round(&mut cluster, &mut clients, EventLoop::turn);
+    for _ in 0..WARM_UP_ROUNDS {
+        clients.publish(&mut cluster);
+        finish_round(&mut cluster, &mut clients, EventLoop::turn);
+    }
+    let warm_records = clients.acknowledged();
+    for _ in 0..scene.rounds {
+        clients.publish(&mut cluster);
+        for Step(input, turn) in STEPS {
+            cluster.step(input, turn);
+        }
+        finish_round(&mut cluster, &mut clients, step_other);
+    }
+    clients.acknowledged() - warm_records
+}
+
+/// Runs until the clients have all their answers, and no frame or write is in flight.
+fn finish_round(cluster: &mut Cluster, clients: &mut Clients, turn: Turn) {
+    for _ in 0..MAX_STEPS {
+        clients.read(cluster);
+        if clients.are_served() && cluster.is_quiet() {
+            return;
+        }
+        cluster.step(Input::Both, turn);
+    }
+    panic!("a round does not end: {clients:?}");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_scene_gets_all_its_records_acknowledged() {
+        for (name, scene) in SCENES {
+            let small = Scene {
+                shards: 8,
+                rounds: 2,
+                ..scene
+            };
+            let published = small.rounds * small.connections * small.in_flight;
+            assert_eq!(run(&small), published as u64, "{name}");
+        }
+    }
+}
