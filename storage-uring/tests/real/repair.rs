@@ -13,7 +13,7 @@ use crate::common::{config, disk_dir, name, outcomes, read_all, recovered, until
 
 const LOGS: u32 = 2;
 const RECORDS: u64 = 16_000;
-const BATCH: u64 = 200;
+const COMMITS: u64 = 80;
 const SEGMENT_BYTES: usize = 1 << 20;
 
 fn record(offset: u64) -> Vec<u8> {
@@ -58,9 +58,15 @@ fn logs(storage: &Storage) -> Vec<LogRef> {
 }
 
 async fn fill(storage: &Storage) {
-    for first in (0..RECORDS).step_by(BATCH as usize) {
-        let records = Vec::from_iter((first..first + BATCH).map(record));
-        for log in logs(storage) {
+    fill_to(storage, [RECORDS; LOGS as usize]).await;
+}
+
+/// Appends to all logs side by side, up to these end offsets.
+async fn fill_to(storage: &Storage, ends: [u64; LOGS as usize]) {
+    for commit in 1..=COMMITS {
+        for (log, end) in logs(storage).into_iter().zip(ends) {
+            let offsets = storage.tail(log)..end * commit / COMMITS;
+            let records = Vec::from_iter(offsets.map(record));
             storage
                 .append(log, 1, 1, records.iter().map(Vec::as_slice), 0)
                 .expect("is taken");
@@ -173,11 +179,13 @@ fn damage_in_the_directory_of_a_former_core() {
 
 #[test]
 fn a_segment_with_a_repaired_record_is_rewritten() {
-    const DAMAGED: u64 = 7_000;
-    const BASE: u64 = DAMAGED - BATCH;
+    const KEPT: u64 = 800;
+    const DAMAGED: u64 = 500;
     let dir = disk_dir();
     let segment = Layout::new(dir.path()).segment(0, 2);
-    run(dir.path(), 1, 0, async |_, owner, _| fill(owner).await);
+    run(dir.path(), 1, 0, async |_, owner, _| {
+        fill_to(owner, [KEPT, RECORDS]).await;
+    });
     let bytes = std::fs::read(&segment).expect("reads");
     let damaged = record(DAMAGED);
     let mut windows = bytes.windows(damaged.len());
@@ -186,18 +194,16 @@ fn a_segment_with_a_repaired_record_is_rewritten() {
     decay(&segment, at..at + damaged.len());
     run(dir.path(), 1, 0, async move |all, owner, _| {
         repair(all, owner).await;
-        for (log, base) in logs(owner).into_iter().zip([BASE, RECORDS]) {
-            owner
-                .control(log, ControlEvent::Base(base), 1, 0)
-                .expect("is taken");
-        }
+        owner
+            .control(logs(owner)[1], ControlEvent::Base(RECORDS), 1, 0)
+            .expect("is taken");
         let file_bytes = || segment.metadata().expect("stays").len();
         until("the rewrite", || file_bytes() < SEGMENT_BYTES as u64 / 2).await;
     });
     assert_eq!(recovered(dir.path(), 1).report().damages, []);
     run(dir.path(), 1, 0, async |_, owner, _| {
         let records = read_all(owner, logs(owner)[0]).await;
-        assert!(records.into_iter().eq((BASE..RECORDS).map(record)));
+        assert!(records.into_iter().eq((0..KEPT).map(record)));
     });
 }
 

@@ -137,7 +137,7 @@ impl Chaos<'_> {
             require(is_assigned || size == 0, &format!("{shard} is not deleted"))?;
             assigned += size;
         }
-        // A segment with a damaged record is not rewritten, even after the repair.
+        // A segment is not rewritten before its damaged record is repaired, and the test does not always wait for that.
         let damaged = self.pauses.get("DamageRecord").map_or(0, Vec::len) as u64;
         let overhead = PREWRITTEN_BYTES + SLACK_BYTES + damaged * SEGMENT_BYTES;
         let used = self.capacity - self.hosts[node].0.free();
