@@ -111,7 +111,8 @@ impl Worker {
                         core,
                         segment = seq,
                         reason,
-                        "a segment is damaged and is not rewritten"
+                        "a segment is damaged and is not rewritten; that is tried again after a repair of this core's logs, \
+                         and otherwise the segment stays whole until none of its records is needed"
                     );
                 }
                 if fault == RewriteFault::NoRoom && plan.frees_space() {
