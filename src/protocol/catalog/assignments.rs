@@ -11,6 +11,7 @@ use super::fault::Faults;
 use super::model::{Assignment, NodeIdx, NodeInfo, ShardedSpec};
 use super::names::named;
 use super::placement::{node_hash, rank, shard_hash};
+use super::routes::NameMap;
 use super::section::{Located, Section};
 
 /// The nodes that an `[[assignment]]` names: the leader first, then followers if they were named.
@@ -32,7 +33,7 @@ pub(super) fn read_assignments(
     faults: &mut Faults,
     declared: &[Declared],
     names: &HashMap<ShardId, usize>,
-    nodes: &HashMap<NodeId, NodeIdx>,
+    nodes: &NameMap<NodeId, NodeIdx>,
 ) -> ByHandMap {
     let mut by_hand = ByHandMap::new();
     document.visit(root, faults, "[[assignment]]", |mut section, faults| {
@@ -108,7 +109,7 @@ fn read_holders(
     faults: &mut Faults,
     leader: Option<Located<&str>>,
     replicas: Option<&[Located<&str>]>,
-    nodes: &HashMap<NodeId, NodeIdx>,
+    nodes: &NameMap<NodeId, NodeIdx>,
 ) -> Option<Vec<NodeIdx>> {
     let mut find = |found: &Located<&str>| {
         let index = nodes.get(found.value).copied();

@@ -25,6 +25,8 @@ pub struct NodeIdx(pub u16);
 pub struct HostPort {
     host: Arc<str>,
     port: u16,
+    /// `host`, if it is an IP address. Each forward asks for it.
+    ip: Option<IpAddr>,
 }
 
 /// Why text is not a `host:port` somebody else can dial.
@@ -67,6 +69,7 @@ impl HostPort {
         Ok(Self {
             host: Arc::from(bracketed.unwrap_or(host)),
             port,
+            ip,
         })
     }
 
@@ -83,8 +86,7 @@ impl HostPort {
     /// The socket address, if the host is an IP address. `None` for a DNS name: resolving it blocks, so the caller must
     /// do that on a control thread.
     pub fn as_socket_addr(&self) -> Option<SocketAddr> {
-        let ip: IpAddr = self.host.parse().ok()?;
-        Some(SocketAddr::new(ip, self.port))
+        Some(SocketAddr::new(self.ip?, self.port))
     }
 }
 
@@ -228,7 +230,7 @@ pub struct Catalog {
     pub(super) generation: Generation,
     pub(super) source: PathBuf,
     pub(super) nodes: Vec<NodeInfo>,
-    pub(super) node_index: HashMap<NodeId, NodeIdx>,
+    pub(super) node_index: NameMap<NodeId, NodeIdx>,
     pub(super) tenants: Vec<Tenant>,
     pub(super) tenant_index: HashMap<TenantId, usize>,
     /// Each tenant's policy (such as quotas, suspension and revoked tokens), unless it is the default.

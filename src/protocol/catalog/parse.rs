@@ -191,9 +191,9 @@ fn read_nodes(
     purpose: &Purpose,
     root: &mut Section,
     faults: &mut Faults,
-) -> (Vec<NodeInfo>, HashMap<NodeId, NodeIdx>) {
+) -> (Vec<NodeInfo>, NameMap<NodeId, NodeIdx>) {
     let mut nodes: Vec<NodeInfo> = Vec::new();
-    let mut index = HashMap::new();
+    let mut index = NameMap::default();
     let mut addresses: HashMap<HostPort, u32> = HashMap::new();
     let sections = root.tables(faults, "node", "[[node]]");
     if sections.is_empty() && matches!(purpose, Purpose::Serving) {

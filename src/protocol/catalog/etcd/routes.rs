@@ -1,6 +1,6 @@
 //! Converts a view of etcd to the catalog that cores route by.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -9,8 +9,8 @@ use super::values::{ClusterState, PublicKey, Spec};
 use super::view::View;
 use crate::catalog::jwks::decode_x;
 use crate::catalog::{
-    Assignment, Catalog, Consistency, HostPort, NodeIdx, NodeInfo, ShardedSpec, StreamRetention,
-    Tenant, TenantKey, TenantPolicy,
+    Assignment, Catalog, Consistency, HostPort, NameMap, NodeIdx, NodeInfo, ShardedSpec,
+    StreamRetention, Tenant, TenantKey, TenantPolicy,
 };
 use crate::ids::{Generation, NodeId, ShardId};
 
@@ -92,7 +92,7 @@ impl View {
         &self,
         name: &Name,
         spec: &Spec,
-        nodes: &HashMap<NodeId, NodeIdx>,
+        nodes: &NameMap<NodeId, NodeIdx>,
     ) -> Option<ShardedSpec> {
         let mut assignments = Vec::new();
         for (id, state) in self.shards_of(name) {
