@@ -172,7 +172,7 @@ impl Core {
         if self.running.is_some() && env.sweep(self.at, &mut self.journal, &led) {
             self.replay(env);
         }
-        self.note_verified_leaders(env);
+        self.check_leaders(env);
         self.start_io(env);
         let Some(Running {
             event_loop,
@@ -345,8 +345,14 @@ impl Core {
         self.seen.copies.clear();
     }
 
-    fn note_verified_leaders(&mut self, env: &mut Env) {
+    fn check_leaders(&mut self, env: &mut Env) {
+        let now = self.running.as_ref().map(|it| it.event_loop.cx.mono);
         for shard in Vec::from_iter(self.seen.led.keys().copied()) {
+            let leader = self.leader(shard).zip(now);
+            if leader.is_some_and(|(leader, now)| !leader.short_paths_agree(now)) {
+                let seen = format!("{self:?} leads shard {shard} by a wrong short path");
+                env.judge.fail(92, seen);
+            }
             let is_verified = self.leader(shard).is_some_and(|it| !it.is_verifying());
             self.note_verified(env, shard, is_verified);
         }

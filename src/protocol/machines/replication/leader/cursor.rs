@@ -400,7 +400,7 @@ impl Cursor {
         self.told_base < log.base && holds_all && log.may_place()
     }
 
-    fn has_room(&self, limits: &ShipLimits) -> bool {
+    pub(super) fn has_room(&self, limits: &ShipLimits) -> bool {
         // Until the first answer `next` is a guess, so send one batch at a time: further batches could be wasted.
         let batches = if self.is_started {
             limits.window_batches

@@ -100,6 +100,11 @@ impl Exchange {
         self.heard.is_some_and(|heard| heard != Heard::Unsupported)
     }
 
+    /// Whether the follower is owed no status request, and no probe for its release.
+    pub(super) fn is_settled(&self) -> bool {
+        !(self.must_ask || self.must_confirm || self.refused_marks)
+    }
+
     /// The commit offset to attach to a batch that ends at `end`, if any. Records it as sent.
     pub(super) fn take_commit(&mut self, commit: u64, end: u64) -> Option<u64> {
         if !self.takes_commit || commit == 0 {

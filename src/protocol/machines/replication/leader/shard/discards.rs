@@ -26,7 +26,7 @@ pub struct Stuck {
 impl<G: ReportGate> ShardLeader<G> {
     /// From now on a replica with records is discarded only after [`Self::on_log_read`].
     pub fn guard_discards(&mut self) {
-        for shipped in &mut self.logs {
+        for shipped in self.logs.iter_mut() {
             shipped.readable_until = Some(MonoTime::ZERO);
         }
     }

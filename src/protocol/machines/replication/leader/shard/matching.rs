@@ -42,7 +42,7 @@ impl<G: ReportGate> ShardLeader<G> {
         log: ReplicaLog,
         mut body: ReplicateBody,
     ) -> ReplicateBody {
-        let shipped = self.logs.iter_mut().find(|it| it.log == log);
+        let shipped = self.logs.find_mut(log);
         if let (
             Some(shipped),
             ReplicateBody::Records {

@@ -8,6 +8,7 @@ mod invariants;
 mod matching;
 mod next_request;
 mod starts;
+mod streaming;
 mod types;
 mod verifying;
 mod views;
@@ -53,7 +54,7 @@ struct ShippedLog {
 /// companion logs; a follower's lag in them does not hold back the main log's commit offset.
 pub struct ShardLeader<G = MajorityAlone> {
     spec: ShardSpec,
-    logs: Vec<ShippedLog>,
+    logs: streaming::Logs,
     opening: Opening,
     mark: QuorumMark,
     /// The offset at which this generation begins in the main log.
@@ -139,7 +140,7 @@ impl<G: ReportGate> ShardLeader<G> {
             pending_report: None,
             positions: Vec::with_capacity(followers),
             random: spec.seed,
-            logs: shipped,
+            logs: streaming::Logs::new(shipped),
             events,
             spec,
         };
@@ -175,6 +176,7 @@ impl<G: ReportGate> ShardLeader<G> {
         (shipped.base, shipped.synced) = (base, synced);
         if at == 0 {
             self.advance_mark();
+            self.note_idle_companions();
         }
     }
 
@@ -248,7 +250,7 @@ impl<G: ReportGate> ShardLeader<G> {
         log: ReplicaLog,
         body: ReplicateBody,
     ) -> ReplicateBody {
-        let main = self.logs.first_mut().filter(|main| main.log == log);
+        let main = self.logs.main_mut().filter(|main| main.log == log);
         let cursor = main.and_then(|main| main.cursors.get_mut(usize::from(follower.0)));
         let commit = cursor
             .zip(body.batch())
@@ -261,7 +263,7 @@ impl<G: ReportGate> ShardLeader<G> {
 
     /// Whether the next batch to `follower` is sent with its records' labels and timestamps.
     pub fn takes_marks(&mut self, follower: FollowerIdx, log: ReplicaLog) -> bool {
-        let main = self.logs.first_mut().filter(|main| main.log == log);
+        let main = self.logs.main_mut().filter(|main| main.log == log);
         let cursor = main.and_then(|main| main.cursors.get_mut(usize::from(follower.0)));
         cursor.is_some_and(|cursor| cursor.exchange.take_marks())
     }
@@ -284,7 +286,7 @@ impl<G: ReportGate> ShardLeader<G> {
     ) -> bool {
         let limits = self.spec.limits;
         let is_superseded = self.opening.phase() == OpeningPhase::Fenced;
-        let Some(shipped) = self.logs.iter_mut().find(|shipped| shipped.log == log) else {
+        let Some(shipped) = self.logs.find_mut(log) else {
             return false;
         };
         let Some(cursor) = shipped.cursors.get_mut(usize::from(follower.0)) else {
@@ -506,7 +508,7 @@ impl<G: ReportGate> ShardLeader<G> {
         if !self.may_ship() {
             return None;
         }
-        let cursors = self.logs.iter().flat_map(|log| &log.cursors);
+        let cursors = self.logs.active().iter().flat_map(|log| &log.cursors);
         // Skip halted cursors until the shard is open: no rebuild can start before then, so their deadlines would stay
         // in the past and hide all later deadlines.
         let cursors = cursors.filter(|cursor| self.is_open() || cursor.is_shipped_to());

@@ -30,10 +30,24 @@ impl<G: ReportGate> ShardLeader<G> {
 
     /// The next request to send to the follower, and the index of the log that it concerns. Earlier logs take priority.
     pub(super) fn find_want(&self, follower: FollowerIdx, now: MonoTime) -> Option<(usize, Want)> {
+        match self.want_of_streaming(follower) {
+            Some(Want::Nothing) => None,
+            Some(want) => Some((0, want)),
+            None => self.search_logs(self.logs.active().len(), follower, now),
+        }
+    }
+
+    /// The full rule of [`Self::find_want`], applied to the first `count` logs.
+    pub(super) fn search_logs(
+        &self,
+        count: usize,
+        follower: FollowerIdx,
+        now: MonoTime,
+    ) -> Option<(usize, Want)> {
         if !self.may_ship() {
             return None;
         }
-        for at in 0..self.logs.len() {
+        for at in 0..count {
             let cursor = self.logs[at].cursors.get(usize::from(follower.0))?;
             let mut want = cursor.want(&self.view(at), &self.spec.limits, now);
             if at == 0 && self.is_open() {

@@ -255,7 +255,7 @@ impl<G: ReportGate> ShardLeader<G> {
             if old.storage != follower.facts.storage {
                 // The follower's storage id changed, so its earlier answers may have come from another disk.
                 follower.is_lost |= follower.is_named && old.storage.is_some();
-                for log in &mut self.logs {
+                for log in self.logs.iter_mut() {
                     log.cursors[place].forget_answers();
                 }
                 self.ask_again(place);

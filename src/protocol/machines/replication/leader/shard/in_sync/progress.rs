@@ -100,10 +100,12 @@ impl<G: ReportGate> ShardLeader<G> {
         });
         let mut committed = set.committed.unwrap_or_default();
         committed[0] = committed[0].max(set.promised);
+        let active = self.logs.active();
         for (place, follower) in set.followers.iter_mut().enumerate() {
             let (mut has_answered, mut is_failing, mut needs_refill) = (true, false, false);
-            let mut held = Offsets::default();
-            for (log, held) in self.logs.iter().zip(&mut held) {
+            // Followers hold all of an idle companion log.
+            let mut held = synced;
+            for (log, held) in active.iter().zip(&mut held) {
                 let cursor = &log.cursors[place];
                 *held = cursor.position.unwrap_or(0);
                 has_answered &= cursor.counted().is_some();
@@ -118,7 +120,7 @@ impl<G: ReportGate> ShardLeader<G> {
             progress.is_failing = is_failing;
             progress.is_complete = reaches(progress.held, inherited)
                 && reaches(progress.held, committed)
-                && !(0..self.logs.len()).any(|at| self.has_surplus(at, place));
+                && !(0..active.len()).any(|at| self.has_surplus(at, place));
             progress.advance(synced, now);
         }
         for (place, node) in self.spec.followers.iter().enumerate() {

@@ -1,0 +1,149 @@
+//! The leader's short paths for a shard that only ships new records of its main log.
+//!
+//! The companion logs are *idle* while every follower holds all of them and is owed nothing; then they are not looked
+//! at. A follower is *streaming* while its main log is matched and it is owed nothing but records and the commit offset.
+//!
+//! Invariant I92: a short path decides as the full rule does.
+
+use std::ops::{Deref, DerefMut, Index, IndexMut};
+
+use super::{FollowerIdx, ReportGate, ShardLeader, ShippedLog};
+use crate::machines::replication::leader::cursor::{Cursor, Want};
+use crate::machines::MonoTime;
+use crate::wire::internal::ReplicaLog;
+
+/// A shard's logs, the main log first. Whoever borrows a companion log mutably ends the companions' idleness, so no
+/// input can change one unnoticed.
+pub(super) struct Logs {
+    all: Vec<ShippedLog>,
+    has_idle_companions: bool,
+}
+
+impl Logs {
+    pub(super) fn new(all: Vec<ShippedLog>) -> Self {
+        Self {
+            all,
+            has_idle_companions: false,
+        }
+    }
+
+    /// All logs, or only the main log while the companions are idle.
+    pub(super) fn active(&self) -> &[ShippedLog] {
+        if self.has_idle_companions {
+            &self.all[..1]
+        } else {
+            &self.all
+        }
+    }
+
+    pub(super) fn main_mut(&mut self) -> Option<&mut ShippedLog> {
+        self.all.first_mut()
+    }
+
+    pub(super) fn find_mut(&mut self, log: ReplicaLog) -> Option<&mut ShippedLog> {
+        let at = self.all.iter().position(|shipped| shipped.log == log)?;
+        Some(&mut self[at])
+    }
+}
+
+impl Deref for Logs {
+    type Target = [ShippedLog];
+
+    fn deref(&self) -> &[ShippedLog] {
+        &self.all
+    }
+}
+
+impl DerefMut for Logs {
+    fn deref_mut(&mut self) -> &mut [ShippedLog] {
+        self.has_idle_companions = false;
+        &mut self.all
+    }
+}
+
+impl Index<usize> for Logs {
+    type Output = ShippedLog;
+
+    fn index(&self, at: usize) -> &ShippedLog {
+        &self.all[at]
+    }
+}
+
+impl IndexMut<usize> for Logs {
+    fn index_mut(&mut self, at: usize) -> &mut ShippedLog {
+        self.has_idle_companions &= at == 0;
+        &mut self.all[at]
+    }
+}
+
+impl Cursor {
+    /// Whether the follower's log is matched, and it is owed no request but batches and probes. `base` is the leader's.
+    fn is_matched(&self, base: u64) -> bool {
+        self.is_started
+            && self.counted().is_some()
+            && self.pause.is_none()
+            && !self.must_offer
+            && self.next >= base
+            && self.told_base >= base
+            && self.exchange.is_settled()
+    }
+}
+
+impl<G: ReportGate> ShardLeader<G> {
+    /// Call it after an input that may have made the companion logs idle.
+    pub(super) fn note_idle_companions(&mut self) {
+        if !self.logs.has_idle_companions {
+            self.logs.has_idle_companions = self.are_companions_idle();
+        }
+    }
+
+    fn are_companions_idle(&self) -> bool {
+        let is_idle = |at: usize, place: usize| {
+            let shipped = &self.logs[at];
+            let cursor = &shipped.cursors[place];
+            cursor.position == Some(shipped.synced)
+                && cursor.next == shipped.synced
+                && cursor.in_flight() == 0
+                && cursor.is_matched(shipped.base)
+                && cursor.next_deadline().is_none()
+                && !cursor.storage_failed
+                && !self.has_surplus(at, place)
+        };
+        let followers = 0..self.spec.followers.len();
+        (1..self.logs.len()).all(|at| followers.clone().all(|place| is_idle(at, place)))
+    }
+
+    /// The request for a streaming follower of a shard with idle companions. `None` leaves it to the full rule.
+    pub(super) fn want_of_streaming(&self, follower: FollowerIdx) -> Option<Want> {
+        let [main] = self.logs.active() else {
+            return None;
+        };
+        let place = usize::from(follower.0);
+        let cursor = main.cursors.get(place)?;
+        let is_streaming = self.is_open()
+            && !self.is_verifying()
+            && cursor.is_matched(main.base)
+            && !self.has_surplus(0, place);
+        if !is_streaming {
+            return None;
+        }
+        let has_room = cursor.window.is_empty() || cursor.has_room(&self.spec.limits);
+        if cursor.next < main.synced && cursor.fetching.is_none() && has_room {
+            return Some(Want::Fetch { from: cursor.next });
+        }
+        // Only a follower that nothing is sent to may be owed a probe with the commit offset.
+        let is_waiting = cursor.in_flight() > 0 || cursor.exchange.commit_due.is_some();
+        is_waiting.then_some(Want::Nothing)
+    }
+
+    /// Checks I92, for the simulator.
+    #[doc(hidden)]
+    pub fn short_paths_agree(&self, now: MonoTime) -> bool {
+        let agrees = |place: usize| {
+            let follower = FollowerIdx(place as u16);
+            self.find_want(follower, now) == self.search_logs(self.logs.len(), follower, now)
+        };
+        (!self.logs.has_idle_companions || self.are_companions_idle())
+            && (0..self.spec.followers.len()).all(agrees)
+    }
+}
