@@ -2,7 +2,7 @@
 """Counts the instructions that a record costs the event loops of three brokers, by step, with callgrind.
 
 Needs valgrind and a release build of `sim`. The counts leave out QUIC, the cipher and the kernel.
-Ends with status 1 if a scene exceeds its budget.
+Ends with status 1 if a scene exceeds its budget or cannot be counted.
 """
 
 import argparse
@@ -18,14 +18,14 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-# Instructions a record on x86-64: a tenth above the count, which leaves room for another compiler.
+# Instructions a record on x86-64: about a tenth above the count, which leaves room for another compiler.
 BUDGETS = {
-    "file": 0,
-    "etcd": 0,
-    "file-4-cores": 0,
-    "etcd-4-cores": 0,
-    "one-record": 0,
-    "subscribers": 0,
+    "file": 40_000,
+    "etcd": 42_500,
+    "file-4-cores": 41_000,
+    "etcd-4-cores": 44_000,
+    "one-record": 214_000,
+    "subscribers": 50_000,
 }
 # The functions `step_*` of src/sim/profile, in the order of a record's path.
 STEPS = [
@@ -84,7 +84,7 @@ def print_row(title: str, cells: list[str]) -> None:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("sim", type=Path, help="the simulator, such as target/release/sim")
-    parser.add_argument("scenes", nargs="*", metavar="SCENE", help=f"default: all of {', '.join(BUDGETS)}")
+    parser.add_argument("scenes", nargs="*", default=[], metavar="SCENE", help=f"default: {', '.join(BUDGETS)}")
     parser.add_argument("--keep", type=Path, metavar="DIR", help="keep the profiles there, for callgrind_annotate")
     options = parser.parse_args()
     scenes = options.scenes or list(BUDGETS)
@@ -92,12 +92,16 @@ def main() -> int:
         parser.error(f"there is no scene {unknown[0]}; choose from {', '.join(BUDGETS)}")
     if not shutil.which("valgrind"):
         parser.error("valgrind is not installed")
-    if not options.sim.is_file():
-        parser.error(f"there is no {options.sim}; build it with `cargo broker --bin sim`")
+    if not (options.sim.is_file() and os.access(options.sim, os.X_OK)):
+        parser.error(f"'{options.sim}' is not a program; name the simulator, which `cargo broker --bin sim` builds")
+    if options.keep:
+        try:
+            options.keep.mkdir(parents=True, exist_ok=True)
+        except OSError as error:
+            parser.error(f"--keep needs a directory: {error}")
 
     with tempfile.TemporaryDirectory() as temporary, ThreadPoolExecutor(os.cpu_count()) as pool:
         directory = options.keep or Path(temporary)
-        directory.mkdir(parents=True, exist_ok=True)
         counts = list(pool.map(lambda scene: count(options.sim.resolve(), scene, directory), scenes))
     sums = [sum(steps.values()) for steps in counts]
 
