@@ -114,7 +114,9 @@ def long_job(c):
     time.sleep(CLAIM_S + 1)
     assert c.run(f"felix-uring consume {EVENTS} --group g") == numbers(2, 3)
     (c.work / "finish").touch()
-    assert worker.wait(PATIENCE_S) == -signal.SIGTERM and total(c, "lag") == 0
+    assert worker.wait(PATIENCE_S) == -signal.SIGTERM and total(c, "in_flight") == total(c, "owed") == 0
+    # The lag would also count the checkpoint that follows the trim in `fill`.
+    assert c.run(f"felix-uring consume {EVENTS} --group g") == b""
 
 
 def interrupted_job(c):
@@ -144,8 +146,11 @@ def wide_group(c):
 def unread_shards(c):
     fill(c, 1000, WIDE)
     c.run(f"felix-uring group delete {WIDE} g --yes; felix-uring consume {WIDE} --group g --shard 0")
-    groups = json.loads(c.run(f"felix-uring group list {WIDE} --json"))["groups"]
-    assert groups == [{"group": "g", "shards": 1, "lag": total(c, "lag", WIDE)}], groups
+    # The lag can still grow: a few seconds after a trim, each shard appends a checkpoint, which takes an offset.
+    least = total(c, "lag", WIDE)
+    [group] = json.loads(c.run(f"felix-uring group list {WIDE} --json"))["groups"]
+    assert (group["group"], group["shards"]) == ("g", 1), group
+    assert 0 < least <= group["lag"] <= total(c, "lag", WIDE), (least, group)
 
 
 def backlog(c):
