@@ -128,6 +128,21 @@ impl NameHasher {
     }
 }
 
+/// Up to seven bytes as a little-endian number. Copying them into a word would cost a `memcpy` call and a
+/// store-forwarding stall, so both ends are loaded and may overlap.
+#[inline]
+fn short_word(bytes: &[u8]) -> u64 {
+    if let (Some(low), Some(high)) = (bytes.first_chunk(), bytes.last_chunk()) {
+        let high = u64::from(u32::from_le_bytes(*high)) << (8 * (bytes.len() - 4));
+        return high | u64::from(u32::from_le_bytes(*low));
+    }
+    let Some(last) = bytes.len().checked_sub(1) else {
+        return 0;
+    };
+    let placed = |at: usize| u64::from(bytes[at]) << (8 * at);
+    placed(0) | placed(last / 2) | placed(last)
+}
+
 impl Hasher for NameHasher {
     #[inline]
     fn write(&mut self, bytes: &[u8]) {
@@ -135,10 +150,7 @@ impl Hasher for NameHasher {
         for word in words {
             self.word(u64::from_le_bytes(*word));
         }
-        // Fold the last bytes one by one: copying them into a word would cost a `memcpy` call and a store-forwarding
-        // stall.
-        let rest = rest.iter().rev();
-        self.word(rest.fold(0, |word, byte| word << 8 | u64::from(*byte)));
+        self.word(short_word(rest));
     }
 
     #[inline]
@@ -379,5 +391,18 @@ impl RouteTable {
     /// The catalog behind the table.
     pub fn catalog(&self) -> &Arc<Catalog> {
         &self.catalog
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_short_word_has_every_byte_in_its_place() {
+        let bytes = [0x81, 0x42, 0x24, 0x18, 0xf0, 0x0f, 0x55];
+        for len in 0..=bytes.len() {
+            let mut word = [0; 8];
+            word[..len].copy_from_slice(&bytes[..len]);
+            assert_eq!(super::short_word(&bytes[..len]), u64::from_le_bytes(word));
+        }
     }
 }
