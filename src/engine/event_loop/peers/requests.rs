@@ -468,8 +468,11 @@ pub(super) fn is_foreign(log: ReplicaLog, payloads: &Payloads, checksum: u64) ->
 }
 
 fn can_store(log: ReplicaLog, payloads: &Payloads) -> bool {
-    let marks = payloads.marks().into_iter().flat_map(|it| it.iter());
+    let Some(marks) = payloads.marks() else {
+        return true;
+    };
     marks
+        .iter()
         .zip(payloads)
         .all(|((mark, _), payload)| match mark.role {
             RecordRole::Plain => true,

@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use storage_uring::{ReadBatch, Stamp};
 
 use super::commit::CommitRecord;
@@ -125,11 +125,14 @@ impl Labels {
         self.runs.clear();
         self.latest_time_us = None;
         let Some(marks) = marks else { return };
-        let mut last = (Mark::default(), None);
-        for (index, label) in marks.iter().skip(skip).enumerate() {
-            if label != last {
-                self.push(index, label.0, label.1);
-                last = label;
+        // Records without metadata need no label.
+        let mut last = (&[0][..], None);
+        for (index, (mark, time_us)) in marks.encoded().skip(skip).enumerate() {
+            if time_us != last.1 || mark != last.0 {
+                let start = self.bytes.len();
+                self.bytes.extend_from_slice(mark);
+                self.end_label(index, start, time_us);
+                last = (mark, time_us);
             }
         }
     }
@@ -138,8 +141,14 @@ impl Labels {
     pub fn push(&mut self, index: usize, mark: Mark<'_>, time_us: Option<u64>) {
         let start = self.bytes.len();
         mark.put(&mut self.bytes);
+        self.end_label(index, start, time_us);
+    }
+
+    /// Completes the label whose mark has been written from byte `start` on.
+    #[inline]
+    fn end_label(&mut self, index: usize, start: usize, time_us: Option<u64>) {
         if let Some(time_us) = time_us {
-            self.bytes.put_u64(time_us);
+            self.bytes.extend_from_slice(&time_us.to_be_bytes());
         }
         self.latest_time_us = self.latest_time_us.max(time_us);
         self.runs.push((index, start..self.bytes.len()));

@@ -38,6 +38,7 @@ pub struct Mark<'a> {
     pub publisher: Option<&'a [u8]>,
 }
 
+#[inline]
 fn take<'a>(bytes: &mut &'a [u8], need: usize) -> Result<&'a [u8], BodyError> {
     let (field, left) = ("marks", bytes.len());
     let past_end = BodyError::PastEnd { field, need, left };
@@ -56,7 +57,22 @@ fn number(bytes: &[u8]) -> u64 {
 
 impl<'a> Mark<'a> {
     /// Takes one mark off the front.
+    #[inline]
     pub(crate) fn take(bytes: &mut &'a [u8]) -> Result<Self, BodyError> {
+        // Nearly all records are plain and have a publisher.
+        if let [HAS_PUBLISHER, len, rest @ ..] = *bytes {
+            if let Some((publisher, rest)) = rest.split_at_checked(usize::from(*len)) {
+                *bytes = rest;
+                return Ok(Self {
+                    role: RecordRole::Plain,
+                    publisher: Some(publisher),
+                });
+            }
+        }
+        Self::take_any(bytes)
+    }
+
+    fn take_any(bytes: &mut &'a [u8]) -> Result<Self, BodyError> {
         let first = take(bytes, 1)?[0];
         let role = match first & !HAS_PUBLISHER {
             0 => RecordRole::Plain,
@@ -152,18 +168,35 @@ impl Marks {
         }
     }
 
+    #[inline]
     pub(crate) fn wire_bytes(&self) -> usize {
         self.section.len() + self.times.as_ref().map_or(0, Bytes::len)
     }
 
     /// Each record's mark and time.
     #[doc(hidden)]
+    #[inline]
     pub fn iter(&self) -> impl Iterator<Item = (Mark<'_>, Option<u64>)> {
         let mut rest = &self.section[..];
-        let mut times = self.times.iter().flat_map(|it| it.chunks_exact(TIME_BYTES));
+        let mut times = self.times();
+        std::iter::from_fn(move || Some((Mark::take(&mut rest).ok()?, times.next())))
+    }
+
+    /// Each record's mark as it is encoded, and its time.
+    #[inline]
+    pub(crate) fn encoded(&self) -> impl Iterator<Item = (&[u8], Option<u64>)> {
+        let mut rest = &self.section[..];
+        let mut times = self.times();
         std::iter::from_fn(move || {
-            let time = times.next().map(number);
-            Some((Mark::take(&mut rest).ok()?, time))
+            let from = rest;
+            Mark::take(&mut rest).ok()?;
+            Some((&from[..from.len() - rest.len()], times.next()))
         })
+    }
+
+    #[inline]
+    fn times(&self) -> impl Iterator<Item = u64> + '_ {
+        let (times, _) = self.times.as_deref().unwrap_or_default().as_chunks();
+        times.iter().copied().map(u64::from_be_bytes)
     }
 }

@@ -279,6 +279,7 @@ pub struct PayloadsIter<'a> {
 impl<'a> Iterator for PayloadsIter<'a> {
     type Item = &'a [u8];
 
+    #[inline]
     fn next(&mut self) -> Option<&'a [u8]> {
         self.left = self.left.checked_sub(1)?;
         let (prefix, behind) = self.rest.split_first_chunk::<PREFIX_BYTES>()?;

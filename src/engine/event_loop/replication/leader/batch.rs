@@ -6,7 +6,7 @@ use bytes::BytesMut;
 use felix_uring_protocol::catalog::NameMap;
 use felix_uring_protocol::machines::cache::record::copied_version;
 use felix_uring_protocol::machines::replication::types::is_main;
-use felix_uring_protocol::machines::stream::{marks_bytes, marks_in, Label};
+use felix_uring_protocol::machines::stream::{marks_bytes, marks_in};
 use felix_uring_protocol::wire::internal::{EncodeError, Payloads, RecordRole, ReplicaLog};
 use storage_uring::{LogRef, ReadBatch};
 
@@ -21,8 +21,6 @@ const BUFFER_BYTES: usize = 8 << 10;
 pub(super) struct Batch {
     pub payloads: Payloads,
     pub checksum: u64,
-    /// It holds records that an older broker would misread, so it never goes without its marks.
-    needs_marks: bool,
 }
 
 impl Batch {
@@ -44,23 +42,21 @@ impl Batch {
         };
         let marks = is_main(log).then(|| marks_in(read, buffer));
         let payloads = Payloads::from_records(&read.records, buffer)?.with_marks(marks);
-        let needs_marks = match log {
-            ReplicaLog::Cache => read.records.iter().any(|it| copied_version(it).is_some()),
-            _ => read
-                .runs()
-                .any(|(_, it)| Label::of(it).mark.role != RecordRole::Plain),
-        };
         let checksum = payloads.batch_checksum();
-        Ok(Self {
-            payloads,
-            checksum,
-            needs_marks,
-        })
+        Ok(Self { payloads, checksum })
     }
 
     /// As it goes to a follower that takes no marks: without publishers and times, if that is all it loses.
-    pub(super) fn for_older_follower(mut self) -> Self {
-        if self.payloads.marks().is_some() && !self.needs_marks {
+    pub(super) fn for_older_follower(mut self, log: ReplicaLog) -> Self {
+        let Some(marks) = self.payloads.marks() else {
+            return self;
+        };
+        // An older broker would misread such records, so they never go without their marks.
+        let needs_marks = match log {
+            ReplicaLog::Cache => self.payloads.iter().any(|it| copied_version(it).is_some()),
+            _ => marks.iter().any(|(mark, _)| mark.role != RecordRole::Plain),
+        };
+        if !needs_marks {
             self.payloads = self.payloads.with_marks(None);
             self.checksum = self.payloads.batch_checksum();
         }

@@ -418,11 +418,9 @@ impl Leader {
             self.run(cx, origin.led);
             return None;
         }
-        let Batch {
-            payloads, checksum, ..
-        } = match machine.takes_marks(origin.follower, origin.log) {
+        let Batch { payloads, checksum } = match machine.takes_marks(origin.follower, origin.log) {
             true => batch.ok()?,
-            false => batch.ok()?.for_older_follower(),
+            false => batch.ok()?.for_older_follower(origin.log),
         };
         let bytes = payloads.total_payload_bytes();
         if is_filling {
