@@ -78,7 +78,10 @@ impl Leader {
                 .position(|it| it.requests[0].origin.tenant == request.origin.tenant);
             match (at, is_shared) {
                 (None, false) => return Some(self.frame_alone(request)),
-                (None, true) => open.push(Frame::of(request)),
+                (None, true) => {
+                    let waiting = self.shipping.brokers[broker].queue.len();
+                    open.push(Frame::of(request, waiting.min(MAX_SHARED_BATCHES - 1)));
+                }
                 (Some(at), false) => {
                     let frame = open.swap_remove(at);
                     self.frames.alone = Some(request);
@@ -117,10 +120,12 @@ impl Leader {
     }
 
     pub(super) fn frame_alone(&mut self, request: Prepared) -> Outgoing {
-        self.start_frame(Frame::of(request))
+        self.start_frame(Frame::of(request, 0))
     }
 
-    fn start_frame(&mut self, frame: Frame) -> Outgoing {
+    fn start_frame(&mut self, mut frame: Frame) -> Outgoing {
+        // A frame that has ended early must not hold more memory than its place in the window stands for.
+        frame.requests.shrink_to(2 * frame.requests.len());
         let Prepared { origin, body, .. } = &frame.requests[0];
         self.shipping.brokers[origin.broker]
             .queue
@@ -230,11 +235,12 @@ impl Leader {
 }
 
 impl Frame {
-    fn of(request: Prepared) -> Self {
-        Self {
-            bytes: request.bytes,
-            requests: vec![request],
-        }
+    /// A frame that begins with `request`, and has room for `more` requests.
+    fn of(request: Prepared, more: usize) -> Self {
+        let bytes = request.bytes;
+        let mut requests = Vec::with_capacity(1 + more);
+        requests.push(request);
+        Self { requests, bytes }
     }
 
     fn encode(

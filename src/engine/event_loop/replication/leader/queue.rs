@@ -50,6 +50,11 @@ impl<P: Copy + Eq + Hash> ReplicationQueue<P> {
         !self.ready.is_empty() || !self.waiting_reads.is_empty()
     }
 
+    /// How many entries are queued.
+    pub(super) fn len(&self) -> usize {
+        self.queued.len()
+    }
+
     pub(super) fn in_flight_bytes(&self) -> usize {
         self.in_flight.total()
     }
