@@ -29,6 +29,7 @@ impl<G: ReportGate> ShardLeader<G> {
     }
 
     /// The next request to send to the follower, and the index of the log that it concerns. Earlier logs take priority.
+    #[inline]
     pub(super) fn find_want(&self, follower: FollowerIdx, now: MonoTime) -> Option<(usize, Want)> {
         match self.want_of_streaming(follower) {
             Some(Want::Nothing) => None,
@@ -38,6 +39,7 @@ impl<G: ReportGate> ShardLeader<G> {
     }
 
     /// The full rule of [`Self::find_want`], applied to the first `count` logs.
+    #[inline(never)]
     pub(super) fn search_logs(
         &self,
         count: usize,

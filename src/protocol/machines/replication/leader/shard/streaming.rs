@@ -28,6 +28,7 @@ impl Logs {
     }
 
     /// All logs, or only the main log while the companions are idle.
+    #[inline]
     pub(super) fn active(&self) -> &[ShippedLog] {
         if self.has_idle_companions {
             &self.all[..1]
@@ -78,6 +79,7 @@ impl IndexMut<usize> for Logs {
 
 impl Cursor {
     /// Whether the follower's log is matched, and it is owed no request but batches and probes. `base` is the leader's.
+    #[inline]
     fn is_matched(&self, base: u64) -> bool {
         self.is_started
             && self.counted().is_some()
@@ -114,6 +116,7 @@ impl<G: ReportGate> ShardLeader<G> {
     }
 
     /// The request for a streaming follower of a shard with idle companions. `None` leaves it to the full rule.
+    #[inline]
     pub(super) fn want_of_streaming(&self, follower: FollowerIdx) -> Option<Want> {
         let [main] = self.logs.active() else {
             return None;
@@ -143,7 +146,9 @@ impl<G: ReportGate> ShardLeader<G> {
             let follower = FollowerIdx(place as u16);
             self.find_want(follower, now) == self.search_logs(self.logs.len(), follower, now)
         };
+        let in_sync = self.in_sync.as_ref();
         (!self.logs.has_idle_companions || self.are_companions_idle())
+            && in_sync.is_none_or(|set| set.is_kept_choice_right(self.spec.is_quorum, now))
             && (0..self.spec.followers.len()).all(agrees)
     }
 }

@@ -97,6 +97,7 @@ impl Rig {
     fn review(&mut self) {
         let Lead { leader, now, .. } = &mut self.lead;
         leader.review(*now, |_| if self.are_busy { *now } else { MonoTime::ZERO });
+        assert!(leader.short_paths_agree(*now), "I92");
         self.proposals.extend(leader.poll_proposal());
         while let Some(event) = self.lead.leader.poll_event() {
             if matches!(event, ShardEvent::Record { .. }) {
@@ -516,4 +517,16 @@ fn a_restarted_leader_rebuilds_followers_with_records_that_were_given_up() {
     assert_eq!(rig.rebuilds, 2);
     rig.store();
     assert_eq!(rig.commit(), Some(100));
+}
+
+#[test]
+fn an_in_sync_replica_with_a_full_disk_is_replaced_before_it_counts_as_slow() {
+    let mut rig = Rig::three();
+    rig.append(MAIN, 110);
+    rig.serve(C);
+    let id = rig.lead.send(B, 110);
+    rig.lead.answer(B, id, refused(PeerCode::StorageFailed));
+    rig.review();
+    rig.store();
+    assert_eq!((rig.named(), rig.commit()), ("c".into(), Some(110)));
 }

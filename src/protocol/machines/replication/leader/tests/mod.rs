@@ -165,6 +165,7 @@ impl Lead {
     }
 
     pub(super) fn ask(&mut self, follower: FollowerIdx) -> Option<(ReplicaLog, Asked)> {
+        assert!(self.leader.short_paths_agree(self.now), "I92");
         let wanted = self.leader.wants(follower, self.now);
         let asked = self.leader.next_ask(follower, self.now, &self.slots);
         assert!(wanted || asked.is_none(), "wants() knows of every ask");

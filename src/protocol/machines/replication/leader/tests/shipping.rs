@@ -317,3 +317,12 @@ fn without_a_catalog_records_ship_and_commit_offsets_stay() {
     leader.on_report(ReportId(3), true);
     assert_eq!(leader.mark(), Some(39));
 }
+
+#[test]
+fn a_fenced_leader_sends_a_matched_follower_nothing() {
+    let mut lead = Lead::caught_up(10);
+    lead.append(20);
+    assert!(lead.leader.wants(B, lead.now));
+    lead.leader.on_superseded(&lead.slots);
+    assert_eq!(lead.ask(B), None);
+}

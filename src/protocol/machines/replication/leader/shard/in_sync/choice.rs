@@ -43,6 +43,14 @@ impl Rank {
 }
 
 impl Follower {
+    /// While this holds for all followers, their progress changes nothing in a settled choice.
+    #[inline]
+    fn keeps_up(&self) -> bool {
+        let progress = &self.progress;
+        let is_suspect = progress.is_slow || progress.slow_at.is_some();
+        progress.is_near && !progress.is_failing && !is_suspect && !self.is_lost
+    }
+
     /// `None` if the follower must not be in the in-sync set, even if the set is then too small for a majority.
     fn rank(&self, place: usize, is_quorum: bool) -> Option<Rank> {
         let Self {
@@ -76,7 +84,27 @@ impl Follower {
 impl InSync {
     /// Puts the best-ranked followers into the in-sync set. Returns true if commits must pause for a chosen follower:
     /// it can join only by reaching the commit offset, which under load it might otherwise never do.
+    #[inline]
     pub(super) fn choose(&mut self, is_quorum: bool, now: MonoTime) -> bool {
+        !self.keeps_choice() && self.choose_anew(is_quorum, now)
+    }
+
+    #[inline]
+    fn keeps_choice(&self) -> bool {
+        self.is_choice_settled && self.followers.iter().all(Follower::keeps_up)
+    }
+
+    /// Checks I92: a choice that is kept is the one that a new ranking would make.
+    pub(in super::super) fn is_kept_choice_right(&self, is_quorum: bool, now: MonoTime) -> bool {
+        if !self.keeps_choice() {
+            return true;
+        }
+        let mut anew = self.clone();
+        (anew.must_report, anew.deadline) = (false, None);
+        !anew.choose_anew(is_quorum, now) && !anew.must_report && anew.deadline.is_none()
+    }
+
+    fn choose_anew(&mut self, is_quorum: bool, now: MonoTime) -> bool {
         self.ranking.clear();
         for place in 0..self.followers.len() {
             let slow_at = self.followers[place].progress.slow_at;
@@ -97,6 +125,7 @@ impl InSync {
             follower.is_caught_up = is_caught_up;
         }
         self.ranking.sort_unstable();
+        self.is_choice_settled = self.followers.iter().all(Follower::keeps_up);
         let (mut count, mut awaits_better) = (0, false);
         for rank in &self.ranking {
             let follower = &mut self.followers[rank.place];
@@ -107,6 +136,7 @@ impl InSync {
                 (true, false) => follower.listed,
                 (false, _) => None,
             };
+            self.is_choice_settled &= !is_wanted || follower.progress.is_complete;
             awaits_better |= is_wanted && listed.is_none();
             count += usize::from(listed.is_some());
             self.must_report |= follower.listed != listed;

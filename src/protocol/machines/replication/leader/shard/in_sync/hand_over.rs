@@ -23,7 +23,7 @@ enum Step {
     Withdrawing,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct HandOver {
     step: Step,
     /// When the current attempt times out, or the pause between attempts ends.
@@ -43,6 +43,7 @@ impl InSync {
         is_ready.then_some(place)
     }
 
+    #[inline]
     pub(super) fn review_hand_over(&mut self, is_open: bool, now: MonoTime) {
         let HandOver { step, until } = self.hand_over;
         let is_asked = self.followers.iter().any(|it| it.facts.is_successor);

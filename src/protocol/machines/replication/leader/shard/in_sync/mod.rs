@@ -70,7 +70,7 @@ pub struct InSyncSpec {
     pub serves_from: MonoTime,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 struct Follower {
     facts: FollowerFacts,
     progress: Progress,
@@ -84,7 +84,7 @@ struct Follower {
     lease_until: MonoTime,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct InSync {
     spec: InSyncSpec,
     followers: Vec<Follower>,
@@ -112,6 +112,8 @@ pub(super) struct InSync {
     has_refused: bool,
     proposal: Option<Proposed>,
     deadline: Option<MonoTime>,
+    /// At the last ranking all followers kept up and the chosen ones were complete, and no facts have changed since.
+    is_choice_settled: bool,
     /// Reused buffer in which [`choice`] ranks the followers for the in-sync set.
     ranking: Vec<choice::Rank>,
 }
@@ -155,6 +157,7 @@ impl InSync {
 
     /// Advances each log's commit offset to what the leader and all in-sync followers hold, and returns that offset
     /// of the main log. They are a majority, so no other follower matters.
+    #[inline]
     fn commit(&mut self, synced: Offsets) -> Option<u64> {
         if self.is_short {
             return None;
@@ -252,6 +255,7 @@ impl<G: ReportGate> ShardLeader<G> {
         };
         for (place, follower) in set.followers.iter_mut().enumerate() {
             let old = std::mem::replace(&mut follower.facts, facts_of(&self.spec.followers[place]));
+            set.is_choice_settled &= old == follower.facts;
             if old.storage != follower.facts.storage {
                 // The follower's storage id changed, so its earlier answers may have come from another disk.
                 follower.is_lost |= follower.is_named && old.storage.is_some();

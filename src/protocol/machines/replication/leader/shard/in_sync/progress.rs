@@ -20,15 +20,12 @@ const BUSY_FACTOR: u32 = 20;
 /// One offset for each log of a shard.
 pub(super) type Offsets = [u64; 3];
 
+#[inline]
 fn reaches(held: Option<Offsets>, target: Offsets) -> bool {
-    held.is_some_and(|held| {
-        held.iter()
-            .zip(target)
-            .all(|(held, target)| *held >= target)
-    })
+    held.is_some_and(|held| (0..held.len()).all(|at| held[at] >= target[at]))
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Progress {
     /// The follower's acknowledged offset in each log. `None` if, for any log, it has not answered, is halted, or needs
     /// a bootstrap or rebuild.
@@ -49,6 +46,7 @@ pub(super) struct Progress {
 }
 
 impl Progress {
+    #[inline]
     fn advance(&mut self, synced: Offsets, now: MonoTime) {
         if reaches(self.held, synced) {
             (self.round, self.outrun_at) = (None, None);
