@@ -127,7 +127,12 @@ impl<H: Host> EventLoop<H> {
     }
 
     /// Work on a shard of this core, from any core.
+    #[inline]
     pub(super) fn serve(&mut self, ticket: Ticket, request: Request) {
+        // A leader's request waits for no slice, window or lease.
+        if matches!(request.work, Work::Replicate { .. }) {
+            return self.execute(ticket, request);
+        }
         if self.cx.has_turn(&request) {
             return self.serve_now(ticket, request);
         }

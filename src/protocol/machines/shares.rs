@@ -90,10 +90,12 @@ impl Pool {
         cap.admits(self.held_by(tenant) + rest, self.total + rest)
     }
 
+    #[inline]
     pub fn take(&mut self, tenant: Tenant, amount: usize) {
         self.replace(tenant, 0, amount);
     }
 
+    #[inline]
     pub fn release(&mut self, tenant: Tenant, amount: usize) {
         self.replace(tenant, amount, 0);
     }

@@ -196,6 +196,7 @@ impl Forwards {
         }
     }
 
+    #[inline]
     pub(super) fn poll_outcome(&mut self) -> Option<(ForwardWork, Outcome<PeerReply>)> {
         self.finished.pop_front()
     }

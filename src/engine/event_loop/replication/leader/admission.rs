@@ -386,6 +386,7 @@ impl Leader {
     }
 
     /// The next request that was held and starts over.
+    #[inline]
     pub(crate) fn poll_released(&mut self) -> Option<(Ticket, Request)> {
         self.held.released.pop_front()
     }

@@ -280,6 +280,7 @@ impl FollowerLog {
 
     /// The offset below which retention may trim this replica: what the current leader allows, capped at the matched
     /// offset.
+    #[inline]
     pub fn released_below(&self) -> u64 {
         let released = self.released.filter(|it| it.0 == self.at.accepted);
         let base = released.map(|(_, base)| base);
@@ -364,7 +365,11 @@ impl FollowerLog {
 
     /// Takes the base that storage reports. It is ignored while a bootstrap or rebuild is pending, because
     /// storage then still reports the old log's base.
+    #[inline]
     pub fn on_base_seen(&mut self, base: u64) {
+        if base <= self.at.base {
+            return;
+        }
         if !self.pending.iter().any(|pending| pending.is_placing) {
             self.on_base_raised(base);
         }
@@ -541,6 +546,7 @@ impl FollowerLog {
         self.owe(request, OwedAnswer::Fixed(answer));
     }
 
+    #[inline]
     fn match_mark(&self) -> Option<u64> {
         self.matched.as_ref()?.mark
     }
