@@ -131,6 +131,7 @@ async fn write_until_killed(storage: Storage, seed: u64) {
     let mut waiting: VecDeque<(u32, usize)> = VecDeque::new();
     let mut token = 0;
     let mut rewritten = 0;
+    let mut answers = String::new();
     loop {
         let so_far = storage.stats().machine.segments_rewritten;
         if so_far > rewritten {
@@ -167,6 +168,8 @@ async fn write_until_killed(storage: Storage, seed: u64) {
             }
             _ => append(&storage, shard, log, tail, 1 + random(5), token),
         };
+        // Answers are printed only after the next operation, so that every kill finds one unanswered.
+        say(&std::mem::take(&mut answers));
         waiting.push_back((shard, ops));
         token += 1;
         if random(3) == 0 {
@@ -177,7 +180,7 @@ async fn write_until_killed(storage: Storage, seed: u64) {
             for done in outcomes(&storage, 1).await {
                 assert!(done.result.is_ok(), "{done:?}: {:?}", storage.failure());
                 let (shard, ops) = waiting.pop_front().expect("was asked for");
-                say(&format!("@K {shard} {ops}\n"));
+                answers += &format!("@K {shard} {ops}\n");
             }
         }
     }
