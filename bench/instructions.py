@@ -20,12 +20,12 @@ from pathlib import Path
 
 # Instructions a record on x86-64: about a tenth above the count, which leaves room for another compiler.
 BUDGETS = {
-    "file": 40_000,
-    "etcd": 42_500,
-    "file-4-cores": 41_000,
-    "etcd-4-cores": 44_000,
-    "one-record": 214_000,
-    "subscribers": 50_000,
+    "file": 37_500,
+    "etcd": 39_500,
+    "file-4-cores": 38_500,
+    "etcd-4-cores": 40_500,
+    "one-record": 208_000,
+    "subscribers": 46_500,
 }
 # The functions `step_*` of src/sim/profile, in the order of a record's path.
 STEPS = [
