@@ -4,10 +4,12 @@
 //! behind that point never checks it again.
 
 use std::fmt;
+use std::hash::{BuildHasher, BuildHasherDefault};
 use std::sync::Arc;
 
 use percent_encoding::{utf8_percent_encode, AsciiSet, NON_ALPHANUMERIC};
 
+use crate::catalog::NameHasher;
 use crate::limits::MAX_NAME_BYTES;
 
 /// Why a piece of text is not the name it should be.
@@ -50,51 +52,61 @@ macro_rules! text_id {
                 if text.len() > MAX_NAME_BYTES {
                     return Err(NameError::TooLong { what: $what, len: text.len(), max: MAX_NAME_BYTES });
                 }
-                Ok(Self(Arc::from(text)))
+                Ok(Self::of(text))
             }
         }
     };
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
         #[derive(Clone, Eq, PartialOrd, Ord)]
-        pub struct $name(Arc<str>);
+        pub struct $name {
+            text: Arc<str>,
+            /// A hash of the text, so that a shard's id is hashed without reading its names.
+            digest: u64,
+        }
 
         impl PartialEq for $name {
             /// Most names are clones of the catalog's, so their addresses tell.
             #[inline]
             fn eq(&self, other: &Self) -> bool {
-                Arc::ptr_eq(&self.0, &other.0) || self.0 == other.0
+                Arc::ptr_eq(&self.text, &other.text) || (self.digest == other.digest && self.text == other.text)
             }
         }
 
         impl std::hash::Hash for $name {
             fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
-                self.0.hash(state);
+                self.text.hash(state);
             }
         }
 
         impl $name {
+            fn of(text: &str) -> Self {
+                let digest = BuildHasherDefault::<NameHasher>::new().hash_one(text);
+                Self { text: Arc::from(text), digest }
+            }
+
             /// The name as it was given.
+            #[inline]
             pub fn as_str(&self) -> &str {
-                &self.0
+                &self.text
             }
         }
 
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str(&self.0)
+                f.write_str(&self.text)
             }
         }
 
         impl fmt::Debug for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                write!(f, concat!(stringify!($name), "({:?})"), &self.0)
+                write!(f, concat!(stringify!($name), "({:?})"), &self.text)
             }
         }
 
         impl std::borrow::Borrow<str> for $name {
             fn borrow(&self) -> &str {
-                &self.0
+                &self.text
             }
         }
     };
@@ -114,7 +126,14 @@ impl NodeId {
     /// A copy with a reference count of its own.
     #[doc(hidden)]
     pub fn unshared(&self) -> Self {
-        Self(Arc::from(self.as_str()))
+        Self::of(self.as_str())
+    }
+
+    /// A hash of the id, which is the same in every process.
+    #[doc(hidden)]
+    #[inline]
+    pub fn digest(&self) -> u64 {
+        self.digest
     }
 
     /// Accepts a DNS name of up to 253 bytes.
@@ -135,13 +154,13 @@ impl NodeId {
                 value: text.chars().take(80).collect(),
             });
         }
-        Ok(Self(Arc::from(text)))
+        Ok(Self::of(text))
     }
 }
 
 impl serde::Serialize for NodeId {
     fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_str(&self.0)
+        to.serialize_str(&self.text)
     }
 }
 
@@ -165,7 +184,7 @@ named_enum! {
 }
 
 /// One shard of one stream or cache.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Debug, Clone, Eq, PartialOrd, Ord)]
 pub struct ShardId {
     /// Whether `name` is that of a stream or a cache.
     pub kind: ShardKind,
@@ -179,11 +198,34 @@ pub struct ShardId {
     pub shard: u32,
 }
 
+impl PartialEq for ShardId {
+    /// Most ids are those of the routes, so their addresses tell.
+    #[inline]
+    fn eq(&self, other: &Self) -> bool {
+        std::ptr::eq(self, other)
+            || (self.shard == other.shard
+                && self.kind == other.kind
+                && self.name == other.name
+                && self.namespace == other.namespace
+                && self.tenant == other.tenant)
+    }
+}
+
+impl std::hash::Hash for ShardId {
+    #[inline]
+    fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
+        // The rotations keep equal names in different places apart.
+        let scope = self.tenant.digest.rotate_left(42) ^ self.namespace.digest.rotate_left(21);
+        state.write_u64(scope ^ self.name.digest ^ self.kind as u64);
+        state.write_u32(self.shard);
+    }
+}
+
 impl ShardId {
     #[inline]
     #[doc(hidden)]
     pub fn names(&self) -> [&str; 3] {
-        [&self.tenant.0, &self.namespace.0, &self.name.0]
+        [&self.tenant.text, &self.namespace.text, &self.name.text]
     }
 }
 

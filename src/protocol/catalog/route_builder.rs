@@ -82,10 +82,10 @@ impl RouteBuilder {
         cores: u16,
         pins: &CorePins,
     ) -> RouteTable {
-        let last = self
-            .last
-            .take()
-            .filter(|it| has_same_brokers(it.catalog(), catalog));
+        let last = self.last.take();
+        let may_reuse = last
+            .as_ref()
+            .is_some_and(|it| has_same_brokers(it.catalog(), catalog));
         let index = catalog.node_by_id(me.as_str());
         let entry = |(spec, mut cores): (&ShardedSpec, Vec<u16>)| {
             let first = spec.shard_id(0);
@@ -95,16 +95,14 @@ impl RouteBuilder {
             // A lower retention takes effect after a grace period, without a write.
             let is_current =
                 |it: &&Arc<Entry>| (it.revision, it.route.retention) == (revision, spec.retention);
-            if let Some(entry) = last
-                .as_ref()
-                .and_then(|it| it.entry(&first))
-                .filter(is_current)
-            {
+            let earlier = last.as_ref().and_then(|it| it.entry(&first));
+            if let Some(entry) = earlier.filter(|entry| may_reuse && is_current(entry)) {
                 return Arc::clone(entry);
             }
             pins.pin_all(&first, &mut cores);
+            let earlier = earlier.map_or(&[][..], |entry| &entry.route.shards);
             Arc::new(Entry {
-                route: route_of(catalog, spec, index, &cores),
+                route: route_of(catalog, spec, index, &cores, earlier),
                 revision,
             })
         };
@@ -132,17 +130,22 @@ fn last_write(view: &View, name: &Name) -> Revision {
     shards.fold(view.revision_of(&Key::Spec(name.clone())), Revision::max)
 }
 
+/// Shards keep the ids of their `earlier` routes, which the cores then recognise by their addresses.
 fn route_of(
     catalog: &Catalog,
     spec: &ShardedSpec,
     me: Option<NodeIdx>,
     cores: &[u16],
+    earlier: &[ShardRoute],
 ) -> StreamRoute {
     let shards = (0..)
         .zip(&spec.assignments)
         .zip(cores)
         .map(|((shard, assignment), core)| {
-            let shard_id = Arc::new(spec.shard_id(shard));
+            let shard_id = match earlier.get(shard as usize) {
+                Some(route) => Arc::clone(&route.shard_id),
+                None => Arc::new(spec.shard_id(shard)),
+            };
             let leads = Some(assignment.leader()) == me;
             ShardRoute {
                 core: CoreId(*core),

@@ -164,6 +164,11 @@ impl Hasher for NameHasher {
     }
 
     #[inline]
+    fn write_u64(&mut self, value: u64) {
+        self.word(value);
+    }
+
+    #[inline]
     fn write_usize(&mut self, value: usize) {
         self.word(value as u64);
     }

@@ -65,6 +65,8 @@ pub struct Context<H: Host> {
     pub settings: Arc<Settings>,
     pub limits: Limits,
     pub routes: Arc<RouteTable>,
+    /// Rises with each new `routes`, so that what was looked up in them can be kept until then.
+    pub(crate) routes_version: u64,
     /// The ids of the brokers in `routes`, by their index.
     pub(crate) node_ids: Vec<NodeId>,
     pub verifier: Verifier,
@@ -126,6 +128,7 @@ impl<H: Host> Context<H> {
             limits: host.limits(),
             node_ids: unshared_node_ids(routes.catalog()),
             routes: Arc::new(routes),
+            routes_version: 0,
             verifier: Verifier::new(&setup.catalog, settings.token_cache_entries)
                 .with_streams_outliving_tokens(outlive)
                 .with_key_ring(Arc::clone(&setup.agreement.keys)),
@@ -176,6 +179,7 @@ impl<H: Host> Context<H> {
     /// Returns the routes that were in force before.
     pub(super) fn handle_routes(&mut self, routes: RouteTable) -> Arc<RouteTable> {
         let earlier = std::mem::replace(&mut self.routes, Arc::new(routes));
+        self.routes_version += 1;
         let catalog = self.routes.catalog();
         if self.index == 0 {
             self.state.agreement.keys.on_catalog(catalog);

@@ -2,10 +2,9 @@
 //!
 //! A chain exists only while it has forwards. Its place is used again at once, while the CPU still has it in its cache.
 
-use std::hash::{BuildHasher, BuildHasherDefault};
 use std::sync::Arc;
 
-use felix_uring_protocol::catalog::{NameHasher, NameMap};
+use felix_uring_protocol::catalog::NameMap;
 use felix_uring_protocol::ids::{NodeId, ShardId};
 use felix_uring_protocol::machines::forward_order::{OrderChain, Turn};
 use felix_uring_protocol::machines::peer::StreamSlot;
@@ -54,13 +53,13 @@ impl ForwardOrders {
 
     /// A new forward at the end of a chain.
     pub(super) fn begin(&mut self, chain: ChainId, token: u64, to: &NodeId) -> Turn {
-        self.chains[chain.0].order.begin(token, way(to))
+        self.chains[chain.0].order.begin(token, to.digest())
     }
 
     /// See [`OrderChain::try_bypass`].
     pub(super) fn try_bypass(&mut self, key: &OrderKey, to: &NodeId) -> bool {
         let chain = self.by_key.get(key);
-        chain.is_none_or(|chain| self.chains[chain.0].order.try_bypass(way(to)))
+        chain.is_none_or(|chain| self.chains[chain.0].order.try_bypass(to.digest()))
     }
 
     /// The peer stream a forward has to travel on, because others of its chain are in flight there.
@@ -87,7 +86,7 @@ impl ForwardOrders {
     /// A refused forward is to be sent again.
     pub(super) fn on_retry(&mut self, chain: ChainId, token: u64, to: &NodeId) -> Turn {
         let of = &mut self.chains[chain.0].order;
-        let turn = of.on_retry(token, way(to));
+        let turn = of.on_retry(token, to.digest());
         // What waited for it to be sent again need not wait for its answer.
         if turn == Turn::Send && of.has_unsent() {
             self.changed.push(chain);
@@ -116,11 +115,6 @@ impl ForwardOrders {
         }
         None
     }
-}
-
-/// A number for a broker that stays the same whatever the catalog says.
-fn way(to: &NodeId) -> u64 {
-    BuildHasherDefault::<NameHasher>::new().hash_one(to)
 }
 
 #[cfg(test)]

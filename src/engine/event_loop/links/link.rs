@@ -25,6 +25,8 @@ use crate::transport::{CloseReason, ConnId, ReadEnd, StreamId};
 pub(super) struct Link {
     pub machine: PeerLink<Requester, PeerReply>,
     pub addr: Option<SocketAddr>,
+    /// The version of the routes with which `addr` agrees; `None` once the peer's name has been resolved again.
+    pub addressed_by: Option<u64>,
     pub errors: LinkErrors,
     pub timer_at: Option<MonoTime>,
     pub liveness: Liveness,
@@ -56,6 +58,7 @@ impl Link {
                 cx.host.random_u64(),
             ),
             addr,
+            addressed_by: None,
             errors: LinkErrors::default(),
             timer_at: None,
             liveness: Liveness::default(),

@@ -101,7 +101,17 @@ fn own_request(token: Requester, bytes: u32, slot: StreamSlot) -> Request<Reques
 
 impl Links {
     /// The link to a broker of the catalog, at its current address.
+    #[inline]
     pub(super) fn open(&mut self, cx: &mut Context<impl Host>, node: &NodeId) -> Option<LinkId> {
+        let is_current = |id: &LinkId| {
+            let link = self.links.get(id.0);
+            link.is_some_and(|link| link.addressed_by == Some(cx.routes_version))
+        };
+        let known = self.by_node.get(node).copied().filter(is_current);
+        known.or_else(|| self.open_by_routes(cx, node))
+    }
+
+    fn open_by_routes(&mut self, cx: &mut Context<impl Host>, node: &NodeId) -> Option<LinkId> {
         let literal = cx
             .routes
             .node(cx.routes.node_by_id(node.as_str())?)
@@ -112,7 +122,9 @@ impl Links {
             None => self.resolved.get(node).map_or(&[][..], Vec::as_slice),
         };
         if let Some(&id) = self.by_node.get(node) {
-            self.links.get_mut(id.0)?.set_addresses(addrs);
+            let link = self.links.get_mut(id.0)?;
+            link.set_addresses(addrs);
+            link.addressed_by = Some(cx.routes_version);
             return Some(id);
         }
         let id = LinkId(
@@ -379,6 +391,13 @@ impl Links {
     }
 
     pub(super) fn handle_resolved(&mut self, node: NodeId, addrs: Vec<SocketAddr>) {
+        if let Some(link) = self
+            .by_node
+            .get(&node)
+            .and_then(|id| self.links.get_mut(id.0))
+        {
+            link.addressed_by = None;
+        }
         self.resolved.insert(node, addrs);
     }
 
