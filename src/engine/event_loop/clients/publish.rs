@@ -6,6 +6,7 @@ use felix_uring_protocol::limits::MAX_RECORD_BYTES;
 use felix_uring_protocol::machines::client_code::invalid;
 use felix_uring_protocol::machines::client_session::{DeclaredWidths, OwedId, Width};
 use felix_uring_protocol::wire::client::messages::RefusedReason;
+use felix_uring_protocol::wire::client::publish::PublishView;
 use felix_uring_protocol::wire::client::{
     Blob, ErrorCode, ProducerSequence, Refusal, Request, ToBroker,
 };
@@ -22,7 +23,7 @@ use crate::event_loop::context::ClientPublish;
 use crate::event_loop::host::Host;
 
 /// A publish, whichever form it came in.
-struct Publish<'a> {
+pub(super) struct Publish<'a> {
     tenant: &'a str,
     namespace: &'a str,
     stream: &'a str,
@@ -30,6 +31,21 @@ struct Publish<'a> {
     shard: Option<u32>,
     producer: Option<ProducerSequence>,
     payloads: Payloads,
+}
+
+impl<'a> From<PublishView<'a>> for Publish<'a> {
+    #[inline]
+    fn from(view: PublishView<'a>) -> Self {
+        Self {
+            tenant: view.tenant_id,
+            namespace: view.namespace,
+            stream: view.stream,
+            key: view.key,
+            shard: None,
+            producer: view.producer,
+            payloads: view.payloads,
+        }
+    }
 }
 
 impl<'a> Publish<'a> {
@@ -40,7 +56,7 @@ impl<'a> Publish<'a> {
     }
 
     /// The JSON forms are copied once into the form the log and the wire use.
-    fn of(message: &'a mut ToBroker) -> Result<Self, Refusal> {
+    pub(super) fn of(message: &'a mut ToBroker) -> Result<Self, Refusal> {
         match message {
             ToBroker::Publish(m) => Ok(Self {
                 tenant: &m.tenant_id,
@@ -92,20 +108,21 @@ pub(super) fn section(payloads: &[Blob]) -> Result<Payloads, Refusal> {
 }
 
 impl<H: Host> Stream<'_, H> {
+    #[inline(always)]
     pub(super) fn publish(
         &mut self,
         router: &mut Router<'_>,
         batches: &mut OpenBatches<'_>,
         identity: &Identity,
         owed: OwedId,
-        mut message: ToBroker,
+        is_acked: bool,
+        publish: Result<Publish<'_>, Refusal>,
     ) {
-        let is_acked = is_acked(&message);
         if !is_acked {
             self.cx.metrics.publishes_unacked.inc();
         }
         let widths = self.state.widths.as_deref();
-        let checked = Publish::of(&mut message).and_then(|publish| {
+        let checked = publish.and_then(|publish| {
             let shard = check_publish(batches, identity, widths, &publish)?;
             self.check_room(|| true)?;
             Ok((shard, publish.payloads, publish.producer))
@@ -191,7 +208,7 @@ pub(super) fn check_record_sizes(payloads: &Payloads) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn is_acked(message: &ToBroker) -> bool {
+pub(super) fn is_acked(message: &ToBroker) -> bool {
     let acked_id = match message {
         ToBroker::Publish(m) => return m.ack.is_some(),
         ToBroker::Request(Request::Publish(m)) => m.acked_id(),

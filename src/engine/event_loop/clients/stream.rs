@@ -6,20 +6,22 @@ use std::sync::Arc;
 use bytes::Bytes;
 use felix_uring_protocol::limits::Limit;
 use felix_uring_protocol::machines::client_session::{
-    classify_error, classify_inbound, classify_oversize, DeclaredWidths, Incoming, Reply,
-    Requested, StreamAction, StreamDirection, StreamSession, Verdict,
+    classify_error, classify_inbound, classify_oversize, classify_publish, DeclaredWidths,
+    Incoming, Reply, Requested, StreamAction, StreamDirection, StreamSession, Verdict,
 };
 use felix_uring_protocol::machines::quota::Direction;
 use felix_uring_protocol::machines::scheduler::Activity;
 use felix_uring_protocol::wire::client::later::Inbound;
+use felix_uring_protocol::wire::client::publish::PublishView;
 use felix_uring_protocol::wire::client::{
     encode_message, Answer, EncodeError, ErrorCode, FatalReason, FrameError, FrameReader,
-    HeaderError, Message, ReadEvent, ReadLimits, Refusal, ToBroker, WireCode, HEADER_BYTES,
+    HeaderError, Layout, Message, ReadEvent, ReadLimits, Refusal, ToBroker, WireCode, HEADER_BYTES,
 };
 
 use super::acks::count_refused_frame;
 use super::auth::{AwaitingKey, Identity};
 use super::batch::OpenBatches;
+use super::publish::{is_acked, Publish};
 use super::quota::{stores_more, StreamQuota};
 use super::usage::StreamUsage;
 use super::{Connection, Router, Shared};
@@ -156,7 +158,9 @@ impl<H: Host> Stream<'_, H> {
                 return true;
             };
             let is_json = matches!(&event, ReadEvent::Frame(it) if it.flags.bits() == 0);
-            self.handle_frame(router, &mut batches, event);
+            if self.try_publish(router, &mut batches, &event).is_none() {
+                self.handle_frame(router, &mut batches, event);
+            }
             self.run_actions();
             frames += 1;
             let must_check = is_json || frames % PUBLISHES_PER_CHECK == 0;
@@ -174,7 +178,39 @@ impl<H: Host> Stream<'_, H> {
         false
     }
 
+    /// Takes a binary publish that no rate can hold back, and reads it in place. `None` for any other frame.
     #[inline(always)]
+    fn try_publish(
+        &mut self,
+        router: &mut Router<'_>,
+        batches: &mut OpenBatches<'_>,
+        event: &ReadEvent,
+    ) -> Option<()> {
+        let ReadEvent::Frame(frame) = event else {
+            return None;
+        };
+        let publish = match frame.flags.layout() {
+            Ok(Layout::Publish(shape)) if !self.is_metered_closely() => {
+                PublishView::read(shape, &frame.body).ok()?
+            }
+            _ => return None,
+        };
+        self.cx.metrics.client_frames_in.inc();
+        self.charge(Direction::In, (HEADER_BYTES + frame.body.len()) as u64);
+        let incoming = classify_publish(publish.producer, publish.ack);
+        let verdict = self.state.session.on_frame(self.cx.mono, incoming);
+        match (verdict, self.state.identity.clone()) {
+            (Verdict::Publish(owed), Some(who)) => {
+                let is_acked = publish.ack.is_some();
+                self.publish(router, batches, &who, owed, is_acked, Ok(publish.into()))
+            }
+            (Verdict::Dropped, _) => {}
+            (Verdict::Refused(what, code), _) => count_refused_frame(&self.cx.metrics, what, code),
+            _ => self.cx.metrics.internal_faults.inc(),
+        }
+        Some(())
+    }
+
     fn handle_frame(
         &mut self,
         router: &mut Router<'_>,
@@ -215,8 +251,6 @@ impl<H: Host> Stream<'_, H> {
         self.handle_message(router, batches, incoming, message);
     }
 
-    // A call would copy the message once more for each publish.
-    #[inline(always)]
     fn handle_message(
         &mut self,
         router: &mut Router<'_>,
@@ -235,8 +269,16 @@ impl<H: Host> Stream<'_, H> {
             (Verdict::Authenticate, Some(Inbound::Base(ToBroker::Request(it))), _) => {
                 self.authenticate(&it)
             }
-            (Verdict::Publish(owed), Some(Inbound::Base(it)), Some(who)) => {
-                self.publish(router, batches, &who, owed, it)
+            (Verdict::Publish(owed), Some(Inbound::Base(mut message)), Some(who)) => {
+                let is_acked = is_acked(&message);
+                self.publish(
+                    router,
+                    batches,
+                    &who,
+                    owed,
+                    is_acked,
+                    Publish::of(&mut message),
+                )
             }
             (Verdict::Serve, Some(Inbound::Base(ToBroker::Request(it))), Some(who)) => {
                 // A request must not overtake the publishes before it.

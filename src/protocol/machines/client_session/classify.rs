@@ -3,7 +3,9 @@
 //! Every request type of the client protocol is listed here.
 
 use crate::wire::client::later::Inbound;
-use crate::wire::client::{ClientOffer, FrameError, Oversize, Request, ToBroker};
+use crate::wire::client::{
+    AckRequest, ClientOffer, FrameError, Oversize, ProducerSequence, Request, ToBroker,
+};
 
 /// The form in which a publish is answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -74,21 +76,27 @@ pub fn classify_inbound(frame: &Inbound) -> Incoming {
 /// Classifies a decoded frame.
 pub fn classify(frame: &ToBroker) -> Incoming {
     match frame {
-        ToBroker::Publish(batch) => match (&batch.producer, &batch.ack) {
-            (None, None) => Incoming::Publish(PublishReply::Silent),
-            (None, Some(ack)) => Incoming::Publish(PublishReply::Binary {
-                request_id: ack.request_id,
-            }),
-            (Some(_), None) => Incoming::BadPublish {
-                reply: PublishReply::Silent,
-                why: "an idempotent publish must be acked".into(),
-            },
-            // Every idempotent publish is answered in JSON.
-            (Some(_), Some(ack)) => Incoming::Publish(PublishReply::Json {
-                request_id: ack.request_id,
-            }),
-        },
+        ToBroker::Publish(batch) => classify_publish(batch.producer, batch.ack),
         ToBroker::Request(request) => classify_request(request),
+    }
+}
+
+/// Classifies a binary publish.
+#[inline]
+pub fn classify_publish(producer: Option<ProducerSequence>, ack: Option<AckRequest>) -> Incoming {
+    match (producer, ack) {
+        (None, None) => Incoming::Publish(PublishReply::Silent),
+        (None, Some(ack)) => Incoming::Publish(PublishReply::Binary {
+            request_id: ack.request_id,
+        }),
+        (Some(_), None) => Incoming::BadPublish {
+            reply: PublishReply::Silent,
+            why: "an idempotent publish must be acked".into(),
+        },
+        // Every idempotent publish is answered in JSON.
+        (Some(_), Some(ack)) => Incoming::Publish(PublishReply::Json {
+            request_id: ack.request_id,
+        }),
     }
 }
 

@@ -17,8 +17,8 @@ mod widths;
 
 pub use cache_routes::CacheRoutes;
 pub use classify::{
-    classify, classify_error, classify_inbound, classify_oversize, Incoming, PublishReply,
-    Requested,
+    classify, classify_error, classify_inbound, classify_oversize, classify_publish, Incoming,
+    PublishReply, Requested,
 };
 pub use connection::{ConnectionClose, ConnectionSession};
 pub use isolation::{Isolation, IsolationDetector};

@@ -38,6 +38,11 @@ impl Text {
         }
     }
 
+    /// `text`, which must be a part of `body`, without a copy.
+    pub(super) fn within(body: &Bytes, text: &str) -> Text {
+        Text(body.slice_ref(text.as_bytes()))
+    }
+
     /// The text.
     pub fn as_str(&self) -> &str {
         // SAFETY: every constructor stores bytes of a `str` or bytes that were checked to be one,

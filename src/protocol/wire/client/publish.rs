@@ -9,7 +9,7 @@
 
 use bytes::{BufMut, Bytes};
 
-use super::body::{BodyError, Fields, Text};
+use super::body::{BodyError, Text};
 use super::flags::PublishShape;
 use super::frame::{EncodeError, FrameBuilder};
 use crate::wire::internal::{self, Payloads};
@@ -59,54 +59,58 @@ pub struct PublishError {
     pub reason: BodyError,
 }
 
-impl PublishBatch {
-    /// Reads a body whose flags selected `shape`. Bytes behind the last payload are ignored.
-    pub fn decode(shape: PublishShape, body: Bytes) -> Result<PublishBatch, PublishError> {
-        let mut fields = Fields::new(body);
-        let read = fields.u64_if(shape.acked, "the request id");
-        let request_id = read.unwrap_or(None);
-        read.and_then(|id| Self::decode_rest(shape, id, fields))
-            .map_err(|reason| PublishError { request_id, reason })
-    }
+/// A [`PublishBatch`] that borrows its key and names from the frame.
+#[derive(Debug)]
+#[doc(hidden)]
+pub struct PublishView<'a> {
+    pub ack: Option<AckRequest>,
+    pub producer: Option<ProducerSequence>,
+    pub key: Option<&'a [u8]>,
+    pub tenant_id: &'a str,
+    pub namespace: &'a str,
+    pub stream: &'a str,
+    pub payloads: Payloads,
+}
 
-    fn decode_rest(
-        shape: PublishShape,
-        request_id: Option<u64>,
-        mut fields: Fields,
-    ) -> Result<PublishBatch, BodyError> {
-        let ack = match request_id {
-            None => None,
-            Some(request_id) => Some(AckRequest {
-                request_id,
-                granularity: match fields.u8("the ack mode")? {
-                    1 => AckGranularity::PerMessage,
-                    2 => AckGranularity::PerBatch,
-                    value => {
-                        let field = "the ack mode";
-                        return Err(BodyError::Undefined { field, value });
-                    }
-                },
-            }),
-        };
-        let producer = match shape.idempotent {
-            false => None,
-            true => Some(ProducerSequence {
-                producer_id: fields.u64("the producer id")?,
-                sequence: fields.u64("the sequence")?,
-            }),
-        };
-        let key = match shape.keyed {
-            false => None,
-            true => Some(fields.short_bytes("the key")?),
-        };
-        Ok(PublishBatch {
+impl<'a> PublishView<'a> {
+    /// Reads a body whose flags selected `shape`. Bytes behind the last payload are ignored.
+    #[inline]
+    pub fn read(shape: PublishShape, body: &'a Bytes) -> Result<Self, BodyError> {
+        let rest = &mut &body[..];
+        let ack = shape.acked.then(|| take_ack(rest)).transpose()?;
+        let producer = shape.idempotent.then(|| take_producer(rest)).transpose()?;
+        let key = shape
+            .keyed
+            .then(|| take_short(rest, "the key"))
+            .transpose()?;
+        Ok(Self {
             ack,
             producer,
             key,
-            tenant_id: fields.short_text("the tenant")?,
-            namespace: fields.short_text("the namespace")?,
-            stream: fields.short_text("the stream")?,
-            payloads: take_payloads(&fields.into_rest())?,
+            tenant_id: take_text(rest, "the tenant")?,
+            namespace: take_text(rest, "the namespace")?,
+            stream: take_text(rest, "the stream")?,
+            payloads: payloads_at(body, body.len() - rest.len())?,
+        })
+    }
+}
+
+impl PublishBatch {
+    /// Reads a body whose flags selected `shape`. Bytes behind the last payload are ignored.
+    pub fn decode(shape: PublishShape, body: Bytes) -> Result<PublishBatch, PublishError> {
+        let view = PublishView::read(shape, &body).map_err(|reason| {
+            let request_id = body.first_chunk().filter(|_| shape.acked);
+            let request_id = request_id.copied().map(u64::from_be_bytes);
+            PublishError { request_id, reason }
+        })?;
+        Ok(PublishBatch {
+            ack: view.ack,
+            producer: view.producer,
+            key: view.key.map(|key| body.slice_ref(key)),
+            tenant_id: Text::within(&body, view.tenant_id),
+            namespace: Text::within(&body, view.namespace),
+            stream: Text::within(&body, view.stream),
+            payloads: view.payloads,
         })
     }
 
@@ -165,9 +169,61 @@ impl PublishBatch {
     }
 }
 
-/// The section at the front of `rest`. It is cut off exactly, because it travels on as it is.
-fn take_payloads(rest: &Bytes) -> Result<Payloads, BodyError> {
-    match Payloads::parse_at(rest, 0) {
+#[inline]
+fn take_array<const N: usize>(rest: &mut &[u8], field: &'static str) -> Result<[u8; N], BodyError> {
+    let (taken, behind) = rest
+        .split_first_chunk()
+        .ok_or(BodyError::Truncated { field })?;
+    *rest = behind;
+    Ok(*taken)
+}
+
+/// Takes bytes behind a two-byte length.
+#[inline]
+fn take_short<'a>(rest: &mut &'a [u8], field: &'static str) -> Result<&'a [u8], BodyError> {
+    let len = u16::from_be_bytes(take_array(rest, field)?);
+    rest.split_off(..usize::from(len))
+        .ok_or(BodyError::Truncated { field })
+}
+
+#[inline]
+fn take_text<'a>(rest: &mut &'a [u8], field: &'static str) -> Result<&'a str, BodyError> {
+    let bytes = take_short(rest, field)?;
+    // Names are short and mostly ASCII, which is checked without a call.
+    if bytes.is_ascii() {
+        // SAFETY: ASCII is UTF-8.
+        return Ok(unsafe { std::str::from_utf8_unchecked(bytes) });
+    }
+    std::str::from_utf8(bytes).map_err(|_| BodyError::NotUtf8 { field })
+}
+
+#[inline]
+fn take_ack(rest: &mut &[u8]) -> Result<AckRequest, BodyError> {
+    let request_id = u64::from_be_bytes(take_array(rest, "the request id")?);
+    let field = "the ack mode";
+    let granularity = match take_array(rest, field)? {
+        [1] => AckGranularity::PerMessage,
+        [2] => AckGranularity::PerBatch,
+        [value] => return Err(BodyError::Undefined { field, value }),
+    };
+    Ok(AckRequest {
+        request_id,
+        granularity,
+    })
+}
+
+#[inline]
+fn take_producer(rest: &mut &[u8]) -> Result<ProducerSequence, BodyError> {
+    Ok(ProducerSequence {
+        producer_id: u64::from_be_bytes(take_array(rest, "the producer id")?),
+        sequence: u64::from_be_bytes(take_array(rest, "the sequence")?),
+    })
+}
+
+/// The section that starts at `start`. It is cut off exactly, because it travels on as it is.
+#[inline]
+fn payloads_at(body: &Bytes, start: usize) -> Result<Payloads, BodyError> {
+    match Payloads::parse_at(body, start) {
         Ok((payloads, _)) => Ok(payloads),
         Err(internal::BodyError::TooManyPayloads { count }) => {
             Err(BodyError::TooManyPayloads { count })

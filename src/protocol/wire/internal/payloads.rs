@@ -110,15 +110,23 @@ impl Payloads {
 
     /// Validates the section that starts at `start` of `body` and returns it with the index of
     /// the byte behind it. No copy.
+    #[inline]
     pub fn parse_at(body: &Bytes, start: usize) -> Result<(Self, usize), BodyError> {
+        let (count, bytes) = Self::measure(body.get(start..).unwrap_or_default())?;
+        let end = start + bytes;
+        Ok((Self::unmarked(body.slice(start..end), count), end))
+    }
+
+    /// Validates the section at the front of `bytes`, and returns its count and its size.
+    #[inline]
+    pub(super) fn measure(bytes: &[u8]) -> Result<(u32, usize), BodyError> {
         let past_end = |need: usize, left: usize| BodyError::PastEnd {
             field: FIELD,
             need,
             left,
         };
-        let rest = body.get(start..).unwrap_or_default();
-        let Some((count, mut rest)) = rest.split_first_chunk::<COUNT_BYTES>() else {
-            return Err(past_end(COUNT_BYTES, rest.len()));
+        let Some((count, mut rest)) = bytes.split_first_chunk::<COUNT_BYTES>() else {
+            return Err(past_end(COUNT_BYTES, bytes.len()));
         };
         let count = u32::from_be_bytes(*count);
         if count > MAX_PAYLOADS {
@@ -138,13 +146,13 @@ impl Payloads {
                 .get(length..)
                 .ok_or_else(|| past_end(length, behind.len()))?;
         }
-        let end = body.len() - rest.len();
-        Ok((Self::unmarked(body.slice(start..end), count), end))
+        Ok((count, bytes.len() - rest.len()))
     }
 
     /// One section of these payloads and those of `rest`, which the caller keeps within the limits
     /// of a frame. Copies unless `rest` is empty.
     #[doc(hidden)]
+    #[inline]
     pub fn followed_by(self, rest: &[Self]) -> Self {
         if rest.is_empty() {
             return self;

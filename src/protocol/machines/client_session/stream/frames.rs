@@ -13,6 +13,7 @@ use crate::wire::client::{ErrorCode, Features, Refusal, WireCode};
 use super::Reply;
 
 impl StreamSession {
+    #[inline]
     pub fn on_frame(&mut self, now: MonoTime, frame: Incoming) -> Verdict {
         match self.state {
             State::Ended | State::Verifying => Verdict::Dropped,
@@ -55,6 +56,7 @@ impl StreamSession {
         verdict
     }
 
+    #[inline]
     fn on_open_frame(&mut self, now: MonoTime, frame: Incoming) -> Verdict {
         match frame {
             Incoming::Publish(reply) => self.take_publish(now, self.possible(reply)),
