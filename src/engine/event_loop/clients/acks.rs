@@ -1,7 +1,9 @@
 //! The end of a publish: its answer and its counters.
 
+use std::sync::Arc;
+
 use bytes::BytesMut;
-use felix_uring_protocol::catalog::RouteTable;
+use felix_uring_protocol::catalog::{NameMap, RouteTable};
 use felix_uring_protocol::ids::Offset;
 use felix_uring_protocol::machines::client_code::of_refused_batch;
 use felix_uring_protocol::machines::client_session::{OwedId, RefusedFrame};
@@ -22,28 +24,40 @@ use crate::metrics::{AckOutcome, ClientCode, CoreMetrics, UnackedDrop};
 #[derive(Default)]
 pub(super) struct AckScratch {
     frames: BytesMut,
-    owner: OwnerText,
+    owners: Owners,
 }
 
-/// The owner that the last forwarded ack named; the next one mostly names the same.
+/// The owners that acks have named under the present routes.
 #[derive(Default)]
-struct OwnerText(Option<ShardOwner>);
+struct Owners {
+    routes_version: u64,
+    by_target: NameMap<Target, Arc<ShardOwner>>,
+    /// The next ack mostly names the same.
+    last: Option<(Target, Arc<ShardOwner>)>,
+}
 
-impl OwnerText {
-    fn of(&mut self, routes: &RouteTable, target: &Target) -> &ShardOwner {
-        let node = target.node.as_str();
-        let addr = routes
-            .node_by_id(node)
-            .map(|it| &*routes.node(it).client_addr);
-        self.0
-            .take_if(|it| it.node_id != node || it.addr.as_deref() != addr);
-        let owner = self.0.get_or_insert_with(|| ShardOwner {
-            node_id: node.to_owned(),
-            addr: addr.map(str::to_owned),
-            generation: 0,
+impl Owners {
+    fn of(&mut self, cx: &Context<impl Host>, target: &Target) -> &Arc<ShardOwner> {
+        if std::mem::replace(&mut self.routes_version, cx.routes_version) != cx.routes_version {
+            self.by_target.clear();
+            self.last = None;
+        }
+        self.last.take_if(|(last, _)| last != target);
+        let (_, owner) = self.last.get_or_insert_with(|| {
+            let known = self.by_target.entry(target.clone());
+            let owner = known.or_insert_with(|| Arc::new(owner_of(&cx.routes, target)));
+            (target.clone(), Arc::clone(owner))
         });
-        owner.generation = target.generation.0;
         owner
+    }
+}
+
+fn owner_of(routes: &RouteTable, target: &Target) -> ShardOwner {
+    let node = routes.node_by_id(target.node.as_str());
+    ShardOwner {
+        node_id: target.node.to_string(),
+        addr: node.map(|node| routes.node(node).client_addr.to_string()),
+        generation: target.generation.0,
     }
 }
 
@@ -89,12 +103,10 @@ impl Clients {
             for (publish, outcome) in batch.publishes().zip(outcomes) {
                 match outcome {
                     Ok(offset) => {
-                        let at = (offset.map(Offset), None);
-                        frames += u64::from(stream.state.session.settle_into(
-                            publish.owed,
-                            at,
-                            &mut stream.shared.acks.frames,
-                        ));
+                        let acks = &mut stream.shared.acks.frames;
+                        let session = &mut stream.state.session;
+                        frames +=
+                            session.settle_stored(publish.owed, offset.map(Offset), None, acks);
                     }
                     Err(reason) => stream.refuse_batch(publish.owed, reason),
                 }
@@ -140,7 +152,10 @@ impl Clients {
                 .for_each(|it| count_failed(m, it.is_acked, refusal)),
         }
         self.respond(cx, batch.origin, batch.bytes, |stream| match result {
-            Ok((first, owner)) => stream.acknowledge(&batch, first, owner),
+            Ok((first, owner)) => {
+                let count = stream.acknowledge(&batch, first, owner.as_ref());
+                stream.send_acks(count);
+            }
             Err(refusal) => batch
                 .publishes()
                 .for_each(|it| stream.state.session.settle(it.owed, Err(refusal.clone()))),
@@ -149,25 +164,25 @@ impl Clients {
 }
 
 impl<H: Host> Stream<'_, H> {
-    /// Tells each publish of a stored batch its own offset.
+    /// Tells each publish of a stored batch its own offset. Returns how many acks it has added for [`Self::send_acks`].
     fn acknowledge(
         &mut self,
         batch: &ClientBatch,
         mut next: Option<Offset>,
-        owner: Option<Target>,
-    ) {
-        let AckScratch {
-            frames,
-            owner: text,
-        } = &mut self.shared.acks;
-        let owner = owner.map(|it| text.of(&self.cx.routes, &it));
+        owner: Option<&Target>,
+    ) -> u64 {
+        let AckScratch { frames, owners } = &mut self.shared.acks;
+        let owner = owner.map(|target| owners.of(self.cx, target));
         let mut count = 0;
         for publish in batch.publishes() {
-            let at = (next.filter(|_| publish.records > 0), owner);
+            let first = next.filter(|_| publish.records > 0);
             next = next.map(|it| Offset(it.0.saturating_add(publish.records.into())));
-            count += u64::from(self.state.session.settle_into(publish.owed, at, frames));
+            count += self
+                .state
+                .session
+                .settle_stored(publish.owed, first, owner, frames);
         }
-        self.send_acks(count);
+        count
     }
 
     fn send_acks(&mut self, count: u64) {

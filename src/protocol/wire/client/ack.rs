@@ -221,20 +221,20 @@ pub(crate) fn put_accepted(
         flags: shape.flags(),
         body_bytes: (11 + owner_bytes + offset.map_or(0, |_| 8)) as u32,
     };
-    out.extend_from_slice(&header.encode());
-    // The status, the request id and an empty message.
-    let mut front = [STATUS_OK; 11];
-    front[1..9].copy_from_slice(&request_id.to_be_bytes());
+    // The header, the status, the request id and an empty message.
+    let mut front = [STATUS_OK; HEADER_BYTES + 11];
+    front[..HEADER_BYTES].copy_from_slice(&header.encode());
+    front[HEADER_BYTES + 1..][..8].copy_from_slice(&request_id.to_be_bytes());
     out.extend_from_slice(&front);
     if let Some((names, generation)) = owner {
         for name in names {
-            out.put_u16(name.len() as u16);
+            out.extend_from_slice(&(name.len() as u16).to_be_bytes());
             out.extend_from_slice(name.as_bytes());
         }
-        out.put_u64(generation);
+        out.extend_from_slice(&generation.to_be_bytes());
     }
     if let Some(offset) = offset {
-        out.put_u64(offset);
+        out.extend_from_slice(&offset.to_be_bytes());
     }
 }
 

@@ -18,10 +18,13 @@
 //! * SES-6: if `auth` was answered with a `publish_window`, publishes are answered in arrival order.
 
 mod frames;
+#[cfg(test)]
+mod tests;
 mod window;
 mod withdraw;
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -39,7 +42,7 @@ use crate::wire::client::{
     Answer, ClientOffer, ErrorCode, Features, Flags, PublishAck, PublishOutcome, Refusal,
     RetryClass, ServerOffer, ShardOwner,
 };
-use window::Window;
+use window::{Held, Window};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StreamLimits {
@@ -142,6 +145,14 @@ pub struct Written {
     pub owner: Option<ShardOwner>,
 }
 
+/// A durable publish, and the form of its answer.
+#[derive(Debug)]
+struct Stored {
+    reply: PublishReply,
+    first_offset: Option<Offset>,
+    owner: Option<Arc<ShardOwner>>,
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum State {
     Anonymous,
@@ -232,6 +243,7 @@ impl StreamSession {
     }
 
     /// The driver's next action. Call until `None` after every input.
+    #[inline]
     pub fn poll_action(&mut self) -> Option<StreamAction> {
         let next = self.actions.pop_front();
         if next.is_none() && self.owed() == 0 {
@@ -275,46 +287,89 @@ impl StreamSession {
         }
     }
 
-    /// [`Self::settle`] for a durable publish, without allocating. If the answer may be sent now, appends it to `acks`
-    /// instead of queuing an action, and returns true. The driver must write `acks` before it calls `poll_action`.
+    /// [`Self::settle`] for a durable publish, without allocating. Appends the acks that may be sent now to `acks` instead
+    /// of queuing actions, and returns their number. The driver must write `acks` before it calls `poll_action`.
+    pub fn settle_stored(
+        &mut self,
+        id: OwedId,
+        first_offset: Option<Offset>,
+        owner: Option<&Arc<ShardOwner>>,
+        acks: &mut BytesMut,
+    ) -> u64 {
+        let Some((reply, place)) = self.owed.take(id.0) else {
+            return 0;
+        };
+        let may_append = self.can_answer() && (self.window.is_none() || self.actions.is_empty());
+        let stored = || Stored {
+            reply,
+            first_offset,
+            owner: owner.cloned(),
+        };
+        let mut count = 0;
+        if reply == PublishReply::Silent {
+            // It has no place in the order of answers.
+        } else if !may_append {
+            self.write_at(place, Held::Stored(stored()));
+        } else if self.window.as_mut().is_none_or(|window| window.pass(place)) {
+            self.put_ack(reply, first_offset, owner.map(Arc::as_ref), acks);
+            count = 1 + self.put_held(acks);
+        } else if let Some(window) = &mut self.window {
+            window.hold(place, Held::Stored(stored()));
+        }
+        self.finish_if_done();
+        count
+    }
+
+    /// [`Self::settle_stored`], which returns whether it has appended to `acks`.
+    #[deprecated(since = "0.4.0", note = "use `settle_stored`")]
     pub fn settle_into(
         &mut self,
         id: OwedId,
         (first_offset, owner): (Option<Offset>, Option<&ShardOwner>),
         acks: &mut BytesMut,
     ) -> bool {
-        let Some((reply, place)) = self.owed.take(id.0) else {
-            return false;
-        };
-        let is_due = reply != PublishReply::Silent
-            && self.can_answer()
-            && self
-                .window
-                .as_mut()
-                .is_none_or(|it| self.actions.is_empty() && it.pass(place));
+        let owner = owner.cloned().map(Arc::new);
+        self.settle_stored(id, first_offset, owner.as_ref(), acks) > 0
+    }
+
+    fn put_ack(
+        &self,
+        reply: PublishReply,
+        first_offset: Option<Offset>,
+        owner: Option<&ShardOwner>,
+        acks: &mut BytesMut,
+    ) {
         let offset = first_offset.map(|offset| offset.0);
         match reply {
-            PublishReply::Binary { request_id } if is_due => {
+            PublishReply::Binary { request_id } => {
                 put_accepted(acks, &self.offer, request_id, offset, owner)
             }
-            PublishReply::Json { request_id } if is_due => {
+            PublishReply::Json { request_id } => {
                 put_publish_ok(acks, &self.offer, request_id, offset)
             }
             PublishReply::Silent => {}
-            _ => {
-                let owner = owner.cloned();
-                self.reply_to_publish(
-                    (reply, place),
-                    Ok(Written {
-                        first_offset,
-                        owner,
-                    }),
-                );
-            }
         }
-        self.write_held();
-        self.finish_if_done();
-        is_due
+    }
+
+    /// Appends the acks that need not wait any longer, and returns their number. From the first answer of another kind
+    /// on, answers are queued as actions.
+    fn put_held(&mut self, acks: &mut BytesMut) -> u64 {
+        let mut count = 0;
+        while let Some(answer) = self.window.as_mut().and_then(Window::pop) {
+            let Held::Stored(stored) = &answer else {
+                self.write_answer(answer);
+                self.write_held();
+                break;
+            };
+            self.put_ack(
+                stored.reply,
+                stored.first_offset,
+                stored.owner.as_deref(),
+                acks,
+            );
+            count += 1;
+        }
+        count
     }
 
     /// Queues the answer to an idempotent producer's publish that was refused for `reason`.
@@ -336,7 +391,7 @@ impl StreamSession {
                     reason,
                     message,
                 };
-                self.write_at(place, Reply::Answer(answer.into()));
+                self.write_at(place, Held::Other(Box::new(Reply::Answer(answer.into()))));
             }
             Some(reply) => self.reply_to_publish(reply, Err(refusal)),
             None => {}
@@ -424,8 +479,15 @@ impl StreamSession {
     }
 
     fn reply_to_publish(&mut self, (reply, place): PlacedReply, result: Result<Written, Refusal>) {
-        let reply = match (reply, result) {
-            (PublishReply::Silent, _) => return,
+        if let Some(reply) = self.reply_of(reply, result) {
+            self.write_at(place, Held::Other(Box::new(reply)));
+        }
+    }
+
+    /// `None` if the client wants no answer.
+    fn reply_of(&self, reply: PublishReply, result: Result<Written, Refusal>) -> Option<Reply> {
+        Some(match (reply, result) {
+            (PublishReply::Silent, _) => return None,
             (PublishReply::Binary { request_id }, result) => {
                 let (outcome, owner) = match result {
                     Ok(written) => {
@@ -453,8 +515,7 @@ impl StreamSession {
                 let refusal = refusal.for_json(&self.offer);
                 Reply::Answer(PublishErrorAnswer::new(request_id, refusal).into())
             }
-        };
-        self.write_at(place, reply);
+        })
     }
 
     /// Gives a new publish its sequence number in the order of answers; 0 if its answer is not ordered.
@@ -466,17 +527,33 @@ impl StreamSession {
         (reply, window.map_or(0, Window::reserve))
     }
 
-    fn write_at(&mut self, place: u64, reply: Reply) {
+    fn write_at(&mut self, place: u64, answer: Held) {
         if self.window.as_mut().is_none_or(|window| window.pass(place)) {
-            self.write(reply);
+            self.write_answer(answer);
         } else if let Some(window) = &mut self.window {
-            window.hold(place, reply);
+            window.hold(place, answer);
         }
         self.write_held();
     }
 
     fn write_held(&mut self) {
-        while let Some(reply) = self.window.as_mut().and_then(Window::pop) {
+        while let Some(answer) = self.window.as_mut().and_then(Window::pop) {
+            self.write_answer(answer);
+        }
+    }
+
+    fn write_answer(&mut self, answer: Held) {
+        let reply = match answer {
+            Held::Other(reply) => Some(*reply),
+            Held::Stored(stored) => {
+                let written = Written {
+                    first_offset: stored.first_offset,
+                    owner: stored.owner.map(Arc::unwrap_or_clone),
+                };
+                self.reply_of(stored.reply, Ok(written))
+            }
+        };
+        if let Some(reply) = reply {
             self.write(reply);
         }
     }

@@ -3,17 +3,25 @@
 
 use std::collections::VecDeque;
 
-use super::Reply;
+use super::{Reply, Stored};
 
 /// How many window entries an idle stream keeps allocated.
 const IDLE_PLACES: usize = 16;
+
+/// An answer that waits for earlier ones.
+#[derive(Debug)]
+pub(super) enum Held {
+    /// The usual case, which takes no allocation.
+    Stored(Stored),
+    Other(Box<Reply>),
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Window {
     /// The sequence number (*place*) of the oldest unanswered publish.
     first: u64,
     /// One entry for each publish from `first` on, with its answer if that waits for earlier ones.
-    held: VecDeque<Option<Box<Reply>>>,
+    held: VecDeque<Option<Held>>,
 }
 
 impl Window {
@@ -36,17 +44,19 @@ impl Window {
         is_next
     }
 
-    pub(super) fn hold(&mut self, place: u64, reply: Reply) {
-        self.held[(place - self.first) as usize] = Some(Box::new(reply));
+    pub(super) fn hold(&mut self, place: u64, answer: Held) {
+        self.held[(place - self.first) as usize] = Some(answer);
     }
 
     /// Removes the next answer to write, if it is ready and was waiting for earlier ones.
-    pub(super) fn pop(&mut self) -> Option<Reply> {
-        let reply = self.held.front_mut()?.take()?;
+    #[inline]
+    pub(super) fn pop(&mut self) -> Option<Held> {
+        let answer = self.held.front_mut()?.take()?;
         self.advance();
-        Some(*reply)
+        Some(answer)
     }
 
+    #[inline]
     fn advance(&mut self) {
         self.held.pop_front();
         self.first += 1;
