@@ -102,7 +102,10 @@ impl<H: Host> EventLoop<H> {
         } else if self.peers.owns(conn) {
             self.peers.handle_readable(cx, leader, conn, stream);
         } else {
-            self.links.handle_readable(cx, conn, stream);
+            let stored = self
+                .forwards
+                .read_answers(cx, &mut self.links, conn, stream);
+            self.clients.handle_stored(cx, stored.as_slice());
         }
     }
 

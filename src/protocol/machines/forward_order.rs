@@ -78,6 +78,7 @@ impl OrderChain {
 
     /// Whether a request other than the one identified by `token` is in flight. If so, both must use the same QUIC
     /// stream to the leader.
+    #[inline]
     pub fn follows_another(&mut self, token: u64) -> bool {
         let own = self.position(token);
         let is_sent = own.is_some_and(|at| self.entries[at].state == State::Sent);
@@ -85,6 +86,7 @@ impl OrderChain {
     }
 
     /// Adds the request identified by `token`, on route `way`, to the chain. Returns [`Turn::Send`] or [`Turn::Hold`].
+    #[inline]
     pub fn begin(&mut self, token: u64, way: u64) -> Turn {
         // All requests in flight must use the same route.
         let goes_along = self.entries.back().is_none_or(|last| last.way == way);
@@ -150,10 +152,16 @@ impl OrderChain {
             self.overtaken_held += newly.filter(|e| e.state == State::Held).count();
             self.overtaken = at;
         }
-        let Some(removed) = self.entries.remove(at) else {
+        let removed = match at {
+            0 => self.entries.pop_front(),
+            _ => self.entries.remove(at),
+        };
+        let Some(removed) = removed else {
             return;
         };
-        self.unsent.remove(&removed.sequence);
+        if removed.state != State::Sent {
+            self.unsent.remove(&removed.sequence);
+        }
         if at < self.overtaken {
             self.overtaken -= 1;
             self.overtaken_held -= usize::from(removed.state == State::Held);
@@ -221,10 +229,18 @@ impl OrderChain {
         found.ok()
     }
 
+    #[inline]
     fn position(&mut self, token: u64) -> Option<usize> {
+        if self.entries.front()?.token == token {
+            self.last_found = 0;
+            return Some(0);
+        }
+        self.search(token)
+    }
+
+    fn search(&mut self, token: u64) -> Option<usize> {
         let is_at = |at: &usize| self.entries.get(*at).is_some_and(|e| e.token == token);
         let likely = [
-            0,
             self.last_found,
             self.last_found + 1,
             self.entries.len().wrapping_sub(1),

@@ -17,6 +17,7 @@ use super::requests::forwarded;
 use super::stream::{client_code, Stream};
 use super::Clients;
 use crate::event_loop::context::{ClientBatch, Context, Failure, StreamReply};
+use crate::event_loop::forwarding::Stored;
 use crate::event_loop::host::{Host, Network};
 use crate::metrics::{AckOutcome, ClientCode, CoreMetrics, UnackedDrop};
 
@@ -115,6 +116,30 @@ impl Clients {
         });
     }
 
+    /// Acknowledges forwarded batches. Those of one stream that are next to each other are answered together.
+    pub(crate) fn handle_stored(&mut self, cx: &mut Context<impl Host>, stored: &[Stored]) {
+        for of_stream in stored.chunk_by(|a, b| a.batch.origin == b.batch.origin) {
+            let mut bytes = 0;
+            for Stored { batch, .. } in of_stream {
+                count_settled(cx, batch);
+                count_stored(&cx.metrics, batch, AckOutcome::Forwarded);
+                bytes += batch.bytes;
+            }
+            self.respond(cx, of_stream[0].batch.origin, bytes, |stream| {
+                let mut count = 0;
+                for Stored {
+                    batch,
+                    first_offset,
+                    owner,
+                } in of_stream
+                {
+                    count += stream.acknowledge(batch, *first_offset, Some(owner));
+                }
+                stream.send_acks(count);
+            });
+        }
+    }
+
     pub(super) fn publish_forwarded(
         &mut self,
         cx: &mut Context<impl Host>,
@@ -135,18 +160,11 @@ impl Clients {
         batch: ClientBatch,
         result: Result<(Option<Offset>, Option<Target>), Refusal>,
     ) {
-        let (m, publishes) = (&cx.metrics, 1 + batch.rest.len() as u64);
+        let m = &cx.metrics;
         count_settled(cx, &batch);
         match &result {
-            Ok((_, owner)) => {
-                let path = owner
-                    .as_ref()
-                    .map_or(AckOutcome::Local, |_| AckOutcome::Forwarded);
-                let records = batch.publishes().map(|it| u64::from(it.records));
-                m.publishes_acked.add(path, publishes);
-                m.published_records.add(records.sum());
-                m.published_bytes.add(batch.bytes as u64);
-            }
+            Ok((_, None)) => count_stored(m, &batch, AckOutcome::Local),
+            Ok((_, Some(_))) => count_stored(m, &batch, AckOutcome::Forwarded),
             Err(refusal) => batch
                 .publishes()
                 .for_each(|it| count_failed(m, it.is_acked, refusal)),
@@ -202,12 +220,23 @@ impl<H: Host> Stream<'_, H> {
     }
 }
 
+#[inline]
+fn count_stored(metrics: &CoreMetrics, batch: &ClientBatch, path: AckOutcome) {
+    let records = batch.publishes().map(|publish| u64::from(publish.records));
+    metrics
+        .publishes_acked
+        .add(path, 1 + batch.rest.len() as u64);
+    metrics.published_records.add(records.sum());
+    metrics.published_bytes.add(batch.bytes as u64);
+}
+
+#[inline]
 fn count_settled(cx: &Context<impl Host>, batch: &ClientBatch) {
     let (m, publishes) = (&cx.metrics, 1 + batch.rest.len() as u64);
     m.publishes_in_flight.sub(publishes);
     m.publish_in_flight_bytes.sub(batch.bytes as u64);
     m.publish_ack_us
-        .record_many_us(cx.elapsed_us(batch.taken_at), publishes);
+        .record_many_us(cx.micros_since(batch.taken_at), publishes);
 }
 
 pub(super) fn count_failed(m: &CoreMetrics, is_acked: bool, refusal: &Refusal) {

@@ -18,6 +18,7 @@ use felix_uring_protocol::wire::internal::Credential;
 
 use super::stream::Stream;
 use crate::event_loop::context::Timer;
+use crate::event_loop::forwarding::Sender;
 use crate::event_loop::host::Host;
 use crate::metrics::ClientCode;
 
@@ -37,7 +38,7 @@ pub(super) struct Identity {
     pub grant: Arc<Grant>,
     pub issue: Issue,
     /// Goes along with everything forwarded; the owner verifies it again.
-    pub credential: Credential,
+    pub sender: Rc<Sender>,
 }
 
 impl Identity {
@@ -159,16 +160,20 @@ fn identity_of(
     token: &str,
     last: Option<Rc<Identity>>,
 ) -> Result<Rc<Identity>, Denial> {
-    let is_same =
-        |last: &Rc<Identity>| Arc::ptr_eq(&last.grant, &grant) && last.credential.as_str() == token;
+    let is_same = |last: &Rc<Identity>| {
+        Arc::ptr_eq(&last.grant, &grant) && last.sender.credential.as_str() == token
+    };
     if let Some(last) = last.filter(is_same) {
         return Ok(last);
     }
     match Credential::new(token) {
         Ok(credential) => Ok(Rc::new(Identity {
+            sender: Rc::new(Sender {
+                credential,
+                grant: Arc::clone(&grant),
+            }),
             grant,
             issue,
-            credential,
         })),
         Err(_) => Err(AuthError::Malformed.into()),
     }

@@ -109,7 +109,7 @@ impl<H: Host> Stream<'_, H> {
             rest: Vec::new(),
             waiter: ClientBatch {
                 origin: self.id,
-                taken_at: self.cx.now,
+                taken_at: self.cx.mono,
                 bytes,
                 first: publish,
                 rest: Vec::new(),

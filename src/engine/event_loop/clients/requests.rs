@@ -1,5 +1,6 @@
 //! Which request goes where, questions about the cluster, and the way to a shard's owner.
 
+use std::rc::Rc;
 use std::sync::Arc;
 
 use felix_uring_protocol::catalog::{Consistency, RouteTable, ShardRoute, StreamRoute};
@@ -206,6 +207,7 @@ impl<H: Host> Stream<'_, H> {
         self.cx.request(shard.core.0, request, waiter)
     }
 
+    #[inline]
     pub(super) fn forward(
         &mut self,
         router: &mut Router<'_>,
@@ -216,8 +218,7 @@ impl<H: Host> Stream<'_, H> {
     ) {
         let body = ForwardBody {
             shard_id: Arc::clone(&shard.shard_id),
-            credential: identity.credential.clone(),
-            grant: Arc::clone(&identity.grant),
+            sender: Rc::clone(&identity.sender),
             origin: self.id,
             work,
         };

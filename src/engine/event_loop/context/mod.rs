@@ -223,6 +223,10 @@ impl<H: Host> Context<H> {
             && self.routes.consistency(shard) == Some(Consistency::Quorum)
     }
 
+    pub(super) fn micros_since(&self, earlier: MonoTime) -> u64 {
+        self.mono.as_micros().saturating_sub(earlier.as_micros())
+    }
+
     pub(super) fn elapsed_us(&self, since: Instant) -> u64 {
         self.now.saturating_duration_since(since).as_micros() as u64
     }

@@ -11,6 +11,7 @@ use felix_uring_protocol::machines::forward::ForwardOp;
 use felix_uring_protocol::machines::shares::Tenant;
 use felix_uring_protocol::machines::stream::{StateAt, TimeSearch};
 use felix_uring_protocol::machines::subscription::StartPosition;
+use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::wire::client::messages::StreamRecord;
 use felix_uring_protocol::wire::client::Features;
 use felix_uring_protocol::wire::internal::Kind;
@@ -69,7 +70,7 @@ pub(crate) enum GroupWrite {
 /// Publishes of one client stream that are stored as one batch and are not settled yet.
 pub(crate) struct ClientBatch {
     pub origin: (ConnId, StreamId),
-    pub taken_at: Instant,
+    pub taken_at: MonoTime,
     /// Of all its publishes.
     pub bytes: usize,
     /// Apart, so that a lone publish allocates nothing.
@@ -186,5 +187,5 @@ pub(crate) struct PeerRequest {
     pub replication_bytes: usize,
     /// Whose forward it is.
     pub tenant: Tenant,
-    pub read_at: Instant,
+    pub read_at: MonoTime,
 }

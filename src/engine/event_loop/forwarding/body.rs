@@ -1,5 +1,6 @@
 //! What a forward sends, whichever broker it is tried at.
 
+use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
@@ -20,11 +21,16 @@ use crate::transport::{ConnId, StreamId};
 /// The fixed part of a frame, and more than its names usually take.
 const FRAME_HEAD_BYTES: usize = 256;
 
-pub(crate) struct ForwardBody {
-    pub shard_id: Arc<ShardId>,
+/// The client in whose name requests are forwarded.
+pub(crate) struct Sender {
     pub credential: Credential,
     /// What the credential stands for, should this broker turn out to be the owner.
     pub grant: Arc<Grant>,
+}
+
+pub(crate) struct ForwardBody {
+    pub shard_id: Arc<ShardId>,
+    pub sender: Rc<Sender>,
     /// The client stream it came on.
     pub origin: (ConnId, StreamId),
     pub work: ForwardWork,
@@ -73,20 +79,20 @@ impl ForwardBody {
     /// The requests of its client that it carries, which is what the metrics count.
     pub(super) fn requests(&self) -> u64 {
         match &self.work {
-            ForwardWork::Publish(_, batch) => batch.publishes().count() as u64,
+            ForwardWork::Publish(_, batch) => 1 + batch.rest.len() as u64,
             ForwardWork::Cache(..) => 1,
         }
     }
 
-    /// About the size of the frame; `None` if a name or key is too long for the wire.
+    /// About the size of the frame; `None` if its key is too long for the wire.
+    #[inline]
     pub(super) fn frame_bytes(&self) -> Option<u32> {
         let (key, bytes) = match &self.work {
             ForwardWork::Publish(payloads, _) => ("", payloads.as_wire().len()),
             ForwardWork::Cache(request, _) => (&*request.key, request.held_bytes()),
         };
-        let mut texts = self.shard_id.names().into_iter().chain([key]);
-        let fits = texts.all(|text| text.len() <= MAX_STR_BYTES);
-        fits.then(|| u32::try_from(FRAME_HEAD_BYTES + bytes).unwrap_or(u32::MAX))
+        (key.len() <= MAX_STR_BYTES)
+            .then(|| u32::try_from(FRAME_HEAD_BYTES + bytes).unwrap_or(u32::MAX))
     }
 
     /// The frame for `target`, in pieces that are sent one behind the other.
@@ -99,7 +105,7 @@ impl ForwardBody {
     ) -> Result<[Bytes; 3], EncodeError> {
         let shard = ShardRef::of(&self.shard_id, target.generation)?;
         let credential = match kind {
-            ForwardKind::Authorized => Some(&self.credential),
+            ForwardKind::Authorized => Some(&self.sender.credential),
             ForwardKind::Legacy => None,
         };
         match &self.work {
@@ -123,7 +129,7 @@ impl ForwardBody {
                     credential: credential.cloned(),
                 };
                 if request.is_versioned() {
-                    op.credential = Some(self.credential.clone());
+                    op.credential = Some(self.sender.credential.clone());
                     return Extension::ConditionalOp(op, request.condition()).parts_in(scratch);
                 }
                 encode_into(&Message::CacheOp(op), scratch)?;

@@ -1,18 +1,18 @@
-//! Requests for shards of other brokers: one [`Forward`] machine each, from start to outcome.
+//! Requests for shards of other brokers, from start to outcome.
 //!
-//! The machine picks the target and decides about retries; [`order`] keeps the publishes of one
-//! client stream to one shard in order.
+//! Once an attempt has failed, a [`Forward`] machine picks the target and decides about retries. [`order`] keeps the
+//! publishes of one client stream to one shard in order.
 //!
 //! Invariant INV-4: a forwarded request is answered from the owner's answer and from nothing else.
 
 mod admission;
 mod body;
 mod order;
+mod stored;
 
 use std::collections::VecDeque;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
-use std::time::Instant;
 
 use bytes::BytesMut;
 use felix_uring_protocol::catalog::{NameSet, RouteTable, ShardRoute};
@@ -26,31 +26,35 @@ use felix_uring_protocol::machines::outcome::{
     ForwardKind, IndeterminateCause, NotSentCause, Outcome, PeerCode, PeerError, Refused,
     SendResult, Target, UnknownCause,
 };
-use felix_uring_protocol::machines::peer::{self, Streams};
+use felix_uring_protocol::machines::peer::{self, Placed, Streams};
 use felix_uring_protocol::machines::MonoTime;
 
 use super::context::{
     peer_code, Context, Failure, Reply, Request, Response, Slots, Timer, Waiter, Work,
 };
 use super::host::Host;
-use super::links::{ForwardEvent, LinkPlace, Links, Publish, Requester};
+use super::links::{ForwardEvent, LinkId, LinkPlace, Links, Publish, Requester};
 use super::replication::Leader;
 use crate::metrics;
 use crate::transport::{ConnId, StreamId};
 use admission::Unsent;
 use order::{ChainId, ForwardOrders};
 
-pub(super) use body::{ForwardBody, ForwardWork};
+pub(super) use body::{ForwardBody, ForwardWork, Sender};
+pub(super) use stored::Stored;
 
 struct Pending {
-    machine: Forward,
+    /// `None` until an attempt fails; see [`Self::machine`].
+    machine: Option<Box<Forward>>,
     body: ForwardBody,
     /// Of the current attempt.
     target: Target,
-    sent_at: Instant,
+    sent_at: MonoTime,
+    begun_at: MonoTime,
     /// When the client's request was read.
     since: MonoTime,
-    permit: Option<Permit>,
+    /// Small writes mostly have none.
+    permit: Option<Box<Permit>>,
     /// The attempt waits for others of its chain.
     held: Option<ForwardKind>,
     /// Cache operations have none.
@@ -65,6 +69,7 @@ pub(super) struct Forwards {
     pending: Slots<Pending>,
     orders: ForwardOrders,
     finished: VecDeque<(ForwardWork, Outcome<PeerReply>)>,
+    stored: stored::Buffers,
     /// Rounds of housekeeping until the shards that were opening at the last catalog count as open.
     opening_rounds: u8,
     /// Owners that have refused kind 34 since the last housekeeping.
@@ -81,6 +86,7 @@ impl Forwards {
             pending: Slots::default(),
             orders: ForwardOrders::default(),
             finished: VecDeque::new(),
+            stored: stored::Buffers::default(),
             opening_rounds: 0,
             unversioned: NameSet::default(),
             scratch: BytesMut::with_capacity(64 << 10),
@@ -92,6 +98,7 @@ impl Forwards {
         self.admission.waiting() + self.pending.len() + self.finished.len()
     }
 
+    #[inline]
     pub(super) fn start<H: Host>(
         &mut self,
         cx: &mut Context<H>,
@@ -128,28 +135,30 @@ impl Forwards {
             body,
             since,
         } = forward;
-        let limits = cx.settings.forward_limits;
-        let (mut machine, step) = Forward::start(body.op(), target.clone(), cx.mono, limits);
-        if cx.routes.catalog().view().is_some() {
-            machine.expect_failover();
-        }
         let (conn, stream) = body.origin;
         let is_ordered = matches!(body.work, ForwardWork::Publish(..));
         let chain = is_ordered.then(|| self.orders.chain((conn, stream, body.shard_id.clone())));
-        let id = self.pending.insert(Pending {
-            machine,
+        let id = self.pending.next_token();
+        let turn = chain.map_or(Turn::Send, |chain| {
+            self.orders.begin(chain, id, &target.node)
+        });
+        self.pending.insert(Pending {
+            machine: None,
             body,
             target,
-            sent_at: cx.now,
+            sent_at: cx.mono,
+            begun_at: cx.mono,
             since,
-            permit,
+            permit: permit.map(Box::new),
             held: None,
             chain,
             place: None,
         });
-        self.step(cx, links, id, step);
+        self.attempt(cx, links, id, ForwardKind::Authorized, turn);
         // At once: the next publish of the chain must see which stream this one took.
-        self.run(cx, links, leader);
+        if links.has_work() || self.orders.has_changed() {
+            self.run(cx, links, leader);
+        }
     }
 
     /// This broker as the target of a publish to its own shard, if the publish must queue behind
@@ -213,10 +222,9 @@ impl Forwards {
             (Step::WaitUntil(at), _) => cx.timers.push(at, Timer::Forward { token: id }),
             (Step::Finish(outcome), _) => self.finish(cx, id, outcome),
             (Step::Send { target, kind }, Some(pending)) => {
-                let turn = match (pending.chain, pending.machine.attempts()) {
-                    (None, _) => Turn::Send,
-                    (Some(chain), 1) => self.orders.begin(chain, id, &target.node),
-                    (Some(chain), _) => self.orders.on_retry(chain, id, &target.node),
+                let turn = match pending.chain {
+                    Some(chain) => self.orders.on_retry(chain, id, &target.node),
+                    None => Turn::Send,
                 };
                 pending.target = target;
                 self.attempt(cx, links, id, kind, turn);
@@ -240,17 +248,17 @@ impl Forwards {
         }
         match turn {
             Turn::Send if pending.target.node == cx.me => pending.send_here(cx, id),
-            Turn::Send => {
-                if let Err(cause) = pending.send(cx, links, &mut self.orders, id, kind) {
-                    self.handle_result(cx, links, id, kind, SendResult::NotSent(cause));
-                }
-            }
+            Turn::Send => match pending.send(cx, links, &mut self.orders, id, kind) {
+                Ok((link, Some(placed))) => self.write(cx, links, id, link, placed),
+                Ok((_, None)) => {}
+                Err(cause) => self.handle_result(cx, links, id, kind, SendResult::NotSent(cause)),
+            },
             Turn::Hold => {
                 cx.metrics.forwards_held.add(pending.body.requests());
                 pending.held = Some(kind);
             }
             Turn::GiveUp => {
-                let step = pending.machine.on_overtaken();
+                let step = pending.machine(cx).on_overtaken();
                 self.step(cx, links, id, step);
             }
         }
@@ -265,44 +273,57 @@ impl Forwards {
     ) {
         match event {
             ForwardEvent::Done(kind, result) => self.handle_result(cx, links, id, kind, result),
-            ForwardEvent::Transmit {
-                link,
-                stream,
+            ForwardEvent::Transmit(link, placed) => self.write(cx, links, id, link, placed),
+        }
+    }
+
+    fn write(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        links: &mut Links,
+        id: u64,
+        link: LinkId,
+        placed: Placed,
+    ) {
+        let Some(Pending {
+            body,
+            target,
+            chain,
+            ..
+        }) = self.pending.get(id)
+        else {
+            return;
+        };
+        let Placed {
+            stream,
+            correlation,
+            kind,
+            ..
+        } = placed;
+        if let Some(chain) = *chain {
+            self.orders.note_slot(chain, stream);
+        }
+        if let (ForwardWork::Publish(payloads, _), ForwardKind::Authorized) = (&body.work, kind) {
+            let publish = Publish {
                 correlation,
-                kind,
-            } => {
-                let Some(pending) = self.pending.get(id) else {
-                    return;
-                };
-                if let Some(chain) = pending.chain {
-                    self.orders.note_slot(chain, stream);
-                }
-                let Pending { body, target, .. } = pending;
-                if let (ForwardWork::Publish(payloads, _), ForwardKind::Authorized) =
-                    (&body.work, kind)
-                {
-                    let publish = Publish {
-                        correlation,
-                        shard: &body.shard_id,
-                        generation: target.generation,
-                        credential: &body.credential,
-                        payloads,
-                    };
-                    if links.write_shared(cx, link, stream, &publish) {
-                        cx.metrics.forwards_shared.add(body.requests());
-                        return cx.metrics.forwards_sent.add(body.requests());
-                    }
-                }
-                let frame = body.frame(&mut self.scratch, correlation, target, kind);
-                match &frame {
-                    Ok(_) => cx.metrics.forwards_sent.add(body.requests()),
-                    Err(error) => {
-                        tracing::warn!(peer = %target.node, %error, "a forward does not fit a frame")
-                    }
-                }
-                links.write(cx, link, stream, correlation, frame.ok());
+                shard: &body.shard_id,
+                generation: target.generation,
+                credential: &body.sender.credential,
+                payloads,
+            };
+            if links.write_shared(cx, link, stream, &publish) {
+                cx.metrics.forwards_shared.add(body.requests());
+                return cx.metrics.forwards_sent.add(body.requests());
             }
         }
+        let frame = body.frame(&mut self.scratch, correlation, target, kind);
+        match &frame {
+            Ok(_) => cx.metrics.forwards_sent.add(body.requests()),
+            Err(error) => {
+                tracing::warn!(peer = %target.node, %error, "a forward does not fit a frame")
+            }
+        }
+        links.write(cx, link, stream, correlation, frame.ok());
     }
 
     /// The reply to an attempt at this broker, which is treated like a peer's.
@@ -367,7 +388,9 @@ impl Forwards {
         }
         let (m, n) = (&cx.metrics, pending.body.requests());
         match &result {
-            SendResult::Ok(_) => m.forward_round_trip_us.record(cx.now - pending.sent_at),
+            SendResult::Ok(_) => m
+                .forward_round_trip_us
+                .record(cx.mono.since(pending.sent_at)),
             SendResult::NotLeader(_) => m.forwards_redirected.add(n),
             SendResult::Error(error) if error.code == PeerCode::UnsupportedKind => {
                 m.forwards_fell_back.add(n)
@@ -376,25 +399,24 @@ impl Forwards {
             SendResult::NotSent(_) => m.forwards_unreachable.add(n),
             SendResult::Error(_) | SendResult::Unknown(_) => {}
         }
-        let step = pending.machine.on_result(cx.mono, sent_as, result);
+        let step = match result {
+            SendResult::Ok(reply) => Step::Finish(Outcome::Done {
+                reply,
+                owner: pending.target.clone(),
+            }),
+            failure => pending.machine(cx).on_result(cx.mono, sent_as, failure),
+        };
         self.step(cx, links, id, step);
     }
 
     fn finish(&mut self, cx: &Context<impl Host>, id: u64, outcome: Outcome<PeerReply>) {
-        let Some(pending) = self.pending.remove(id) else {
+        let is_done = matches!(outcome, Outcome::Done { .. });
+        let may_be_applied = !matches!(outcome, Outcome::Refused(_));
+        let Some(pending) = self.remove(cx, id, is_done, may_be_applied) else {
             return;
         };
-        if let Some(permit) = pending.permit {
-            let is_done = matches!(outcome, Outcome::Done { .. });
-            self.admission.release(permit, is_done, cx.mono);
-        }
         let m = &cx.metrics;
         let n = pending.body.requests();
-        m.forwards_in_flight.sub(n);
-        if let Some(chain) = pending.chain {
-            let may_be_applied = !matches!(outcome, Outcome::Refused(_));
-            self.orders.on_finished(chain, id, may_be_applied);
-        }
         match &outcome {
             Outcome::Done { .. } => m.forwards_acked.add(n),
             Outcome::Refused(Refused::Peer(error))
@@ -411,10 +433,30 @@ impl Forwards {
         self.finished.push_back((pending.body.work, outcome));
     }
 
+    /// Takes a forward that has ended out of its window and its chain.
+    #[inline(always)]
+    fn remove(
+        &mut self,
+        cx: &Context<impl Host>,
+        id: u64,
+        is_done: bool,
+        may_be_applied: bool,
+    ) -> Option<Pending> {
+        let pending = self.pending.get_mut(id)?;
+        if let Some(permit) = pending.permit.take() {
+            self.admission.release(*permit, is_done, cx.mono);
+        }
+        cx.metrics.forwards_in_flight.sub(pending.body.requests());
+        if let Some(chain) = pending.chain {
+            self.orders.on_finished(chain, id, may_be_applied);
+        }
+        self.pending.remove(id)
+    }
+
     pub(super) fn handle_timer(&mut self, cx: &mut Context<impl Host>, links: &mut Links, id: u64) {
         if let Some(pending) = self.pending.get_mut(id) {
             let owner = current_owner(cx, &pending.body.shard_id);
-            let step = pending.machine.on_time(cx.mono, owner.as_ref());
+            let step = pending.machine(cx).on_time(cx.mono, owner.as_ref());
             self.step(cx, links, id, step);
         }
     }
@@ -425,7 +467,7 @@ impl Forwards {
         for id in self.pending.tokens() {
             let step = self.pending.get_mut(id).and_then(|pending| {
                 let owner = current_owner(cx, &pending.body.shard_id)?;
-                Some(pending.machine.on_route_changed(cx.mono, &owner))
+                Some(pending.machine.as_mut()?.on_route_changed(cx.mono, &owner))
             });
             self.step(cx, links, id, step.unwrap_or(Step::Nothing));
         }
@@ -439,6 +481,21 @@ impl Forwards {
 }
 
 impl Pending {
+    /// The machine, in the state in which it would be had it made the first attempt.
+    fn machine(&mut self, cx: &Context<impl Host>) -> &mut Forward {
+        self.machine.get_or_insert_with(|| {
+            let (target, limits) = (self.target.clone(), cx.settings.forward_limits);
+            let (mut machine, _) =
+                Forward::start::<()>(self.body.op(), target, self.begun_at, limits);
+            if cx.is_on_etcd() {
+                machine.expect_failover();
+            }
+            Box::new(machine)
+        })
+    }
+
+    /// Gives the attempt to its link. If that has placed it already, the caller must write it.
+    #[inline]
     fn send(
         &mut self,
         cx: &mut Context<impl Host>,
@@ -446,7 +503,7 @@ impl Pending {
         orders: &mut ForwardOrders,
         id: u64,
         kind: ForwardKind,
-    ) -> Result<(), NotSentCause> {
+    ) -> Result<(LinkId, Option<Placed>), NotSentCause> {
         let link = links.open(cx, &self.target.node);
         let link = link.ok_or(NotSentCause::UnknownPeer)?;
         if links.is_silent(link) {
@@ -459,11 +516,14 @@ impl Pending {
         let bytes = self.body.frame_bytes().ok_or(NotSentCause::Unencodable)?;
         let place = links.take_place(cx, link, cx.tenant(&self.body.shard_id.tenant), bytes);
         self.place = Some(place.ok_or(NotSentCause::InFlightFull)?);
-        let is_retry = self.machine.attempts() > 1;
+        let is_retry = self
+            .machine
+            .as_ref()
+            .is_some_and(|machine| machine.attempts() > 1);
         if is_retry {
             cx.metrics.forwards_retried.add(self.body.requests());
         }
-        self.sent_at = cx.now;
+        self.sent_at = cx.mono;
         let mut pin = self.chain.and_then(|chain| orders.pin(chain, id));
         // The next of the chain may come before this one is written, so the stream is chosen now.
         // A large answer must not hold up the answers on a stream for small requests either.
@@ -489,15 +549,14 @@ impl Pending {
             bytes,
             pin,
         };
-        links.request(cx, link, request);
-        Ok(())
+        Ok((link, links.transmit(cx, link, request)))
     }
 
     /// A redirect named this broker: the request goes through its own ownership check.
     fn send_here(&self, cx: &mut Context<impl Host>, id: u64) {
         let work = match &self.body.work {
             ForwardWork::Publish(payloads, _) => {
-                Work::Append(payloads.clone(), Arc::clone(&self.body.grant))
+                Work::Append(payloads.clone(), Arc::clone(&self.body.sender.grant))
             }
             ForwardWork::Cache(request, client) => Work::Cache(request.clone(), client.room.bytes),
         };

@@ -105,6 +105,11 @@ impl ForwardOrders {
         }
     }
 
+    /// Whether [`Self::next_release`] may have something.
+    pub(super) fn has_changed(&self) -> bool {
+        !self.changed.is_empty()
+    }
+
     /// The next held forward that need not wait any longer.
     pub(super) fn next_release(&mut self) -> Option<(u64, Turn)> {
         while let Some(&chain) = self.changed.last() {

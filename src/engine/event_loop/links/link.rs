@@ -4,10 +4,11 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 use felix_uring_protocol::ids::{CorrelationId, NodeId};
-use felix_uring_protocol::machines::convert::{decode_answer, PeerReply};
+use felix_uring_protocol::machines::convert::{decode_answer, BadAnswer, PeerReply};
 use felix_uring_protocol::machines::handshake::CloseCause;
+use felix_uring_protocol::machines::outcome::Appended;
 use felix_uring_protocol::machines::peer::{
-    ConnectionEpoch, LinkClose, LinkPhase, PeerLink, StreamSlot, ALL_STREAMS, MAX_STREAMS,
+    Answer, ConnectionEpoch, LinkClose, LinkPhase, PeerLink, StreamSlot, ALL_STREAMS, MAX_STREAMS,
 };
 use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::wire::internal::{encode, FrameReader, Hello, Message, Text};
@@ -200,7 +201,13 @@ impl Link {
         }
     }
 
-    pub(super) fn read(&mut self, cx: &mut Context<impl Host>, stream: StreamId) {
+    /// Adds to `stored` the forwarded publishes that the peer has stored. Other answers become actions of the machine.
+    pub(super) fn read(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        stream: StreamId,
+        stored: &mut Vec<(u64, Appended)>,
+    ) {
         let Some(conn) = &mut self.conn else {
             return;
         };
@@ -213,16 +220,23 @@ impl Link {
         let mut is_broken = !matches!(end, ReadEnd::Limit | ReadEnd::Blocked);
         let (machine, refused) = (&mut self.machine, &cx.metrics.frames_refused);
         let late = machine.late_answers();
-        while let Some(frame) = reader.next_frame() {
-            match decode_answer(frame) {
-                Ok((id, answer)) => machine.on_answer(conn.epoch, cx.mono, id, answer),
+        while let Some(answer) = next_answer(reader) {
+            let (id, answer) = match answer {
+                Ok(answer) => answer,
                 Err(fault) => {
                     tracing::warn!(peer = %machine.peer(), %fault, "unreadable answer");
                     refused.inc(FrameFault::PeerBody);
                     is_broken = true;
                     break;
                 }
+            };
+            if let Answer::PublishOk(PeerReply::Appended(offsets)) = answer {
+                if let Some(token) = machine.try_finish_publish(cx.mono, id, Requester::forward) {
+                    stored.push((token, offsets));
+                    continue;
+                }
             }
+            machine.on_answer(conn.epoch, cx.mono, id, answer);
         }
         refused.add(FrameFault::PeerLateAnswer, machine.late_answers() - late);
         if is_broken {
@@ -270,4 +284,15 @@ impl Link {
         cx.timers
             .arm(&mut self.timer_at, self.machine.next_deadline(), timer);
     }
+}
+
+#[inline(always)]
+fn next_answer(
+    reader: &mut FrameReader,
+) -> Option<Result<(CorrelationId, Answer<PeerReply>), BadAnswer>> {
+    let Some((id, first, last)) = reader.next_publish_ok() else {
+        return reader.next_frame().map(decode_answer);
+    };
+    let reply = PeerReply::Appended(Appended { first, last });
+    Some(Ok((id, Answer::PublishOk(reply))))
 }

@@ -21,9 +21,9 @@ use felix_uring_protocol::catalog::NameMap;
 use felix_uring_protocol::ids::{CorrelationId, NodeId};
 use felix_uring_protocol::machines::convert::PeerReply;
 use felix_uring_protocol::machines::correlation::Family;
-use felix_uring_protocol::machines::outcome::{ForwardKind, NotSentCause, SendResult};
+use felix_uring_protocol::machines::outcome::{Appended, ForwardKind, NotSentCause, SendResult};
 use felix_uring_protocol::machines::peer::{
-    ConnectionEpoch, LinkAction, LinkPhase, LinkReport, Request, StreamSlot,
+    ConnectionEpoch, LinkAction, LinkPhase, LinkReport, Placed, Request, StreamSlot,
 };
 use felix_uring_protocol::wire::internal::Extension;
 
@@ -54,18 +54,22 @@ pub(super) enum Requester {
     MultiRecordsProbe(ConnectionEpoch),
 }
 
+impl Requester {
+    fn forward(self) -> Option<u64> {
+        match self {
+            Self::Forward(token) => Some(token),
+            _ => None,
+        }
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct LinkId(u64);
 
 /// What a link has for a forward.
 pub(super) enum ForwardEvent {
     /// Pass the frame to [`Links::write`] before polling again.
-    Transmit {
-        link: LinkId,
-        stream: StreamSlot,
-        correlation: CorrelationId,
-        kind: ForwardKind,
-    },
+    Transmit(LinkId, Placed),
     Done(ForwardKind, SendResult<PeerReply>),
 }
 
@@ -153,6 +157,25 @@ impl Links {
         }
     }
 
+    /// Puts a request in flight, which the caller must write at once, or else queues it as [`Self::request`] does.
+    #[inline]
+    pub(super) fn transmit(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        id: LinkId,
+        request: Request<Requester>,
+    ) -> Option<Placed> {
+        let link = self.links.get_mut(id.0)?;
+        let placed = link.machine.try_transmit(cx.mono, &request);
+        match placed {
+            None => self.request(cx, id, request),
+            // Otherwise an older request times out first.
+            Some(_) if link.machine.in_flight() == 1 => link.arm_timer(cx),
+            Some(_) => {}
+        }
+        placed
+    }
+
     /// The state of the link to a follower, which is dialled if that is due.
     pub(super) fn connect(&mut self, cx: &mut Context<impl Host>, node: &NodeId) -> LinkState {
         let Some(Link { machine, .. }) = self.open(cx, node).and_then(|id| self.wake(id)) else {
@@ -218,10 +241,12 @@ impl Links {
         correlation: CorrelationId,
         frame: Option<[Bytes; 3]>,
     ) {
-        match (self.links.get_mut(id.0), frame) {
-            (Some(link), Some(frame)) => link.write(cx, stream, frame),
-            (Some(link), None) => link.handle_unwritten(cx, correlation),
-            (None, _) => {}
+        if let Some(frame) = frame {
+            if let Some(link) = self.links.get_mut(id.0) {
+                link.write(cx, stream, frame);
+            }
+        } else if let Some(link) = self.wake(id) {
+            link.handle_unwritten(cx, correlation);
         }
     }
 
@@ -247,13 +272,8 @@ impl Links {
                     let survey = |known| Extension::Survey { correlation, known }.parts().ok();
                     let frame = match token {
                         Requester::Forward(token) => {
-                            let event = ForwardEvent::Transmit {
-                                link: id,
-                                stream,
-                                correlation,
-                                kind,
-                            };
-                            return Some((token, event));
+                            let placed = Placed::new(stream, correlation, kind);
+                            return Some((token, ForwardEvent::Transmit(id, placed)));
                         }
                         Requester::Leader(token) => leader.encode(cx, token, correlation),
                         Requester::Survey => self.surveyor.as_mut().and_then(|it| {
@@ -352,14 +372,16 @@ impl Links {
         }
     }
 
+    /// Adds to `stored` the forwarded publishes that the peer has stored, which get no [`ForwardEvent`].
     pub(super) fn handle_readable(
         &mut self,
         cx: &mut Context<impl Host>,
         conn: ConnId,
         stream: StreamId,
+        stored: &mut Vec<(u64, Appended)>,
     ) {
         if let Some(link) = self.wake_conn(conn) {
-            link.read(cx, stream);
+            link.read(cx, stream, stored);
         }
     }
 

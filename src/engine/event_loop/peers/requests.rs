@@ -376,7 +376,7 @@ impl<H: Host> PeerStream<'_, H> {
             is_conditional,
             replication_bytes,
             tenant,
-            read_at: self.cx.now,
+            read_at: self.cx.mono,
         };
         self.cx.request(core, request, Waiter::Peer(waiter));
     }
@@ -387,7 +387,7 @@ impl<H: Host> PeerStream<'_, H> {
         let (kind, correlation) = (request.kind, request.correlation);
         let is_publish = kind == Kind::AuthorizedForwardPublish;
         if is_publish {
-            let took_us = self.cx.elapsed_us(request.read_at);
+            let took_us = self.cx.micros_since(request.read_at);
             self.cx.metrics.peer_publish_us.record_us(took_us);
         }
         match reply {

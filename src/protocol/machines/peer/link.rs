@@ -18,8 +18,8 @@
 use std::collections::VecDeque;
 
 use super::{
-    Answer, ConnectionEpoch, LinkAction, LinkClose, LinkCounters, LinkLimits, LinkPhase, Request,
-    StreamSlot, Streams,
+    Answer, ConnectionEpoch, LinkAction, LinkClose, LinkCounters, LinkLimits, LinkPhase, Placed,
+    Request, StreamSlot, Streams,
 };
 use crate::ids::{CorrelationId, NodeId};
 use crate::machines::backoff::Backoff;
@@ -251,6 +251,41 @@ impl<T: Copy, R> PeerLink<T, R> {
         self.not_sent(request.token, request.kind, refusal);
     }
 
+    /// [`Self::request`] without the queue of actions, for a request that can be transmitted at once. `None` if it cannot,
+    /// or an earlier action is still queued; the request has then not been taken.
+    #[inline]
+    pub fn try_transmit(&mut self, now: MonoTime, request: &Request<T>) -> Option<Placed> {
+        let may_go = self.actions.is_empty() && self.has_room(request.bytes);
+        match &mut self.state {
+            State::Up { used, .. } if may_go => *used = now,
+            _ => return None,
+        }
+        self.put_in_flight(now, request)
+    }
+
+    /// [`Self::on_answer`] without the queue of actions, for an [`Answer::PublishOk`] on the present connection. If `read`
+    /// accepts the publish's token, the publish is done, and gets no `Done` action. With `None` nothing has changed.
+    #[inline]
+    pub fn try_finish_publish<U>(
+        &mut self,
+        now: MonoTime,
+        correlation: CorrelationId,
+        read: impl FnOnce(T) -> Option<U>,
+    ) -> Option<U> {
+        let State::Up { used, .. } = &mut self.state else {
+            return None;
+        };
+        let sent = *self.in_flight.get(correlation)?;
+        if sent.family != Family::Publish || !self.actions.is_empty() {
+            return None;
+        }
+        let token = read(sent.token)?;
+        *used = now;
+        self.in_flight.take(correlation);
+        self.streams.remove(sent.stream, sent.bytes);
+        Some(token)
+    }
+
     /// The QUIC handshake is complete and stream 0 is open. Sends `Hello`; the link is up only after `HelloOk`.
     pub fn on_connected(&mut self, epoch: ConnectionEpoch, now: MonoTime) {
         if let (&State::Connecting { deadline }, true) = (&self.state, epoch == self.epoch) {
@@ -404,5 +439,56 @@ fn greeting_answer<R>(
         | Answer::ReplicateOk(_)
         | Answer::NotLeader(_)
         | Answer::NotLeaderUnnamed => handshake.on_answer(correlation, answer.shape(), ""),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::machines::handshake::HELLO_CORRELATION;
+    use crate::machines::outcome::ForwardKind;
+
+    #[test]
+    fn a_request_skips_the_queue_of_actions_only_where_that_changes_nothing() {
+        let request = |token, family, bytes| Request {
+            token,
+            family,
+            kind: ForwardKind::Authorized,
+            bytes,
+            pin: None,
+        };
+        let publish = request(1, Family::Publish, 100);
+        let now = MonoTime::ZERO;
+        let mut link =
+            PeerLink::<u32, ()>::new(NodeId::new("b").unwrap(), LinkLimits::default(), 42);
+        link.connect(now);
+        let Some(LinkAction::Dial { epoch }) = link.poll_action() else {
+            panic!("nothing was dialled");
+        };
+        link.on_connected(epoch, now);
+        while link.poll_action().is_some() {}
+        assert_eq!(link.try_transmit(now, &publish), None);
+        let node_id = "b".into();
+        link.on_answer(epoch, now, HELLO_CORRELATION, Answer::HelloOk { node_id });
+        while link.poll_action().is_some() {}
+
+        let first = link.try_transmit(now, &publish).unwrap().correlation;
+        assert_eq!(
+            link.try_transmit(now, &request(2, Family::Publish, u32::MAX)),
+            None
+        );
+
+        link.request(now, request(3, Family::ReplicateRecords, 100));
+        assert_eq!(link.try_transmit(now, &publish), None);
+        assert_eq!(link.try_finish_publish(now, first, Some), None);
+        let Some(LinkAction::Transmit { correlation, .. }) = link.poll_action() else {
+            panic!("nothing was transmitted");
+        };
+        assert_eq!(link.try_finish_publish(now, correlation, Some), None);
+        assert_eq!(link.try_finish_publish(now, first, |_| None::<u32>), None);
+        assert_eq!(link.try_finish_publish(now, first, Some), Some(1));
+        assert_eq!(link.try_finish_publish(now, first, Some), None);
+        assert_eq!(link.in_flight(), 1);
+        assert!(link.poll_action().is_none());
     }
 }

@@ -54,6 +54,7 @@ impl Streams {
     }
 
     /// Chooses a stream for a request, and adds the request's size to that stream's unanswered bytes.
+    #[inline]
     pub fn place(&mut self, bytes: u32, pin: Option<StreamSlot>) -> StreamSlot {
         let slot = match pin {
             Some(pin) if usize::from(pin.0) < self.count || pin.is_for_replication() => pin,
@@ -81,6 +82,7 @@ impl Streams {
         StreamSlot((class.start + key as usize % class.len()) as u8)
     }
 
+    #[inline]
     fn least_loaded(&self, bytes: u32) -> StreamSlot {
         let class = self.size_class(bytes);
         let best = class.min_by_key(|&i| self.unanswered_bytes[i]).unwrap_or(0);

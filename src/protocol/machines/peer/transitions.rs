@@ -3,7 +3,7 @@
 //! Every request gets exactly one result, and none is sent unless the link is up.
 
 use super::link::{InFlight, PeerLink, State};
-use super::{Answer, ConnectionEpoch, LinkAction, LinkClose, LinkReport, Request};
+use super::{Answer, ConnectionEpoch, LinkAction, LinkClose, LinkReport, Placed, Request};
 use crate::ids::CorrelationId;
 use crate::machines::backoff::Severity;
 use crate::machines::correlation::{Completion, Family};
@@ -37,10 +37,37 @@ impl<T: Copy, R> PeerLink<T, R> {
     }
 
     pub(super) fn transmit(&mut self, now: MonoTime, request: Request<T>) {
-        let kind = match self.legacy_only {
-            true => ForwardKind::Legacy,
-            false => request.kind,
-        };
+        let token = request.token;
+        match self.put_in_flight(now, &request) {
+            Some(Placed {
+                stream,
+                correlation,
+                kind,
+            }) => self.actions.push_back(LinkAction::Transmit {
+                token,
+                stream,
+                correlation,
+                kind,
+            }),
+            None => {
+                self.counters.shed += 1;
+                self.not_sent(token, self.kind_of(&request), NotSentCause::InFlightFull);
+            }
+        }
+    }
+
+    fn kind_of(&self, request: &Request<T>) -> ForwardKind {
+        if self.legacy_only {
+            ForwardKind::Legacy
+        } else {
+            request.kind
+        }
+    }
+
+    /// `None` if all slots are taken.
+    #[inline]
+    pub(super) fn put_in_flight(&mut self, now: MonoTime, request: &Request<T>) -> Option<Placed> {
+        let kind = self.kind_of(request);
         let stream = self.streams.place(request.bytes, request.pin);
         let sent = InFlight {
             token: request.token,
@@ -50,19 +77,15 @@ impl<T: Copy, R> PeerLink<T, R> {
             stream,
         };
         let deadline = now + self.limits.request_timeout;
-        match self.in_flight.reserve(sent, request.family, deadline) {
-            Ok(correlation) => self.actions.push_back(LinkAction::Transmit {
-                token: request.token,
-                stream,
-                correlation,
-                kind,
-            }),
-            Err(_) => {
-                self.streams.remove(stream, request.bytes);
-                self.counters.shed += 1;
-                self.not_sent(request.token, kind, NotSentCause::InFlightFull);
-            }
-        }
+        let Ok(correlation) = self.in_flight.reserve(sent, request.family, deadline) else {
+            self.streams.remove(stream, request.bytes);
+            return None;
+        };
+        Some(Placed {
+            stream,
+            correlation,
+            kind,
+        })
     }
 
     pub(super) fn after_greeting_step(&mut self, now: MonoTime, step: DiallerStep) {

@@ -17,7 +17,7 @@ use bytes::{Buf, Bytes};
 use super::error::FatalReason;
 use super::header::{correlation_of, Header, CORRELATION_BYTES, HEADER_BYTES};
 use super::kind::{ExtensionKind, Kind};
-use crate::ids::CorrelationId;
+use crate::ids::{CorrelationId, Offset};
 use crate::limits::MAX_INTERNAL_BODY_BYTES;
 
 /// What a frame in pieces may reserve before its bytes are there.
@@ -124,6 +124,34 @@ impl FrameReader {
     #[doc(hidden)]
     pub fn next_frame(&mut self) -> Option<Frame> {
         self.read(true)
+    }
+
+    /// Takes the next frame if it is a `ForwardPublishOk` that lies in one chunk, and returns its correlation id, first
+    /// offset and last offset. These answers are many, so they are read in place.
+    #[doc(hidden)]
+    #[inline]
+    pub fn next_publish_ok(&mut self) -> Option<(CorrelationId, Offset, Offset)> {
+        const BODY_BYTES: usize = 24;
+        let expected = Header {
+            kind: Kind::ForwardPublishOk.code(),
+            length_bytes: BODY_BYTES as u32,
+        };
+        let (header, rest) = self.pending.front()?.split_first_chunk::<HEADER_BYTES>()?;
+        let is_next = matches!(self.state, State::Header { have: 0, .. })
+            && *header == expected.to_bytes()
+            && self.body_limit_bytes >= expected.length_bytes;
+        let (words, _) = rest
+            .first_chunk::<BODY_BYTES>()
+            .filter(|_| is_next)?
+            .as_chunks();
+        let word = |at: usize| u64::from_be_bytes(words[at]);
+        let answer = (CorrelationId(word(0)), Offset(word(1)), Offset(word(2)));
+        consume(
+            &mut self.pending,
+            &mut self.pending_bytes,
+            HEADER_BYTES + BODY_BYTES,
+        );
+        Some(answer)
     }
 
     fn read(&mut self, keeps_extensions: bool) -> Option<Frame> {
@@ -294,6 +322,7 @@ fn unknown(kind: u16, body: &[u8]) -> ReadEvent {
 }
 
 /// Drops `bytes` from the front chunk, which holds at least that many.
+#[inline]
 fn consume(pending: &mut VecDeque<Bytes>, pending_bytes: &mut usize, bytes: usize) {
     *pending_bytes -= bytes;
     if let Some(chunk) = pending.front_mut() {
@@ -313,4 +342,47 @@ fn reserve(partial: &mut Vec<u8>, taken: usize, pending_bytes: usize, length: us
     let arrived = partial.len() + pending_bytes;
     let target = length.min(FIRST_RESERVE_BYTES.max(2 * arrived));
     partial.reserve_exact(target.max(partial.len() + taken) - partial.len());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::publish_ok_frame;
+    use super::*;
+
+    #[test]
+    fn only_a_whole_publish_answer_at_a_frame_boundary_is_read_in_place() {
+        let answer = (CorrelationId(7), Offset(8), Offset(9));
+        let frame = publish_ok_frame(answer.0, answer.1, answer.2);
+        let reader_of = |chunks: &[&[u8]]| {
+            let mut reader = FrameReader::new();
+            for chunk in chunks {
+                reader.push(Bytes::copy_from_slice(chunk));
+            }
+            reader
+        };
+        let mut reader = reader_of(&[&[frame, frame].concat()]);
+        for expected in [Some(answer), Some(answer), None] {
+            assert_eq!(reader.next_publish_ok(), expected);
+        }
+        assert_eq!(reader.buffered_bytes(), 0);
+        assert_eq!(
+            reader_of(&[&frame[..35], &frame[35..]]).next_publish_ok(),
+            None
+        );
+
+        // The body of another frame looks like such an answer.
+        let other = Header {
+            kind: Kind::ForwardCacheOk.code(),
+            length_bytes: frame.len() as u32,
+        }
+        .to_bytes();
+        assert_eq!(
+            reader_of(&[&[&other[..], &frame].concat()]).next_publish_ok(),
+            None
+        );
+        let mut reader = reader_of(&[&other]);
+        assert_eq!(reader.next(), None);
+        reader.push(Bytes::copy_from_slice(&frame));
+        assert_eq!(reader.next_publish_ok(), None);
+    }
 }
