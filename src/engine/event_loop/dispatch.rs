@@ -130,7 +130,7 @@ impl<H: Host> EventLoop<H> {
     #[inline]
     pub(super) fn serve(&mut self, ticket: Ticket, request: Request) {
         // A leader's request waits for no slice, window or lease.
-        if matches!(request.work, Work::Replicate { .. }) {
+        if matches!(request.work, Work::Replicate { .. } | Work::ReplicateAll(_)) {
             return self.execute(ticket, request);
         }
         if self.cx.has_turn(&request) {
@@ -231,8 +231,9 @@ impl<H: Host> EventLoop<H> {
             } => {
                 let (key, from) = (ReplicaLogKey { shard, log }, (sender, connection));
                 let follower = &mut self.follower;
-                return follower.handle_request(cx, ticket, key, from, generation, body);
+                return follower.handle_request(cx, ticket.into(), key, from, generation, body);
             }
+            Work::ReplicateAll(shared) => return self.follower.handle_shared(cx, ticket, *shared),
             Work::Backup(request) => {
                 return self.backups.handle_request(cx, ticket, &shard, &request)
             }
@@ -298,8 +299,10 @@ impl<H: Host> EventLoop<H> {
                     .subscriptions_mut()
                     .handle_read(cx, token, read);
             }
-            Waiter::PeerBatch { frame, index } => {
-                self.peers.handle_batch_reply(cx, frame, index, reply)
+            Waiter::PeerBatches { frame, indexes } => {
+                let answers = reply!(ReplicatedAll);
+                self.peers
+                    .handle_batch_answers(cx, frame, &indexes, answers)
             }
             Waiter::Peer(request) => self.peers.handle_reply(cx, request, reply),
             Waiter::Forward { token: id } => {

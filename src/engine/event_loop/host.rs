@@ -96,6 +96,12 @@ pub enum Decision<'a> {
         machine: &'a FollowerLog,
         request: &'a FollowerRequest,
     },
+    /// A replica takes a batch on its short path, in place of a `ReplicaRequest` and the action that appends it.
+    ReplicaAppends {
+        key: &'a ReplicaLogKey,
+        machine: &'a FollowerLog,
+        request: &'a dyn Fn() -> FollowerRequest,
+    },
     Replica {
         key: &'a ReplicaLogKey,
         action: &'a FollowerAction,

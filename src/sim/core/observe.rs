@@ -126,6 +126,20 @@ pub(super) fn record(host: &SimHost, decision: Decision<'_>) {
             let (machine, request) = (machine.clone(), request.clone());
             host.check(move |core, env| core.on_replica_request(env, key, &machine, request));
         }
+        Decision::ReplicaAppends {
+            key,
+            machine,
+            request,
+        } => {
+            let key = key_of(&key.shard, SimLog::of(key.log));
+            let machine = machine.clone();
+            let request = request();
+            host.check(move |core, env| {
+                env.judge.count("batches_appended_at_once", 1);
+                core.seen.follower_work = Some((key, request.generation.0));
+                core.on_replica_request(env, key, &machine, request);
+            });
+        }
         Decision::Replica { key, action } => {
             let (key, action) = (key_of(&key.shard, SimLog::of(key.log)), action.clone());
             host.check(move |core, env| core.on_replica_action(env, key, action));
@@ -343,6 +357,12 @@ impl Core {
             env.judge.fail(
                 16,
                 format!("{self:?} holds records of {key:?} that it would not compare"),
+            );
+        }
+        if !before.short_path_agrees(&request) {
+            env.judge.fail(
+                92,
+                format!("{self:?} follows {key:?} by a wrong short path"),
             );
         }
         let view = self.view.map(|at| env.catalog.replica_view(at, key.shard));

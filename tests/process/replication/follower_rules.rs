@@ -2,6 +2,7 @@
 
 use felix_uring::wire::internal::ErrorCode::{LogConflict, Malformed};
 use felix_uring::wire::internal::{encode, Message, ReplicaLog};
+use felix_uring_protocol::wire::internal::{BatchAnswer, Extension, LogBatch, MultiRecordsWriter};
 
 use super::scripted_leader::{ask, bootstrap, outcome, rebuild, records, Site, GENERATION as G};
 use crate::support::dialler::raw_frame;
@@ -100,4 +101,41 @@ async fn no_generation_truncates_below_the_commit_offset_even_after_a_restart() 
     ] {
         assert_eq!(ask(&mut leader, &request).await, answer, "{request:?}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_batch_of_a_shared_frame_is_stored_only_with_its_checksum() {
+    let (site, log) = (Site::start(), ReplicaLog::Stream);
+    let (peer, mut leader) = site.leader(1).await;
+    assert_eq!(ask(&mut leader, &records(log, G, 0, &["a"])).await, Ok(1));
+    let mut shared = peer.open().await;
+    for (record, flipped_bits, refusal, tail) in [("x", 1, Some(Malformed), 1), ("b", 0, None, 2)] {
+        let Message::Records(batch) = records(log, G, 1, &[record]) else {
+            unreachable!()
+        };
+        let shard = batch.shard;
+        let mut frame = MultiRecordsWriter::with_capacity(0);
+        frame.push(&LogBatch {
+            names: Some(Box::new([shard.tenant, shard.namespace, shard.stream])),
+            log,
+            shard: shard.shard,
+            generation: shard.generation,
+            first_offset: 1,
+            checksum: batch.checksum ^ flipped_bits,
+            commit: None,
+            payloads: batch.payloads,
+        });
+        shared.send(frame.finish(batch.correlation)).await;
+        let Extension::MultiRecordsOk(_, answers) = shared.extension().await else {
+            panic!("another kind of answer");
+        };
+        assert_eq!(
+            answers,
+            [BatchAnswer {
+                refusal,
+                offset: tail
+            }]
+        );
+    }
+    assert_eq!(ask(&mut leader, &records(log, G, 1, &["b"])).await, Ok(2));
 }

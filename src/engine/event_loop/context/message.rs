@@ -11,7 +11,7 @@ use felix_uring_protocol::machines::cache::watch::{Held, WatchFilter};
 use felix_uring_protocol::machines::cache::{CacheFailure, CacheLog, CacheReply, CacheRequest};
 use felix_uring_protocol::machines::group::{GroupOp, GroupRefusal, GroupReply};
 use felix_uring_protocol::machines::outcome::Appended;
-use felix_uring_protocol::machines::replication::{ReplicateAnswer, ReplicateBody};
+use felix_uring_protocol::machines::replication::{ReplicaLogKey, ReplicateAnswer, ReplicateBody};
 use felix_uring_protocol::machines::stream::{Produced, Sequenced, StateAt};
 use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::wire::client::later::ListedGroup;
@@ -19,7 +19,8 @@ use felix_uring_protocol::wire::client::messages::{
     InspectedSubscription, ShardInspection, SubscriptionCursor, SubscriptionFilter,
 };
 use felix_uring_protocol::wire::internal::{
-    BackupAnswer, BackupRequest, FetchAnswer, FetchRequest, Payloads, RecordRole, ReplicaLog,
+    BackupAnswer, BackupRequest, BatchAnswer, BatchInFrame, FetchAnswer, FetchRequest, Payloads,
+    RecordRole, ReplicaLog,
 };
 use storage_uring::ReadBatch;
 
@@ -144,6 +145,8 @@ pub enum Work {
         connection: u64,
         body: ReplicateBody,
     },
+    /// The batches of a leader's frame that are for one core. The request names the first one's shard.
+    ReplicateAll(Box<SharedBatches>),
     /// A peer says that the stream or cache was removed, up to the request's generation.
     Fence,
     /// A read for a backup, or a write of a restore.
@@ -185,12 +188,22 @@ impl Work {
             | Self::Group { .. }
             | Self::ListGroups(_)
             | Self::Replicate { .. }
+            | Self::ReplicateAll(_)
             | Self::Fence
             | Self::Backup(_)
             | Self::Fetch(_)
             | Self::Cancel => 0,
         }
     }
+}
+
+/// Batches that stay in the frame in which they came.
+pub struct SharedBatches {
+    pub body: Bytes,
+    /// As in [`Work::Replicate`].
+    pub sender: Arc<str>,
+    pub connection: u64,
+    pub batches: Vec<(ReplicaLogKey, BatchInFrame)>,
 }
 
 /// What depends on the records that a stream's log holds.
@@ -325,6 +338,8 @@ pub enum Response {
     /// With the name after which more follow.
     Groups(Vec<ListedGroup>, Option<String>),
     Replicated(ReplicateAnswer),
+    /// In the order of the request's batches.
+    ReplicatedAll(Vec<BatchAnswer>),
     Stream(StreamReply),
     Inspected(Inspection),
     Backup(BackupAnswer),

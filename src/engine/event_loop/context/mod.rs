@@ -41,8 +41,8 @@ pub(super) use event_run::{EventFields, EventRun, EventRuns};
 pub(super) use exchange::Ticket;
 pub use message::{Control, CoreMessage};
 pub(super) use message::{
-    Failure, GroupWork, Inspection, Listing, Read, ReadRequest, Reply, Request, Response, StreamOp,
-    StreamReply, TrimOp, TrimReply, WatchRead, Work,
+    Failure, GroupWork, Inspection, Listing, Read, ReadRequest, Reply, Request, Response,
+    SharedBatches, StreamOp, StreamReply, TrimOp, TrimReply, WatchRead, Work,
 };
 pub(super) use meters::{Admission, Meter, Throttled};
 pub use retention::shard_of;

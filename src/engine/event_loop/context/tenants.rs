@@ -148,6 +148,7 @@ impl<H: Host> Context<H> {
         let is_first_read = !self.tenants.deferred_reads.holds(tenant);
         let is_write = match &request.work {
             Work::Replicate { .. }
+            | Work::ReplicateAll(_)
             | Work::Fence
             | Work::Backup(_)
             | Work::Fetch(_)

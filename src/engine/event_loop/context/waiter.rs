@@ -32,10 +32,10 @@ pub(crate) enum Waiter {
     },
     Subscribe(ClientSubscribe),
     Peer(PeerRequest),
-    /// A batch in a leader's frame of several.
-    PeerBatch {
+    /// The batches at these indexes of a leader's frame.
+    PeerBatches {
         frame: u64,
-        index: usize,
+        indexes: Vec<usize>,
     },
     /// A forward that was redirected to this broker.
     Forward {

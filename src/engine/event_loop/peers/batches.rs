@@ -1,25 +1,28 @@
-//! A leader's frame of several batches: each goes to its replica, and one answer confirms them all.
+//! A leader's frame of several batches: each core gets one request with its batches, and one answer confirms them all.
 //!
 //! A frame counts as one request of its stream and of the core, with the bytes of all its batches.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_uring_protocol::catalog::StreamRoute;
+use bytes::Bytes;
+use felix_uring_protocol::catalog::{ShardRoute, StreamRoute};
 use felix_uring_protocol::ids::CorrelationId;
 use felix_uring_protocol::machines::outcome::PeerCode;
 use felix_uring_protocol::machines::replication::types::kind_of;
-use felix_uring_protocol::machines::replication::{ReplicateAnswer, ReplicateBody};
+use felix_uring_protocol::machines::replication::ReplicaLogKey;
 use felix_uring_protocol::machines::shares::Tenant;
 use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::wire::internal::{
-    BatchAnswer, Extension, Kind, LogBatch, ShardRef, Text,
+    BatchAnswer, BatchInFrame, Extension, Kind, ShardRef, Text,
 };
 
 use super::requests::{find_stream, is_foreign};
 use super::stream::PeerStream;
 use super::Peers;
-use crate::event_loop::context::{peer_code, Context, Reply, Request, Response, Waiter, Work};
+use crate::event_loop::context::{
+    peer_code, Context, Failure, Request, SharedBatches, Waiter, Work,
+};
 use crate::event_loop::host::Host;
 use crate::transport::{ConnId, StreamId};
 
@@ -37,9 +40,9 @@ pub(super) struct SharedFrame {
     /// `None` once the frame is answered.
     correlation: Option<CorrelationId>,
     answers: Vec<BatchAnswer>,
+    /// How many cores have yet to reply.
     pending: usize,
     bytes: usize,
-    spans_cores: bool,
     first_reply_at: Option<MonoTime>,
 }
 
@@ -55,26 +58,91 @@ impl SharedFrame {
     }
 }
 
+/// The batches of a frame that go to one core.
+struct Part {
+    core: u16,
+    /// Their indexes in the frame.
+    indexes: Vec<usize>,
+    batches: Vec<(ReplicaLogKey, BatchInFrame)>,
+}
+
+/// The part for `core`. A new one has room for `likely` batches.
+fn part_for(parts: &mut Vec<Part>, core: u16, likely: usize) -> &mut Part {
+    let known = parts.iter().position(|part| part.core == core);
+    let at = known.unwrap_or_else(|| {
+        parts.push(Part {
+            core,
+            indexes: Vec::with_capacity(likely),
+            batches: Vec::with_capacity(likely),
+        });
+        parts.len() - 1
+    });
+    &mut parts[at]
+}
+
 impl<H: Host> PeerStream<'_, H> {
-    pub(super) fn replicate_all(&mut self, correlation: CorrelationId, batches: Vec<LogBatch>) {
+    pub(super) fn replicate_all(&mut self, correlation: CorrelationId, body: Bytes) {
+        let batches = match BatchInFrame::read_all(body.clone()) {
+            Ok(batches) => batches,
+            Err(error) => {
+                return self.refuse_unreadable(Kind::ReplicateRecords, correlation, error)
+            }
+        };
         let mut frame = SharedFrame {
             origin: self.id,
             correlation: Some(correlation),
             answers: vec![UNANSWERED; batches.len()],
             pending: 0,
             bytes: 0,
-            spans_cores: false,
             first_reply_at: None,
         };
-        let (token, routes) = (self.frames.next_token(), Arc::clone(&self.cx.routes));
-        let mut names = [""; 3].map(Text::shortened);
-        let (mut found, mut first_core) = (None, None);
+        let parts = self.admit_batches(&body, batches, &mut frame);
+        if parts.is_empty() {
+            return frame.answer(self);
+        }
+        frame.pending = parts.len();
+        self.load.take(self.cx, self.state, Tenant::NONE);
+        let frame = self.frames.insert(frame);
+        for Part {
+            core,
+            indexes,
+            batches,
+        } in parts
+        {
+            let (key, first) = &batches[0];
+            let shard = Arc::clone(&key.shard);
+            let generation = first.head.generation;
+            let work = Work::ReplicateAll(Box::new(SharedBatches {
+                body: body.clone(),
+                sender: self.conn.peer_name(),
+                connection: self.conn.serial,
+                batches,
+            }));
+            let waiter = Waiter::PeerBatches { frame, indexes };
+            self.cx
+                .request(core, Request::new(shard, generation, work), waiter);
+        }
+    }
+
+    /// Sorts the batches by core, and enters those that go to none in the frame's answer.
+    fn admit_batches(
+        &mut self,
+        body: &Bytes,
+        batches: Vec<BatchInFrame>,
+        frame: &mut SharedFrame,
+    ) -> Vec<Part> {
+        let routes = Arc::clone(&self.cx.routes);
+        let count = batches.len();
+        let mut names = <[Text; 3]>::default();
+        let mut found = None;
+        let mut parts = Vec::new();
         for (index, mut batch) in batches.into_iter().enumerate() {
-            self.count_request(Kind::records(batch.log));
+            let log = batch.head.log;
+            self.count_request(Kind::records(log));
             if let Some(others) = batch.names.take() {
                 (names, found) = (*others, None);
             }
-            let kind = kind_of(batch.log);
+            let kind = kind_of(log);
             found.take_if(|(of, _)| *of != kind);
             let find = || {
                 (
@@ -82,103 +150,78 @@ impl<H: Host> PeerStream<'_, H> {
                     find_stream(&routes, kind, names.each_ref().map(Text::as_str)),
                 )
             };
-            let stream = found.get_or_insert_with(find).1.map_err(|it| it.0);
-            match stream.and_then(|stream| self.admit_batch(stream, &names, batch)) {
-                Ok((core, request, bytes)) => {
-                    frame.spans_cores |= *first_core.get_or_insert(core) != core;
-                    frame.pending += 1;
-                    frame.bytes += bytes;
-                    self.conn.replication_bytes += bytes;
-                    self.cx.request(
-                        core,
-                        request,
-                        Waiter::PeerBatch {
-                            frame: token,
-                            index,
-                        },
-                    );
+            let stream = found.get_or_insert_with(find).1.map_err(|(code, _)| code);
+            match stream.and_then(|stream| self.route_batch(stream, &names, body, &batch)) {
+                Ok(route) => {
+                    frame.bytes += batch.wire_bytes();
+                    self.conn.replication_bytes += batch.wire_bytes();
+                    // A leader whose cores hold the same shards sends frames for one core only.
+                    let likely = if parts.is_empty() {
+                        count
+                    } else {
+                        count / usize::from(routes.cores())
+                    };
+                    let part = part_for(&mut parts, route.core.0, likely);
+                    let shard = Arc::clone(&route.shard_id);
+                    part.indexes.push(index);
+                    part.batches.push((ReplicaLogKey { shard, log }, batch));
                 }
                 Err(code) => frame.answers[index].refusal = Some(code),
             }
         }
-        if frame.pending == 0 {
-            return frame.answer(self);
-        }
-        self.load.take(self.cx, self.state, Tenant::NONE);
-        self.frames.insert(frame);
+        parts
     }
 
-    /// The core of a batch, the request for that core, and its size.
-    fn admit_batch(
-        &mut self,
-        stream: Option<&StreamRoute>,
+    #[inline]
+    fn route_batch<'r>(
+        &self,
+        stream: Option<&'r StreamRoute>,
         names: &[Text; 3],
-        batch: LogBatch,
-    ) -> Result<(u16, Request, usize), PeerCode> {
-        let LogBatch {
-            log,
-            shard,
-            generation,
-            ..
-        } = batch;
-        if is_foreign(log, &batch.payloads, batch.checksum) {
+        body: &Bytes,
+        batch: &BatchInFrame,
+    ) -> Result<&'r ShardRoute, PeerCode> {
+        let head = &batch.head;
+        if !batch.is_plain() && is_foreign(head.log, &batch.to_batch(body).payloads, head.checksum)
+        {
             return Err(PeerCode::UnsupportedKind);
         }
-        let body = ReplicateBody::of_shared(batch);
-        let bytes = body.wire_bytes();
-        self.check_replication_room(bytes).map_err(|it| it.0)?;
-        let Some(route) = stream.and_then(|it| it.shards.get(shard as usize)) else {
+        self.check_replication_room(batch.wire_bytes())
+            .map_err(|(code, _)| code)?;
+        let route = stream.and_then(|stream| stream.shards.get(head.shard as usize));
+        route.ok_or_else(|| {
             let [tenant, namespace, stream] = names.clone();
             let unknown = ShardRef {
                 tenant,
                 namespace,
                 stream,
-                shard,
-                generation,
+                shard: head.shard,
+                generation: head.generation,
             };
-            return Err(self.refusal_of_unknown(&unknown, kind_of(log)).0);
-        };
-        let work = Work::Replicate {
-            log,
-            sender: self.conn.peer_name(),
-            connection: self.conn.serial,
-            body,
-        };
-        Ok((
-            route.core.0,
-            Request::new(Arc::clone(&route.shard_id), generation, work),
-            bytes,
-        ))
+            self.refusal_of_unknown(&unknown, kind_of(head.log)).0
+        })
     }
 }
 
 impl Peers {
-    pub(crate) fn handle_batch_reply(
+    /// One core's answers to the batches at `indexes` of a frame.
+    pub(crate) fn handle_batch_answers(
         &mut self,
         cx: &mut Context<impl Host>,
         token: u64,
-        index: usize,
-        reply: Reply,
+        indexes: &[usize],
+        answers: Result<Vec<BatchAnswer>, Failure>,
     ) {
         let Some(frame) = self.frames.get_mut(token) else {
             return;
         };
-        if let Some(answer) = frame.answers.get_mut(index) {
-            (answer.refusal, answer.offset) = match reply {
-                Ok(Response::Replicated(ReplicateAnswer::Ok { durable_offset })) => {
-                    (None, durable_offset)
-                }
-                Ok(Response::Replicated(ReplicateAnswer::Refused {
-                    code,
-                    expected_offset,
-                    ..
-                })) => (Some(code), expected_offset),
-                Ok(_) => {
-                    cx.metrics.internal_faults.inc();
-                    (UNANSWERED.refusal, 0)
-                }
-                Err(failure) => (Some(failure.to_peer().0), 0),
-            };
+        let answers = answers.unwrap_or_else(|failure| {
+            let refusal = Some(failure.to_peer().0);
+            vec![BatchAnswer { refusal, offset: 0 }; indexes.len()]
+        });
+        if frame.correlation.is_some() {
+            for (index, answer) in indexes.iter().zip(answers) {
+                frame.answers[*index] = answer;
+            }
         }
         frame.first_reply_at.get_or_insert(cx.mono);
         frame.pending -= 1;
@@ -203,10 +246,8 @@ impl Peers {
     pub(super) fn answer_overdue_frames(&mut self, cx: &mut Context<impl Host>) {
         for token in self.frames.tokens() {
             let is_overdue = |it: &&mut SharedFrame| {
-                it.spans_cores
-                    && it
-                        .first_reply_at
-                        .is_some_and(|at| cx.mono >= at + OTHER_CORES_WAIT)
+                it.first_reply_at
+                    .is_some_and(|at| cx.mono >= at + OTHER_CORES_WAIT)
             };
             if let Some(frame) = self.frames.get_mut(token).filter(is_overdue) {
                 let mut so_far = SharedFrame {

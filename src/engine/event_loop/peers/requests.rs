@@ -23,9 +23,9 @@ use felix_uring_protocol::machines::replication::ReplicateAnswer;
 use felix_uring_protocol::machines::shares::Tenant;
 use felix_uring_protocol::machines::stream::is_valid_commit;
 use felix_uring_protocol::wire::internal::{
-    correlation_of, publish_ok_frame, refusal, replicate_ok_frame, CacheOk, CacheOp, ConditionalOk,
-    Credential, Extension, ExtensionKind, Kind, Message, MultiPublish, NotLeader, Payloads,
-    RecordRole, ReplicaLog, ShardRef, Text,
+    correlation_of, publish_ok_frame, refusal, replicate_ok_frame, BodyError, CacheOk, CacheOp,
+    ConditionalOk, Credential, Extension, ExtensionKind, Kind, Message, MultiPublish, NotLeader,
+    Payloads, RecordRole, ReplicaLog, ShardRef, Text,
 };
 
 use super::stream::{PeerRefusal, PeerStream};
@@ -234,9 +234,12 @@ impl<H: Host> PeerStream<'_, H> {
         body: bytes::Bytes,
     ) {
         let id = correlation_of(&body).unwrap_or_default();
+        if kind == ExtensionKind::MultiRecords {
+            return self.replicate_all(id, body);
+        }
         let extension = Extension::decode(kind, body);
         let kind = kind.base();
-        let detail = match extension {
+        let error = match extension {
             Ok(Extension::ConditionalOp(m, condition)) => {
                 self.count_request(kind);
                 let request = CacheRequest::of_conditional(&m, condition);
@@ -270,7 +273,6 @@ impl<H: Host> PeerStream<'_, H> {
             Ok(Extension::Fence { shard, log, .. }) => {
                 return self.submit_unrouted(id, &shard, log, Work::Fence, 0)
             }
-            Ok(Extension::MultiRecords(id, batches)) => return self.replicate_all(id, batches),
             Ok(Extension::Backup(request)) => return self.backup(request),
             Ok(Extension::Fetch(request)) => return self.fetch(request),
             Ok(Extension::Records(m))
@@ -291,10 +293,14 @@ impl<H: Host> PeerStream<'_, H> {
                 // The handshake delivers no answers.
                 None => return self.cx.metrics.internal_faults.inc(),
             },
-            Err(error) => error.to_string(),
+            Err(error) => error,
         };
+        self.refuse_unreadable(kind, id, error);
+    }
+
+    pub(super) fn refuse_unreadable(&mut self, kind: Kind, id: CorrelationId, error: BodyError) {
         self.cx.metrics.frames_refused.inc(FrameFault::PeerBody);
-        self.refuse(kind, id, (PeerCode::Malformed, &detail));
+        self.refuse(kind, id, (PeerCode::Malformed, &error.to_string()));
     }
 
     pub(super) fn check_replication_room(&self, bytes: usize) -> Result<(), PeerRefusal<'static>> {
@@ -431,6 +437,7 @@ impl<H: Host> PeerStream<'_, H> {
             }
             Ok(
                 Response::Read(_)
+                | Response::ReplicatedAll(_)
                 | Response::Group(_)
                 | Response::Groups(..)
                 | Response::Stream(_)

@@ -10,7 +10,7 @@ use storage_uring::{ReadBatch, Stamp};
 
 use super::commit::CommitRecord;
 use super::copy::COPY_MARK;
-use crate::wire::internal::{Mark, Marks, RecordRole};
+use crate::wire::internal::{Mark, Marks, MarksView, RecordRole};
 
 /// The largest label, in bytes, of a record from an ordinary publish (not a client's commit or an idempotent publish).
 pub const PLAIN_LABEL_BYTES: usize = 2 + u8::MAX as usize;
@@ -121,6 +121,11 @@ impl Labels {
 
     /// Replaces the labels by [those of a replicated batch](Self::of_marks), in the same memory.
     pub fn set_marks(&mut self, marks: Option<&Marks>, skip: usize) {
+        self.set_marks_in_place(marks.map(Marks::view), skip);
+    }
+
+    /// [`Self::set_marks`] for marks that lie in a frame.
+    pub fn set_marks_in_place(&mut self, marks: Option<MarksView<'_>>, skip: usize) {
         self.bytes.clear();
         self.runs.clear();
         self.latest_time_us = None;
@@ -165,8 +170,9 @@ impl Labels {
     }
 
     /// Calls `then` with [`Self::runs`], without an allocation if they are few.
+    #[inline]
     pub fn with_runs<T>(&self, then: impl FnOnce(&[(usize, &[u8])]) -> T) -> T {
-        let mut few = [(0, &[][..]); 8];
+        let mut few = [(0, &[][..]); 4];
         let Some(runs) = few.get_mut(..self.runs.len()) else {
             return then(&self.runs());
         };

@@ -85,28 +85,44 @@ impl Fields {
         Credential::from_wire(self.body.slice(start..self.at))
     }
 
+    /// How many bytes have been read.
+    pub(super) fn position(&self) -> usize {
+        self.at
+    }
+
+    pub(super) fn body(&self) -> &Bytes {
+        &self.body
+    }
+
     pub(super) fn take(&mut self, need: usize, field: &'static str) -> Result<Bytes, BodyError> {
+        let start = self.at;
+        self.skip(need, field)?;
+        Ok(self.body.slice(start..self.at))
+    }
+
+    #[inline]
+    pub(super) fn skip(&mut self, need: usize, field: &'static str) -> Result<(), BodyError> {
         let left = self.body.len() - self.at;
         if need > left {
             return Err(BodyError::PastEnd { field, need, left });
         }
-        let bytes = self.body.slice(self.at..self.at + need);
         self.at += need;
-        Ok(bytes)
+        Ok(())
     }
 
     pub(super) fn u8(&mut self, field: &'static str) -> Result<u8, BodyError> {
         self.array(field).map(u8::from_be_bytes)
     }
 
+    #[inline(always)]
     fn array<const N: usize>(&mut self, field: &'static str) -> Result<[u8; N], BodyError> {
-        let rest = self.body.get(self.at..).unwrap_or_default();
+        let rest = self.rest();
         let (need, left) = (N, rest.len());
-        let Some(bytes) = rest.first_chunk::<N>() else {
+        let Some(&bytes) = rest.first_chunk::<N>() else {
             return Err(BodyError::PastEnd { field, need, left });
         };
         self.at += N;
-        Ok(*bytes)
+        Ok(bytes)
     }
 
     pub(super) fn finish(&self) -> Result<(), BodyError> {
@@ -120,10 +136,12 @@ impl Fields {
 impl FieldSource for Fields {
     type Error = BodyError;
 
+    #[inline(always)]
     fn u64(&mut self, field: &'static str) -> Result<u64, BodyError> {
         self.array(field).map(u64::from_be_bytes)
     }
 
+    #[inline(always)]
     fn u32(&mut self, field: &'static str) -> Result<u32, BodyError> {
         self.array(field).map(u32::from_be_bytes)
     }
@@ -145,6 +163,7 @@ impl FieldSource for Fields {
         self.take(need, field)
     }
 
+    #[inline]
     fn payloads(&mut self) -> Result<Payloads, BodyError> {
         let (payloads, end) = Payloads::parse_at(&self.body, self.at)?;
         self.at = end;

@@ -8,7 +8,7 @@ use super::error::BodyError;
 use super::kind::ExtensionKind;
 
 const HAS_PUBLISHER: u8 = 0x80;
-const TIME_BYTES: usize = 8;
+pub(super) const TIME_BYTES: usize = 8;
 
 /// The part a record has in its log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -57,7 +57,7 @@ fn number(bytes: &[u8]) -> u64 {
 
 impl<'a> Mark<'a> {
     /// Takes one mark off the front.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn take(bytes: &mut &'a [u8]) -> Result<Self, BodyError> {
         // Nearly all records are plain and have a publisher.
         if let [HAS_PUBLISHER, len, rest @ ..] = *bytes {
@@ -72,6 +72,7 @@ impl<'a> Mark<'a> {
         Self::take_any(bytes)
     }
 
+    #[inline(never)]
     fn take_any(bytes: &mut &'a [u8]) -> Result<Self, BodyError> {
         let first = take(bytes, 1)?[0];
         let role = match first & !HAS_PUBLISHER {
@@ -178,14 +179,33 @@ impl Marks {
     #[inline]
     pub fn iter(&self) -> impl Iterator<Item = (Mark<'_>, Option<u64>)> {
         let mut rest = &self.section[..];
-        let mut times = self.times();
+        let mut times = self.view().times();
         std::iter::from_fn(move || Some((Mark::take(&mut rest).ok()?, times.next())))
     }
 
+    #[inline]
+    pub fn view(&self) -> MarksView<'_> {
+        MarksView {
+            section: &self.section,
+            times: self.times.as_deref().unwrap_or_default(),
+        }
+    }
+}
+
+/// [`Marks`] where they lie in a frame.
+#[derive(Debug, Clone, Copy)]
+#[doc(hidden)]
+pub struct MarksView<'a> {
+    pub(super) section: &'a [u8],
+    /// Empty if the batch has none.
+    pub(super) times: &'a [u8],
+}
+
+impl<'a> MarksView<'a> {
     /// Each record's mark as it is encoded, and its time.
     #[inline]
-    pub(crate) fn encoded(&self) -> impl Iterator<Item = (&[u8], Option<u64>)> {
-        let mut rest = &self.section[..];
+    pub(crate) fn encoded(self) -> impl Iterator<Item = (&'a [u8], Option<u64>)> {
+        let mut rest = self.section;
         let mut times = self.times();
         std::iter::from_fn(move || {
             let from = rest;
@@ -195,8 +215,8 @@ impl Marks {
     }
 
     #[inline]
-    fn times(&self) -> impl Iterator<Item = u64> + '_ {
-        let (times, _) = self.times.as_deref().unwrap_or_default().as_chunks();
+    fn times(self) -> impl Iterator<Item = u64> + 'a {
+        let (times, _) = self.times.as_chunks();
         times.iter().copied().map(u64::from_be_bytes)
     }
 }

@@ -53,7 +53,7 @@ pub use fetch::{FetchAnswer, FetchForm, FetchRequest};
 pub use header::{correlation_of, Header, CORRELATION_BYTES, HEADER_BYTES, MAGIC, VERSION};
 pub use kind::{Family, Kind, Role};
 #[doc(hidden)]
-pub use marks::{Mark, Marks, RecordRole};
+pub use marks::{Mark, Marks, MarksView, RecordRole};
 pub use message::{
     Bootstrap, CacheOk, CacheOp, ForwardPublish, Hello, Message, NotLeader, Rebuild, Records,
     Refusal, ReplicateRefusal, ShardRef,
@@ -61,7 +61,7 @@ pub use message::{
 #[doc(hidden)]
 pub use multi_publish::{MultiPublish, MultiPublishWriter};
 #[doc(hidden)]
-pub use multi_records::{BatchAnswer, LogBatch, MAX_SHARED_BATCHES};
+pub use multi_records::{BatchAnswer, BatchHead, BatchInFrame, LogBatch, MAX_SHARED_BATCHES};
 pub use payloads::{batch_checksum, Payloads, PayloadsIter};
 pub use reader::{BrokenStream, FrameReader, ReadEvent};
 pub use sides::{

@@ -1,13 +1,16 @@
 //! Kinds 0x4612 and 0x4613: batches of several logs for one follower, and the one answer to them all.
 
-use bytes::{BufMut, BytesMut};
+use std::ops::Range;
+use std::sync::LazyLock;
+
+use bytes::{BufMut, Bytes, BytesMut};
 
 use super::codes::{ErrorCode, ReplicaLog};
 use super::decode::Fields;
 use super::error::BodyError;
 use super::kind::ExtensionKind;
-use super::marks::Marks;
-use super::payloads::Payloads;
+use super::marks::{Mark, Marks, MarksView, RecordRole, TIME_BYTES};
+use super::payloads::{Payloads, PayloadsIter, COUNT_BYTES};
 use super::source::FieldSource;
 use super::text::Text;
 use crate::ids::Generation;
@@ -36,33 +39,178 @@ pub struct BatchAnswer {
     pub offset: u64,
 }
 
-impl LogBatch {
-    /// Reads the fields before the marks.
-    pub(super) fn read<S: FieldSource>(from: &mut S) -> Result<Self, S::Error> {
+/// The fields of a batch between its names and its payloads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BatchHead {
+    pub log: ReplicaLog,
+    pub shard: u32,
+    pub generation: Generation,
+    pub first_offset: u64,
+    pub checksum: u64,
+    pub commit: Option<u64>,
+}
+
+/// A [`LogBatch`] that stays in its frame. Each method that takes a `body` needs the one that it was read from.
+#[derive(Debug, Clone)]
+pub struct BatchInFrame {
+    pub names: Option<Box<[Text; 3]>>,
+    pub head: BatchHead,
+    count: u32,
+    /// Positions in the body.
+    payloads_at: u32,
+    marks_at: u32,
+    marks_end: u32,
+    has_times: bool,
+    is_plain: bool,
+}
+
+fn read_names<S: FieldSource>(from: &mut S) -> Result<Option<Box<[Text; 3]>>, S::Error> {
+    from.optional("names_present", "tenant_id", |from, _| {
+        from.names().map(Box::new)
+    })
+}
+
+impl BatchHead {
+    #[inline]
+    fn read<S: FieldSource>(from: &mut S) -> Result<Self, S::Error> {
         Ok(Self {
-            names: from.optional("names_present", "tenant_id", |it, _| {
-                it.names().map(Box::new)
-            })?,
             log: from.log()?,
             shard: from.u32("shard")?,
             generation: Generation(from.u64("generation")?),
             first_offset: from.u64("first_offset")?,
             checksum: from.u64("checksum")?,
             commit: from.optional("commit_present", "commit_offset", S::u64)?,
-            payloads: from.payloads()?,
         })
     }
 
+    fn into_batch(self, names: Option<Box<[Text; 3]>>, payloads: Payloads) -> LogBatch {
+        LogBatch {
+            names,
+            log: self.log,
+            shard: self.shard,
+            generation: self.generation,
+            first_offset: self.first_offset,
+            checksum: self.checksum,
+            commit: self.commit,
+            payloads,
+        }
+    }
+}
+
+impl BatchInFrame {
+    /// Validates a whole body of kind 0x4612, and returns its batches.
+    pub fn read_all(body: Bytes) -> Result<Vec<Self>, BodyError> {
+        let mut fields = Fields::new(body);
+        fields.correlation()?;
+        let batches = decode_list(&mut fields, Self::read)?;
+        fields.finish().map(|()| batches)
+    }
+
+    #[inline]
+    fn read(fields: &mut Fields) -> Result<Self, BodyError> {
+        let names = read_names(fields)?;
+        let head = BatchHead::read(fields)?;
+        let payloads_at = fields.position() as u32;
+        let (count, section_bytes) = Payloads::measure(fields.rest())?;
+        fields.skip(section_bytes, "payloads")?;
+        let marks_at = fields.position() as u32;
+        let mut rest = fields.rest();
+        let mut is_plain = true;
+        for _ in 0..count {
+            is_plain &= Mark::take(&mut rest)?.role == RecordRole::Plain;
+        }
+        fields.skip(fields.rest().len() - rest.len(), "marks")?;
+        let marks_end = fields.position() as u32;
+        let has_times = fields.flag("times_present")?;
+        if has_times {
+            fields.skip(TIME_BYTES * count as usize, "times")?;
+        }
+        Ok(Self {
+            names,
+            head,
+            count,
+            payloads_at,
+            marks_at,
+            marks_end,
+            has_times,
+            is_plain,
+        })
+    }
+
+    /// Whether all its records have the role [`RecordRole::Plain`].
+    pub fn is_plain(&self) -> bool {
+        self.is_plain
+    }
+
+    pub fn record_count(&self) -> u64 {
+        self.count.into()
+    }
+
+    /// The size of its payloads, marks and times.
+    #[inline]
+    pub fn wire_bytes(&self) -> usize {
+        (self.marks_end - self.payloads_at) as usize + self.times().len()
+    }
+
+    #[inline]
+    fn times(&self) -> Range<usize> {
+        let start = self.marks_end as usize + 1;
+        start..start + usize::from(self.has_times) * TIME_BYTES * self.count as usize
+    }
+
+    #[inline]
+    pub fn records<'a>(&self, body: &'a [u8]) -> PayloadsIter<'a> {
+        PayloadsIter::of(
+            &body[self.payloads_at as usize..self.marks_at as usize],
+            self.count,
+        )
+    }
+
+    #[inline]
+    pub fn marks<'a>(&self, body: &'a [u8]) -> MarksView<'a> {
+        MarksView {
+            section: &body[self.marks_at as usize..self.marks_end as usize],
+            times: &body[self.times()],
+        }
+    }
+
+    pub fn passes_checksum(&self, body: &[u8]) -> bool {
+        let content = &body[self.payloads_at as usize..self.marks_end as usize];
+        checksum_of(content, (self.marks_at - self.payloads_at) as usize) == self.head.checksum
+    }
+
+    pub fn to_batch(&self, body: &Bytes) -> LogBatch {
+        let section = body.slice(self.payloads_at as usize..self.marks_at as usize);
+        let marks = Marks::of_frame(
+            ExtensionKind::MultiRecords,
+            body.slice(self.marks_at as usize..self.marks_end as usize),
+            self.has_times.then(|| body.slice(self.times())),
+        );
+        let payloads = Payloads::unmarked(section, self.count).with_marks(marks);
+        self.head.into_batch(self.names.clone(), payloads)
+    }
+}
+
+/// The batch checksum of a payload section that is followed by its marks, which begin at `marks_at`.
+fn checksum_of(content: &[u8], marks_at: usize) -> u64 {
+    let has_marks = content[marks_at..].iter().any(|byte| *byte != 0);
+    let end = if has_marks { content.len() } else { marks_at };
+    // A new hasher would ask for the CPU's features each time.
+    static EMPTY: LazyLock<crc32fast::Hasher> = LazyLock::new(crc32fast::Hasher::new);
+    let mut hasher = EMPTY.clone();
+    hasher.update(&content[COUNT_BYTES..end]);
+    hasher.finalize().into()
+}
+
+impl LogBatch {
+    /// Reads the fields before the marks.
+    pub(super) fn read<S: FieldSource>(from: &mut S) -> Result<Self, S::Error> {
+        let names = read_names(from)?;
+        Ok(BatchHead::read(from)?.into_batch(names, from.payloads()?))
+    }
+
     pub(super) fn decode(fields: &mut Fields) -> Result<Self, BodyError> {
-        let mut batch = Self::read(fields)?;
-        let count = batch.payloads.len();
-        let section = fields.take(Marks::measure(fields.rest(), count)?, "marks")?;
-        let times = fields.optional("times_present", "times", |it, name| {
-            it.take(8 * count, name)
-        })?;
-        let marks = Marks::of_frame(ExtensionKind::MultiRecords, section, times);
-        batch.payloads = batch.payloads.with_marks(marks);
-        Ok(batch)
+        Ok(BatchInFrame::read(fields)?.to_batch(fields.body()))
     }
 
     pub(super) fn put(&self, out: &mut BytesMut) {
@@ -100,11 +248,11 @@ impl BatchAnswer {
     }
 
     pub(super) fn put(&self, out: &mut BytesMut) {
-        out.put_u8(self.refusal.is_some().into());
+        out.extend_from_slice(&[self.refusal.is_some().into()]);
         if let Some(code) = self.refusal {
             out.put_u16(code.code());
         }
-        out.put_u64(self.offset);
+        out.extend_from_slice(&self.offset.to_be_bytes());
     }
 }
 

@@ -16,7 +16,7 @@ use super::extension::MAX_GENERATIONS;
 use super::marks::Marks;
 use crate::limits::{MAX_INTERNAL_BODY_BYTES, MAX_PAYLOADS};
 
-const COUNT_BYTES: usize = 4;
+pub(super) const COUNT_BYTES: usize = 4;
 const PREFIX_BYTES: usize = 4;
 const FIELD: &str = "payloads";
 
@@ -41,7 +41,7 @@ impl Payloads {
         Self::unmarked(Bytes::from_static(&[0; COUNT_BYTES]), 0)
     }
 
-    const fn unmarked(section: Bytes, count: u32) -> Self {
+    pub(super) const fn unmarked(section: Bytes, count: u32) -> Self {
         Self {
             section,
             count,
@@ -224,11 +224,9 @@ impl Payloads {
     }
 
     /// The payloads in order.
+    #[inline]
     pub fn iter(&self) -> PayloadsIter<'_> {
-        PayloadsIter {
-            rest: &self.section[COUNT_BYTES..],
-            left: self.count as usize,
-        }
+        PayloadsIter::of(&self.section, self.count)
     }
 
     /// The payloads in order, as slices that keep the section alive.
@@ -282,6 +280,17 @@ impl<'a> IntoIterator for &'a Payloads {
 pub struct PayloadsIter<'a> {
     rest: &'a [u8],
     left: usize,
+}
+
+impl<'a> PayloadsIter<'a> {
+    /// `section` must have been validated, and hold `count` payloads.
+    #[inline]
+    pub(super) fn of(section: &'a [u8], count: u32) -> Self {
+        Self {
+            rest: &section[COUNT_BYTES..],
+            left: count as usize,
+        }
+    }
 }
 
 impl<'a> Iterator for PayloadsIter<'a> {

@@ -7,7 +7,9 @@
 //! * every request handed to a machine is answered once, also after the shard moved;
 //! * records are appended only at the offset the leader named.
 
+mod replies;
 mod report;
+mod shared;
 
 use std::sync::Arc;
 
@@ -25,21 +27,20 @@ use felix_uring_protocol::machines::replication::{
 };
 use felix_uring_protocol::machines::stream::{Label, Labels};
 use felix_uring_protocol::machines::MonoTime;
+use felix_uring_protocol::wire::internal::{Marks, MarksView, PayloadsIter};
 use storage_uring::{AppendError, CommitError, Completion, ControlEvent, LogRef, ReadError};
 
 use super::leader::state_of;
 use super::{held_log, log_kind, log_state};
-use crate::event_loop::context::{
-    follower_bound, Context, ReadResult, Reader, Response, Slots, Ticket, Writer,
-};
+use crate::event_loop::context::{follower_bound, Context, ReadResult, Reader, Slots, Writer};
 use crate::event_loop::host::{Decision, Host, Storage};
+use replies::{Replies, ReplyTo};
 
 #[derive(Default)]
 pub(crate) struct Follower {
     replicas: Slots<Replica>,
     by_key: NameMap<ReplicaLogKey, u64>,
-    /// By the number the machines know a request by.
-    requests: Slots<Ticket>,
+    replies: Replies,
     /// The one by which the replicas have their retention bounds.
     policy: Arc<Policy>,
     /// The labels of the last append. The next append reuses their memory, which stays as large as the largest batch needed.
@@ -61,11 +62,20 @@ struct Replica {
     asked_at: MonoTime,
 }
 
+/// The fields of a [`DiskWork::Append`], wherever its records lie.
+struct Append<'a> {
+    generation: Generation,
+    first_offset: u64,
+    records: PayloadsIter<'a>,
+    marks: Option<MarksView<'a>>,
+    skip: usize,
+}
+
 impl Follower {
     pub(crate) fn handle_request(
         &mut self,
         cx: &mut Context<impl Host>,
-        ticket: Ticket,
+        to: ReplyTo,
         key: ReplicaLogKey,
         (sender, connection): (Arc<str>, u64),
         generation: Generation,
@@ -77,12 +87,12 @@ impl Follower {
             let (view, accepted) = (view(&cx.routes, shard), cx.state.accepted(shard));
             let sent = (&*sender, generation);
             let answer = answer_of_outsider(&cx.me, view.as_ref(), accepted, sent, &body);
-            return cx.reply(ticket, Ok(Response::Replicated(answer)));
+            return self.replies.send(cx, to, answer);
         }
         if known.is_none() && self.is_in_former_role(cx, &key) {
             let answer =
                 ReplicateAnswer::refused(PeerCode::Unavailable, "the assignment is changing");
-            return cx.reply(ticket, Ok(Response::Replicated(answer)));
+            return self.replies.send(cx, to, answer);
         }
         let id = known.unwrap_or_else(|| self.open(cx, key));
         if let Some(Replica {
@@ -96,7 +106,7 @@ impl Follower {
                 *asked_at = cx.exact_mono();
             }
             let request = FollowerRequest {
-                request: self.requests.insert(ticket),
+                request: self.replies.requests.insert(to),
                 sender,
                 connection,
                 generation,
@@ -156,8 +166,8 @@ impl Follower {
         while let Some(action) = replica.poll_action(cx) {
             match action {
                 FollowerAction::Answer { request, answer } => {
-                    if let Some(ticket) = self.requests.remove(request) {
-                        cx.reply(ticket, Ok(Response::Replicated(answer)));
+                    if let Some(to) = self.replies.requests.remove(request) {
+                        self.replies.send(cx, to, answer);
                     }
                 }
                 FollowerAction::Disk { ticket, work } => {
@@ -312,11 +322,12 @@ impl Follower {
     }
 
     pub(crate) fn pending_requests(&self) -> usize {
-        self.requests.len()
+        self.replies.requests.len()
     }
 }
 
 impl Replica {
+    #[inline]
     fn poll_action(&mut self, cx: &mut Context<impl Host>) -> Option<FollowerAction> {
         if let Some(log) = self.log {
             self.machine.on_base_seen(cx.storage.base(log));
@@ -340,20 +351,14 @@ impl Replica {
                 payloads,
                 skip,
             } => {
-                if cx.storage.tail(log) != *first_offset {
-                    return Err(DiskError::Moved);
-                }
-                let marks = payloads
-                    .marks()
-                    .filter(|_| self.key.log == ReplicaLog::Stream);
-                labels.set_marks(marks, *skip);
-                // Retention goes by the leader's time, however late the records are copied.
-                let time_us = labels.latest_time_us().unwrap_or_else(|| cx.stamp_us());
-                let (stamp, records) = ((*generation, time_us), payloads.iter().skip(*skip));
-                let queued = labels.with_runs(|it| cx.write_at(log, stamp, records, it, writer));
-                let offsets = queued.map_err(disk_error)?;
-                cx.metrics.follower_records.add(offsets.end - offsets.start);
-                return Ok(());
+                let append = Append {
+                    generation: *generation,
+                    first_offset: *first_offset,
+                    records: payloads.iter(),
+                    marks: payloads.marks().map(Marks::view),
+                    skip: *skip,
+                };
+                return self.append(cx, append, writer, labels);
             }
             DiskWork::Accept { generation } => ControlEvent::Accept(generation.0),
             DiskWork::Begin { generation, leader } => ControlEvent::Begin {
@@ -365,6 +370,29 @@ impl Replica {
             DiskWork::Place { base, .. } => ControlEvent::Place(*base),
         };
         cx.write_event(log, event, writer).map_err(disk_error)
+    }
+
+    fn append(
+        &self,
+        cx: &mut Context<impl Host>,
+        mut append: Append<'_>,
+        writer: Writer,
+        labels: &mut Labels,
+    ) -> Result<(), DiskError> {
+        let log = self.log.ok_or(DiskError::Damaged)?;
+        if cx.storage.tail(log) != append.first_offset {
+            return Err(DiskError::Moved);
+        }
+        let marks = append.marks.filter(|_| self.key.log == ReplicaLog::Stream);
+        labels.set_marks_in_place(marks, append.skip);
+        append.records.by_ref().take(append.skip).for_each(drop);
+        // Retention goes by the leader's time, however late the records are copied.
+        let time_us = labels.latest_time_us().unwrap_or_else(|| cx.stamp_us());
+        let stamp = (append.generation, time_us);
+        let queued = labels.with_runs(|runs| cx.write_at(log, stamp, append.records, runs, writer));
+        let offsets = queued.map_err(disk_error)?;
+        cx.metrics.follower_records.add(offsets.end - offsets.start);
+        Ok(())
     }
 
     fn handle_read(&mut self, work: u64, read: ReadResult) {

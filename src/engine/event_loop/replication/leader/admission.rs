@@ -66,6 +66,7 @@ impl Need {
             | Work::Watch(_)
             | Work::Inspect(_)
             | Work::Replicate { .. }
+            | Work::ReplicateAll(_)
             | Work::Fence
             | Work::Backup(_)
             | Work::Fetch(_)
@@ -274,7 +275,7 @@ impl Leader {
     ) -> Option<Request> {
         if matches!(
             request.work,
-            Work::Replicate { .. } | Work::Watch(_) | Work::Read(ReadRequest::Records { .. })
+            Work::Watch(_) | Work::Read(ReadRequest::Records { .. })
         ) {
             return Some(request);
         }

@@ -29,7 +29,7 @@ impl FollowerLog {
             };
             return self.refuse_at(&request, refusal, hint);
         }
-        if self.is_displaced(&request) {
+        if self.is_displaced(request.generation, request.connection) {
             let refusal = (
                 PeerCode::FencedEpoch,
                 "another process leads under this node id",
@@ -67,9 +67,17 @@ impl FollowerLog {
     /// Checks that the request's generation is current, that its sender leads the shard and that this broker follows
     /// it.
     fn authorise(&self, request: &FollowerRequest) -> Result<(), Objection> {
+        self.authorise_sender(&request.sender, request.generation)
+    }
+
+    pub(super) fn authorise_sender(
+        &self,
+        sender: &str,
+        generation: Generation,
+    ) -> Result<(), Objection> {
         let accepted = (self.health != LogHealth::Opening).then_some(self.at.accepted);
         let (me, view) = (&self.me, self.view.as_ref());
-        authority(me, view, accepted, &request.sender, request.generation)
+        authority(me, view, accepted, sender, generation)
     }
 
     fn usable(&self, body: &ReplicateBody) -> Result<(), Objection> {

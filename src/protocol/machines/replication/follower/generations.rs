@@ -75,6 +75,7 @@ impl FollowerLog {
     }
 
     /// The last generation in the log's history, with or without records.
+    #[inline]
     pub(super) fn last_generation(&self) -> Option<Generation> {
         self.at.history.last().map(|it| it.generation)
     }

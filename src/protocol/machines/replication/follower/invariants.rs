@@ -7,6 +7,7 @@ use crate::machines::replication::violation::{require, Violation};
 
 impl FollowerLog {
     /// The invariant for which this replica has halted. It then changes nothing and refuses every request.
+    #[inline]
     pub fn violation(&self) -> Option<Violation> {
         self.violation
     }

@@ -29,6 +29,7 @@ mod invariants;
 pub mod position;
 mod records;
 mod status;
+mod streaming;
 mod whole;
 
 use std::collections::VecDeque;
@@ -50,6 +51,8 @@ pub use action::{
     DiskError, DiskWork, FollowerAction, FollowerNote, FollowerRequest, StoredReadError,
 };
 pub use checks::answer_of_outsider;
+#[doc(hidden)]
+pub use streaming::NextBatch;
 
 /// Whether the log can be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -274,6 +277,7 @@ impl FollowerLog {
     }
 
     /// The commit offset, capped at the durable tail, for storage to persist.
+    #[inline]
     pub fn durable_commit(&self) -> u64 {
         self.at.commit.min(self.at.durable_tail)
     }
@@ -435,13 +439,16 @@ impl FollowerLog {
     }
 
     /// The next action for the driver, which must carry out actions in the order in which they are returned.
+    #[inline]
     pub fn poll_action(&mut self) -> Option<FollowerAction> {
         loop {
             if let Some(action) = self.outbox.pop_front() {
                 self.outbox.rewind();
                 return Some(action);
             }
-            if !self.advance() {
+            let has_work =
+                self.resync.is_some() || self.current.is_some() || !self.waiting.is_empty();
+            if !has_work || !self.advance() {
                 return None;
             }
         }

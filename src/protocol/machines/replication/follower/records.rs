@@ -270,7 +270,8 @@ impl FollowerLog {
         (equal < stored.len()).then_some(from + equal as u64)
     }
 
-    fn raise_mark(&mut self, end: u64) {
+    #[inline]
+    pub(super) fn raise_mark(&mut self, end: u64) {
         if let Some(matched) = &mut self.matched {
             matched.mark = Some(matched.mark.map_or(end, |mark| mark.max(end)));
         }

@@ -1,6 +1,7 @@
 //! Answers status requests, and detects a second process that leads under the same node id.
 
 use super::{FollowerLog, FollowerRequest, OwedAnswer};
+use crate::ids::Generation;
 use crate::machines::replication::types::{ReplicateAnswer, ReplicateBody};
 
 impl FollowerLog {
@@ -36,12 +37,12 @@ impl FollowerLog {
         request.connection < newest && matches!(request.body, Rebuild { .. } | Bootstrap { .. })
     }
 
-    /// Whether `request` came on an older connection than the one on which its generation's leader last sent a status
+    /// Whether a request came on an older connection than the one on which its generation's leader last sent a status
     /// request with `confirm` set. A leader abandons a connection before it redials, so refusing such requests affects
     /// only a second process with the leader's node id.
-    pub(super) fn is_displaced(&self, request: &FollowerRequest) -> bool {
-        self.confirmed.is_some_and(|(generation, connection)| {
-            generation == request.generation && request.connection < connection
-        })
+    #[inline]
+    pub(super) fn is_displaced(&self, generation: Generation, connection: u64) -> bool {
+        self.confirmed
+            .is_some_and(|(of, confirmed)| of == generation && connection < confirmed)
     }
 }

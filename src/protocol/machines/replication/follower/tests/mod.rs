@@ -4,6 +4,7 @@ mod generations;
 mod invariants;
 mod scenarios;
 mod sequences;
+mod streaming;
 mod support;
 mod table;
 mod worked;

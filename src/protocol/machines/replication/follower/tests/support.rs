@@ -231,13 +231,15 @@ impl Replica {
         let request = self.next_request;
         self.next_request += 1;
         self.generations.insert(request, generation);
-        self.machine.on_request(FollowerRequest {
+        let sent = FollowerRequest {
             request,
             sender: Arc::from(sender),
             connection: self.connection,
             generation: Generation(generation),
             body,
-        });
+        };
+        assert!(self.machine.short_path_agrees(&sent), "I92: {sent:?}");
+        self.machine.on_request(sent);
         self.pump();
         request
     }
