@@ -131,7 +131,7 @@ pub use error::{AppendError, CommitError, LogError, ReadError, StorageError};
 pub use faults::{FaultEffect, FaultOp, FaultPlan, FaultRule};
 pub use machine::{
     Completion, ControlEvent, HistoryEntry, LogRef, LogView, Loss, MachineStats, ReadBatch,
-    ReserveUse, Retention, Stamp, Trim,
+    RecentRecord, ReserveUse, Retention, Stamp, Trim,
 };
 pub use name::{LogId, LogKind, LogName};
 pub use recovery::{

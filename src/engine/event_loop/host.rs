@@ -27,7 +27,7 @@ use rustls::pki_types::CertificateDer;
 use storage_uring::offsets::Offsets;
 use storage_uring::{
     AppendError, Completion, ControlEvent, LogError, LogName, LogRef, LogView, Loss, MachineStats,
-    ReadBatch, ReadError, ReserveUse, Retention, ScrubStatus, StorageStats, Trim,
+    ReadBatch, ReadError, RecentRecord, ReserveUse, Retention, ScrubStatus, StorageStats, Trim,
 };
 
 use super::context::{Control, CoreMessage};
@@ -281,6 +281,13 @@ pub trait Storage {
     fn poll_completions(&self, out: &mut Vec<Completion>);
 
     fn read_recent(&self, log: LogRef, from: u64, max_bytes: usize) -> Option<ReadBatch>;
+    fn visit_newest(
+        &self,
+        log: LogRef,
+        from: u64,
+        max_bytes: usize,
+        each: impl FnMut(RecentRecord<'_>),
+    ) -> Option<u64>;
     /// Starts a read from disk; [`poll_read`](Self::poll_read) returns its ticket exactly once.
     fn start_read(&self, log: LogRef, from: u64, max_bytes: usize, ticket: u64);
     fn poll_read(&self) -> Option<(u64, Result<ReadBatch, ReadError>)>;

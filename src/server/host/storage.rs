@@ -11,7 +11,7 @@ use felix_uring_engine::event_loop::host::Storage;
 use storage_uring::offsets::Offsets;
 use storage_uring::{
     AppendError, Completion, ControlEvent, LogError, LogName, LogRef, LogView, Loss, MachineStats,
-    ReadBatch, ReadError, ReserveUse, Retention, ScrubStatus, StorageStats, Trim,
+    ReadBatch, ReadError, RecentRecord, ReserveUse, Retention, ScrubStatus, StorageStats, Trim,
 };
 
 /// Verifying damaged segments rests for this long.
@@ -104,6 +104,9 @@ impl Storage for Disk {
         fn kick(&self);
         fn poll_completions(&self, out: &mut Vec<Completion>);
         fn read_recent(&self, log: LogRef, from: u64, max_bytes: usize) -> Option<ReadBatch>;
+        fn visit_newest(
+            &self, log: LogRef, from: u64, max_bytes: usize, each: impl FnMut(RecentRecord<'_>)
+        ) -> Option<u64>;
         fn set_retention(&self, log: LogRef, retention: Retention);
         fn set_retention_bound(&self, log: LogRef, below: u64);
         fn retention(&self, log: LogRef) -> Retention;

@@ -9,7 +9,7 @@ use storage_uring::offsets::Offsets;
 use storage_uring::sim::violation::broken;
 use storage_uring::{
     AppendError, Completion, ControlEvent, LogError, LogKind, LogName, LogRef, LogView, Loss,
-    MachineStats, ReadBatch, ReadError, Retention, StorageStats, Trim,
+    MachineStats, ReadBatch, ReadError, RecentRecord, Retention, StorageStats, Trim,
 };
 
 use super::machine::{key_of, number, Disk, Observed, SimStorage};
@@ -175,6 +175,28 @@ impl Storage for SimStorage {
         let read = Observed::Read(self.key(log), batch.clone());
         self.disk().observed.push_back(read);
         Some(batch)
+    }
+
+    fn visit_newest(
+        &self,
+        log: LogRef,
+        from: u64,
+        max_bytes: usize,
+        each: impl FnMut(RecentRecord<'_>),
+    ) -> Option<u64> {
+        let end = self
+            .disk()
+            .sim
+            .machine
+            .visit_newest(log, from, max_bytes, each)?;
+        // The checkers see it as a read.
+        let read = self.read_recent(log, from, usize::MAX);
+        assert_eq!(
+            read.map(|batch| batch.next_offset),
+            Some(end),
+            "I92: another end than that of a read"
+        );
+        Some(end)
     }
 
     fn start_read(&self, log: LogRef, from: u64, max_bytes: usize, ticket: u64) {

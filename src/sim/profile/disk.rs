@@ -9,7 +9,7 @@ use storage_uring::machine::{Action, CommitMachine, LogSeed, MachineConfig, Read
 use storage_uring::offsets::Offsets;
 use storage_uring::{
     AppendError, Completion, ControlEvent, LogError, LogName, LogRef, LogView, Loss, MachineStats,
-    ReadBatch, ReadError, ReserveUse, Retention, StorageConfig, StorageStats, Trim,
+    ReadBatch, ReadError, RecentRecord, ReserveUse, Retention, StorageConfig, StorageStats, Trim,
 };
 
 use super::host::Clock;
@@ -84,6 +84,9 @@ impl Storage for ProfileDisk {
     to_machine! {
         fn note_commit(&self, log: LogRef, offset: u64);
         fn read_recent(&self, log: LogRef, from: u64, max_bytes: usize) -> Option<ReadBatch>;
+        fn visit_newest(
+            &self, log: LogRef, from: u64, max_bytes: usize, each: impl FnMut(RecentRecord<'_>)
+        ) -> Option<u64>;
         fn set_retention(&self, log: LogRef, retention: Retention);
         fn retention(&self, log: LogRef) -> Retention;
         fn retention_due(&self, log: LogRef) -> u64;

@@ -399,6 +399,18 @@ impl Storage {
         self.machine().read_recent(log, from, max_bytes)
     }
 
+    /// See [`CommitMachine::visit_newest`]. `each` must not use the storage.
+    #[inline]
+    pub fn visit_newest(
+        &self,
+        log: LogRef,
+        from: u64,
+        max_bytes: usize,
+        each: impl FnMut(crate::RecentRecord<'_>),
+    ) -> Option<u64> {
+        self.machine().visit_newest(log, from, max_bytes, each)
+    }
+
     /// Reads durable records from `from` on: at least one, unless `from` is the durable tail. May return less than
     /// `max_bytes`; continue at `next_offset`.
     pub async fn read(

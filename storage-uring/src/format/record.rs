@@ -106,6 +106,7 @@ pub fn decode(bytes: &[u8], at: usize, log: LogId, offset: u64) -> Result<Record
 }
 
 /// The span of the record at `at`, without verifying its checksum; used to step over unwanted records.
+#[inline]
 pub fn skip(bytes: &[u8], at: usize) -> Result<RecordSpan, RecordFault> {
     let header = bytes
         .get(at..at + RECORD_HEADER_BYTES)

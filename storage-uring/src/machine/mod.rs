@@ -41,6 +41,7 @@ pub use batch::{ReadBatch, Stamp};
 pub use control::{Control, ControlEvent, HistoryEntry, LogView, HISTORY_MAX};
 pub use expiry::Trim;
 pub use logs::{Intact, LogRef, LogSeed, Retention};
+pub use recent::RecentRecord;
 pub use repair::Loss;
 pub use reserve::ReserveUse;
 pub(crate) use reserve::RESERVE_FLOOR_BYTES;
@@ -565,5 +566,27 @@ impl CommitMachine {
         }
         self.recent
             .read(state, from, self.durable_tail(log), max_bytes)
+    }
+
+    /// Passes the durable records from `from` on to `each`, without a copy, and returns the durable tail.
+    ///
+    /// It serves a reader that keeps up. The result is `None` unless `from` was once the durable tail, and the records
+    /// are in memory and take at most `max_bytes` there. Some of them may then have been passed on.
+    #[inline]
+    pub fn visit_newest(
+        &self,
+        log: LogRef,
+        from: u64,
+        max_bytes: usize,
+        each: impl FnMut(RecentRecord<'_>),
+    ) -> Option<u64> {
+        let state = self.logs.get(log);
+        let tail = state.settled_tail();
+        if state.damage.is_some() || from < state.base || from >= tail {
+            return None;
+        }
+        self.recent
+            .visit_newest(state, from..tail, max_bytes, each)?;
+        Some(tail)
     }
 }

@@ -1,6 +1,7 @@
 //! A ring of the newest durable commit groups, kept in memory for readers at the tail.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::OnceLock;
 
 use bytes::Bytes;
@@ -28,6 +29,18 @@ struct RecentExtent {
     records_at: u32,
     records_len: u32,
     time_us: u64,
+}
+
+/// A durable record, where it lies in memory.
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub struct RecentRecord<'a> {
+    /// The record's own bytes.
+    pub payload: &'a [u8],
+    /// The label that it was appended with; empty if there is none.
+    pub label: &'a [u8],
+    /// When it was appended, in microseconds since 1970.
+    pub time_us: u64,
 }
 
 /// The extents of one log that are in memory, ascending by offset.
@@ -201,6 +214,90 @@ impl RecentRing {
         }
         (!batch.records.is_empty()).then_some(batch)
     }
+
+    /// See [`CommitMachine::visit_newest`](super::CommitMachine::visit_newest).
+    #[inline]
+    pub(super) fn visit_newest(
+        &self,
+        log: &LogState,
+        offsets: Range<u64>,
+        max_bytes: usize,
+        mut each: impl FnMut(RecentRecord<'_>),
+    ) -> Option<()> {
+        let extents = &log.recent.0;
+        let mut first = extents.len();
+        let mut room = max_bytes;
+        loop {
+            first = first.checked_sub(1)?;
+            room = room.checked_sub(extents[first].records_len as usize)?;
+            if extents[first].first_offset <= offsets.start {
+                break;
+            }
+        }
+        let mut next = offsets.start;
+        for extent in extents.range(first..) {
+            if extent.first_offset != next {
+                return None;
+            }
+            next = offsets.end.min(next + u64::from(extent.record_count));
+            let group = self
+                .groups
+                .get(extent.group.wrapping_sub(self.first) as usize)?;
+            let bytes = group.region.as_ref();
+            let pass_on = |record: Located| {
+                each(RecentRecord {
+                    payload: &bytes[record.payload],
+                    label: &bytes[record.label],
+                    time_us: record.time_us,
+                });
+                true
+            };
+            walk(bytes, extent, next, pass_on).then_some(())?;
+        }
+        (next == offsets.end).then_some(())
+    }
+}
+
+/// A record in a group: its offset, where its payload and its label lie, and its time.
+struct Located {
+    offset: u64,
+    payload: Range<usize>,
+    label: Range<usize>,
+    time_us: u64,
+}
+
+/// Passes the records of an extent below `end` to `each`. Returns false as soon as that does, or a record is unreadable.
+#[inline]
+fn walk(
+    group: &[u8],
+    extent: &RecentExtent,
+    end: u64,
+    mut each: impl FnMut(Located) -> bool,
+) -> bool {
+    let records = &group[..(extent.records_at + extent.records_len) as usize];
+    let mut at = extent.records_at as usize;
+    let mut label = 0..0;
+    for offset in extent.first_offset..end {
+        let Ok(span) = record::skip(records, at) else {
+            return false;
+        };
+        match record::label_holder(records, at) {
+            Some(holder) if holder == at => label = record::own_label(at, &span),
+            Some(_) => {}
+            None => label = 0..0,
+        }
+        let record = Located {
+            offset,
+            payload: span.start..span.end,
+            label: label.clone(),
+            time_us: extent.time_us.saturating_add(span.time_delta_us.into()),
+        };
+        if !each(record) {
+            return false;
+        }
+        at = span.end;
+    }
+    true
 }
 
 /// Adds the records of one extent to `batch` without copying them. Returns false once the byte limit is reached.
@@ -212,32 +309,18 @@ fn take_records(
     taken_bytes: &mut usize,
     batch: &mut ReadBatch,
 ) -> bool {
-    let records_end = (extent.records_at + extent.records_len) as usize;
-    let mut at = extent.records_at as usize;
-    let mut offset = extent.first_offset;
-    let mut label = 0..0;
-    while offset < end {
-        let Ok(span) = record::skip(&group[..records_end], at) else {
+    walk(group, extent, end, |record| {
+        if record.offset < batch.next_offset {
+            return true;
+        }
+        let len = record.payload.len();
+        if *taken_bytes + len > max_bytes && !batch.records.is_empty() {
             return false;
-        };
-        match record::label_holder(group, at) {
-            Some(holder) if holder == at => label = record::own_label(at, &span),
-            Some(_) => {}
-            None => label = 0..0,
         }
-        if offset >= batch.next_offset {
-            let len = span.end - span.start;
-            if *taken_bytes + len > max_bytes && !batch.records.is_empty() {
-                return false;
-            }
-            *taken_bytes += len;
-            let time_us = extent.time_us.saturating_add(span.time_delta_us.into());
-            batch.push(group, span.start..span.end, time_us, label.clone());
-        }
-        at = span.end;
-        offset += 1;
-    }
-    true
+        *taken_bytes += len;
+        batch.push(group, record.payload, record.time_us, record.label);
+        true
+    })
 }
 
 #[cfg(test)]

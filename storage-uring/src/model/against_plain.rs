@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::{name, payload, read_all, recover, Rng, Sim, SimOptions};
-use crate::machine::ControlEvent;
+use crate::machine::{ControlEvent, RecentRecord};
 
 #[derive(Debug, Clone)]
 enum Step {
@@ -38,6 +38,14 @@ fn check_memory(sim: &Sim) {
             let expected = &shadow.submitted[from as usize..to as usize];
             assert!(batch.records.iter().zip(expected).all(|(a, b)| a == b));
             assert_eq!(batch.records.len(), expected.len());
+        }
+        for from in durable.saturating_sub(8)..durable + 2 {
+            let mut visited = Vec::new();
+            let keep = |record: RecentRecord<'_>| visited.push(record.payload.to_vec());
+            if let Some(end) = sim.machine.visit_newest(*log, from, usize::MAX, keep) {
+                assert!(end == durable && end > from);
+                assert!(visited == shadow.submitted[from as usize..end as usize]);
+            }
         }
     }
 }

@@ -79,6 +79,40 @@ fn every_read_brings_the_labels_and_times_of_its_records() {
 }
 
 #[test]
+fn the_newest_records_are_visited_once_durable_and_within_the_limit() {
+    let mut sim = without_shadows();
+    let record = |time_us, label: &[u8]| (time_us, label.to_vec(), vec![7; 100]);
+    let appended = [
+        record(5, b"a"),
+        record(5, b"a"),
+        record(6, b""),
+        record(6, b"b"),
+    ];
+    let visit = |sim: &mut Sim, from, max_bytes| {
+        let (log, mut visited) = (sim.log(0), Vec::new());
+        sim.machine.visit_newest(log, from, max_bytes, |record| {
+            visited.push((
+                record.time_us,
+                record.label.to_vec(),
+                record.payload.to_vec(),
+            ))
+        })?;
+        Some(visited)
+    };
+    append(&mut sim, 0, &appended[..2]).unwrap();
+    sim.settle();
+    append(&mut sim, 0, &appended[2..]).unwrap();
+    sim.pump();
+    assert_eq!(visit(&mut sim, 0, 1000).unwrap(), appended[..2]);
+    assert_eq!(visit(&mut sim, 2, 1000), None);
+    sim.settle();
+    assert_eq!(visit(&mut sim, 0, 1000).unwrap(), appended);
+    assert_eq!(visit(&mut sim, 2, 300).unwrap(), appended[2..]);
+    assert_eq!(visit(&mut sim, 0, 300), None);
+    assert_eq!(visit(&mut sim, 3, 1000), None);
+}
+
+#[test]
 fn a_label_is_stored_once_and_its_damage_fails_all_who_share_it() {
     let (mut sim, label) = (without_shadows(), b"a label to find");
     append(&mut sim, 0, &vec![(1, label.to_vec(), vec![7]); 5]).unwrap();

@@ -47,7 +47,7 @@ pub(super) use message::{
 pub(super) use meters::{Admission, Meter, Throttled};
 pub use retention::shard_of;
 pub(super) use retention::{follower_bound, key_of_stream};
-pub(super) use slots::Slots;
+pub(super) use slots::{slot_of, Slots};
 pub(super) use storage::{
     clip, log_name, BackupRead, Fetch, ReadResult, Reader, StreamWrite, Writer,
 };

@@ -24,6 +24,11 @@ impl<T> Default for Slots<T> {
     }
 }
 
+/// A small number, which no two tokens that are valid at the same time share.
+pub(crate) fn slot_of(token: u64) -> usize {
+    token as u32 as usize
+}
+
 impl<T> Slots<T> {
     /// Stores `value` and returns the token that takes it out again.
     pub(crate) fn insert(&mut self, value: T) -> u64 {
@@ -62,7 +67,7 @@ impl<T> Slots<T> {
     }
 
     pub(crate) fn get(&self, token: u64) -> Option<&T> {
-        let entry = self.entries.get(token as u32 as usize)?;
+        let entry = self.entries.get(slot_of(token))?;
         if u64::from(entry.generation) != token >> 32 {
             return None;
         }
@@ -70,7 +75,7 @@ impl<T> Slots<T> {
     }
 
     pub(crate) fn get_mut(&mut self, token: u64) -> Option<&mut T> {
-        let entry = self.entries.get_mut(token as u32 as usize)?;
+        let entry = self.entries.get_mut(slot_of(token))?;
         if u64::from(entry.generation) != token >> 32 {
             return None;
         }

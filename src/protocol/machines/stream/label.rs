@@ -6,11 +6,11 @@
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
-use storage_uring::{ReadBatch, Stamp};
+use storage_uring::{ReadBatch, RecentRecord, Stamp};
 
 use super::commit::CommitRecord;
 use super::copy::COPY_MARK;
-use crate::wire::internal::{Mark, Marks, MarksView, RecordRole};
+use crate::wire::internal::{BatchEncoder, Mark, Marks, MarksView, RecordRole};
 
 /// The largest label, in bytes, of a record from an ordinary publish (not a client's commit or an idempotent publish).
 pub const PLAIN_LABEL_BYTES: usize = 2 + u8::MAX as usize;
@@ -20,6 +20,7 @@ const HINT_TAG: u8 = 1;
 const HINT_BYTES: usize = 9;
 
 /// Splits what follows a label's mark into the timestamp's bytes and the skip hint.
+#[inline]
 fn split_hint(rest: &[u8]) -> (&[u8], Option<u64>) {
     match rest.split_last_chunk::<HINT_BYTES>() {
         Some((time, [HINT_TAG, from @ ..])) => (time, Some(u64::from_be_bytes(*from))),
@@ -223,6 +224,25 @@ pub fn marks_in(batch: &ReadBatch, buffer: &mut BytesMut) -> Marks {
     }
 }
 
+/// Adds a stored record to a replicated batch, with the mark and the time that [`marks_of`] gives it.
+#[inline]
+pub fn encode_record(record: RecentRecord<'_>, batch: &mut BatchEncoder) {
+    let (mark, time_us) = split_label(record.label);
+    batch.push(record.payload, mark, time_us.unwrap_or(record.time_us));
+}
+
+/// A label's encoded mark, and the leader's timestamp if it has one.
+#[inline]
+fn split_label(label: &[u8]) -> (&[u8], Option<u64>) {
+    let mut rest = label;
+    let mark = match Mark::take(&mut rest) {
+        Ok(_) => &label[..label.len() - rest.len()],
+        Err(_) => &[0],
+    };
+    let (time, _) = split_hint(rest);
+    (mark, time.try_into().ok().map(u64::from_be_bytes))
+}
+
 /// Replaces each commit record by its event, which is what readers see of it.
 pub fn into_events(mut batch: ReadBatch) -> ReadBatch {
     let is_commit = |stamp: &Stamp| Label::of(stamp).mark.role == RecordRole::Commit;
@@ -232,4 +252,100 @@ pub fn into_events(mut batch: ReadBatch) -> ReadBatch {
         *record = record.slice_ref(CommitRecord::read(record).event);
     }
     batch
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::{CorrelationId, Generation};
+    use crate::wire::internal::{
+        BatchHead, BatchInFrame, LogBatch, MultiRecordsWriter, Payloads, ReplicaLog, HEADER_BYTES,
+    };
+
+    /// Labels without a mark and with two kinds, of a leader and of a follower, and with and without a skip hint.
+    fn labels() -> Vec<Vec<u8>> {
+        let mut labels = vec![vec![], with_hint(&[], 3)];
+        let opens = RecordRole::Opens {
+            producer: 1,
+            sequence: 2,
+            len: 1,
+        };
+        for (role, publisher) in [(RecordRole::Plain, Some(&b"me"[..])), (opens, None)] {
+            let mut mark = Vec::new();
+            Mark { role, publisher }.put(&mut mark);
+            let replicated = [&mark[..], &77u64.to_be_bytes()].concat();
+            labels.extend([
+                with_hint(&mark, 3),
+                with_hint(&replicated, 3),
+                mark,
+                replicated,
+            ]);
+        }
+        labels
+    }
+
+    fn batch_of(labels: &[Vec<u8>]) -> ReadBatch {
+        let mut read = ReadBatch::default();
+        for (first_offset, label) in (0..).zip(labels) {
+            read.records.push(vec![7; first_offset as usize].into());
+            read.stamps.push(Stamp {
+                first_offset,
+                time_us: 500 + first_offset,
+                label: label.clone().into(),
+            });
+        }
+        read
+    }
+
+    #[test]
+    fn a_batch_that_is_encoded_in_place_has_the_bytes_of_one_that_was_read() {
+        let labels = labels();
+        let mut encoder = BatchEncoder::default();
+        for count in 1..=labels.len() {
+            let read = batch_of(&labels[..count]);
+            encoder.begin();
+            encoder.push(b"of a batch that is never finished", &[0], 1);
+            encoder.begin();
+            for (payload, stamp) in read.records.iter().zip(&read.stamps) {
+                let (mark, time_us) = split_label(&stamp.label);
+                encoder.push(payload, mark, time_us.unwrap_or(stamp.time_us));
+            }
+            let encoded = encoder.finish();
+            let head = BatchHead {
+                log: ReplicaLog::Stream,
+                shard: 1,
+                generation: Generation(2),
+                first_offset: 3,
+                checksum: encoded.checksum,
+                commit: Some(4),
+            };
+            let mut in_place = MultiRecordsWriter::with_capacity(0);
+            in_place.push_encoded(None, &head, &encoder, &encoded);
+            let frame = in_place.finish(CorrelationId(1));
+
+            let payloads = Payloads::from_slices(&read.records)
+                .unwrap()
+                .with_marks(Some(marks_of(&read)));
+            assert_eq!(encoded.section_bytes, payloads.as_wire().len());
+            assert_eq!(encoded.payload_bytes, payloads.total_payload_bytes());
+            let mut copied = MultiRecordsWriter::with_capacity(0);
+            copied.push(&LogBatch {
+                names: None,
+                log: head.log,
+                shard: head.shard,
+                generation: head.generation,
+                first_offset: head.first_offset,
+                checksum: payloads.batch_checksum(),
+                commit: head.commit,
+                payloads,
+            });
+            assert_eq!(frame, copied.finish(CorrelationId(1)), "{count} records");
+
+            let body = frame.slice(HEADER_BYTES..);
+            let mut received = BatchInFrame::read_all(body.clone()).unwrap().remove(0);
+            assert!(received.passes_checksum(&body));
+            received.head.checksum ^= 1;
+            assert!(!received.passes_checksum(&body));
+        }
+    }
 }

@@ -36,7 +36,8 @@ pub use floor::{Floor, HeadTrim, TrimSearch, MAX_TRIM_NOTE_BYTES};
 pub use hint::PlainRun;
 pub use index::{StateAt, StreamIndex};
 pub use label::{
-    into_events, marks_bytes, marks_in, marks_of, plain_label, Label, Labels, PLAIN_LABEL_BYTES,
+    encode_record, into_events, marks_bytes, marks_in, marks_of, plain_label, Label, Labels,
+    PLAIN_LABEL_BYTES,
 };
 pub use limits::IndexLimits;
 pub use plan::{Produced, Sequenced};

@@ -29,6 +29,7 @@ mod marks;
 mod message;
 mod multi_publish;
 mod multi_records;
+mod multi_records_writer;
 mod payloads;
 mod reader;
 mod sides;
@@ -62,6 +63,8 @@ pub use message::{
 pub use multi_publish::{MultiPublish, MultiPublishWriter};
 #[doc(hidden)]
 pub use multi_records::{BatchAnswer, BatchHead, BatchInFrame, LogBatch, MAX_SHARED_BATCHES};
+#[doc(hidden)]
+pub use multi_records_writer::{BatchEncoder, EncodedBatch, MultiRecordsWriter};
 pub use payloads::{batch_checksum, Payloads, PayloadsIter};
 pub use reader::{BrokenStream, FrameReader, ReadEvent};
 pub use sides::{

@@ -83,6 +83,26 @@ impl BatchHead {
         })
     }
 
+    /// Writes what precedes a batch's payloads.
+    #[inline]
+    pub(super) fn put(&self, names: Option<[&str; 3]>, out: &mut BytesMut) {
+        out.extend_from_slice(&[names.is_some().into()]);
+        for name in names.into_iter().flatten() {
+            super::encode::put_prefixed(name.as_bytes(), out);
+        }
+        let mut fixed = [0; 30];
+        fixed[0] = self.log.code();
+        fixed[1..5].copy_from_slice(&self.shard.to_be_bytes());
+        fixed[5..13].copy_from_slice(&self.generation.0.to_be_bytes());
+        fixed[13..21].copy_from_slice(&self.first_offset.to_be_bytes());
+        fixed[21..29].copy_from_slice(&self.checksum.to_be_bytes());
+        fixed[29] = self.commit.is_some().into();
+        out.extend_from_slice(&fixed);
+        if let Some(commit) = self.commit {
+            out.extend_from_slice(&commit.to_be_bytes());
+        }
+    }
+
     fn into_batch(self, names: Option<Box<[Text; 3]>>, payloads: Payloads) -> LogBatch {
         LogBatch {
             names,
@@ -192,7 +212,7 @@ impl BatchInFrame {
 }
 
 /// The batch checksum of a payload section that is followed by its marks, which begin at `marks_at`.
-fn checksum_of(content: &[u8], marks_at: usize) -> u64 {
+pub(super) fn checksum_of(content: &[u8], marks_at: usize) -> u64 {
     let has_marks = content[marks_at..].iter().any(|byte| *byte != 0);
     let end = if has_marks { content.len() } else { marks_at };
     // A new hasher would ask for the CPU's features each time.
@@ -214,19 +234,19 @@ impl LogBatch {
     }
 
     pub(super) fn put(&self, out: &mut BytesMut) {
-        out.put_u8(self.names.is_some().into());
-        for name in self.names.iter().flat_map(|it| it.iter()) {
-            super::encode::put_prefixed(name.as_str().as_bytes(), out);
-        }
-        out.put_u8(self.log.code());
-        out.put_u32(self.shard);
-        for number in [self.generation.0, self.first_offset, self.checksum] {
-            out.put_u64(number);
-        }
-        out.put_u8(self.commit.is_some().into());
-        if let Some(commit) = self.commit {
-            out.put_u64(commit);
-        }
+        let names = self
+            .names
+            .as_ref()
+            .map(|names| names.each_ref().map(Text::as_str));
+        let head = BatchHead {
+            log: self.log,
+            shard: self.shard,
+            generation: self.generation,
+            first_offset: self.first_offset,
+            checksum: self.checksum,
+            commit: self.commit,
+        };
+        head.put(names, out);
         out.put_slice(self.payloads.as_wire());
         let marks = self.payloads.marks();
         match marks {

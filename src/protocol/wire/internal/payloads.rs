@@ -17,7 +17,7 @@ use super::marks::Marks;
 use crate::limits::{MAX_INTERNAL_BODY_BYTES, MAX_PAYLOADS};
 
 pub(super) const COUNT_BYTES: usize = 4;
-const PREFIX_BYTES: usize = 4;
+pub(super) const PREFIX_BYTES: usize = 4;
 const FIELD: &str = "payloads";
 
 /// A validated payload section. Cloning is a reference count.

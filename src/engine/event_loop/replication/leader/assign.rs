@@ -140,6 +140,7 @@ impl Leader {
             shown: ShownMark::default(),
             reported_tails: Default::default(),
             timer_at: None,
+            streamed: None,
         });
         self.by_shard.insert(Arc::clone(shard), id);
         for (kind, log) in logs {

@@ -5,31 +5,36 @@
 //!
 //! Invariant INV-8: a request is sent only while the machine that made it lives and is not fenced.
 
+use std::sync::Arc;
+
 use bytes::{Bytes, BytesMut};
-use felix_uring_protocol::ids::{CorrelationId, NodeId};
+use felix_uring_protocol::ids::{CorrelationId, NodeId, ShardId};
 use felix_uring_protocol::machines::convert::PeerReply;
 use felix_uring_protocol::machines::correlation::Family;
 use felix_uring_protocol::machines::outcome::SendResult;
 use felix_uring_protocol::machines::replication::frames::RequestFrame;
 use felix_uring_protocol::machines::replication::leader::{Answered, OpeningPhase};
 use felix_uring_protocol::machines::replication::types::is_main;
+use felix_uring_protocol::machines::replication::ReplicateBody;
 use felix_uring_protocol::machines::shares::Tenant;
 use felix_uring_protocol::wire::internal::{
-    BatchAnswer, EncodeError, Extension, ExtensionKind, MAX_SHARED_BATCHES,
+    BatchAnswer, Extension, ExtensionKind, MultiRecordsWriter, MAX_SHARED_BATCHES,
 };
 
 use super::report::outcome_label;
 use super::ship::{Origin, Prepared};
-use super::{Leader, LedShard};
+use super::Leader;
 use crate::event_loop::context::{Context, Slots};
 use crate::event_loop::host::{Decision, Host};
 
 /// A larger batch gains too little to be worth a copy, and travels alone.
-const MAX_SHARED_BATCH_BYTES: u64 = 8 << 10;
+pub(super) const MAX_SHARED_BATCH_BYTES: u64 = 8 << 10;
 /// A frame ends at this size, so that the follower can begin while the rest is in flight.
 const FULL_BYTES: u64 = 96 << 10;
 /// What a frame counts for in the window beyond its requests. It bounds the number of frames in flight.
 pub(crate) const FRAME_COST_BYTES: u64 = 4 << 10;
+/// A frame of larger batches grows.
+const LIKELY_BATCH_BYTES: usize = 320;
 const SCRATCH_BYTES: usize = 16 << 10;
 
 /// A frame for a link, which calls [`Leader::encode`] when it can send it.
@@ -42,19 +47,83 @@ pub(crate) struct Outgoing {
 
 /// Requests of one tenant to one broker; at least one.
 struct Frame {
-    requests: Vec<Prepared>,
+    origins: Vec<Origin>,
     bytes: u64,
+    is_shared: bool,
+    /// `None` once it has been sent.
+    content: Option<Content>,
+}
+
+enum Content {
+    Alone(ReplicateBody),
+    Shared(MultiRecordsWriter),
+}
+
+/// A shared frame that can still grow.
+pub(super) struct OpenFrame {
+    tenant: Tenant,
+    origins: Vec<Origin>,
+    bytes: u64,
+    /// The shard whose names were written last.
+    named: Option<Arc<ShardId>>,
+    pub writer: MultiRecordsWriter,
 }
 
 #[derive(Default)]
 pub(super) struct Frames {
     in_flight: Slots<Frame>,
-    /// While a broker's queue is served: each tenant's frame that can still grow.
-    open: Vec<Frame>,
+    /// While a broker's queue is served: one for each tenant at most.
+    open: Vec<OpenFrame>,
     /// A request that travels alone, behind the frame that it has ended.
     alone: Option<Prepared>,
     /// One allocation serves many small frames.
     scratch: BytesMut,
+}
+
+impl OpenFrame {
+    /// Counts a batch that is about to be written. Returns whether it needs its names.
+    #[inline]
+    pub(super) fn add(&mut self, origin: Origin, bytes: u64, shard: &Arc<ShardId>) -> bool {
+        self.origins.push(origin);
+        self.bytes += bytes;
+        let has_names = |named: &Arc<ShardId>| {
+            named.name == shard.name
+                && named.namespace == shard.namespace
+                && named.tenant == shard.tenant
+        };
+        let needs_names = !self.named.as_ref().is_some_and(has_names);
+        if needs_names {
+            self.named = Some(Arc::clone(shard));
+        }
+        needs_names
+    }
+
+    fn is_full(&self) -> bool {
+        self.bytes >= FULL_BYTES || self.origins.len() == MAX_SHARED_BATCHES
+    }
+}
+
+impl Frames {
+    fn index_of(&self, tenant: Tenant) -> Option<usize> {
+        self.open.iter().position(|frame| frame.tenant == tenant)
+    }
+
+    /// The tenant's open frame and its index. A new one has room for the requests that are `waiting`.
+    #[inline]
+    pub(super) fn open_for(&mut self, tenant: Tenant, waiting: usize) -> (usize, &mut OpenFrame) {
+        let index = self.index_of(tenant).unwrap_or_else(|| {
+            let likely = (1 + waiting).min(MAX_SHARED_BATCHES);
+            self.open.push(OpenFrame {
+                tenant,
+                origins: Vec::with_capacity(likely),
+                bytes: 0,
+                named: None,
+                writer: MultiRecordsWriter::with_capacity(likely * LIKELY_BATCH_BYTES),
+            });
+            self.open.len() - 1
+        });
+        (index, &mut self.open[index])
+    }
 }
 
 impl Leader {
@@ -70,36 +139,31 @@ impl Leader {
             return Some(self.frame_alone(request));
         }
         let broker = self.shipping.broker(node);
-        while let Some(request) = self.poll_request(cx, broker) {
-            let is_shared = may_share && self.may_share(&request);
-            let open = &mut self.frames.open;
-            let at = open
-                .iter()
-                .position(|it| it.requests[0].origin.tenant == request.origin.tenant);
-            match (at, is_shared) {
-                (None, false) => return Some(self.frame_alone(request)),
-                (None, true) => {
-                    let waiting = self.shipping.brokers[broker].queue.len();
-                    open.push(Frame::of(request, waiting.min(MAX_SHARED_BATCHES - 1)));
-                }
-                (Some(at), false) => {
-                    let frame = open.swap_remove(at);
-                    self.frames.alone = Some(request);
-                    return Some(self.start_frame(frame));
-                }
-                (Some(at), true) => {
-                    open[at].bytes += request.bytes;
-                    open[at].requests.push(request);
-                    if open[at].bytes >= FULL_BYTES || open[at].requests.len() == MAX_SHARED_BATCHES
-                    {
-                        let frame = open.swap_remove(at);
-                        return Some(self.start_frame(frame));
+        let max_bytes = self.max_streamed_bytes(cx, broker);
+        while let Some(entry) = self.poll_ready(cx, broker) {
+            let is_shared = may_share && self.has_company(broker);
+            let streamed = is_shared.then(|| self.try_stream(cx, broker, entry, max_bytes));
+            let index = match streamed.flatten() {
+                Some(index) => index,
+                None => match self.next_request(cx, broker, entry) {
+                    None => continue,
+                    Some(request) if may_share && self.may_share(&request) => {
+                        self.share(request)?
                     }
-                }
+                    Some(request) => return Some(self.send_alone(request)),
+                },
+            };
+            if self.frames.open[index].is_full() {
+                return Some(self.end_frame(index));
             }
         }
-        let frame = self.frames.open.pop()?;
-        Some(self.start_frame(frame))
+        let last = self.frames.open.len().checked_sub(1)?;
+        Some(self.end_frame(last))
+    }
+
+    /// Whether another request to the broker is likely to leave in this turn.
+    fn has_company(&self, broker: usize) -> bool {
+        !self.frames.open.is_empty() || self.shipping.brokers[broker].queue.len() > 0
     }
 
     fn may_share(
@@ -108,53 +172,133 @@ impl Leader {
             origin,
             body,
             bytes,
-            ..
         }: &Prepared,
     ) -> bool {
+        let led = self.shards.get(origin.led);
         *bytes <= MAX_SHARED_BATCH_BYTES
-            && body.as_ref().is_some_and(|it| it.can_be_shared())
-            && self
-                .shards
-                .get(origin.led)
-                .is_some_and(|it| it.followers[usize::from(origin.follower.0)].has_accepted)
+            && body.can_be_shared()
+            && self.has_company(origin.broker)
+            && led.is_some_and(|led| led.followers[usize::from(origin.follower.0)].has_accepted)
     }
 
-    pub(super) fn frame_alone(&mut self, request: Prepared) -> Outgoing {
-        self.start_frame(Frame::of(request, 0))
+    /// Adds a request that [`Self::may_share`] to its tenant's open frame, and returns that frame's index.
+    fn share(
+        &mut self,
+        Prepared {
+            origin,
+            body,
+            bytes,
+        }: Prepared,
+    ) -> Option<usize> {
+        let led = self.shards.get(origin.led)?;
+        let waiting = self.shipping.brokers[origin.broker].queue.len();
+        let (index, frame) = self.frames.open_for(origin.tenant, waiting);
+        let log = origin.log;
+        let needs_names = frame.add(origin, bytes, &led.shard);
+        frame
+            .writer
+            .push(&body.into_shared(&led.shard_ref, log, needs_names)?);
+        Some(index)
     }
 
-    fn start_frame(&mut self, mut frame: Frame) -> Outgoing {
+    /// The request's own frame, or first the open frame that it must not overtake.
+    fn send_alone(&mut self, request: Prepared) -> Outgoing {
+        let Some(index) = self.frames.index_of(request.origin.tenant) else {
+            return self.frame_alone(request);
+        };
+        self.frames.alone = Some(request);
+        self.end_frame(index)
+    }
+
+    pub(super) fn frame_alone(
+        &mut self,
+        Prepared {
+            origin,
+            body,
+            bytes,
+        }: Prepared,
+    ) -> Outgoing {
+        let family = body.family();
+        let frame = Frame {
+            origins: vec![origin],
+            bytes,
+            is_shared: false,
+            content: Some(Content::Alone(body)),
+        };
+        self.start_frame(frame, family)
+    }
+
+    fn end_frame(&mut self, index: usize) -> Outgoing {
+        let OpenFrame {
+            mut origins,
+            bytes,
+            writer,
+            ..
+        } = self.frames.open.swap_remove(index);
         // A frame that has ended early must not hold more memory than its place in the window stands for.
-        frame.requests.shrink_to(2 * frame.requests.len());
-        let Prepared { origin, body, .. } = &frame.requests[0];
-        self.shipping.brokers[origin.broker]
+        origins.shrink_to(2 * origins.len());
+        let frame = Frame {
+            origins,
+            bytes,
+            is_shared: true,
+            content: Some(Content::Shared(writer)),
+        };
+        self.start_frame(frame, Family::ReplicateRecords)
+    }
+
+    fn start_frame(&mut self, frame: Frame, family: Family) -> Outgoing {
+        let Origin { tenant, broker, .. } = frame.origins[0];
+        self.shipping.brokers[broker]
             .queue
-            .sent(origin.tenant, FRAME_COST_BYTES);
+            .sent(tenant, FRAME_COST_BYTES);
         Outgoing {
-            tenant: origin.tenant,
-            family: body
-                .as_ref()
-                .map_or(Family::ReplicateRecords, |it| it.family()),
+            tenant,
+            family,
             bytes: u32::try_from(frame.bytes).unwrap_or(u32::MAX),
             id: self.frames.in_flight.insert(frame),
         }
     }
 
-    /// The bytes of a frame, without the requests that may not be sent any more (INV-8). `None` if none is left.
+    /// The bytes of a frame. `None` if one of its requests may not be sent any more (INV-8); the others are then made
+    /// again. That is rare, because a frame is encoded in the turn in which it was made unless its link is down.
     pub(crate) fn encode<H: Host>(
         &mut self,
         cx: &Context<H>,
         id: u64,
         correlation: CorrelationId,
     ) -> Option<[Bytes; 3]> {
-        let (frame, scratch) = (self.frames.in_flight.get_mut(id)?, &mut self.frames.scratch);
-        let parts = frame
-            .encode(&self.shards, correlation, scratch)?
-            .inspect_err(|error| {
-                cx.metrics.internal_faults.inc();
-                tracing::error!(%error, "a request to a follower does not fit a frame");
-            });
+        let frame = self.frames.in_flight.get_mut(id)?;
+        let may_be_sent = |origin: &Origin| {
+            self.shards.get(origin.led).is_some_and(|led| {
+                led.epoch == origin.epoch
+                    && led.machine.is_some()
+                    && !led.is_in(OpeningPhase::Fenced)
+            })
+        };
+        if !frame.origins.iter().all(may_be_sent) {
+            return None;
+        }
         cx.metrics.ship_frames.inc();
+        let body = match frame.content.take()? {
+            Content::Shared(shared) => {
+                return Some([shared.finish(correlation), Bytes::new(), Bytes::new()])
+            }
+            Content::Alone(body) => body,
+        };
+        let scratch = &mut self.frames.scratch;
+        if scratch.capacity() < SCRATCH_BYTES / 16 {
+            scratch.reserve(SCRATCH_BYTES);
+        }
+        let request = RequestFrame {
+            correlation,
+            shard: self.shards.get(frame.origins[0].led)?.shard_ref.clone(),
+            log: frame.origins[0].log,
+            body,
+        };
+        let parts = request.into_parts_in(scratch).inspect_err(|error| {
+            cx.metrics.internal_faults.inc();
+            tracing::error!(%error, "a request to a follower does not fit a frame");
+        });
         parts.ok()
     }
 
@@ -165,11 +309,11 @@ impl Leader {
         id: u64,
         result: SendResult<PeerReply>,
     ) {
-        let Some(Frame { requests, bytes }) = self.frames.in_flight.remove(id) else {
+        let Some(frame) = self.frames.in_flight.remove(id) else {
             return;
         };
-        let first = &requests[0].origin;
-        let bytes = bytes + FRAME_COST_BYTES;
+        let first = &frame.origins[0];
+        let bytes = frame.bytes + FRAME_COST_BYTES;
         let done_bytes = if matches!(result, SendResult::Ok(_)) {
             bytes as usize
         } else {
@@ -181,29 +325,27 @@ impl Leader {
             .window(cx)
             .on_end(first.start, done_bytes, in_flight_bytes, cx.mono);
         broker.queue.ended(first.tenant, bytes);
-        let sent = requests.iter().filter(|it| it.body.is_none()).count();
-        let mut answers = batch_answers(&result)
-            .filter(|it| it.len() == sent)
-            .into_iter()
-            .flatten();
-        for Prepared { origin, body, .. } in requests.iter() {
-            let answer = match body.is_none().then(|| answers.next()) {
-                None => Answered::NotSent,
-                Some(Some(BatchAnswer {
-                    refusal: None,
-                    offset,
-                })) => Answered::Ok { durable: offset },
-                Some(Some(BatchAnswer {
-                    refusal: Some(code),
-                    offset,
-                })) => Answered::Refused {
-                    code,
-                    expected: offset,
-                },
-                // One offset or refusal says nothing about several logs.
-                Some(None) if requests.len() > 1 => Answered::Unknown,
-                Some(None) => Answered::of(&result),
-            };
+        let of_all = match frame.content {
+            Some(_) => Answered::NotSent,
+            // One offset or refusal says nothing about several logs.
+            None if frame.is_shared => Answered::Unknown,
+            None => Answered::of(&result),
+        };
+        let answers = batch_answers(&result)
+            .filter(|all| frame.is_shared && all.len() == frame.origins.len());
+        let answers = answers.unwrap_or_default();
+        for (index, origin) in frame.origins.iter().enumerate() {
+            let answer = answers
+                .get(index)
+                .map_or(of_all, |answer| match answer.refusal {
+                    None => Answered::Ok {
+                        durable: answer.offset,
+                    },
+                    Some(code) => Answered::Refused {
+                        code,
+                        expected: answer.offset,
+                    },
+                });
             self.handle_answer(cx, origin, answer);
         }
     }
@@ -231,69 +373,6 @@ impl Leader {
             machine.on_answer(to.follower, to.log, to.id, answer, cx.mono, rebuilds);
             self.run(cx, to.led);
         }
-    }
-}
-
-impl Frame {
-    /// A frame that begins with `request`, and has room for `more` requests.
-    fn of(request: Prepared, more: usize) -> Self {
-        let bytes = request.bytes;
-        let mut requests = Vec::with_capacity(1 + more);
-        requests.push(request);
-        Self { requests, bytes }
-    }
-
-    fn encode(
-        &mut self,
-        shards: &Slots<LedShard>,
-        correlation: CorrelationId,
-        scratch: &mut BytesMut,
-    ) -> Option<Result<[Bytes; 3], EncodeError>> {
-        let count = self.requests.len();
-        let needed = if count > 1 {
-            self.bytes as usize
-        } else {
-            SCRATCH_BYTES / 16
-        };
-        if scratch.capacity() < needed {
-            scratch.reserve(needed.max(SCRATCH_BYTES));
-        }
-        let mut sendable =
-            self.requests
-                .iter_mut()
-                .filter_map(|Prepared { origin, body, .. }| {
-                    let led = shards.get(origin.led)?;
-                    if led.epoch != origin.epoch
-                        || led.machine.is_none()
-                        || led.is_in(OpeningPhase::Fenced)
-                    {
-                        return None;
-                    }
-                    Some((led, origin.log, body.take()?))
-                });
-        if count == 1 {
-            let (led, log, body) = sendable.next()?;
-            let shard = led.shard_ref.clone();
-            return Some(
-                RequestFrame {
-                    correlation,
-                    shard,
-                    log,
-                    body,
-                }
-                .into_parts_in(scratch),
-            );
-        }
-        let (mut batches, mut last) = (Vec::with_capacity(count), None);
-        for (led, log, body) in sendable {
-            let names = (&led.shard.tenant, &led.shard.namespace, &led.shard.name);
-            batches.extend(body.into_shared(
-                &led.shard_ref,
-                log,
-                last.replace(names) != Some(names),
-            ));
-        }
-        last.map(|_| Extension::MultiRecords(correlation, batches).parts_in(scratch))
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! * [`assign`]: which shards are led, and the change from one assignment to the next;
 //! * this file: the inputs and events of a machine;
-//! * [`ship`], [`frames`]: records to the followers, and their responses;
+//! * [`ship`], [`stream`], [`frames`]: records to the followers, and their responses;
 //! * [`commit`]: what the parts above may write, acknowledge and read;
 //! * [`shard_state`], [`admission`]: what a catalog on etcd adds;
 //! * [`report`]: what operators are told.
@@ -25,6 +25,7 @@ mod queue;
 mod report;
 mod shard_state;
 mod ship;
+mod stream;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -123,6 +124,7 @@ struct LedShard {
     /// The durable tails at the last report, which a follower that keeps up holds at the next.
     reported_tails: [std::cell::Cell<Option<u64>>; 3],
     timer_at: Option<MonoTime>,
+    streamed: Option<stream::Streamed>,
 }
 
 impl LedShard {

@@ -4,10 +4,8 @@
 //! window that the caller passes; reads from the disk, by their number and by the bytes that they
 //! are likely to bring. No read begins while there is no room in flight. Tenants share the bytes by a fair queue.
 
-use std::hash::Hash;
 use std::time::Duration;
 
-use felix_uring_protocol::catalog::NameSet;
 use felix_uring_protocol::limits::{SHIP_BATCH_BYTES, SHIP_LANE_DISK_READS};
 use felix_uring_protocol::machines::scheduler::IN_FLIGHT_BYTES;
 use felix_uring_protocol::machines::shares::{Cap, Pool, Queues, Tenant};
@@ -16,11 +14,17 @@ use storage_uring::fair_queue::FairQueue;
 /// Smaller batches would cost more than they carry.
 const MIN_SHARE_BYTES: usize = 4 << 10;
 
-/// `P` names a shard and one of its followers.
+/// Names a shard and one of its followers.
+pub(super) trait Entry: Copy + Eq {
+    /// A small number, which no two shards that are led at the same time share.
+    fn index(self) -> usize;
+}
+
 #[derive(Debug)]
 pub(super) struct ReplicationQueue<P> {
     ready: Queues<P>,
-    queued: NameSet<P>,
+    /// By [`Entry::index`]: the newest entry in `ready`.
+    queued: Vec<Option<P>>,
     in_flight: Pool,
     /// The bytes that each tenant has sent.
     order: FairQueue,
@@ -34,7 +38,7 @@ impl<P> Default for ReplicationQueue<P> {
     fn default() -> Self {
         Self {
             ready: Queues::default(),
-            queued: NameSet::default(),
+            queued: Vec::new(),
             in_flight: Pool::default(),
             order: FairQueue::default(),
             disk_reads: 0,
@@ -44,15 +48,19 @@ impl<P> Default for ReplicationQueue<P> {
     }
 }
 
-impl<P: Copy + Eq + Hash> ReplicationQueue<P> {
+impl<P: Entry> ReplicationQueue<P> {
     /// Whether anything waits for room.
     pub(super) fn has_work(&self) -> bool {
-        !self.ready.is_empty() || !self.waiting_reads.is_empty()
+        !self.ready.is_empty() || self.has_reads()
+    }
+
+    pub(super) fn has_reads(&self) -> bool {
+        !self.waiting_reads.is_empty()
     }
 
     /// How many entries are queued.
     pub(super) fn len(&self) -> usize {
-        self.queued.len()
+        self.ready.len()
     }
 
     pub(super) fn in_flight_bytes(&self) -> usize {
@@ -70,12 +78,15 @@ impl<P: Copy + Eq + Hash> ReplicationQueue<P> {
     }
 
     pub(super) fn contains(&self, place: P) -> bool {
-        self.queued.contains(&place)
+        self.queued.get(place.index()) == Some(&Some(place))
     }
 
     /// An entry that is queued already keeps its place.
     pub(super) fn push(&mut self, tenant: Tenant, place: P) {
-        if self.queued.insert(place) {
+        if self.queued.len() <= place.index() {
+            self.queued.resize(place.index() + 1, None);
+        }
+        if self.queued[place.index()].replace(place) != Some(place) {
             self.ready.push(tenant, place);
         }
     }
@@ -85,13 +96,15 @@ impl<P: Copy + Eq + Hash> ReplicationQueue<P> {
         let place = self
             .ready
             .pop_fair(&mut self.order, |it| self.in_flight.has_room(it, window))?;
-        self.queued.remove(&place);
+        self.queued[place.index()].take_if(|queued| *queued == place);
         Some(place)
     }
 
     pub(super) fn retain(&mut self, keep: impl Fn(&P) -> bool) {
         self.ready.retain(&keep);
-        self.queued.retain(&keep);
+        for queued in &mut self.queued {
+            queued.take_if(|place| !keep(place));
+        }
     }
 
     /// A fetch has to go to the disk.
@@ -134,6 +147,12 @@ impl<P: Copy + Eq + Hash> ReplicationQueue<P> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    impl Entry for usize {
+        fn index(self) -> usize {
+            self
+        }
+    }
 
     const A: Tenant = Tenant(1);
     const WHOLE: Cap = Cap {
@@ -186,7 +205,7 @@ mod tests {
     #[test]
     fn small_reads_fill_the_disks_queue_and_large_ones_a_window() {
         for (bytes, expected) in [(16 << 10, 48), (1 << 20, 8)] {
-            let (mut queue, mut reading) = (ReplicationQueue::<()>::default(), 0);
+            let (mut queue, mut reading) = (ReplicationQueue::<usize>::default(), 0);
             (0..1000).for_each(|token| queue.push_read(A, token));
             for _ in 0..100 {
                 reading += std::iter::from_fn(|| queue.pop_read(WHOLE, 48)).count();
@@ -201,23 +220,23 @@ mod tests {
     fn each_is_queued_once_however_often_it_is_put_there() {
         let mut queue = ReplicationQueue::default();
         for _ in 0..1000 {
-            queue.push(A, 'a');
-            queue.push(A, 'b');
+            queue.push(A, 1);
+            queue.push(A, 2);
         }
-        assert!(queue.contains('a') && !queue.contains('c'));
+        assert!(queue.contains(1) && !queue.contains(3));
         assert_eq!(
             (queue.pop(WHOLE), queue.pop(WHOLE), queue.pop(WHOLE)),
-            (Some('a'), Some('b'), None)
+            (Some(1), Some(2), None)
         );
-        assert!(!queue.contains('a') && !queue.has_work());
-        queue.push(A, 'a');
-        assert_eq!(queue.pop(WHOLE), Some('a'), "and may be queued again");
+        assert!(!queue.contains(1) && !queue.has_work());
+        queue.push(A, 1);
+        assert_eq!(queue.pop(WHOLE), Some(1), "and may be queued again");
     }
 
     #[test]
     fn without_room_nobody_is_asked_and_nothing_is_read() {
         let mut queue = ReplicationQueue::default();
-        queue.push(A, 'a');
+        queue.push(A, 1);
         for token in 0..10 {
             queue.push_read(A, token);
         }
@@ -229,6 +248,6 @@ mod tests {
         assert_eq!(reads, [0, 1, 2, 3]);
         queue.read_ended(0);
         assert_eq!(queue.pop_read(WHOLE, 4), Some(4));
-        assert_eq!(queue.pop(WHOLE), Some('a'));
+        assert_eq!(queue.pop(WHOLE), Some(1));
     }
 }

@@ -11,7 +11,7 @@ use felix_uring_protocol::limits::SHIP_LANE_DISK_READS;
 use felix_uring_protocol::machines::admission::MIN_WINDOW_DIVISOR;
 use felix_uring_protocol::machines::replication::leader::{Ask, AskId, Fetched, FollowerIdx};
 use felix_uring_protocol::machines::replication::ReplicateBody;
-use felix_uring_protocol::machines::shares::Tenant;
+use felix_uring_protocol::machines::shares::{Cap, Tenant};
 use felix_uring_protocol::machines::stream::marks_of;
 use felix_uring_protocol::machines::window::{Start, Window};
 use felix_uring_protocol::machines::MonoTime;
@@ -20,13 +20,14 @@ use storage_uring::{LogRef, ReadBatch, ReadError};
 
 use super::batch::{Batch, RecentBatches};
 use super::frames::Outgoing;
-use super::queue::ReplicationQueue;
+use super::queue::{Entry, ReplicationQueue};
+use super::stream::TurnBatches;
 use super::Leader;
-use crate::event_loop::context::{Context, ReadResult, Reader, Slots, Timer};
+use crate::event_loop::context::{slot_of, Context, ReadResult, Reader, Slots, Timer};
 use crate::event_loop::host::{Host, Storage};
 
 /// The fixed part of a request, and more than its names usually take.
-const FRAME_HEAD_BYTES: usize = 256;
+pub(super) const FRAME_HEAD_BYTES: usize = 256;
 
 /// Whether the link to a follower takes requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,8 +41,7 @@ pub(crate) enum LinkState {
 /// A request that counts as in flight.
 pub(super) struct Prepared {
     pub origin: Origin,
-    /// `None` once it has been sent.
-    pub body: Option<ReplicateBody>,
+    pub body: ReplicateBody,
     pub bytes: u64,
 }
 
@@ -55,6 +55,7 @@ pub(super) struct Shipping {
     /// Fetches from the disk.
     fetches: Slots<Fetch>,
     pub batches: RecentBatches,
+    pub streamed: TurnBatches,
     /// Where the next small batch is encoded.
     buffer: BytesMut,
 }
@@ -72,6 +73,7 @@ pub(super) struct Broker {
 
 impl Broker {
     /// Keeps the requests in flight to what the broker answers well within their timeout and the leader's lease.
+    #[inline]
     pub(super) fn window(&mut self, cx: &Context<impl Host>) -> &mut Window {
         self.window.get_or_insert_with(|| {
             let max_bytes = cx.settings.replication_window_bytes() as usize;
@@ -108,6 +110,12 @@ struct Fetch {
     from: u64,
     max_bytes: usize,
     max_records: usize,
+}
+
+impl Entry for (u64, FollowerIdx) {
+    fn index(self) -> usize {
+        slot_of(self.0)
+    }
 }
 
 impl Shipping {
@@ -188,6 +196,7 @@ impl Leader {
             }
         }
         self.shipping.batches.end_turn();
+        self.shipping.streamed.end_turn();
         None
     }
 
@@ -199,91 +208,101 @@ impl Leader {
         }
     }
 
-    /// The next request to a broker whose link is up, as long as its queue has room.
-    pub(super) fn poll_request<H: Host>(
+    /// The next shard and follower in the queue of a broker whose link is up, as long as that has room.
+    #[inline]
+    pub(super) fn poll_ready<H: Host>(
         &mut self,
         cx: &mut Context<H>,
         broker: usize,
-    ) -> Option<Prepared> {
+    ) -> Option<(u64, FollowerIdx)> {
         let timely_bytes = self.shipping.brokers[broker].window(cx).bytes();
         let window = cx.cap(timely_bytes.min(cx.settings.replication_window_bytes() as usize));
+        if self.shipping.brokers[broker].queue.has_reads() {
+            self.start_reads(cx, broker, window);
+        }
         loop {
-            let queue = &mut self.shipping.brokers[broker].queue;
-            // The other half is for other followers and for clients.
-            let max_reads = SHIP_LANE_DISK_READS.max(cx.max_disk_reads() / 2);
-            while let Some(id) = queue.pop_read(window, max_reads) {
-                let fetch = self.shipping.fetches.get(id)?;
-                if let Some(led) = self.shards.get(fetch.origin.led) {
-                    cx.metrics.ship_disk_reads.inc();
-                    let reader = Reader::Leader { fetch: id };
-                    cx.read_disk(&led.shard, fetch.log, fetch.from, fetch.max_bytes, reader);
-                } else {
-                    self.shipping.fetches.remove(id);
-                    queue.read_ended(0);
-                }
-            }
-            let (id, follower) = queue.pop(window)?;
-            let Some(led) = self.shards.get_mut(id) else {
-                continue;
-            };
+            let (id, follower) = self.shipping.brokers[broker].queue.pop(window)?;
             // The shard may have other followers by now.
-            if led
-                .followers
-                .get(usize::from(follower.0))
-                .map(|it| it.broker)
-                != Some(broker)
-            {
-                continue;
-            }
-            let is_paced = cx.mono < led.paced_until;
-            let machine = led
-                .machine
-                .as_mut()
-                .filter(|it| !(is_paced && it.is_filling(follower)));
-            let next =
-                machine.and_then(|it| it.next_ask(follower, cx.mono, &*cx.settings.rebuilds));
-            let Some((log, next)) = next else {
-                led.arm_timer(cx, id);
-                if led
-                    .machine
-                    .as_ref()
-                    .is_some_and(|it| it.violation().is_some())
-                {
-                    self.run(cx, id);
-                }
-                continue;
-            };
-            let origin = Origin {
-                led: id,
-                tenant: led.tenant,
-                epoch: led.epoch,
-                follower,
-                log,
-                id: next.id,
-                broker,
-                asked_at: cx.lease_time(),
-                start: self.shipping.brokers[broker].window(cx).start(cx.mono),
-            };
-            let request = self.prepare(cx, origin, next.ask);
-            if let Some(led) = self.shards.get_mut(id) {
-                match led
-                    .machine
-                    .as_ref()
-                    .is_some_and(|it| it.wants(follower, cx.mono))
-                {
-                    // It has more, after the others.
-                    true => self.shipping.brokers[broker]
-                        .queue
-                        .push(led.tenant, (id, follower)),
-                    // The answer sets the timer.
-                    false if request.is_some() => {}
-                    false => led.arm_timer(cx, id),
-                }
-            }
-            if request.is_some() {
-                return request;
+            let followers = self.shards.get(id).map(|led| &led.followers);
+            let at = followers.and_then(|all| all.get(usize::from(follower.0)));
+            if at.is_some_and(|follower| follower.broker == broker) {
+                return Some((id, follower));
             }
         }
+    }
+
+    fn start_reads<H: Host>(&mut self, cx: &mut Context<H>, broker: usize, window: Cap) {
+        let queue = &mut self.shipping.brokers[broker].queue;
+        // The other half is for other followers and for clients.
+        let max_reads = SHIP_LANE_DISK_READS.max(cx.max_disk_reads() / 2);
+        while let Some(id) = queue.pop_read(window, max_reads) {
+            let Some(fetch) = self.shipping.fetches.get(id) else {
+                return;
+            };
+            if let Some(led) = self.shards.get(fetch.origin.led) {
+                cx.metrics.ship_disk_reads.inc();
+                let reader = Reader::Leader { fetch: id };
+                cx.read_disk(&led.shard, fetch.log, fetch.from, fetch.max_bytes, reader);
+            } else {
+                self.shipping.fetches.remove(id);
+                queue.read_ended(0);
+            }
+        }
+    }
+
+    /// The request that a shard's machine wants to send to a follower, unless it has none or must read the disk first.
+    pub(super) fn next_request<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        broker: usize,
+        (id, follower): (u64, FollowerIdx),
+    ) -> Option<Prepared> {
+        let led = self.shards.get_mut(id)?;
+        let is_paced = cx.mono < led.paced_until;
+        let machine = led
+            .machine
+            .as_mut()
+            .filter(|it| !(is_paced && it.is_filling(follower)));
+        let next = machine.and_then(|it| it.next_ask(follower, cx.mono, &*cx.settings.rebuilds));
+        let Some((log, next)) = next else {
+            led.arm_timer(cx, id);
+            if led
+                .machine
+                .as_ref()
+                .is_some_and(|it| it.violation().is_some())
+            {
+                self.run(cx, id);
+            }
+            return None;
+        };
+        let origin = Origin {
+            led: id,
+            tenant: led.tenant,
+            epoch: led.epoch,
+            follower,
+            log,
+            id: next.id,
+            broker,
+            asked_at: cx.lease_time(),
+            start: self.shipping.brokers[broker].window(cx).start(cx.mono),
+        };
+        let request = self.prepare(cx, origin, next.ask);
+        if let Some(led) = self.shards.get_mut(id) {
+            if led
+                .machine
+                .as_ref()
+                .is_some_and(|it| it.wants(follower, cx.mono))
+            {
+                // It has more, after the others.
+                self.shipping.brokers[broker]
+                    .queue
+                    .push(led.tenant, (id, follower));
+            } else if request.is_none() {
+                // Otherwise the answer sets the timer.
+                led.arm_timer(cx, id);
+            }
+        }
+        request
     }
 
     fn prepare<H: Host>(
@@ -453,7 +472,7 @@ impl Leader {
             .sent(origin.tenant, bytes);
         Some(Prepared {
             origin,
-            body: Some(body),
+            body,
             bytes,
         })
     }

@@ -9,6 +9,7 @@
 //! the follower skips those it already has.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use super::halt::HaltReason;
 use super::limits::ShipLimits;
@@ -303,6 +304,7 @@ impl Cursor {
     }
 
     /// The time of the cursor's next timer: for ending a pause, retrying a rebuild or sending the commit offset.
+    #[inline]
     pub fn next_deadline(&self) -> Option<MonoTime> {
         if let Some(halt) = self.halt {
             return (halt.reason.is_rebuildable() && !halt.is_asked).then_some(halt.rebuild_at);
@@ -314,6 +316,7 @@ impl Cursor {
 
     /// Ends the timers that have expired: a pause of shipping, and the delay after which a new commit offset is sent in
     /// a probe if no batch has carried it.
+    #[inline]
     pub fn on_time(&mut self, now: MonoTime) {
         self.exchange.commit_due.take_if(|due| *due <= now);
         if self.pause.is_some_and(|pause| pause.until <= now) {
@@ -491,15 +494,7 @@ impl Cursor {
         };
         match fetched {
             Fetched::Records { end, bytes } if end.0 > first => {
-                self.next = end.0;
-                self.shipped = self.shipped.max(end.0);
-                self.window_bytes += bytes;
-                let sent = Sent::Records {
-                    first,
-                    end: end.0,
-                    bytes,
-                };
-                self.window.push_back((id, sent));
+                self.on_records_sent(id, first..end.0, bytes);
                 true
             }
             Fetched::Trimmed if !self.is_started && self.exchange.compare_at.is_some() => {
@@ -523,6 +518,19 @@ impl Cursor {
                 false
             }
         }
+    }
+
+    #[inline]
+    pub(super) fn on_records_sent(&mut self, id: AskId, records: Range<u64>, bytes: u64) {
+        self.next = records.end;
+        self.shipped = self.shipped.max(records.end);
+        self.window_bytes += bytes;
+        let sent = Sent::Records {
+            first: records.start,
+            end: records.end,
+            bytes,
+        };
+        self.window.push_back((id, sent));
     }
 
     /// Whether fetch `id` is in progress and has not been abandoned.
@@ -595,7 +603,8 @@ impl Cursor {
         }
     }
 
-    fn take_id(&mut self) -> AskId {
+    #[inline]
+    pub(super) fn take_id(&mut self) -> AskId {
         let id = AskId(self.next_id);
         self.next_id += 1;
         id

@@ -116,9 +116,14 @@ impl Exchange {
 
     /// Whether to attach record metadata to the batch that is sent now. Records it as sent.
     pub(super) fn take_marks(&mut self) -> bool {
-        let takes = self.takes_marks && self.is_understood();
+        let takes = self.may_take_marks();
         self.marks_sent |= takes;
         takes
+    }
+
+    #[inline]
+    pub(super) fn may_take_marks(&self) -> bool {
+        self.takes_marks && self.is_understood()
     }
 
     /// Whether to attach the generation history to inherited records of a companion log, which end at `began`. Records
@@ -179,8 +184,7 @@ impl Cursor {
         let is_owed = exchange.takes_commit && exchange.commit_told < commit.min(position);
         // A follower that refused record metadata may have been upgraded. Probe it to find out, because until then the
         // leader refuses writes that need metadata, such as an idempotent producer's.
-        let may_take_marks =
-            exchange.refused_marks && exchange.takes_marks && exchange.is_understood();
+        let may_take_marks = exchange.refused_marks && exchange.may_take_marks();
         let is_due = is_owed && exchange.commit_due.is_none() || may_take_marks;
         match is_idle && is_due && !self.probe_refused {
             true => Want::Probe { at: position },

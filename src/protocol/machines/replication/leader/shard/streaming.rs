@@ -5,10 +5,10 @@
 //!
 //! Invariant I92: a short path decides as the full rule does.
 
-use std::ops::{Deref, DerefMut, Index, IndexMut};
+use std::ops::{Deref, DerefMut, Index, IndexMut, Range};
 
 use super::{FollowerIdx, ReportGate, ShardLeader, ShippedLog};
-use crate::machines::replication::leader::cursor::{Cursor, Want};
+use crate::machines::replication::leader::cursor::{AskId, Cursor, Want};
 use crate::machines::MonoTime;
 use crate::wire::internal::ReplicaLog;
 
@@ -137,6 +137,48 @@ impl<G: ReportGate> ShardLeader<G> {
         // Only a follower that nothing is sent to may be owed a probe with the commit offset.
         let is_waiting = cursor.in_flight() > 0 || cursor.exchange.commit_due.is_some();
         is_waiting.then_some(Want::Nothing)
+    }
+
+    /// The offset from which a streaming follower is sent the rest of the main log now, if those records make one batch
+    /// with marks and without generations. The driver may then call [`Self::on_streamed`] instead of [`Self::next_ask`].
+    #[doc(hidden)]
+    #[inline]
+    pub fn streams_from(&self, follower: FollowerIdx) -> Option<u64> {
+        let Want::Fetch { from } = self.want_of_streaming(follower)? else {
+            return None;
+        };
+        let main = &self.logs[0];
+        let is_plain = from > main.began
+            && main.synced - from <= self.spec.limits.batch_records.into()
+            && main.cursors[usize::from(follower.0)]
+                .exchange
+                .may_take_marks()
+            && !self.is_filling(follower);
+        is_plain.then_some(from)
+    }
+
+    /// The `records` from [`Self::streams_from`] on, whose section has `bytes`, are being sent. Returns the request's id
+    /// and the commit offset that goes with it.
+    #[doc(hidden)]
+    #[inline]
+    pub fn on_streamed(
+        &mut self,
+        follower: FollowerIdx,
+        records: Range<u64>,
+        bytes: u64,
+        now: MonoTime,
+    ) -> (AskId, Option<u64>) {
+        let cursor = &mut self.logs[0].cursors[usize::from(follower.0)];
+        cursor.on_time(now);
+        let id = cursor.take_id();
+        cursor.on_records_sent(id, records.clone(), bytes);
+        let exchange = &mut cursor.exchange;
+        exchange.take_marks();
+        let commit = self
+            .mark
+            .get()
+            .and_then(|commit| exchange.take_commit(commit, records.end));
+        (id, commit)
     }
 
     /// Checks I92, for the simulator.
