@@ -13,7 +13,8 @@ use felix_uring_protocol::machines::replication::types::kind_of;
 use felix_uring_protocol::machines::replication::{ReplicateAnswer, ReplicateBody};
 use felix_uring_protocol::wire::internal::{
     decode_body, encode, refusal, AckMode, Credential, Extension, ForwardPublish, Frame,
-    FrameReader, LogBatch, Message, MultiPublish, NotLeader, Payloads, ReadEvent, ShardRef, Text,
+    FrameReader, HandlePublish, LogBatch, Message, MultiPublish, NotLeader, Payloads, ReadEvent,
+    ShardRef, Text,
 };
 
 use super::host::{conn_id, ACCEPTED, CLIENT, DIALLED};
@@ -38,6 +39,11 @@ struct Wire<'a> {
 impl Wire<'_> {
     fn send(&mut self, frame: Bytes) {
         self.env.send(self.conn, Side::Dialler, self.stream, frame);
+    }
+
+    fn send_extension(&mut self, message: Extension) {
+        let [frame, ..] = message.parts().expect("it fits");
+        self.send(frame);
     }
 
     fn answer(&mut self, frame: Bytes) {
@@ -122,6 +128,12 @@ impl Core {
                 {
                     return wire.send(of_unknown_kind(&frame))
                 }
+                // Those brokers are also of a release before credential handles.
+                Ok(Extension::HandlePublishProbe(_)) if !wire.env.network.shares_batches => {
+                    return wire.send(of_unknown_kind(&frame))
+                }
+                Ok(Extension::HandlePublishProbe(_)) => return wire.send(frame),
+                Ok(Extension::HandlePublish(m)) => return self.on_handle_publish(wire, m),
                 Ok(Extension::MultiRecords(id, batches)) => {
                     return self.on_multi_records(wire, id, batches)
                 }
@@ -147,9 +159,9 @@ impl Core {
         }
     }
 
-    /// Injects faults into each publish of a `MultiPublish` as if it were forwarded alone. The publishes for which
-    /// `passes` returns true are sent on in one frame.
-    fn on_multi_publish(&mut self, mut wire: Wire<'_>, mut shared: MultiPublish) {
+    /// Injects faults into each publish of a shared frame as if it were forwarded alone, and keeps those for which
+    /// `passes` returns true.
+    fn keep_passing(&mut self, wire: &mut Wire<'_>, shared: &mut MultiPublish) {
         let [tenant, namespace, stream] = &shared.names;
         shared.publishes.retain(|it| {
             let mut message = Message::ForwardPublish(ForwardPublish {
@@ -166,22 +178,38 @@ impl Core {
                 credential: Some(shared.credential.clone()),
             });
             let frame = encoded(&message);
-            self.passes(&mut wire, &mut message, &frame)
+            self.passes(wire, &mut message, &frame)
         });
-        let send = |wire: &mut Wire<'_>, shared| {
-            let [frame, ..] = Extension::MultiPublish(shared).parts().expect("it fits");
-            wire.send(frame);
-        };
-        if shared.publishes.is_empty() {
-            return;
+    }
+
+    fn on_multi_publish(&mut self, mut wire: Wire<'_>, mut shared: MultiPublish) {
+        self.keep_passing(&mut wire, &mut shared);
+        if !shared.publishes.is_empty() {
+            wire.send_extension(Extension::MultiPublish(shared.clone()));
+            forge_shared(&mut wire, shared);
         }
-        send(&mut wire, shared.clone());
-        if wire.forges() {
-            shared.credential = Credential::new(token(false)).expect("it fits");
-            for it in &mut shared.publishes {
-                (it.correlation, it.payloads) = (UNAWAITED, forged_records());
-            }
-            send(&mut wire, shared);
+    }
+
+    /// A run that loses all its publishes is still sent, because it may carry a credential.
+    fn on_handle_publish(&mut self, mut wire: Wire<'_>, mut frame: HandlePublish) {
+        let table = self
+            .seen
+            .credentials
+            .entry((wire.conn.0, wire.stream))
+            .or_default();
+        let mut runs = table
+            .resolve(frame.clone())
+            .expect("I41: an unreadable request");
+        for (run, sent) in runs.iter_mut().zip(&mut frame.runs) {
+            wire.env
+                .judge
+                .count("publishes_by_handle", run.publishes.len() as u64);
+            self.keep_passing(&mut wire, run);
+            sent.publishes.clone_from(&run.publishes);
+        }
+        wire.send_extension(Extension::HandlePublish(frame));
+        if let Some(run) = runs.into_iter().find(|run| !run.publishes.is_empty()) {
+            forge_shared(&mut wire, run);
         }
     }
 
@@ -438,6 +466,17 @@ fn forge(wire: &mut Wire<'_>, message: Message) {
         forged.credential = Credential::new(token(false)).ok();
         forged.payloads = forged_records();
         wire.send(unawaited(&encoded(&Message::ForwardPublish(forged))));
+    }
+}
+
+/// The same for a shared frame.
+fn forge_shared(wire: &mut Wire<'_>, mut shared: MultiPublish) {
+    if wire.forges() {
+        shared.credential = Credential::new(token(false)).expect("it fits");
+        for publish in &mut shared.publishes {
+            (publish.correlation, publish.payloads) = (UNAWAITED, forged_records());
+        }
+        wire.send_extension(Extension::MultiPublish(shared));
     }
 }
 

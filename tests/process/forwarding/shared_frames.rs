@@ -1,15 +1,18 @@
-//! Tests of the *shared frame* (kind 0x4611), which carries several small forwarded publishes to one stream.
+//! Tests of the *shared frames* (kinds 0x4611 and 0x4614), which carry several small forwarded publishes to one stream.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use felix_uring::auth::LEEWAY_S;
 use felix_uring::cluster::{NAMESPACE, TENANT};
+use felix_uring::ids::{CorrelationId, Generation};
 use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::PublishOutcome;
-use felix_uring::wire::internal::{ErrorCode, Message};
+use felix_uring::wire::internal::{Credential, ErrorCode, Message, Payloads};
+use felix_uring_protocol::wire::internal::HandlePublishWriter;
 
 use crate::support::brokers::{Brokers, FIRST, SECOND};
 use crate::support::client::Client;
-use crate::support::dialler::{raw_frame, PeerClient};
+use crate::support::dialler::{raw_frame, PeerClient, PeerStream};
 use crate::support::owner::ScriptedOwner;
 
 /// Encodes a shared frame's body, with a one-record publish for each (correlation id, shard, generation).
@@ -27,6 +30,13 @@ fn body(token: &str, publishes: &[(u64, u32, u64)]) -> Vec<u8> {
         body.extend(prefixed(&format!("record {correlation}")));
     }
     body
+}
+
+fn now_s() -> u64 {
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap()
+        .as_secs()
 }
 
 fn frame(body: &[u8]) -> Vec<u8> {
@@ -74,6 +84,80 @@ async fn each_publish_is_checked_and_answered_by_itself() {
     let client = Client::connect(&brokers, 0).await;
     let mut stream = client.stream(&brokers.token()).await;
     assert_eq!(stream.must_publish(FIRST, "next").await, 2);
+}
+
+/// Sends one publish with each token in one frame of kind 0x4614, and returns which of them were stored.
+async fn publish_by_handles(
+    stream: &mut PeerStream,
+    writer: &mut HandlePublishWriter,
+    tokens: &[String],
+) -> Vec<bool> {
+    let payloads = Payloads::from_slices(["record"]).unwrap();
+    for (id, token) in (0..).zip(tokens) {
+        let credential = Credential::new(token).unwrap();
+        writer.push(
+            [TENANT, NAMESPACE, FIRST],
+            &credential,
+            CorrelationId(id),
+            0,
+            Generation(1),
+            &payloads,
+        );
+    }
+    stream.send(writer.take().unwrap()).await;
+    let mut stored = vec![false; tokens.len()];
+    for _ in tokens {
+        let answer = stream.message().await;
+        assert!(
+            matches!(answer.error_code(), None | Some(ErrorCode::Unauthorized)),
+            "{answer:?}"
+        );
+        stored[answer.correlation().0 as usize] = answer.error_code().is_none();
+    }
+    stored
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_credential_behind_a_handle_is_judged_at_every_publish() {
+    const LIFE: Duration = Duration::from_secs(8);
+    let brokers = Brokers::start(2);
+    let peer = PeerClient::connect(&brokers, 1, 0).await;
+    let mut stream = peer.greeted("node-2").await;
+    let tokens = [
+        brokers.token(),
+        brokers.token_of(|claims| claims.perms = vec!["stream.subscribe:*".into()]),
+        brokers.token_of(|claims| claims.sub = "thief".into()),
+        brokers.token_of(|claims| claims.exp = now_s() + LIFE.as_secs() - LEEWAY_S),
+    ];
+    let mut writer = HandlePublishWriter::default();
+    let stored = publish_by_handles(&mut stream, &mut writer, &tokens).await;
+    assert_eq!(stored, [true, false, true, true]);
+
+    let issued_before = now_s() as i64 + 1;
+    brokers.edit_catalog(|catalog| {
+        let revoked = vec![toml::toml! { sub = "thief" issued_before = issued_before }];
+        let tenant = catalog["tenant"][0].as_table_mut().unwrap();
+        tenant.insert("revoked".into(), revoked.into());
+    });
+    brokers.wait_log(0, "tokens of \"thief\" issued before");
+    tokio::time::sleep(LIFE + Duration::from_secs(2)).await;
+    let stored = publish_by_handles(&mut stream, &mut writer, &tokens).await;
+    assert_eq!(stored, [true, false, false, false]);
+
+    // The handles of one stream mean nothing on another.
+    let credential = Credential::new(&tokens[0]).unwrap();
+    let names = [TENANT, NAMESPACE, FIRST];
+    writer.push(
+        names,
+        &credential,
+        CorrelationId(9),
+        0,
+        Generation(1),
+        &Payloads::empty(),
+    );
+    let mut other = peer.open().await;
+    other.send(writer.take().unwrap()).await;
+    assert!(other.next().await.is_err(), "the connection is closed");
 }
 
 /// Each client QUIC stream keeps its order, although tokens differ and some publishes are too large to share a frame.

@@ -42,6 +42,7 @@ pub(super) struct Connection {
     is_open: bool,
     streams: [Option<(StreamId, FrameReader)>; ALL_STREAMS],
     pub multi_publish: Support,
+    pub handle_publish: Support,
     pub multi_records: Support,
     pub open_frames: [OpenFrame; ALL_STREAMS],
 }
@@ -121,6 +122,7 @@ impl Link {
             is_open: false,
             streams: Default::default(),
             multi_publish: Support::Unknown,
+            handle_publish: Support::Unknown,
             multi_records: Support::Unknown,
             open_frames: Default::default(),
         });

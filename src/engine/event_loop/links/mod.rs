@@ -33,7 +33,7 @@ use super::replication::{batch_answers, Leader, LinkState, Outgoing};
 use crate::shared::PeerSnapshot;
 use crate::transport::{CloseReason, ConnId, StreamId};
 use link::Link;
-use multi_publish::{Support, PROBE_BYTES};
+use multi_publish::{Sharing, Support, PROBE_BYTES};
 
 pub(super) use fetches::{FetchResult, NoAnswer};
 pub(super) use multi_publish::Publish;
@@ -50,7 +50,7 @@ pub(super) enum Requester {
     Usage,
     Fence(u64),
     Fetch(u64),
-    MultiPublishProbe(ConnectionEpoch),
+    MultiPublishProbe(ConnectionEpoch, Sharing),
     MultiRecordsProbe(ConnectionEpoch),
 }
 
@@ -281,8 +281,11 @@ impl Links {
                         }),
                         // A peer with the same retention limits leaves them out of its answer.
                         Requester::Usage => survey(cx.agreed.latest.policy.own.digest),
-                        Requester::MultiPublishProbe(_) => {
+                        Requester::MultiPublishProbe(_, Sharing::OneCredential) => {
                             Extension::MultiPublishProbe(correlation).parts().ok()
+                        }
+                        Requester::MultiPublishProbe(_, Sharing::Handles) => {
+                            Extension::HandlePublishProbe(correlation).parts().ok()
                         }
                         Requester::MultiRecordsProbe(_) => {
                             Extension::MultiRecords(correlation, Vec::new())
@@ -309,10 +312,13 @@ impl Links {
                         }
                     }
                     Requester::Usage => self.usage.handle_answer(cx, link.machine.peer(), result),
-                    Requester::MultiPublishProbe(epoch) => {
+                    Requester::MultiPublishProbe(epoch, sharing) => {
                         let conn = link.conn.as_mut().filter(|it| it.epoch == epoch);
                         if let (Some(conn), SendResult::Ok(_)) = (conn, result) {
-                            conn.multi_publish = Support::Confirmed;
+                            match sharing {
+                                Sharing::OneCredential => conn.multi_publish = Support::Confirmed,
+                                Sharing::Handles => conn.handle_publish = Support::Confirmed,
+                            }
                         }
                     }
                     Requester::MultiRecordsProbe(epoch) => {

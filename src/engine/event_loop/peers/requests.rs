@@ -261,10 +261,19 @@ impl<H: Host> PeerStream<'_, H> {
                     Err(_) => self.cx.metrics.internal_faults.inc(),
                 };
             }
-            Ok(Extension::MultiPublishProbe(id)) => {
+            Ok(Extension::MultiPublishProbe(id) | Extension::HandlePublishProbe(id)) => {
                 return self.send(&publish_ok_frame(id, Offset(1), Offset(0)));
             }
-            Ok(Extension::MultiPublish(frame)) => return self.state.unserved = Some(frame),
+            Ok(Extension::MultiPublish(frame)) => return self.state.unserved.push_back(frame),
+            Ok(Extension::HandlePublish(frame)) => {
+                return match self.state.credentials.resolve(frame) {
+                    Ok(runs) => self.state.unserved = runs,
+                    Err(fault) => {
+                        self.cx.metrics.frames_refused.inc(FrameFault::PeerBody);
+                        self.conn.fault = Some(fault.reason());
+                    }
+                }
+            }
             Err(_) if kind == Kind::AuthorizedForwardPublish => {
                 // A refusal would answer only the first of its publishes.
                 self.cx.metrics.frames_refused.inc(FrameFault::PeerBody);

@@ -1,5 +1,6 @@
 //! One stream of a peer: frames in, the greeting, answers out.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use felix_uring_protocol::ids::{CorrelationId, Offset};
@@ -7,8 +8,8 @@ use felix_uring_protocol::machines::convert::greeting_of;
 use felix_uring_protocol::machines::handshake::{Incoming, ListenerAction, StreamPlace};
 use felix_uring_protocol::machines::outcome::PeerCode;
 use felix_uring_protocol::wire::internal::{
-    correlation_of, encode, refusal, FatalReason, Frame, FrameReader, Hello, Inbound, Kind,
-    Message, MultiPublish, Text,
+    correlation_of, encode, refusal, CredentialTable, FatalReason, Frame, FrameReader, Hello,
+    Inbound, Kind, Message, MultiPublish, Text,
 };
 
 use super::batches::SharedFrame;
@@ -29,8 +30,9 @@ pub(super) struct StreamState {
     reader: FrameReader,
     /// A frame that waits for the greeting on another stream.
     held: Option<Frame<Inbound>>,
-    /// The publishes of a shared frame that have not been served yet.
-    pub unserved: Option<MultiPublish>,
+    /// The publishes of a shared frame that have not been served yet, by credential.
+    pub unserved: VecDeque<MultiPublish>,
+    pub credentials: CredentialTable,
     peer_finished: bool,
     /// The reader may hold whole frames.
     has_unread: bool,
@@ -77,9 +79,11 @@ impl<H: Host> PeerStream<'_, H> {
                 self.load.paused.insert(self.id);
                 return false;
             }
-            if let Some(mut frame) = self.state.unserved.take() {
-                self.serve_multi_publish(leader, &mut frame);
-                self.state.unserved = Some(frame).filter(|it| !it.publishes.is_empty());
+            if let Some(mut run) = self.state.unserved.pop_front() {
+                self.serve_multi_publish(leader, &mut run);
+                if !run.publishes.is_empty() {
+                    self.state.unserved.push_front(run);
+                }
                 continue;
             }
             let StreamState { held, reader, .. } = self.state;

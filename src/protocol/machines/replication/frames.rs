@@ -92,6 +92,8 @@ impl RequestFrame {
             | Extension::MultiRecords(..)
             | Extension::MultiRecordsOk(..)
             | Extension::MultiPublishProbe(_)
+            | Extension::HandlePublish(_)
+            | Extension::HandlePublishProbe(_)
             | Extension::ConditionalOk(_) => return None,
         })
     }

@@ -11,6 +11,7 @@ use super::decode::Fields;
 use super::encode::{header_of_code, put_cache_op, put_prefixed, put_records_head, put_shard_ref};
 use super::error::{BodyError, EncodeError};
 use super::fetch::{FetchAnswer, FetchRequest};
+use super::handle_publish::HandlePublish;
 use super::header::HEADER_BYTES;
 use super::kind::ExtensionKind;
 use super::marks::Marks;
@@ -68,6 +69,7 @@ pub(super) trait ExtensionSource: FieldSource {
     ) -> Result<MarkedRecords, Self::Error>;
     fn conditional_op(&mut self, correlation: CorrelationId) -> Result<Extension, Self::Error>;
     fn multi_publish(&mut self, correlation: CorrelationId) -> Result<Extension, Self::Error>;
+    fn handle_publish(&mut self, correlation: CorrelationId) -> Result<Extension, Self::Error>;
     fn log_batches(&mut self) -> Result<Vec<LogBatch>, Self::Error>;
     fn batch_answers(&mut self) -> Result<Vec<BatchAnswer>, Self::Error>;
 }
@@ -145,6 +147,13 @@ impl ExtensionSource for Fields {
             false => MultiPublish::decode(correlation, self).map(Extension::MultiPublish),
         }
     }
+
+    fn handle_publish(&mut self, correlation: CorrelationId) -> Result<Extension, Self::Error> {
+        if self.rest().is_empty() {
+            return Ok(Extension::HandlePublishProbe(correlation));
+        }
+        HandlePublish::decode(correlation, self).map(Extension::HandlePublish)
+    }
 }
 
 impl MarkedRecords {
@@ -219,6 +228,9 @@ pub enum Extension {
     MultiPublish(MultiPublish),
     /// That kind without a publish: asks whether the peer reads it.
     MultiPublishProbe(CorrelationId),
+    HandlePublish(HandlePublish),
+    /// That kind with nothing but a correlation id: asks whether the peer reads it.
+    HandlePublishProbe(CorrelationId),
     /// Without a batch, it asks whether the peer reads this kind.
     MultiRecords(CorrelationId, Vec<LogBatch>),
     /// In the order of the batches.
@@ -298,6 +310,7 @@ impl Extension {
             ExtensionKind::Fetch => Self::Fetch(FetchRequest::read(correlation, fields)?),
             ExtensionKind::FetchOk => Self::FetchOk(correlation, FetchAnswer::read(fields)?),
             ExtensionKind::MultiPublish => fields.multi_publish(correlation)?,
+            ExtensionKind::HandlePublish => fields.handle_publish(correlation)?,
             ExtensionKind::MultiRecords => Self::MultiRecords(correlation, fields.log_batches()?),
             ExtensionKind::MultiRecordsOk => {
                 Self::MultiRecordsOk(correlation, fields.batch_answers()?)
@@ -448,6 +461,17 @@ impl Extension {
                 head.put_u64(correlation.0);
                 ExtensionKind::MultiPublish
             }
+            Self::HandlePublishProbe(correlation) => {
+                head.put_u64(correlation.0);
+                ExtensionKind::HandlePublish
+            }
+            Self::HandlePublish(frame) => {
+                let mut rest = Vec::new();
+                frame.put(&mut rest);
+                head.put_u64(frame.correlation.0);
+                head.put_slice(&rest);
+                ExtensionKind::HandlePublish
+            }
             Self::MultiPublish(m) => {
                 let mut writer = MultiPublishWriter::default();
                 let names = m.names.each_ref().map(Text::as_str);
@@ -527,6 +551,7 @@ mod tests {
                 confirm: true,
             },
             Extension::MultiPublishProbe(correlation),
+            Extension::HandlePublishProbe(correlation),
             Extension::Backup(BackupRequest {
                 correlation,
                 shard: shard.clone(),

@@ -53,6 +53,7 @@ wire_codes! {
         MultiPublish = 0x4611,
         MultiRecords = 0x4612,
         MultiRecordsOk = 0x4613,
+        HandlePublish = 0x4614,
         Backup = 0x4620,
         BackupOk = 0x4621,
         Fetch = 0x4622,
@@ -82,7 +83,7 @@ impl ExtensionKind {
             | Self::FetchOk => Kind::ReplicateOk,
             Self::ConditionalOp => Kind::AuthorizedForwardCacheOp,
             Self::ConditionalOk => Kind::ForwardCacheOk,
-            Self::MultiPublish => Kind::AuthorizedForwardPublish,
+            Self::MultiPublish | Self::HandlePublish => Kind::AuthorizedForwardPublish,
         }
     }
 }

@@ -21,6 +21,7 @@ mod encode;
 mod error;
 mod extension;
 mod fetch;
+mod handle_publish;
 mod header;
 pub mod hex;
 pub mod json;
@@ -51,6 +52,8 @@ pub(crate) use extension::MarkedRecords;
 pub use extension::ReplicaStatus;
 #[doc(hidden)]
 pub use fetch::{FetchAnswer, FetchForm, FetchRequest};
+#[doc(hidden)]
+pub use handle_publish::{CredentialTable, HandleFault, HandlePublish, HandlePublishWriter};
 pub use header::{correlation_of, Header, CORRELATION_BYTES, HEADER_BYTES, MAGIC, VERSION};
 pub use kind::{Family, Kind, Role};
 #[doc(hidden)]

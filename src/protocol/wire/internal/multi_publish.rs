@@ -18,7 +18,7 @@ use crate::ids::{CorrelationId, Generation};
 /// A frame with more publishes does not decode.
 pub(super) const MAX_PUBLISHES: usize = 256;
 /// A sender ends a frame at this size, so that the owner can begin while the rest is in flight.
-const FULL_BYTES: usize = 8 << 10;
+pub(super) const FULL_BYTES: usize = 8 << 10;
 
 /// One publish of the frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,6 +39,7 @@ pub struct MultiPublish {
 }
 
 impl ShardPublish {
+    #[inline]
     pub(super) fn read<S: FieldSource>(id: CorrelationId, from: &mut S) -> Result<Self, S::Error> {
         Ok(Self {
             correlation: id,
@@ -72,6 +73,26 @@ impl MultiPublish {
     }
 }
 
+pub(super) fn put_names(names: [&str; 3], out: &mut Vec<u8>) {
+    for name in names {
+        out.put_u32(name.len() as u32);
+        out.put_slice(name.as_bytes());
+    }
+}
+
+/// Writes what follows a publish's correlation id.
+#[inline]
+pub(super) fn put_publish(
+    shard: u32,
+    generation: Generation,
+    payloads: &Payloads,
+    out: &mut Vec<u8>,
+) {
+    out.extend_from_slice(&shard.to_be_bytes());
+    out.extend_from_slice(&generation.0.to_be_bytes());
+    out.extend_from_slice(payloads.as_wire());
+}
+
 /// Builds one frame at a time. Payloads are copied, so it is for small publishes.
 #[derive(Debug, Default)]
 #[doc(hidden)]
@@ -102,17 +123,12 @@ impl MultiPublishWriter {
         if self.publishes == 0 {
             frame.put_bytes(0, HEADER_BYTES);
             frame.put_u64(correlation.0);
-            for name in names {
-                frame.put_u32(name.len() as u32);
-                frame.put_slice(name.as_bytes());
-            }
+            put_names(names, frame);
             frame.put_slice(credential.as_wire());
         } else {
             frame.put_u64(correlation.0);
         }
-        frame.put_u32(shard);
-        frame.put_u64(generation.0);
-        frame.put_slice(payloads.as_wire());
+        put_publish(shard, generation, payloads, frame);
         self.publishes += 1;
     }
 

@@ -165,6 +165,20 @@ impl Credential {
         unsafe { std::str::from_utf8_unchecked(&self.prefixed[PREFIX_BYTES..]) }
     }
 
+    /// A copy that does not keep the frame alive.
+    pub(super) fn detached(&self) -> Self {
+        Self {
+            prefixed: Bytes::copy_from_slice(&self.prefixed),
+        }
+    }
+
+    /// Equality, which costs nothing for the clones of one credential.
+    #[doc(hidden)]
+    #[inline]
+    pub fn is_same(&self, other: &Self) -> bool {
+        std::ptr::eq(&self.prefixed[..], &other.prefixed[..]) || self == other
+    }
+
     /// Prefix and token as they travel.
     pub fn as_wire(&self) -> &Bytes {
         &self.prefixed

@@ -1,5 +1,6 @@
 //! The JSON form of the kinds above 24.
 
+use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 
 use bytes::{BufMut, Bytes};
@@ -12,6 +13,7 @@ use super::{
 use crate::ids::CorrelationId;
 use crate::wire::client::messages::CacheCondition;
 use crate::wire::internal::extension::{ExtensionSource, MAX_GENERATIONS};
+use crate::wire::internal::handle_publish::{HandlePublish, PublishRun};
 use crate::wire::internal::hex::{from_hex, to_hex};
 use crate::wire::internal::multi_publish::{ShardPublish, MAX_PUBLISHES};
 use crate::wire::internal::source::FieldSource;
@@ -133,14 +135,32 @@ fn to_json(kind: ExtensionKind, message: &Extension) -> Value {
             "namespace": m.names[1].as_str(),
             "stream": m.names[2].as_str(),
             "credential": m.credential.as_str(),
-            "publishes": Value::from_iter(m.publishes.iter().map(|it| json!({
-                "correlation_id": it.correlation.to_string(),
-                "shard": it.shard,
-                "generation": it.generation.to_string(),
-                "payloads": payloads_to_json(&it.payloads),
+            "publishes": publishes_to_json(&m.publishes),
+        }),
+        Extension::HandlePublishProbe(_) => json!({"runs": null}),
+        Extension::HandlePublish(m) => json!({
+            "tenant_id": m.names[0].as_str(),
+            "namespace": m.names[1].as_str(),
+            "stream": m.names[2].as_str(),
+            "runs": Value::from_iter(m.runs.iter().map(|run| json!({
+                "handle": run.handle,
+                "credential": run.credential.as_ref().map(Credential::as_str),
+                "publishes": publishes_to_json(&run.publishes),
             }))),
         }),
     }
+}
+
+fn publishes_to_json(publishes: &VecDeque<ShardPublish>) -> Value {
+    let to_json = |publish: &ShardPublish| {
+        json!({
+            "correlation_id": publish.correlation.to_string(),
+            "shard": publish.shard,
+            "generation": publish.generation.to_string(),
+            "payloads": payloads_to_json(&publish.payloads),
+        })
+    };
+    publishes.iter().map(to_json).collect()
 }
 
 fn batch_to_json(batch: &LogBatch) -> Value {
@@ -267,6 +287,17 @@ impl Object<'_> {
         Ok(Marks::of_frame(kind, section.into(), times.map(Into::into)))
     }
 
+    fn publishes(&self) -> Result<VecDeque<ShardPublish>, LineError> {
+        let read = |publish| {
+            let mut publish = Object::of(publish, "publishes")?;
+            ShardPublish::read(publish.correlation()?, &mut publish)
+        };
+        self.list("publishes", 0..=MAX_PUBLISHES)?
+            .iter()
+            .map(read)
+            .collect()
+    }
+
     fn generations(&self) -> Result<Vec<(u64, u64)>, LineError> {
         let entry = |it| {
             let it = Object::of(it, "generations")?;
@@ -336,13 +367,39 @@ impl ExtensionSource for Object<'_> {
         })
     }
 
-    fn multi_publish(&mut self, correlation: CorrelationId) -> Result<Extension, LineError> {
-        let mut publishes = Vec::new();
-        for publish in self.list("publishes", 0..=MAX_PUBLISHES)? {
-            let mut it = Object::of(publish, "publishes")?;
-            publishes.push(ShardPublish::read(it.correlation()?, &mut it)?);
+    fn handle_publish(&mut self, correlation: CorrelationId) -> Result<Extension, LineError> {
+        if !self.is_present("runs_present", "runs")? {
+            return Ok(Extension::HandlePublishProbe(correlation));
         }
-        match publishes.first() {
+        let names = self.names()?;
+        let mut runs = Vec::new();
+        for run in self.list("runs", 0..=MAX_PUBLISHES)? {
+            let mut run = Object::of(run, "runs")?;
+            let read = |run: &mut Object<'_>, field| Ok(Credential::new(run.str(field)?)?);
+            runs.push(PublishRun {
+                handle: run.u32("handle")?,
+                credential: run.optional("credential_present", "credential", read)?,
+                publishes: run.publishes()?,
+            });
+        }
+        if runs
+            .iter()
+            .map(|run| run.publishes.len().max(1))
+            .sum::<usize>()
+            > MAX_PUBLISHES
+        {
+            return Err(wrong("runs", "runs of at most 256 publishes together"));
+        }
+        Ok(Extension::HandlePublish(HandlePublish {
+            correlation,
+            names,
+            runs,
+        }))
+    }
+
+    fn multi_publish(&mut self, correlation: CorrelationId) -> Result<Extension, LineError> {
+        let publishes = self.publishes()?;
+        match publishes.front() {
             None => Ok(Extension::MultiPublishProbe(correlation)),
             Some(first) if first.correlation != correlation => {
                 Err(wrong("correlation_id", "that of the first publish"))
@@ -350,7 +407,7 @@ impl ExtensionSource for Object<'_> {
             Some(_) => Ok(Extension::MultiPublish(MultiPublish {
                 names: self.names()?,
                 credential: Credential::new(self.str("credential")?)?,
-                publishes: publishes.into(),
+                publishes,
             })),
         }
     }
