@@ -25,18 +25,19 @@ pub(super) fn of_record(log: u64, offset: u64, len: u32, rest: &[u8]) -> u32 {
     general(log, offset, len, rest)
 }
 
-/// Continues a checksum over more bytes of its record.
+/// [`of_record`] for a record whose `rest` is `head` followed by `payload`.
 #[inline]
-pub(super) fn append(crc: u32, bytes: &[u8]) -> u32 {
+pub(super) fn of_parts(log: u64, offset: u64, len: u32, head: &[u8], payload: &[u8]) -> u32 {
     #[cfg(target_arch = "x86_64")]
-    if bytes.len() <= SHORT_MAX && is_x86_feature_detected!("sse4.2") {
+    if payload.len() <= SHORT_MAX && is_x86_feature_detected!("sse4.2") {
         // SAFETY: SSE 4.2 was just detected.
-        return !unsafe { append_short(!crc, bytes) };
+        return unsafe { short_parts(log, offset, len, head, payload) };
     }
-    crc32c::crc32c_append(crc, bytes)
+    crc32c::crc32c_append(of_record(log, offset, len, head), payload)
 }
 
 /// CRC-32C of a few bytes, such as a header.
+#[inline]
 pub(super) fn of_few(bytes: &[u8]) -> u32 {
     #[cfg(target_arch = "x86_64")]
     if bytes.len() <= SHORT_MAX && is_x86_feature_detected!("sse4.2") {
@@ -158,11 +159,23 @@ fn general(log: u64, offset: u64, len: u32, rest: &[u8]) -> u32 {
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "sse4.2")]
 fn short(log: u64, offset: u64, len: u32, rest: &[u8]) -> u32 {
+    !append_short(begin(log, offset, len), rest)
+}
+
+#[cfg(target_arch = "x86_64")]
+#[target_feature(enable = "sse4.2")]
+fn short_parts(log: u64, offset: u64, len: u32, head: &[u8], payload: &[u8]) -> u32 {
+    !append_short(more(begin(log, offset, len), head), payload)
+}
+
+/// The register after what a record's checksum covers before the record's own bytes.
+#[cfg(target_arch = "x86_64")]
+#[target_feature(enable = "sse4.2")]
+#[inline]
+fn begin(log: u64, offset: u64, len: u32) -> u32 {
     use std::arch::x86_64::{_mm_crc32_u32, _mm_crc32_u64};
-    let mut crc = u64::from(u32::MAX);
-    crc = _mm_crc32_u64(crc, log);
-    crc = _mm_crc32_u64(crc, offset);
-    !append_short(_mm_crc32_u32(crc as u32, len), rest)
+    let crc = _mm_crc32_u64(u64::from(u32::MAX), log);
+    _mm_crc32_u32(_mm_crc32_u64(crc, offset) as u32, len)
 }
 
 #[cfg(target_arch = "x86_64")]
@@ -200,16 +213,32 @@ fn in_thirds(register: u32, bytes: &[u8]) -> u32 {
 #[target_feature(enable = "sse4.2")]
 #[inline]
 fn more(register: u32, bytes: &[u8]) -> u32 {
-    use std::arch::x86_64::{_mm_crc32_u64, _mm_crc32_u8};
+    use std::arch::x86_64::{_mm_crc32_u16, _mm_crc32_u32, _mm_crc32_u64, _mm_crc32_u8};
+    let step = |crc, word: &[u8; 8]| _mm_crc32_u64(crc, u64::from_le_bytes(*word));
+    // Few bytes would cost more in the control of a plain loop than in arithmetic.
+    let (blocks, mut rest) = bytes.as_chunks::<32>();
     let mut crc = u64::from(register);
-    let mut words = bytes.chunks_exact(8);
-    for word in &mut words {
-        let mut raw = [0u8; 8];
-        raw.copy_from_slice(word);
-        crc = _mm_crc32_u64(crc, u64::from_le_bytes(raw));
+    for block in blocks {
+        crc = block.as_chunks().0.iter().fold(crc, step);
+    }
+    if let Some((half, behind)) = rest.split_first_chunk::<16>() {
+        crc = half.as_chunks().0.iter().fold(crc, step);
+        rest = behind;
+    }
+    if let Some((word, behind)) = rest.split_first_chunk() {
+        crc = step(crc, word);
+        rest = behind;
     }
     let mut crc = crc as u32;
-    for byte in words.remainder() {
+    if let Some((four, behind)) = rest.split_first_chunk() {
+        crc = _mm_crc32_u32(crc, u32::from_le_bytes(*four));
+        rest = behind;
+    }
+    if let Some((two, behind)) = rest.split_first_chunk() {
+        crc = _mm_crc32_u16(crc, u16::from_le_bytes(*two));
+        rest = behind;
+    }
+    if let Some(byte) = rest.first() {
         crc = _mm_crc32_u8(crc, *byte);
     }
     crc
@@ -248,6 +277,12 @@ mod tests {
                 let (log, offset) = (0x0123_4567_89ab_cdef, 0xfedc_ba98 + len as u64);
                 let sum = of_record(log, offset, len as u32, rest);
                 assert_eq!(sum, general(log, offset, len as u32, rest), "{start}+{len}");
+                let (head, payload) = rest.split_at(len.min(8 + start));
+                assert_eq!(
+                    sum,
+                    of_parts(log, offset, len as u32, head, payload),
+                    "{start}+{len}"
+                );
                 assert_eq!(of_few(rest), crc32c::crc32c(rest), "{start}+{len}");
             }
         }

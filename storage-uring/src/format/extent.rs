@@ -99,7 +99,10 @@ impl ExtentHeader {
     }
 
     /// Writes the header. The name must already follow it in `out`, because the checksum covers the name.
+    #[inline]
     pub fn encode(&self, out: &mut [u8]) {
+        // One check of the length instead of one for each word.
+        assert!(out.len() >= EXTENT_HEADER_BYTES, "a header has room");
         let flags = if self.name_len > 0 { FLAG_NAMED } else { 0 };
         // Store whole words, because the checksum loads words: loading a word that was just stored in parts stalls the
         // CPU for longer than the checksum takes.
@@ -179,6 +182,7 @@ impl ExtentHeader {
     }
 }
 
+#[inline]
 fn checksum(bytes: &[u8], name_len: usize) -> u32 {
     let fixed = crc::of_few(&bytes[..CRC_AT]);
     if name_len == 0 {

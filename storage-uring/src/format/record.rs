@@ -75,7 +75,7 @@ pub(crate) fn encode_labelled(
     put_u64(out, 8, word);
     // Checksum `payload`, not its copy in `out`: reading the copy would stall the CPU until the stores complete.
     let len = (total - RECORD_HEADER_BYTES) as u32;
-    let crc = crc::append(crc::of_record(log.0, offset, len, &out[8..start]), payload);
+    let crc = crc::of_parts(log.0, offset, len, &out[8..start], payload);
     out[start..total].copy_from_slice(payload);
     put_u32(out, 4, crc);
     total

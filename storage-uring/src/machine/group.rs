@@ -231,6 +231,7 @@ impl OpenGroup {
     }
 
     /// Starts an extent, and includes the log's name if this segment does not have it yet.
+    #[inline]
     pub(crate) fn start_extent(
         &mut self,
         bytes: &mut [u8],
@@ -342,6 +343,7 @@ impl OpenGroup {
     }
 
     /// Copies one record into the group. The caller has checked that it fits.
+    #[inline]
     pub(crate) fn push_record(
         &mut self,
         bytes: &mut [u8],
@@ -384,8 +386,12 @@ impl OpenGroup {
         };
         let delta = u32::try_from(time_us.saturating_sub(extent.time_us)).unwrap_or(u32::MAX);
         // The slab's next bytes are not in the CPU cache. Prefetch them while this record's checksum is computed.
-        for at in (0..(EXTENT_HEADER_BYTES + record_len).min(PREFETCH_BYTES)).step_by(64) {
-            prefetch(bytes.as_ptr().wrapping_add(self.used + PREFETCH_BYTES + at));
+        let ahead = bytes.as_ptr().wrapping_add(self.used + PREFETCH_BYTES);
+        for line in 0..(EXTENT_HEADER_BYTES + record_len)
+            .min(PREFETCH_BYTES)
+            .div_ceil(64)
+        {
+            prefetch(ahead.wrapping_add(64 * line));
         }
         let out = &mut bytes[self.used..];
         let record_len = record::encode_labelled(out, state.id, offset, delta, label, payload);
