@@ -23,6 +23,15 @@ impl MonoTime {
         self.0
     }
 
+    /// The earlier of two deadlines; `None` if there is neither.
+    #[inline]
+    pub fn earliest(a: Option<Self>, b: Option<Self>) -> Option<Self> {
+        match (a, b) {
+            (Some(a), Some(b)) => Some(a.min(b)),
+            (a, b) => a.or(b),
+        }
+    }
+
     /// How long ago `earlier` was; zero when it is not in the past.
     pub fn since(self, earlier: MonoTime) -> Duration {
         Duration::from_micros(self.0.saturating_sub(earlier.0))
@@ -33,6 +42,7 @@ impl Add<Duration> for MonoTime {
     type Output = MonoTime;
 
     /// Saturates: a time that cannot be written is never reached.
+    #[inline]
     fn add(self, span: Duration) -> MonoTime {
         let micros = u64::try_from(span.as_micros()).unwrap_or(u64::MAX);
         MonoTime(self.0.saturating_add(micros))

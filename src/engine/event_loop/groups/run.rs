@@ -146,6 +146,9 @@ impl Groups {
 
     /// More of a log may be readable, or less of it kept: polls that wait for records go on.
     pub(crate) fn handle_readable(&mut self, cx: &mut Leading<impl Host>, log: LogRef) {
+        if self.shards.is_empty() {
+            return;
+        }
         let Some(shard) = cx.shard_of(log).filter(|it| self.shards.contains_key(*it)) else {
             return;
         };

@@ -125,9 +125,20 @@ impl Logs {
     }
 
     /// More of a log may be readable: its waiting reads are tried again.
+    #[inline]
     pub(crate) fn handle_readable(&mut self, cx: &mut Leading<impl Host>, log: LogRef) {
-        self.retry_stream_requests(cx, log);
-        self.wake_watchers(cx, log);
+        if !self.indexes.by_log.is_empty() {
+            self.retry_stream_requests(cx, log);
+        }
+        if !self.watchers.is_empty() {
+            self.wake_watchers(cx, log);
+        }
+        if !self.waiting.is_empty() {
+            self.retry_reads(cx, log);
+        }
+    }
+
+    fn retry_reads(&mut self, cx: &mut Leading<impl Host>, log: LogRef) {
         let Some(reads) = self.waiting.remove(&log) else {
             return;
         };

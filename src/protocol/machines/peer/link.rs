@@ -170,10 +170,7 @@ impl<T: Copy, R> PeerLink<T, R> {
             }
             State::Up { .. } => None,
         };
-        match (of_state, self.in_flight.next_deadline()) {
-            (Some(a), Some(b)) => Some(a.min(b)),
-            (a, b) => a.or(b),
-        }
+        MonoTime::earliest(of_state, self.in_flight.next_deadline())
     }
 
     /// The next action for the driver to carry out. Call until `None` after every input.

@@ -293,6 +293,7 @@ impl LedShard {
         }
     }
 
+    #[inline]
     fn release_queue<H: Host>(&mut self, cx: &mut Context<H>, queue: usize, end: u64) {
         while let Some(reply) = self.waits[queue].pop_released(end) {
             cx.reply(reply.ticket, Ok(reply.response));

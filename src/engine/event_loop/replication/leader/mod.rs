@@ -154,13 +154,12 @@ impl LedShard {
         // What is due already waits for something other than time.
         let of_machine = of_machine.filter(|deadline| *deadline > cx.mono);
         let mut next = of_machine;
-        let mut add = |deadline: Option<MonoTime>| {
-            if let Some(at) = deadline {
-                next = Some(next.map_or(at, |it| it.min(at)));
+        let mut add = |deadline| next = MonoTime::earliest(next, deadline);
+        // A reply arms the timer when it begins to wait, so these matter only once that has fired.
+        if self.timer_at.is_none() {
+            for waits in &self.waits {
+                add(waits.next_deadline());
             }
-        };
-        for waits in &self.waits {
-            add(waits.next_deadline());
         }
         for queue in self.held.iter().filter(|it| it.until.is_some()) {
             add(queue.until);

@@ -146,12 +146,18 @@ impl Cursor {
         is_refused
     }
 
-    fn on_ok(&mut self, sent: Sent, durable: u64, at: &mut Context<'_>) {
+    /// What every `Ok` shows, whatever its request.
+    #[inline]
+    pub(super) fn on_accepted(&mut self, durable: u64, now: MonoTime) {
         self.is_started = true;
         self.is_known_to_take_it = true;
         self.forget_faults();
+        self.exchange.on_progress(durable, now);
+    }
+
+    fn on_ok(&mut self, sent: Sent, durable: u64, at: &mut Context<'_>) {
+        self.on_accepted(durable, at.now);
         at.effects.is_fencing = true;
-        self.exchange.on_progress(durable, at.now);
         let before = self.position;
         match sent {
             Sent::Probe { at: probed } => {

@@ -110,13 +110,13 @@ pub enum PauseCause {
     OwnRead,
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Pause {
     pub until: MonoTime,
     pub cause: PauseCause,
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Halt {
     pub reason: HaltReason,
     /// The earliest time at which a rebuild may be requested.
@@ -168,7 +168,7 @@ pub enum CursorPhase {
 }
 
 /// The leader's view of one follower's progress in one log, at one generation.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct Cursor {
     /// The offset at which the comparison of the two logs begins.
     start: u64,

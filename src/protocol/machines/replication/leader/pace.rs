@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::machines::backoff::{doubled, split_mix};
 
 /// A doubling wait with a ceiling.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct Doubling {
     times: u32,
 }

@@ -35,7 +35,7 @@ pub(super) enum Surplus {
 }
 
 /// The state of the protocol extensions on the current connection to one follower. The default uses none of them.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct Exchange {
     pub heard: Option<Heard>,
     pub must_ask: bool,
@@ -139,6 +139,7 @@ impl Exchange {
         self.refused_marks || self.heard == Some(Heard::Unsupported)
     }
 
+    #[inline]
     pub(super) fn on_progress(&mut self, position: u64, now: MonoTime) {
         self.refused_marks &= !self.marks_sent;
         if self.takes_commit && self.commit_told < position {

@@ -8,7 +8,7 @@
 use super::{FollowerIdx, ReportGate, ShardLeader, ShippedLog};
 use crate::ids::Generation;
 use crate::machines::replication::history::{end_of, History};
-use crate::machines::replication::leader::cursor::Want;
+use crate::machines::replication::leader::cursor::{Cursor, Want};
 use crate::machines::replication::leader::status::{Heard, Surplus};
 use crate::machines::replication::types::{is_main, ReplicaStatus, ReplicateBody};
 use crate::wire::internal::ReplicaLog;
@@ -21,6 +21,17 @@ pub(super) fn generations(history: &History, own: Generation, began: u64) -> Vec
 }
 
 impl ShippedLog {
+    /// Whether the follower may still hold a former leader's surplus. `generation` is the leader's.
+    #[inline]
+    pub(super) fn has_surplus(&self, cursor: &Cursor, generation: Generation) -> bool {
+        let Some(Heard::Status(status)) = &cursor.exchange.heard else {
+            return false;
+        };
+        status.tail > cursor.position.unwrap_or(0).max(self.began)
+            && status.generation < Some(generation)
+            && cursor.exchange.surplus != Surplus::Truncated
+    }
+
     /// Whether the follower is known to hold records that an operator gave up, with the last accepted loss or an earlier
     /// one. A follower of an earlier release would not compare those below its commit offset.
     pub(super) fn holds_lost_records(&self, follower: &ReplicaStatus) -> bool {
@@ -99,12 +110,7 @@ impl<G: ReportGate> ShardLeader<G> {
     /// Whether the follower may still hold a former leader's surplus in log `at`.
     pub(super) fn has_surplus(&self, at: usize, place: usize) -> bool {
         let shipped = &self.logs[at];
-        let cursor = &shipped.cursors[place];
-        cursor.exchange.status().is_some_and(|it| {
-            it.generation < Some(self.spec.generation)
-                && it.tail > cursor.position.unwrap_or(0).max(shipped.began)
-                && cursor.exchange.surplus != Surplus::Truncated
-        })
+        shipped.has_surplus(&shipped.cursors[place], self.spec.generation)
     }
 
     /// The probe that makes a caught-up follower truncate its surplus in log `at`, if one is due.

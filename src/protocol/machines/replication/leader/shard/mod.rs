@@ -181,6 +181,7 @@ impl<G: ReportGate> ShardLeader<G> {
     }
 
     /// Whether [`Self::next_ask`] may have a request for that follower.
+    #[inline]
     pub fn wants(&self, follower: FollowerIdx, now: MonoTime) -> bool {
         self.find_want(follower, now).is_some()
     }
@@ -310,6 +311,25 @@ impl<G: ReportGate> ShardLeader<G> {
         now: MonoTime,
         slots: &dyn RebuildSlots,
     ) {
+        let is_taken = matches!(answer, Answered::Ok { durable } if self.on_batch_stored(follower, log, id, durable, now).is_some());
+        if !is_taken {
+            self.on_any_answer(follower, log, id, answer, now, slots);
+        }
+        if self.violation.is_some() {
+            self.give_slots_back(slots);
+        }
+    }
+
+    #[inline(never)]
+    fn on_any_answer(
+        &mut self,
+        follower: FollowerIdx,
+        log: ReplicaLog,
+        id: AskId,
+        answer: Answered,
+        now: MonoTime,
+        slots: &dyn RebuildSlots,
+    ) {
         let Some(at) = self.logs.iter().position(|shipped| shipped.log == log) else {
             return;
         };
@@ -351,9 +371,6 @@ impl<G: ReportGate> ShardLeader<G> {
             self.on_follower_status(place);
         }
         self.verify(now);
-        if self.violation.is_some() {
-            self.give_slots_back(slots);
-        }
     }
 
     fn apply_effects(
@@ -504,22 +521,27 @@ impl<G: ReportGate> ShardLeader<G> {
     }
 
     /// When [`Self::on_time`] is next due; `None` if no timer is running, as on an idle shard.
+    #[inline]
     pub fn next_deadline(&self) -> Option<MonoTime> {
         if !self.may_ship() {
             return None;
         }
-        let cursors = self.logs.active().iter().flat_map(|log| &log.cursors);
-        // Skip halted cursors until the shard is open: no rebuild can start before then, so their deadlines would stay
-        // in the past and hide all later deadlines.
-        let cursors = cursors.filter(|cursor| self.is_open() || cursor.is_shipped_to());
-        let stragglers = self
+        let mut next = self
             .verifying
             .as_ref()
             .and_then(|verifying| verifying.until);
-        cursors
-            .filter_map(Cursor::next_deadline)
-            .chain(stragglers)
-            .min()
+        for log in self.logs.active() {
+            // Skip halted cursors until the shard is open: no rebuild can start before then, so their deadlines would
+            // stay in the past and hide all later deadlines.
+            for cursor in log
+                .cursors
+                .iter()
+                .filter(|cursor| self.is_open() || cursor.is_shipped_to())
+            {
+                next = MonoTime::earliest(next, cursor.next_deadline());
+            }
+        }
+        next
     }
 
     /// Handles the timers that have expired by `now`, such as retry delays and the wait for followers' statuses.

@@ -29,7 +29,7 @@ impl<G: ReportGate> ShardLeader<G> {
     }
 
     /// The next request to send to the follower, and the index of the log that it concerns. Earlier logs take priority.
-    #[inline]
+    #[inline(always)]
     pub(super) fn find_want(&self, follower: FollowerIdx, now: MonoTime) -> Option<(usize, Want)> {
         match self.want_of_streaming(follower) {
             Some(Want::Nothing) => None,

@@ -8,7 +8,10 @@
 use std::ops::{Deref, DerefMut, Index, IndexMut, Range};
 
 use super::{FollowerIdx, ReportGate, ShardLeader, ShippedLog};
-use crate::machines::replication::leader::cursor::{AskId, Cursor, Want};
+use crate::ids::Generation;
+use crate::machines::replication::leader::answers::{Answered, Context, Effects};
+use crate::machines::replication::leader::cursor::{AskId, Cursor, Sent, Want};
+use crate::machines::rewind::Rewind;
 use crate::machines::MonoTime;
 use crate::wire::internal::ReplicaLog;
 
@@ -34,6 +37,15 @@ impl Logs {
             &self.all[..1]
         } else {
             &self.all
+        }
+    }
+
+    /// The main log, if it has no companions or those are idle.
+    #[inline]
+    pub(super) fn only_main(&self) -> Option<&ShippedLog> {
+        match self.active() {
+            [main] => Some(main),
+            _ => None,
         }
     }
 
@@ -79,7 +91,7 @@ impl IndexMut<usize> for Logs {
 
 impl Cursor {
     /// Whether the follower's log is matched, and it is owed no request but batches and probes. `base` is the leader's.
-    #[inline]
+    #[inline(always)]
     fn is_matched(&self, base: u64) -> bool {
         self.is_started
             && self.counted().is_some()
@@ -88,6 +100,31 @@ impl Cursor {
             && self.next >= base
             && self.told_base >= base
             && self.exchange.is_settled()
+    }
+
+    /// `main` is the log of this cursor, and `generation` the leader's.
+    #[inline(always)]
+    pub(super) fn is_streaming(&self, main: &ShippedLog, generation: Generation) -> bool {
+        self.is_matched(main.base) && !main.has_surplus(self, generation)
+    }
+
+    /// Takes the answer that the oldest request in flight, a batch, is durable. `None` leaves it to
+    /// [`Self::on_answer`]; nothing has changed then.
+    #[inline]
+    fn on_batch_stored(&mut self, id: AskId, durable: u64, now: MonoTime) -> Option<()> {
+        let &(oldest, Sent::Records { end, bytes, .. }) = self.window.front()? else {
+            return None;
+        };
+        if oldest != id || durable < end || durable > self.shipped || self.holds_slot {
+            return None;
+        }
+        self.window.pop_front();
+        self.window.rewind();
+        self.window_bytes -= bytes;
+        self.on_accepted(durable, now);
+        self.position = self.position.max(Some(durable));
+        self.next = self.next.max(durable);
+        Some(())
     }
 }
 
@@ -116,17 +153,13 @@ impl<G: ReportGate> ShardLeader<G> {
     }
 
     /// The request for a streaming follower of a shard with idle companions. `None` leaves it to the full rule.
-    #[inline]
+    #[inline(always)]
     pub(super) fn want_of_streaming(&self, follower: FollowerIdx) -> Option<Want> {
-        let [main] = self.logs.active() else {
-            return None;
-        };
-        let place = usize::from(follower.0);
-        let cursor = main.cursors.get(place)?;
+        let main = self.logs.only_main()?;
+        let cursor = main.cursors.get(usize::from(follower.0))?;
         let is_streaming = self.is_open()
             && !self.is_verifying()
-            && cursor.is_matched(main.base)
-            && !self.has_surplus(0, place);
+            && cursor.is_streaming(main, self.spec.generation);
         if !is_streaming {
             return None;
         }
@@ -181,16 +214,68 @@ impl<G: ReportGate> ShardLeader<G> {
         (id, commit)
     }
 
+    /// [`Self::on_answer`] for an `Ok` to a batch of an open shard's main log. `None` leaves it to the full rule.
+    #[inline]
+    pub(super) fn on_batch_stored(
+        &mut self,
+        follower: FollowerIdx,
+        log: ReplicaLog,
+        id: AskId,
+        durable: u64,
+        now: MonoTime,
+    ) -> Option<()> {
+        let is_open = self.is_open();
+        let main = self
+            .logs
+            .main_mut()
+            .filter(|main| is_open && main.log == log)?;
+        let cursor = main.cursors.get_mut(usize::from(follower.0))?;
+        cursor.on_batch_stored(id, durable, now)?;
+        self.advance_mark();
+        Some(())
+    }
+
+    /// Whether the short path would take each `Ok` to the follower's oldest requests as the full rule does.
+    fn are_answers_taken_right(&self, place: usize, now: MonoTime) -> bool {
+        let cursor = &self.logs[0].cursors[place];
+        let is_right = |id, durable| {
+            let mut short = cursor.clone();
+            if short.on_batch_stored(id, durable, now).is_none() {
+                return true;
+            }
+            let mut full = cursor.clone();
+            let mut context = Context {
+                log: &self.view(0),
+                generation: self.spec.generation,
+                limits: &self.spec.limits,
+                now,
+                random: &mut 0,
+                effects: Effects::default(),
+            };
+            full.on_answer(id, Answered::Ok { durable }, &mut context);
+            let effects = context.effects;
+            full == short && effects.ahead.is_none() && effects.rebuild.is_none()
+        };
+        cursor.window.iter().take(2).all(|(id, sent)| match *sent {
+            Sent::Records { end, .. } => [end - 1, end, cursor.shipped + 1]
+                .into_iter()
+                .all(|durable| is_right(*id, durable)),
+            _ => true,
+        })
+    }
+
     /// Checks I92, for the simulator.
     #[doc(hidden)]
     pub fn short_paths_agree(&self, now: MonoTime) -> bool {
         let agrees = |place: usize| {
             let follower = FollowerIdx(place as u16);
             self.find_want(follower, now) == self.search_logs(self.logs.len(), follower, now)
+                && self.are_answers_taken_right(place, now)
         };
         let in_sync = self.in_sync.as_ref();
         (!self.logs.has_idle_companions || self.are_companions_idle())
             && in_sync.is_none_or(|set| set.is_kept_choice_right(self.spec.is_quorum, now))
+            && self.is_steady_review_right(now)
             && (0..self.spec.followers.len()).all(agrees)
     }
 }

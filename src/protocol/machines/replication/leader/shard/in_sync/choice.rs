@@ -45,7 +45,7 @@ impl Rank {
 impl Follower {
     /// While this holds for all followers, their progress changes nothing in a settled choice.
     #[inline]
-    fn keeps_up(&self) -> bool {
+    pub(super) fn keeps_up(&self) -> bool {
         let progress = &self.progress;
         let is_suspect = progress.is_slow || progress.slow_at.is_some();
         progress.is_near && !progress.is_failing && !is_suspect && !self.is_lost

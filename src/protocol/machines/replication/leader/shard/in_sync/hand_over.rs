@@ -23,11 +23,18 @@ enum Step {
     Withdrawing,
 }
 
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct HandOver {
     step: Step,
     /// When the current attempt times out, or the pause between attempts ends.
     until: MonoTime,
+}
+
+impl HandOver {
+    #[inline]
+    pub(super) fn is_idle(&self) -> bool {
+        self.step == Step::Idle
+    }
 }
 
 impl InSync {

@@ -18,6 +18,7 @@ mod hand_over;
 mod lease;
 mod progress;
 mod start;
+mod steady;
 
 use std::time::Duration;
 
@@ -56,7 +57,7 @@ pub struct FollowerFacts {
 }
 
 /// The parameters of in-sync tracking for one leader and generation.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct InSyncSpec {
     /// How long commits wait for a stalled in-sync replica before another takes its place.
     pub patience: Duration,
@@ -70,7 +71,7 @@ pub struct InSyncSpec {
     pub serves_from: MonoTime,
 }
 
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq)]
 struct Follower {
     facts: FollowerFacts,
     progress: Progress,
@@ -84,7 +85,7 @@ struct Follower {
     lease_until: MonoTime,
 }
 
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct InSync {
     spec: InSyncSpec,
     followers: Vec<Follower>,
@@ -114,6 +115,8 @@ pub(super) struct InSync {
     deadline: Option<MonoTime>,
     /// At the last ranking all followers kept up and the chosen ones were complete, and no facts have changed since.
     is_choice_settled: bool,
+    /// The tails of the companion logs, if those were idle at the last full review.
+    idle_tails: Option<Offsets>,
     /// Reused buffer in which [`choice`] ranks the followers for the in-sync set.
     ranking: Vec<choice::Rank>,
 }
@@ -176,7 +179,15 @@ impl InSync {
 impl<G: ReportGate> ShardLeader<G> {
     /// Updates the in-sync set, the commit offsets and the hand-over. Call it after each input, before `poll_proposal`
     /// and `poll_event`. `heard_at` returns when a broker last answered for any shard.
+    #[inline]
     pub fn review(&mut self, now: MonoTime, heard_at: impl Fn(&NodeId) -> MonoTime) {
+        if self.review_steady(now).is_none() {
+            self.review_all(now, heard_at);
+        }
+    }
+
+    #[inline(never)]
+    fn review_all(&mut self, now: MonoTime, heard_at: impl Fn(&NodeId) -> MonoTime) {
         if self.in_sync.is_some() {
             self.verify(now);
         }
@@ -184,6 +195,10 @@ impl<G: ReportGate> ShardLeader<G> {
             return;
         };
         set.deadline = None;
+        set.idle_tails = self
+            .logs
+            .only_main()
+            .map(|_| self.offsets(|log| log.synced));
         let is_leading = self.opening.is_leading();
         if is_leading {
             self.track_progress(&mut set, now, heard_at);
@@ -223,6 +238,7 @@ impl<G: ReportGate> ShardLeader<G> {
     }
 
     /// The next change to write to the shard state, and its proposal number.
+    #[inline]
     pub fn poll_proposal(&mut self) -> Option<(u64, Proposed)> {
         let set = self.in_sync.as_mut()?;
         Some((set.spec.last_number, set.proposal.take()?))

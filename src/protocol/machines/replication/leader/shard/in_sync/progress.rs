@@ -22,10 +22,10 @@ pub(super) type Offsets = [u64; 3];
 
 #[inline]
 fn reaches(held: Option<Offsets>, target: Offsets) -> bool {
-    held.is_some_and(|held| (0..held.len()).all(|at| held[at] >= target[at]))
+    matches!(held, Some([a, b, c]) if a >= target[0] && b >= target[1] && c >= target[2])
 }
 
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Progress {
     /// The follower's acknowledged offset in each log. `None` if, for any log, it has not answered, is halted, or needs
     /// a bootstrap or rebuild.
@@ -45,9 +45,28 @@ pub(super) struct Progress {
     pub slow_at: Option<MonoTime>,
 }
 
-impl Progress {
+impl ShippedLog {
+    /// To be in sync, a follower needs every record that the leader started with: any of them may be committed.
     #[inline]
-    fn advance(&mut self, synced: Offsets, now: MonoTime) {
+    pub(super) fn inherited(&self) -> u64 {
+        if is_a_state(self.log) {
+            self.restated
+        } else {
+            self.own.tail
+        }
+    }
+}
+
+impl Progress {
+    /// Since when the follower has been outrun, if its round would end at `furthest` in the main log.
+    #[inline]
+    pub(super) fn outrun_since(&mut self, furthest: u64, now: MonoTime) -> Option<MonoTime> {
+        let (_, target) = self.round.as_ref()?;
+        (furthest >= target[0]).then(|| *self.outrun_at.get_or_insert(now))
+    }
+
+    #[inline(always)]
+    pub(super) fn advance(&mut self, synced: Offsets, now: MonoTime) {
         if reaches(self.held, synced) {
             (self.round, self.outrun_at) = (None, None);
             (self.is_near, self.is_slow) = (true, false);
@@ -91,11 +110,7 @@ impl<G: ReportGate> ShardLeader<G> {
         heard_at: impl Fn(&NodeId) -> MonoTime,
     ) {
         let synced = self.offsets(|log| log.synced);
-        // To be in sync, a follower needs every record that the leader started with: any of them may be committed.
-        let inherited = self.offsets(|log| match is_a_state(log.log) {
-            true => log.restated,
-            false => log.own.tail,
-        });
+        let inherited = self.offsets(ShippedLog::inherited);
         let mut committed = set.committed.unwrap_or_default();
         committed[0] = committed[0].max(set.promised);
         let active = self.logs.active();
