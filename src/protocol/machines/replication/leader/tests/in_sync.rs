@@ -7,15 +7,15 @@ use crate::machines::replication::types::ReplicaStatus;
 
 const D: FollowerIdx = FollowerIdx(2);
 const E: FollowerIdx = FollowerIdx(3);
-const LETTERS: ReplicaLog = ReplicaLog::GroupDeadLetters;
+pub(super) const LETTERS: ReplicaLog = ReplicaLog::GroupDeadLetters;
 
-struct Rig {
-    lead: Lead,
+pub(super) struct Rig {
+    pub lead: Lead,
     facts: Vec<FollowerFacts>,
     /// The status of each follower's main log and companion log.
-    replicas: Vec<[ReplicaStatus; 2]>,
-    synced: [u64; 2],
-    proposals: Vec<(u64, Proposed)>,
+    pub replicas: Vec<[ReplicaStatus; 2]>,
+    pub synced: [u64; 2],
+    pub proposals: Vec<(u64, Proposed)>,
     /// Whether the followers' brokers keep answering for other shards, and so appear slow rather than dead.
     are_busy: bool,
     rebuilds: usize,
@@ -24,6 +24,16 @@ struct Rig {
 impl Rig {
     /// The leader holds 100 records, and its followers' logs end at `tails`.
     fn with(tails: &[u64], is_quorum: bool, change: impl Fn(&mut InSyncSpec)) -> Self {
+        Self::with_spec(100, tails, spec(tails.len(), is_quorum), change)
+    }
+
+    /// The leader's own records begin at `start`.
+    pub(super) fn with_spec(
+        start: u64,
+        tails: &[u64],
+        spec: ShardSpec,
+        change: impl Fn(&mut InSyncSpec),
+    ) -> Self {
         let mut in_sync = InSyncSpec {
             patience: Duration::from_millis(100),
             lease: Duration::from_secs(6),
@@ -35,13 +45,13 @@ impl Rig {
             ..FollowerFacts::default()
         };
         let logs = [
-            main_log(0, 100, 100),
+            main_log(0, start, 100),
             LogStart {
                 log: LETTERS,
                 state: LogState::default(),
             },
         ];
-        Self::of(&logs, tails, spec(tails.len(), is_quorum), in_sync, facts)
+        Self::of(&logs, tails, spec, in_sync, facts)
     }
 
     fn of(
@@ -94,8 +104,9 @@ impl Rig {
         rig
     }
 
-    fn review(&mut self) {
+    pub(super) fn review(&mut self) {
         let Lead { leader, now, .. } = &mut self.lead;
+        assert!(leader.short_paths_agree(*now), "I92");
         leader.review(*now, |_| if self.are_busy { *now } else { MonoTime::ZERO });
         assert!(leader.short_paths_agree(*now), "I92");
         self.proposals.extend(leader.poll_proposal());
@@ -157,19 +168,19 @@ impl Rig {
         while (0..self.facts.len()).any(|at| self.step(FollowerIdx(at as u16))) {}
     }
 
-    fn append(&mut self, log: ReplicaLog, tail: u64) {
+    pub(super) fn append(&mut self, log: ReplicaLog, tail: u64) {
         self.synced[usize::from(log != MAIN)] = tail;
         self.lead.leader.on_log(log, 0, tail);
         self.review();
     }
 
-    fn pass(&mut self, ms: u64) {
+    pub(super) fn pass(&mut self, ms: u64) {
         self.lead.now = self.lead.now + Duration::from_millis(ms);
         self.lead.leader.on_time(self.lead.now);
         self.review();
     }
 
-    fn learn(&mut self, follower: FollowerIdx, change: impl Fn(&mut FollowerFacts)) {
+    pub(super) fn learn(&mut self, follower: FollowerIdx, change: impl Fn(&mut FollowerFacts)) {
         change(&mut self.facts[usize::from(follower.0)]);
         self.lead
             .leader
@@ -178,7 +189,7 @@ impl Rig {
     }
 
     /// Tells the leader that etcd has stored the shard-state change that the leader last proposed. Returns the change.
-    fn store(&mut self) -> Proposed {
+    pub(super) fn store(&mut self) -> Proposed {
         let (number, change) = self.proposals.drain(..).next_back().expect("a proposal");
         self.lead.leader.on_stored(number);
         self.review();
@@ -306,6 +317,45 @@ fn an_abandoned_hand_over_stays_closed_until_a_report_is_stored() {
     assert!(!rig.lead.leader.takes_writes() && !rig.has_lease());
     assert!(matches!(rig.store(), Proposed::Report { .. }));
     assert!(rig.lead.leader.takes_requests());
+}
+
+#[test]
+fn a_hand_over_that_is_no_longer_wanted_ends_on_a_steady_shard() {
+    let mut rig = Rig::three();
+    rig.append(MAIN, 110);
+    rig.serve_all();
+    rig.learn(B, |b| b.is_successor = true);
+    rig.lead.leader.on_drained();
+    rig.learn(B, |b| b.is_successor = false);
+    assert!(!rig.lead.leader.takes_writes());
+    rig.store();
+    assert!(rig.lead.leader.takes_requests());
+}
+
+#[test]
+fn a_steady_shard_waits_for_no_follower_once_it_is_fenced() {
+    let mut rig = Rig::three();
+    rig.append(MAIN, 110);
+    rig.serve(C);
+    assert!(rig.lead.leader.review_deadline().is_some());
+    rig.lead.leader.on_superseded(&rig.lead.slots);
+    rig.append(MAIN, 120);
+    rig.review();
+    assert_eq!(rig.lead.leader.review_deadline(), None);
+}
+
+#[test]
+fn a_steady_shard_notices_a_full_disk_after_the_pause_for_it() {
+    let mut rig = Rig::three();
+    rig.append(MAIN, 110);
+    rig.serve_all();
+    rig.append(MAIN, 120);
+    let id = rig.lead.send(B, 120);
+    rig.lead.answer(B, id, refused(PeerCode::StorageFailed));
+    // Only the cursor sees the time pass, so the follower does not count as lagging.
+    rig.lead.leader.on_time(rig.lead.now + rig.lead.wait(B));
+    rig.review();
+    assert_eq!(rig.proposals.len(), 1);
 }
 
 #[test]

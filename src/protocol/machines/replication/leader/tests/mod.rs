@@ -8,6 +8,7 @@ mod rebuild;
 mod reports;
 mod scenarios;
 mod shipping;
+mod streaming;
 mod verifying;
 
 use std::cell::Cell;
