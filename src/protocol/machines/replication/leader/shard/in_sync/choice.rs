@@ -137,6 +137,8 @@ impl InSync {
                 (false, _) => None,
             };
             self.is_choice_settled &= !is_wanted || follower.progress.is_complete;
+            // A change of the set changes the ranks too.
+            self.is_choice_settled &= follower.listed == listed;
             awaits_better |= is_wanted && listed.is_none();
             count += usize::from(listed.is_some());
             self.must_report |= follower.listed != listed;
