@@ -51,7 +51,7 @@ pub(super) use slots::{slot_of, Slots};
 pub(super) use storage::{
     clip, log_name, BackupRead, Fetch, ReadResult, Reader, StreamWrite, Writer,
 };
-pub(super) use timers::Timer;
+pub(super) use timers::{Alarm, Timer};
 pub(super) use waiter::*;
 
 pub struct Context<H: Host> {

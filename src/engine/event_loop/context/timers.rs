@@ -62,6 +62,24 @@ pub(crate) enum Timer {
     WaitingForwards,
 }
 
+/// When the one timer that counts for some piece of work fires.
+///
+/// Invariant INV-12: a timer that an earlier one has replaced still fires, but arms no other. Otherwise timers would
+/// multiply for as long as the work goes on.
+#[derive(Debug, Default)]
+pub(crate) struct Alarm(Option<MonoTime>);
+
+impl Alarm {
+    pub(crate) fn is_armed(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Call it when one of its timers fires. Returns false for a replaced timer, which must be ignored.
+    pub(crate) fn take_due(&mut self, now: MonoTime) -> bool {
+        self.0.take_if(|at| *at <= now).is_some()
+    }
+}
+
 /// The timers of one core.
 #[derive(Default)]
 pub struct Timers {
@@ -109,10 +127,10 @@ impl Timers {
         self.due.insert((at, self.sequence), timer);
     }
 
-    /// Sets a timer for the deadline, unless the one in `armed` fires no later.
+    /// Sets a timer for the deadline, unless the alarm fires no later.
     pub(crate) fn arm(
         &mut self,
-        armed: &mut Option<MonoTime>,
+        Alarm(armed): &mut Alarm,
         deadline: Option<MonoTime>,
         timer: impl FnOnce() -> Timer,
     ) {
@@ -136,6 +154,24 @@ impl Timers {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn replaced_timers_do_not_multiply() {
+        let (mut timers, mut alarm) = (Timers::default(), Alarm::default());
+        let arm = |timers: &mut Timers, alarm: &mut Alarm, at| {
+            timers.arm(alarm, Some(MonoTime::from_micros(at)), || Timer::Compaction)
+        };
+        for now in 0..1000 {
+            while timers.pop_due(MonoTime::from_micros(now)).is_some() {
+                if alarm.take_due(MonoTime::from_micros(now)) {
+                    arm(&mut timers, &mut alarm, now + 10);
+                }
+            }
+            // An earlier deadline replaces the one that was just armed.
+            arm(&mut timers, &mut alarm, now + 3);
+            assert!((1..=5).contains(&timers.len()), "{} at {now}", timers.len());
+        }
+    }
 
     #[test]
     fn due_timers_come_in_order_and_no_others() {

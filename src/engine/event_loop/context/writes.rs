@@ -11,7 +11,7 @@ use felix_uring_protocol::limits::Limit;
 use felix_uring_protocol::machines::admission::{Admission, Path, Permit, EXPIRY_PERIOD};
 use felix_uring_protocol::machines::MonoTime;
 
-use super::{Context, Failure, Request, Ticket, Timer};
+use super::{Alarm, Context, Failure, Request, Ticket, Timer};
 use crate::event_loop::host::{Decision, Host, Storage};
 
 pub(crate) struct Writes {
@@ -19,7 +19,7 @@ pub(crate) struct Writes {
     permits: NameMap<Ticket, Permit>,
     /// Until then a forward may be among the requests that wait.
     has_forwards_until: MonoTime,
-    timer_at: Option<MonoTime>,
+    alarm: Alarm,
 }
 
 impl Writes {
@@ -28,7 +28,7 @@ impl Writes {
             admission: Admission::new(first_window_bytes),
             permits: NameMap::default(),
             has_forwards_until: MonoTime::ZERO,
-            timer_at: None,
+            alarm: Alarm::default(),
         }
     }
 
@@ -155,13 +155,14 @@ impl<H: Host> Context<H> {
         {
             self.refuse_overdue(ticket);
         }
-        self.writes.timer_at = None;
-        self.arm_expiry();
+        if self.writes.alarm.take_due(self.mono) {
+            self.arm_expiry();
+        }
     }
 
     fn arm_expiry(&mut self) {
         let due = (self.writes.admission.waiting() > 0).then(|| self.mono + EXPIRY_PERIOD);
         self.timers
-            .arm(&mut self.writes.timer_at, due, || Timer::WaitingWrites);
+            .arm(&mut self.writes.alarm, due, || Timer::WaitingWrites);
     }
 }

@@ -119,14 +119,15 @@ impl Forwards {
         for forward in self.admission.take_overdue(max_wait(cx), cx.mono) {
             self.shed(cx, forward);
         }
-        self.expiry_at = None;
-        self.arm_expiry(cx);
+        if self.alarm.take_due(cx.mono) {
+            self.arm_expiry(cx);
+        }
     }
 
     fn arm_expiry(&mut self, cx: &mut Context<impl Host>) {
         let due = (self.admission.waiting() > 0).then(|| cx.mono + EXPIRY_PERIOD);
         cx.timers
-            .arm(&mut self.expiry_at, due, || Timer::WaitingForwards);
+            .arm(&mut self.alarm, due, || Timer::WaitingForwards);
     }
 
     fn shed(&mut self, cx: &Context<impl Host>, forward: Unsent) {

@@ -30,7 +30,7 @@ use felix_uring_protocol::machines::peer::{self, Placed, Streams};
 use felix_uring_protocol::machines::MonoTime;
 
 use super::context::{
-    peer_code, Context, Failure, Reply, Request, Response, Slots, Timer, Waiter, Work,
+    peer_code, Alarm, Context, Failure, Reply, Request, Response, Slots, Timer, Waiter, Work,
 };
 use super::host::Host;
 use super::links::{ForwardEvent, LinkId, LinkPlace, Links, Publish, Requester};
@@ -65,7 +65,7 @@ struct Pending {
 
 pub(super) struct Forwards {
     admission: Admission<Unsent>,
-    expiry_at: Option<MonoTime>,
+    alarm: Alarm,
     pending: Slots<Pending>,
     orders: ForwardOrders,
     finished: VecDeque<(ForwardWork, Outcome<PeerReply>)>,
@@ -82,7 +82,7 @@ impl Forwards {
     pub(super) fn new(cx: &Context<impl Host>) -> Self {
         Self {
             admission: Admission::new(cx.limits.first_window_bytes),
-            expiry_at: None,
+            alarm: Alarm::default(),
             pending: Slots::default(),
             orders: ForwardOrders::default(),
             finished: VecDeque::new(),

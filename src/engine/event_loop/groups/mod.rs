@@ -27,11 +27,10 @@ use felix_uring_protocol::machines::group::progress::Progress;
 use felix_uring_protocol::machines::group::{Group, GroupAction, GroupRefusal};
 use felix_uring_protocol::machines::replication::leader::Readable;
 use felix_uring_protocol::machines::shares::{Pool, Tenant};
-use felix_uring_protocol::machines::MonoTime;
 use storage_uring::LogRef;
 
 use super::caches::Caches;
-use super::context::{Context, Failure, GroupKey, GroupWork, Slots, Ticket};
+use super::context::{Alarm, Context, Failure, GroupKey, GroupWork, Slots, Ticket};
 use super::host::{Decision, Host, Storage};
 use super::replication::Leading;
 
@@ -67,7 +66,7 @@ struct Running {
     serial: u64,
     writes_in_flight: usize,
     generation: Generation,
-    timer_at: Option<MonoTime>,
+    alarm: Alarm,
     /// Its entry in `wakeups`.
     wakes_at_base: Option<u64>,
 }
@@ -170,7 +169,7 @@ impl Groups {
             serial: self.last_serial,
             writes_in_flight: 0,
             generation,
-            timer_at: None,
+            alarm: Alarm::default(),
             wakes_at_base: None,
         };
         let groups = self.shards.entry(Arc::clone(shard)).or_default();

@@ -34,7 +34,7 @@ impl Groups {
             let (machine, generation) = (&mut running.machine, running.generation);
             let Some(action) = machine.poll_action() else {
                 let (at, timer) = (machine.next_deadline(), || Timer::Group(key.clone()));
-                cx.timers.arm(&mut running.timer_at, at, timer);
+                cx.timers.arm(&mut running.alarm, at, timer);
                 let wanted = machine.wakes_at_base();
                 self.wakeups
                     .update((shard, group), &mut running.wakes_at_base, wanted);
@@ -159,9 +159,8 @@ impl Groups {
     }
 
     pub(crate) fn handle_timer(&mut self, cx: &mut Context<impl Host>, key: &GroupKey) {
-        // A timer that an earlier one replaced finds a later one armed, or none.
         let running = self.get_mut(key);
-        if running.is_some_and(|it| it.timer_at.take_if(|at| *at <= cx.mono).is_some()) {
+        if running.is_some_and(|it| it.alarm.take_due(cx.mono)) {
             self.drive(cx, key, Group::on_time);
         }
     }

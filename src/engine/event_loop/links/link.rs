@@ -10,7 +10,6 @@ use felix_uring_protocol::machines::outcome::Appended;
 use felix_uring_protocol::machines::peer::{
     Answer, ConnectionEpoch, LinkClose, LinkPhase, PeerLink, StreamSlot, ALL_STREAMS, MAX_STREAMS,
 };
-use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::wire::internal::{encode, FrameReader, Hello, Message, Text};
 
 use super::liveness::Liveness;
@@ -18,7 +17,7 @@ use super::multi_publish::{OpenFrame, Support};
 use super::places::{with_own_requests, Places};
 use super::report::{close_cause, closed_by_us, LinkErrors};
 use super::Requester;
-use crate::event_loop::context::{Context, Timer};
+use crate::event_loop::context::{Alarm, Context, Timer};
 use crate::event_loop::host::{Host, Network};
 use crate::metrics::{ConnectionRole, FrameFault};
 use crate::transport::{CloseReason, ConnId, ReadEnd, StreamId};
@@ -29,7 +28,7 @@ pub(super) struct Link {
     /// The version of the routes with which `addr` agrees; `None` once the peer's name has been resolved again.
     pub addressed_by: Option<u64>,
     pub errors: LinkErrors,
-    pub timer_at: Option<MonoTime>,
+    pub alarm: Alarm,
     pub liveness: Liveness,
     pub places: Places,
     pub conn: Option<Connection>,
@@ -62,7 +61,7 @@ impl Link {
             addr,
             addressed_by: None,
             errors: LinkErrors::default(),
-            timer_at: None,
+            alarm: Alarm::default(),
             liveness: Liveness::default(),
             places: Places::default(),
             conn: None,
@@ -284,7 +283,7 @@ impl Link {
             node: self.machine.peer().clone(),
         };
         cx.timers
-            .arm(&mut self.timer_at, self.machine.next_deadline(), timer);
+            .arm(&mut self.alarm, self.machine.next_deadline(), timer);
     }
 }
 

@@ -16,7 +16,7 @@ use super::super::{log_kind, log_state};
 use super::shard_state::{facts_of, state_of};
 use super::ship::Follower;
 use super::{Leader, LedShard};
-use crate::event_loop::context::Context;
+use crate::event_loop::context::{Alarm, Context};
 use crate::event_loop::host::{Decision, Host, Storage};
 use crate::shared::ShardFailure;
 
@@ -139,7 +139,7 @@ impl Leader {
             held: Default::default(),
             shown: ShownMark::default(),
             reported_tails: Default::default(),
-            timer_at: None,
+            alarm: Alarm::default(),
             streamed: None,
         });
         self.by_shard.insert(Arc::clone(shard), id);

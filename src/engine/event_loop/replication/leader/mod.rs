@@ -42,7 +42,7 @@ use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::wire::internal::{ReplicaLog, ShardRef};
 use storage_uring::LogRef;
 
-use crate::event_loop::context::{Context, Slots, Timer};
+use crate::event_loop::context::{Alarm, Context, Slots, Timer};
 use crate::event_loop::host::{Decision, Host, Storage};
 use crate::shared::ShardFailure;
 
@@ -123,7 +123,7 @@ struct LedShard {
     shown: ShownMark,
     /// The durable tails at the last report, which a follower that keeps up holds at the next.
     reported_tails: [std::cell::Cell<Option<u64>>; 3],
-    timer_at: Option<MonoTime>,
+    alarm: Alarm,
     streamed: Option<stream::Streamed>,
 }
 
@@ -156,7 +156,7 @@ impl LedShard {
         let mut next = of_machine;
         let mut add = |deadline| next = MonoTime::earliest(next, deadline);
         // A reply arms the timer when it begins to wait, so these matter only once that has fired.
-        if self.timer_at.is_none() {
+        if !self.alarm.is_armed() {
             for waits in &self.waits {
                 add(waits.next_deadline());
             }
@@ -172,7 +172,7 @@ impl LedShard {
 
     fn wake_at<H: Host>(&mut self, cx: &mut Context<H>, id: u64, deadline: Option<MonoTime>) {
         cx.timers
-            .arm(&mut self.timer_at, deadline, || Timer::Leader { led: id });
+            .arm(&mut self.alarm, deadline, || Timer::Leader { led: id });
     }
 }
 
@@ -257,8 +257,10 @@ impl Leader {
     }
 
     pub(crate) fn handle_timer<H: Host>(&mut self, cx: &mut Context<H>, id: u64) {
-        if let Some(led) = self.shards.get_mut(id) {
-            led.timer_at = None;
+        let Some(led) = self.shards.get_mut(id) else {
+            return;
+        };
+        if led.alarm.take_due(cx.mono) {
             led.expire_waits(cx);
             let now = cx.mono;
             self.drive(cx, id, |machine| machine.on_time(now));
