@@ -546,7 +546,13 @@ impl<G: ReportGate> ShardLeader<G> {
 
     /// Handles the timers that have expired by `now`, such as retry delays and the wait for followers' statuses.
     pub fn on_time(&mut self, now: MonoTime) {
-        for cursor in self.logs.iter_mut().flat_map(|log| &mut log.cursors) {
+        // An idle companion log has no timers.
+        for cursor in self
+            .logs
+            .active_mut()
+            .iter_mut()
+            .flat_map(|log| &mut log.cursors)
+        {
             cursor.on_time(now);
         }
         self.verify(now);

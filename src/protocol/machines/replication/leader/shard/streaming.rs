@@ -40,6 +40,11 @@ impl Logs {
         }
     }
 
+    pub(super) fn active_mut(&mut self) -> &mut [ShippedLog] {
+        let count = self.active().len();
+        &mut self.all[..count]
+    }
+
     /// The main log, if it has no companions or those are idle.
     #[inline]
     pub(super) fn only_main(&self) -> Option<&ShippedLog> {
