@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use percent_encoding::{utf8_percent_encode, AsciiSet, NON_ALPHANUMERIC};
 
-use crate::catalog::NameHasher;
+use crate::hash::NameHasher;
 use crate::limits::MAX_NAME_BYTES;
 
 /// Why a piece of text is not the name it should be.

@@ -46,6 +46,7 @@ pub mod auth;
 pub mod backup;
 #[doc(hidden)]
 pub mod catalog;
+mod hash;
 #[doc(hidden)]
 pub mod home;
 pub mod ids;

@@ -11,8 +11,8 @@ use super::fault::Faults;
 use super::model::{Assignment, NodeIdx, NodeInfo, ShardedSpec};
 use super::names::named;
 use super::placement::{node_hash, rank, shard_hash};
-use super::routes::NameMap;
 use super::section::{Located, Section};
+use super::NameMap;
 
 /// The nodes that an `[[assignment]]` names: the leader first, then followers if they were named.
 #[derive(Debug, Clone, PartialEq, Eq)]

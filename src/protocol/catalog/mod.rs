@@ -29,6 +29,7 @@ pub mod transition;
 pub mod trust;
 mod watch;
 
+pub use crate::hash::{NameHasher, NameMap, NameSet};
 pub use changes::describe_changes;
 pub use draft::{CatalogDraft, DraftAssignment, DraftKey, DraftNode, DraftSharded, DraftTenant};
 pub use fault::{nearest, CatalogError, CatalogErrors, Faults, MAX_ERRORS, MORE_ERRORS};
@@ -42,7 +43,7 @@ pub use parse::parse_catalog;
 pub use placement::{core_of, rank_nodes};
 pub use policy::{Quotas, TenantPolicy};
 pub use route_builder::{CorePins, RouteBuilder};
-pub use routes::{NameHasher, NameMap, NameSet, RouteTable, ShardRoute, StreamRoute};
+pub use routes::{RouteTable, ShardRoute, StreamRoute};
 pub use section::{Located, Section};
 pub use transition::check_transition;
 pub use watch::{CatalogFile, CatalogWatch};

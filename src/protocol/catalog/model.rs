@@ -12,7 +12,7 @@ use super::etcd::view::View;
 use super::fault::CatalogError;
 use super::issuer_options::TrustOptions;
 use super::policy::TenantPolicy;
-use super::routes::NameMap;
+use super::NameMap;
 use crate::ids::{Generation, Namespace, NodeId, ShardId, ShardKind, StreamName, TenantId};
 use crate::wire::routing::Routing;
 

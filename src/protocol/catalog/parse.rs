@@ -17,9 +17,9 @@ use super::jwks::{decode_x, parse_jwks};
 use super::model::{Catalog, HostPort, NodeIdx, NodeInfo, Tenant, TenantKey};
 use super::names::{named, plain};
 use super::policy::{read_policy, TenantPolicy};
-use super::routes::NameMap;
 use super::section::{Located, Section};
 use super::trust::read_trust;
+use super::NameMap;
 
 /// The maximum number of nodes in a cluster.
 pub(super) const MAX_NODES: usize = 1024;

@@ -8,7 +8,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use super::etcd::key::{Key, Name};
 use super::etcd::store::Revision;
 use super::etcd::view::View;
-use super::routes::{Entry, NameMap, RouteTable, ShardRoute, StreamRoute};
+use super::routes::{Entry, RouteTable, ShardRoute, StreamRoute};
+use super::NameMap;
 use super::{Catalog, NodeIdx, ShardedSpec, MAX_SHARDS};
 use crate::ids::{CoreId, NodeId, ShardId};
 

@@ -4,10 +4,11 @@
 //! shares with the previous one the streams and caches that have not changed.
 
 use std::borrow::Borrow;
-use std::collections::{BTreeSet, HashMap};
-use std::hash::{BuildHasherDefault, Hash, Hasher};
+use std::collections::BTreeSet;
+use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
+use crate::hash::NameMap;
 use crate::ids::{CoreId, Generation, NodeId, ShardId, ShardKind};
 use crate::wire::routing::Routing;
 
@@ -108,74 +109,6 @@ impl Eq for StoredName {}
 impl<'a> Borrow<dyn FullName + 'a> for StoredName {
     fn borrow(&self) -> &(dyn FullName + 'a) {
         self
-    }
-}
-
-/// A fast multiply-rotate hash without collision resistance. It is for maps whose keys come from the catalog, where
-/// clients cannot choose names that collide.
-#[derive(Debug, Default)]
-pub struct NameHasher(u64);
-
-/// A map whose keys come from the catalog, and so need no collision-resistant hash.
-pub type NameMap<K, V> = HashMap<K, V, BuildHasherDefault<NameHasher>>;
-#[doc(hidden)]
-pub type NameSet<K> = std::collections::HashSet<K, BuildHasherDefault<NameHasher>>;
-
-impl NameHasher {
-    #[inline]
-    fn word(&mut self, word: u64) {
-        self.0 = (self.0.rotate_left(23) ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    }
-}
-
-/// Up to seven bytes as a little-endian number. Copying them into a word would cost a `memcpy` call and a
-/// store-forwarding stall, so both ends are loaded and may overlap.
-#[inline]
-fn short_word(bytes: &[u8]) -> u64 {
-    if let (Some(low), Some(high)) = (bytes.first_chunk(), bytes.last_chunk()) {
-        let high = u64::from(u32::from_le_bytes(*high)) << (8 * (bytes.len() - 4));
-        return high | u64::from(u32::from_le_bytes(*low));
-    }
-    let Some(last) = bytes.len().checked_sub(1) else {
-        return 0;
-    };
-    let placed = |at: usize| u64::from(bytes[at]) << (8 * at);
-    placed(0) | placed(last / 2) | placed(last)
-}
-
-impl Hasher for NameHasher {
-    #[inline]
-    fn write(&mut self, bytes: &[u8]) {
-        let (words, rest) = bytes.as_chunks();
-        for word in words {
-            self.word(u64::from_le_bytes(*word));
-        }
-        self.word(short_word(rest));
-    }
-
-    #[inline]
-    fn write_u8(&mut self, value: u8) {
-        self.word(u64::from(value));
-    }
-
-    #[inline]
-    fn write_u32(&mut self, value: u32) {
-        self.word(u64::from(value));
-    }
-
-    #[inline]
-    fn write_u64(&mut self, value: u64) {
-        self.word(value);
-    }
-
-    #[inline]
-    fn write_usize(&mut self, value: usize) {
-        self.word(value as u64);
-    }
-
-    #[inline]
-    fn finish(&self) -> u64 {
-        self.0 ^ (self.0 >> 32)
     }
 }
 
@@ -396,18 +329,5 @@ impl RouteTable {
     /// The catalog behind the table.
     pub fn catalog(&self) -> &Arc<Catalog> {
         &self.catalog
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn a_short_word_has_every_byte_in_its_place() {
-        let bytes = [0x81, 0x42, 0x24, 0x18, 0xf0, 0x0f, 0x55];
-        for len in 0..=bytes.len() {
-            let mut word = [0; 8];
-            word[..len].copy_from_slice(&bytes[..len]);
-            assert_eq!(super::short_word(&bytes[..len]), u64::from_le_bytes(word));
-        }
     }
 }

@@ -20,7 +20,7 @@ use super::multi_publish::{
 use super::payloads::Payloads;
 use super::source::FieldSource;
 use super::text::{Credential, Text};
-use crate::catalog::{NameHasher, NameMap};
+use crate::hash::{NameHasher, NameMap};
 use crate::ids::{CorrelationId, Generation};
 
 const MAX_HANDLES: usize = 1024;
