@@ -176,10 +176,10 @@ fn clusters_on_etcd_keep_their_invariants() {
 fn seeds_with_tenants_defer_writes_and_refuse_revoked_tokens() {
     keep_panics_for_reports();
     let mut readings = ReadingCounts::new();
-    for seed in 8..=11 {
+    for seed in 4..=7 {
         let report = run_seed(seed, false);
         assert_eq!(report.failure, None, "seed {seed}");
-        assert!(seed < 11 || report == run_seed(seed, false), "no replay");
+        assert!(seed < 7 || report == run_seed(seed, false), "no replay");
         for (what, count) in report.readings {
             *readings.entry(what).or_default() += count;
         }
