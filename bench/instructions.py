@@ -20,12 +20,12 @@ from pathlib import Path
 
 # Instructions a record on x86-64: about a tenth above the count, which leaves room for another compiler.
 BUDGETS = {
-    "file": 37_500,
-    "etcd": 39_500,
-    "file-4-cores": 38_500,
-    "etcd-4-cores": 40_500,
-    "one-record": 208_000,
-    "subscribers": 46_500,
+    "file": 23_000,
+    "etcd": 24_000,
+    "file-4-cores": 24_500,
+    "etcd-4-cores": 25_000,
+    "one-record": 193_000,
+    "subscribers": 31_000,
 }
 # The functions `step_*` of src/sim/profile, in the order of a record's path.
 STEPS = [
