@@ -12,10 +12,10 @@ use bytes::{BufMut, Bytes};
 
 use super::decode::Fields;
 use super::error::BodyError;
-use super::header::{Header, HEADER_BYTES};
+use super::header::HEADER_BYTES;
 use super::kind::ExtensionKind;
 use super::multi_publish::{
-    put_names, put_publish, MultiPublish, ShardPublish, FULL_BYTES, MAX_PUBLISHES,
+    put_names, put_publish, take_frame, MultiPublish, ShardPublish, FULL_BYTES, MAX_PUBLISHES,
 };
 use super::payloads::Payloads;
 use super::source::FieldSource;
@@ -267,14 +267,7 @@ impl HandlePublishWriter {
             return None;
         }
         self.end_run();
-        let header = Header {
-            kind: ExtensionKind::HandlePublish.code(),
-            length_bytes: (self.frame.len() - HEADER_BYTES) as u32,
-        };
-        self.frame[..HEADER_BYTES].copy_from_slice(&header.to_bytes());
-        let frame = Bytes::copy_from_slice(&self.frame);
-        self.frame.clear();
-        Some(frame)
+        Some(take_frame(ExtensionKind::HandlePublish, &mut self.frame))
     }
 }
 

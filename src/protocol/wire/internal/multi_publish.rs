@@ -138,15 +138,20 @@ impl MultiPublishWriter {
         if std::mem::take(&mut self.publishes) == 0 {
             return None;
         }
-        let header = Header {
-            kind: ExtensionKind::MultiPublish.code(),
-            length_bytes: (self.frame.len() - HEADER_BYTES) as u32,
-        };
-        self.frame[..HEADER_BYTES].copy_from_slice(&header.to_bytes());
-        let frame = Bytes::copy_from_slice(&self.frame);
-        self.frame.clear();
-        Some(frame)
+        Some(take_frame(ExtensionKind::MultiPublish, &mut self.frame))
     }
+}
+
+/// Copies the frame out of a writer's buffer, which begins with room for the header, and empties that buffer.
+pub(super) fn take_frame(kind: ExtensionKind, buffer: &mut Vec<u8>) -> Bytes {
+    let header = Header {
+        kind: kind.code(),
+        length_bytes: (buffer.len() - HEADER_BYTES) as u32,
+    };
+    buffer[..HEADER_BYTES].copy_from_slice(&header.to_bytes());
+    let frame = Bytes::copy_from_slice(buffer);
+    buffer.clear();
+    frame
 }
 
 #[cfg(test)]
