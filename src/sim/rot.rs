@@ -111,6 +111,8 @@ impl World {
                 || self.review_copies(it)
         });
         self.rot.endangered = endangered;
+        // Only after the review: one sync can hold both a deletion and the next generation.
+        self.forget_rejoined();
         if is_due {
             self.rot.next_at_us = Some(self.env.now_us + self.rot.choices.below(GAP_US));
             let shard = self.rot.choices.index(self.env.catalog.shards.len());
@@ -119,6 +121,15 @@ impl World {
                 self.damage_replicas(shard);
             }
         }
+    }
+
+    fn forget_rejoined(&mut self) {
+        let mut unassigned = std::mem::take(&mut self.env.judge.unassigned);
+        unassigned.retain(|(node, key), generation| {
+            let image = self.disk_of(*node, *key).on_disk(*key);
+            image.is_some_and(|image| image.accepted <= *generation)
+        });
+        self.env.judge.unassigned = unassigned;
     }
 
     /// Gives a stream the records for a damaged stretch. Returns false if none are needed.
@@ -183,6 +194,7 @@ impl World {
             let was_discarded = |node: &usize| {
                 let image = self.disk_of(*node, key).on_disk(key);
                 assignment.replicas.contains(node)
+                    && !self.env.judge.unassigned.contains_key(&(*node, key))
                     && image.is_some_and(|image| image.exists && image.base <= it.offset)
             };
             if damaged.contains(&assignment.leader) && it.good.iter().all(was_discarded) {

@@ -131,6 +131,9 @@ pub struct Judge {
     /// The end offset that a replica must reach to count as complete again after a bootstrap or rebuild emptied it: its
     /// former one, capped at the commit offset. Set only if it held no committed record, or simulates an old release.
     pub(super) refilled: BTreeMap<(usize, LogKey), u64>,
+    /// Logs that their broker deletes because its catalog, which may lag, has it outside the replica set: the shard's
+    /// generation in that catalog. An entry lasts until the log has accepted a later one.
+    pub(super) unassigned: BTreeMap<(usize, LogKey), u64>,
     lookups: Vec<answers::Lookup>,
 }
 

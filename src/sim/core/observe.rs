@@ -521,6 +521,14 @@ impl Core {
                     env.maybe_lose_the_leader(node, key);
                 }
             }
+            Change::Place { .. } => {
+                let known = self
+                    .view
+                    .map(|view| env.catalog.assignment(view, key.shard));
+                if let Some(known) = known.filter(|it| !it.replicas.contains(&node)) {
+                    env.judge.unassigned.insert((node, key), known.generation);
+                }
+            }
             _ => {}
         }
     }
