@@ -405,6 +405,11 @@ impl Core {
         }
     }
 
+    /// Makes one turn at `at_us` take all inputs until then.
+    pub(super) fn keep_busy_until(&mut self, at_us: u64) {
+        self.busy_until_us = at_us;
+    }
+
     pub(super) fn suspend_reads(&mut self) -> super::disk::Reads {
         self.reads_in_flight = 0;
         self.journal.suspend_reads()

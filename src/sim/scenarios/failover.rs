@@ -53,6 +53,9 @@ scenarios! {
     reads_resume_soon_after_a_kill: Setup::etcd(4),
     idle_logs_can_be_verified_after_a_restart: Setup::etcd(4),
     a_group_gets_the_records_that_replace_lost_ones: Setup::etcd(4),
+    a_wiped_leader_is_replaced: Setup::etcd(4),
+    a_leader_that_cannot_repair_itself_gives_way: Setup::etcd(4),
+    the_wall_clock_of_a_leader_steps: Setup::etcd(4),
     a_drain_fails_no_request: Setup::etcd(4),
     a_cache_is_emptied_while_its_old_leader_is_away: Setup::etcd(4),
 }
@@ -645,4 +648,40 @@ fn a_group_gets_the_records_that_replace_lost_ones(world: &mut World) {
     world.pass(5_000);
     assert_eq!(world.publish(c, 1), 1);
     assert_eq!(world.poll(4), 1, "I46: the group skips a new record");
+}
+
+/// The planner cannot act while the leader is absent, so only the id of its storage shows the loss.
+fn a_wiped_leader_is_replaced(world: &mut World) {
+    let (b, _) = world.begin();
+    world.set_fate(PLANNER, Task::Plan, Fate::Held);
+    world.wipe(0);
+    world.until(|it| it.is_up(0));
+    world.pass(1_000);
+    assert_eq!(world.leader(STREAM), 0);
+    world.clear_fates();
+    let is_replaced = world.within(20_000, |it| it.leader(STREAM) == b);
+    assert!(is_replaced, "I61: an empty replica stays the leader");
+    world.expect_leader(b, 1);
+}
+
+fn a_leader_that_cannot_repair_itself_gives_way(world: &mut World) {
+    world.begin();
+    let journal = &world.nodes[0][0].journal;
+    journal.refuse_patches(Some(key(Stream)));
+    journal.flip_record(key(Stream), 1);
+    journal.scrub(key(Stream), 1);
+    let gives_way = world.within(15_000, |it| it.leader(STREAM) != 0);
+    assert!(gives_way, "I77: a damaged replica keeps leading");
+}
+
+/// Neither retention (I65) nor TTLs (I67) follow the step.
+fn the_wall_clock_of_a_leader_steps(world: &mut World) {
+    world.env.keep_for(240_000_000);
+    world.begin();
+    world.pass(1_000);
+    world.env.wall_offset_us[0] += 3_600_000_000;
+    world.pass(5_000);
+    world.cache_op(0, "k", Operation::Get);
+    world.pass(100);
+    assert_eq!(world.log(0, Stream).records.len(), 3);
 }

@@ -35,6 +35,7 @@ macro_rules! scenarios {
     };
 }
 
+mod deposed;
 mod failover;
 mod fairness;
 mod histories;
@@ -60,4 +61,5 @@ pub(super) fn all() -> impl Iterator<Item = &'static Scenario> {
         .chain(reuse::ALL)
         .chain(stalls::ALL)
         .chain(trims::ALL)
+        .chain(deposed::ALL)
 }

@@ -2,15 +2,18 @@
 
 use felix_uring_protocol::machines::group::GroupOp;
 use felix_uring_protocol::wire::client::{Answer, ToClient};
-use serde_json::json;
+use serde_json::{json, Value};
 
 use super::script::{Setup, CACHE, STREAM};
-use crate::disk::SimLog::{Cache, Stream};
+use crate::disk::SimLog::{Cache, GroupCursors, Stream};
 use crate::world::World;
 
 scenarios! {
     quorum_waits_for_a_second_replica: Setup { replicas: 1, ..Setup::etcd(3) },
     a_follower_returns_while_locks_are_granted: Setup { replicas: 2, is_on_etcd: true, ..Setup::leader(2) },
+    a_lock_is_granted_and_denied_only_once_it_is_replicated: Setup { is_on_etcd: true, ..Setup::leader(3) },
+    a_batch_is_resent_before_its_commit_and_after_a_failover: Setup::etcd(3),
+    an_ack_waits_until_its_position_is_replicated: Setup::etcd(3),
     acks_are_stored_before_a_hand_over: Setup::etcd(3),
     a_group_goes_on_while_replicas_change: Setup::etcd(4),
 }
@@ -109,4 +112,60 @@ fn a_group_goes_on_while_replicas_change(w: &mut World) {
         [5, 1],
         "I45: the group has ended with its generation"
     );
+}
+
+/// Sends a request to the shard's leader on a new connection, and leaves time for that broker's own sync.
+fn send(world: &mut World, shard: usize, request: &Value) {
+    let (at, conn) = world
+        .connect(world.leader(shard))
+        .expect("the leader is up");
+    world.nodes[at.node][0].send_json(&mut world.env, conn, shard, request.clone());
+    world.pass(20);
+}
+
+/// Sends a request twice while the followers' disks hang, for less time than it takes to drop an in-sync replica.
+fn expect_answers_after_replication(world: &mut World, shard: usize, request: &Value) {
+    (1..3).for_each(|node| world.hang(node, shard));
+    (0..2).for_each(|_| send(world, shard, request));
+    assert!(
+        !world.has_unclaimed_frames(),
+        "I64: an answer rests on one disk"
+    );
+    (1..3).for_each(|node| world.thaw(node));
+    world.pass(500);
+    assert_eq!(world.take_unclaimed_frames().len(), 2);
+}
+
+fn a_lock_is_granted_and_denied_only_once_it_is_replicated(world: &mut World) {
+    begin(world, 1);
+    let lock = json!({"type": "cache_put_if", "key": "k", "value": "", "condition": "absent", "request_id": 0});
+    expect_answers_after_replication(world, CACHE, &lock);
+}
+
+fn a_batch_is_resent_before_its_commit_and_after_a_failover(world: &mut World) {
+    begin(world, 1);
+    let batch = json!({"type": "publish_idempotent", "shard": 0, "producer_id": 1, "sequence": 0,
+        "payloads": ["dg=="], "request_id": 0});
+    expect_answers_after_replication(world, STREAM, &batch);
+    world.kill(0);
+    world.until_open();
+    world.pass(5_000);
+    send(world, STREAM, &batch);
+    world.until(World::has_unclaimed_frames);
+    let (_, answer) = world.take_unclaimed_frames().remove(0);
+    assert!(
+        matches!(&answer, ToClient::Answer(Answer::PublishOk(it)) if it.offset == Some(1)),
+        "I64: a resent batch is answered {answer:?}"
+    );
+}
+
+fn an_ack_waits_until_its_position_is_replicated(world: &mut World) {
+    begin(world, 1);
+    assert_eq!(world.poll(1), 1);
+    (1..3).for_each(|node| world.starve(node, GroupCursors));
+    world.group(GroupOp::Ack { offset: 0 });
+    let is_settled = |it: &World| it.counted("group_requests_settled") == 1;
+    assert!(!is_settled(world), "I49: an ack rests on one disk");
+    world.stop_tampering();
+    world.until(is_settled);
 }

@@ -11,6 +11,7 @@ use super::script::{key, Setup, Tamper, CACHE, STREAM};
 use crate::core::CoreInput;
 use crate::disk::SimLog::{self, Cache, Counters, GroupCursors, GroupDeadLetters, Stream};
 use crate::disk::{Change, GroupEnd};
+use crate::operator::Replacement;
 use crate::world::World;
 
 scenarios! {
@@ -37,12 +38,13 @@ scenarios! {
     a_leader_is_deposed_while_it_records_its_generation: Setup::quorum(3),
     a_former_leader_returns_with_a_surplus_addition: Setup::quorum(3),
     a_former_leader_returns_with_a_damaged_surplus: Setup::quorum(3),
+    the_newest_generation_is_on_a_short_log: Setup::quorum(3),
     refilled_counters_repair_their_leader: Setup { replicas: 2, ..Setup::quorum(3) },
     a_leader_restarts_with_only_a_lagging_follower | a_report_of_a_restarted_leader: Setup::quorum(3),
 }
 
 impl World {
-    fn reassign(&mut self, leader: usize) {
+    pub(super) fn reassign(&mut self, leader: usize) {
         for shard in [STREAM, CACHE] {
             let replicas = self.env.catalog.current(shard).replicas.clone();
             self.reassign_shard(shard, leader, replicas);
@@ -437,11 +439,14 @@ fn a_leader_restarts_with_only_a_lagging_follower(w: &mut World) {
     w.pass(5_000);
 }
 
+const FIRST_LEADER: Replacement = Replacement {
+    shard: STREAM,
+    old: 0,
+};
+
 /// An older follower enters what it copies under the sender's generation, so the newest generation can be on a log that
-/// lacks committed records. A checker must notice its promotion.
-#[test]
-fn promotion_by_generation_alone_is_noticed() {
-    let mut w = Setup::quorum(3).world(0, false);
+/// lacks committed records.
+fn the_newest_generation_is_on_a_short_log(w: &mut World) {
     w.env.plan.legacy_nodes[2] = true;
     w.kill(2);
     w.until_open();
@@ -451,14 +456,17 @@ fn promotion_by_generation_alone_is_noticed() {
     w.boot(2);
     w.until(|it| it.log(2, Stream).tail() > 0);
     w.kill(0);
-    let replacement = crate::operator::Replacement {
-        shard: STREAM,
-        old: 0,
-    };
-    w.promote(replacement, Some(&[1, 2]));
+    w.promote(FIRST_LEADER, Some(&[2]));
+    w.promote(FIRST_LEADER, Some(&[1, 2]));
     assert_eq!(w.leader(STREAM), 0, "the manual's rule promotes nobody");
+}
+
+#[test]
+fn promotion_by_generation_alone_is_noticed() {
+    let mut w = Setup::quorum(3).world(0, false);
+    the_newest_generation_is_on_a_short_log(&mut w);
     w.unsafe_promotion = true;
-    w.promote(replacement, Some(&[1, 2]));
+    w.promote(FIRST_LEADER, Some(&[1, 2]));
     assert_eq!(w.env.judge.violations[0].invariant, 35);
 }
 

@@ -243,11 +243,16 @@ impl World {
     pub(super) fn publish(&mut self, node: usize, records: usize) -> u64 {
         let before = self.env.judge.acked_records;
         for _ in 0..records {
-            let request = self.extra_requests(STREAM).remove(0);
-            self.input(node, CoreInput::Request(request));
+            self.send_publish(node);
             self.pass(30);
         }
         self.env.judge.acked_records - before
+    }
+
+    /// Publishes one record, and lets no time pass.
+    pub(super) fn send_publish(&mut self, node: usize) {
+        let request = self.extra_requests(STREAM).remove(0);
+        self.input(node, CoreInput::Request(request));
     }
 
     /// Sends a cache put and a counter add, both for `key`, through broker `node`.
