@@ -186,4 +186,12 @@ mod tests {
             ]
         );
     }
+
+    #[test]
+    fn a_generation_may_only_rise() {
+        let [first, second] =
+            ["generation = 1", "generation = 2"].map(|it| catalog("", "k", &[("a", it)]));
+        assert!(crate::catalog::check_transition(&first, &second).is_ok());
+        assert!(crate::catalog::check_transition(&second, &first).is_err());
+    }
 }

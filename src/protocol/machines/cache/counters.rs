@@ -318,4 +318,18 @@ mod tests {
         index.replay(3, &checkpoint.encode()).unwrap();
         assert_eq!((index.get("a"), index.check()), (Some(i64::MAX), Ok(())));
     }
+
+    #[test]
+    fn a_checkpoint_includes_the_adds_in_flight() {
+        let mut index = CounterIndex::new(0);
+        let first = CounterRecord::Delta { key: "k", delta: 4 }.encode();
+        index.replay(0, &first).unwrap();
+        index.begin_compaction();
+        let _in_flight = index.stage_add(&Arc::from("k"), 3).unwrap();
+        let Ok(Copy::Staged(checkpoint)) = index.stage_checkpoint(&first) else {
+            panic!("the counter lies below the cut");
+        };
+        let expected = CounterRecord::Checkpoint { key: "k", sum: 7 };
+        assert_eq!(*checkpoint.record(), expected.encode());
+    }
 }

@@ -610,3 +610,34 @@ fn record_bytes(key: &str, entry: &Entry) -> usize {
 fn resident_cost(value: &Bytes) -> usize {
     value.len() + RESIDENT_OVERHEAD_BYTES
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_with_a_put_in_flight_is_neither_expired_nor_copied() {
+        let (mut index, key) = (CacheIndex::new(0), Arc::from("k"));
+        let old = index.stage_put(&key, b"old", NonZeroU64::new(10), 0);
+        let record = old.record.clone();
+        index.applied(old, 0, 0);
+        let new = index.stage_put(&key, b"new", None, 5);
+        assert!(matches!(index.stage_copy(0, &record), Ok(Copy::Busy)));
+        assert!(index.stage_expired(20, 1).is_empty());
+        index.abandoned(new);
+        assert_eq!(index.stage_expired(20, 1).len(), 1);
+    }
+
+    #[test]
+    fn only_the_latest_put_of_a_key_is_copied() {
+        let (mut index, key) = (CacheIndex::new(0), Arc::from("k"));
+        let [old, new] = [(0, b"old"), (1, b"new")].map(|(offset, value)| {
+            let put = index.stage_put(&key, value, None, 0);
+            let record = put.record.clone();
+            index.applied(put, offset, 0);
+            record
+        });
+        assert!(matches!(index.stage_copy(0, &old), Ok(Copy::Dead)));
+        assert!(matches!(index.stage_copy(1, &new), Ok(Copy::Staged(_))));
+    }
+}

@@ -190,3 +190,14 @@ fn streams_of_one_shard_are_led_by_each_broker_in_turn() {
         assert_eq!(shards.filter(|it| it.leader.node == *node).count(), 4);
     }
 }
+
+#[test]
+fn the_only_in_sync_replica_cannot_leave() {
+    let (mut rig, replicas) = Rig::new();
+    let mut state = rig.after(0);
+    state.in_sync = vec![rig.view.replica(&replicas[1])];
+    let keeping =
+        |at: usize| state.held_by(vec![replicas[0].clone(), replicas[at].clone()], Vec::new());
+    assert!(keeping(1).is_some());
+    assert!(keeping(2).is_none());
+}

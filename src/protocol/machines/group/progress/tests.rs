@@ -293,3 +293,37 @@ fn records_that_are_trimmed_while_their_poll_reads_on_are_counted_as_skipped() {
         assert_eq!(rig.poll(2), [(2, 1, 2), (3, 1, 0)]);
     }
 }
+
+#[test]
+fn a_dead_letter_is_stored_before_the_position_and_discarded_after_it() {
+    let mut rig = Rig::new(1);
+    assert_eq!(rig.offsets(), [0]);
+    let (group, now) = (&mut rig.group, rig.now);
+    let actions = |group: &mut Group| Vec::from_iter(std::iter::from_fn(|| group.poll_action()));
+    group.on_request(now, 1, GroupOp::DeadLetter { offset: 0 });
+    assert!(matches!(
+        actions(group)[..],
+        [GroupAction::WriteEntry { .. }]
+    ));
+    group.on_entry_written(now, 0, Ok(()));
+    assert!(matches!(
+        actions(group)[0],
+        GroupAction::WriteCursor { position: Some(1) }
+    ));
+
+    group.on_request(now, 2, GroupOp::Discard { offset: 0 });
+    group.on_entry_written(now, 0, Ok(()));
+    assert!(matches!(
+        actions(group)[..],
+        [GroupAction::WriteEntry { .. }]
+    ));
+    group.on_cursor_written(now, Ok(()));
+    // The write that was in flight has stored the position, so no second one is needed.
+    assert!(matches!(
+        actions(group)[..],
+        [GroupAction::Answer {
+            ticket: 2,
+            result: Ok(_)
+        }]
+    ));
+}

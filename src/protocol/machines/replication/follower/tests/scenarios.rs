@@ -585,3 +585,24 @@ fn a_rebuild_that_a_newer_connection_has_overtaken_discards_nothing() {
         assert_eq!(f.rebuild(1, 0), ok(0));
     }
 }
+
+#[test]
+fn a_second_process_of_the_leader_displaces_the_first() {
+    let mut f = holding(2);
+    f.reconnect();
+    f.ask(1, ReplicateBody::Status { confirm: true });
+    f.connection -= 1;
+    f.records(1, 0, &["a0", "a1", "first"]);
+    assert_eq!(f.synced.tail(), 2);
+    f.connection += 1;
+    assert_eq!(f.records(1, 0, &["a0", "a1", "second"]), ok(3));
+}
+
+#[test]
+fn a_rebuild_stores_the_generation_that_a_damaged_log_took_from_its_shard() {
+    let mut f = holding(5);
+    f.machine.on_broken(Generation(2));
+    f.set_view(view(2, "b"));
+    assert_eq!(f.rebuild(2, 0), ok(0));
+    assert_eq!(f.synced.accepted, 2);
+}

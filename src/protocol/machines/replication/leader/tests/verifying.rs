@@ -144,3 +144,62 @@ fn positions_that_only_a_follower_holds_are_rebuilt_unless_its_dead_letters_stay
         assert_eq!(halted, expected, "{letters:?} {positions:?}");
     }
 }
+
+/// Answers as a follower that holds all of `logs`, until nothing more is asked. Returns the logs that were probed.
+fn answer_all(lead: &mut Lead, follower: FollowerIdx, logs: &[LogStart]) -> Vec<ReplicaLog> {
+    let mut probed = Vec::new();
+    for _ in 0..20 {
+        let Some((log, asked)) = lead.ask(follower) else {
+            return probed;
+        };
+        let state = &logs.iter().find(|it| it.log == log).unwrap().state;
+        let answer = match asked.ask {
+            Ask::Status { .. } => Answered::Status(ReplicaStatus {
+                base: state.base,
+                tail: state.tail,
+                generation: Some(Generation(1)),
+                ..ReplicaStatus::default()
+            }),
+            Ask::Probe { .. } => {
+                probed.push(log);
+                ok(state.tail)
+            }
+            _ => ok(state.tail),
+        };
+        lead.answer_log(follower, log, asked.id, answer);
+    }
+    panic!("the leader does not come to rest");
+}
+
+/// The follower may have restarted, and then no longer knows that its records match.
+#[test]
+fn an_idle_companion_log_is_matched_again_after_a_reconnection_even_if_emptied() {
+    let log = ReplicaLog::GroupDeadLetters;
+    for base in [0, 2] {
+        let logs = [
+            main_log(0, 10, 10),
+            LogStart {
+                log,
+                ..main_log(base, 2, 2)
+            },
+        ];
+        let mut lead = Lead::with(spec(2, true), &logs);
+        lead.leader = ShardLeader::begin_unverified(spec(2, true), &logs).unwrap();
+        for follower in [B, C] {
+            answer_all(&mut lead, follower, &logs);
+        }
+        lead.pass(Duration::from_secs(1));
+        for _ in 0..lead.count(|event| matches!(event, ShardEvent::Record { .. })) {
+            lead.leader.on_recorded(true);
+        }
+        for follower in [B, C, B, C] {
+            answer_all(&mut lead, follower, &logs);
+        }
+        assert!(lead.leader.is_open());
+        // News of the main log makes the leader notice that its companions are idle.
+        lead.append(10);
+        lead.leader.on_peer_up(B);
+        assert!(lead.leader.short_paths_agree(lead.now));
+        assert!(answer_all(&mut lead, B, &logs).contains(&log), "{base}");
+    }
+}
