@@ -1,8 +1,8 @@
 """Reads the cases and compiles all of them into one copy of the sources.
 
 A case is `case NAME`, `invariants ...`, optionally `seed N` and `sim ARGUMENTS` or
-`test CARGO TEST ARGUMENTS`, and one or more
-changes: `file PATH`, then between `<<<` and `===` a text that occurs in the file exactly once, and between
+`test PACKAGE FILTER` for unit tests, and one or more changes:
+`file PATH`, then between `<<<` and `===` a text that occurs in the file exactly once, and between
 `===` and `>>>` its replacement. A change must lie in a function body. In the copy that function has one body
 for each case that changes it, and the environment variable MUTATION chooses among them at run time.
 It may name several, with commas, to search for rare failures together.

@@ -1,17 +1,20 @@
 """Breaks the code one case at a time and expects the simulator, or the test a case names, to notice.
 
 A case is caught by the first seed that fails under an invariant it names, or by its test; either must pass
-without the mutation. All cases share one build, kept in MUTATION_DIR (default target/mutations). Replay one
-with `MUTATION=NAME target/mutations/sim --no-kept --start SEED --seeds 1 --trace`.
+without the mutation. All cases share one build of the simulator and one of the unit tests, kept in MUTATION_DIR
+(default target/mutations). Replay one with
+`MUTATION=NAME target/mutations/sim --no-kept --start SEED --seeds 1 --trace`.
 """
 
 import argparse
+import json
 import os
 import re
 import shutil
 import subprocess
 import sys
 from collections import Counter
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache
 from pathlib import Path
@@ -23,6 +26,19 @@ CASES = ROOT / "tests/mutations/cases"
 WORK = Path(os.environ.get("MUTATION_DIR", ROOT / "target/mutations")).resolve()
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", WORK / "target")).resolve()
 TIMEOUT = ["timeout", "600"]
+OPT_LEVEL = os.environ.get("CARGO_PROFILE_DEV_OPT_LEVEL", "1")
+# In the copy, the program belongs to the simulator's package. The root package would also build the server and the CLI.
+SIM_PROGRAM = b"""
+[[bin]]
+name = "mutated-sim"
+path = "../bin/sim.rs"
+
+[dependencies.clap]
+workspace = true
+
+[dependencies.mimalloc]
+workspace = true
+"""
 
 
 def start(command: list[str], mutation: str = "") -> subprocess.Popen[str]:
@@ -33,30 +49,47 @@ def start(command: list[str], mutation: str = "") -> subprocess.Popen[str]:
 
 
 @cache
-def cargo(*arguments: str) -> None:
-    """Runs cargo without any mutation. If that fails no case can be judged."""
-    process = start(["cargo", *arguments])
+def run_unmutated(*command: str) -> str:
+    """Returns the output of a command. If it fails without any mutation, no case can be judged."""
+    process = start(list(command))
     output = process.communicate()[0]
     if process.returncode != 0:
-        sys.exit(f"{output}\ncargo {' '.join(arguments)} fails in {WORK / 'tree'} with no case chosen")
+        sys.exit(f"{output}\n{' '.join(command)} fails in {WORK / 'tree'} with no case chosen")
+    return output
+
+
+def cargo(*arguments: str) -> str:
+    """All builds have one profile, so that they share dependencies and are incremental."""
+    return run_unmutated("cargo", *arguments, "--profile=dev", f"--config=profile.dev.opt-level={OPT_LEVEL}")
+
+
+def build_tests(packages: set[str]) -> dict[str, str]:
+    """Builds the unit tests of the packages together. Returns the program of each."""
+    arguments = ["--lib", "--no-run", "--no-default-features", "--message-format=json-render-diagnostics"]
+    for package in sorted(packages):
+        arguments += [f"--package={package}", f"--config=profile.dev.package.{package}.opt-level=0"]
+    messages = [json.loads(line) for line in cargo("test", *arguments).splitlines() if line.startswith("{")]
+    return {it["target"]["name"].replace("_", "-"): it["executable"] for it in messages if it.get("executable")}
 
 
 def copy_tree(cases: list[Case]) -> dict[str, str]:
     listed = subprocess.check_output(["git", "ls-files", "-zco", "--exclude-standard"], cwd=ROOT, text=True)
     files = {name: (ROOT / name).read_bytes() for name in listed.split("\0") if (ROOT / name).is_file()}
+    files["src/sim/Cargo.toml"] += SIM_PROGRAM
     sources = {name: content.decode() for name, content in files.items() if name.endswith(".rs")}
     rejected = patch(sources, cases)
     write_tree(WORK / "tree", files | {name: source.encode() for name, source in sources.items()})
     return rejected
 
 
-def simulate(case: Case, first: int, count: int, mutation: str = "") -> subprocess.Popen[str]:
+def simulate(arguments: Sequence[str], first: int, count: int, mutation: str = "") -> subprocess.Popen[str]:
     seeds = ["--no-kept", f"--start={first}", f"--seeds={count}"]
-    return start([*TIMEOUT, str(WORK / "sim"), *seeds, *case.sim], mutation)
+    return start([*TIMEOUT, str(WORK / "sim"), *seeds, *arguments], mutation)
 
 
-def passes(case: Case, seed: int) -> bool:
-    process = simulate(case, seed, 1)
+@cache
+def passes(seed: int, *arguments: str) -> bool:
+    process = simulate(arguments, seed, 1)
     process.communicate()
     return process.returncode == 0
 
@@ -65,7 +98,7 @@ def run_seeds(case: Case, options: argparse.Namespace) -> str:
     others: Counter[str] = Counter()
     hint = [] if case.seed is None else [(case.seed, 1)]
     for first, count in [*hint, (options.start, options.seeds)]:
-        with simulate(case, first, count, case.name) as process:
+        with simulate(case.sim, first, count, case.name) as process:
             assert process.stdout
             label = ""
             for line in process.stdout:
@@ -74,8 +107,10 @@ def run_seeds(case: Case, options: argparse.Namespace) -> str:
                     if options.show:
                         print(f"  {case.name}: {line[:240].rstrip()}")
                 replay = re.search(r"replay: sim --no-kept --start (\d+)", line)
-                if not replay or not passes(case, int(replay[1])):
+                if not replay:
                     continue
+                if label in case.invariants and not passes(int(replay[1]), *case.sim):
+                    label += " (also without the mutation)"
                 if label in case.invariants:
                     process.terminate()
                     case.seed = int(replay[1])
@@ -91,8 +126,11 @@ def run_seeds(case: Case, options: argparse.Namespace) -> str:
     return f"SURVIVED {options.seeds} seeds"
 
 
-def run_test(case: Case) -> str:
-    output = start([*TIMEOUT, "cargo", "test", *case.test], case.name).communicate()[0]
+def run_test(case: Case, programs: dict[str, str]) -> str:
+    package, name = case.test
+    command = [*TIMEOUT, programs[package], name]
+    run_unmutated(*command)
+    output = start(command, case.name).communicate()[0]
     failed = re.findall(r"^test (.*) \.\.\. FAILED$", output, re.MULTILINE)
     return f"caught by {failed[0]}" if failed else f"SURVIVED {' '.join(case.test)}"
 
@@ -123,24 +161,24 @@ def parse_options() -> argparse.Namespace:
 def main() -> int:
     options = parse_options()
     every = read_cases(CASES.read_text())
+    if repeated := [name for name, count in Counter(case.name for case in every).items() if count > 1]:
+        sys.exit(f"more than one case is named {', '.join(repeated)}")
     if unknown := set(options.names) - {case.name for case in every}:
         sys.exit(f"there is no case {', '.join(sorted(unknown))}")
     cases = [case for case in every if not options.names or case.name in options.names]
     cases = [case for case in cases if options.only in (None, "test" if case.test else "sim")]
     rejected = copy_tree(every)
     if not all(case.test for case in cases):
-        level = os.environ.get("CARGO_PROFILE_DEV_OPT_LEVEL", "1")
-        cargo("build", "--bin=sim", f"--config=profile.dev.opt-level={level}")
-        shutil.copy(TARGET / "debug/sim", WORK / "sim")
-    for case in cases:
-        if case.test and case.name not in rejected:
-            cargo("test", *case.test)
+        cargo("build", "--package=felix-uring-sim")
+        shutil.copy(TARGET / "debug/mutated-sim", WORK / "sim")
+    has_tests = any(case.test for case in cases)
+    programs = build_tests({case.test[0] for case in every if case.test}) if has_tests else {}
 
     def is_caught(case: Case) -> bool:
         if case.name in rejected:
             verdict = f"DOES NOT APPLY: {rejected[case.name]}"
         else:
-            verdict = run_test(case) if case.test else run_seeds(case, options)
+            verdict = run_test(case, programs) if case.test else run_seeds(case, options)
         print(f"{case.name}: {verdict}", flush=True)
         return verdict.startswith("caught")
 
