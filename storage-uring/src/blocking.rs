@@ -12,7 +12,7 @@ use crate::format::segment::MIN_SEGMENT_BYTES;
 use crate::machine::{Action, CommitMachine, ReadySegment};
 use crate::recovery::RecoveredSet;
 use crate::segment_index::scrub::{ScrubGauges, Scrubber};
-use crate::segment_pool::{PoolEvent, SegmentPool};
+use crate::segment_pool::{OldContent, PoolEvent, SegmentPool};
 
 pub(crate) struct BlockingCore {
     pub machine: CommitMachine,
@@ -44,7 +44,7 @@ impl BlockingCore {
             low_space_bytes: 0,
             ..StorageConfig::new(recovered.data_dir.layout.dir(), core, 0)
         };
-        let (machine, pool) = recovered.resume_core(&config, || {})?;
+        let (machine, pool) = recovered.resume_core(&config, OldContent::Erased, || {})?;
         Ok(Self {
             scrubber: scrub
                 .map(|it| recovered.start_scrub(&config, it, &pool))

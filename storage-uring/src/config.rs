@@ -61,7 +61,7 @@ pub struct StorageConfig {
     pub max_queued_bytes: usize,
     /// Number of spares: files kept ready to become segments.
     pub prewritten_segments: usize,
-    /// Whether spares are filled with zeros or only allocated.
+    /// Whether new files are filled with zeros or only allocated.
     pub segment_zeros: SegmentZeros,
     /// When fewer spares than this are ready, new ones are created until there are `prewritten_segments` again.
     pub refill_below_segments: usize,

@@ -7,7 +7,7 @@
 //! <data>/core-log/<core>/freed           list of freed segments
 //! <data>/core-log/<core>/end-<numbers>   end marker: how far this core log reached
 //! <data>/core-log/<core>/accepted-loss   damage that an operator has accepted
-//! <data>/core-log/<core>/spare-<n>.fxs   zeroed files, ready to become segments
+//! <data>/core-log/<core>/spare-<n>.fxs   files that are ready to become segments
 //! <data>/core-log/<core>/seg-<seq>.short   a start found this segment shorter than it was made
 //! <data>/core-log/<core>/rewrite-<seq>.fxs  a rewritten segment that has not taken its place yet
 //! ```
@@ -206,7 +206,7 @@ fn is_short(path: &Path) -> std::io::Result<bool> {
     let mut block = [0; ALIGN];
     file.read_exact_at(&mut block, 0)?;
     // Without a readable header the full length is unknown, so assume that the segment is short.
-    Ok(SegmentHeader::decode(&block).map_or(true, |header| len < header.segment_bytes))
+    Ok(SegmentHeader::decode(&block).map_or(true, |header| len < header.file_bytes(&block)))
 }
 
 /// Whether `path` is a directory. A path that cannot be examined is an error, since it may be a directory.

@@ -13,7 +13,7 @@ pub struct StorageStats {
     pub queued_bytes: u64,
     /// Segments that the segment thread has handed to the commit machine, and that are still unused.
     pub ready_segments: u64,
-    /// Zeroed files ready to become segments.
+    /// Files ready to become segments.
     pub spare_segments: u64,
     /// Segments created since the storage was opened.
     pub segments_made: u64,

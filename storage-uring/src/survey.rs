@@ -42,14 +42,14 @@ impl Survey {
     pub(crate) fn read(uuid: &DataUuid, segment: SegmentId, end: u64, window: &mut Window) -> Self {
         let mut survey = Self::default();
         let mut position = SEGMENT_HEADER_BYTES;
-        while position < window.len().min(end) {
-            let head = window.get(position, GROUP_HEADER_BYTES);
+        while position < window.data_len().min(end) {
+            let head = window.written(position, GROUP_HEADER_BYTES);
             position += match (
                 GroupHeader::decode(uuid, head),
                 FrameHeader::decode(uuid, head),
             ) {
                 (Ok(group), _) if (group.core, group.segment) == segment => {
-                    let bytes = window.get(position, group.used_len as usize);
+                    let bytes = window.group(position, &group);
                     let mut at = GROUP_HEADER_BYTES;
                     while let Some(Ok(extent)) = bytes.get(at..).map(ExtentHeader::decode) {
                         survey.add(

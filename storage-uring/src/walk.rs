@@ -270,6 +270,10 @@ impl ReadWalk {
                 "an extent of another log is where this log's should be",
             ));
         }
+        if self.hops == 0 && header.end_offset() <= self.from && self.from < self.cap {
+            // In a reused segment, that is what a write leaves which the device has lost.
+            return Err(damaged(place, "the extent is older than the index says"));
+        }
         self.hops += 1;
         if self.hops > HOPS_MAX {
             return Err(damaged(place, "the chain of extents does not end"));

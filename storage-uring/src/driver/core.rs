@@ -23,7 +23,7 @@ use crate::machine::{Action, CommitMachine, LogRef, ReadySegment};
 use crate::name::LogName;
 use crate::recovery::RecoveredSet;
 use crate::segment_index::scrub::{ScrubGauges, Scrubber};
-use crate::segment_pool::{PoolEvent, SegmentPool};
+use crate::segment_pool::{OldContent, PoolEvent, SegmentPool};
 use crate::stats::StorageStats;
 
 /// How many empty segments the segment thread is asked to have ready before they are needed.
@@ -90,7 +90,8 @@ impl Core {
     ) -> Result<Self, StorageError> {
         let ring = Ring::new(config.queue_depth).map_err(StorageError::Ring)?;
         let bell = ring.clone_eventfd().map_err(StorageError::Ring)?;
-        let (machine, pool) = recovered.resume_core(&config, move || ring_bell(&bell))?;
+        let (machine, pool) =
+            recovered.resume_core(&config, OldContent::Overwritten, move || ring_bell(&bell))?;
         let bell = ring.clone_eventfd().map_err(StorageError::Ring)?;
         let opener = Opener::start(&recovered, config.faults.clone(), move || ring_bell(&bell))?;
         let scrub = Arc::default();
@@ -189,6 +190,9 @@ impl Core {
     pub(super) fn turn(&mut self) {
         self.take_results();
         self.scrubber.take_sealed(&mut self.machine);
+        while let Some((seq, fingerprints)) = self.machine.poll_fingerprints() {
+            self.pool.on_sealed(seq, fingerprints);
+        }
         self.take_pool_events();
         self.reading.take_opened();
         self.start_actions();
@@ -384,6 +388,8 @@ impl Core {
                 } => {
                     self.requested = self.requested.saturating_sub(1);
                     self.files.insert(seq, Rc::new(file));
+                    self.machine
+                        .on_fingerprints(seq, self.pool.take_fingerprints());
                     let ready = ReadySegment { seq };
                     if from_reserve {
                         self.machine.on_reserve_segment(ready);

@@ -5,6 +5,7 @@
 //! the group *vouches* for all groups up to it. `prev_segment`/`prev_end` say where the core log ended before this
 //! group, so that recovery ignores any cut-off or undone groups that still lie between that position and this group.
 
+use super::reuse::Overwrite;
 use super::{
     get_u16, get_u32, get_u64, is_known_version, put_u16, put_u32, put_u64, zero_sectors, DataUuid,
     HeaderFault, ALIGN, FORMAT_VERSION,
@@ -48,7 +49,7 @@ pub struct GroupHeader {
     pub core: u16,
     /// `GROUP_FLAG_*`.
     pub flags: u16,
-    /// Number of all-zero sectors among the used bytes. Segments start out zeroed, so finding more means a torn write.
+    /// Number of all-zero sectors among the used bytes. In a zeroed segment, finding more means a torn write.
     pub zero_sectors: u32,
     /// CRC-32C of the used bytes after the header.
     pub body_crc: u32,
@@ -96,8 +97,7 @@ impl GroupHeader {
         put_u16(out, 98, self.flags);
         put_u32(out, 100, self.zero_sectors);
         put_u32(out, 104, self.body_crc);
-        let crc = header_crc(uuid, out);
-        put_u32(out, CRC_AT, crc);
+        store_header_crc(uuid, out);
     }
 
     /// Decodes a header. The caller must check that the group belongs where it was read.
@@ -141,14 +141,16 @@ impl GroupHeader {
         sane.then_some(()).ok_or(HeaderFault::Field)
     }
 
-    /// Whether the body of `group` matches the checksum in this header.
+    /// Whether the body of `group` matches the checksum in this header and, in a reused segment, the digest.
     pub fn body_matches(&self, group: &[u8]) -> bool {
         let used = self.used_len as usize;
-        group.len() >= used && crc32c::crc32c(&group[GROUP_HEADER_BYTES..used]) == self.body_crc
+        group.len() >= used
+            && crc32c::crc32c(&group[GROUP_HEADER_BYTES..used]) == self.body_crc
+            && Overwrite::decode(group).is_none_or(|overwrite| overwrite.matches(&group[..used]))
     }
 
     /// Whether the bytes `group` look like an unfinished write: too short, or with more zero sectors than this header
-    /// says.
+    /// says. This holds only for a segment that was zeroed before its use.
     pub fn shows_unwritten_sectors(&self, group: &[u8]) -> bool {
         let used = self.used_len as usize;
         if group.len() < used {
@@ -156,6 +158,11 @@ impl GroupHeader {
         }
         used > super::SECTOR && zero_sectors(&group[super::SECTOR..used]) > self.zero_sectors
     }
+}
+
+pub(super) fn store_header_crc(uuid: &DataUuid, header: &mut [u8]) {
+    let crc = header_crc(uuid, header);
+    put_u32(header, CRC_AT, crc);
 }
 
 fn header_crc(uuid: &DataUuid, bytes: &[u8]) -> u32 {

@@ -13,6 +13,7 @@ pub mod freed;
 pub mod group;
 pub(crate) mod piece_order;
 pub mod record;
+pub(crate) mod reuse;
 pub mod rewritten;
 pub mod segment;
 

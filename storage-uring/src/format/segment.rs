@@ -4,6 +4,7 @@ use super::extent::EXTENT_HEADER_BYTES;
 use super::group::GROUP_HEADER_BYTES;
 use super::piece_order::PieceOrder;
 use super::record::RECORD_HEADER_BYTES;
+use super::reuse::{self, REUSED_VERSION};
 use super::rewritten::Rewritten;
 use super::{
     align_up, get_u16, get_u32, get_u64, is_known_version, put_u16, put_u32, put_u64, DataUuid,
@@ -44,7 +45,7 @@ pub struct SegmentHeader {
     pub seq: u64,
     /// Boot epoch that created it.
     pub boot_epoch: u64,
-    /// Full length of the file as created.
+    /// Length of the file as created, without the trailer of a reused one.
     pub segment_bytes: u64,
     /// Set if the file is a rewritten segment, which holds frames instead of groups.
     pub rewritten: Option<Rewritten>,
@@ -58,9 +59,25 @@ impl SegmentHeader {
 
     /// Encodes the header. For a rewritten segment, `order` (how its extents are sorted) selects the format version.
     pub(crate) fn encode_in_order(&self, order: PieceOrder) -> Vec<u8> {
+        self.encode_version(self.rewritten.map_or(FORMAT_VERSION, |_| order.version()))
+    }
+
+    /// Encodes the header of a segment that is written over old content.
+    pub(crate) fn encode_reused(&self) -> Vec<u8> {
+        self.encode_version(REUSED_VERSION)
+    }
+
+    /// The length of the file as created, with any trailer. `block` is what this header was decoded from.
+    pub(crate) fn file_bytes(&self, block: &[u8]) -> u64 {
+        match get_u32(block, 8) {
+            REUSED_VERSION => reuse::file_bytes(self.segment_bytes),
+            _ => self.segment_bytes,
+        }
+    }
+
+    fn encode_version(&self, version: u32) -> Vec<u8> {
         let mut out = vec![0u8; ALIGN];
         put_u64(&mut out, 0, MAGIC);
-        let version = self.rewritten.map_or(FORMAT_VERSION, |_| order.version());
         put_u32(&mut out, 8, version);
         put_u16(&mut out, 12, self.core);
         put_u16(&mut out, 14, self.core_count);
@@ -84,7 +101,7 @@ impl SegmentHeader {
         }
         let version = get_u32(block, 8);
         let is_rewritten = PieceOrder::of_version(version).is_some();
-        if !is_known_version(version) && !is_rewritten {
+        if !is_known_version(version) && !is_rewritten && version != REUSED_VERSION {
             return Err(HeaderFault::Version(version));
         }
         let mut uuid = [0u8; 16];

@@ -206,7 +206,11 @@ impl CommitMachine {
             body_crc,
             ..GroupHeader::default()
         };
-        header.seal_summed(&self.config.uuid, closed.draft.bytes_mut());
+        let bytes = closed.draft.bytes_mut();
+        header.seal_summed(&self.config.uuid, bytes);
+        if let Some(fingerprints) = self.fingerprints.get_mut(&segment) {
+            fingerprints.on_group(&self.config.uuid, closed.position, bytes, closed.used);
+        }
         let flight = Flight {
             serial: self.next_serial,
             group: self.next_group,
@@ -441,6 +445,7 @@ impl CommitMachine {
     /// header records where the log really ended.
     pub(super) fn undo_from(&mut self, at: usize) {
         self.stats.undos += 1;
+        self.forget_fingerprints_from(at);
         let current_ordinal = self.current_ordinal();
         if let Some(flight) = self.flights.get(at) {
             self.sealed_end = flight.header.link();

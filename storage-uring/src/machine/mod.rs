@@ -18,6 +18,7 @@ mod commit_offsets;
 pub(crate) mod control;
 mod damaged_segment;
 mod expiry;
+mod fingerprints;
 pub(crate) mod group;
 pub(crate) mod invariants;
 pub(crate) mod logs;
@@ -47,6 +48,7 @@ pub use reserve::ReserveUse;
 pub(crate) use reserve::RESERVE_FLOOR_BYTES;
 
 use crate::error::{CommitError, LogError};
+use crate::format::reuse::Fingerprints;
 use crate::format::segment::SEGMENT_HEADER_BYTES;
 use crate::format::DataUuid;
 use crate::name::LogName;
@@ -258,6 +260,8 @@ pub struct CommitMachine {
     closed: bool,
     outbox: VecDeque<Action>,
     writes_out: writes::WritesInFlight,
+    /// What the files of the ready and the unfinished segments hold, once the writes in flight have ended.
+    fingerprints: BTreeMap<u64, Fingerprints>,
     completions: VecDeque<Completion>,
     /// Logs whose base rose and that `poll_raised` has not returned yet, each listed once.
     raised: VecDeque<LogRef>,
@@ -319,6 +323,7 @@ impl CommitMachine {
             closed: false,
             outbox: VecDeque::new(),
             writes_out: writes::WritesInFlight::default(),
+            fingerprints: BTreeMap::new(),
             completions: VecDeque::new(),
             raised: VecDeque::new(),
             spare_lists: Vec::new(),

@@ -18,6 +18,7 @@ mod reclaim;
 mod regrouping;
 mod repair;
 mod reset;
+mod reuse;
 mod rewriting;
 mod rewritten_damage;
 mod saturation;

@@ -6,6 +6,7 @@
 
 use super::{count, payload, Rng, SimOptions};
 use crate::sim::plain::Op;
+use crate::sim::reuse::NewFiles;
 use crate::sim::rig::{Rig, LEADERS};
 
 /// Payload lengths on both sides of a sector (512 bytes), a block (4096) and the largest single write to the simulated
@@ -50,7 +51,15 @@ fn cut_everywhere(rig: &Rig, rng: &mut Rng, samples: u64, cuts: &mut Cuts) {
     }
     for sample in 0..samples {
         let keep = [1, 2, 4, 8, 15][sample as usize % 5];
-        let recovered = check(rig, rng, &mut |_, _, chosen| chosen.below(16) < keep);
+        // Every other sample is of a device whose sectors have 4096 bytes.
+        let together = [1, 8][sample as usize % 2];
+        let mut is_kept = false;
+        let recovered = check(rig, rng, &mut |_, sector, chosen| {
+            if sector % together == 0 {
+                is_kept = chosen.below(16) < keep;
+            }
+            is_kept
+        });
         if sample % 8 == 0 {
             go_on(rig, recovered, rng);
         }
@@ -62,7 +71,7 @@ fn cut_everywhere(rig: &Rig, rng: &mut Rng, samples: u64, cuts: &mut Cuts) {
 /// Restarts from `recovered`, appends, and cuts the power again: the torn tail that the first recovery removed must not
 /// come back.
 fn go_on(rig: &Rig, recovered: super::Recovered, rng: &mut Rng) {
-    let mut next = Rig::start(rig.options, recovered, 2);
+    let mut next = rig.next_run(recovered);
     for shard in 0..3 {
         next.append(shard, &[b"after".to_vec()]);
     }
@@ -116,6 +125,10 @@ fn scripted(rig: &mut Rig, rng: &mut Rng, step: u64) {
 fn run(options: SimOptions, seed: u64, steps: u64, samples: u64) -> Cuts {
     let mut rng = Rng(seed);
     let mut rig = Rig::new(options);
+    // Five is prime to the number of configurations, so that each of them meets both kinds of files.
+    if seed % 5 >= 2 {
+        rig.sim.new_files = NewFiles::Reused;
+    }
     let mut cuts = Cuts::default();
     let mut step = 0;
     while step < steps {

@@ -22,7 +22,7 @@ pub(super) fn each(
     }
     let mut position = SEGMENT_HEADER_BYTES;
     while position < view.file_bytes {
-        let bytes = window.get(position, GROUP_HEADER_BYTES);
+        let bytes = window.written(position, GROUP_HEADER_BYTES);
         let found = live_header(&meta.uuid, view.core, view.segment, &view.file, bytes)?;
         let Some(header) = found else {
             position += ALIGN as u64;

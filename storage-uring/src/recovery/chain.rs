@@ -41,7 +41,7 @@ pub(crate) struct Segment {
     pub has_damaged_link: bool,
     /// For a rewritten segment: the original file's link, range of commit groups and end position.
     pub rewritten: Option<Rewritten>,
-    /// The file's length; groups can start only before this position.
+    /// The file's length without any trailer; groups can start only before this position.
     pub len: u64,
     /// The position at which the log ends in this segment, according to a later segment's link.
     pub limit: Option<u64>,
@@ -104,7 +104,7 @@ impl Segment {
     /// Rereads the file's length and header, because a running broker may have rewritten it.
     pub(super) fn reread_header(&mut self, uuid: &DataUuid, core: u16) {
         self.window.refresh();
-        self.len = self.window.len();
+        self.len = self.window.data_len();
         self.rewritten = rewritten_of(uuid, core, self.seq, &mut self.window).map(|found| found.1);
     }
 }
@@ -128,7 +128,7 @@ fn rewritten_of(
     // Every frame's header repeats the fields that are returned; a segment that was not rewritten has no frames.
     let mut position = SEGMENT_HEADER_BYTES;
     while position < window.len() {
-        let frame = FrameHeader::decode(uuid, window.get(position, FRAME_HEADER_BYTES));
+        let frame = FrameHeader::decode(uuid, window.written(position, FRAME_HEADER_BYTES));
         if let Some(frame) = frame.ok().filter(|it| it.seq == seq && it.core == core) {
             return Some(((frame.boot_epoch, frame.core_count), frame.whole));
         }
@@ -183,7 +183,7 @@ pub(crate) fn find_group(
     let end = segment.limit.unwrap_or(segment.len).min(segment.len);
     let mut position = from;
     while position + GROUP_HEADER_BYTES as u64 <= end {
-        let bytes = segment.window.get(position, GROUP_HEADER_BYTES);
+        let bytes = segment.window.written(position, GROUP_HEADER_BYTES);
         if let Some(header) = live_header(uuid, core, segment.seq, &segment.file, bytes)? {
             return Ok(Some((position, header)));
         }
@@ -309,7 +309,7 @@ fn open_segment(
 ) -> Result<Option<Segment>, StorageError> {
     let SegmentInput { seq, file, source } = input;
     let mut window = Window::new(source);
-    let len = window.len();
+    let len = window.data_len();
     // Only damage leaves a file shorter than its header: recovery never cuts into the header, and a new file is
     // complete before it gets its name.
     let mut fault = (len < SEGMENT_HEADER_BYTES).then_some(SHORTENED);
@@ -339,7 +339,7 @@ fn open_segment(
         Ok(header) => {
             let is_rewritten = header.rewritten.is_some();
             if since.is_untouched(seq, header.boot_epoch)
-                && len < header.segment_bytes
+                && window.len() < header.file_bytes(window.get(0, ALIGN))
                 && !is_rewritten
             {
                 fault = Some(SHORTENED);
@@ -356,7 +356,7 @@ fn open_segment(
         _ => rewritten_of(uuid, core, seq, &mut window),
     };
     let born = born.or(rewritten.map(|(born, _)| born));
-    let bytes = window.get(SEGMENT_HEADER_BYTES, GROUP_HEADER_BYTES);
+    let bytes = window.written(SEGMENT_HEADER_BYTES, GROUP_HEADER_BYTES);
     let first = live_header(uuid, core, seq, &file, bytes)?;
     let first_header = bytes.to_vec();
     let has_damaged_link =
@@ -414,6 +414,6 @@ fn holds_anything(uuid: &DataUuid, core: u16, segment: &mut Segment) -> Result<b
     if find_group(uuid, core, segment, SEGMENT_HEADER_BYTES)?.is_some() {
         return Ok(true);
     }
-    let block = segment.window.get(SEGMENT_HEADER_BYTES, ALIGN);
+    let block = segment.window.written(SEGMENT_HEADER_BYTES, ALIGN);
     Ok(!is_zero(block))
 }

@@ -6,9 +6,9 @@
 
 use super::scan::{note_name, Scanner};
 use crate::format::extent::{ExtentHeader, EXTENT_HEADER_BYTES};
-use crate::format::get_u16;
 use crate::format::group::GROUP_HEADER_BYTES;
 use crate::format::rewritten::{piece_at, FRAME_HEADER_BYTES, PIECE_HEADER_BYTES};
+use crate::format::{get_u16, is_zero};
 use crate::name::MAX_NAME_BYTES;
 
 /// Decodes `bytes`. If that fails, retries with each single bit of the first `len` bytes flipped.
@@ -59,6 +59,9 @@ impl Scanner<'_> {
     /// Notes the log name and generation in the extent header at `position`. Returns the extent's length, if readable.
     fn rescue_extent(&mut self, at: usize, position: u64, epoch: u64) -> Option<u64> {
         let segment = Some(&mut self.segments[at]).filter(|it| position < it.len)?;
+        if is_zero(segment.window.written(position, EXTENT_HEADER_BYTES)) {
+            return None;
+        }
         let mut bytes = segment
             .window
             .get(position, EXTENT_HEADER_BYTES + MAX_NAME_BYTES)

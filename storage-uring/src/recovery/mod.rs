@@ -26,6 +26,7 @@ pub(crate) mod scan;
 mod set;
 pub(crate) mod settle;
 mod source;
+mod unchanged;
 mod verdict;
 
 use std::collections::HashMap;

@@ -27,10 +27,7 @@ impl Scanner<'_> {
     ) {
         let mut logs = Vec::new();
         if let Some(header) = header {
-            let group = self.segments[at]
-                .window
-                .get(position, header.total_len as usize)
-                .to_vec();
+            let group = self.segments[at].window.group(position, header).to_vec();
             for (_, extent, _) in readable_extents(&group, header.extents) {
                 note_log(
                     &self.out.chapters,
@@ -94,13 +91,13 @@ impl Scanner<'_> {
         }
     }
 
-    /// One past the last non-zero byte of a segment.
+    /// One past the last non-zero byte written to a segment.
     pub(super) fn used_end(&mut self, at: usize, position: u64) -> u64 {
         let segment = &mut self.segments[at];
         let mut end = position;
         let mut from = position;
         while from < segment.len {
-            let bytes = segment.window.get(from, 1 << 20);
+            let bytes = segment.window.written(from, 1 << 20);
             if bytes.is_empty() {
                 break;
             }
@@ -184,10 +181,7 @@ impl Scanner<'_> {
     ) {
         let segment = &mut self.segments[at];
         let seq = segment.seq;
-        let group = segment
-            .window
-            .get(position, header.used_len as usize)
-            .to_vec();
+        let group = segment.window.group(position, header).to_vec();
         let core = self.out.core;
         let used = GroupUse::of(position, header, segment.len);
         self.out.uses.on_group(seq, &used);

@@ -8,7 +8,7 @@ use crate::config::{StorageConfig, SyncMethod};
 use crate::error::StorageError;
 use crate::machine::{CommitMachine, MachineConfig};
 use crate::segment_index::scrub::{ScrubGauges, Scrubber};
-use crate::segment_pool::{SegmentPool, SegmentPoolConfig};
+use crate::segment_pool::{OldContent, SegmentPool, SegmentPoolConfig};
 
 impl RecoveredSet {
     /// Starts the scrubber of a core directory. Call it once per directory.
@@ -35,11 +35,12 @@ impl RecoveredSet {
     pub(crate) fn resume_core(
         &self,
         config: &StorageConfig,
+        old_content: OldContent,
         wake: impl Fn() + Send + 'static,
     ) -> Result<(CommitMachine, SegmentPool), StorageError> {
         let end = self.core_end(config.core_index);
         let o_dsync = config.sync == SyncMethod::ODsync;
-        let pool = SegmentPool::start(
+        let pool = SegmentPool::start_with(
             SegmentPoolConfig {
                 data_dir: Arc::clone(&self.data_dir),
                 core: config.core_index,
@@ -55,6 +56,7 @@ impl RecoveredSet {
                 first_seq: end.next_segment,
                 faults: config.faults.clone(),
             },
+            old_content,
             wake,
         )?;
         let mut machine = CommitMachine::new(MachineConfig {

@@ -126,7 +126,7 @@ pub(crate) struct CoreScan {
     /// this directory.
     pub unknown: Vec<u64>,
     pub strays: Vec<(u64, &'static str)>,
-    /// The core log's newest segment, and the position after which it holds only zeros.
+    /// The core log's newest segment, and the position from which on it is unwritten.
     pub trim: Option<(u64, u64)>,
     /// Number of cores in each boot epoch that created a segment of this core log.
     pub core_counts: Vec<(u64, u16)>,
@@ -411,10 +411,16 @@ impl Scanner<'_> {
         verdict
     }
 
-    /// Notes that the segment holds only zeros from `position` on, so that recovery shortens it and frees the space.
+    /// Notes that the segment is unwritten from `position` on, so that recovery shortens it and frees the space.
     pub(super) fn trim(&mut self, at: usize, position: u64) {
         let segment = &self.segments[at];
-        if segment.len > position && segment.rewritten.is_none() {
+        // Later starts need the trailer of a damaged segment to reach the same verdict.
+        let mut damage = self
+            .out
+            .places
+            .range((segment.seq, 1)..(segment.seq + 1, 0));
+        let needs_trailer = segment.window.len() > segment.len && damage.next().is_some();
+        if segment.len > position && segment.rewritten.is_none() && !needs_trailer {
             self.out.trim = Some((segment.seq, position));
         }
     }
@@ -491,7 +497,7 @@ impl Scanner<'_> {
         let core = self.out.core;
         let segment = &mut self.segments[at];
         let (seq, file) = (segment.seq, segment.file.clone());
-        let bytes = segment.window.get(position, GROUP_HEADER_BYTES);
+        let bytes = segment.window.written(position, GROUP_HEADER_BYTES);
         let header = chain::live_header(&self.uuid, core, seq, &file, bytes)?;
         Ok(header.filter(|header| {
             self.expected

@@ -7,6 +7,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use super::unchanged::Trailer;
 use crate::error::StorageError;
 use crate::format::group::GROUP_MAGIC;
 use crate::format::ALIGN;
@@ -174,6 +175,7 @@ pub(crate) struct Window {
     held: usize,
     /// The file could not be opened: no descriptors left, or removed since it was listed.
     fault: Option<io::Error>,
+    pub(super) trailer: Trailer,
 }
 
 impl Window {
@@ -185,6 +187,7 @@ impl Window {
             start: 0,
             held: 0,
             fault: None,
+            trailer: Trailer::default(),
         }
     }
 
@@ -205,9 +208,17 @@ impl Window {
         &buffer.tail()[from..self.held.min(from + len)]
     }
 
+    /// Reads one block without disturbing the buffer; empty if that fails.
+    pub(super) fn read_block(&mut self, position: u64) -> Vec<u8> {
+        let mut block = SlabWriter::new(ALIGN);
+        let read = self.source.read_at(position, &mut block.tail()[..ALIGN]);
+        block.tail()[..read.unwrap_or(0)].to_vec()
+    }
+
     /// Frees the buffer and closes the file; the next `get` reads from the file again.
     pub(crate) fn release(&mut self) {
         (self.buffer, self.held) = (None, 0);
+        self.trailer = Trailer::default();
         self.source.close();
     }
 

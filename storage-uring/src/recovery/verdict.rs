@@ -58,23 +58,18 @@ impl Scanner<'_> {
         let limited = self.segments[at].limit.is_some();
         let seq = self.segments[at].seq;
         let expected = self.missing_group(at).unwrap_or(0);
-        let block = self.segments[at].window.get(position, ALIGN);
+        let block = self.segments[at].window.written(position, ALIGN);
         let blank = is_zero(block);
         let block_evidence = block.len() < ALIGN || zero_sectors(&block[..SECTOR]) > 0;
         let resembles = resembles_header(block, seq, expected);
         let may_end = blank && !is_last && !limited && header.is_none();
-        if may_end && self.rest_is_zero(at, position) {
-            // No later group's link says where this segment ends, so take the trailing zeros as its end. If groups were
+        if may_end && self.rest_is_unwritten(at, position) {
+            // No later group's link says where this segment ends, so take the unwritten rest as its end. If groups were
             // lost here, the next segment reveals that by a gap in the group numbers.
             return Ok(Verdict::SegmentEnd);
         }
         let unfinished = match header {
-            Some(header) => {
-                let group = self.segments[at]
-                    .window
-                    .get(position, header.total_len as usize);
-                header.shows_unwritten_sectors(group)
-            }
+            Some(header) => self.segments[at].window.is_unfinished(position, header),
             None => block_evidence,
         };
         let later =
@@ -88,7 +83,7 @@ impl Scanner<'_> {
         let by_rewritten = self.vouched >= bad_group;
         if later.is_empty() && !limited {
             return Ok(match header {
-                None if blank && self.rest_is_zero(at, position) => Verdict::End,
+                None if blank && self.rest_is_unwritten(at, position) => Verdict::End,
                 _ if by_rewritten => {
                     Verdict::Damaged("the last group is not readable and was durable")
                 }
@@ -175,11 +170,11 @@ impl Scanner<'_> {
         Ok(found)
     }
 
-    pub(super) fn rest_is_zero(&mut self, at: usize, position: u64) -> bool {
+    pub(super) fn rest_is_unwritten(&mut self, at: usize, position: u64) -> bool {
         let segment = &mut self.segments[at];
         let mut from = position;
         while from < segment.len {
-            let bytes = segment.window.get(from, 1 << 20);
+            let bytes = segment.window.written(from, 1 << 20);
             if bytes.is_empty() {
                 break;
             }

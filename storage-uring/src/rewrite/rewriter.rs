@@ -210,18 +210,22 @@ impl Rewriter {
 
     fn take_group(&mut self, position: u64, source: &mut Window) -> Result<u64, RewriteFault> {
         let unreadable = RewriteFault::Source("a group is not readable");
-        let bytes = source.get(position, GROUP_HEADER_BYTES);
+        let bytes = source.written(position, GROUP_HEADER_BYTES);
         let header = GroupHeader::decode(&self.uuid, bytes).map_err(|_| unreadable)?;
         let whole = self.job.plan.whole;
         let is_here = (header.segment, header.core) == (self.header.seq, self.header.core)
             && header.boot_epoch == self.header.boot_epoch
             && header.group == self.expected
             && (header.group != whole.first_group || header.link() == whole.link);
-        let group = source.get(position, header.used_len as usize);
+        let mut group = source.get(position, header.used_len as usize);
         if !is_here {
             return Err(unreadable);
         }
-        let mut body = Body::checked(header.body_matches(group));
+        let is_whole = header.body_matches(group);
+        if !is_whole {
+            group = source.group(position, &header);
+        }
+        let mut body = Body::checked(is_whole);
         let mut at = GROUP_HEADER_BYTES;
         for _ in 0..header.extents {
             let bytes = group.get(at..).unwrap_or(&[]);

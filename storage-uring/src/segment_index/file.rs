@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use bytes::{Buf, BufMut};
 
@@ -24,7 +24,7 @@ const SPAN_BYTES: usize = 62;
 /// Inode, length and modification time of a segment file. Copying, restoring or writing to the file changes its stamp,
 /// so recovery then ignores the index and reads the segment.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Stamp([u64; 4]);
+pub(crate) struct Stamp(pub(super) [u64; 4]);
 
 impl Stamp {
     pub(crate) fn of(layout: &Layout, core: u16, seq: u64) -> io::Result<Self> {
@@ -181,13 +181,18 @@ pub(super) fn path(layout: &Layout, core: u16, seq: u64) -> PathBuf {
 
 /// Loads a segment's index, if there is a valid one for the current segment file.
 pub(crate) fn load(layout: &Layout, core: u16, seq: u64) -> Option<SegmentIndex> {
-    let (path, stamp) = (path(layout, core, seq), Stamp::of(layout, core, seq).ok()?);
-    let found = std::fs::metadata(&path).ok()?;
-    // Ignore anything but a regular file (a pipe would block), and a file too long to be this segment's index.
-    if !found.is_file() || found.len() / 2 > stamp.file_bytes() {
+    let stamp = Stamp::of(layout, core, seq).ok()?;
+    let bytes = read_at_most(&path(layout, core, seq), 2 * stamp.file_bytes())?;
+    SegmentIndex::decode(&bytes, stamp)
+}
+
+/// Ignores a longer file, and anything but a regular one: a pipe would block.
+pub(super) fn read_at_most(path: &Path, bytes: u64) -> Option<Vec<u8>> {
+    let found = std::fs::metadata(path).ok()?;
+    if !found.is_file() || found.len() > bytes {
         return None;
     }
-    SegmentIndex::decode(&std::fs::read(path).ok()?, stamp)
+    std::fs::read(path).ok()
 }
 
 /// Writes an index file. It needs no temporary file and rename: a partly written index fails its checksum and is
@@ -212,6 +217,8 @@ pub(super) fn remove(layout: &Layout, core: u16, seq: u64) -> io::Result<bool> {
 
 /// Durably removes a segment's index, so that the next start reads the segment itself.
 pub(super) fn revoke(layout: &Layout, core: u16, seq: u64) {
+    // A damaged file no longer holds what was written to it.
+    super::fingerprints::remove(layout, core, seq);
     let revoked = remove(layout, core, seq).and_then(|was_there| match was_there {
         true => sync_dir(&layout.core(core)),
         false => Ok(()),
@@ -222,10 +229,12 @@ pub(super) fn revoke(layout: &Layout, core: u16, seq: u64) {
     }
 }
 
-/// Removes the indexes of the segments for which `keeps` is false. Durable with the next sync of the directory.
+/// Removes the indexes and fingerprints of the segments for which `keeps` is false. Durable with the next sync of the
+/// directory.
 pub(crate) fn retain(layout: &Layout, core: u16, keeps: impl Fn(u64) -> bool) -> io::Result<()> {
     let parse = |name: &str| {
-        u64::from_str_radix(name.strip_prefix("index-")?.strip_suffix(".fxi")?, 16).ok()
+        let stem = name.strip_suffix(".fxi").or(name.strip_suffix(".fxp"))?;
+        u64::from_str_radix(stem.strip_prefix("index-")?, 16).ok()
     };
     for entry in std::fs::read_dir(layout.core(core))? {
         let entry = entry?;

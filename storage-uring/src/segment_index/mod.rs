@@ -5,6 +5,7 @@
 //! from the segment's bytes.
 
 pub(crate) mod file;
+pub(crate) mod fingerprints;
 pub(crate) mod scrub;
 pub(crate) mod verify;
 

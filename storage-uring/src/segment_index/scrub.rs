@@ -304,7 +304,7 @@ impl ScrubWorker {
         let found = self.read(seq, entry, is_urgent)?;
         let stored = file::load(layout, core, seq);
         if Stamp::of(layout, core, seq)? != stamp {
-            // The segment was rewritten during the read, or freed and zeroed.
+            // The segment was rewritten during the read, or freed and reused.
             return Err(io::ErrorKind::Interrupted.into());
         }
         match (found, stored) {

@@ -5,10 +5,11 @@
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
+use super::recycling::OldFile;
 use super::{FreeRequest, NameFault, PoolEvent, Worker};
 use crate::atomic_file::write_and_rename;
 
@@ -94,6 +95,7 @@ impl Worker {
     /// that is recorded as freed.
     fn reuse_or_remove(&mut self, seq: u64) -> io::Result<()> {
         let path = self.config.data_dir.layout.segment(self.config.core, seq);
+        let fingerprints = self.take_fingerprints(seq);
         // Blocks that pass through the file system may be taken by whatever has filled the disk.
         if !self.has_spare_list && std::fs::rename(&path, self.spare_list()).is_ok() {
             self.prepare_spare_list();
@@ -102,18 +104,17 @@ impl Worker {
             }
             return Ok(());
         }
-        let is_wanted = self.spares.len() + self.used.len() < self.config.spares.max(1);
-        let (found, wanted) = (std::fs::metadata(&path)?, self.config.segment_bytes);
-        // Do not recycle a sparse file that was created on a full disk: filling its holes would use up the reserve.
-        let is_whole = found.len() == wanted && found.blocks() * 512 >= wanted;
         // If free space has fallen well below the reserve, remove the file instead of recycling it.
-        let is_short = self.free_bytes()? < self.config.reserve_bytes.min(wanted) / 4 * 3;
-        if !is_wanted || !is_whole || is_short {
-            return std::fs::remove_file(&path);
+        let least_free = self.config.reserve_bytes.min(self.config.segment_bytes) / 4 * 3;
+        if !self.wants_file(&path, least_free)? {
+            return self.remove_in_steps(&path);
         }
         let spare = self.next_spare_path();
         std::fs::rename(&path, &spare)?;
-        self.used.push(spare);
+        self.recycle(OldFile {
+            path: spare,
+            fingerprints,
+        });
         Ok(())
     }
 }

@@ -5,14 +5,15 @@ use std::fs::File;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::Arc;
 
-use crossbeam_channel::{Receiver, Sender};
+use crossbeam_channel::{bounded, Receiver, Sender};
 
-use super::{marking, FreeRequest, Request, Worker};
+use super::{marking, FreeRequest, Request, Worker, QUEUE};
 use crate::config::SegmentZeros;
 use crate::datadir::{sync_dir, DataDir};
 use crate::disk_share::Foreground;
 use crate::error::StorageError;
 use crate::faults::FaultPlan;
+use crate::format::reuse::Fingerprints;
 use crate::rewrite::{RewriteFault, RewriteJob, RewritePlan, RewriteTotals, RewrittenMap};
 
 /// Configuration of the segment thread.
@@ -26,11 +27,11 @@ pub struct SegmentPoolConfig {
     pub core_count: u16,
     /// Size of a segment file, in bytes.
     pub segment_bytes: u64,
-    /// Number of spares: zeroed files kept ready to become segments.
+    /// Number of spares: files kept ready to become segments.
     pub spares: usize,
     /// New spares are created once fewer than this are left; at least 1.
     pub refill_below: usize,
-    /// Whether spares are zeroed by writing zeros, or only with `fallocate`.
+    /// Whether new files are zeroed by writing zeros, or only with `fallocate`.
     pub zeros: SegmentZeros,
     /// The reserve, in bytes: disk space that publishes may not use, kept for writes such as trims and rewrites.
     pub reserve_bytes: u64,
@@ -44,6 +45,14 @@ pub struct SegmentPoolConfig {
     pub first_seq: u64,
     /// Faults to inject in tests.
     pub faults: Option<FaultPlan>,
+}
+
+/// What becomes of the content of a file that is used again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OldContent {
+    Erased,
+    /// The caller passes fingerprints between the thread and its commit machine.
+    Overwritten,
 }
 
 /// An event that the segment thread sends to its core.
@@ -101,7 +110,7 @@ pub struct RewrittenSegment {
 pub struct PoolGauges {
     /// Free bytes of the file system.
     pub free_bytes: AtomicU64,
-    /// Zeroed files ready.
+    /// Files that are ready to become segments.
     pub spares: AtomicU64,
     /// Whether the last attempt to create a spare failed, usually for lack of space, or had to use the reserve.
     pub no_space: AtomicBool,
@@ -142,6 +151,7 @@ pub struct PoolGauges {
 pub struct SegmentPool {
     requests: Sender<Request>,
     events: Receiver<PoolEvent>,
+    fingerprints: Receiver<Fingerprints>,
     /// Counters and flags shared with the thread.
     pub gauges: Arc<PoolGauges>,
     thread: Option<std::thread::JoinHandle<()>>,
@@ -153,6 +163,14 @@ impl SegmentPool {
         config: SegmentPoolConfig,
         wake: impl Fn() + Send + 'static,
     ) -> Result<Self, StorageError> {
+        Self::start_with(config, OldContent::Erased, wake)
+    }
+
+    pub(crate) fn start_with(
+        config: SegmentPoolConfig,
+        old_content: OldContent,
+        wake: impl Fn() + Send + 'static,
+    ) -> Result<Self, StorageError> {
         let dir = config.data_dir.layout.core(config.core);
         std::fs::create_dir_all(&dir).map_err(|error| StorageError::io("creating", &dir, error))?;
         let above = config.data_dir.layout.core_logs();
@@ -162,11 +180,14 @@ impl SegmentPool {
         config.data_dir.note_core(config.core);
         let (mut worker, requests, events) = Worker::new(config, Box::new(wake));
         worker.marker = Some(marker);
+        let (sender, fingerprints) = bounded(QUEUE);
+        worker.fingerprints = (old_content == OldContent::Overwritten).then_some(sender);
         let gauges = Arc::clone(&worker.gauges);
         let thread = crate::thread::spawn("felix-segments", move || worker.run())?;
         Ok(Self {
             requests,
             events,
+            fingerprints,
             gauges,
             thread: Some(thread),
         })
@@ -175,6 +196,18 @@ impl SegmentPool {
     /// Requests the next segment. Returns false if the request queue is full.
     pub fn request_next(&self) -> bool {
         self.requests.try_send(Request::Next).is_ok()
+    }
+
+    /// What the file of the last `PoolEvent::Segment` holds. With `OldContent::Overwritten`, call it once for each.
+    pub(crate) fn take_fingerprints(&self) -> Fingerprints {
+        let sent = self.fingerprints.try_recv();
+        sent.expect("INV: fingerprints are sent before their segment")
+    }
+
+    /// Hands back the fingerprints of a sealed segment.
+    pub(crate) fn on_sealed(&self, seq: u64, fingerprints: Fingerprints) {
+        // If the queue is full, the segment's file is erased before its next use.
+        drop(self.requests.try_send(Request::Sealed(seq, fingerprints)));
     }
 
     /// Requests that a segment be freed; `record` is the new `freed` file, which lists it. Returns false if the

@@ -5,16 +5,17 @@
 //! segment name, and the directory is synced, before the core is notified. The thread also watches the free space.
 //!
 //! To free a segment, it lists the segment in the `freed` file and then recycles the segment's file as a spare, or
-//! removes it if there are enough spares. It rewrites segments of which little is needed (`rewriting`).
+//! removes it if there are enough spares (`recycling`). It rewrites segments of which little is needed (`rewriting`).
 //!
-//! Invariant: a segment handed out is zeroed, named, durable and, unless it uses the reserve, fully allocated; a failed
-//! sync of a spare discards that file, a failed sync of the directory fails the core log.
+//! Invariant: a segment handed out is zeroed or has a trailer, and is named, durable and, unless it uses the reserve,
+//! fully allocated; a failed sync of a new file discards it, a failed sync of the directory fails the core log.
 
 mod files;
 mod fill;
 mod freeing;
 mod handle;
 mod marking;
+mod recycling;
 mod rewriting;
 mod shortage;
 mod spares;
@@ -34,12 +35,14 @@ use crate::datadir::sync_dir;
 use crate::disk_share::{upkeep_weight, DiskShare, FOREGROUND_WEIGHT};
 use crate::end_marker::EndMarker;
 use crate::faults::{FaultOp, FaultState};
+use crate::format::reuse::Fingerprints;
 use crate::rewrite::RewriteJob;
 
 pub use files::free_bytes;
-use fill::{Device, Meter};
+use fill::Meter;
+pub(crate) use handle::OldContent;
 pub use handle::{PoolEvent, PoolGauges, RewrittenSegment, SegmentPool, SegmentPoolConfig};
-use spares::Refill;
+use spares::{Refill, Spare};
 
 /// How often the thread checks the free space and, on a full disk, retries creating a segment.
 const TICK: Duration = Duration::from_millis(200);
@@ -47,10 +50,14 @@ const TICK: Duration = Duration::from_millis(200);
 /// close frees the file's blocks, which is too slow to happen on the core.
 const CLOSE_AFTER: Duration = Duration::from_millis(300);
 /// Capacity of the request and event queues; a core has only a few requests pending.
-const QUEUE: usize = 8;
+const QUEUE: usize = 16;
+/// How much of a file is allocated or returned in one step.
+const EXTENT_STEP_BYTES: u64 = 8 << 20;
 
 enum Request {
     Next,
+    /// A segment takes no more writes, and its file has these fingerprints.
+    Sealed(u64, Fingerprints),
     Free(FreeRequest),
     Rewrite(RewriteJob),
     /// The core no longer uses the file that the last rewrite replaced.
@@ -74,28 +81,25 @@ struct Worker {
     /// The end marker that is currently in the directory.
     marker: Option<EndMarker>,
     shortage: shortage::Shortage,
-    spares: Vec<PathBuf>,
-    /// Files of freed segments, to be zeroed again.
-    used: Vec<PathBuf>,
-    /// The disk is full, so the newest spare is a sparse file whose writes take their space from the reserve.
-    is_from_reserve: bool,
+    /// Used oldest first, so that deleted records do not linger in one.
+    spares: VecDeque<Spare>,
+    /// Files of freed segments without fingerprints, which must be zeroed before their next use.
+    to_erase: Vec<PathBuf>,
+    /// For this many more segments, freed files are expected to cover the demand.
+    expected_files: usize,
+    /// Takes the fingerprints of each `PoolEvent::Segment`, before that event. Without it, all segments are zeroed.
+    fingerprints: Option<Sender<Fingerprints>>,
     to_free: VecDeque<FreeRequest>,
     /// See `freeing`.
     has_spare_list: bool,
     /// The segment to be rewritten.
     rewrite: Option<RewriteJob>,
-    /// The file that the last rewrite replaced, and when it may be closed.
-    replaced: (Option<File>, Option<Instant>),
+    replaced: Option<rewriting::Replaced>,
     /// The origin of the times of a `DiskShare`.
     started: Instant,
     pending: usize,
     refill: Refill,
     meter: Meter,
-    /// The total of committed bytes when the load was last seen not to be bulk (see `fill`).
-    bytes_before_bulk: u64,
-    device: Device,
-    /// The file system supports `FALLOC_FL_ZERO_RANGE`, as far as is known.
-    can_allocate: bool,
     inbox: Receiver<Request>,
     outbox: Sender<PoolEvent>,
     wake: Box<dyn Fn() + Send>,
@@ -118,20 +122,18 @@ impl Worker {
             dir: File::open(config.data_dir.layout.core(config.core)).ok(),
             marker: None,
             shortage: shortage::Shortage::default(),
-            spares: Vec::new(),
-            used: Vec::new(),
-            is_from_reserve: false,
+            spares: VecDeque::new(),
+            to_erase: Vec::new(),
+            expected_files: 0,
+            fingerprints: None,
             to_free: VecDeque::new(),
             has_spare_list: false,
             rewrite: None,
-            replaced: (None, None),
+            replaced: None,
             started: Instant::now(),
             pending: 0,
             refill: Refill::new(config.refill_below, config.spares),
             meter: Meter::new(Instant::now()),
-            bytes_before_bulk: 0,
-            device: Device::default(),
-            can_allocate: true,
             gauges: Arc::default(),
             faults: config.faults.clone().map(FaultState::new),
             config,
@@ -157,7 +159,7 @@ impl Worker {
                 }
             }
             self.serve();
-            self.close_replaced();
+            self.close_replaced_when_due(Instant::now());
             self.note_supply();
             if let Some(job) = self.rewrite.take().filter(|_| !self.stopped) {
                 self.rewrite(&job);
@@ -167,7 +169,13 @@ impl Worker {
             }
         }
         self.advance_marker(true);
-        for spare in self.spares.iter().chain(&self.used) {
+        self.close_replaced();
+        for spare in self
+            .spares
+            .iter()
+            .map(|spare| &spare.path)
+            .chain(&self.to_erase)
+        {
             // Ignore errors: the next recovery removes any spare that is left.
             drop(std::fs::remove_file(spare));
         }
@@ -176,9 +184,14 @@ impl Worker {
     fn take(&mut self, request: Request) {
         match request {
             Request::Next => self.pending += 1,
+            Request::Sealed(seq, fingerprints) => self.store_fingerprints(seq, &fingerprints),
             Request::Free(request) => self.to_free.push_back(request),
             Request::Rewrite(job) => self.rewrite = Some(job),
-            Request::Replaced => self.replaced.1 = Some(Instant::now() + CLOSE_AFTER),
+            Request::Replaced => {
+                if let Some(replaced) = &mut self.replaced {
+                    replaced.due = Some(Instant::now() + CLOSE_AFTER);
+                }
+            }
             Request::Stop => self.stopped = true,
         }
     }

@@ -6,11 +6,12 @@
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+use super::files::write_aligned;
+use super::recycling::OldFile;
 use super::{PoolEvent, RewrittenSegment, Worker, TICK};
 use crate::disk_share::{DiskShare, MAX_WEIGHT};
 use crate::error::StorageError;
@@ -21,11 +22,18 @@ use crate::rewrite::{
     read_back, RewriteFault, RewriteJob, RewritePlan, RewriteTotals, Rewriter, RewrittenMap,
     STEP_BYTES,
 };
-use crate::slab::SlabWriter;
 
 /// Free space that a rewrite must leave. It may use the reserve, because it frees more than it takes, but must not
 /// fill the file system.
 const FREE_BYTES_LEFT: u64 = 256 << 10;
+
+/// The file that the last rewrite replaced.
+pub(super) struct Replaced {
+    file: File,
+    link: Option<OldFile>,
+    /// When it may be closed; `None` while the core reads it.
+    pub due: Option<Instant>,
+}
 
 /// Why a rewrite failed.
 enum Fault {
@@ -54,7 +62,7 @@ impl From<io::Error> for Fault {
 impl Worker {
     /// Whether there is space for a spare. A freed segment's file can be recycled even on a full disk.
     fn can_make_spares(&self) -> bool {
-        !self.gauges.no_space.load(Ordering::Relaxed) || !self.used.is_empty()
+        !self.gauges.no_space.load(Ordering::Relaxed) || !self.to_erase.is_empty()
     }
 
     fn is_waited_for(&self) -> bool {
@@ -76,11 +84,20 @@ impl Worker {
 
     /// Closes the replaced file a moment after the core has switched to the new one. The last close frees the file's
     /// blocks, which is slow, so it should happen on this thread.
+    pub(super) fn close_replaced_when_due(&mut self, now: Instant) {
+        let due = self.replaced.as_ref().and_then(|replaced| replaced.due);
+        if due.is_some_and(|due| due <= now) {
+            self.close_replaced();
+        }
+    }
+
     pub(super) fn close_replaced(&mut self) {
-        let is_due = |due: &Instant| *due <= Instant::now();
-        let (_, due) = &self.replaced;
-        if due.as_ref().is_some_and(is_due) {
-            self.replaced = (None, None);
+        let Some(Replaced { file, link, .. }) = self.replaced.take() else {
+            return;
+        };
+        drop(file);
+        if let Some(Err(error)) = link.map(|old| self.release_replaced(old)) {
+            tracing::error!(core = self.config.core, %error, "the old file of a rewritten segment stays until the next start");
         }
     }
 
@@ -157,15 +174,33 @@ impl Worker {
         if self.stopped {
             return Err(Fault::Interrupted);
         }
-        std::fs::rename(new, old)?;
-        self.replaced = (Some(replaced), None);
-        self.sync_directory().map_err(Fault::Directory)?;
+        self.close_replaced();
+        let link = self.replace(plan.segment, old, new)?;
+        self.replaced = Some(Replaced {
+            file: replaced,
+            link,
+            due: None,
+        });
         Ok(RewrittenSegment {
             seq: plan.segment,
             file,
             map,
             totals,
         })
+    }
+
+    /// Durably renames `new` over `old`. The old file keeps the name of a spare, if the file system allows that.
+    fn replace(&mut self, seq: u64, old: &Path, new: &Path) -> Result<Option<OldFile>, Fault> {
+        let fingerprints = self.take_fingerprints(seq);
+        let path = self.next_spare_path();
+        let is_linked = std::fs::hard_link(old, &path).is_ok();
+        if let Err(error) = std::fs::rename(new, old) {
+            // If this fails, the next start removes the link.
+            drop(std::fs::remove_file(path));
+            return Err(error.into());
+        }
+        self.sync_directory().map_err(Fault::Directory)?;
+        Ok(is_linked.then_some(OldFile { path, fingerprints }))
     }
 
     fn write_rewritten(
@@ -270,23 +305,16 @@ fn opened(window: &mut Window, file: &Path) -> Result<(), Fault> {
     }
 }
 
-/// Writes whole blocks through a buffer that is aligned for O_DIRECT.
-fn write_aligned(file: &File, position: u64, bytes: &[u8]) -> io::Result<()> {
-    let mut writer = SlabWriter::new(bytes.len());
-    let out = &mut writer.tail()[..bytes.len()];
-    out.copy_from_slice(bytes);
-    file.write_all_at(out, position)
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
 
-    use super::super::{PoolEvent, Request, SegmentPoolConfig};
+    use super::super::{PoolEvent, Request, SegmentPoolConfig, CLOSE_AFTER};
     use super::*;
     use crate::config::SegmentZeros;
     use crate::datadir::DataDir;
     use crate::format::group::{GroupHeader, GROUP_HEADER_BYTES};
+    use crate::format::reuse::Fingerprints;
     use crate::format::rewritten::Rewritten;
     use crate::format::segment::SegmentHeader;
 
@@ -388,7 +416,7 @@ mod tests {
                 // A freed segment's file can be recycled even on a full disk.
                 let used = worker.next_spare_path();
                 File::create(&used).expect("creates");
-                worker.used.push(used);
+                worker.to_erase.push(used);
                 worker.gauges.no_space.store(true, Ordering::Relaxed);
             }
             worker.rewrite(&bench.job);
@@ -435,14 +463,30 @@ mod tests {
     fn the_thread_holds_the_old_file_longer_than_readers_do() {
         let mut bench = bench();
         bench.worker.rewrite(&bench.job);
-        assert!(bench.worker.replaced.0.is_some(), "its own descriptor");
-        bench.worker.close_replaced();
-        assert!(bench.worker.replaced.0.is_some(), "readers may have it");
-        bench.worker.take(Request::Replaced);
-        bench.worker.close_replaced();
-        assert!(bench.worker.replaced.0.is_some(), "and a moment longer");
-        bench.worker.replaced.1 = Some(Instant::now());
-        bench.worker.close_replaced();
-        assert!(bench.worker.replaced.0.is_none());
+        let worker = &mut bench.worker;
+        let start = Instant::now();
+        worker.close_replaced_when_due(start + CLOSE_AFTER);
+        assert!(worker.replaced.is_some(), "readers may have it");
+        worker.take(Request::Replaced);
+        worker.close_replaced_when_due(start);
+        assert!(worker.replaced.is_some(), "and a moment longer");
+        worker.close_replaced_when_due(Instant::now() + CLOSE_AFTER);
+        assert!(worker.replaced.is_none());
+    }
+
+    #[test]
+    fn the_old_file_is_reused_unless_somebody_still_reads_it() {
+        for is_read in [false, true] {
+            let mut bench = bench();
+            let layout = bench.worker.config.data_dir.layout.clone();
+            let _reader = is_read.then(|| File::open(layout.segment(0, 1)).expect("opens"));
+            let worker = &mut bench.worker;
+            worker.fingerprints = Some(crossbeam_channel::bounded(1).0);
+            worker.store_fingerprints(1, &Fingerprints::of_zeros(1 << 20));
+            worker.rewrite(&bench.job);
+            worker.close_replaced();
+            assert_eq!(worker.spares.is_empty(), is_read);
+            assert_eq!(layout.spares(0).expect("lists").is_empty(), is_read);
+        }
     }
 }

@@ -2,35 +2,57 @@
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use super::files::rename_to_new;
+use super::files::{rename_to_new, write_aligned};
+use super::fill::LARGE_COMMIT_BYTES;
 use super::{NameFault, PoolEvent, Worker, TICK};
 use crate::datadir::SEQUENCE_MAX;
+use crate::format::reuse::Fingerprints;
 use crate::format::segment::SegmentHeader;
-use crate::format::ALIGN;
 use crate::machine::RESERVE_FLOOR_BYTES;
-use crate::slab::SlabWriter;
+
+/// A synced file that is ready to become a segment.
+pub(super) struct Spare {
+    pub path: PathBuf,
+    pub content: Content,
+}
+
+pub(super) enum Content {
+    Zeros,
+    /// The disk is full, so the file is sparse, and its writes take their space from the reserve.
+    Holes,
+    /// What a former segment held, followed by these fingerprints of it.
+    Old(Fingerprints),
+}
 
 impl Worker {
+    /// Files are made ahead of a request only to take their zeros in time. That is pointless while freed files come back,
+    /// or commits are large.
     pub(super) fn has_to_make_spares(&mut self) -> bool {
-        self.refill.wants(self.spares.len()) || self.pending > 0
+        let is_large = self.meter.commit_bytes(Instant::now(), &self.gauges) >= LARGE_COMMIT_BYTES;
+        let awaits_file = self.expected_files > 0 && self.to_erase.is_empty();
+        // Only another attempt shows that a full disk has space again.
+        let is_full = self.gauges.no_space.load(Ordering::Relaxed);
+        let works_ahead = is_full || !(is_large || awaits_file);
+        self.pending > 0 || (works_ahead && self.refill.wants(self.spares.len()))
+    }
+
+    pub(super) fn push_spare(&mut self, spare: Spare) {
+        let from_reserve = matches!(spare.content, Content::Holes);
+        self.gauges.no_space.store(from_reserve, Ordering::Relaxed);
+        if from_reserve {
+            self.note_shortage(&io::Error::from_raw_os_error(libc::ENOSPC));
+        }
+        self.spares.push_back(spare);
+        self.update_spares_gauge();
     }
 
     pub(super) fn add_spare(&mut self) {
         match self.make_spare() {
-            Ok(path) => {
-                self.spares.push(path);
-                self.gauges
-                    .no_space
-                    .store(self.is_from_reserve, Ordering::Relaxed);
-                if self.is_from_reserve {
-                    self.note_shortage(&io::Error::from_raw_os_error(libc::ENOSPC));
-                }
-            }
+            Ok(spare) => self.push_spare(spare),
             Err(_) if self.stopped => {}
             Err(error) => {
                 self.note_shortage(&error);
@@ -40,12 +62,14 @@ impl Worker {
                 }
             }
         }
-        self.update_spares_gauge();
     }
 
     /// Gives up a spare, to make room for work that frees more. Returns false if there is none.
     pub(super) fn remove_spare(&mut self) -> bool {
-        let spare = self.used.pop().or_else(|| self.spares.pop());
+        let spare = self
+            .to_erase
+            .pop()
+            .or_else(|| Some(self.spares.pop_back()?.path));
         self.update_spares_gauge();
         spare.is_some_and(|path| std::fs::remove_file(path).is_ok())
     }
@@ -63,33 +87,23 @@ impl Worker {
         path
     }
 
-    fn make_spare(&mut self) -> io::Result<PathBuf> {
-        let used = self.used.pop();
+    fn make_spare(&mut self) -> io::Result<Spare> {
+        let used = self.to_erase.pop();
         let is_used = used.is_some();
-        let path = match used {
-            Some(path) => {
-                self.is_from_reserve = false;
-                path
-            }
-            None => {
-                let free = self.free_bytes()?;
-                let wanted = self.config.segment_bytes;
-                let is_tight = free < wanted.saturating_add(self.config.reserve_bytes);
-                if is_tight && !self.may_use_reserve(free) {
-                    return Err(io::Error::from_raw_os_error(libc::ENOSPC));
-                }
-                self.is_from_reserve = is_tight;
-                self.next_spare_path()
-            }
+        let content = if is_used {
+            Content::Zeros
+        } else {
+            self.affordable_content()?
         };
-        let made = self
-            .open(&path, !is_used, false)
-            .and_then(|file| match self.is_from_reserve {
-                true => file
-                    .set_len(self.config.segment_bytes)
-                    .and_then(|()| file.sync_all()),
-                false => self.fill(&file),
-            });
+        let path = used.unwrap_or_else(|| self.next_spare_path());
+        let made = self.open(&path, !is_used, false).and_then(|file| {
+            if matches!(content, Content::Holes) {
+                file.set_len(self.config.segment_bytes)?;
+                file.sync_all()
+            } else {
+                self.fill(&file)
+            }
+        });
         if made.is_err() {
             drop(std::fs::remove_file(&path));
         } else if is_used {
@@ -97,7 +111,24 @@ impl Worker {
                 .segments_recycled
                 .fetch_add(1, Ordering::Relaxed);
         }
-        made.map(|()| path)
+        made.map(|()| Spare { path, content })
+    }
+
+    /// What the free space allows a new file to hold.
+    fn affordable_content(&self) -> io::Result<Content> {
+        let free = self.free_bytes()?;
+        if free
+            >= self
+                .config
+                .segment_bytes
+                .saturating_add(self.config.reserve_bytes)
+        {
+            Ok(Content::Zeros)
+        } else if self.may_use_reserve(free) {
+            Ok(Content::Holes)
+        } else {
+            Err(io::Error::from_raw_os_error(libc::ENOSPC))
+        }
     }
 
     fn may_use_reserve(&self, free: u64) -> bool {
@@ -114,7 +145,7 @@ impl Worker {
     }
 
     pub(super) fn hand_over(&mut self) {
-        let Some(spare) = self.spares.pop() else {
+        let Some(spare) = self.spares.pop_front() else {
             return;
         };
         self.update_spares_gauge();
@@ -129,7 +160,9 @@ impl Worker {
                 self.advance_marker(seq == self.config.first_seq);
                 self.pending -= 1;
                 self.gauges.segments_made.fetch_add(1, Ordering::Relaxed);
-                let from_reserve = std::mem::take(&mut self.is_from_reserve);
+                self.expected_files = self.expected_files.saturating_sub(1);
+                let from_reserve = matches!(spare.content, Content::Holes);
+                self.send_fingerprints(spare.content);
                 self.notify(PoolEvent::Segment {
                     seq,
                     file,
@@ -138,11 +171,11 @@ impl Worker {
             }
             Err(NameFault::File(error)) => {
                 self.note_shortage(&error);
-                drop(std::fs::remove_file(&spare));
+                drop(std::fs::remove_file(&spare.path));
                 std::thread::sleep(TICK);
             }
             Err(NameFault::Taken(error)) => {
-                drop(std::fs::remove_file(&spare));
+                drop(std::fs::remove_file(&spare.path));
                 self.notify(PoolEvent::Failed(format!(
                     "segment {seq:016x} cannot get its name: {error}; nobody but the broker may make files in the \
                      directory of its core log: move what has that name elsewhere and restart"
@@ -153,7 +186,19 @@ impl Worker {
         }
     }
 
-    fn name_segment(&mut self, spare: &Path, seq: u64) -> Result<File, NameFault> {
+    fn send_fingerprints(&self, content: Content) {
+        if let Some(queue) = &self.fingerprints {
+            // This fails only if the core has ended.
+            drop(queue.send(match content {
+                Content::Zeros | Content::Holes => {
+                    Fingerprints::of_zeros(self.config.segment_bytes)
+                }
+                Content::Old(fingerprints) => fingerprints,
+            }));
+        }
+    }
+
+    fn name_segment(&mut self, spare: &Spare, seq: u64) -> Result<File, NameFault> {
         let header = SegmentHeader {
             uuid: self.config.data_dir.meta.uuid,
             core: self.config.core,
@@ -165,10 +210,12 @@ impl Worker {
         };
         let path = self.config.data_dir.layout.segment(self.config.core, seq);
         let named = || -> io::Result<File> {
-            let file = self.open(spare, false, self.config.o_dsync)?;
-            let mut block = SlabWriter::new(ALIGN);
-            block.tail()[..ALIGN].copy_from_slice(&header.encode());
-            file.write_all_at(&block.tail()[..ALIGN], 0)?;
+            let file = self.open(&spare.path, false, self.config.o_dsync)?;
+            let block = match spare.content {
+                Content::Zeros | Content::Holes => header.encode(),
+                Content::Old(_) => header.encode_reused(),
+            };
+            write_aligned(&file, 0, &block)?;
             if !self.config.o_dsync {
                 file.sync_data()?;
             }
@@ -176,16 +223,14 @@ impl Worker {
                 let reason = "no number is left for another segment";
                 return Err(io::Error::new(io::ErrorKind::AlreadyExists, reason));
             }
-            rename_to_new(spare, &path).map(|()| file)
+            rename_to_new(&spare.path, &path).map(|()| file)
         };
         let file = named().map_err(|error| match error.kind() {
             // Fatal, because a retry would hit the same name: another process has created it, or no sequence is left.
             io::ErrorKind::AlreadyExists => NameFault::Taken(error),
             _ => NameFault::File(error),
         })?;
-        let started = Instant::now();
         self.sync_directory().map_err(NameFault::Directory)?;
-        self.device.on_journal_commit(started.elapsed());
         Ok(file)
     }
 }

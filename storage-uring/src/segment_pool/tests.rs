@@ -1,8 +1,13 @@
-//! Tests of refilling spares, and of segment names that are already taken.
+//! Tests of making, reusing and removing files, and of segment names that are already taken.
+
+use std::os::unix::fs::FileExt;
 
 use super::*;
 use crate::config::SegmentZeros;
 use crate::datadir::{DataDir, SEQUENCE_MAX};
+use crate::disk_share::OPERATION_BYTES;
+use crate::format::is_zero;
+use crate::recovery::{ImageSource, Window};
 
 fn config(data_dir: &Arc<DataDir>, first_seq: u64) -> SegmentPoolConfig {
     SegmentPoolConfig {
@@ -22,33 +27,134 @@ fn config(data_dir: &Arc<DataDir>, first_seq: u64) -> SegmentPoolConfig {
     }
 }
 
-#[test]
-fn only_a_lasting_bulk_load_or_a_shortage_leaves_spares_without_zeros() {
-    let dir = tempfile::tempdir().expect("tempdir");
-    let data_dir = Arc::new(DataDir::open(dir.path()).expect("opens"));
-    let (mut worker, ..) = Worker::new(config(&data_dir, 1), Box::new(|| {}));
-    let mut now = Instant::now();
-    // Each row commits one segment's bytes.
-    for (commits, pending, is_allocated) in [
-        (256, 0, false),
-        (256, 0, false),
-        (1, 0, false),
-        (1, 0, true),
-        (256, 0, false),
-        (1, 1, true),
-    ] {
-        worker.gauges.commits.fetch_add(commits, Ordering::Relaxed);
-        worker
-            .gauges
-            .committed_bytes
-            .fetch_add(1 << 20, Ordering::Relaxed);
-        worker.pending = pending;
-        now += Duration::from_secs(1);
-        assert_eq!(
-            worker.situation(now).step() == fill::FillStep::Allocate,
-            is_allocated
-        );
+/// A `Worker` without its thread, whose core writes over old content and has sealed segment 1.
+struct Sealed {
+    worker: Worker,
+    segment: PathBuf,
+    _queues: (Sender<Request>, Receiver<PoolEvent>, Receiver<Fingerprints>),
+    _dir: tempfile::TempDir,
+}
+
+impl Sealed {
+    fn new() -> Self {
+        let dir = tempfile::tempdir().expect("tempdir");
+        let data_dir = Arc::new(DataDir::open(dir.path()).expect("opens"));
+        std::fs::create_dir(data_dir.layout.core(0)).expect("mkdir");
+        let (mut worker, requests, events) = Worker::new(config(&data_dir, 2), Box::new(|| {}));
+        let (sender, fingerprints) = bounded(QUEUE);
+        worker.fingerprints = Some(sender);
+        worker.prepare_spare_list();
+        let segment = data_dir.layout.segment(0, 1);
+        let content = vec![7; 1 << 20];
+        std::fs::write(&segment, &content).expect("writes");
+        worker.take(Request::Sealed(1, Fingerprints::of_content(&content)));
+        Self {
+            worker,
+            segment,
+            _queues: (requests, events, fingerprints),
+            _dir: dir,
+        }
     }
+
+    fn fingerprints(&self) -> PathBuf {
+        self.segment.with_file_name("index-0000000000000001.fxp")
+    }
+
+    /// Frees segment 1, and returns the file of the next segment.
+    fn free_and_request(&mut self) -> Vec<u8> {
+        let worker = &mut self.worker;
+        worker.free_segment(&FreeRequest {
+            seq: 1,
+            record: Vec::new(),
+        });
+        worker.pending = 1;
+        if worker.spares.is_empty() {
+            worker.add_spare();
+        }
+        worker.serve();
+        std::fs::read(worker.config.data_dir.layout.segment(0, 2)).expect("reads")
+    }
+}
+
+#[test]
+fn a_freed_file_is_reused_as_it_is_and_no_new_one_is_made_ahead() {
+    let mut sealed = Sealed::new();
+    let file = sealed.free_and_request();
+    assert!(file[4096..1 << 20].iter().all(|byte| *byte == 7));
+    let mut window = Window::new(Box::new(ImageSource(file)));
+    assert!(is_zero(window.written(4096, 1 << 20)));
+    assert!(!sealed.fingerprints().exists());
+    assert!(!sealed.worker.has_to_make_spares());
+}
+
+#[test]
+fn a_file_whose_content_is_in_doubt_is_erased() {
+    let doubts: [fn(&mut Sealed) -> io::Result<()>; 4] = [
+        |sealed| std::fs::remove_file(sealed.fingerprints()),
+        |sealed| {
+            File::options()
+                .write(true)
+                .open(sealed.fingerprints())?
+                .write_all_at(b"rot", 999)
+        },
+        |sealed| File::open(&sealed.segment)?.set_modified(std::time::UNIX_EPOCH),
+        |sealed| {
+            sealed.worker.fingerprints = None;
+            Ok(())
+        },
+    ];
+    for doubt in doubts {
+        let mut sealed = Sealed::new();
+        doubt(&mut sealed).expect("works");
+        assert!(is_zero(&sealed.free_and_request()[4096..]));
+    }
+}
+
+#[test]
+fn a_hard_link_to_a_freed_segment_keeps_its_content() {
+    let mut sealed = Sealed::new();
+    let copy = sealed.segment.with_file_name("copy");
+    std::fs::hard_link(&sealed.segment, &copy).expect("links");
+    sealed.free_and_request();
+    assert!(std::fs::read(copy).expect("reads") == vec![7; 1 << 20]);
+}
+
+#[test]
+fn a_file_is_removed_in_steps_unless_somebody_else_has_it() {
+    for (is_open, is_linked, steps) in [(false, false, 3), (true, false, 0), (false, true, 0)] {
+        let mut sealed = Sealed::new();
+        let file = File::create(&sealed.segment).expect("creates");
+        file.set_len(4 * EXTENT_STEP_BYTES).expect("grows");
+        let _reader = is_open.then_some(file);
+        if is_linked {
+            std::fs::hard_link(&sealed.segment, sealed.segment.with_file_name("copy"))
+                .expect("links");
+        }
+        sealed
+            .worker
+            .remove_in_steps(&sealed.segment)
+            .expect("removes");
+        assert!(!sealed.segment.exists());
+        let cost = sealed.worker.gauges.upkeep_cost.load(Ordering::Relaxed);
+        assert_eq!(cost, steps * OPERATION_BYTES);
+    }
+}
+
+#[test]
+fn a_burst_of_large_commits_leaves_no_spare_without_zeros() {
+    let mut sealed = Sealed::new();
+    let worker = &mut sealed.worker;
+    assert!(worker.has_to_make_spares());
+    worker.gauges.commits.store(1, Ordering::Relaxed);
+    worker
+        .gauges
+        .committed_bytes
+        .store(1 << 20, Ordering::Relaxed);
+    let later = Instant::now() + Duration::from_secs(3600);
+    worker.meter.commit_bytes(later, &worker.gauges);
+    assert!(!worker.has_to_make_spares());
+    worker.meter.commit_bytes(later + TICK, &worker.gauges);
+    assert!(worker.has_to_make_spares());
 }
 
 #[test]

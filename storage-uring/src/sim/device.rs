@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::losses::since;
 use super::recovered::{read_images, recover_since, Images, Recovered, FREED};
+use super::reuse::NewFiles;
 use super::violation::{broken, holds};
 use super::{name, SEGMENT_BYTES, UUID};
 use crate::end_marker::EndMarker;
@@ -69,6 +70,7 @@ pub struct Sim {
     /// Segment index files, by segment number. None is removed, so a rewritten segment keeps the index of its old file
     /// until the next start.
     pub(crate) indexes: Images,
+    pub(crate) new_files: NewFiles,
     epoch: u64,
     options: SimOptions,
     /// The simulated clock, which advances by 10 µs with each finished operation.
@@ -107,6 +109,7 @@ impl Sim {
         let machine = CommitMachine::new(machine_config(options, &recovered, epoch));
         let mut sim = Self {
             indexes: Images::new(),
+            new_files: NewFiles::default(),
             machine,
             durable: recovered.images,
             pending: Vec::new(),
@@ -189,7 +192,8 @@ impl Sim {
                 let seq = self.next_segment;
                 self.next_segment += 1;
                 self.marker = self.newest_marker();
-                self.durable.insert(seq, blank_segment(seq, self.epoch));
+                let file = self.new_file(seq, self.epoch);
+                self.durable.insert(seq, file);
                 self.machine.on_segment_ready(ReadySegment { seq });
             }
             match self.machine.poll_action(self.now_us) {
@@ -325,6 +329,7 @@ impl Sim {
 
     /// Takes the commit machine's completions, and the indexes of the segments that it has sealed.
     pub fn collect(&mut self) {
+        self.collect_fingerprints();
         while let Some((seq, index)) = self.machine.poll_sealed() {
             self.indexes.insert(seq, index.encode(Stamp::default()));
         }

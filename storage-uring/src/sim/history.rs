@@ -6,6 +6,7 @@ use serde::Serialize;
 
 use super::device::{write_id, Pending, SimOptions};
 use super::plain::Op;
+use super::reuse::NewFiles;
 use super::rig::{Rig, LEADERS};
 use super::violation::{caught, holds, Violation};
 use super::{payload, Rng};
@@ -70,6 +71,9 @@ fn run(seed: u64) -> HistoryCounts {
         max_transfer_bytes: 8192,
     };
     let mut rig = Rig::new(options);
+    if seed % 2 == 1 {
+        rig.sim.new_files = NewFiles::Reused;
+    }
     let mut counts = HistoryCounts::default();
     for _ in 0..20 + rng.below(60) {
         rig = step(rig, &mut rng, &mut counts);

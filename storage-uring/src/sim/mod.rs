@@ -20,6 +20,7 @@ mod losses;
 pub mod plain;
 pub mod recovered;
 mod repairs;
+pub mod reuse;
 pub mod rig;
 mod synced;
 pub mod violation;

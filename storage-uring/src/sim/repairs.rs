@@ -7,10 +7,11 @@ use super::device::{machine_config, Sim};
 use super::losses::since;
 use super::plain::Op;
 use super::recovered::{recover, recover_since, Recovered};
+use super::reuse::is_unwritten;
 use super::rig::{found, Rig, LEADERS};
 use super::violation::holds;
 use super::{name, Rng};
-use crate::format::{is_zero, ALIGN};
+use crate::format::ALIGN;
 use crate::machine::moved::Remnant;
 use crate::machine::{CommitMachine, ControlEvent, Loss, MachineConfig};
 use crate::offsets::Offsets;
@@ -34,10 +35,7 @@ impl Rig {
             .iter()
             .take(nth)
             .last()
-            .is_some_and(|(previous, used)| {
-                let rest = before.images[&previous].get(used.end as usize..);
-                !rest.is_none_or(is_zero)
-            });
+            .is_some_and(|(previous, used)| !is_unwritten(&before.images[&previous], used.end));
         let spared = if has_undone { 2 } else { 0 };
         let image = self.sim.durable.get_mut(&seq).expect("it was recovered");
         let blocks = (image.len() / ALIGN) as u64;

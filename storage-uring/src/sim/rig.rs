@@ -7,10 +7,11 @@ use std::rc::Rc;
 use super::device::{segment_of, Sim, SimOptions};
 use super::plain::{Op, PlainLog, Tracked};
 use super::recovered::Recovered;
+use super::reuse::is_unwritten;
 use super::violation::holds;
 use super::Rng;
 use crate::error::{AppendError, CommitError};
-use crate::format::{is_zero, ALIGN};
+use crate::format::segment::SEGMENT_HEADER_BYTES;
 use crate::machine::{Action, ControlEvent, LogSeed, ReadBatch};
 
 /// The machine, the device, and what its logs should hold.
@@ -160,7 +161,7 @@ impl Rig {
     /// segment and all later segments with finished or pending writes.
     pub fn begin_refusal(&mut self, failing: &Action) {
         self.begin_failure();
-        let is_begun = |image: &Vec<u8>| !is_zero(&image[ALIGN..]);
+        let is_begun = |image: &Vec<u8>| !is_unwritten(image, SEGMENT_HEADER_BYTES);
         let from = segment_of(failing);
         let begun = self.sim.durable.range(from..);
         let begun = begun.filter(|(_, image)| is_begun(image));
@@ -235,7 +236,7 @@ impl Rig {
         self.check_indexes();
         let images = self.sim.cut_power(|_, _| rng.below(16) < keep_of_16);
         let recovered = self.check_cut(images, rng);
-        Self::start(self.options, recovered, self.epoch + 1)
+        self.next_run(recovered)
     }
 
     /// Restarts after all writes have finished, and checks that recovery cuts nothing.
@@ -243,6 +244,13 @@ impl Rig {
         self.settle();
         let recovered = self.check_cut(self.sim.durable.clone(), rng);
         self.check_whole(&recovered);
-        Self::start(self.options, recovered, self.epoch + 1)
+        self.next_run(recovered)
+    }
+
+    /// Starts on the result of a recovery of this run's device.
+    pub(crate) fn next_run(&self, recovered: Recovered) -> Self {
+        let mut next = Self::start(self.options, recovered, self.epoch + 1);
+        next.sim.new_files = self.sim.new_files.clone();
+        next
     }
 }

@@ -7,10 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::recovered::{freed_of, Images, FREED};
+use super::reuse::is_unwritten;
 use super::violation::holds;
 use super::{SEGMENT_BYTES, UUID};
 use crate::format::group::GroupHeader;
-use crate::format::is_zero;
 use crate::format::segment::{SegmentHeader, SEGMENT_HEADER_BYTES};
 use crate::recovery::SettleStep;
 
@@ -53,10 +53,13 @@ impl Synced {
                 continue;
             }
             let mut position = SEGMENT_HEADER_BYTES;
+            let mut previous = 0;
             while let Some(header) = group_at(image, position) {
-                if header.segment != *segment {
+                // What follows the last group of a reused segment may be any other group.
+                if header.segment != *segment || header.group <= previous {
                     break;
                 }
+                previous = header.group;
                 if header.group <= durable_group {
                     let group = SyncedGroup {
                         segment: *segment,
@@ -115,11 +118,14 @@ impl Synced {
                 "group {number} was synced and segment {segment} is cut at {from}"
             );
         }
-        let start = from.max(SEGMENT_HEADER_BYTES) as usize;
-        let rest = images.get(&segment).and_then(|image| image.get(start..));
-        let is_blank = rest.is_none_or(is_zero);
+        let start = from.max(SEGMENT_HEADER_BYTES);
+        let is_blank = || {
+            images
+                .get(&segment)
+                .is_none_or(|image| is_unwritten(image, start))
+        };
         let behind = self.groups.values().find(|group| group.segment > segment);
-        if let Some(behind) = behind.filter(|_| !is_blank && !undone.contains(&segment)) {
+        if let Some(behind) = behind.filter(|_| !is_blank() && !undone.contains(&segment)) {
             let number = behind.header.group;
             holds!(
                 6,

@@ -17,6 +17,8 @@ use crate::common::{config, disk_dir, name, on_core, outcomes, recovered};
 use crate::loop_fs::{Kind, LoopFs};
 
 const SHARDS: u32 = 6;
+/// Small, so that many segments are sealed, rewritten and reused before the kill.
+const SEGMENT_BYTES: u64 = 256 << 10;
 /// The environment variable with the writer's data directory; without it `writer_process` does nothing.
 const DIR: &str = "FELIX_TEST_WRITER_DIR";
 const SEED: &str = "FELIX_TEST_WRITER_SEED";
@@ -91,8 +93,9 @@ fn writer_process() {
     let seed: u64 = std::env::var(SEED).expect("set").parse().expect("a number");
     let mut settings = config(Path::new(&dir));
     settings.commits_in_flight = 4;
-    // Small segments, so that many are sealed and rewritten before the kill.
-    settings.segment_bytes = 256 << 10;
+    settings.segment_bytes = SEGMENT_BYTES;
+    // Leaves room among the spares for freed files.
+    settings.refill_below_segments = 1;
     // Recovery must find a core log's end whether new segments are filled with zeros or only allocated.
     if seed.is_multiple_of(2) {
         settings.segment_zeros = SegmentZeros::Never;
@@ -162,7 +165,8 @@ async fn write_until_killed(storage: Storage, seed: u64) {
                 control(&storage, shard, log, Op::Place(tail + random(9)), token)
             }
             // Trim all logs but the last to a few records, so that segments become mostly obsolete and are rewritten.
-            3 | 4 if quiet && shard + 1 < SHARDS => {
+            // Some writers trim that one too, so that segments are freed and their files reused.
+            3 | 4 if quiet && (shard + 1 < SHARDS || seed % 3 == 1) => {
                 let kept = random((tail - base).min(20) + 1);
                 control(&storage, shard, log, Op::Base(tail - kept), token)
             }
@@ -225,6 +229,8 @@ struct Book {
     unanswered: u64,
     starts: u64,
     rewritten: u64,
+    /// Kills that left a segment which is written over old content.
+    kills_with_reuse: u64,
 }
 
 impl Book {
@@ -358,6 +364,14 @@ fn run_and_kill(book: &mut Book, dir: &Path, round: u64) {
             book.on_line(&line);
         }
     }
+    let files = std::fs::read_dir(dir.join("core-log/0"))
+        .into_iter()
+        .flatten();
+    let has_trailer = |file: std::fs::DirEntry| {
+        file.path().extension() == Some("fxl".as_ref())
+            && file.metadata().expect("exists").len() > SEGMENT_BYTES
+    };
+    book.kills_with_reuse += u64::from(files.flatten().any(has_trailer));
     book.unanswered += book
         .logs
         .iter()
@@ -372,11 +386,12 @@ fn rounds(variable: &str, of_the_suite: u64) -> u64 {
 
 fn report(what: &str, rounds: u64, book: &Book) {
     println!(
-        "{what}: {rounds} kills ({} after the start), {} records and {} events acknowledged, {} unanswered operations, {} segments rewritten",
-        book.starts, book.acked_records, book.events, book.unanswered, book.rewritten
+        "{what}: {rounds} kills ({} after the start, {} with reused segments), {} records and {} events acknowledged, {} unanswered operations, {} segments rewritten",
+        book.starts, book.kills_with_reuse, book.acked_records, book.events, book.unanswered, book.rewritten
     );
     assert!(book.acked_records > 0 && book.unanswered > 0);
     assert!(rounds < 8 || book.rewritten > 0, "segments are rewritten");
+    assert!(rounds < 50 || book.kills_with_reuse > 0, "files are reused");
 }
 
 #[test]

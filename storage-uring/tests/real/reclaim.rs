@@ -131,12 +131,12 @@ fn use_old_segments_again(zeros: SegmentZeros) {
         let recycled = || storage.stats().segments_recycled;
         for _ in 0..40 {
             fill(&storage, 0, 200).await;
-            if recycled() > 3 {
+            if recycled() > 16 {
                 break;
             }
             shard_executor::rt::sleep(Duration::from_millis(100)).await;
         }
-        assert!(recycled() > 3, "{:?}", storage.stats());
+        assert!(recycled() > 16, "{:?}", storage.stats());
         // Turn retention off, so that nothing is trimmed during the reads below.
         storage.set_retention(log, Retention::default());
         until("nothing is in flight", || storage.is_settled(log)).await;
@@ -149,6 +149,14 @@ fn use_old_segments_again(zeros: SegmentZeros) {
     });
     let mut reader = Reader::open(dir.path(), 1).expect("opens");
     assert!(reader.verify().is_clean());
+    assert!(reader.report().cuts.is_empty(), "{:?}", reader.report());
+    let mut has_trailer = false;
+    let inspected = reader.inspect(
+        |segment| has_trailer |= segment.file_bytes > 1 << 20,
+        |_, _| {},
+    );
+    inspected.expect("reads");
+    assert!(has_trailer, "every file was erased");
 }
 
 #[test]

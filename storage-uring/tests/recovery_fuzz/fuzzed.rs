@@ -13,6 +13,7 @@ use storage_uring::recovery::images::{
 use storage_uring::recovery::Damage;
 use storage_uring::rewrite::RewriteFault;
 use storage_uring::sim::name;
+use storage_uring::sim::reuse::reused_segment;
 use storage_uring::LogRef;
 
 const UUID: [u8; 16] = [0x5a; 16];
@@ -187,6 +188,10 @@ impl Writer {
         };
         let mut image = header.encode();
         image.resize(SEGMENT_BYTES as usize, 0);
+        // Core 1 writes all segments but its first over the content of the one before.
+        if let Some(old) = self.images.get(&(1, seq - 1)) {
+            image = reused_segment(&mut self.machine, &header, old);
+        }
         self.images.insert((self.core, seq), image);
         self.machine.on_segment_ready(ReadySegment { seq });
     }

@@ -6,6 +6,9 @@ use std::path::Path;
 use anyhow::Result;
 use felix_uring_server::cluster::Cluster;
 use procfs::process::Process;
+use storage_uring::format::group::GroupHeader;
+use storage_uring::format::segment::SegmentHeader;
+use storage_uring::format::ALIGN;
 
 use crate::cpu::resident_bytes;
 use crate::forward::metric;
@@ -69,19 +72,23 @@ impl Gauges {
     }
 }
 
-/// Whether the block after a segment's header is still zeros. It bypasses the page cache, since a cached page would
-/// slow the broker's direct writes.
+/// Whether a segment has no commit group of its own yet. It bypasses the page cache, since a cached page would slow the
+/// broker's direct writes.
 fn is_unused(segment: &Path) -> bool {
     #[repr(align(4096))]
-    struct Block([u8; 4096]);
-    let mut block = Block([0; 4096]);
+    struct Blocks([u8; 2 * ALIGN]);
+    let mut blocks = Blocks([0; 2 * ALIGN]);
     let mut options = std::fs::File::options();
     let file = options
         .read(true)
         .custom_flags(libc::O_DIRECT)
         .open(segment);
-    let read = file.and_then(|it| it.read_exact_at(&mut block.0, 4096));
-    read.is_ok() && block.0.iter().all(|byte| *byte == 0)
+    let read = file.and_then(|file| file.read_exact_at(&mut blocks.0, 0));
+    let (Ok(()), Ok(header)) = (read, SegmentHeader::decode(&blocks.0)) else {
+        return false;
+    };
+    let first = GroupHeader::decode(&header.uuid, &blocks.0[ALIGN..]);
+    header.rewritten.is_none() && !first.is_ok_and(|group| group.segment == header.seq)
 }
 
 /// Counts the bytes that the brokers' processes send to the block layer, across restarts.
