@@ -194,7 +194,7 @@ metrics! {
         counter storage_segment_waits "storage_segment_waits_total" "Commits that had to wait for a segment to be prepared.";
         counter storage_segments_allocated "storage_segments_allocated_total" "New segments whose zeros were not all written, because commits were large or waited.";
         counter storage_segments_freed "storage_segments_freed_total" "Segments freed because they held no live data.";
-        counter storage_segments_recycled "storage_segments_recycled_total" "Freed segments whose file was zeroed and used again.";
+        counter storage_segments_recycled "storage_segments_recycled_total" "Freed or rewritten segments whose old file was used again.";
         counter storage_free_failures "storage_segment_free_failures_total" "Failed attempts to free a segment. They are retried.";
         counter storage_segments_rewritten "storage_segments_rewritten_total" "Segments rewritten without what nobody needs, or grouped by shard.";
         counter storage_rewrite_copied_bytes "storage_rewrite_copied_bytes_total" "Bytes written to rewrite segments.";
