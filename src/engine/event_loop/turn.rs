@@ -77,6 +77,9 @@ impl<H: Host> EventLoop<H> {
         self.backups
             .send_blocks(&mut self.leader.with(&mut self.cx));
         self.replicate();
+        if self.leader.has_held_batches() {
+            is_busy |= self.send_catch_up();
+        }
         self.caches.preload(&mut self.leader.with(&mut self.cx));
         if self.caches.is_compaction_due() {
             self.caches.compact(&mut self.leader.with(&mut self.cx));
@@ -119,6 +122,20 @@ impl<H: Host> EventLoop<H> {
             || self.caches.is_compaction_due()
             || self.links.has_work()
             || self.leader.has_woken_queue()
+    }
+
+    /// Sends the held batches of lagging followers whose turn has come. True if more wait only for the next turn.
+    #[cold]
+    fn send_catch_up(&mut self) -> bool {
+        while let Some((node, frame)) = self.leader.poll_catch_up(&mut self.cx) {
+            self.links
+                .replicate(&mut self.cx, &mut self.leader, &node, frame);
+            // At once, so that the link's work counts for the slice.
+            self.forwards
+                .run(&mut self.cx, &mut self.links, &mut self.leader);
+        }
+        self.cx.end_slice();
+        self.leader.has_catch_up_to_resume()
     }
 
     /// Checks the slow deadlines.

@@ -4,7 +4,8 @@
 //! lags gains on the tenant's publishers. Work that overruns skips turns until it has paid that back. No time is lost by
 //! this, because a turn that everyone skips takes microseconds. Only [`Pacing`] leaves the core idle while work waits.
 //!
-//! Replication and the broker's own requests are served in every turn; the windows of their links bound them.
+//! Replication, except for [`CATCH_UP`], and the broker's own requests are served in every turn; the windows of their
+//! links bound them.
 
 use std::time::Duration;
 
@@ -22,6 +23,9 @@ const READS_WEIGHT: u32 = 12;
 /// The class of backups, which work for no tenant. Beside one busy tenant's requests it gets a quarter of the core.
 pub const BACKGROUND: (Tenant, Activity) = (Tenant::NONE, Activity::Scanning);
 const BACKGROUND_WEIGHT: u32 = 2;
+/// The class that sends lagging followers their backlog. It has the weight of backups.
+#[doc(hidden)]
+pub const CATCH_UP: (Tenant, Activity) = (Tenant::NONE, Activity::Delivering);
 /// The time charged per byte from or to a client, for encryption and system calls, which are not timed per tenant.
 const NANOS_PER_BYTE: u64 = 2;
 /// How long pacing lasts after a light tenant's request. Rare requests therefore cost busy tenants little.
@@ -143,9 +147,9 @@ impl Scheduler {
     fn charge(&mut self, tenant: Tenant, activity: Activity, nanos: u64, now: Duration) {
         let ((weight, members), index) = (activity.class(), activity.index(tenant));
         let sharers = self.waiting(tenant).in_turn_before & members | 1 << activity as u8;
-        let weight = match (tenant, activity) == BACKGROUND {
-            true => BACKGROUND_WEIGHT,
-            false => weight / sharers.count_ones(),
+        let weight = match (tenant, activity) {
+            BACKGROUND | CATCH_UP => BACKGROUND_WEIGHT,
+            _ => weight / sharers.count_ones(),
         };
         self.queue.set_weight(index, weight);
         self.queue.charge(index, nanos, now);

@@ -35,6 +35,7 @@ macro_rules! scenarios {
     };
 }
 
+mod catch_up;
 mod failover;
 mod fairness;
 mod histories;
@@ -52,6 +53,7 @@ pub(super) use script::{Tamper, Wiretap};
 pub(super) fn all() -> impl Iterator<Item = &'static Scenario> {
     replication::ALL
         .iter()
+        .chain(catch_up::ALL)
         .chain(failover::ALL)
         .chain(fairness::ALL)
         .chain(histories::ALL)

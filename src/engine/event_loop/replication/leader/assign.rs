@@ -256,6 +256,7 @@ impl Leader {
                 let follower = |node| Follower {
                     broker: self.shipping.broker(node),
                     has_accepted: false,
+                    pace: Default::default(),
                 };
                 led.followers = led.assignment.followers.iter().map(follower).collect();
                 led.epoch += 1;

@@ -325,6 +325,9 @@ impl Leader {
             .window(cx)
             .on_end(first.start, done_bytes, in_flight_bytes, cx.mono);
         broker.queue.ended(first.tenant, bytes);
+        if let Some(catch_up) = &mut broker.catch_up {
+            catch_up.on_end(id, frame.bytes as usize, done_bytes > 0, cx.mono);
+        }
         let of_all = match frame.content {
             Some(_) => Answered::NotSent,
             // One offset or refusal says nothing about several logs.

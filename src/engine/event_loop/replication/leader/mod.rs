@@ -3,6 +3,7 @@
 //! * [`assign`]: which shards are led, and the change from one assignment to the next;
 //! * this file: the inputs and events of a machine;
 //! * [`ship`], [`stream`], [`frames`]: records to the followers, and their responses;
+//! * [`catch_up`]: how the backlog of a lagging follower gives way to publishers;
 //! * [`commit`]: what the parts above may write, acknowledge and read;
 //! * [`shard_state`], [`admission`]: what a catalog on etcd adds;
 //! * [`report`]: what operators are told.
@@ -12,6 +13,7 @@
 mod admission;
 mod assign;
 mod batch;
+mod catch_up;
 mod closed;
 mod commit;
 mod completeness;

@@ -19,6 +19,7 @@ use felix_uring_protocol::wire::internal::{Payloads, ReplicaLog};
 use storage_uring::{LogRef, ReadBatch, ReadError};
 
 use super::batch::{Batch, RecentBatches};
+use super::catch_up::{CatchUpWindow, HeldBatch, Pace};
 use super::frames::Outgoing;
 use super::queue::{Entry, ReplicationQueue};
 use super::stream::TurnBatches;
@@ -53,7 +54,9 @@ pub(super) struct Shipping {
     /// Brokers whose queue may be able to go on.
     woken: Vec<usize>,
     /// Fetches from the disk.
-    fetches: Slots<Fetch>,
+    pub fetches: Slots<Fetch>,
+    /// Batches of catch-up that have been read, oldest first.
+    pub held: Vec<HeldBatch>,
     pub batches: RecentBatches,
     pub streamed: TurnBatches,
     /// Where the next small batch is encoded.
@@ -69,6 +72,8 @@ pub(super) struct Broker {
     pub heard_at: MonoTime,
     /// Created at first use.
     window: Option<Window>,
+    /// Created at the first catch-up.
+    pub catch_up: Option<CatchUpWindow>,
 }
 
 impl Broker {
@@ -88,6 +93,7 @@ pub(super) struct Follower {
     pub broker: usize,
     /// Its last answer was no refusal.
     pub has_accepted: bool,
+    pub pace: Pace,
 }
 
 /// Which machine made a request, and for whom.
@@ -104,12 +110,12 @@ pub(super) struct Origin {
     pub start: Start,
 }
 
-struct Fetch {
-    origin: Origin,
-    log: LogRef,
-    from: u64,
+pub(super) struct Fetch {
+    pub origin: Origin,
+    pub log: LogRef,
+    pub from: u64,
     max_bytes: usize,
-    max_records: usize,
+    pub max_records: usize,
 }
 
 impl Entry for (u64, FollowerIdx) {
@@ -131,6 +137,7 @@ impl Shipping {
             has_timer: false,
             heard_at: MonoTime::ZERO,
             window: None,
+            catch_up: None,
         });
         self.brokers.len() - 1
     }
@@ -367,14 +374,13 @@ impl Leader {
         None
     }
 
-    /// The disk answered a fetch. Returns the request that carries its records.
-    pub(crate) fn handle_fetched<H: Host>(
+    /// Ends a fetch from the disk. Returns the request that carries its records.
+    pub(super) fn send_fetched<H: Host>(
         &mut self,
         cx: &mut Context<H>,
-        id: u64,
+        mut fetch: Fetch,
         read: ReadResult,
     ) -> Option<(NodeId, Outgoing)> {
-        let mut fetch = self.shipping.fetches.remove(id)?;
         let broker = fetch.origin.broker;
         // The request is sent only now. The wait for the read shortens no lease, and says nothing about the follower.
         fetch.origin.asked_at = cx.lease_time();
