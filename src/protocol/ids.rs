@@ -214,14 +214,21 @@ impl PartialEq for ShardId {
 impl std::hash::Hash for ShardId {
     #[inline]
     fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
-        // The rotations keep equal names in different places apart.
-        let scope = self.tenant.digest.rotate_left(42) ^ self.namespace.digest.rotate_left(21);
-        state.write_u64(scope ^ self.name.digest ^ self.kind as u64);
+        state.write_u64(self.stream_digest());
         state.write_u32(self.shard);
     }
 }
 
 impl ShardId {
+    /// A hash of the kind and the names, which all shards of a stream or cache share.
+    #[inline]
+    #[doc(hidden)]
+    pub fn stream_digest(&self) -> u64 {
+        // The rotations keep equal names in different places apart.
+        let scope = self.tenant.digest.rotate_left(42) ^ self.namespace.digest.rotate_left(21);
+        scope ^ self.name.digest ^ self.kind as u64
+    }
+
     #[inline]
     #[doc(hidden)]
     pub fn names(&self) -> [&str; 3] {

@@ -123,6 +123,8 @@ pub(super) struct Entry {
 #[derive(Debug, Default)]
 struct Index {
     by_name: NameMap<StoredName, Arc<Entry>>,
+    /// By [`ShardId::stream_digest`], so that a look-up by id reads no names. Of two that collide, it has one.
+    by_digest: NameMap<u64, Arc<Entry>>,
     /// For each core, the numbers of the shards of which it holds a replica.
     by_core: Vec<Vec<(Arc<Entry>, Vec<u32>)>>,
 }
@@ -167,6 +169,9 @@ impl RouteTable {
             }
             if let Some(first) = entry.route.shards.first() {
                 let first = Arc::clone(&first.shard_id);
+                index
+                    .by_digest
+                    .insert(first.stream_digest(), Arc::clone(&entry));
                 index.by_name.insert(StoredName { first }, entry);
             }
         }
@@ -276,8 +281,12 @@ impl RouteTable {
 
     /// One shard by its full name.
     pub fn shard(&self, id: &ShardId) -> Option<&ShardRoute> {
-        let route = self.stream_of(id)?;
-        route.shards.get(usize::try_from(id.shard).ok()?)
+        let number = usize::try_from(id.shard).ok()?;
+        let likely = self.index.by_digest.get(&id.stream_digest())?;
+        match likely.route.shards.get(number) {
+            Some(route) if *route.shard_id == *id => Some(route),
+            Some(_) | None => self.stream_of(id)?.shards.get(number),
+        }
     }
 
     /// The consistency setting of the stream or cache that a shard belongs to.
