@@ -38,7 +38,7 @@ use super::replication::Leader;
 use crate::metrics;
 use crate::transport::{ConnId, StreamId};
 use admission::Unsent;
-use order::{ChainId, ForwardOrders};
+use order::{ChainId, ForwardOrders, OrderKey};
 
 pub(super) use body::{ForwardBody, ForwardWork, Sender};
 pub(super) use stored::Stored;
@@ -135,13 +135,15 @@ impl Forwards {
             body,
             since,
         } = forward;
-        let (conn, stream) = body.origin;
-        let is_ordered = matches!(body.work, ForwardWork::Publish(..));
-        let chain = is_ordered.then(|| self.orders.chain((conn, stream, body.shard_id.clone())));
         let id = self.pending.next_token();
-        let turn = chain.map_or(Turn::Send, |chain| {
-            self.orders.begin(chain, id, &target.node)
-        });
+        let (chain, turn) = match body.work {
+            ForwardWork::Publish(..) => {
+                let key = OrderKey::new(body.origin, &body.shard_id);
+                let (chain, turn) = self.orders.begin(key, id, &target.node);
+                (Some(chain), turn)
+            }
+            ForwardWork::Cache(..) => (None, Turn::Send),
+        };
         self.pending.insert(Pending {
             machine: None,
             body,
@@ -166,10 +168,10 @@ impl Forwards {
     pub(super) fn local_target(
         &mut self,
         me: &NodeId,
-        (conn, stream): (ConnId, StreamId),
+        origin: (ConnId, StreamId),
         shard: &ShardRoute,
     ) -> Option<Target> {
-        let key = || (conn, stream, Arc::clone(&shard.shard_id));
+        let key = || OrderKey::new(origin, &shard.shard_id);
         let must_queue = self.admission.holds(&shard.shard_id)
             || (self.pending.len() > 0 && !self.orders.try_bypass(&key(), me));
         must_queue.then(|| Target {
