@@ -323,6 +323,7 @@ impl<H: Host> EventLoop<H> {
         self.cx.storage.poll_completions(&mut completions);
         self.cx.note_device_progress();
         if !completions.is_empty() {
+            self.cx.prefetch_writers(&completions);
             self.copy_commit_totals();
         }
         for done in completions.drain(..) {

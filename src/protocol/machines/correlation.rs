@@ -12,7 +12,7 @@
 //! * Id 0 is never handed out; the Hello handshake uses it.
 
 use super::outcome::PeerCode;
-use super::MonoTime;
+use super::{prefetch, MonoTime};
 use crate::ids::CorrelationId;
 
 /// The most slots that a table can have. A slot's index is the low 16 bits of a correlation id.
@@ -291,6 +291,9 @@ impl<C> Slots<C> {
             }
             index => {
                 self.free_head = self.slots[index as usize].next;
+                if let Some(next) = self.slots.get(self.free_head as usize) {
+                    prefetch(next);
+                }
                 index
             }
         }

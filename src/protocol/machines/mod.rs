@@ -36,6 +36,7 @@ pub mod handshake;
 pub mod outcome;
 pub mod ownership;
 pub mod peer;
+mod prefetch;
 pub mod quota;
 pub mod repair;
 pub mod replication;
@@ -47,3 +48,5 @@ pub mod subscription;
 pub mod window;
 
 pub use crate::time::MonoTime;
+#[doc(hidden)]
+pub use prefetch::prefetch;

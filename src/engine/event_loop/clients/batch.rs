@@ -8,6 +8,7 @@ use std::sync::Arc;
 use felix_uring_protocol::catalog::{RouteTable, ShardRoute, StreamRoute};
 use felix_uring_protocol::machines::client_session::Written;
 use felix_uring_protocol::machines::outcome::Target;
+use felix_uring_protocol::machines::prefetch;
 use felix_uring_protocol::machines::stream::Sequenced;
 use felix_uring_protocol::wire::client::{ProducerSequence, Refusal};
 use felix_uring_protocol::wire::internal::Payloads;
@@ -101,6 +102,8 @@ impl<H: Host> Stream<'_, H> {
             Err(refusal) => return Some(Err(refusal)),
         };
         self.conn.in_flight_bytes += bytes;
+        // The id is cloned and hashed when the batch is submitted.
+        prefetch(&*shard.shard_id);
         batches.open.push(Batch {
             shard,
             owner,

@@ -113,6 +113,12 @@ impl<H: Host> Context<H> {
         self.exchange.waiters.get(id)
     }
 
+    pub(super) fn prefetch_waiter(&self, ticket: Ticket) {
+        if ticket.core == self.index {
+            self.exchange.waiters.prefetch(ticket.id);
+        }
+    }
+
     pub(crate) fn take_waiter(&mut self, id: u64) -> Option<Waiter> {
         let waiter = self.exchange.waiters.remove(id)?;
         self.exchange.reads -= usize::from(waiter.is_read());

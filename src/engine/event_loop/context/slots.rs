@@ -4,6 +4,8 @@
 //! so a completion that arrives late (after a timeout or a lost connection) finds nothing instead
 //! of somebody else's work.
 
+use felix_uring_protocol::machines::prefetch;
+
 /// Waiting work of one kind. Not thread safe; lives on one core.
 pub(crate) struct Slots<T> {
     entries: Vec<Entry<T>>,
@@ -39,9 +41,21 @@ impl<T> Slots<T> {
             });
             (self.entries.len() - 1) as u32
         });
+        // Work comes in bursts, so the next free slot is needed soon.
+        if let Some(&next) = self.free.last() {
+            self.prefetch(next.into());
+        }
         let entry = &mut self.entries[index as usize];
         entry.value = Some(value);
         (u64::from(entry.generation) << 32) | u64::from(index)
+    }
+
+    /// Starts to load the token's slot into the CPU's cache.
+    #[inline]
+    pub(crate) fn prefetch(&self, token: u64) {
+        if let Some(entry) = self.entries.get(slot_of(token)) {
+            prefetch(entry);
+        }
     }
 
     /// The token that the next [`Self::insert`] returns, unless something is removed first.

@@ -8,6 +8,7 @@ use felix_uring_protocol::catalog::NameMap;
 use felix_uring_protocol::ids::{NodeId, ShardId};
 use felix_uring_protocol::machines::forward_order::{OrderChain, Turn};
 use felix_uring_protocol::machines::peer::StreamSlot;
+use felix_uring_protocol::machines::prefetch;
 
 use crate::transport::{ConnId, StreamId};
 
@@ -101,6 +102,11 @@ impl ForwardOrders {
     #[inline]
     fn chain(&mut self, id: ChainId) -> &mut Chain {
         &mut self.chains[id.0 as usize]
+    }
+
+    #[inline]
+    pub(super) fn prefetch(&self, id: ChainId) {
+        prefetch(&self.chains[id.0 as usize]);
     }
 
     /// See [`OrderChain::try_bypass`].

@@ -6,6 +6,7 @@ use std::vec::Drain;
 
 use felix_uring_protocol::ids::Offset;
 use felix_uring_protocol::machines::outcome::{Appended, Target};
+use felix_uring_protocol::machines::prefetch;
 
 use super::{ForwardWork, Forwards};
 use crate::event_loop::context::{ClientBatch, Context};
@@ -47,6 +48,11 @@ impl Forwards {
         links.handle_readable(cx, conn, stream, answers);
         for (index, (id, _)) in (0..).zip(answers.iter()) {
             if let Some(pending) = self.pending.get(*id) {
+                prefetch(pending);
+                prefetch(&*pending.body.shard_id);
+                if let Some(chain) = pending.chain {
+                    self.orders.prefetch(chain);
+                }
                 order.push(u64::from(sort_key(pending.body.origin)) << 32 | index);
             }
         }

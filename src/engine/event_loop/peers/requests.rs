@@ -17,6 +17,7 @@ use felix_uring_protocol::machines::outcome::{PeerCode, Target};
 use felix_uring_protocol::machines::ownership::{
     admit_forward, names_are_complete, CredentialVerdict, ForwardAdmission, Load,
 };
+use felix_uring_protocol::machines::prefetch;
 use felix_uring_protocol::machines::replication::frames::RequestFrame;
 use felix_uring_protocol::machines::replication::types::kind_of;
 use felix_uring_protocol::machines::replication::ReplicateAnswer;
@@ -126,6 +127,13 @@ impl<H: Host> PeerStream<'_, H> {
         let (kind, routes) = (Kind::AuthorizedForwardPublish, Arc::clone(&self.cx.routes));
         let names = frame.names.each_ref().map(Text::as_str);
         let stream = find_stream(&routes, ShardKind::Stream, names);
+        if let Ok(Some(stream)) = stream {
+            for publish in &frame.publishes {
+                if let Some(route) = stream.shards.get(publish.shard as usize) {
+                    prefetch(&*route.shard_id);
+                }
+            }
+        }
         let mut verdict = None;
         while !self.is_full() {
             let Some(it) = frame.publishes.pop_front() else {
