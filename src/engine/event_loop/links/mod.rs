@@ -77,6 +77,8 @@ pub(super) enum ForwardEvent {
 pub(super) struct Links {
     links: Slots<Link>,
     by_node: NameMap<NodeId, LinkId>,
+    /// The links that were opened, by [`NodeId::digest`], so that a forward finds its link without hashing a name.
+    by_digest: NameMap<u64, LinkId>,
     by_conn: NameMap<ConnId, LinkId>,
     /// The addresses of peers that the catalog gives by name.
     resolved: NameMap<NodeId, Vec<SocketAddr>>,
@@ -109,9 +111,15 @@ impl Links {
     pub(super) fn open(&mut self, cx: &mut Context<impl Host>, node: &NodeId) -> Option<LinkId> {
         let is_current = |id: &LinkId| {
             let link = self.links.get(id.0);
-            link.is_some_and(|link| link.addressed_by == Some(cx.routes_version))
+            link.is_some_and(|link| {
+                link.addressed_by == Some(cx.routes_version) && link.machine.peer() == node
+            })
         };
-        let known = self.by_node.get(node).copied().filter(is_current);
+        let known = self
+            .by_digest
+            .get(&node.digest())
+            .copied()
+            .filter(is_current);
         known.or_else(|| self.open_by_routes(cx, node))
     }
 
@@ -129,6 +137,7 @@ impl Links {
             let link = self.links.get_mut(id.0)?;
             link.set_addresses(addrs);
             link.addressed_by = Some(cx.routes_version);
+            self.by_digest.insert(node.digest(), id);
             return Some(id);
         }
         let id = LinkId(
@@ -362,6 +371,7 @@ impl Links {
                 }
                 None if link.machine.phase() == LinkPhase::Retired => {
                     self.by_node.remove(link.machine.peer());
+                    self.by_digest.remove(&link.machine.peer().digest());
                     self.links.remove(id.0);
                 }
                 None => {
