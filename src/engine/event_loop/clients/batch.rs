@@ -30,6 +30,15 @@ pub(super) struct OpenBatches<'r> {
     /// The stream of the last publish, which its client is allowed to publish to.
     pub allowed: Option<&'r StreamRoute>,
     open: Vec<Batch<'r>>,
+    /// Has the [`filter_bit`] of each open batch. Over many shards it spares most publishes the search.
+    filter: u128,
+}
+
+/// The routes of a stream lie side by side, so its shards take the bits in turn.
+#[inline]
+fn filter_bit(shard: &ShardRoute) -> u128 {
+    let index = std::ptr::from_ref(shard).addr() / size_of::<ShardRoute>();
+    1 << (index % u128::BITS as usize)
 }
 
 struct Batch<'r> {
@@ -58,6 +67,7 @@ impl<'r> OpenBatches<'r> {
             routes,
             allowed: None,
             open: Vec::new(),
+            filter: 0,
         }
     }
 }
@@ -73,7 +83,13 @@ impl<H: Host> Stream<'_, H> {
     ) -> Option<Result<Written, Refusal>> {
         let bytes = payloads.as_wire().len();
         let open = &mut batches.open;
-        match open.iter().position(|it| std::ptr::eq(it.shard, shard)) {
+        let bit = filter_bit(shard);
+        let found = if batches.filter & bit == 0 {
+            None
+        } else {
+            open.iter().position(|it| std::ptr::eq(it.shard, shard))
+        };
+        match found {
             Some(at)
                 if open[at].waiter.bytes + bytes <= MAX_JOINED_BYTES
                     && open[at].next_producer() == producer =>
@@ -104,6 +120,11 @@ impl<H: Host> Stream<'_, H> {
         self.conn.in_flight_bytes += bytes;
         // The id is cloned and hashed when the batch is submitted.
         prefetch(&*shard.shard_id);
+        batches.filter |= bit;
+        // A second shard is seldom the last, and growing step by step would move the batches each time.
+        if batches.open.len() == 1 {
+            batches.open.reserve(MAX_OPEN - 1);
+        }
         batches.open.push(Batch {
             shard,
             owner,
@@ -126,6 +147,7 @@ impl<H: Host> Stream<'_, H> {
         router: &mut Router<'_>,
         batches: &mut OpenBatches<'_>,
     ) {
+        batches.filter = 0;
         for batch in batches.open.drain(..) {
             self.submit_batch(router, batch);
         }
