@@ -1,5 +1,7 @@
 //! Starting the thread of a core.
 
+use std::future::Future;
+use std::pin::Pin;
 use std::sync::mpsc::Sender;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -35,10 +37,20 @@ impl Launch {
     ) -> Result<CoreHandle<Result<CoreEnd, String>>, StartError> {
         let (index, ended) = (usize::from(parts.index), self.ended.clone());
         spawn_core(spec, move || async move {
-            let result = self.run(parts).await;
+            let result = self.boxed_run(parts).await;
             let _ = ended.send(index);
             result
         })
+    }
+
+    /// The future is large. Built inside another one, it would give that a stack frame of two dozen pages, all of which are
+    /// probed whenever the core is polled.
+    #[inline(never)]
+    fn boxed_run(
+        self,
+        parts: CoreParts,
+    ) -> Pin<Box<impl Future<Output = Result<CoreEnd, String>>>> {
+        Box::pin(self.run(parts))
     }
 
     async fn run(self, parts: CoreParts) -> Result<CoreEnd, String> {
