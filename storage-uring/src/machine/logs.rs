@@ -90,53 +90,61 @@ impl Default for Retention {
     }
 }
 
+/// The fields keep their order, so that those used together share cache lines.
+#[repr(C)]
 pub(crate) struct LogState {
-    pub name: Rc<LogName>,
+    // Used by every append.
+    pub tail: u64,
+    pub generation: u64,
+    /// The last segment to which the log's name was written, as it is once per segment; 0 if none. Segments are counted
+    /// from 1 since the broker started.
+    pub named_in: u64,
+    pub id: LogId,
+    pub encoded_name: Box<[u8]>,
+    pub damage: Option<Arc<str>>,
+    /// Number of events that the log has had, durable or not.
+    pub changes: u32,
+
+    // These fill what would be padding.
+    /// A state extent is queued and not durable yet.
+    pub restating: bool,
+    /// The commit offset is above the one last written to the core log.
+    pub commit_is_unsaved: bool,
+    /// The base has risen, and `CommitMachine::poll_raised` has yet to report that to the driver.
+    pub base_rise_is_unpolled: bool,
+
+    // Used by every commit.
     /// A copy of `name.kind`, which saves following a pointer for every extent.
     pub kind: LogKind,
-    pub encoded_name: Box<[u8]>,
-    pub id: LogId,
-    pub base: u64,
-    pub tail: u64,
+    /// Disk location of the log's newest record extent in a sealed commit group, durable or not.
+    pub last_sealed: Place,
     pub durable_tail: u64,
-    pub generation: u64,
+    /// Bytes of durable records. Trimmed records are subtracted one segment at a time.
+    pub held_bytes: u64,
+    pub open_span: OpenSpan,
+    /// The cached index of this log's entry in the newest segment's list of logs.
+    pub use_slot: UseSlot,
+    pub recent: RecentExtents,
+    pub index: LogIndex,
+    pub retention: Retention,
+    pub expiry: super::expiry::Expiry,
+    pub progress: super::trimming::TrimProgress,
+
+    pub base: u64,
+    pub name: Rc<LogName>,
     /// The accepted generation and the generation history, as far as they are durable.
     pub control: Control,
     /// The base that the log will have once everything queued is durable.
     pub queued_base: u64,
     /// Accepted generation, durable or not.
     pub accepted: u64,
-    /// Number of events that the log has had, durable or not.
-    pub changes: u32,
-    /// Number of pending cuts (*truncate* and *place* events), and the lowest offset that any of them cuts at.
-    pending_cuts: u32,
+    /// The lowest offset that any pending cut (*truncate* or *place* event) cuts at, and the number of those.
     cut_floor: u64,
+    pending_cuts: u32,
     /// Counts all cuts ever queued, so that a reader can detect a cut during its read.
     pub cuts: u32,
     /// Segment of the newest durable state extent; 0 when there is none in this core's directory.
     pub restated_in: u64,
-    /// The cached index of this log's entry in the newest segment's list of logs.
-    pub use_slot: UseSlot,
-    pub open_span: OpenSpan,
-    /// A state extent is queued and not durable yet.
-    pub restating: bool,
-    /// The commit offset is above the one last written to the core log.
-    pub commit_is_unsaved: bool,
-    /// Bytes of durable records. Trimmed records are subtracted one segment at a time.
-    pub held_bytes: u64,
-    pub retention: Retention,
-    pub expiry: super::expiry::Expiry,
-    pub progress: super::trimming::TrimProgress,
-    /// The base has risen, and `CommitMachine::poll_raised` has yet to report that to the driver.
-    pub base_rise_is_unpolled: bool,
-    /// Disk location of the log's newest record extent in a sealed commit group, durable or not.
-    pub last_sealed: Place,
-    /// The last segment to which the log's name was written, as it is once per segment; 0 if none. Segments are counted
-    /// from 1 since the broker started.
-    pub named_in: u64,
-    pub index: LogIndex,
-    pub recent: RecentExtents,
-    pub damage: Option<Arc<str>>,
 }
 
 impl LogState {
