@@ -4,7 +4,9 @@
 //! even by a retry, so a refused record must never be found in the log, and one that was acknowledged must be found
 //! once.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+
+use felix_uring_protocol::catalog::NameMap;
 
 use super::ranges::RangeSet;
 
@@ -42,7 +44,10 @@ pub struct Ledger {
     run: u64,
     batch: u32,
     shards: Vec<ShardLedger>,
-    writers: BTreeMap<(u32, u32), WriterLedger>,
+    /// By shard and writer. Every batch is looked up twice, for which a tree is too slow.
+    writers: NameMap<(u32, u32), WriterLedger>,
+    /// The keys of `writers`, in order.
+    keys: BTreeSet<(u32, u32)>,
 }
 
 impl Ledger {
@@ -52,7 +57,8 @@ impl Ledger {
             run,
             batch,
             shards: vec![ShardLedger::default(); shards as usize],
-            writers: BTreeMap::new(),
+            writers: NameMap::default(),
+            keys: BTreeSet::new(),
         }
     }
 
@@ -73,9 +79,9 @@ impl Ledger {
 
     /// Writers with records in a shard, and their outcomes.
     pub fn writers_of(&self, shard: u32) -> impl Iterator<Item = (u32, &WriterLedger)> + '_ {
-        self.writers
+        self.keys
             .range((shard, 0)..=(shard, u32::MAX))
-            .map(|((_, writer), ledger)| (*writer, ledger))
+            .map(|key @ (_, writer)| (*writer, &self.writers[key]))
     }
 
     /// The outcomes of one writer in one shard.
@@ -83,17 +89,24 @@ impl Ledger {
         self.writers.get(&(shard, writer))
     }
 
+    fn writer_mut(&mut self, shard: u32, writer: u32) -> &mut WriterLedger {
+        self.writers.entry((shard, writer)).or_insert_with(|| {
+            self.keys.insert((shard, writer));
+            WriterLedger::default()
+        })
+    }
+
     /// Records that the batch that starts at sequence number `first` was sent.
     pub fn on_sent(&mut self, writer: u32, shard: u32, first: u64) {
         let end = first + u64::from(self.batch);
-        let entry = self.writers.entry((shard, writer)).or_default();
+        let entry = self.writer_mut(shard, writer);
         entry.sent_to = entry.sent_to.max(end);
     }
 
     /// Records that a batch was acknowledged.
     pub fn on_acked(&mut self, writer: u32, shard: u32, first: u64, offset: Option<u64>) {
         let records = u64::from(self.batch);
-        let entry = self.writers.entry((shard, writer)).or_default();
+        let entry = self.writer_mut(shard, writer);
         entry.acked.insert(first, first + records);
         let Some(known) = self.shards.get_mut(shard as usize) else {
             return;
@@ -111,8 +124,8 @@ impl Ledger {
 
     /// Records that a batch was refused, with the guarantee that nothing was written.
     pub fn on_refused(&mut self, writer: u32, shard: u32, first: u64) {
-        let entry = self.writers.entry((shard, writer)).or_default();
-        entry.refused.insert(first, first + u64::from(self.batch));
+        let end = first + u64::from(self.batch);
+        self.writer_mut(shard, writer).refused.insert(first, end);
     }
 
     /// The number of records that were sent, but neither acknowledged nor refused.
@@ -141,6 +154,7 @@ impl Ledger {
             mine.placement_sum = mine.placement_sum.wrapping_add(theirs.placement_sum);
         }
         self.writers.extend(other.writers);
+        self.keys.extend(other.keys);
     }
 }
 
