@@ -7,6 +7,7 @@ use std::rc::Rc;
 use felix_uring_engine::event_loop::host::Storage;
 use storage_uring::machine::{Action, CommitMachine, LogSeed, MachineConfig, ReadySegment};
 use storage_uring::offsets::Offsets;
+use storage_uring::sim::reuse::note_zeroed;
 use storage_uring::{
     AppendError, Completion, ControlEvent, LogError, LogName, LogRef, LogView, Loss, MachineStats,
     ReadBatch, ReadError, RecentRecord, ReserveUse, Retention, StorageConfig, StorageStats, Trim,
@@ -41,6 +42,7 @@ pub(super) struct ProfileDisk {
     device: Rc<RefCell<Device>>,
     clock: Clock,
     segments: Cell<u64>,
+    segment_bytes: u64,
     queue_depth: usize,
 }
 
@@ -68,6 +70,7 @@ impl ProfileDisk {
             device,
             clock,
             segments: Cell::new(0),
+            segment_bytes: defaults.segment_bytes,
             queue_depth: defaults.queue_depth as usize,
         }
     }
@@ -156,6 +159,7 @@ impl Storage for ProfileDisk {
         if machine.ready_segments() == 0 {
             let seq = self.segments.get() + 1;
             self.segments.set(seq);
+            note_zeroed(&mut machine, seq, self.segment_bytes);
             machine.on_segment_ready(ReadySegment { seq });
         }
         let actions = std::iter::from_fn(|| machine.poll_action(self.clock.get()));

@@ -32,6 +32,11 @@ pub fn reused_segment(machine: &mut CommitMachine, header: &SegmentHeader, old: 
     image
 }
 
+/// Tells `machine` that the file of segment `seq` is new, so that it computes fingerprints as in a broker.
+pub fn note_zeroed(machine: &mut CommitMachine, seq: u64, segment_bytes: u64) {
+    machine.on_fingerprints(seq, Fingerprints::of_zeros(segment_bytes));
+}
+
 /// Whether nothing has been written to a segment from `position` on.
 pub(super) fn is_unwritten(image: &[u8], position: u64) -> bool {
     let mut window = Window::new(Box::new(ImageSource(image.to_vec())));
@@ -49,8 +54,7 @@ impl Sim {
         let blank = blank_segment(seq, epoch);
         let old = match &self.new_files {
             NewFiles::Zeroed => {
-                self.machine
-                    .on_fingerprints(seq, Fingerprints::of_zeros(SEGMENT_BYTES));
+                note_zeroed(&mut self.machine, seq, SEGMENT_BYTES);
                 return blank;
             }
             NewFiles::Reused => earlier_content(&self.durable),
