@@ -75,7 +75,7 @@ impl LogIndex {
     /// Notes a record extent that became durable. If its back pointer `prev` is not the newest extent in the index,
     /// `prev` leads to truncated data that may be unreadable. The extent then starts a new interval, so that walks stop
     /// at it and never follow `prev`.
-    #[inline]
+    #[inline(always)]
     pub fn on_extent(&mut self, offset: u64, place: Place, prev: Place, record_bytes: u64) {
         let before = self.last.unwrap_or(prev);
         let is_full = self.bytes_since_entry >= INDEX_EVERY_BYTES;

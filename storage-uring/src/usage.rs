@@ -476,7 +476,7 @@ impl SegmentTable {
         entry.event_bytes = entry.event_bytes.saturating_add(bytes);
     }
 
-    #[inline]
+    #[inline(always)]
     fn entry(&mut self, log: LogId, known: &mut UseSlot) -> &mut LogUse {
         let current = self.current;
         let segment = self.segments.entry(current).or_default();

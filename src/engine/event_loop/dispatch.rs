@@ -160,7 +160,7 @@ impl<H: Host> EventLoop<H> {
     }
 
     /// Returns the request unless the shard's leader holds or refuses it.
-    #[inline]
+    #[inline(always)]
     fn pass_leader(&mut self, ticket: Ticket, request: Request) -> Option<Request> {
         if self.cx.is_on_etcd() {
             self.leader.admit(&mut self.cx, ticket, request)

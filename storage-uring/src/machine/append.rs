@@ -280,13 +280,25 @@ impl CommitMachine {
         now_us: u64,
         record_len: usize,
     ) {
-        if let Some(open) = &self.open {
+        let fits = self.open.as_ref().is_some_and(|open| {
             let used = open.used + open.cost(&self.logs, log, generation, record_len);
-            let is_kept_free =
-                open.position + used as u64 > self.end_for_records(open.ordinal, reserve);
-            if used <= open.capacity && !is_kept_free {
-                return;
-            }
+            used <= open.capacity
+                && open.position + used as u64 <= self.end_for_records(open.ordinal, reserve)
+        });
+        if !fits {
+            self.open_next_group(log, reserve, now_us, record_len);
+        }
+    }
+
+    #[inline(never)]
+    fn open_next_group(
+        &mut self,
+        log: LogRef,
+        reserve: Option<ReserveUse>,
+        now_us: u64,
+        record_len: usize,
+    ) {
+        if self.open.is_some() {
             self.close_open();
         }
         let least =

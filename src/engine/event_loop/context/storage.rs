@@ -404,6 +404,7 @@ impl<H: Host> Context<H> {
         }
     }
 
+    #[inline(always)]
     fn remove_write(&mut self, token: u64) -> Option<Writer> {
         let (writer, _, tenant, bytes) = self.io.writes.remove(token)?;
         self.io.queued_bytes.release(tenant, bytes);

@@ -60,14 +60,24 @@ impl HeadTrim {
     }
 
     /// The newest trim in an append.
-    #[inline]
+    #[inline(always)]
     pub fn among<'a>(
         records: impl Iterator<Item = &'a [u8]> + Clone,
         labels: &[(usize, &[u8])],
     ) -> Option<Self> {
-        let is_copy = |mut label: &[u8]| {
-            label.get(2) == Some(&0xFF) && Mark::take(&mut label) == Ok(COPY_MARK)
-        };
+        // The publisher of a copy begins with a byte that no other one has.
+        if !labels.iter().any(|(_, label)| label.get(2) == Some(&0xFF)) {
+            return None;
+        }
+        Self::among_copies(records, labels)
+    }
+
+    #[cold]
+    fn among_copies<'a>(
+        records: impl Iterator<Item = &'a [u8]> + Clone,
+        labels: &[(usize, &[u8])],
+    ) -> Option<Self> {
+        let is_copy = |mut label: &[u8]| Mark::take(&mut label) == Ok(COPY_MARK);
         let mut runs = labels
             .iter()
             .enumerate()

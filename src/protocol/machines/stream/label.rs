@@ -126,11 +126,23 @@ impl Labels {
     }
 
     /// [`Self::set_marks`] for marks that lie in a frame.
+    #[inline]
     pub fn set_marks_in_place(&mut self, marks: Option<MarksView<'_>>, skip: usize) {
         self.bytes.clear();
         self.runs.clear();
         self.latest_time_us = None;
         let Some(marks) = marks else { return };
+        match marks.single() {
+            Some((mark, time_us)) if skip == 0 => {
+                self.bytes.extend_from_slice(mark);
+                self.end_label(0, 0, Some(time_us));
+            }
+            Some(_) | None => self.push_marks(marks, skip),
+        }
+    }
+
+    #[inline(never)]
+    fn push_marks(&mut self, marks: MarksView<'_>, skip: usize) {
         // Records without metadata need no label.
         let mut last = (&[0][..], None);
         for (index, (mark, time_us)) in marks.encoded().skip(skip).enumerate() {

@@ -202,6 +202,15 @@ pub struct MarksView<'a> {
 }
 
 impl<'a> MarksView<'a> {
+    /// The encoded mark and the time, if the batch is one record with a time.
+    #[inline]
+    pub(crate) fn single(self) -> Option<(&'a [u8], u64)> {
+        Some((
+            self.section,
+            u64::from_be_bytes(self.times.try_into().ok()?),
+        ))
+    }
+
     /// Each record's mark as it is encoded, and its time.
     #[inline]
     pub(crate) fn encoded(self) -> impl Iterator<Item = (&'a [u8], Option<u64>)> {

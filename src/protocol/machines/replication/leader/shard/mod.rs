@@ -521,7 +521,7 @@ impl<G: ReportGate> ShardLeader<G> {
     }
 
     /// When [`Self::on_time`] is next due; `None` if no timer is running, as on an idle shard.
-    #[inline]
+    #[inline(always)]
     pub fn next_deadline(&self) -> Option<MonoTime> {
         if !self.may_ship() {
             return None;
