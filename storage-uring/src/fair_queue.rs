@@ -89,6 +89,7 @@ pub struct FairQueue {
 }
 
 impl FairQueue {
+    #[inline]
     fn class(&self, class: usize) -> &Class {
         self.classes.get(class).unwrap_or(&NEW_CLASS)
     }
@@ -100,6 +101,7 @@ impl FairQueue {
         &mut self.classes[class]
     }
 
+    #[inline]
     fn virtual_time(&self, class: usize) -> u128 {
         self.class(class).virtual_time.max(self.floor)
     }
@@ -115,6 +117,7 @@ impl FairQueue {
     }
 
     /// How long the class has to wait for its rate; zero if it need not.
+    #[inline]
     pub fn wait(&self, class: usize, now: Duration) -> Duration {
         let rate = self.class(class).rate.as_ref();
         rate.map_or(Duration::ZERO, |it| it.wait_for(0, now))
@@ -124,7 +127,11 @@ impl FairQueue {
     pub fn charge(&mut self, class: usize, cost: u64, now: Duration) {
         let start = self.virtual_time(class);
         let class = self.class_mut(class);
-        let weighted = cost.saturating_mul(1 << FRACTION_BITS) / u64::from(class.weight);
+        let mut weighted = cost.saturating_mul(1 << FRACTION_BITS);
+        // A link is charged for every batch, at the weight 1, and a division is slow.
+        if class.weight > 1 {
+            weighted /= u64::from(class.weight);
+        }
         class.virtual_time = start + u128::from(weighted);
         if let Some(rate) = &mut class.rate {
             rate.charge(cost, now);

@@ -190,6 +190,14 @@ impl<T> Queues<T> {
         order: &mut FairQueue,
         may_go: impl Fn(Tenant) -> bool,
     ) -> Option<T> {
+        let first = *self.waiting.front()?;
+        let queue = &mut self.by_tenant[first.0];
+        // A tenant that is alone, and has more to come, leaves the list of waiting ones as it is.
+        if self.waiting.len() == 1 && queue.len() > 1 {
+            order.next(may_go(first).then_some(first.0), Duration::ZERO)?;
+            self.len -= 1;
+            return queue.pop_front();
+        }
         let ready = self.tenants().filter(|it| may_go(*it)).map(|it| it.0);
         let next = order.next(ready, Duration::ZERO)?;
         self.pop(|it| it.0 == next)
