@@ -12,7 +12,7 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use super::files::allocate_zeros;
-use super::{PoolGauges, Worker, EXTENT_STEP_BYTES};
+use super::{PoolGauges, Worker, READY_SEGMENTS};
 use crate::config::SegmentZeros;
 use crate::disk_share::{FOREGROUND_WEIGHT, MAX_WEIGHT, OPERATION_BYTES};
 use crate::faults::FaultOp;
@@ -22,12 +22,12 @@ use crate::slab::{Region, SlabWriter};
 const LONG_STEP_BYTES: u64 = 1 << 20;
 /// Bytes of zeros per write beside commits. A commit may have to wait for one such write.
 const SHORT_STEP_BYTES: u64 = 128 << 10;
+/// Bytes per `fallocate`.
+const ALLOCATION_STEP_BYTES: u64 = 8 << 20;
 /// From this size on, zeroing a commit's bytes costs more than the further flush that it saves.
 pub(super) const LARGE_COMMIT_BYTES: u64 = OPERATION_BYTES;
 /// The time over which the size of commits is averaged.
 const WINDOW: Duration = Duration::from_millis(100);
-/// The number of ready segments that a core keeps beside the one it writes.
-const READY_SEGMENTS: u64 = 2;
 
 /// The zeros that all segment threads write. They lie on one huge page, so the kernel pins one page per write instead
 /// of 256. That saves CPU time, and the threads may all share a single CPU.
@@ -127,7 +127,7 @@ impl Worker {
         while at < segment_bytes {
             let inputs = self.fill_inputs();
             let left = segment_bytes - at;
-            let range_bytes = left.min(EXTENT_STEP_BYTES);
+            let range_bytes = left.min(ALLOCATION_STEP_BYTES);
             let cost = if inputs.skips_zeros() && allocate_zeros(file, at, range_bytes)? {
                 has_allocated = true;
                 at += range_bytes;

@@ -51,8 +51,8 @@ const TICK: Duration = Duration::from_millis(200);
 const CLOSE_AFTER: Duration = Duration::from_millis(300);
 /// Capacity of the request and event queues; a core has only a few requests pending.
 const QUEUE: usize = 16;
-/// How much of a file is allocated or returned in one step.
-const EXTENT_STEP_BYTES: u64 = 8 << 20;
+/// The number of ready segments that a core keeps beside the one it writes.
+const READY_SEGMENTS: u64 = 2;
 
 enum Request {
     Next,

@@ -10,11 +10,14 @@ use std::sync::atomic::Ordering;
 
 use super::files::{is_unshared, write_aligned};
 use super::spares::{Content, Spare};
-use super::{Worker, EXTENT_STEP_BYTES};
-use crate::disk_share::{FOREGROUND_WEIGHT, OPERATION_BYTES};
+use super::{Worker, READY_SEGMENTS};
+use crate::disk_share::FOREGROUND_WEIGHT;
 use crate::faults::FaultOp;
 use crate::format::reuse::{self, Fingerprints};
 use crate::segment_index::fingerprints;
+
+/// Discarding a block can take as long as writing it, and a commit may have to wait for one step.
+pub(super) const REMOVAL_STEP_BYTES: u64 = 2 << 20;
 
 /// A segment's former file, under the name of a spare.
 pub(super) struct OldFile {
@@ -101,8 +104,8 @@ impl Worker {
         Ok(())
     }
 
-    /// Removes a file, and returns its blocks in paced steps unless space is short. Each step is synced, because a file
-    /// system that discards blocks does so for a whole journal commit at once.
+    /// Removes a file, and returns its blocks in paced steps unless space or segments are short. Each step is synced,
+    /// because a file system that discards blocks does so for a whole journal commit at once.
     pub(super) fn remove_in_steps(&mut self, path: &Path) -> io::Result<()> {
         let file = self.open(path, false, false);
         std::fs::remove_file(path)?;
@@ -112,13 +115,14 @@ impl Worker {
         let found = file.metadata()?;
         let mut len = found.len();
         let mut share = self.begin_job();
-        while len > EXTENT_STEP_BYTES && found.nlink() == 0 && !self.must_hurry() {
-            len -= EXTENT_STEP_BYTES;
+        while len > REMOVAL_STEP_BYTES && found.nlink() == 0 && !self.must_hurry() {
+            len -= REMOVAL_STEP_BYTES;
             if file.set_len(len).and_then(|()| file.sync_data()).is_err() {
                 // Closing the file returns the rest.
                 break;
             }
-            self.end_step(&mut share, OPERATION_BYTES, FOREGROUND_WEIGHT / 2);
+            // Space returns at least twice as fast as commits take it.
+            self.end_step(&mut share, REMOVAL_STEP_BYTES, 2 * FOREGROUND_WEIGHT);
         }
         Ok(())
     }
@@ -126,6 +130,7 @@ impl Worker {
     fn must_hurry(&self) -> bool {
         self.stopped
             || self.gauges.no_space.load(Ordering::Relaxed)
-            || self.gauges.is_waited_for.load(Ordering::Relaxed)
+            || self.gauges.low_space.load(Ordering::Relaxed)
+            || self.pending as u64 >= READY_SEGMENTS
     }
 }

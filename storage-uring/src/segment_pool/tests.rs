@@ -2,10 +2,10 @@
 
 use std::os::unix::fs::FileExt;
 
+use super::recycling::REMOVAL_STEP_BYTES;
 use super::*;
 use crate::config::SegmentZeros;
 use crate::datadir::{DataDir, SEQUENCE_MAX};
-use crate::disk_share::OPERATION_BYTES;
 use crate::format::is_zero;
 use crate::recovery::{ImageSource, Window};
 
@@ -124,7 +124,7 @@ fn a_file_is_removed_in_steps_unless_somebody_else_has_it() {
     for (is_open, is_linked, steps) in [(false, false, 3), (true, false, 0), (false, true, 0)] {
         let mut sealed = Sealed::new();
         let file = File::create(&sealed.segment).expect("creates");
-        file.set_len(4 * EXTENT_STEP_BYTES).expect("grows");
+        file.set_len(4 * REMOVAL_STEP_BYTES).expect("grows");
         let _reader = is_open.then_some(file);
         if is_linked {
             std::fs::hard_link(&sealed.segment, sealed.segment.with_file_name("copy"))
@@ -136,7 +136,7 @@ fn a_file_is_removed_in_steps_unless_somebody_else_has_it() {
             .expect("removes");
         assert!(!sealed.segment.exists());
         let cost = sealed.worker.gauges.upkeep_cost.load(Ordering::Relaxed);
-        assert_eq!(cost, steps * OPERATION_BYTES);
+        assert_eq!(cost, steps * REMOVAL_STEP_BYTES);
     }
 }
 
