@@ -160,7 +160,7 @@ impl<H: Host> EventLoop<H> {
     }
 
     /// Returns the request unless the shard's leader holds or refuses it.
-    #[inline]
+    #[inline(always)]
     fn pass_leader(&mut self, ticket: Ticket, request: Request) -> Option<Request> {
         if self.cx.is_on_etcd() {
             self.leader.admit(&mut self.cx, ticket, request)
@@ -323,6 +323,7 @@ impl<H: Host> EventLoop<H> {
         self.cx.storage.poll_completions(&mut completions);
         self.cx.note_device_progress();
         if !completions.is_empty() {
+            self.cx.prefetch_writers(&completions);
             self.copy_commit_totals();
         }
         for done in completions.drain(..) {

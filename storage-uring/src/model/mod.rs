@@ -2,6 +2,7 @@
 //! damage the stored bytes.
 
 mod against_plain;
+mod commit_latency;
 mod commit_offsets;
 mod damage;
 mod damaged_copies;
@@ -18,6 +19,7 @@ mod reclaim;
 mod regrouping;
 mod repair;
 mod reset;
+mod reuse;
 mod rewriting;
 mod rewritten_damage;
 mod saturation;

@@ -14,7 +14,8 @@ use felix_uring_protocol::machines::stream::{HeadTrim, Labels, PlainRun};
 use felix_uring_protocol::wire::internal::FetchAnswer;
 use storage_uring::format::record::RECORD_HEADER_BYTES;
 use storage_uring::{
-    AppendError, ControlEvent, LogError, LogKind, LogName, LogRef, ReadBatch, ReadError, ReserveUse,
+    AppendError, Completion, ControlEvent, LogError, LogKind, LogName, LogRef, ReadBatch,
+    ReadError, ReserveUse,
 };
 
 use super::{Context, Failure, Slots, StreamReply, Ticket, WatchRead};
@@ -378,6 +379,15 @@ impl<H: Host> Context<H> {
         queued.inspect_err(|_| self.cancel_write(token))
     }
 
+    /// Loads the writers and waiters of these completions into the CPU's cache. In a loop this short the misses overlap.
+    pub(crate) fn prefetch_writers(&self, completions: &[Completion]) {
+        for done in completions {
+            if let Some((Writer::Publish(ticket, _), ..)) = self.io.writes.get(done.token) {
+                self.prefetch_waiter(*ticket);
+            }
+        }
+    }
+
     /// Call it when the write has completed.
     pub(crate) fn take_writer(&mut self, token: u64) -> Option<Writer> {
         self.remove_write(token)
@@ -394,6 +404,7 @@ impl<H: Host> Context<H> {
         }
     }
 
+    #[inline(always)]
     fn remove_write(&mut self, token: u64) -> Option<Writer> {
         let (writer, _, tenant, bytes) = self.io.writes.remove(token)?;
         self.io.queued_bytes.release(tenant, bytes);
