@@ -266,6 +266,9 @@ impl Core {
             env.plan.legacy_nodes.contains(&true),
             env.has_checkpoints,
         );
+        if env.tenancy.has_wide_limits {
+            limits.bulk_piece_bytes = 1 << 20;
+        }
         if env.tenancy.has_narrow_windows {
             limits.first_window_bytes = 100;
         }
