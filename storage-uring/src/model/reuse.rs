@@ -188,3 +188,18 @@ fn a_damaged_trailer_costs_no_record() {
     images.get_mut(&1).expect("exists")[SEGMENT_BYTES as usize..].fill(3);
     rig.check_cut(images, &mut Rng(1));
 }
+
+/// The device compares all fingerprints that it gets back with their file.
+#[test]
+fn an_undone_write_leaves_no_wrong_fingerprints() {
+    let mut rig = written(NewFiles::Reused, 50);
+    submit(&mut rig, 2, 50);
+    let write = rig.sim.pending.remove(0).action;
+    rig.begin_refusal(&write);
+    let machine = &mut rig.sim.machine;
+    machine.on_write_done(super::write_id(&write), &write, Err(libc::ENOSPC), 0);
+    rig.settle();
+    submit(&mut rig, 2, 50);
+    rig.settle();
+    assert_eq!(rig.sim.machine.durable_segment(), 2);
+}
