@@ -180,6 +180,8 @@ fn a_small_disk_is_filled_and_drained_three_times() {
             let log = storage.open_log(&name(0)).expect("opens");
             check_held(&storage, log).await;
             drain(&storage, log).await;
+            // Appends go on as soon as one file is reused, when the disk is still nearly full.
+            until("the rest is freed", || storage.stats().segments < 5).await;
             storage.close().await.expect("closes");
         });
         println!("round {round}: {filled} records until full");
