@@ -75,7 +75,7 @@ fn get_reads_the_disk(world: &mut World, key: &str) -> bool {
 
 /// The value is never committed, so the get must fail.
 fn a_leader_is_deposed_while_it_reads_a_value(world: &mut World) {
-    // Each start draws anew whether values fit in memory.
+    // Each start draws at random whether values fit in memory.
     let evicts_values = (0..30).any(|start| {
         let key = format!("k{start}");
         world.kill(0);

@@ -196,7 +196,7 @@ fn an_idle_companion_log_is_matched_again_after_a_reconnection_even_if_emptied()
             answer_all(&mut lead, follower, &logs);
         }
         assert!(lead.leader.is_open());
-        // News of the main log makes the leader notice that its companions are idle.
+        // A change of the main log makes the leader notice that its companions are idle.
         lead.append(10);
         lead.leader.on_peer_up(B);
         assert!(lead.leader.short_paths_agree(lead.now));
