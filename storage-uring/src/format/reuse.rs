@@ -121,6 +121,10 @@ impl Fingerprints {
         })
     }
 
+    pub(crate) fn is_reused(&self) -> bool {
+        self.is_reused
+    }
+
     pub(crate) fn table(&self) -> &[u8] {
         self.sectors.as_flattened()
     }

@@ -208,9 +208,7 @@ impl CommitMachine {
         };
         let bytes = closed.draft.bytes_mut();
         header.seal_summed(&self.config.uuid, bytes);
-        if let Some(fingerprints) = self.fingerprints.get_mut(&segment) {
-            fingerprints.on_group(&self.config.uuid, closed.position, bytes, closed.used);
-        }
+        self.fingerprint_group(segment, closed.position, bytes, closed.used);
         let flight = Flight {
             serial: self.next_serial,
             group: self.next_group,

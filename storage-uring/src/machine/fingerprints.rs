@@ -12,6 +12,31 @@ impl CommitMachine {
         self.fingerprints.insert(segment, fingerprints);
     }
 
+    /// Makes the core keep fingerprints from its next segment on, at the latest. Call it when a log gets a retention
+    /// limit, or a file is released. Until then the core may keep all its files for ever, and spares itself the hashing.
+    pub(crate) fn expect_reuse(&mut self) {
+        self.expects_reuse = true;
+    }
+
+    /// Records that a sealed and padded group of `used` bytes is written at `position`, and completes its header if the
+    /// segment is a reused one.
+    pub(super) fn fingerprint_group(
+        &mut self,
+        segment: u64,
+        position: u64,
+        group: &mut [u8],
+        used: usize,
+    ) {
+        let Some(fingerprints) = self.fingerprints.get_mut(&segment) else {
+            return;
+        };
+        if self.expects_reuse || fingerprints.is_reused() {
+            fingerprints.on_group(&self.config.uuid, position, group, used);
+        } else {
+            self.fingerprints.remove(&segment);
+        }
+    }
+
     /// A segment that takes no more writes, and what its file holds now.
     pub(crate) fn poll_fingerprints(&mut self) -> Option<(u64, Fingerprints)> {
         let oldest = self.fingerprints.first_entry()?;

@@ -262,6 +262,8 @@ pub struct CommitMachine {
     writes_out: writes::WritesInFlight,
     /// What the files of the ready and the unfinished segments hold, once the writes in flight have ended.
     fingerprints: BTreeMap<u64, Fingerprints>,
+    /// See `expect_reuse`.
+    expects_reuse: bool,
     completions: VecDeque<Completion>,
     /// Logs whose base rose and that `poll_raised` has not returned yet, each listed once.
     raised: VecDeque<LogRef>,
@@ -324,6 +326,7 @@ impl CommitMachine {
             outbox: VecDeque::new(),
             writes_out: writes::WritesInFlight::default(),
             fingerprints: BTreeMap::new(),
+            expects_reuse: false,
             completions: VecDeque::new(),
             raised: VecDeque::new(),
             spare_lists: Vec::new(),

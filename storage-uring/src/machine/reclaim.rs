@@ -156,6 +156,7 @@ impl CommitMachine {
         }
         if has_changed {
             self.reclaim.note_change();
+            self.expect_reuse();
         }
     }
 
@@ -512,6 +513,7 @@ impl CommitMachine {
         self.reclaim.freed = freed;
         self.reclaim.leaving = Some(segment);
         self.reclaim.note_change();
+        self.expect_reuse();
         self.outbox.push_back(Action::Free { segment, record });
     }
 }

@@ -379,6 +379,7 @@ impl CommitMachine {
                 self.reclaim.rewriting.in_progress = Some(noted);
                 self.reclaim.rewriting.has_missed_repair = false;
                 let plan = Box::new(plan);
+                self.expect_reuse();
                 self.outbox.push_back(Action::Rewrite { plan });
             }
         }

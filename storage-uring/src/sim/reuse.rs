@@ -32,8 +32,10 @@ pub fn reused_segment(machine: &mut CommitMachine, header: &SegmentHeader, old: 
     image
 }
 
-/// Tells `machine` that the file of segment `seq` is new, so that it computes fingerprints as in a broker.
+/// Tells `machine` that the file of segment `seq` is new, so that it computes fingerprints as in a broker with
+/// retention.
 pub fn note_zeroed(machine: &mut CommitMachine, seq: u64, segment_bytes: u64) {
+    machine.expect_reuse();
     machine.on_fingerprints(seq, Fingerprints::of_zeros(segment_bytes));
 }
 

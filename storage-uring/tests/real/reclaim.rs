@@ -106,6 +106,40 @@ fn old_segments_go_and_what_is_kept_stays() {
 }
 
 #[test]
+fn fingerprints_are_kept_only_once_files_may_be_reused() {
+    let limit = |bytes| Retention {
+        bytes,
+        ..Retention::default()
+    };
+    assert!(!has_fingerprints_after(limit(0), false));
+    assert!(has_fingerprints_after(limit(1 << 40), false));
+    assert!(has_fingerprints_after(limit(0), true));
+}
+
+/// Fills several segments twice, with or without a trim between, and looks for a file of fingerprints.
+fn has_fingerprints_after(retention: Retention, trims: bool) -> bool {
+    let dir = disk_dir();
+    on_core(config(dir.path()), move |storage| async move {
+        let log = storage.open_log(&name(0)).expect("opens");
+        storage.set_retention(log, retention);
+        fill(&storage, 0, 200).await;
+        if trims {
+            let trim = ControlEvent::Base(200);
+            storage.control(log, trim, 1_000, 0).expect("is taken");
+            storage.kick();
+            outcomes(&storage, 1).await;
+            let freed = || storage.stats().machine.segments_freed;
+            until("a segment is freed", || freed() > 0).await;
+        }
+        fill(&storage, 0, 400).await;
+        storage.close().await.expect("closes");
+    });
+    let files = std::fs::read_dir(dir.path().join("core-log/0")).expect("lists");
+    let mut paths = files.map(|file| file.expect("is listed").path());
+    paths.any(|path| path.extension().is_some_and(|ending| ending == "fxp"))
+}
+
+#[test]
 fn files_of_old_segments_are_used_again() {
     for zeros in [SegmentZeros::WhileTheyPay, SegmentZeros::Never] {
         use_old_segments_again(zeros);
