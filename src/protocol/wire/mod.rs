@@ -4,4 +4,5 @@
 pub mod client;
 #[allow(missing_docs, reason = "fields have the protocol's names")]
 pub mod internal;
+mod pieces;
 pub mod routing;

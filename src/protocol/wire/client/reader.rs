@@ -17,6 +17,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use super::flags::{Flags, Layout};
 use super::frame::{Frame, FrameHeader, HeaderError, HEADER_BYTES};
 use crate::limits::{MAX_CLIENT_FRAME_BYTES, MAX_UNAUTHENTICATED_FRAME_BYTES};
+use crate::wire::pieces::join;
 
 /// The longest oversized frame that is read and thrown away; a longer one ends the stream.
 pub const MAX_DISCARDED_FRAME_BYTES: u32 = 64 << 20;
@@ -240,24 +241,22 @@ impl FrameReader {
                 return Some(taken);
             }
         }
-        while self.partial.len() < want {
-            let missing = want - self.partial.len();
-            let step = missing.min(self.pieces.front()?.len());
-            if self.partial.capacity() - self.partial.len() < step {
-                // Twice what has arrived keeps the copying linear; never more than the frame needs.
-                let mut room = self.partial.len();
-                for piece in &self.pieces {
-                    room += 2 * piece.len();
-                    if room >= missing {
-                        break;
-                    }
-                }
-                self.partial.reserve_exact(room.min(missing));
+        let missing = want - self.partial.len();
+        let mut arrived = 0;
+        for piece in &self.pieces {
+            arrived += piece.len();
+            if arrived >= missing {
+                break;
             }
-            let first = self.pieces.front_mut()?;
-            self.partial.extend_from_slice(&first[..step]);
-            first.advance(step);
-            self.drop_spent_piece();
+        }
+        if self.partial.capacity() - self.partial.len() < arrived.min(missing) {
+            // Twice what has arrived keeps the copying linear; never more than the frame needs.
+            let room = self.partial.len() + 2 * arrived;
+            self.partial.reserve_exact(room.min(missing));
+        }
+        join(&mut self.pieces, missing, &mut self.partial);
+        if arrived < missing {
+            return None;
         }
         Some(Bytes::from(std::mem::take(&mut self.partial)))
     }

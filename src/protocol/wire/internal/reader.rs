@@ -5,7 +5,7 @@
 //! Invariants:
 //! * The events depend on the bytes alone, never on how they were cut into chunks.
 //! * Memory grows with the bytes that arrived: beyond a first [`FIRST_RESERVE_BYTES`], never more
-//!   than twice what is there. An unknown kind's body is never kept.
+//!   than twice what is there, or twice the last frame that came in pieces. An unknown kind's body is never kept.
 //! * A frame that arrived within one chunk is a slice of it; any other is copied once (moved
 //!   again at most when the buffer doubles).
 //! * After a fatal event there are no more events and nothing is kept.
@@ -19,9 +19,12 @@ use super::header::{correlation_of, Header, CORRELATION_BYTES, HEADER_BYTES};
 use super::kind::{ExtensionKind, Kind};
 use crate::ids::{CorrelationId, Offset};
 use crate::limits::MAX_INTERNAL_BODY_BYTES;
+use crate::wire::pieces::join;
 
 /// What a frame in pieces may reserve before its bytes are there.
 const FIRST_RESERVE_BYTES: usize = 16 << 10;
+/// The same after a large frame. The next is mostly as large, and growing its buffer would copy its start twice.
+const MAX_FIRST_RESERVE_BYTES: usize = 128 << 10;
 
 /// What the reader saw, in stream order.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -95,6 +98,7 @@ pub struct FrameReader {
     pending: VecDeque<Bytes>,
     pending_bytes: usize,
     body_limit_bytes: u32,
+    first_reserve_bytes: usize,
 }
 
 impl Default for FrameReader {
@@ -117,6 +121,7 @@ impl FrameReader {
             pending: VecDeque::new(),
             pending_bytes: 0,
             body_limit_bytes: limit_bytes.min(MAX_INTERNAL_BODY_BYTES),
+            first_reserve_bytes: FIRST_RESERVE_BYTES,
         }
     }
 
@@ -256,13 +261,18 @@ impl FrameReader {
             self.state = BETWEEN_FRAMES;
             return Some(Some(Frame::of(kind, body)));
         }
-        while partial.len() < length {
-            let chunk = self.pending.front()?;
-            let taken = chunk.len().min(length - partial.len());
-            reserve(partial, taken, self.pending_bytes, length);
-            partial.extend_from_slice(&chunk[..taken]);
-            consume(&mut self.pending, &mut self.pending_bytes, taken);
+        let taken = self.pending_bytes.min(length - partial.len());
+        if partial.capacity() - partial.len() < taken {
+            let arrived = partial.len() + self.pending_bytes;
+            let capacity = length.min(self.first_reserve_bytes.max(2 * arrived));
+            partial.reserve_exact(capacity - partial.len());
         }
+        join(&mut self.pending, taken, partial);
+        self.pending_bytes -= taken;
+        if partial.len() < length {
+            return None;
+        }
+        self.first_reserve_bytes = (2 * length).clamp(FIRST_RESERVE_BYTES, MAX_FIRST_RESERVE_BYTES);
         let body = Bytes::from(std::mem::take(partial));
         self.state = BETWEEN_FRAMES;
         Some(Some(Frame::of(kind, body)))
@@ -331,17 +341,6 @@ fn consume(pending: &mut VecDeque<Bytes>, pending_bytes: &mut usize, bytes: usiz
             pending.pop_front();
         }
     }
-}
-
-/// Makes room for `taken` more bytes: all of the frame when it is small or mostly here, else
-/// twice what has arrived.
-fn reserve(partial: &mut Vec<u8>, taken: usize, pending_bytes: usize, length: usize) {
-    if partial.capacity() - partial.len() >= taken {
-        return;
-    }
-    let arrived = partial.len() + pending_bytes;
-    let target = length.min(FIRST_RESERVE_BYTES.max(2 * arrived));
-    partial.reserve_exact(target.max(partial.len() + taken) - partial.len());
 }
 
 #[cfg(test)]
