@@ -353,12 +353,7 @@ impl Planner<'_> {
             return Ok(plan);
         };
         if (old.shards, old.routing) != (wanted.shards, wanted.routing) {
-            return refuse(format!(
-                "has shards = {} and routing = {:?}, which cannot change; \
-                 write those, or use another name",
-                old.shards,
-                old.routing.name()
-            ));
+            return refuse(super::shards::fixed_width(view, name));
         }
         let new = Spec {
             replicas,

@@ -22,12 +22,14 @@ use super::nesting::refuse_nested;
 use super::restore::refuse_restoring;
 use super::session::{expect_state, seconds, size_up_to, Consent, Plan};
 use super::sharded::{change, create, pending, Outdated};
+use super::shards::fixed_width;
 use super::tenant::TenantSettings;
 use super::Result;
 use crate::exit::CommandError;
 
 /// From this many replicas on a majority outlives the loss of one, and a new name is `quorum`.
 const QUORUM_FROM: u16 = 3;
+const NOT_DECLARED: &str = "it does not exist; declare it with `felix-uring cluster create`";
 
 #[derive(Debug, Clone)]
 pub(super) enum Subject {
@@ -187,7 +189,7 @@ impl Declaration {
 pub(crate) struct Create {
     #[command(flatten)]
     declaration: Declaration,
-    /// How many shards; fixed for the life of the name
+    /// How many shards; fixed for the life of the name. Give a busy one a multiple of the data cores of all brokers
     #[arg(long, value_name = "N", default_value_t = 1, conflicts_with = "jwks_file", value_parser = value_parser!(u32).range(1..=catalog::MAX_SHARDS as i64))]
     shards: u32,
     /// How a key finds its shard of a stream; fixed for the life of the name
@@ -230,6 +232,13 @@ impl Create {
         };
         refuse_restoring(view, name)?;
         if let Some(old) = view.specs.get(name) {
+            usage_unless(
+                (old.shards, old.routing) == (self.shards, self.routing),
+                format!(
+                    "{name} exists already, with other settings: it {}",
+                    fixed_width(view, name)
+                ),
+            )?;
             let spec = self.spec(view, name, (old.first_generation, old.first_offset))?;
             let unknown = old.unknown.clone();
             return unchanged(Spec { unknown, ..spec } == **old, &name.to_string());
@@ -338,6 +347,12 @@ pub(crate) struct Set {
     admins: Admins,
     #[command(flatten)]
     consent: Consent,
+    /// Fixed for the life of the name; accepted only to say what to do instead
+    #[arg(long, hide = true)]
+    shards: Option<String>,
+    /// Fixed like --shards
+    #[arg(long, hide = true)]
+    routing: Option<String>,
     #[arg(skip)]
     outdated: Outdated,
 }
@@ -349,6 +364,9 @@ impl Set {
             tenant,
             sharding,
         } = &self.declaration;
+        if self.shards.is_some() || self.routing.is_some() {
+            return Err(CommandError::usage(self.explain_fixed_width()?));
+        }
         let given = (
             self.limits != Limits::default(),
             !tenant.is_empty() || *sharding != Sharding::default(),
@@ -361,6 +379,15 @@ impl Set {
             |view| self.plan(view, &effects),
             |view| self.declaration.pending(view),
         )
+    }
+
+    fn explain_fixed_width(&self) -> Result<String> {
+        let Subject::Sharded(name) = &self.declaration.name else {
+            return Ok("--shards and --routing are for streams and caches".to_owned());
+        };
+        let view = self.consent.access.open()?.load()?;
+        usage_unless(view.specs.contains_key(name), NOT_DECLARED)?;
+        Ok(format!("{name} {}", fixed_width(&view, name)))
     }
 
     fn plan(&self, view: &View, effects: &Effects) -> Result<Plan> {
@@ -396,9 +423,7 @@ impl Set {
                     vec![Step::put(&Key::Cluster, cluster.revision, &next)],
                 ))
             }
-            _ => Err(CommandError::usage(
-                "it does not exist; declare it with `felix-uring cluster create`",
-            )),
+            _ => Err(CommandError::usage(NOT_DECLARED)),
         }
     }
 

@@ -3,7 +3,7 @@
 pub(crate) mod access;
 mod apply;
 mod brokers;
-mod client_ports;
+pub(crate) mod client_ports;
 mod declare;
 mod dump;
 mod effects;
@@ -18,6 +18,7 @@ pub(crate) mod restore;
 pub(crate) mod retention;
 mod session;
 mod sharded;
+mod shards;
 mod status;
 mod tenant;
 mod undo;
@@ -47,6 +48,9 @@ pub(super) enum Command {
     /// List the tenants with their key ids and quotas, and the streams and caches with their retention and sizes
     #[command(after_help = "Example:\n  felix-uring cluster list")]
     List(list::List),
+    /// List the shards of a stream or cache, each with its leader, its core there, and its size
+    #[command(after_help = "Example:\n  felix-uring cluster shards stream/t1/default/orders")]
+    Shards(shards::Shards),
     /// List the moves in progress and those that wait
     #[command(after_help = "Example:\n  felix-uring cluster plan")]
     Plan(session::Access),
@@ -122,6 +126,7 @@ pub(super) fn run(command: &Command, out: &mut dyn Write) -> Result<Exit> {
         Command::Status(args) => return args.run(out),
         Command::Plan(access) => status::plan(access, out),
         Command::List(args) => args.run(out),
+        Command::Shards(args) => args.run(out),
         Command::Init(args) => args.run(out),
         Command::Create(args) => args.run(out),
         Command::Set(args) => args.run(out),

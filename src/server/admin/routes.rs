@@ -1,10 +1,12 @@
 //! What each path of the admin port answers.
 
+use std::collections::BTreeMap;
 use std::time::Instant;
 
 use felix_uring_protocol::backup::CatalogDigests;
 use felix_uring_protocol::catalog::etcd::health::CAUSES;
 use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::ids::NodeId;
 use hyper::header::{HeaderValue, ALLOW, CACHE_CONTROL, CONTENT_TYPE};
 use hyper::{Response, StatusCode};
 use serde_json::json;
@@ -63,7 +65,23 @@ fn sizes(state: &SharedState) -> Response<String> {
         .map(|(id, bytes)| (id.to_string(), json!(bytes)))
         .collect();
     let (node_id, headroom_bytes) = (&state.info().node_id, state.headroom_bytes());
-    ok(&json!({ "node_id": node_id, "headroom_bytes": headroom_bytes, "shards": shards }))
+    ok(&json!({
+        "node_id": node_id, "headroom_bytes": headroom_bytes, "shards": shards,
+        "cores": cores_of_led_shards(state).unwrap_or_default(),
+    }))
+}
+
+/// Read from the route table, which also has the shards that have stored nothing yet.
+fn cores_of_led_shards(state: &SharedState) -> Option<BTreeMap<String, u16>> {
+    let me = NodeId::new(&state.info().node_id).ok()?;
+    let cores = state.info().cores as u16;
+    let table = state.routing.routes(&state.routing.catalog()?, &me, cores);
+    let mut found = BTreeMap::new();
+    for core in 0..cores {
+        let led = table.shards_on(core).filter(|route| route.is_local);
+        found.extend(led.map(|route| (route.shard_id.to_string(), core)));
+    }
+    Some(found)
 }
 
 fn digests(state: &SharedState) -> Response<String> {
