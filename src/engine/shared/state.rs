@@ -75,6 +75,7 @@ pub struct SharedState {
     catalog_wanted: AtomicBool,
     lookup_wanted: AtomicBool,
     certificate_expiry: Mutex<Vec<(&'static str, i64)>>,
+    client_certificate: Mutex<Value>,
     cores: Vec<Mutex<Option<Published>>>,
     catalog: Mutex<Option<CatalogSnapshot>>,
     member: Mutex<Option<MemberSnapshot>>,
@@ -124,6 +125,7 @@ impl SharedState {
             catalog_wanted: AtomicBool::new(false),
             lookup_wanted: AtomicBool::new(false),
             certificate_expiry: Mutex::default(),
+            client_certificate: Mutex::default(),
             cores,
             catalog: Mutex::new(None),
             member: Mutex::new(None),
@@ -196,6 +198,17 @@ impl SharedState {
 
     pub fn certificate_expiry(&self) -> Vec<(&'static str, i64)> {
         lock(&self.certificate_expiry).clone()
+    }
+
+    /// Describes the certificate that clients are shown, for `/status`.
+    #[doc(hidden)]
+    pub fn publish_client_certificate(&self, description: Value) {
+        *lock(&self.client_certificate) = description;
+    }
+
+    #[doc(hidden)]
+    pub fn client_certificate(&self) -> Value {
+        lock(&self.client_certificate).clone()
     }
 
     /// Replaces what is known of core `index`; a core that does not exist is a bug of the caller
