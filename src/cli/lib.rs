@@ -13,6 +13,7 @@ mod backup;
 mod catalog;
 mod certs;
 mod check;
+mod client_trust;
 mod cluster;
 mod data;
 mod exit;

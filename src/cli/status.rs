@@ -8,12 +8,14 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use felix_uring_protocol::units::{parse_duration, time_flag};
-use felix_uring_server::admin::health::problems;
+use felix_uring_server::admin::health::{items, problems};
 use felix_uring_server::admin::{AdminClient, HttpError, HttpResponse};
 use felix_uring_server::config::AdminArgs;
 use felix_uring_server::logging::one_line;
+use felix_uring_server::tls::served::{ClientTrust, ServedCertificate};
 use serde_json::{json, Value};
 
+use super::client_trust::TrustArgs;
 use super::exit::{output_error, CommandError, Exit};
 pub(super) use page::{fill, table};
 use page::{lag_text, ready_text, status_text};
@@ -44,8 +46,8 @@ pub(super) struct StatusArgs {
     /// Only ask whether the broker takes work: status 0 when every one does, 1 when one does not
     #[arg(long)]
     ready: bool,
-    /// Exit with 1 if anything needs attention, such as a failed, leaderless or under-replicated shard. Only a
-    /// shard's leader sees its followers lag, so name every broker
+    /// Exit with 1 if anything needs attention, such as a failed, leaderless or under-replicated shard, or a
+    /// certificate that clients refuse. Only a shard's leader sees its followers lag, so name every broker
     #[arg(long, conflicts_with = "ready")]
     check: bool,
     /// Ask again until --check, or --ready if given, passes
@@ -65,6 +67,33 @@ pub(super) struct StatusArgs {
     timeout_ms: u64,
     #[command(flatten)]
     admin: AdminArgs,
+    #[command(flatten)]
+    trust: TrustArgs,
+}
+
+/// What one broker has answered.
+enum Answer {
+    /// Its `/status`, whose `problems` grow when it is compared with the other brokers.
+    Status(Value),
+    /// The line for `--ready` or `--lag`, and whether the broker has passed.
+    Line(String, bool),
+}
+
+impl Answer {
+    fn has_passed(&self) -> bool {
+        match self {
+            Self::Status(status) => items(&status["problems"]).is_empty(),
+            Self::Line(_, has_passed) => *has_passed,
+        }
+    }
+
+    fn into_text(self, as_json: bool) -> String {
+        match self {
+            Self::Status(status) if as_json => status.to_string(),
+            Self::Status(status) => status_text(&status),
+            Self::Line(line, _) => line,
+        }
+    }
 }
 
 /// The admin port of one broker.
@@ -106,12 +135,19 @@ pub(super) fn run(args: &StatusArgs, out: &mut dyn Write) -> Result<Exit, Comman
         .map(|text| resolve(&client, text, timeout))
         .collect::<Result<Vec<_>, _>>()?;
     let (started, is_judged) = (Instant::now(), args.ready || args.check || args.wait);
+    let trust = (is_judged && !args.ready).then(|| args.trust.load());
+    let trust = trust.transpose()?;
     if args.wait && !args.ready {
         await_fresh_reports(args.timeout);
     }
     let answers = loop {
-        let answers: Vec<_> = ports.iter().map(|port| one(args, port)).collect();
-        let has_passed = answers.iter().all(|it| matches!(it, Ok((_, true))));
+        let mut answers: Vec<_> = ports.iter().map(|port| one(args, port)).collect();
+        if let Some(trust) = &trust {
+            add_refused_certificates(&mut answers, trust);
+        }
+        let has_passed = answers
+            .iter()
+            .all(|answer| answer.as_ref().is_ok_and(Answer::has_passed));
         let is_refused = answers
             .iter()
             .any(|it| matches!(it, Err(error) if error.exit == Exit::Refused));
@@ -124,11 +160,11 @@ pub(super) fn run(args: &StatusArgs, out: &mut dyn Write) -> Result<Exit, Comman
     let mut problems = Vec::new();
     for answer in answers {
         match answer {
-            Ok((line, has_passed)) => {
-                writeln!(out, "{line}").map_err(output_error)?;
-                if is_judged && !has_passed && exit == Exit::Done {
+            Ok(answer) => {
+                if is_judged && !answer.has_passed() && exit == Exit::Done {
                     exit = Exit::Failed;
                 }
+                writeln!(out, "{}", answer.into_text(args.json)).map_err(output_error)?;
             }
             Err(error) => {
                 exit = error.exit;
@@ -140,6 +176,23 @@ pub(super) fn run(args: &StatusArgs, out: &mut dyn Write) -> Result<Exit, Comman
         Ok(exit)
     } else {
         Err(CommandError::new(exit, problems.join("\n")))
+    }
+}
+
+/// Adds a problem to the status of each broker whose certificate clients would refuse.
+fn add_refused_certificates(answers: &mut [Result<Answer, CommandError>], trust: &ClientTrust) {
+    let mut statuses = Vec::from_iter(answers.iter_mut().filter_map(|answer| match answer {
+        Ok(Answer::Status(status)) => Some(status),
+        _ => None,
+    }));
+    let served = statuses
+        .iter()
+        .filter_map(|status| ServedCertificate::from_status(status));
+    for (node, message) in trust.refusals(&Vec::from_iter(served), super::now_s()) {
+        let status = statuses.iter_mut().find(|status| status["node_id"] == node);
+        if let Some(problems) = status.and_then(|status| status["problems"].as_array_mut()) {
+            problems.push(message.into());
+        }
     }
 }
 
@@ -165,7 +218,7 @@ fn resolve<'a>(
         })
 }
 
-fn one(args: &StatusArgs, port: &Port) -> Result<(String, bool), CommandError> {
+fn one(args: &StatusArgs, port: &Port) -> Result<Answer, CommandError> {
     let addr = port.addr;
     if args.ready {
         let answer = port.get("/ready")?;
@@ -177,11 +230,11 @@ fn one(args: &StatusArgs, port: &Port) -> Result<(String, bool), CommandError> {
         } else {
             ready_text(addr, ready, &value)
         };
-        return Ok((line, ready));
+        return Ok(Answer::Line(line, ready));
     }
     if args.lag {
         let lag = fetch_lag(port)?;
-        return Ok((
+        return Ok(Answer::Line(
             if args.json {
                 lag.to_string()
             } else {
@@ -199,14 +252,8 @@ fn one(args: &StatusArgs, port: &Port) -> Result<(String, bool), CommandError> {
                 why: "/status is not JSON: is this a broker's admin address?",
             })
         })?;
-    let problems = problems(&value);
-    value["problems"] = json!(problems);
-    let line = if args.json {
-        value.to_string()
-    } else {
-        status_text(&value)
-    };
-    Ok((line, problems.is_empty()))
+    value["problems"] = json!(problems(&value));
+    Ok(Answer::Status(value))
 }
 
 fn fetch_lag(port: &Port) -> Result<Value, CommandError> {
@@ -252,6 +299,7 @@ mod tests {
             timeout: Duration::ZERO,
             lag: false,
             admin: AdminArgs::default(),
+            trust: TrustArgs::default(),
         };
         let mut out = Vec::new();
         let result = run(&args, &mut out);

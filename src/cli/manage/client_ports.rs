@@ -1,68 +1,137 @@
-//! Finds out whether the brokers' client ports answer from this host.
+//! Finds out whether clients on this host could connect to every broker.
 //!
-//! A QUIC server answers a packet of an unknown version with the versions that it speaks (RFC 9000, section 6). That
-//! takes no certificate and no token, and leaves nothing behind at the broker.
+//! A QUIC handshake shows that the client port takes connections, and brings the broker's certificate. It needs no
+//! token, and the connection is closed at once.
 
-use std::io;
-use std::net::{SocketAddr, ToSocketAddrs, UdpSocket};
+use std::error::Error;
+use std::sync::Arc;
 use std::time::Duration;
 
 use felix_uring_client::any_local;
 use felix_uring_protocol::catalog::etcd::health::Attention;
 use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::catalog::HostPort;
+use felix_uring_protocol::ids::NodeId;
+use felix_uring_server::tls::served::{unverified_client_config, ClientTrust, ServedCertificate};
+use futures_util::future::select_ok;
+use quinn::crypto::rustls::QuicClientConfig;
+use rustls::pki_types::CertificateDer;
+use serde_json::Value;
+use tokio::time::timeout;
 
 use super::brokers::in_parallel;
 
-const ATTEMPTS: usize = 4;
-const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
-/// The first byte of a long header, and a version that is reserved for forcing a negotiation.
-const HEADER: [u8; 5] = [0xc0, 0x1a, 0x2a, 0x3a, 0x4a];
-/// Servers may ignore a shorter first datagram.
-const PACKET_BYTES: usize = 1200;
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
+/// With QUIC's default of 333 ms, a lost packet would be sent again only once within the timeout.
+const INITIAL_RTT: Duration = Duration::from_millis(100);
+/// Long enough for the packet that closes the connection to leave.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// A problem for each registered broker whose advertised client address does not answer.
-pub(super) fn unreachable(view: &View) -> Vec<Attention> {
-    let registered = || view.nodes.iter().filter(|it| view.live.contains_key(it.0));
-    let failed = in_parallel(registered().map(|it| &it.1.client), |address| {
-        Some((address.clone(), reach(address).err()?))
-    });
-    let problems = registered().filter_map(|(id, node)| {
-        let (address, error) = failed.iter().find(|it| it.0 == node.client)?;
-        Some(Attention::new(
-            "client_port_unreachable",
-            format!("the client port of {id}, {address}, cannot be reached from here ({error})"),
-            "check the firewall (UDP) and client-advertise, or drain that broker. If this host is not meant to reach it, add --skip-client-ports",
-        ))
-    });
-    problems.collect()
-}
+type Chain = Vec<CertificateDer<'static>>;
 
-fn reach(address: &str) -> io::Result<()> {
-    let mut result = Err(io::Error::other("its name has no address"));
-    for remote in address.to_socket_addrs()? {
-        result = result.or_else(|_| negotiate(remote));
-    }
-    result
-}
-
-fn negotiate(remote: SocketAddr) -> io::Result<()> {
-    let socket = UdpSocket::bind(any_local(remote.is_ipv4()))?;
-    socket.connect(remote)?;
-    socket.set_read_timeout(Some(ATTEMPT_TIMEOUT))?;
-    // One connection id, behind its length, serves as both destination and source.
-    let ids = [&[8], &rand::random::<[u8; 8]>()[..]].concat().repeat(2);
-    let mut packet = [&HEADER[..], &ids].concat();
-    packet.resize(PACKET_BYTES, 0);
-    let expected = [&[0; 4][..], &ids].concat();
-    for _ in 0..ATTEMPTS {
-        socket.send(&packet)?;
-        let mut answer = [0; PACKET_BYTES];
-        match socket.recv(&mut answer) {
-            Ok(_) if answer[1..].starts_with(&expected) => return Ok(()),
-            Ok(_) => return Err(io::Error::other("the answer is not QUIC")),
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-            Err(error) => return Err(error),
+/// The problems that a client would have with the registered brokers. `statuses` are those that could be had.
+pub(super) fn examine(view: &View, statuses: &[Value], trust: &ClientTrust) -> Vec<Attention> {
+    let (mut served, mut problems) = visit(view, |_| true);
+    for certificate in &mut served {
+        let node = certificate.node();
+        if let Some(status) = statuses.iter().find(|status| status["node_id"] == node) {
+            certificate.learn_from(status);
         }
     }
-    Err(io::Error::other("no answer"))
+    problems.extend(shared_addresses(view));
+    problems.extend(refusals(&served, trust));
+    problems
+}
+
+pub(super) fn refusals(served: &[ServedCertificate], trust: &ClientTrust) -> Vec<Attention> {
+    let refusals = trust.refusals(served, crate::now_s()).into_iter();
+    refusals
+        .map(|(_, message)| Attention::told("client_certificate_refused", &message))
+        .collect()
+}
+
+/// Connects to the registered brokers that are `wanted`. Returns their certificates, and a problem for each that gave none.
+pub(crate) fn visit(
+    view: &View,
+    wanted: impl Fn(&NodeId) -> bool,
+) -> (Vec<ServedCertificate>, Vec<Attention>) {
+    let brokers = Vec::from_iter(registered(view).filter(|(id, _)| wanted(id)));
+    let answers = in_parallel(brokers.iter().map(|(_, address)| *address), |address| {
+        let chain = fetch_chain(address).map_err(|error| error.to_string());
+        Some((address.clone(), chain))
+    });
+    let mut served = Vec::new();
+    let mut problems = Vec::new();
+    for (address, answer) in &answers {
+        let parsed = HostPort::parse(address).ok();
+        let host = parsed.as_ref().map(HostPort::host);
+        for (id, _) in brokers.iter().filter(|(_, own)| *own == address) {
+            match answer {
+                Ok(chain) => served.push(ServedCertificate::new(id.as_str(), host, chain.clone())),
+                Err(error) => problems.push(Attention::new(
+                    "client_port_unreachable",
+                    format!("the client port of {id}, {address}, cannot be reached from here ({error})"),
+                    "check the firewall (UDP), client-advertise and max-connections, or drain that broker. If this host is not meant to reach it, add --skip-client-ports",
+                )),
+            }
+        }
+    }
+    served.sort_by(|a, b| a.node().cmp(b.node()));
+    (served, problems)
+}
+
+/// The registered brokers with their client addresses.
+fn registered(view: &View) -> impl Iterator<Item = (&NodeId, &String)> {
+    let nodes = view.nodes.iter();
+    nodes
+        .filter(|(id, _)| view.live.contains_key(*id))
+        .map(|(id, node)| (id, &node.client))
+}
+
+/// A handshake at such an address succeeds, but a client that is sent to one broker reaches the other.
+fn shared_addresses(view: &View) -> impl Iterator<Item = Attention> + '_ {
+    registered(view).filter_map(|(id, address)| {
+        let (first, _) = registered(view).find(|(_, other)| *other == address)?;
+        (first != id).then(|| {
+            Attention::new(
+                "client_address_shared",
+                format!("{first} and {id} both tell clients to find them at {address}"),
+                "give each its own client-advertise",
+            )
+        })
+    })
+}
+
+fn fetch_chain(address: &str) -> Result<Chain, Box<dyn Error>> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    runtime.block_on(async {
+        let remotes = tokio::net::lookup_host(address).await?;
+        let attempts = Vec::from_iter(remotes.map(|remote| Box::pin(shake_hands(remote))));
+        if attempts.is_empty() {
+            return Err("its name has no address".into());
+        }
+        Ok(select_ok(attempts).await?.0)
+    })
+}
+
+async fn shake_hands(remote: std::net::SocketAddr) -> Result<Chain, Box<dyn Error>> {
+    let tls = QuicClientConfig::try_from(unverified_client_config()?)?;
+    let mut transport = quinn::TransportConfig::default();
+    transport.initial_rtt(INITIAL_RTT);
+    let mut config = quinn::ClientConfig::new(Arc::new(tls));
+    config.transport_config(Arc::new(transport));
+    let endpoint = quinn::Endpoint::client(any_local(remote.is_ipv4()))?;
+    let connecting = endpoint.connect_with(config, remote, &remote.ip().to_string())?;
+    let connection = timeout(HANDSHAKE_TIMEOUT, connecting)
+        .await
+        .map_err(|_| "no answer")??;
+    let chain = connection
+        .peer_identity()
+        .and_then(|identity| identity.downcast::<Chain>().ok());
+    connection.close(0u32.into(), b"");
+    // The connection would otherwise count at the broker until its timeout. The broker's reply is not needed.
+    let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
+    Ok(*chain.ok_or("it shows no certificate")?)
 }

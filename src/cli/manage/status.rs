@@ -14,6 +14,7 @@ use felix_uring_protocol::catalog::etcd::values::{Intent, Node};
 use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::ids::{NodeId, ShardId};
 use felix_uring_server::admin::health::own_problems;
+use felix_uring_server::tls::served::{ClientTrust, ServedCertificate};
 use serde_json::{json, Value};
 
 use super::brokers::{has_gone_back, text, Admins};
@@ -21,6 +22,7 @@ use super::list::describe_dormant;
 use super::moves::{count, describe};
 use super::session::{cluster_of, listing, names, seconds, shard_id, state_of, Access, Store};
 use super::{client_ports, Result};
+use crate::client_trust::TrustArgs;
 use crate::exit::Exit;
 use crate::status::{await_fresh_reports, table};
 
@@ -29,7 +31,7 @@ pub(crate) struct Status {
     /// Show one shard, and what its brokers hold: stream/TENANT/NAMESPACE/NAME/SHARD
     #[arg(long, value_parser = shard_id, conflicts_with_all = ["check", "wait"])]
     shard: Option<ShardId>,
-    /// Exit with 1 if anything needs attention, a client port does not answer, or no broker can be asked
+    /// Exit with 1 if anything needs attention, clients cannot reach or verify a broker, or no broker can be asked
     #[arg(long)]
     check: bool,
     /// Like --check, after waiting until no broker or shard needs attention
@@ -48,6 +50,15 @@ pub(crate) struct Status {
     admins: Admins,
     #[command(flatten)]
     access: Access,
+    #[command(flatten)]
+    trust: TrustArgs,
+}
+
+/// One look at the cluster.
+struct Findings {
+    attention: Vec<Attention>,
+    /// `/status` of the brokers that have answered.
+    statuses: Vec<Value>,
 }
 
 /// How long `--check` gives the brokers' own reports, which are a second old, to clear.
@@ -118,19 +129,24 @@ fn etcd(store: &Store, attention: &mut Vec<Attention>) -> Value {
 }
 
 impl Status {
-    /// Everything that needs attention. A check adds what it cannot reach from this host.
-    fn examine(&self, view: &View) -> Vec<Attention> {
+    /// Everything that needs attention. A check, which has `trust`, adds what it cannot reach or verify from this host.
+    fn examine(&self, view: &View, trust: Option<&ClientTrust>) -> Findings {
         let (statuses, errors) = match self.skip_admin_ports {
             true => Default::default(),
             false => self.admins.statuses(view),
         };
         let mut all = attention(view, &statuses);
-        if !self.check && !self.wait {
-            return all;
-        }
-        let mut unreached = match self.skip_client_ports {
-            true => Vec::new(),
-            false => client_ports::unreachable(view),
+        let Some(trust) = trust else {
+            return Findings {
+                attention: all,
+                statuses,
+            };
+        };
+        let mut unreached = if self.skip_client_ports {
+            let served = statuses.iter().filter_map(ServedCertificate::from_status);
+            client_ports::refusals(&Vec::from_iter(served), trust)
+        } else {
+            client_ports::examine(view, &statuses, trust)
         };
         let is_unasked = |id: &&NodeId| {
             !self.skip_admin_ports && !statuses.iter().any(|it| it["node_id"] == id.as_str())
@@ -158,11 +174,16 @@ impl Status {
             WARNED.call_once(|| tracing::warn!("waiting, because {}", first.line()));
         }
         all.extend(unreached);
-        all
+        Findings {
+            attention: all,
+            statuses,
+        }
     }
 
     pub(crate) fn run(&self, out: &mut dyn Write) -> Result<Exit> {
         let store = self.access.open()?;
+        let trust = (self.check || self.wait).then(|| self.trust.load());
+        let trust = trust.transpose()?;
         let patience_s = match self.wait {
             true => Some(self.timeout),
             false => self.check.then_some(REPORTS_CLEAR_S),
@@ -173,10 +194,10 @@ impl Status {
         // The last look is the one reported. Another could show a passing problem, and fail a wait before its timeout.
         let last = Cell::new(None);
         let pending = |view: &View| {
-            let found = self.examine(view);
+            let found = self.examine(view, trust.as_ref());
             // `--check` does not wait for what the catalog shows.
             let waits = self.wait || view.attention().is_empty();
-            let count = if waits { found.len() } else { 0 };
+            let count = if waits { found.attention.len() } else { 0 };
             last.set(Some(found));
             count
         };
@@ -186,7 +207,11 @@ impl Status {
         if let Some(id) = &self.shard {
             return self.shard(&view, id, out).map(|()| Exit::Done);
         }
-        let mut attention = last.take().unwrap_or_else(|| self.examine(&view));
+        let Findings {
+            mut attention, ..
+        } = last
+            .take()
+            .unwrap_or_else(|| self.examine(&view, trust.as_ref()));
         let etcd = etcd(&store, &mut attention);
         let brokers: Vec<_> = view
             .nodes

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::net::SocketAddr;
 
 use felix_uring_protocol::catalog::etcd::key::Name;
-use felix_uring_server::admin::health::{items, problems};
+use felix_uring_server::admin::health::items;
 use felix_uring_server::logging::one_line;
 use serde_json::Value;
 
@@ -68,7 +68,7 @@ pub(super) fn status_text(status: &Value) -> String {
     let (process, storage, catalog) = (&status["process"], &status["storage"], &status["catalog"]);
 
     let uptime = status["uptime_s"].as_f64().unwrap_or(0.0);
-    let problems = problems(status);
+    let problems = items(&status["problems"]);
     let state = match status["state"] == "ready" && !problems.is_empty() {
         true => "DEGRADED",
         false => "<state>",
@@ -76,7 +76,7 @@ pub(super) fn status_text(status: &Value) -> String {
     let form = format!("<node_id>  {state}  pid <pid>  up {uptime:.0} s  version <version>");
     line("node", fill(status, &form));
     for problem in problems {
-        line("  problem", problem);
+        line("  problem", text(problem));
     }
     for reason in list("reasons") {
         line("  reason", text(reason));

@@ -1,7 +1,10 @@
 //! What needs attention at one broker. `status --check`, `cluster status --check` and `felix_problems` go by it.
 
 use felix_uring_protocol::auth::key_ring::KeyTrouble;
+use felix_uring_protocol::catalog::HostPort;
 use serde_json::Value;
+
+use crate::tls::served::has_expired_certificate;
 
 /// Of the cluster's problems, `/status` lists this many.
 const MAX_LISTED: usize = 20;
@@ -19,7 +22,21 @@ pub(super) fn key_troubles(state: &super::SharedState) -> Vec<KeyTrouble> {
 pub(super) fn own_status(state: &super::SharedState) -> Value {
     let mut status = state.status();
     status["key_troubles"] = serde_json::json!(key_troubles(state));
+    status["certificate_expiry_s"] = Value::from_iter(state.certificate_expiry());
     status
+}
+
+/// The certificate that clients are shown, with the host at which the catalog tells them to find this broker.
+fn client_certificate(state: &super::SharedState) -> Value {
+    let mut certificate = state.client_certificate();
+    let address = state.routing.catalog().and_then(|catalog| {
+        let me = catalog.node_by_id(&state.info().node_id)?;
+        HostPort::parse(&catalog.node(me).client_addr).ok()
+    });
+    if let Some(address) = address.filter(|_| certificate.is_object()) {
+        certificate["host"] = address.host().into();
+    }
+    certificate
 }
 
 /// `/status`, with what needs attention in the cluster.
@@ -29,6 +46,7 @@ pub(super) fn status(state: &super::SharedState) -> Value {
         status["catalog"]["attention"] = serde_json::json!(all[..all.len().min(MAX_LISTED)]);
         status["catalog"]["attention_total"] = all.len().into();
     }
+    status["client_certificate"] = client_certificate(state);
     status["time_ms"] = (crate::host::wall_us() / 1000).into();
     status["default_retention"] = serde_json::json!(state.agreement.default_retention.get());
     status["problems"] = problems(&status).into();
@@ -109,6 +127,10 @@ pub fn own_problems(status: &Value) -> Vec<String> {
             "the disk of a data directory is stalled",
         ),
         (has_dir("full"), "a data directory is full"),
+        (
+            has_expired_certificate(status),
+            "the certificate for clients has expired (renew client-cert, or restart a broker without one)",
+        ),
         (
             metrics["shards_without_quorum"].is_null(),
             "this release does not report on its followers",

@@ -27,12 +27,7 @@ pub fn system_client_config() -> Result<Arc<ClientConfig>, String> {
 
 /// The error names the file.
 pub fn client_config(ca_file: &Path) -> Result<Arc<ClientConfig>, String> {
-    let read = || files::certificates(ca_file, &files::read(ca_file)?);
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(read().map_err(|fault| fault.to_string())?);
-    if roots.is_empty() {
-        return Err(format!("{} holds no usable authority", ca_file.display()));
-    }
+    let roots = files::roots(ca_file)?;
     let builder = ClientConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&TLS13])
         .map_err(|error| error.to_string())?;

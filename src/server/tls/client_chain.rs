@@ -6,10 +6,9 @@ use std::path::Path;
 
 use rustls::pki_types::CertificateDer;
 use x509_parser::certificate::X509Certificate;
-use x509_parser::extensions::GeneralName;
 
 use super::fault::{TlsFault, TlsFaultKind};
-use super::identity::decoded;
+use super::identity::{decoded, host_names};
 
 /// `chain` is the whole file, `leaf` its first certificate.
 pub(super) fn warnings(
@@ -19,7 +18,7 @@ pub(super) fn warnings(
     authorities: &[CertificateDer<'_>],
 ) -> Vec<TlsFault> {
     let mut warnings = Vec::new();
-    if !has_host_name(leaf) {
+    if host_names(leaf).is_empty() {
         warnings.push(TlsFault::new(
             TlsFaultKind::ClientsMayRefuse,
             file,
@@ -41,12 +40,4 @@ pub(super) fn warnings(
         ));
     }
     warnings
-}
-
-fn has_host_name(leaf: &X509Certificate<'_>) -> bool {
-    let Ok(Some(extension)) = leaf.subject_alternative_name() else {
-        return false;
-    };
-    let mut names = extension.value.general_names.iter();
-    names.any(|name| matches!(name, GeneralName::DNSName(_) | GeneralName::IPAddress(_)))
 }

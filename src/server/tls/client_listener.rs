@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
+use rustls::pki_types::CertificateDer;
 use rustls::ServerConfig;
 
 use super::check::Demands;
@@ -117,6 +118,11 @@ impl ClientTls {
     /// When the certificate in use expires, in seconds since the epoch.
     pub fn not_after_s(&self) -> i64 {
         self.shared.not_after_s()
+    }
+
+    /// The certificate in use, and its intermediates.
+    pub(super) fn chain(&self) -> Vec<CertificateDer<'static>> {
+        self.shared.key().cert.clone()
     }
 
     /// Problems that do not prevent the certificate's use, such as an approaching expiry.

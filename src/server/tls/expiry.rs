@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::check::EXPIRY_WARNING_S;
 use super::identity::decoded;
+use super::served::ServedCertificate;
 use super::{ClientTls, PeerTls};
 
 const DAY_S: i64 = 86_400;
@@ -40,6 +41,11 @@ impl ExpiryWatch {
             remaining.push(("internal_ca", ca_not_after_s - now_s));
         }
         remaining
+    }
+
+    /// Describes the certificate that clients are shown now.
+    pub(crate) fn client_certificate(&self) -> serde_json::Value {
+        ServedCertificate::describe(&self.client, &self.peers)
     }
 
     /// The warnings that are due.

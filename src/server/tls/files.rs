@@ -4,6 +4,7 @@ use std::path::Path;
 
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::RootCertStore;
 
 use super::fault::{TlsFault, TlsFaultKind};
 
@@ -67,6 +68,17 @@ pub(super) fn certificates(
         Ok(list) if !list.is_empty() => Ok(list),
         Ok(_) | Err(_) => Err(not_pem(path, "complete certificate", "CERTIFICATE")),
     }
+}
+
+/// The authorities of a CA file, at least one.
+pub(super) fn roots(path: &Path) -> Result<RootCertStore, String> {
+    let all = read(path).and_then(|bytes| certificates(path, &bytes));
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(all.map_err(|fault| fault.to_string())?);
+    if roots.is_empty() {
+        return Err(format!("{} holds no usable authority", path.display()));
+    }
+    Ok(roots)
 }
 
 /// The first private key of a PEM text.

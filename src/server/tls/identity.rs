@@ -1,9 +1,14 @@
 //! Who a certificate says its holder is.
 
+use std::net::IpAddr;
+use std::path::Path;
+
 use felix_uring_protocol::ids::NodeId;
 use rustls::pki_types::CertificateDer;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
+
+use super::files;
 
 /// The DNS names of the first certificate of a chain; none when it cannot be read. The common
 /// name does not count.
@@ -32,6 +37,31 @@ pub(super) fn dns_names(parsed: &X509Certificate<'_>) -> Vec<String> {
             _ => None,
         })
         .collect()
+}
+
+/// The DNS names and then the IP addresses by which a client can verify the certificate.
+pub(super) fn host_names(parsed: &X509Certificate<'_>) -> Vec<String> {
+    let Ok(Some(extension)) = parsed.subject_alternative_name() else {
+        return Vec::new();
+    };
+    let names = extension.value.general_names.iter();
+    let addresses = names.filter_map(|name| match *name {
+        GeneralName::IPAddress(bytes) => <[u8; 4]>::try_from(bytes)
+            .map(IpAddr::from)
+            .or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))
+            .ok(),
+        _ => None,
+    });
+    let mut all = dns_names(parsed);
+    all.extend(addresses.map(|ip| ip.to_string()));
+    all
+}
+
+/// The same for the first certificate of a PEM file. `None` if there is no such certificate.
+pub(crate) fn host_names_in(file: &Path) -> Option<Vec<String>> {
+    let chain = files::certificates(file, &files::read(file).ok()?).ok()?;
+    let leaf = decoded(&chain).next()?;
+    Some(host_names(&leaf))
 }
 
 /// Whether a verified chain lets its holder speak as `node`: one DNS name is exactly the node

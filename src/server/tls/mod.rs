@@ -28,6 +28,8 @@ mod identity;
 mod peer;
 mod provider;
 mod rotate;
+#[doc(hidden)]
+pub mod served;
 mod shared;
 mod unauthenticated;
 
@@ -41,6 +43,7 @@ pub use etcd::EtcdTls;
 #[doc(hidden)]
 pub use expiry::ExpiryWatch;
 pub use fault::{TlsFault, TlsFaultKind};
+pub(crate) use identity::host_names_in;
 pub use identity::{certificate_names_node, peer_names};
 pub use peer::{PeerTls, PeerTlsPaths};
 pub use provider::crypto_provider;

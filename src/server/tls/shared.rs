@@ -37,7 +37,7 @@ impl SharedCert {
         current.not_after_s
     }
 
-    fn key(&self) -> Arc<CertifiedKey> {
+    pub(super) fn key(&self) -> Arc<CertifiedKey> {
         let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
         Arc::clone(&current.key)
     }

@@ -1,0 +1,29 @@
+//! The flags that tell a health check how clients verify the brokers.
+
+use std::path::Path;
+
+use clap::Args;
+use felix_uring_server::tls::served::ClientTrust;
+
+use crate::exit::CommandError;
+
+// The variables are those of `publish` and `consume`.
+#[derive(Debug, Default, Args)]
+pub(crate) struct TrustArgs {
+    /// The clients' CA file, by which a check verifies the brokers [default: the authority that most brokers have]
+    #[arg(long, env = "FELIX_CA_FILE", value_name = "FILE")]
+    ca: Option<String>,
+    /// The name that clients verify at every broker [default: the name that most brokers have]
+    #[arg(long, env = "FELIX_SERVER_NAME", value_name = "NAME")]
+    server_name: Option<String>,
+}
+
+impl TrustArgs {
+    /// An empty value counts as none, so that a variable can be switched off for one command.
+    pub(crate) fn load(&self) -> Result<ClientTrust, CommandError> {
+        let ca = self.ca.as_deref().filter(|file| !file.is_empty());
+        let name = self.server_name.as_deref().filter(|name| !name.is_empty());
+        ClientTrust::load(ca.map(Path::new), name)
+            .map_err(|why| CommandError::usage(format!("--ca or FELIX_CA_FILE: {why}")))
+    }
+}
