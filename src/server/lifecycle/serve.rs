@@ -335,6 +335,8 @@ impl Broker {
             .map_err(|error| start_error("cannot start the resolver", &error))?;
         let disk_watch = DiskWatch::start(&state, &senders, config.disk_stall)
             .map_err(|error| start_error("cannot start to watch the disks", &error))?;
+        let expiry = ExpiryWatch::new(client_tls, peer_tls);
+        state.publish_client_certificate(expiry.client_certificate());
         state.release_start();
         tracing::info!(node = %config.node_id, cores = core_count, client = %config.client_listen, internal = %config.internal_listen, admin = %config.admin_listen, "ready");
         Ok(Some(Self {
@@ -352,7 +354,7 @@ impl Broker {
             data_dirs,
             _disk_watch: disk_watch,
             resolver,
-            expiry: ExpiryWatch::new(client_tls, peer_tls),
+            expiry,
             ready_since: Instant::now(),
         }))
     }

@@ -72,6 +72,8 @@ impl Broker {
                 None => {}
                 Some(CertEvent::Replaced { warnings, .. }) => {
                     control.tls_reloads.add_shared(1);
+                    let certificate = self.expiry.client_certificate();
+                    self.state.publish_client_certificate(certificate);
                     tracing::info!("a renewed certificate is used from the next handshake on");
                     for warning in warnings {
                         tracing::warn!("{warning}");
