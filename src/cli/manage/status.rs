@@ -13,7 +13,7 @@ use felix_uring_protocol::catalog::etcd::store::StoreError;
 use felix_uring_protocol::catalog::etcd::values::{Intent, Node};
 use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::ids::{NodeId, ShardId};
-use felix_uring_server::admin::health::own_problems;
+use felix_uring_server::admin::health::{items, own_problems};
 use felix_uring_server::tls::served::{ClientTrust, ServedCertificate};
 use serde_json::{json, Value};
 
@@ -21,6 +21,7 @@ use super::brokers::{has_gone_back, text, Admins};
 use super::list::describe_dormant;
 use super::moves::{count, describe};
 use super::session::{cluster_of, listing, names, seconds, shard_id, state_of, Access, Store};
+use super::shards::registered_cores;
 use super::{client_ports, Result};
 use crate::client_trust::TrustArgs;
 use crate::exit::Exit;
@@ -84,7 +85,11 @@ fn attention(view: &View, statuses: &[Value]) -> Vec<Attention> {
     all
 }
 
-fn broker(view: &View, id: &NodeId, node: &Node) -> Value {
+fn broker(view: &View, id: &NodeId, node: &Node, statuses: &[Value]) -> Value {
+    let status = statuses
+        .iter()
+        .find(|status| status["node_id"] == id.as_str());
+    let cores = status.map(|status| items(&status["cores"]).len() as u64);
     let live = view.live.get(id);
     let state = match (live, node.intent) {
         (None, _) if !view.is_running() => "unregistered",
@@ -102,6 +107,8 @@ fn broker(view: &View, id: &NodeId, node: &Node) -> Value {
         "holds": count(view, |it| it.holders().any(|node| node == id)),
         "used_percent": live.map(|live| live.disks.used_percent),
         "uptime_s": live.map(|live| crate::now_s().saturating_sub(live.started_s)),
+        "version": status.map(|status| &status["version"]),
+        "cores": cores.or_else(|| registered_cores(node)),
     })
 }
 
@@ -208,7 +215,8 @@ impl Status {
             return self.shard(&view, id, out).map(|()| Exit::Done);
         }
         let Findings {
-            mut attention, ..
+            mut attention,
+            statuses,
         } = last
             .take()
             .unwrap_or_else(|| self.examine(&view, trust.as_ref()));
@@ -216,7 +224,7 @@ impl Status {
         let brokers: Vec<_> = view
             .nodes
             .iter()
-            .map(|(id, node)| broker(&view, id, node))
+            .map(|(id, node)| broker(&view, id, node, &statuses))
             .collect();
         let declared = view.specs.iter().map(|(name, spec)| {
             let mut row = json!(*spec.value);
@@ -252,7 +260,7 @@ impl Status {
         let planner = planner.map_or("none", NodeId::as_str);
         let mut parts = vec![
             format!("cluster {name}: {}; etcd {} of {} up; planner {planner}", text(&json["cluster"]["state"]), etcd["up"], etcd["endpoints"]),
-            table(&["node", "zone", "state", "leads", "in_sync", "holds", "used_percent", "uptime_s"], &brokers),
+            table(&["node", "zone", "state", "leads", "in_sync", "holds", "used_percent", "uptime_s", "version", "cores"], &brokers),
             table(&["name", "shards", "replicas", "consistency", "pending"], &declared),
             format!("{total} shards: {open} open, {opening} opening, {leaderless} without a leader; {degraded} with a replica missing; {moving} moving"),
         ];
