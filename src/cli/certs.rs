@@ -1,5 +1,6 @@
 //! `certs`: a development authority, broker certificates and a tenant signing key.
 
+use std::collections::BTreeMap;
 use std::io::Write;
 use std::path::PathBuf;
 
@@ -15,6 +16,8 @@ use super::exit::{output_error, CommandError, Exit};
 #[command(after_help = "Examples:\n  \
     # An authority and certificates for three brokers\n  \
     felix-uring certs --dir pki --node node-1 --node node-2 --node node-3\n\n  \
+    # One more broker, which gets the names that the others share\n  \
+    felix-uring certs --dir pki --node node-4\n\n  \
     # A broker that clients reach under a name and an address of its own\n  \
     felix-uring certs --dir pki --node node-1 --name broker.example --name 10.0.0.7\n\n  \
     # A signing key for tokens, and the public half for the catalog\n  \
@@ -28,7 +31,8 @@ pub(super) struct CertsArgs {
     /// Node id to make certificates for, in DIR/NODE; may be repeated
     #[arg(long = "node", value_name = "NODE")]
     nodes: Vec<String>,
-    /// Another DNS name or address for the client certificates; may be repeated
+    /// Another DNS name or address for the client certificates; may be repeated [default: those that the broker has in
+    /// DIR already, and those that most other brokers there have]
     #[arg(long = "name", value_name = "NAME")]
     names: Vec<String>,
     /// Make an Ed25519 signing key with this key id, as DIR/KID.pem and DIR/KID.jwks.json
@@ -51,12 +55,16 @@ pub(super) fn run(args: &CertsArgs, out: &mut dyn Write) -> Result<Exit, Command
         .collect::<Result<Vec<_>, _>>()?;
     let authority = Authority::open_or_create(&args.dir, args.days).map_err(pki_error)?;
     let mut nodes = Vec::new();
-    for node in &node_ids {
+    let mut others = authority.given_names().map_err(pki_error)?;
+    let earlier = Vec::from_iter(node_ids.iter().map(|node| others.remove(node.as_str())));
+    for (node, earlier) in node_ids.iter().zip(earlier) {
+        let names = choose_names(args, node, earlier.unwrap_or_default(), &others);
         let files = authority
-            .issue_node(&args.dir.join(node.as_str()), node, &args.names)
+            .issue_node(&args.dir.join(node.as_str()), node, &names)
             .map_err(pki_error)?;
         nodes.push(json!({
             "node_id": node.as_str(),
+            "names": names,
             "client_cert": files.client_cert,
             "client_key": files.client_key,
             "peer_cert": files.peer_cert,
@@ -75,6 +83,33 @@ pub(super) fn run(args: &CertsArgs, out: &mut dyn Write) -> Result<Exit, Command
         print_text(&report, out).map_err(output_error)?;
     }
     Ok(Exit::Done)
+}
+
+/// The names for a broker's certificate beside the usual ones. Clients verify one name at every broker, so an added or
+/// renewed certificate must not lose it by default. `others` has the names of the brokers that keep their certificates.
+fn choose_names(
+    args: &CertsArgs,
+    node: &NodeId,
+    earlier: Vec<String>,
+    others: &BTreeMap<String, Vec<String>>,
+) -> Vec<String> {
+    let mut counts = BTreeMap::<&String, usize>::new();
+    for name in others.values().flatten() {
+        *counts.entry(name).or_default() += 1;
+    }
+    counts.retain(|_, count| 2 * *count > others.len());
+    if args.names.is_empty() {
+        counts.retain(|name, _| !earlier.contains(name));
+        let shared = counts.into_keys().cloned();
+        return earlier.into_iter().chain(shared).collect();
+    }
+    for (name, count) in counts {
+        // The name of a single other broker may be its own.
+        if count > 1 && !args.names.contains(name) {
+            tracing::warn!("the certificate of {node} lacks {name}, which {count} other brokers have; if clients verify that name, add --name {name}");
+        }
+    }
+    args.names.clone()
 }
 
 fn signing_key(args: &CertsArgs, kid: &str) -> Result<(PathBuf, PathBuf), CommandError> {
@@ -99,6 +134,10 @@ fn print_text(report: &serde_json::Value, out: &mut dyn Write) -> std::io::Resul
         writeln!(out, "{}", text(&node["node_id"]))?;
         for key in ["client_cert", "client_key", "peer_cert", "peer_key"] {
             writeln!(out, "  {key:<12}{}", text(&node[key]))?;
+        }
+        let names = Vec::from_iter(items(&node["names"]).iter().map(text));
+        if !names.is_empty() {
+            writeln!(out, "  {:<12}{}", "names", names.join(", "))?;
         }
     }
     for key in ["signing_key", "jwks"] {

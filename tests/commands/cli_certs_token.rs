@@ -121,3 +121,29 @@ fn walk(dir: &Path) -> Vec<std::path::PathBuf> {
     }
     files
 }
+
+#[test]
+fn an_added_or_renewed_certificate_gets_the_names_that_clients_verify() {
+    let dir = tempfile::tempdir().unwrap();
+    let issue = |line: &str| {
+        let out = Command::new(env!("CARGO_BIN_EXE_felix-uring"))
+            .args(["certs", "--json", "--dir"])
+            .arg(dir.path())
+            .args(line.split(' '))
+            .output()
+            .unwrap();
+        let made: Value = serde_json::from_slice(&out.stdout).unwrap();
+        let names = made["nodes"][0]["names"].to_string();
+        (names, String::from_utf8(out.stderr).unwrap())
+    };
+    issue("--node a --name felix.example --name 10.0.0.1");
+    let (_, warnings) = issue("--node b --name felix.example --name 10.0.0.2");
+    assert_eq!(warnings, "");
+    assert_eq!(issue("--node c").0, r#"["felix.example"]"#);
+    assert_eq!(issue("--node a").0, r#"["felix.example","10.0.0.1"]"#);
+
+    let (names, warnings) = issue("--node d --name 10.0.0.4");
+    assert_eq!(names, r#"["10.0.0.4"]"#);
+    assert!(warnings.contains("--name felix.example"), "{warnings}");
+    assert_eq!(issue("--node d").0, r#"["10.0.0.4","felix.example"]"#);
+}

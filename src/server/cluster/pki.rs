@@ -7,6 +7,7 @@
 //! carries exactly its node id; an existing authority or key in the directory is used again and
 //! never overwritten.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
@@ -14,7 +15,9 @@ use std::path::{Path, PathBuf};
 use felix_uring_protocol::auth::{MintError, SigningKey};
 use felix_uring_protocol::ids::NodeId;
 
-use crate::tls::{DevCa, IssueRequest, TlsFault};
+use crate::tls::{host_names_in, DevCa, IssueRequest, TlsFault};
+
+const CLIENT_CERT: &str = "client-cert.pem";
 
 /// Why certificates could not be made.
 #[derive(Debug, thiserror::Error)]
@@ -90,12 +93,12 @@ impl Authority {
     ) -> Result<NodeCertificates, PkiError> {
         std::fs::create_dir_all(dir).map_err(file_error(dir))?;
         let files = NodeCertificates {
-            client_cert: dir.join("client-cert.pem"),
+            client_cert: dir.join(CLIENT_CERT),
             client_key: dir.join("client-key.pem"),
             peer_cert: dir.join("peer-cert.pem"),
             peer_key: dir.join("peer-key.pem"),
         };
-        let usual = ["localhost", node_id.as_str(), "127.0.0.1"].map(String::from);
+        let usual = usual_names(node_id.as_str());
         let more = more_names.iter().filter(|name| !usual.contains(name));
         let names = usual.iter().chain(more).cloned().collect();
         self.issue(names, &files.client_cert, &files.client_key)?;
@@ -107,12 +110,30 @@ impl Authority {
         Ok(files)
     }
 
+    /// For each broker that has a certificate for clients in `NODE/` below this directory, the names that it was given
+    /// beside the usual ones.
+    #[doc(hidden)]
+    pub fn given_names(&self) -> Result<BTreeMap<String, Vec<String>>, PkiError> {
+        let entries = self.dir.read_dir().map_err(file_error(&self.dir))?;
+        let given = entries.flatten().filter_map(|entry| {
+            let node = entry.file_name().into_string().ok()?;
+            let mut names = host_names_in(&entry.path().join(CLIENT_CERT))?;
+            names.retain(|name| !usual_names(&node).contains(name));
+            Some((node, names))
+        });
+        Ok(given.collect())
+    }
+
     fn issue(&self, names: Vec<String>, cert: &Path, key_path: &Path) -> Result<(), PkiError> {
         let request = IssueRequest::for_broker(&names, i64::from(self.leaf_days));
         let issued = self.ca.issue(&request)?;
         write_secret(key_path, &issued.key_pem)?;
         write_public(cert, &issued.cert_pem)
     }
+}
+
+fn usual_names(node_id: &str) -> [String; 3] {
+    ["localhost", node_id, "127.0.0.1"].map(String::from)
 }
 
 /// Uses the Ed25519 signing key at `path`, or makes one.
