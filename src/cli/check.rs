@@ -1,13 +1,19 @@
-//! `check`: can this host run the broker?
+//! `check`: can this host run the broker, and would the broker serve clients with these settings?
 
 use std::io::Write;
 
 use clap::Args;
-use felix_uring_server::config::{self, Config, HostArgs, ServeArgs};
+use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::catalog::HostPort;
+use felix_uring_server::config::{self, Config, HostArgs, Loaded, ServeArgs};
+use felix_uring_server::deployment;
 use felix_uring_server::lifecycle::{identity, preflight_report};
-use felix_uring_server::preflight;
+use felix_uring_server::preflight::{self, PreflightReport};
+use felix_uring_server::tls::served::{ClientTrust, ServedCertificate};
 
+use super::client_trust::TrustArgs;
 use super::exit::{output_error, CommandError, Exit};
+use super::manage::client_ports;
 
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
@@ -15,19 +21,21 @@ use super::exit::{output_error, CommandError, Exit};
     felix-uring check\n\n  \
     # As it will be run: four cores, and the disk the logs will be on\n  \
     felix-uring check --cores 4 --data-dir /var/lib/felix\n\n  \
-    # With the settings of a broker\n  \
+    # With the settings of a broker: also its certificates, its ports and its catalog\n  \
     felix-uring check --config /etc/felix-uring/broker.toml\n\n  \
     # Only what is wrong, for a script\n  \
     felix-uring check --json | jq '.checks[] | select(.status != \"ok\")'\n\n\
     It takes every flag and variable of `serve`; without --config none is required.\n\
-    A failed check gives exit status 6; `serve` makes the same checks and refuses to start. A\n\
-    warning stops nothing.")]
+    A failed check gives exit status 6: the broker would not start, or would not serve clients.\n\
+    A warning stops nothing. Ports that the running broker of --data-dir holds count as free.")]
 pub(super) struct CheckArgs {
     #[command(flatten)]
     settings: HostArgs,
     /// Print one JSON object
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    trust: TrustArgs,
 }
 
 /// Looks at the host and prints every check.
@@ -41,9 +49,16 @@ pub(super) fn run(args: &CheckArgs, out: &mut dyn Write) -> Result<Exit, Command
         Some(_) => whole,
         None => Config::resolve_partial(settings, &environment),
     };
-    let mut report = preflight_report(&config.map_err(CommandError::usage)?);
-    if is_whole {
-        report.add_configuration(first_refusal(settings, &environment));
+    let config = config.map_err(CommandError::usage)?;
+    let mut report = preflight_report(&config);
+    let loaded = is_whole.then(|| load(settings, &environment));
+    if let Some(loaded) = &loaded {
+        report.add_configuration(loaded.as_ref().err().cloned());
+    }
+    deployment::check_listeners(&mut report, &config, is_whole);
+    let cluster = deployment::check_catalog(&mut report, &config);
+    if let (Some(Ok(loaded)), Some(view)) = (&loaded, &cluster) {
+        compare_certificate(&mut report, loaded, view, &args.trust.load()?);
     }
     let text = if args.json {
         report.to_json() + "\n"
@@ -58,13 +73,47 @@ pub(super) fn run(args: &CheckArgs, out: &mut dyn Write) -> Result<Exit, Command
     })
 }
 
-/// The first thing that `serve --check-config` objects to.
-fn first_refusal(settings: &ServeArgs, environment: &[(String, String)]) -> Option<String> {
-    let refusal = match config::load(settings, environment, super::now_s()) {
-        Ok(loaded) => identity::check(&loaded.config, &loaded.catalog.catalog)
-            .err()?
-            .to_string(),
-        Err(errors) => errors.to_string(),
-    };
-    refusal.lines().next().map(str::to_owned)
+/// The error is the first thing that `serve --check-config` objects to.
+fn load(settings: &ServeArgs, environment: &[(String, String)]) -> Result<Loaded, String> {
+    let first_line = |refusal: String| refusal.lines().next().unwrap_or_default().to_owned();
+    let loaded = config::load(settings, environment, super::now_s())
+        .map_err(|errors| first_line(errors.to_string()))?;
+    identity::check(&loaded.config, &loaded.catalog.catalog)
+        .map_err(|error| first_line(error.to_string()))?;
+    Ok(loaded)
+}
+
+/// Judges this broker's certificate beside those of the running brokers, so that it is mended before the broker gets
+/// shards. Brokers whose client ports cannot be reached from here are left out.
+fn compare_certificate(
+    report: &mut PreflightReport,
+    loaded: &Loaded,
+    view: &View,
+    trust: &ClientTrust,
+) {
+    let me = &loaded.config.node_id;
+    let address = client_address(&loaded.config, view);
+    let host = address.as_ref().map(HostPort::host);
+    let own =
+        ServedCertificate::configured(me.as_str(), host, &loaded.client_tls, &loaded.peer_tls);
+    let (mut brokers, _) = client_ports::visit(view, |id| id != me);
+    for other in &mut brokers {
+        other.share_peer_authorities(&own);
+    }
+    let others = brokers.len();
+    brokers.push(own);
+    let refusals = trust.refusals(&brokers, super::now_s());
+    let refusal = refusals.iter().find(|(node, _)| node == me.as_str());
+    let message = refusal.map(|(_, message)| message.as_str());
+    deployment::add_client_certificate(report, others, message);
+}
+
+/// Where clients will be told to find this broker.
+fn client_address(config: &Config, view: &View) -> Option<HostPort> {
+    let listener = config.client_listen.to_string();
+    let registered = view.nodes.get(&config.node_id);
+    let address = config
+        .text("client-advertise")
+        .or(registered.map(|node| node.client.as_str()));
+    HostPort::parse(address.unwrap_or(&listener)).ok()
 }

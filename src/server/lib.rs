@@ -12,6 +12,8 @@ pub mod cluster;
 #[doc(hidden)]
 pub mod config;
 #[doc(hidden)]
+pub mod deployment;
+#[doc(hidden)]
 pub mod dump;
 #[doc(hidden)]
 pub mod etcd;

@@ -7,7 +7,7 @@ use felix_uring_protocol::catalog::{Catalog, CatalogFile, HostPort};
 use super::args::ServeArgs;
 use super::cross;
 use super::error::{from_catalog, from_tls, ConfigError, ConfigErrors};
-use super::gather::{about, gather, is_file_unread};
+use super::gather::{about, gather, is_file_unread, Origin};
 use super::model::Config;
 use super::read::{read_config, Draft, ValueReader};
 use super::variables::ignored_warning;
@@ -68,6 +68,12 @@ impl Config {
     /// A setting's value as text; `None` if it is unset.
     pub fn text(&self, name: &str) -> Option<&str> {
         Some(self.values.get(name)?.text.trim())
+    }
+
+    /// Whether a flag, a variable or the file gives the setting a value.
+    pub(crate) fn is_given(&self, name: &str) -> bool {
+        let found = self.values.get(name);
+        found.is_some_and(|found| found.origin != Origin::Default)
     }
 
     /// The `FELIX_` variables of this process.

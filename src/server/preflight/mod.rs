@@ -9,7 +9,7 @@
 //! [`SystemFacts`] reads the real one.
 //!
 //! Invariants: a failed check means that the broker would not start or would lose data, and `serve`
-//! refuses; a warning never stops it. `check` and `serve` run the same checks and print the same.
+//! refuses; a warning never stops it. `check` and `serve` run the same checks of the host and print the same.
 
 mod capacity;
 mod cgroup;
@@ -116,7 +116,11 @@ pub struct Check {
 }
 
 impl Check {
-    fn ok(name: &'static str, current: impl Into<String>, needed: impl Into<String>) -> Self {
+    pub(crate) fn ok(
+        name: &'static str,
+        current: impl Into<String>,
+        needed: impl Into<String>,
+    ) -> Self {
         Self {
             name,
             status: Status::Ok,
@@ -136,17 +140,17 @@ impl Check {
         }
     }
 
-    fn warn(self, cause: impl Into<String>, remedy: Remedy) -> Self {
+    pub(crate) fn warn(self, cause: impl Into<String>, remedy: Remedy) -> Self {
         self.bad(Status::Warn, cause, remedy)
     }
 
-    fn fail(self, cause: impl Into<String>, remedy: Remedy) -> Self {
+    pub(crate) fn fail(self, cause: impl Into<String>, remedy: Remedy) -> Self {
         self.bad(Status::Fail, cause, remedy)
     }
 }
 
 impl Remedy {
-    fn new(
+    pub(crate) fn new(
         shell: impl Into<String>,
         unit: impl Into<String>,
         container: impl Into<String>,
@@ -174,16 +178,20 @@ impl PreflightReport {
         Self { ok, checks }
     }
 
-    /// Adds what `serve` makes of the catalog, the certificates and the data. A refusal is only a warning here,
-    /// because a host is often checked before those are in place.
+    pub(crate) fn add(&mut self, check: Check) {
+        self.ok &= check.status != Status::Fail;
+        self.checks.push(check);
+    }
+
+    /// Adds what `serve` makes of the catalog, the certificates and the data.
     pub fn add_configuration(&mut self, refusal: Option<String>) {
         let needed = "catalog, certificates and data directories that fit together";
-        self.checks.push(match refusal {
+        self.add(match refusal {
             None => Check::ok("configuration", "good", needed),
             Some(why) => {
                 let remedy = Remedy::new("serve --check-config lists every mistake", "", "");
                 let cause = format!("serve would refuse to start: {why}");
-                Check::ok("configuration", "refused", needed).warn(cause, remedy)
+                Check::ok("configuration", "refused", needed).fail(cause, remedy)
             }
         });
     }

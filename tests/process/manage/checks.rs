@@ -24,7 +24,7 @@ fn verdicts(brokers: &Brokers) -> Vec<bool> {
     found
 }
 
-fn publish(brokers: &Brokers, name: &str, bytes: usize, count: usize) {
+pub(super) fn publish(brokers: &Brokers, name: &str, bytes: usize, count: usize) {
     Runtime::new().unwrap().block_on(async {
         let (_client, mut stream) = client(brokers, 0).await;
         for _ in 0..count {
