@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Runs the code blocks of docs/runbooks.md, taken from the page, while a publisher checks the cluster.
 
-    tests/acceptance/runbooks.py [DIRECTORY OF THE BUILT PROGRAMS] [ca] [etcd] [full]
+    tests/acceptance/runbooks.py [DIRECTORY OF THE BUILT PROGRAMS] [add] [ca] [etcd] [full]
 
 Each runbook gets a cluster on etcd of its own, on hosts like those of manual.py, and all run at once. `ssh` and
 `systemctl` have stand-ins. It needs the published Python client, and etcd on the PATH.
@@ -65,10 +65,18 @@ def run_step(block):
     return shell(f"set +x; touch shell.state; . ./shell.state; set -x\n{block}\nset +x; {save}")
 
 
+def add_host(number, disk):
+    """A host with nothing but its disk. Returns the prefix that runs a command there."""
+    host = make_host(number)
+    Path(f"broker-{number}.enter").write_text(" ".join(host))
+    if disk:
+        shell(f"mkdir /var/lib/felix-uring; mount -n -t tmpfs -o size={disk},mode=700 tmpfs /var/lib/felix-uring", host)
+    return host
+
+
 def install_host(number, disk):
     """As docs/setup.md does, with small segments and a short grace period."""
-    host, node, ip = make_host(number), f"broker-{number}", f"10.0.0.{number}"
-    Path(f"{node}.enter").write_text(" ".join(host))
+    host, node, ip = add_host(number, disk), f"broker-{number}", f"10.0.0.{number}"
     sample = (ROOT / "tuning/broker.toml").read_text().replace("broker-1", node)
     Path(f"pki/{node}/broker.toml").write_text(
         re.sub(r"(?m)^(catalog|admin-listen) =.*", "", sample)
@@ -86,22 +94,19 @@ def install_host(number, disk):
     etcd = re.search(r"(?ms)^ETCD_NAME=.*?(?=^END)", (ROOT / "docs/setup.md").read_text())[0].replace("$n", str(number))
     shell(
         f"""echo etcd:x:0:0::/: >>/etc/passwd
-        mkdir -m 700 /etc/default /etc/felix-uring /var/lib/felix-uring /var/lib/etcd
+        mkdir -p -m 700 /etc/default /etc/felix-uring /var/lib/felix-uring /var/lib/etcd
         cp ../pki/ca.pem ../pki/{node}/* /etc/felix-uring
         echo '{etcd}' >/etc/default/etcd""",
         host,
     )
-    if disk:
-        shell(f"mount -n -t tmpfs -o size={disk},mode=700 tmpfs /var/lib/felix-uring", host)
 
 
-def set_up_cluster(hosts=3, disk=None):
+def set_up_cluster(disk=None):
     shell("ip link set lo up; ip link add switch up type bridge; ip address add 10.0.0.100/24 dev switch")
-    nodes = " ".join(f"--node broker-{number}" for number in range(1, hosts + 1))
-    shell(f"""felix-uring certs --dir pki {nodes} --name felix.example --signing-key k1
+    shell("""felix-uring certs --dir pki --node=broker-{1,2,3} --name felix.example --signing-key k1
         felix-uring token --tenant t1 --key-file pki/k1.pem >token
         mkdir clients; cp pki/ca.pem clients""")
-    for number in range(1, hosts + 1):
+    for number in (1, 2, 3):
         install_host(number, disk)
     for starting in [start(f"ssh broker-{number} systemctl restart etcd") for number in (1, 2, 3)]:
         finish(starting)
@@ -179,6 +184,19 @@ def run_without_downtime(blocks):
     assert publisher.verify() < LONGEST_PAUSE_S, publisher.last_error
 
 
+def add_broker(blocks):
+    set_up_cluster()
+    add_host(4, None)
+    publisher = Publisher()
+    printed = [run_step(block) for block in blocks]
+    assert printed[-1].endswith("published 1 record to stream/t1/default/events\n"), printed[-1]
+    assert re.search(r"(?m)^\d+ +broker-4 +0 ", run_step("felix-uring cluster shards stream/t1/default/logs"))
+    with connect([4]) as client:
+        for key in range(64):
+            client.publish(*LOGS, b"through the new broker", key=bytes([key]))
+    assert publisher.verify() < LONGEST_PAUSE_S, publisher.last_error
+
+
 def change_ca(blocks):
     run_without_downtime(blocks)
     for number in (1, 2, 3):
@@ -231,8 +249,9 @@ def consume():
 
 
 def empty_full_cluster(blocks):
-    see, lag, lower_retention, add_broker, remove_stream, check = blocks
-    set_up_cluster(hosts=4, disk=DISK)
+    see, lag, lower_retention, remove_stream, check = blocks
+    set_up_cluster(DISK)
+    add_host(4, DISK)
     publisher = Publisher()
     publisher.wait_progress()
     fill()
@@ -242,7 +261,7 @@ def empty_full_cluster(blocks):
     run_step(lower_retention)
     publisher.wait_progress()
     run_step("felix-uring cluster set stream/t1/default/logs --retention-bytes 0 --yes --wait")
-    for remedy in (add_broker, remove_stream + check):
+    for remedy in ("".join(steps("Adding a broker")), remove_stream + check):
         fill()
         run_step(remedy)
         publisher.wait_progress()
@@ -250,6 +269,7 @@ def empty_full_cluster(blocks):
 
 
 RUNBOOKS = {
+    "add": ("Adding a broker", add_broker),
     "ca": ("Changing the CA", change_ca),
     "etcd": ("etcd with TLS and a password", secure_etcd),
     "full": ("Emptying a full cluster", empty_full_cluster),
