@@ -1,5 +1,5 @@
 //! Tests that recovery of damaged segments never panics, never returns wrong bytes, and cuts off torn tails or refuses
-//! logs as `docs/storage-format.md` specifies.
+//! logs as `docs/internals/storage.md` specifies.
 
 use super::{payload, recover, Images, Rng, Sim, SimOptions};
 

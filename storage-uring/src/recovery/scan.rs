@@ -1,6 +1,6 @@
 //! Scans the commit groups of one core directory, and judges each *bad* (missing or invalid) one: torn tail or damage.
 //!
-//! The rules (also in `docs/storage-format.md`):
+//! The rules (also in `docs/internals/storage.md`):
 //! - A bad last group that looks unfinished (cut short, or with unwritten sectors) is cut off; so are trailing bytes
 //!   that never were a group. A complete last group that does not match its checksum may have been acknowledged, and is
 //!   damage.
