@@ -35,6 +35,8 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
+#[doc(hidden)]
+pub use data::{read_token, signals};
 pub use exit::{CommandError, Exit, EXIT_HELP};
 pub use generate::GenerateArgs;
 pub use logging::{LogArgs, LogFormat};

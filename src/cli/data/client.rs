@@ -99,7 +99,8 @@ impl ClientArgs {
     }
 }
 
-fn read_token(path: &Path) -> Result<Credential> {
+/// The token in the file of `--token-file`.
+pub fn read_token(path: &Path) -> Result<Credential> {
     let mut text = String::new();
     std::fs::File::open(path)
         .and_then(|file| {

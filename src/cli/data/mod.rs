@@ -11,7 +11,7 @@ mod print;
 mod producer;
 mod publish;
 mod reader;
-mod signals;
+pub mod signals;
 mod target;
 mod trim;
 mod worker;
@@ -23,6 +23,7 @@ use felix_uring_protocol::catalog::etcd::key::Name;
 use felix_uring_protocol::ids::ShardKind;
 
 use super::exit::{CommandError, Exit};
+pub use client::read_token;
 
 type Result<T> = std::result::Result<T, CommandError>;
 

@@ -10,7 +10,7 @@ use super::{CommandError, Result};
 const SAME_REQUEST: Duration = Duration::from_millis(200);
 
 /// Calls `stop` with the first signal. The second one ends the process.
-pub(super) fn on_first(stop: impl FnOnce(i32) + Send + 'static) -> Result<()> {
+pub fn on_first(stop: impl FnOnce(i32) + Send + 'static) -> Result<()> {
     let mut signals = Signals::new([libc::SIGINT, libc::SIGTERM]).map_err(CommandError::failed)?;
     let watch = move || {
         if let Some(first) = signals.forever().next() {
@@ -29,7 +29,7 @@ pub(super) fn on_first(stop: impl FnOnce(i32) + Send + 'static) -> Result<()> {
 }
 
 /// Ends the process as if `signal` had not been caught, which also ends a shell's loop around it.
-pub(super) fn die_of(signal: i32) {
+pub fn die_of(signal: i32) {
     // This fails only for an unknown signal.
     let _ = signal_hook::low_level::emulate_default_handler(signal);
 }
