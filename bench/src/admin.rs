@@ -12,7 +12,7 @@ use felix_uring_server::admin::{self, AdminClient, HttpResponse};
 use felix_uring_server::config::AdminArgs;
 use serde_json::Value;
 
-const TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The client for the ports of `--admin`, and each port as it was written: its certificate must carry that name.
 static NAMED: OnceLock<(AdminClient, HashMap<SocketAddr, String>)> = OnceLock::new();
@@ -30,13 +30,13 @@ pub(crate) fn configure(access: &AdminArgs, matches: &ArgMatches) -> Result<(), 
     Ok(())
 }
 
-pub(crate) fn get(addr: SocketAddr, path: &str) -> Result<HttpResponse> {
+pub(crate) fn get(addr: SocketAddr, path: &str, timeout: Duration) -> Result<HttpResponse> {
     let answer = match NAMED
         .get()
         .and_then(|(client, hosts)| Some((client, hosts.get(&addr)?)))
     {
-        Some((client, host)) => client.get(host, addr, path, TIMEOUT)?,
-        None => admin::get(addr, path, TIMEOUT)?,
+        Some((client, host)) => client.get(host, addr, path, timeout)?,
+        None => admin::get(addr, path, timeout)?,
     };
     if let Some(why) = answer.refusal() {
         bail!("{addr} refuses: {why}");
@@ -45,8 +45,8 @@ pub(crate) fn get(addr: SocketAddr, path: &str) -> Result<HttpResponse> {
 }
 
 /// Fetches `/status`.
-pub(crate) fn status(addr: SocketAddr) -> Result<Value> {
-    let answer = get(addr, "/status")?;
+pub(crate) fn status(addr: SocketAddr, timeout: Duration) -> Result<Value> {
+    let answer = get(addr, "/status", timeout)?;
     ensure!(
         answer.status == 200,
         "{addr} answered /status with {}",

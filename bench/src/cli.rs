@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use felix_uring_cli::{CommandError, Exit, GenerateArgs, EXIT_HELP};
+use felix_uring_cli::{signals, CommandError, Exit, GenerateArgs, EXIT_HELP};
 
 use crate::append::{run_append, AppendArgs};
 use crate::cache::{run_cache, run_cache_on, CacheArgs};
@@ -15,6 +15,7 @@ use crate::compare::{run_compare, CompareArgs};
 use crate::failover::{run_failover, FailoverArgs};
 use crate::forward::{run_beside, run_launched, BesideArgs, ForwardArgs, Launch};
 use crate::idle::{run_idle, IdleArgs};
+use crate::interrupt;
 use crate::invocation;
 use crate::limits::{run_limits, LimitsArgs};
 use crate::loopback::{self, ETHERNET_MTU};
@@ -26,6 +27,7 @@ use crate::relay::{run_ingress, run_owner, IngressArgs, ListenerArgs, OwnerArgs}
 use crate::remote::RemoteArgs;
 use crate::replicate::{run_replicate, ReplicateArgs};
 use crate::run_args::failed;
+use crate::shell_names;
 use crate::short_help;
 use crate::subscribe::{run_fanout, run_subscribe, run_subscribe_on, SubscribeArgs};
 use crate::sweep::{run_sweep, SweepArgs};
@@ -49,7 +51,7 @@ use crate::transport::{run_quic, run_server, QuicArgs, ServerArgs};
         # What did a change do?\n  \
         felix-bench compare before.json after.json",
     after_long_help = EXIT_HELP,
-    mut_subcommands = |command| short_help::hide_flags(loopback::add_flag(command))
+    mut_subcommands = |command| short_help::hide_flags(loopback::add_flag(shell_names::add_args(command)))
 )]
 struct Cli {
     #[command(subcommand)]
@@ -164,15 +166,21 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
         out.flush().map_err(CommandError::failed)?;
         Ok(exit)
     });
-    match ended {
-        Ok(exit) => exit.into(),
+    let exit = match ended {
+        Ok(exit) => exit,
         Err(error) => {
             for line in error.message.lines() {
-                eprintln!("felix-bench: {line}");
+                // Ctrl-C also ends the reader of a pipe, and `eprintln!` would then panic.
+                let _ = writeln!(std::io::stderr(), "felix-bench: {line}");
             }
-            error.exit.into()
+            error.exit
         }
+    };
+    // An interrupted run ends by its signal, which also ends a shell's loop around it. Lost records matter more.
+    if let Some(signal) = interrupt::signal().filter(|_| exit != Exit::Damaged) {
+        signals::die_of(signal);
     }
+    exit.into()
 }
 
 /// Enters a network namespace with this MTU. In a run without arguments, which must work on every host, a failure is
@@ -196,6 +204,8 @@ fn parse_and_record(args: Vec<OsString>) -> Result<Cli, clap::Error> {
         Some(first) if first == "-h" => short_help::hide_commands(Cli::command()),
         _ => Cli::command(),
     };
+    let args = shell_names::expand(&Cli::command(), args, |name| std::env::var(name).ok())
+        .map_err(|why| clap::Error::raw(clap::error::ErrorKind::InvalidValue, why + "\n"))?;
     let matches = program.try_get_matches_from(args)?;
     let mut cli = Cli::from_arg_matches(&matches)?;
     if let Some((name, matches)) = matches.subcommand() {
@@ -213,10 +223,12 @@ fn parse_and_record(args: Vec<OsString>) -> Result<Cli, clap::Error> {
         if let Some(Err(why)) = access.map(|it| crate::admin::configure(it, matches)) {
             return Err(clap::Error::raw(clap::error::ErrorKind::Io, why + "\n"));
         }
+        let token_file = || matches.get_one::<PathBuf>("token_file").cloned();
         if let Command::Forward {
             more_addrs, launch, ..
         } = &mut cli.command
         {
+            launch.token_file = token_file();
             launch.reaches_every_core = matches.value_source("connections")
                 == Some(clap::parser::ValueSource::DefaultValue);
             more_addrs.extend(
@@ -239,7 +251,7 @@ fn with_default(mut args: Vec<OsString>) -> Vec<OsString> {
     }
     let first = args.get(1).and_then(|arg| arg.to_str()).unwrap_or_default();
     let is_general = ["-h", "--help", "-V", "--version"].contains(&first);
-    if !is_general && (first.is_empty() || first.starts_with('-')) {
+    if !is_general && (first.is_empty() || first.starts_with('-') || first.starts_with("stream/")) {
         let at = args.len().min(1);
         args.insert(at, "forward".into());
     }
@@ -404,6 +416,71 @@ mod tests {
         assert_eq!(parse("felix-bench --help").unwrap_err().exit_code(), 0);
     }
 
+    /// The command of `line` in a shell that has the variables of a cluster.
+    fn in_shell(line: &str) -> Result<Command, String> {
+        let variable = |name: &str| match name {
+            "FELIX_BROKERS" => Some("127.0.0.1:1,127.0.0.1:2".into()),
+            "FELIX_CA_FILE" => Some("ca.pem".into()),
+            "FELIX_AUTH_TOKEN" => Some("secret".into()),
+            _ => None,
+        };
+        let args = with_default(line.split(' ').map(OsString::from).collect());
+        let args = shell_names::expand(&Cli::command(), args, variable)?;
+        Ok(Cli::try_parse_from(args)
+            .map_err(|it| it.to_string())?
+            .command)
+    }
+
+    #[test]
+    fn a_full_name_takes_the_variables_of_the_shell_commands() {
+        for line in [
+            "felix-bench stream/a/b/c",
+            "felix-bench forward --mixed --stream stream/a/b/c",
+            "felix-bench --stream=stream/a/b/c --rate 5",
+            "felix-bench --addr 127.0.0.1:1 --server-name= --tenant a --namespace b --stream c",
+        ] {
+            let Ok(Command::Forward { args, .. }) = in_shell(line) else {
+                panic!("{line}: {:?}", in_shell(line));
+            };
+            assert_eq!(
+                [&args.tenant, &args.namespace, &args.stream],
+                ["a", "b", "c"]
+            );
+            assert_eq!(args.addr, Some(([127, 0, 0, 1], 1).into()));
+            assert_eq!(args.ca, Some("ca.pem".into()));
+            assert!(
+                args.token.is_some() && args.server_name.is_empty(),
+                "{line}"
+            );
+        }
+        let Ok(Command::Cache { remote, .. }) =
+            in_shell("felix-bench cache cache/a/b/c --ca own.pem")
+        else {
+            panic!("no cache");
+        };
+        assert_eq!((remote.addr.len(), remote.ca), (2, Some("own.pem".into())));
+        for (line, why) in [
+            ("felix-bench forward orders", "write stream/TENANT"),
+            ("felix-bench cache stream/a/b/c", "write cache/TENANT"),
+            (
+                "felix-bench forward stream/a/b/c --tenant t",
+                "leave them out",
+            ),
+            ("felix-bench stream/a/b/c --mtu 1500", "cannot be used with"),
+        ] {
+            assert!(in_shell(line).unwrap_err().contains(why), "{line}");
+        }
+    }
+
+    #[test]
+    fn the_variables_alone_do_not_send_the_load_to_their_cluster() {
+        let Ok(Command::Forward { args, .. }) = in_shell("felix-bench forward -- --spin-us 0")
+        else {
+            panic!("no forward");
+        };
+        assert_eq!((args.addr, args.serve.serve_flags.len()), (None, 2));
+    }
+
     #[test]
     fn contradictions_are_refused() {
         for line in [
@@ -421,7 +498,7 @@ mod tests {
         }
         assert!(
             parse("felix-bench --addr 127.0.0.1:1").is_err(),
-            "needs --ca and --token"
+            "needs --token"
         );
         for flag in ["--mtu 1500", "--baseline-program old"] {
             let line = format!("felix-bench {flag}");

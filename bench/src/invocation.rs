@@ -20,7 +20,7 @@ const IGNORED: [(&str, bool, &str); 11] = [
     (
         "addr",
         false,
-        "ca token admin tenant namespace stream server_name",
+        "ca token token_file admin tenant namespace stream server_name",
     ),
     (
         "beside_publishes",

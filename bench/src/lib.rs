@@ -48,6 +48,7 @@ mod failover;
 pub mod forward;
 #[doc(hidden)]
 pub mod idle;
+mod interrupt;
 mod invocation;
 #[doc(hidden)]
 pub mod limits;
@@ -71,6 +72,7 @@ pub mod report;
 #[doc(hidden)]
 pub mod run_args;
 pub mod schedule;
+mod shell_names;
 mod short_help;
 #[doc(hidden)]
 pub mod subscribe;

@@ -11,8 +11,9 @@ use time::format_description::well_known::Rfc3339;
 
 use crate::forward::Bottleneck;
 use crate::meter::{merge_series, Latency, Spread};
-use crate::report::{self, RunReport, RunResult};
+use crate::report::{self, BrokerFacts, Described, RunReport, RunResult};
 use crate::run_args::OutputArgs;
+use crate::verify::Unverified;
 
 /// The time between two rounds that start by the clock, in which a load ends and connects again.
 pub(crate) const ROUND_GAP: Duration = Duration::from_secs(3);
@@ -61,13 +62,22 @@ pub(crate) struct RoundDetail {
     pub histogram: Vec<(u64, u64)>,
 }
 
-#[derive(Clone, Serialize, Deserialize)]
+/// The fields of a `Described` report that can be merged.
+#[derive(Clone, Deserialize)]
 struct Part {
     #[serde(flatten)]
     report: RunReport,
     mergeable: Mergeable,
     forwarded_share: Option<f64>,
     bottleneck: Bottleneck,
+    #[serde(default)]
+    cluster: Vec<BrokerFacts>,
+    packet_bytes: Option<u16>,
+    #[serde(default)]
+    unknown: Vec<String>,
+    unverified: Option<Unverified>,
+    #[serde(default)]
+    warnings: Vec<String>,
 }
 
 pub(crate) fn run_merge(args: &MergeArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
@@ -77,14 +87,16 @@ pub(crate) fn run_merge(args: &MergeArgs, out: &mut dyn Write) -> Result<Exit, C
             |why| CommandError::usage(format!("{} cannot be merged: {why}", path.display()));
         all.absorb(read(path)?).map_err(refused)?;
     }
-    let mut text = report::render(&all.report) + "\n";
-    text.extend(all.forwarded_share.map(report::forwarded));
-    text += &format!("{}\n", all.bottleneck);
+    let all = all.into_described();
+    let text = all.render(report::render);
     let output = OutputArgs {
         data_dir: None,
         json: args.json.clone(),
     };
-    output.finish(out, &text, &all, all.report.verify.is_clean())
+    match output.finish(out, &text, &all, all.report.verify.is_clean())? {
+        Exit::Done if all.has_unverified() => Ok(Exit::Failed),
+        exit => Ok(exit),
+    }
 }
 
 fn read(path: &Path) -> Result<Part, CommandError> {
@@ -92,6 +104,51 @@ fn read(path: &Path) -> Result<Part, CommandError> {
 }
 
 impl Part {
+    fn into_described(self) -> Described<RunReport> {
+        Described {
+            packet_bytes: self.packet_bytes,
+            forwarded_share: self.forwarded_share,
+            bottleneck: Some(self.bottleneck),
+            mergeable: Some(self.mergeable),
+            unknown: self.unknown,
+            unverified: self.unverified,
+            warnings: self.warnings,
+            ..Described::new(self.report, self.cluster)
+        }
+    }
+
+    /// Adds what `other` knows of the cluster and of its own run. One tool may have had `--admin`, and another not.
+    fn absorb_description(&mut self, other: &Self) {
+        for broker in &other.cluster {
+            if self
+                .cluster
+                .iter()
+                .all(|known| known.node_id != broker.node_id)
+            {
+                self.cluster.push(broker.clone());
+            }
+        }
+        let all = &mut self.report.workload;
+        let more = &other.report.workload;
+        if all.replicas == 0 {
+            all.replicas = more.replicas;
+            all.ack.clone_from(&more.ack);
+        }
+        if all.cores_per_broker == 0 {
+            all.cores_per_broker = more.cores_per_broker;
+        }
+        self.unknown.retain(|field| other.unknown.contains(field));
+        self.packet_bytes = self.packet_bytes.max(other.packet_bytes);
+        if let Some(more) = &other.unverified {
+            self.unverified.get_or_insert_default().absorb(more);
+        }
+        for warning in &other.warnings {
+            if !self.warnings.contains(warning) {
+                self.warnings.push(warning.clone());
+            }
+        }
+    }
+
     fn check(&self, other: &Self) -> Result<(), String> {
         let shape = |it: &Self| {
             let load = &it.report.workload;
@@ -130,6 +187,7 @@ impl Part {
 
     fn absorb(&mut self, other: Self) -> Result<(), String> {
         self.check(&other)?;
+        self.absorb_description(&other);
         let (all, more) = (&mut self.report, other.report);
         let weight =
             more.result.records as f64 / (all.result.records + more.result.records).max(1) as f64;
@@ -142,7 +200,6 @@ impl Part {
             (all.brokers, self.bottleneck.cores) = (more.brokers, other.bottleneck.cores);
         }
         let load_busy = self.bottleneck.load_busy.max(other.bottleneck.load_busy);
-        self.bottleneck = Bottleneck::new(load_busy, std::mem::take(&mut self.bottleneck.cores));
         if all.workload.mode != more.workload.mode {
             all.workload.mode = "mixed".into();
         }
@@ -160,6 +217,8 @@ impl Part {
             round.histogram.extend(more.histogram);
         }
         self.summarise();
+        let cores = std::mem::take(&mut self.bottleneck.cores);
+        self.bottleneck = Bottleneck::new(&self.report.result, load_busy, cores);
         Ok(())
     }
 
@@ -226,13 +285,18 @@ mod tests {
             histogram: vec![(latency_ns, records)],
         }];
         Part {
+            bottleneck: Bottleneck::new(&report.result, 0.0, Vec::new()),
             report,
             mergeable: Mergeable {
                 runs: vec![records.to_string()],
                 rounds,
             },
             forwarded_share: None,
-            bottleneck: Bottleneck::new(0.0, Vec::new()),
+            cluster: Vec::new(),
+            packet_bytes: None,
+            unknown: Vec::new(),
+            unverified: None,
+            warnings: Vec::new(),
         }
     }
 
@@ -251,6 +315,24 @@ mod tests {
             (1000.0, 1.0, 2.0)
         );
         assert!(!all.report.verify.is_clean());
+    }
+
+    #[test]
+    fn what_one_report_knows_is_kept() {
+        let mut all = part(5.0, 1, 1);
+        all.unknown.push("workload.replicas".into());
+        let mut asked = part(5.0, 2, 1);
+        let broker =
+            r#"{"node_id":"n1","cores":4,"queue_depth":256,"version":"1","commit":"","config":{}}"#;
+        asked.cluster.push(serde_json::from_str(broker).unwrap());
+        asked.report.workload.replicas = 3;
+        asked.unverified.get_or_insert_default().add(7, "trimmed");
+        all.absorb(asked).unwrap();
+        let text = all.into_described().render(report::render);
+        for kept in ["cores 4, queue depth 256", "replicas 3", "7: trimmed"] {
+            assert!(text.contains(kept), "{kept}: {text}");
+        }
+        assert!(!text.contains("workload.replicas"), "{text}");
     }
 
     #[test]

@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 
 /// Latencies are capped at an hour.
 const LONGEST_NS: u64 = 3_600_000_000_000;
-/// The time interval that each point of the time series covers.
-pub(crate) const POINT_NS: u64 = 250_000_000;
-/// The most points in the time series. Later points of a longer run are dropped.
+/// The time interval that each point of the time series covers, unless the round is too long for that.
+const POINT_NS: u64 = 250_000_000;
+/// The most points in a report's time series.
 const MAX_POINTS: usize = 20_000;
 
 /// Latencies of a run.
@@ -127,7 +127,7 @@ pub struct LatencySummary {
     pub count: u64,
 }
 
-/// A quarter of a second of a run.
+/// A quarter of a second of a run; a multiple of that in a round of more than 83 minutes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct SeriesPoint {
     /// The interval's start, in seconds since the end of the warm-up.
@@ -140,6 +140,22 @@ pub struct SeriesPoint {
     pub p99_us: f64,
     /// Their highest latency.
     pub max_us: f64,
+}
+
+/// The seconds that each point covers in the time series of a round of this length.
+pub(crate) fn point_s(round_s: f64) -> f64 {
+    let shortest_s = POINT_NS as f64 / 1e9;
+    let factor = (round_s / shortest_s / MAX_POINTS as f64).ceil() as u32;
+    shortest_s * f64::from(factor.next_power_of_two())
+}
+
+/// Joins the points of `series` into those of a round of this length.
+pub(crate) fn fit_series(series: &mut Vec<SeriesPoint>, round_s: f64) {
+    let point_s = point_s(round_s);
+    for point in series.iter_mut() {
+        point.t_s = (point.t_s / point_s).floor() * point_s;
+    }
+    merge_series(series, Vec::new());
 }
 
 /// For each interval, adds the record counts and keeps the higher percentiles.
@@ -216,6 +232,11 @@ impl Meter {
         self.point_records += if in_time { records } else { 0 };
     }
 
+    /// Ends the measured time early. It is empty if the warm-up has not ended by then.
+    pub(crate) fn end_at(&mut self, end_ns: u64) {
+        self.end_ns = end_ns.clamp(self.measure_from_ns, self.end_ns);
+    }
+
     /// Records that the load's thread had nothing to do between two times.
     pub(crate) fn on_waited(&mut self, from_ns: u64, to_ns: u64) {
         self.waited_ns += to_ns
@@ -231,6 +252,7 @@ impl Meter {
     /// Merges in another load thread's meter of the same period.
     pub(crate) fn absorb(&mut self, other: &Self) {
         self.latency.absorb(&other.latency);
+        self.end_ns = self.end_ns.max(other.end_ns);
         self.records += other.records;
         self.bytes += other.bytes;
         self.packet_bytes = self.packet_bytes.max(other.packet_bytes);
@@ -240,8 +262,13 @@ impl Meter {
     }
 
     fn close_point(&mut self) {
-        if self.point.count() > 0 && self.series.len() < MAX_POINTS {
-            self.series.push(self.open_point());
+        if self.point.count() > 0 {
+            let point = self.open_point();
+            self.series.push(point);
+            if self.series.len() > 2 * MAX_POINTS {
+                let elapsed_s = point.t_s.min(self.seconds());
+                fit_series(&mut self.series, elapsed_s);
+            }
         }
         self.point.0.reset();
         self.point_records = 0;
@@ -283,6 +310,7 @@ impl Meter {
         if self.point.count() > 0 {
             series.push(self.open_point());
         }
+        fit_series(&mut series, self.seconds());
         series
     }
 }
@@ -345,6 +373,22 @@ mod tests {
         // The third and fourth batches were due in the measured time, although the fourth was answered after it.
         assert_eq!(meter.latency().count(), 2);
         assert_eq!(meter.latency().at(1.0), 0.6);
+    }
+
+    #[test]
+    fn the_series_of_a_long_round_has_wider_points_and_reaches_its_end() {
+        let points = 5 * MAX_POINTS as u64 / 2;
+        let mut meter = Meter::new(0, points * POINT_NS);
+        // Closing a point takes time in proportion to the histogram's size.
+        meter.point = Latency(Histogram::new_with_bounds(1, 2, 0).unwrap());
+        for at_ns in (0..points).map(|point| point * POINT_NS) {
+            meter.on_acked(at_ns, at_ns, 1, 1);
+        }
+        assert!(meter.series.len() <= 2 * MAX_POINTS);
+        let series = meter.series();
+        assert_eq!(point_s(meter.seconds()), 1.0);
+        assert_eq!(series.len() as f64, meter.seconds());
+        assert!(series.iter().all(|point| point.records == 4));
     }
 
     #[test]

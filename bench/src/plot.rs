@@ -11,7 +11,7 @@ use serde::Deserialize;
 
 use crate::chart::{self, Line, Lines};
 use crate::forward::{Point, Sustained};
-use crate::meter::{SeriesPoint, POINT_NS};
+use crate::meter::{point_s, SeriesPoint};
 use crate::report::{count, micros, read_json, RunReport, Workload};
 use crate::{peers, sweep};
 
@@ -264,8 +264,6 @@ fn percentiles(run: &RunReport) -> Vec<(f64, f64)> {
     points.collect()
 }
 
-const POINT_S: f64 = POINT_NS as f64 / 1e9;
-
 fn end_s(run: &RunReport) -> f64 {
     Some(run.workload.duration_s)
         .filter(|end| *end > 0.0)
@@ -283,19 +281,23 @@ fn latencies(run: &RunReport, pick: fn(&SeriesPoint) -> f64) -> Vec<(f64, f64)> 
 /// Records per second over time. An interval without acknowledgements is missing from `run.series`: draw it as 0.
 fn rates(run: &RunReport) -> Vec<(f64, f64)> {
     let end = end_s(run);
+    let point_s = point_s(run.workload.duration_s);
     let (mut rates, mut next) = (Vec::new(), 0.0);
     for point in &run.series {
-        let stalled_until = point.t_s.min(end) - POINT_S;
+        let stalled_until = point.t_s.min(end) - point_s;
         if next <= stalled_until {
             rates.extend([(next, 0.0), (stalled_until, 0.0)]);
         }
         if point.t_s < end {
             rates.push((
                 point.t_s,
-                point.records as f64 / POINT_S.min(end - point.t_s),
+                point.records as f64 / point_s.min(end - point.t_s),
             ));
         }
-        next = point.t_s + POINT_S;
+        next = point.t_s + point_s;
+    }
+    if next < run.workload.duration_s {
+        rates.extend([(next, 0.0), (end, 0.0)]);
     }
     rates
 }
@@ -329,6 +331,8 @@ mod tests {
             rates(&run(1.0, &[(0.0, 10), (0.75, 10)])),
             [(0.0, 40.0), (0.25, 0.0), (0.5, 0.0), (0.75, 40.0)]
         );
+        let outage = [(0.0, 40.0), (0.25, 0.0), (1.0, 0.0)];
+        assert_eq!(rates(&run(1.0, &[(0.0, 10)])), outage);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use clap::Args;
@@ -10,8 +11,14 @@ use felix_uring_protocol::wire::client::messages::OwnedKind;
 use felix_uring_server::config::AdminArgs;
 use serde_json::Value;
 
-use crate::client::{fetch_layout, trust, FelixNames, LoadError, ReadPlan, Target};
+use crate::admin;
+use crate::client::{
+    fetch_layout, trust, trust_this_host, FelixNames, LoadError, ReadPlan, Target,
+};
 use crate::report::{BrokerFacts, Described};
+
+/// The host name from which each address was resolved. The load's public types hold only addresses.
+static HOSTS: Mutex<BTreeMap<SocketAddr, String>> = Mutex::new(BTreeMap::new());
 
 /// Resolves `HOST:PORT`. Prefers an IPv4 address, because brokers listen on IPv4 by default.
 pub(crate) fn resolve(text: &str) -> Result<SocketAddr, String> {
@@ -19,17 +26,37 @@ pub(crate) fn resolve(text: &str) -> Result<SocketAddr, String> {
         .trim()
         .to_socket_addrs()
         .map_err(|error| format!("{error}; write HOST:PORT"))?;
-    found
-        .min_by_key(SocketAddr::is_ipv6)
-        .ok_or_else(|| "the name has no address".into())
+    let addr = found.min_by_key(SocketAddr::is_ipv6);
+    let addr = addr.ok_or("the name has no address")?;
+    let text = text.trim();
+    if let (Err(_), Some((host, _))) = (text.parse::<SocketAddr>(), text.rsplit_once(':')) {
+        let mut hosts = HOSTS.lock().unwrap_or_else(PoisonError::into_inner);
+        hosts.entry(addr).or_insert_with(|| host.into());
+    }
+    Ok(addr)
+}
+
+/// The host name that [`resolve`] turned into `addr`.
+pub(crate) fn written_host(addr: SocketAddr) -> Option<String> {
+    let hosts = HOSTS.lock().unwrap_or_else(PoisonError::into_inner);
+    hosts.get(&addr).cloned()
+}
+
+/// The name in the certificate at `addr`: `server_name`, or the host if that is empty.
+pub(crate) fn server_name_at(server_name: &str, addr: SocketAddr) -> String {
+    if server_name.is_empty() {
+        written_host(addr).unwrap_or_else(|| addr.ip().to_string())
+    } else {
+        server_name.into()
+    }
 }
 
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct RemoteArgs {
     /// Client addresses of a running cluster, separated by commas
-    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = resolve, requires_all = ["ca", "token"])]
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = resolve, requires = "token")]
     pub addr: Vec<SocketAddr>,
-    /// CA file of the running cluster
+    /// CA file of the running cluster [default: this host's authorities]
     #[arg(long, value_name = "FILE")]
     pub ca: Option<PathBuf>,
     /// Token for the running cluster
@@ -49,7 +76,7 @@ pub(crate) struct RemoteArgs {
     /// Stream of the running cluster; its first shard is used
     #[arg(long, default_value = "events", value_name = "NAME")]
     pub stream: String,
-    /// Name in the running brokers' certificates
+    /// Name in the running brokers' certificates; beside a full NAME the default is each broker's host
     #[arg(long, default_value = "localhost", value_name = "NAME")]
     pub server_name: String,
 }
@@ -148,22 +175,25 @@ pub(crate) struct Remote {
     pub plan: ReadPlan,
     pub layout: Layout,
     /// The addresses of `--addr` at which a broker answered.
-    addrs: Vec<SocketAddr>,
+    pub addrs: Vec<SocketAddr>,
     pub admins: Vec<(BrokerFacts, SocketAddr)>,
 }
 
 impl Remote {
     pub(crate) fn connect(args: &RemoteArgs, kind: OwnedKind) -> Result<Self, LoadError> {
-        let (Some(&addr), Some(ca), Some(token)) = (args.addr.first(), &args.ca, &args.token)
-        else {
-            return Err(LoadError::setup("--addr needs --ca and --token"));
+        let (Some(&addr), Some(token)) = (args.addr.first(), &args.token) else {
+            return Err(LoadError::setup("--addr needs --token"));
         };
         felix_uring_server::preflight::raise_soft_limits();
         let setup = |error| LoadError::Setup(format!("{error:#}"));
         let mut plan = ReadPlan {
             addr,
             server_name: args.server_name.clone(),
-            tls: trust(ca).map_err(setup)?,
+            tls: args
+                .ca
+                .as_deref()
+                .map_or_else(trust_this_host, trust)
+                .map_err(setup)?,
             names: FelixNames {
                 tenant: args.tenant.clone(),
                 namespace: args.namespace.clone(),
@@ -200,15 +230,11 @@ impl Remote {
                 ))
             })?;
         plan.addr = addrs[0];
-        let admins = args
-            .admin
-            .iter()
-            .map(|addr| Ok((BrokerFacts::fetch(*addr)?, *addr)));
         Ok(Self {
             plan,
             layout,
             addrs,
-            admins: admins.collect::<anyhow::Result<_>>().map_err(setup)?,
+            admins: ask_admins(&args.admin).map_err(setup)?,
         })
     }
 
@@ -258,7 +284,7 @@ impl Remote {
             let answer = (0..100)
                 .map_while(|_| {
                     std::thread::sleep(Duration::from_millis(100));
-                    crate::admin::get(*addr, &path).ok()
+                    admin::get(*addr, &path, admin::TIMEOUT).ok()
                 })
                 .find(|answer| answer.status != 202)?;
             let log = &serde_json::from_str::<Value>(&answer.body).ok()?["log"];
@@ -269,17 +295,32 @@ impl Remote {
         })
     }
 
-    pub(crate) fn describe<R>(&self, report: R, unknown: &[&'static str]) -> Described<R> {
+    pub(crate) fn describe<R>(&self, report: R, unknown: &[&str]) -> Described<R> {
         let mut described = Described::new(
             report,
             self.admins.iter().map(|(facts, _)| facts.clone()).collect(),
         );
-        described.unknown.extend(unknown);
+        described
+            .unknown
+            .extend(unknown.iter().map(ToString::to_string));
         if self.cores_per_broker() == 0 {
-            described.unknown.push("workload.cores_per_broker");
+            described.unknown.push("workload.cores_per_broker".into());
         }
         described
     }
+}
+
+/// The brokers that answer at these admin ports. It is an error only if none does.
+fn ask_admins(addrs: &[SocketAddr]) -> anyhow::Result<Vec<(BrokerFacts, SocketAddr)>> {
+    let mut admins = Vec::new();
+    for addr in addrs {
+        match BrokerFacts::fetch(*addr) {
+            Ok(facts) => admins.push((facts, *addr)),
+            Err(error) if admins.is_empty() && addrs.last() == Some(addr) => return Err(error),
+            Err(error) => eprintln!("felix-bench: warning: {error:#}; going on without it"),
+        }
+    }
+    Ok(admins)
 }
 
 fn escape(name: &str) -> String {

@@ -13,7 +13,7 @@ use clap::Args;
 use felix_uring_cli::{CommandError, Exit};
 use serde::Serialize;
 
-use crate::admin::status;
+use crate::admin;
 use crate::client::LoadSpec;
 use crate::cpu::{plan_cpus, usable_cpus, CpuPlan};
 use crate::forward::{compare_replicas, drive, Destination, ForwardArgs};
@@ -212,7 +212,7 @@ fn measure(args: &ReplicateArgs, plan: &CpuPlan, dir: &WorkDir) -> Result<Replic
 }
 
 fn records_taken(follower: SocketAddr) -> Result<u64> {
-    let taken = status(follower)?["metrics"]["follower_records"].as_u64();
+    let taken = admin::status(follower, admin::TIMEOUT)?["metrics"]["follower_records"].as_u64();
     taken.context("the follower does not count its records")
 }
 
@@ -245,7 +245,7 @@ fn watch(
         }
         let has_no_lag = |core: &serde_json::Value| core["replication"]["lag_records"] == 0;
         let is_caught_up = taken >= missing
-            && status(leader)?["cores"]
+            && admin::status(leader, admin::TIMEOUT)?["cores"]
                 .as_array()
                 .is_some_and(|it| it.iter().all(has_no_lag));
         match (is_caught_up, caught_up_at) {

@@ -65,7 +65,9 @@ pub(crate) async fn connect_with(
     idle_timeout: Duration,
 ) -> Result<Connection> {
     let dialler = plan.broker.dialler(features, idle_timeout)?;
-    Ok(dialler.dial(&plan.broker.addr.to_string()).await?)
+    Ok(dialler
+        .dial(&plan.broker.host_port(plan.broker.addr))
+        .await?)
 }
 
 /// Sends a request about a key, with the session's tenant, namespace, cache and next request id.

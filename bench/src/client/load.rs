@@ -1,8 +1,7 @@
 //! The load generator's event loop, which publishes batches over many connections from one thread.
 //!
 //! A turn reads answers, sends the batches that are due, and flushes once, so that small publishes of a turn share
-//! packets. Outcomes are only recorded here, in a `Ledger`; [`crate::verify`] compares them with the brokers' logs
-//! after the run.
+//! packets. Outcomes are only recorded here, in a `Ledger`; [`crate::verify`] compares them with the brokers' logs.
 //!
 //! Invariants: a connection never has more than `in_flight` batches outstanding; a batch ends in exactly one of
 //! acknowledged, refused or unknown; a retry sends new records in place of the refused ones, which must therefore never
@@ -29,6 +28,7 @@ use super::spec::{LoadError, LoadReport, LoadSpec, Progress, Tally};
 use crate::cpu::{on_executor, thread_cpu_seconds};
 use crate::meter::Meter;
 use crate::relay::net;
+use crate::remote::server_name_at;
 use crate::schedule::Schedule;
 use crate::sys;
 use crate::verify::Ledger;
@@ -37,6 +37,11 @@ use crate::verify::Ledger;
 pub(super) const TICK: Duration = Duration::from_millis(10);
 /// Every connection has to be up within this time at the start.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
+/// A later round on a running cluster waits this long for its connections, and then starts without the rest. It is
+/// shorter than the gap between two rounds of `--start-at`.
+const CONTINUE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a load with a tap passes on its outcomes. Rare, because copying them delays the batches that are due.
+const CHECKPOINT_PERIOD: Duration = Duration::from_secs(60);
 
 /// Runs the load that `spec` describes on a new thread, and blocks until the load has ended.
 pub fn run_load(
@@ -106,6 +111,7 @@ pub(super) struct Load {
     sockets: Vec<libc::pollfd>,
     is_connected: bool,
     published: [u64; 3],
+    checkpoint_at: Instant,
     pub(super) schedule: Schedule,
     pub(super) meter: Meter,
     pub(super) ledger: Ledger,
@@ -159,6 +165,7 @@ impl Load {
             sockets,
             is_connected: false,
             published: [0; 3],
+            checkpoint_at: Instant::now() + CHECKPOINT_PERIOD,
             schedule: Schedule::new(spec.pace, measure_from_ns, end_ns),
             meter: Meter::new(measure_from_ns, end_ns),
             ledger: Ledger::new(spec.run, spec.batch, spec.shard_count),
@@ -218,6 +225,10 @@ impl Load {
         let paths = self.by_id.keys().filter_map(|&id| self.pump.conn_stats(id));
         self.meter.packet_bytes = paths.map(|path| path.mtu_bytes).max();
         self.abandon_in_flight();
+        if let Some(tap) = &self.progress.tap {
+            tap.note_offsets(&self.ledger);
+            tap.checkpoint(&mut self.ledger);
+        }
         self.leave();
         Ok(self.into_report())
     }
@@ -315,14 +326,16 @@ impl Load {
         self.time_out(now_ns);
         self.progress
             .publish(self.acked_records, &self.tally, &mut self.published);
+        self.report_to_tap(now);
+        if self.progress.is_ending() {
+            self.end_early(now);
+        }
         if self.started.is_some() {
-            if self.progress.is_ending() && now_ns < self.end_ns {
-                self.end_ns = now_ns;
-                self.schedule.end_at(now_ns);
-            }
             return Ok(());
         }
+        let has_waited = self.progress.is_continuation && now > self.born + CONTINUE_TIMEOUT;
         let late = self.conns.iter().find(|c| c.phase != Phase::Ready);
+        let late = late.filter(|_| !has_waited);
         match late {
             _ if self.is_connected => {}
             None => {
@@ -342,6 +355,25 @@ impl Load {
         Ok(())
     }
 
+    fn report_to_tap(&mut self, now: Instant) {
+        let Some(tap) = &self.progress.tap else {
+            return;
+        };
+        tap.note_offsets(&self.ledger);
+        if now >= self.checkpoint_at {
+            self.checkpoint_at = now + CHECKPOINT_PERIOD;
+            tap.checkpoint(&mut self.ledger);
+        }
+    }
+
+    /// Ends the measured time now. A load that has not started yet sends nothing.
+    fn end_early(&mut self, now: Instant) {
+        self.started.get_or_insert(now);
+        self.end_ns = self.end_ns.min(self.at_ns(now));
+        self.schedule.end_at(self.end_ns);
+        self.meter.end_at(self.end_ns);
+    }
+
     fn dial_what_is_due(&mut self, now: Instant, now_ns: u64) -> Result<(), LoadError> {
         if self.started.is_some() && self.schedule.is_over(now_ns) {
             return Ok(());
@@ -358,7 +390,7 @@ impl Load {
                 .connect(
                     conn.endpoint,
                     addr,
-                    &self.spec.server_name,
+                    &server_name_at(&self.spec.server_name, addr),
                     self.dial.clone(),
                     now,
                 )

@@ -14,6 +14,7 @@ mod receive;
 mod send;
 mod spec;
 mod tap;
+mod token_file;
 mod trust;
 
 #[allow(deprecated)]
@@ -23,7 +24,7 @@ pub use {
 };
 
 pub(crate) use alternation::Seat;
-pub(crate) use consumer::{Consumer, Subscription};
+pub(crate) use consumer::{Consumer, ShardRead, Source, Subscription};
 pub(crate) use cores::run_load_on;
 pub(crate) use gaps::Gaps;
 pub(crate) use keys::{KeyArgs, ShardDraw};
@@ -35,5 +36,7 @@ pub(crate) use protocol::{next_frame, refusal_text};
 pub(crate) use reader::{fetch_layout, follow_shard, replay_shards};
 pub use reader::{fetch_owners, fetch_width, read_shard, ReadPlan, StreamWidth};
 pub use spec::{LoadError, LoadReport, LoadSpec, Progress, Tally, Target};
-pub(crate) use tap::{StreamShard, Tap};
+pub(crate) use tap::{Interval, StreamShard, Tap};
+pub(crate) use token_file::TokenFile;
 pub use trust::trust;
+pub(crate) use trust::trust_this_host;

@@ -24,8 +24,9 @@ use futures_util::future::try_join_all;
 use super::gaps::Gaps;
 use super::protocol::{auth_message, refusal_text, FelixNames};
 use super::spec::{LoadError, Progress};
+use super::token_file::TokenFile;
 use crate::quic::tokio_side::block_on;
-use crate::remote::{resolve, Layout};
+use crate::remote::{resolve, written_host, Layout};
 
 /// The read fails if the broker is silent for this long.
 const PATIENCE: Duration = Duration::from_secs(15);
@@ -39,7 +40,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(6);
 pub struct ReadPlan {
     /// Any broker of the cluster.
     pub addr: SocketAddr,
-    /// The server name expected in the broker's TLS certificate.
+    /// The server name expected in the broker's TLS certificate. If it is empty, that is each broker's host.
     pub server_name: String,
     /// The TLS configuration, with the trusted CA.
     pub tls: Arc<rustls::ClientConfig>,
@@ -52,14 +53,31 @@ impl ReadPlan {
         let auth = auth_message(&self.names, Features::ERROR_CODES | features);
         Dialler::new(
             Arc::clone(&self.tls),
-            Some(self.server_name.clone()),
+            Some(self.server_name.clone()).filter(|name| !name.is_empty()),
             &auth,
             idle_timeout,
         )
     }
 
+    /// What a [`Dialler`] of this plan is given to reach `addr`.
+    pub(crate) fn host_port(&self, addr: SocketAddr) -> String {
+        match written_host(addr).filter(|_| self.server_name.is_empty()) {
+            Some(host) => format!("{host}:{}", addr.port()),
+            None => addr.to_string(),
+        }
+    }
+
     /// A client of the stream that begins at `addr`.
-    pub(super) fn client(&self, timeout: Duration) -> Attempt<Client> {
+    fn client(&self, timeout: Duration) -> Attempt<Client> {
+        self.client_at(&[self.addr], None, timeout)
+    }
+
+    pub(super) fn client_at(
+        &self,
+        seeds: &[SocketAddr],
+        token_file: Option<TokenFile>,
+        timeout: Duration,
+    ) -> Attempt<Client> {
         let name = Name {
             kind: ShardKind::Stream,
             tenant: TenantId::new(&self.names.tenant).map_err(Fault::failed)?,
@@ -70,7 +88,11 @@ impl ReadPlan {
             Features::REDIRECT | Features::SUBSCRIPTION_LAGGED,
             IDLE_TIMEOUT,
         )?;
-        Ok(Client::new(name, dialler, &[self.addr], timeout))
+        if let Some(file) = token_file {
+            dialler.renew_token_from(move || file.read());
+        }
+        let seeds: Vec<_> = seeds.iter().map(|seed| self.host_port(*seed)).collect();
+        Ok(Client::new(name, dialler, &seeds, timeout))
     }
 
     /// Does `work` on a thread of its own, since the caller may be in a runtime already.
@@ -90,7 +112,7 @@ impl ReadPlan {
     ) -> Result<T, LoadError> {
         self.run(async || {
             let client = self.client(PATIENCE)?;
-            let broker = client.connection(&self.addr.to_string()).await?;
+            let broker = client.connection(&self.host_port(self.addr)).await?;
             let answers = client.in_time(questions(&broker)).await;
             client.close().await;
             answers

@@ -9,6 +9,7 @@ use super::connection::{Pending, Phase, PublishStream};
 use super::load::{Load, Retry};
 use super::protocol::{refusal_text, verdict, Protocol, Response, Verdict};
 use super::spec::LoadError;
+use super::token_file::TokenFile;
 use crate::relay::net;
 
 /// The most attempts to publish one batch.
@@ -25,7 +26,9 @@ impl Load {
                 reason,
                 ..
             } => self.on_ended(conn, &reason.to_string(), now),
-            PumpEvent::StreamStopped { conn, code, .. } => {
+            PumpEvent::StreamStopped { conn, stream, code } => {
+                // The broker's last answer has the better reason, such as an expired token.
+                self.on_readable(conn, stream, now);
                 self.close(
                     conn,
                     &format!("the broker stopped a stream with code {code}"),
@@ -62,6 +65,9 @@ impl Load {
         if let Protocol::Felix(names) | Protocol::Idempotent(names) = &mut protocol {
             if !tokens.is_empty() {
                 names.token.clone_from(&tokens[number % tokens.len()]);
+            }
+            if let Some(token) = self.progress.token_file.as_ref().and_then(TokenFile::read) {
+                names.token = token;
             }
         }
         protocol
@@ -146,7 +152,7 @@ impl Load {
                 }
             }
             Response::Broken(why) => {
-                if self.started.is_none() {
+                if self.started.is_none() && !self.progress.is_continuation {
                     self.fatal = Some(LoadError::Refused(why.clone()));
                 }
                 if let Some(id) = self.conns[index].id {
@@ -181,7 +187,7 @@ impl Load {
         }
         if let Some(tap) = &self.progress.tap {
             let latency_ns = now_ns.saturating_sub(pending.op.due_ns);
-            tap.on_acked(pending.shard, offset, records, latency_ns);
+            tap.on_acked(records, latency_ns);
         }
     }
 
@@ -218,7 +224,8 @@ impl Load {
                 self.free_slot(index);
             }
         }
-        if self.tally.acked == 0 && is_hopeless(refusal) {
+        let has_results = self.tally.acked > 0 || self.progress.is_continuation;
+        if !has_results && is_hopeless(refusal) && self.progress.records() == 0 {
             self.fatal = Some(LoadError::Refused(refusal_text(refusal)));
         }
     }

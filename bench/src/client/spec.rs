@@ -14,6 +14,7 @@ use super::gaps::Gaps;
 use super::keys::KeyArgs;
 use super::protocol::Protocol;
 use super::tap::Tap;
+use super::token_file::TokenFile;
 use crate::cpu::CpuShare;
 use crate::meter::Meter;
 use crate::schedule::{Pace, ScheduleReport};
@@ -37,7 +38,7 @@ pub struct LoadSpec {
     pub protocol: Protocol,
     /// The servers to publish to. Connection `i` goes to `targets[i % targets.len()]`.
     pub targets: Vec<Target>,
-    /// The name in the servers' certificates.
+    /// The name in the servers' certificates. If it is empty, that is each server's host.
     pub server_name: String,
     /// The TLS configuration, with the trusted CA.
     pub tls: Arc<rustls::ClientConfig>,
@@ -192,6 +193,10 @@ pub struct Progress {
     /// Without them each QUIC stream takes the shards in order, so that a pause of any shard shows at once.
     pub(super) keys: Option<KeyArgs>,
     pub(super) tokens: Vec<String>,
+    /// Each new connection takes its token from here.
+    pub(super) token_file: Option<TokenFile>,
+    /// The load goes on with a run that has results to lose, so a broker that is down or refuses it does not end it.
+    pub(super) is_continuation: bool,
 }
 
 impl Progress {
@@ -203,7 +208,7 @@ impl Progress {
         }
     }
 
-    /// Like `default`, but with a `tap` the load publishes to its shards and passes each acknowledgement to it.
+    /// Like `default`, but with a `tap` the load publishes to its shards and reports its acknowledgements to it.
     pub(crate) fn with_tap(tap: Option<Arc<Tap>>) -> Self {
         Self {
             tap,
@@ -226,6 +231,15 @@ impl Progress {
         Self {
             keys: Some(keys),
             tokens,
+            ..self
+        }
+    }
+
+    /// For a cluster that this tool did not start, whose brokers may come and go.
+    pub(crate) fn on_running_cluster(self, token_file: Option<TokenFile>, round: usize) -> Self {
+        Self {
+            token_file,
+            is_continuation: round > 0,
             ..self
         }
     }
@@ -264,7 +278,7 @@ impl Progress {
     }
 
     pub(crate) fn is_ending(&self) -> bool {
-        self.is_ending.load(Ordering::Relaxed)
+        self.is_ending.load(Ordering::Relaxed) || crate::interrupt::signal().is_some()
     }
 
     pub(super) fn start(&self, at: Instant) {

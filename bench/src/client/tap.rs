@@ -1,8 +1,10 @@
 //! What a load has had acknowledged so far, for the threads that watch a long run while it goes on.
 
+use std::sync::mpsc::{channel, Receiver, Sender};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::meter::Latency;
+use crate::verify::{Checkpoint, Ledger};
 
 /// A shard of one of the streams under load.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,48 +27,96 @@ impl StreamShard {
 #[derive(Debug)]
 pub(crate) struct Tap {
     pub shards: Vec<StreamShard>,
-    acked: Mutex<Acked>,
+    acked: Mutex<Vec<Acked>>,
+    /// `None` unless somebody keeps a timeline, since it costs a lock for each acknowledgement.
+    interval: Option<Mutex<Interval>>,
+    verifier: Mutex<Option<Sender<Vec<Checkpoint>>>>,
 }
 
-#[derive(Debug)]
+/// The offsets of one shard that were acknowledged.
+#[derive(Debug, Clone, Copy, Default)]
 struct Acked {
-    tails: Vec<u64>,
-    records: u64,
-    latency: Latency,
+    first: Option<u64>,
+    tail: u64,
+}
+
+/// The acknowledged records of some time, and the latencies of their batches.
+#[derive(Debug, Default)]
+pub(crate) struct Interval {
+    pub records: u64,
+    pub latency: Latency,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Tap {
     pub(crate) fn new(shards: Vec<StreamShard>) -> Self {
-        let acked = Mutex::new(Acked {
-            tails: vec![0; shards.len()],
-            records: 0,
-            latency: Latency::new(),
-        });
-        Self { shards, acked }
+        Self {
+            acked: Mutex::new(vec![Acked::default(); shards.len()]),
+            interval: None,
+            verifier: Mutex::default(),
+            shards,
+        }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Acked> {
-        self.acked.lock().unwrap_or_else(PoisonError::into_inner)
+    /// A tap that also serves [`Self::take_interval`].
+    pub(crate) fn with_intervals(shards: Vec<StreamShard>) -> Self {
+        Self {
+            interval: Some(Mutex::default()),
+            ..Self::new(shards)
+        }
     }
 
-    pub(super) fn on_acked(&self, shard: u32, offset: Option<u64>, records: u64, latency_ns: u64) {
-        let mut acked = self.lock();
-        let tail = &mut acked.tails[shard as usize];
-        *tail = offset.map_or(*tail + records, |offset| (offset + records).max(*tail));
-        acked.records += records;
-        acked.latency.record(latency_ns);
+    pub(super) fn on_acked(&self, records: u64, latency_ns: u64) {
+        if let Some(interval) = &self.interval {
+            let mut interval = lock(interval);
+            interval.records += records;
+            interval.latency.record(latency_ns);
+        }
+    }
+
+    /// Takes over the offsets that one thread of the load has had acknowledged.
+    pub(super) fn note_offsets(&self, ledger: &Ledger) {
+        for (acked, known) in lock(&self.acked).iter_mut().zip(ledger.shards()) {
+            acked.first = acked.first.into_iter().chain(known.first_offset).min();
+            acked.tail = acked.tail.max(known.end_offset);
+        }
+    }
+
+    /// Passes the outcomes in `ledger` to the verifier, so that they need not be kept.
+    pub(super) fn checkpoint(&self, ledger: &mut Ledger) {
+        let checkpoints = ledger.take_checkpoints();
+        if let Some(verifier) = &*lock(&self.verifier) {
+            // A verifier that has ended needs none.
+            let _ = verifier.send(checkpoints);
+        }
+    }
+
+    /// The checkpoints from here on, each time one for every shard. Only one verifier can have them.
+    pub(super) fn checkpoints(&self) -> Receiver<Vec<Checkpoint>> {
+        let (sender, receiver) = channel();
+        *lock(&self.verifier) = Some(sender);
+        receiver
+    }
+
+    /// The lowest offset that was acknowledged in a shard.
+    pub(super) fn first_offset(&self, shard: u32) -> Option<u64> {
+        lock(&self.acked)[shard as usize].first
     }
 
     /// For each shard, the offset after its last acknowledged record.
     pub(crate) fn tails(&self) -> Vec<u64> {
-        self.lock().tails.clone()
+        lock(&self.acked).iter().map(|acked| acked.tail).collect()
     }
 
-    /// The records acknowledged since the previous call, and the latencies of their batches.
-    pub(crate) fn take(&self) -> (u64, Latency) {
-        let empty = Latency::new();
-        let mut acked = self.lock();
-        let latency = std::mem::replace(&mut acked.latency, empty);
-        (std::mem::take(&mut acked.records), latency)
+    /// What was acknowledged since the previous call.
+    pub(crate) fn take_interval(&self) -> Interval {
+        let mut taken = Interval::default();
+        if let Some(interval) = &self.interval {
+            std::mem::swap(&mut *lock(interval), &mut taken);
+        }
+        taken
     }
 }

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{bail, Context, Result};
+use felix_uring_server::tls::admin::system_client_config;
 use felix_uring_server::tls::{crypto_provider, CLIENT_ALPN};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::CertificateDer;
@@ -27,6 +28,14 @@ pub fn trust(ca: &Path) -> Result<Arc<rustls::ClientConfig>> {
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_root_certificates(roots)
         .with_no_client_auth();
+    config.alpn_protocols = vec![CLIENT_ALPN.to_vec()];
+    Ok(Arc::new(config))
+}
+
+/// Like [`trust`], with the authorities of this host.
+pub(crate) fn trust_this_host() -> Result<Arc<rustls::ClientConfig>> {
+    let config = system_client_config().map_err(anyhow::Error::msg)?;
+    let mut config = Arc::unwrap_or_clone(config);
     config.alpn_protocols = vec![CLIENT_ALPN.to_vec()];
     Ok(Arc::new(config))
 }

@@ -1,13 +1,131 @@
-//! Resource usage as the brokers report it, sampled at the start and end of the measured time.
+//! Resource usage as the brokers report it, sampled during the measured time.
 
 use std::net::SocketAddr;
+use std::time::{Duration, Instant};
 
-use anyhow::Result;
 use serde_json::Value;
 
 use super::bottleneck::CoreLoad;
-use crate::admin::status;
+use super::drive::Edge;
+use crate::admin;
 use crate::report::BrokerAccount;
+
+/// How often a running cluster is sampled. A restart resets a broker's counters, and loses their growth since then.
+const SAMPLE_PERIOD: Duration = Duration::from_secs(5);
+/// The timeout for a broker that has failed to answer before. The measured time cannot end while a sample waits.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The usage of all brokers over the measured rounds.
+#[derive(Default)]
+pub(super) struct Accounts {
+    pub brokers: Vec<Account>,
+    /// `None` outside the measured time.
+    sampled_at: Option<Instant>,
+}
+
+pub(super) struct Account {
+    pub node_id: String,
+    admin: SocketAddr,
+    pub usage: Usage,
+    /// The broker's last answer in this round.
+    last: Option<Usage>,
+    restarts: u32,
+    /// Why the broker did not answer, the last time that it did not.
+    failure: Option<String>,
+}
+
+impl Account {
+    fn sample(&mut self) {
+        let timeout = match self.failure {
+            Some(_) => SHORT_TIMEOUT,
+            None => admin::TIMEOUT,
+        };
+        match admin::status(self.admin, timeout) {
+            Ok(status) => self.on_sample(Usage::read(&status)),
+            Err(error) => self.failure = Some(format!("{error:#}")),
+        }
+    }
+
+    fn on_sample(&mut self, sample: Usage) {
+        if let Some(mut last) = self.last.take() {
+            if sample.seconds < last.seconds || sample.cpu_s < last.cpu_s {
+                self.restarts += 1;
+                last = Usage::default();
+            }
+            self.usage.add(&last, &sample);
+        }
+        self.last = Some(sample);
+    }
+
+    fn warning(&self) -> Option<String> {
+        let cause = match (self.restarts, &self.failure) {
+            (0, None) => return None,
+            (0, Some(why)) => format!("did not always answer ({why})"),
+            (1, _) => "restarted".into(),
+            (restarts, _) => format!("restarted {restarts} times"),
+        };
+        let node = &self.node_id;
+        Some(format!(
+            "{node} {cause}, so its figures lack a part of the run"
+        ))
+    }
+}
+
+impl Accounts {
+    pub(super) fn new(admins: &[(String, SocketAddr)]) -> Self {
+        let account = |(node_id, admin): &(String, SocketAddr)| Account {
+            node_id: node_id.clone(),
+            admin: *admin,
+            usage: Usage::default(),
+            last: None,
+            restarts: 0,
+            failure: None,
+        };
+        Self {
+            brokers: admins.iter().map(account).collect(),
+            sampled_at: None,
+        }
+    }
+
+    pub(super) fn on_edge(&mut self, edge: Edge) {
+        self.sample();
+        if edge == Edge::End {
+            self.sampled_at = None;
+            self.brokers
+                .iter_mut()
+                .for_each(|broker| broker.last = None);
+        }
+    }
+
+    /// Call this several times a second if brokers may restart.
+    pub(super) fn on_tick(&mut self) {
+        if self
+            .sampled_at
+            .is_some_and(|at| at.elapsed() >= SAMPLE_PERIOD)
+        {
+            self.sample();
+        }
+    }
+
+    /// Asks all brokers at once, so that a silent one does not delay the others' samples.
+    fn sample(&mut self) {
+        std::thread::scope(|scope| {
+            for broker in &mut self.brokers {
+                scope.spawn(|| broker.sample());
+            }
+        });
+        self.sampled_at = Some(Instant::now());
+    }
+
+    /// One for each broker whose usage is incomplete.
+    pub(super) fn warnings(&self) -> Vec<String> {
+        self.brokers.iter().filter_map(Account::warning).collect()
+    }
+
+    pub(super) fn usages(&self) -> impl Iterator<Item = &Usage> {
+        self.brokers.iter().map(|broker| &broker.usage)
+    }
+}
 
 /// A broker's resource usage: since its start, or summed over the measured rounds.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -58,11 +176,6 @@ pub fn metric(text: &str, name: &str) -> f64 {
 }
 
 impl Usage {
-    /// Reads the counters from a broker's admin port.
-    pub(super) fn take(addr: SocketAddr) -> Result<Self> {
-        Ok(Self::read(&status(addr)?))
-    }
-
     fn read(status: &Value) -> Self {
         let number = |object: &Value, key: &str| object[key].as_u64().unwrap_or(0);
         let (process, storage) = (&status["process"], &status["storage"]);
@@ -85,7 +198,7 @@ impl Usage {
     }
 
     /// Adds the usage between two samples.
-    pub(super) fn add(&mut self, from: &Usage, to: &Usage) {
+    fn add(&mut self, from: &Usage, to: &Usage) {
         self.cpu_s += (to.cpu_s - from.cpu_s).max(0.0);
         self.max_rss_bytes = self.max_rss_bytes.max(to.max_rss_bytes);
         self.fsyncs += to.fsyncs.saturating_sub(from.fsyncs);
@@ -96,7 +209,8 @@ impl Usage {
         }
         self.seconds += (to.seconds - from.seconds).max(0.0);
         self.cores.resize(to.cores.len(), CoreUsage::default());
-        for ((sum, from), to) in self.cores.iter_mut().zip(&from.cores).zip(&to.cores) {
+        for (core, (sum, to)) in self.cores.iter_mut().zip(&to.cores).enumerate() {
+            let from = from.cores.get(core).copied().unwrap_or_default();
             sum.busy_s += (to.busy_s - from.busy_s).max(0.0);
             sum.disk_busy_s += (to.disk_busy_s - from.disk_busy_s).max(0.0);
             sum.clients = sum.clients.max(from.clients).max(to.clients);
@@ -111,6 +225,7 @@ impl Usage {
             core,
             busy: share(it.busy_s),
             disk_busy: share(it.disk_busy_s),
+            commit_bytes: self.group_bytes().unwrap_or(0),
             clients: it.clients,
         };
         self.cores.iter().enumerate().map(load).collect()
@@ -159,6 +274,20 @@ mod tests {
         assert_eq!(metric(text, "a_total{why=\"x\"}"), 5.0);
         assert_eq!(metric(text, "b"), 1.5);
         assert_eq!(metric(text, "c"), 0.0);
+    }
+
+    #[test]
+    fn usage_is_summed_over_a_restart() {
+        let mut accounts = Accounts::new(&[("n1".into(), ([127, 0, 0, 1], 0).into())]);
+        for (seconds, fsyncs) in [(100.0, 70), (105.0, 80), (2.0, 3), (7.0, 9)] {
+            accounts.brokers[0].on_sample(Usage {
+                seconds,
+                fsyncs,
+                ..Usage::default()
+            });
+        }
+        assert_eq!(accounts.brokers[0].usage.fsyncs, 10 + 9);
+        assert!(accounts.warnings()[0].starts_with("n1 restarted"));
     }
 
     #[test]

@@ -70,11 +70,14 @@ pub enum Verify {
     felix-bench forward --rate 50k --batch 10 --duration 30s\n\n  \
     # Ten minutes with retention: verified as it goes, with disk, memory and lag over time\n  \
     felix-bench forward --shards 256 --retention 16MiB --rounds 1 --duration 10m --no-probe\n\n  \
-    # A cluster that runs already\n  \
+    # A cluster that runs already, with the variables of the shell commands; Ctrl-C ends and reports\n  \
+    felix-bench forward stream/t1/default/load --rate 50k --rounds 1 --duration 8h --json run.json\n\n  \
+    # The same with flags, and with the brokers' own figures\n  \
     felix-bench forward --addr a:5000,b:5000 --admin a:5002,b:5002 --ca ca.pem --token \"$TOKEN\" --stream events\n\n\
     --in-flight counts unanswered batches of one connection: 16 connections with --in-flight 1 have\n\
     16 outstanding in all, 8 with --in-flight 64 have 512. Exit status 0 means that everything\n\
-    acknowledged was found once, unchanged and in order; 5 that it was not.")]
+    acknowledged was found once, unchanged and in order; 5 that it was not; 1 that not all of it\n\
+    could be read.")]
 pub struct ForwardArgs {
     /// Broker processes to start
     #[arg(long, default_value_t = 2, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=16))]
@@ -142,7 +145,7 @@ pub struct ForwardArgs {
     /// Leave the data where it is after the run
     #[arg(long)]
     pub keep_data: bool,
-    /// How the records are read back [default: log, or subscribe with --addr]; with retention, a subscriber reads them during the run
+    /// How the records are read back [default: log]; with --addr or retention, a subscriber reads them during the run
     #[arg(long, value_enum, num_args = 0..=1, default_missing_value = "log")]
     pub verify: Option<Verify>,
     /// A batch unanswered for this long is of unknown outcome
@@ -152,9 +155,9 @@ pub struct ForwardArgs {
     #[arg(long, value_name = "CPU")]
     pub client_cpu: Option<usize>,
     /// Client addresses of a running cluster, separated by commas; each publish goes to one that does not own its shard
-    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', action = clap::ArgAction::Append, value_parser = resolve, requires_all = ["ca", "token"])]
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', action = clap::ArgAction::Append, value_parser = resolve, requires = "token")]
     pub addr: Option<SocketAddr>,
-    /// CA file of the running cluster
+    /// CA file of the running cluster [default: this host's authorities]
     #[arg(long, value_name = "FILE")]
     pub ca: Option<PathBuf>,
     /// Token for the running cluster
@@ -177,7 +180,7 @@ pub struct ForwardArgs {
     /// Stream of the running cluster
     #[arg(long, default_value = "events", value_name = "NAME")]
     pub stream: String,
-    /// Name in the running brokers' certificates
+    /// Name in the running brokers' certificates; beside a full NAME the default is each broker's host
     #[arg(long, default_value = "localhost", value_name = "NAME")]
     pub server_name: String,
     /// Keep the report under bench/runs, in a file of this name

@@ -1,11 +1,20 @@
-//! Names what limited a run: a broker's core, its disk, or the load generator.
+//! Names what limited a run, if it reached a limit.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::report::RunResult;
+
 /// A part that was busy for this share of the time is a limit. A closed loop never keeps one busy all the time.
 const SATURATED: f64 = 0.85;
+/// Group commit keeps a write in flight under most loads, and takes a higher load in larger commits. So a busy disk is a
+/// limit only if its commits are so large that their time depends on their size.
+const LARGE_COMMIT_BYTES: u64 = 256 << 10;
+/// An offered rate was served if this share of it was acknowledged in the measured time.
+const SERVED: f64 = 0.95;
+/// One in so many records may be unsent or have an error without that counting as a limit.
+const TOLERATED_ONE_IN: u64 = 100;
 
 /// One core of a broker during the measured time.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -16,7 +25,21 @@ pub(crate) struct CoreLoad {
     pub busy: f64,
     /// The share of the time in which it had a commit in flight.
     pub disk_busy: f64,
+    /// The mean size of its broker's commits.
+    #[serde(default)]
+    pub commit_bytes: u64,
     pub clients: u64,
+}
+
+impl CoreLoad {
+    /// `disk_busy`, or 0 if the disk could take more in larger commits.
+    fn disk_load(&self) -> f64 {
+        if self.commit_bytes >= LARGE_COMMIT_BYTES {
+            self.disk_busy
+        } else {
+            0.0
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,6 +48,10 @@ enum Limit {
     Core,
     Disk,
     LoadGenerator,
+    /// Refusals and unknown outcomes.
+    Errors,
+    /// The batches in flight held an open loop back.
+    InFlight,
     None,
     Unknown,
 }
@@ -32,29 +59,49 @@ enum Limit {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Bottleneck {
     limit: Limit,
+    /// Whether an open loop's rate was served; null for a closed loop.
+    #[serde(default)]
+    rate_served: Option<bool>,
     /// The share of the time in which the load generator's busiest thread did not wait.
     pub load_busy: f64,
     pub cores: Vec<CoreLoad>,
 }
 
 impl Bottleneck {
-    pub(crate) fn new(load_busy: f64, cores: Vec<CoreLoad>) -> Self {
+    pub(crate) fn new(result: &RunResult, load_busy: f64, cores: Vec<CoreLoad>) -> Self {
         let most = |of: fn(&CoreLoad) -> f64| cores.iter().map(of).fold(0.0, f64::max);
-        let (core, disk) = (most(|it| it.busy), most(|it| it.disk_busy));
-        let limit = if load_busy >= core.max(SATURATED) {
+        let core = most(|core| core.busy);
+        let is_many = |records: u64| records * TOLERATED_ONE_IN > result.records;
+        let has_errors = is_many(result.failed + result.unknown + result.retried);
+        let rate_served = result.offered_per_s.map(|offered| {
+            let is_behind = is_many(result.unsent + result.failed + result.unknown);
+            !is_behind && result.records > 0 && result.records_per_s >= SERVED * offered
+        });
+        let limit = if rate_served == Some(true) {
+            Limit::None
+        } else if has_errors && result.connections_lost > 0 {
+            // An overloaded broker refuses publishes too, but keeps its connections.
+            Limit::Errors
+        } else if load_busy >= core.max(SATURATED) {
             Limit::LoadGenerator
         } else if core >= SATURATED {
             Limit::Core
-        } else if disk >= SATURATED {
-            // Group commit keeps a write in flight under most loads, so the disk counts only if no CPU is the limit.
+        } else if most(CoreLoad::disk_load) >= SATURATED {
             Limit::Disk
+        } else if has_errors || result.connections_lost > 0 {
+            Limit::Errors
         } else if cores.is_empty() {
+            Limit::Unknown
+        } else if result.unsent > 0 {
+            Limit::InFlight
+        } else if rate_served.is_some() {
             Limit::Unknown
         } else {
             Limit::None
         };
         Self {
             limit,
+            rate_served,
             load_busy,
             cores,
         }
@@ -74,17 +121,20 @@ impl Bottleneck {
 
     /// The limit in a few words.
     pub(crate) fn verdict(&self) -> String {
-        match self.limit {
-            Limit::Core => self.busiest(|it| it.busy),
-            Limit::Disk => format!("the disk of {}", self.busiest(|it| it.disk_busy)),
-            Limit::LoadGenerator => "the load generator; raise --load-cores, or add a host".into(),
-            Limit::None => {
-                "no core, disk or load generator; offer more, or check the network".into()
+        let words = match self.limit {
+            Limit::Core => return self.busiest(|core| core.busy),
+            Limit::Disk => return format!("the disk of {}", self.busiest(CoreLoad::disk_load)),
+            Limit::LoadGenerator => "the load generator; raise --load-cores, or add a host",
+            Limit::Errors => "refused publishes or lost connections",
+            Limit::InFlight => "the batches in flight; raise --in-flight or --connections",
+            Limit::None if self.rate_served.is_some() => "none reached: the rate was served",
+            Limit::None => "none reached; raise --in-flight or --connections to find one",
+            Limit::Unknown if self.cores.is_empty() => {
+                "unknown, but not the load generator; with --admin the brokers say how busy they are"
             }
-            Limit::Unknown => {
-                "not the load generator; no admin port told how busy the brokers are".into()
-            }
-        }
+            Limit::Unknown => "unknown: all was sent, but answered too late; run longer",
+        };
+        words.into()
     }
 }
 
@@ -97,12 +147,7 @@ impl fmt::Display for Bottleneck {
             100.0 * self.load_busy
         )?;
         if !self.cores.is_empty() {
-            write!(
-                f,
-                ", {}, disk of {}",
-                self.busiest(|it| it.busy),
-                self.busiest(|it| it.disk_busy)
-            )?;
+            write!(f, ", {}", self.busiest(|core| core.busy))?;
         }
         for cores in self.cores.chunk_by(|a, b| a.node_id == b.node_id) {
             let (reached, all) = (
@@ -125,25 +170,59 @@ impl fmt::Display for Bottleneck {
 mod tests {
     use super::*;
 
-    #[test]
-    fn the_busiest_cpu_is_the_limit_and_otherwise_a_busy_disk() {
+    /// A second in which 1,000 records were acknowledged.
+    fn result(offered: Option<u64>) -> RunResult {
+        RunResult {
+            records: 1000,
+            records_per_s: 1000.0,
+            offered_per_s: offered.map(|records| records as f64),
+            unsent: offered.map_or(0, |records| records - 1000),
+            ..RunResult::default()
+        }
+    }
+
+    /// Core 0 has the busy disk, and core 1 the busy CPU.
+    fn cores(busy: f64, commit_kib: u64) -> Vec<CoreLoad> {
         let core = |core, busy, disk_busy| CoreLoad {
             node_id: "n".into(),
             core,
             busy,
             disk_busy,
+            commit_bytes: commit_kib << 10,
             clients: core as u64,
         };
-        for (load, busy, disk, verdict) in [
-            (0.9, 0.95, 1.0, "core 1 of n (95 %)"),
-            (0.99, 0.95, 1.0, "the load generator"),
-            (0.3, 0.5, 0.97, "the disk of core 0 of n (97 %)"),
-            (0.3, 0.5, 0.6, "no core"),
+        vec![core(0, 0.1, 0.97), core(1, busy, 0.1)]
+    }
+
+    #[test]
+    fn the_busiest_cpu_is_the_limit_and_otherwise_a_disk_with_large_commits() {
+        for (load, busy, commit_kib, verdict) in [
+            (0.9, 0.95, 512, "core 1 of n (95 %)"),
+            (0.99, 0.95, 512, "the load generator"),
+            (0.3, 0.5, 512, "the disk of core 0 of n (97 %)"),
+            (0.3, 0.5, 8, "none reached"),
         ] {
-            let found = Bottleneck::new(load, vec![core(0, 0.1, disk), core(1, busy, 0.1)]);
+            let found = Bottleneck::new(&result(None), load, cores(busy, commit_kib));
             assert!(found.verdict().starts_with(verdict), "{found}");
             assert!(found.to_string().contains("reached 1 of the 2 cores"));
         }
-        assert_eq!(Bottleneck::new(0.5, Vec::new()).limit, Limit::Unknown);
+        let blind = Bottleneck::new(&result(None), 0.5, Vec::new());
+        assert_eq!(blind.limit, Limit::Unknown);
+    }
+
+    #[test]
+    fn a_rate_that_was_served_reached_no_limit_and_one_that_was_not_has_one() {
+        let served = Bottleneck::new(&result(Some(1002)), 0.9, cores(0.95, 512));
+        assert_eq!(served.limit, Limit::None);
+        assert!(!served.to_string().contains("disk"), "{served}");
+        let mut behind = result(Some(2000));
+        let limit = |result: &RunResult| Bottleneck::new(result, 0.3, cores(0.5, 8)).limit;
+        assert_eq!(limit(&behind), Limit::InFlight);
+        behind.retried = 500;
+        assert_eq!(limit(&behind), Limit::Errors);
+        let when_busy = |result: &RunResult| Bottleneck::new(result, 0.3, cores(0.9, 8)).limit;
+        assert_eq!(when_busy(&behind), Limit::Core);
+        behind.connections_lost = 1;
+        assert_eq!(when_busy(&behind), Limit::Errors);
     }
 }

@@ -70,7 +70,10 @@ pub(super) fn drive_on(
         }));
         is_finished = load.is_finished();
         if let Some(elapsed) = progress.elapsed() {
-            while let Some((edge, _)) = edges.next_if(|(_, at)| *at <= elapsed) {
+            let is_due = |(edge, at): &(Edge, Duration)| {
+                *at <= elapsed || (*edge == Edge::End && progress.is_ending())
+            };
+            while let Some((edge, _)) = edges.next_if(is_due) {
                 failed = failed.or(at_edge(edge).err());
             }
         }

@@ -12,7 +12,9 @@ mod placement;
 mod readback;
 mod replay;
 mod replicas;
+mod result;
 mod rounds;
+mod running;
 mod stages;
 mod sustained;
 mod tail;
@@ -37,19 +39,19 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use felix_uring_cli::{CommandError, Exit};
-use felix_uring_protocol::wire::client::messages::OwnedKind;
 
 use crate::client::LoadError;
 use crate::cpu::{usable_cpus, CpuPlan};
 use crate::limits;
 use crate::place::WorkDir;
-use crate::remote::{connected, Remote};
+use crate::remote::connected;
 use crate::report::{
     self, describe_host, BrokerFacts, Described, ReplicaCounts, RunReport, Workload, SCHEMA,
 };
 use crate::run_args::{failed, SEGMENT_BYTES};
 pub(crate) use replay::Replay;
 use rounds::Rounds;
+pub(crate) use running::Running;
 pub(crate) use sustained::{Point, Sustained};
 pub(crate) use tail::Tail;
 
@@ -106,7 +108,7 @@ pub(crate) fn run_launched(
         eprintln!("felix-bench: warning: --ack quorum has no effect with one replica");
     }
     let report = if args.addr.is_some() {
-        on_running_cluster(args, more_addrs, launch)?
+        Running::connect(args, more_addrs, launch)?.run(args.rate)?
     } else {
         let owners = usize::from(args.brokers - 1).clamp(1, args.shards as usize);
         let entries = if args.direct { owners } else { 1 };
@@ -116,10 +118,10 @@ pub(crate) fn run_launched(
         }
         on_own_cluster(args, &Placement::new(args, launch, &usable_cpus()))?
     };
+    // Neither a closed standard output nor a file that cannot be written loses the other form of the report.
+    let saved = files(args).try_for_each(|path| report::write_json(&path, &report));
     write!(out, "{}", report.render(report::render)).map_err(CommandError::failed)?;
-    for path in files(args) {
-        report::write_json(&path, &report).map_err(failed)?;
-    }
+    saved.map_err(failed)?;
     Ok(verdict(args, &report))
 }
 
@@ -131,8 +133,8 @@ fn files(args: &ForwardArgs) -> impl Iterator<Item = PathBuf> + '_ {
     args.output.json.iter().cloned().chain(recorded)
 }
 
-/// The exit status. A run fails if nothing was acknowledged, the records read back do not match, or replicas differ. A
-/// run with retention also fails if a subscriber or a follower did not catch up.
+/// The exit status. A run fails if nothing was acknowledged, a record was not read back or does not match, or replicas
+/// differ. A run with retention also fails if a subscriber or a follower did not catch up.
 fn verdict(args: &ForwardArgs, run: &Described<RunReport>) -> Exit {
     let report = &run.report;
     let is_equal = report.copies.as_ref().is_none_or(ReplicaCounts::is_equal);
@@ -142,7 +144,7 @@ fn verdict(args: &ForwardArgs, run: &Described<RunReport>) -> Exit {
     let unchecked =
         args.verify_mode() != Verify::None && report.verify.checked < report.result.records;
     let is_complete = run.sustained.as_ref().is_none_or(Sustained::is_complete);
-    match report.result.records == 0 || unchecked || !is_complete {
+    match report.result.records == 0 || unchecked || run.has_unverified() || !is_complete {
         true => Exit::Failed,
         false => Exit::Done,
     }
@@ -207,10 +209,11 @@ fn on_own_cluster(
     Ok(Described {
         packet_bytes: rounds.packet_bytes(),
         forwarded_share: rounds.forwarded_share(),
-        bottleneck: Some(rounds.bottleneck(&destination)),
+        bottleneck: Some(rounds.bottleneck(&report.result)),
         tail,
         replay: rounds.replay(),
         sustained,
+        warnings: rounds.account_warnings(),
         ..Described::new(report, cluster)
     })
 }
@@ -234,58 +237,6 @@ fn least_bytes(args: &ForwardArgs, has_retention: bool) -> u64 {
         0.0
     };
     (logs as u64).saturating_add(segments + probes)
-}
-
-fn on_running_cluster(
-    args: &ForwardArgs,
-    more_addrs: &[SocketAddr],
-    launch: &Launch,
-) -> Result<Described<RunReport>, CommandError> {
-    let remote =
-        Remote::connect(&args.remote(more_addrs), OwnedKind::Stream).map_err(load_failed)?;
-    let mut destination = Destination::of_remote(&remote, args.direct).map_err(load_failed)?;
-    let cores = remote
-        .admins
-        .iter()
-        .fold(1, |most, it| it.0.cores.max(most));
-    let args = &launch.fitted(args, destination.targets.len(), cores as usize);
-    let placed = &Placement::new(args, launch, &usable_cpus());
-    if !args.direct && !launch.mixed {
-        destination.targets = remote.forwarding_targets(args.connections.into());
-        if matches!(remote.layout.mode(&destination.targets), "mixed" | "direct") {
-            eprintln!("felix-bench: warning: to forward every publish, name a second broker in --addr and allow two --connections");
-        }
-    }
-    let targets = connected(&destination.targets, args.connections.into()).to_vec();
-    let mut rounds = Rounds::new(args, placed, None).map_err(failed)?;
-    rounds.run(&mut destination).map_err(load_failed)?;
-    let mut report = rounds.report(&destination);
-    let ledger = rounds.ledger(destination.shards);
-    report.verify = read_back(&destination, ledger, args.verify_mode()).map_err(failed)?;
-    for broker in &mut report.brokers {
-        broker.role = remote.layout.role(&broker.node_id, &targets).into();
-    }
-    complete(args, placed, &mut report, PathBuf::new());
-    let workload = &mut report.workload;
-    workload.mode = remote.layout.mode(&targets).into();
-    workload.brokers = remote.layout.brokers.len() as u64;
-    workload.cores_per_broker = remote.cores_per_broker();
-    workload.broker_flags.clear();
-    (workload.replicas, workload.ack) = remote.replication().unwrap_or((0, "unknown".into()));
-    let unknown: &[_] = match workload.replicas {
-        0 => &["workload.replicas", "workload.ack"],
-        _ => &[],
-    };
-    // The brokers' counters also know of a load balancer, and of leaders that changed during the run.
-    let has_all = remote.admins.len() >= remote.layout.brokers.len();
-    let counted = rounds.forwarded_share().filter(|_| has_all);
-    Ok(Described {
-        packet_bytes: rounds.packet_bytes(),
-        forwarded_share: counted.or_else(|| remote.layout.forwarded_share(&targets)),
-        bottleneck: Some(rounds.bottleneck(&destination)),
-        mergeable: launch.start_at.map(|_| rounds.mergeable()),
-        ..remote.describe(report, unknown)
-    })
 }
 
 fn add_limits(
@@ -339,9 +290,9 @@ fn complete(args: &ForwardArgs, placed: &Placement, report: &mut RunReport, data
             Durability::Fsync => "fsync".to_string(),
         },
         ack: args.ack.name().into(),
-        duration_s: args.duration.as_secs_f64(),
+        duration_s: report.workload.duration_s,
         warmup_s: args.warmup.as_secs_f64(),
-        rounds: u64::from(args.rounds),
+        rounds: report.rounds.len() as u64,
         broker_flags: args.serve.serve_flags.clone(),
     };
 }

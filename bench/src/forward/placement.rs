@@ -39,6 +39,9 @@ pub(crate) struct Launch {
     /// `--connections` was not given, so there are as many as it takes to reach every core.
     #[arg(skip)]
     pub reaches_every_core: bool,
+    /// The command's `--token-file`.
+    #[arg(skip)]
+    pub token_file: Option<PathBuf>,
     #[command(flatten)]
     pub keys: KeyArgs,
     #[command(flatten)]

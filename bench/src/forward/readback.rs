@@ -101,9 +101,8 @@ fn check_log(
 fn by_subscribing(destination: &Destination, ledger: Ledger) -> Result<VerifyCounts> {
     let ledger = Arc::new(ledger);
     let plan = destination.read_plan();
-    let is_shared = destination.own.is_none();
     let read = |(shard, from): (u32, u64)| {
-        let check = ShardCheck::new(Arc::clone(&ledger), shard, is_shared);
+        let check = ShardCheck::new(Arc::clone(&ledger), shard, false);
         read_shard(&plan, shard, from, check, ShardCheck::on_record)
             .with_context(|| format!("shard {shard} cannot be read back"))
     };

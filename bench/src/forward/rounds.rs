@@ -8,7 +8,7 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::Result;
 
-use super::accounts::Usage;
+use super::accounts::{Account, Accounts, Usage};
 use super::args::{Ack, ForwardArgs};
 use super::bottleneck::Bottleneck;
 use super::cluster::Destination;
@@ -16,10 +16,14 @@ use super::drive::{drive_on, Edge};
 use super::path::{one_outstanding, PathProbe, PathSample};
 use super::placement::Placement;
 use super::replay::{self, Replay};
+use super::result::{latency, run_result};
 use super::sustained::Monitor;
-use crate::client::{trust, LoadError, LoadReport, LoadSpec, Progress, Protocol, Tally, Target};
+use crate::client::{
+    trust, LoadError, LoadReport, LoadSpec, Progress, Protocol, Tap, Target, TokenFile,
+};
+use crate::interrupt;
 use crate::merge::{Mergeable, RoundDetail, ROUND_GAP};
-use crate::meter::{Latency, Spread};
+use crate::meter::{fit_series, Latency, Spread};
 use crate::place::{random_u64, WorkDir};
 use crate::relay::{RelayPair, RelayPlan};
 use crate::report::{Limits, Round, RunReport, RunResult};
@@ -51,8 +55,11 @@ pub(super) struct Rounds<'a> {
     /// When each of those began.
     starts: Vec<Instant>,
     replayed_mb_per_s: Vec<f64>,
-    accounts: Vec<Usage>,
+    accounts: Accounts,
     next_writer: u32,
+    /// Where the load on a running cluster reports to.
+    tap: Option<Arc<Tap>>,
+    token_file: Option<TokenFile>,
     /// Watches a run with retention on a cluster that this tool started.
     pub monitor: Option<Monitor<'a>>,
 }
@@ -101,15 +108,33 @@ impl<'a> Rounds<'a> {
             broker_rounds: Vec::new(),
             starts: Vec::new(),
             replayed_mb_per_s: Vec::new(),
-            accounts: Vec::new(),
+            accounts: Accounts::default(),
             next_writer: 0,
+            tap: None,
+            token_file: None,
             monitor: is_watched.then(|| Monitor::new(args, placed, run)),
         })
     }
 
-    /// Runs all rounds.
+    /// Makes the rounds outlast brokers that come and go.
+    pub(super) fn on_running_cluster(&mut self, tap: Arc<Tap>, token_file: Option<TokenFile>) {
+        self.tap = Some(tap);
+        self.token_file = token_file;
+    }
+
+    /// The id that the run's records carry.
+    pub(super) fn id(&self) -> u64 {
+        self.run
+    }
+
+    /// Whether no round has ended yet.
+    pub(super) fn is_empty(&self) -> bool {
+        self.broker_rounds.is_empty()
+    }
+
+    /// Runs all rounds, or those until an interrupt.
     pub(super) fn run(&mut self, destination: &mut Destination) -> Result<(), LoadError> {
-        self.accounts = vec![Usage::default(); destination.admins.len()];
+        self.accounts = Accounts::new(&destination.admins);
         self.relay_round(destination)?;
         for round in 0..self.args.rounds {
             if self.placed.replays && round % 2 == 1 {
@@ -126,6 +151,9 @@ impl<'a> Rounds<'a> {
                 self.path_samples.push(path.sample().map_err(setup)?);
             }
             self.relay_round(destination)?;
+            if interrupt::signal().is_some() {
+                break;
+            }
         }
         if let Some(seat) = &self.placed.seat {
             seat.await_end();
@@ -208,17 +236,21 @@ impl<'a> Rounds<'a> {
             spec.protocol = Protocol::Idempotent(destination.names.clone());
         }
         spec.first_writer = self.next_writer;
-        let admins = destination.admins.clone();
-        let mut snapshots: [Vec<Usage>; 2] = Default::default();
         let tap = self.monitor.as_mut().map(|it| it.start_round(destination));
         let tap = tap.transpose().map_err(setup)?;
         let clients = spec.connections.next_multiple_of(self.placed.load.len());
         let tokens = destination.distinct_tokens(clients).map_err(setup)?;
-        let progress = Progress::with_tap(tap)
+        let mut progress = Progress::with_tap(tap.or(self.tap.clone()))
             .of_clients(self.placed.keys, tokens)
             .alternating(self.placed.seat.clone());
+        let is_ours = destination.own.is_some();
+        if !is_ours {
+            progress =
+                progress.on_running_cluster(self.token_file.clone(), self.broker_rounds.len());
+        }
         let progress = Arc::new(progress.starting_at(self.next_start()));
         let watched = RefCell::new((&mut self.monitor, destination));
+        let accounts = RefCell::new(&mut self.accounts);
         let load = drive_on(
             self.args.mode(),
             spec,
@@ -228,12 +260,13 @@ impl<'a> Rounds<'a> {
                 if let (Some(monitor), destination) = &mut *watched.borrow_mut() {
                     monitor.on_edge(edge, destination)?;
                 }
-                let taken: Result<Vec<_>> =
-                    admins.iter().map(|(_, addr)| Usage::take(*addr)).collect();
-                snapshots[usize::from(edge == Edge::End)] = taken?;
+                accounts.borrow_mut().on_edge(edge);
                 Ok(())
             },
             || {
+                if !is_ours {
+                    accounts.borrow_mut().on_tick();
+                }
                 self.work_dir.map_or(Ok(()), WorkDir::check_reserve)?;
                 match &mut *watched.borrow_mut() {
                     (Some(monitor), destination) => monitor.on_tick(destination),
@@ -241,10 +274,6 @@ impl<'a> Rounds<'a> {
                 }
             },
         )?;
-        let [from, to] = &snapshots;
-        for ((account, from), to) in self.accounts.iter_mut().zip(from).zip(to) {
-            account.add(from, to);
-        }
         self.next_writer = load.next_writer;
         self.broker_rounds.push(load);
         self.starts.extend(progress.started());
@@ -272,12 +301,7 @@ impl<'a> Rounds<'a> {
         };
         Mergeable {
             runs: vec![format!("{:016x}", self.run)],
-            rounds: self
-                .broker_rounds
-                .iter()
-                .zip(&self.starts)
-                .map(detail)
-                .collect(),
+            rounds: self.measured().zip(&self.starts).map(detail).collect(),
         }
     }
 
@@ -305,59 +329,79 @@ impl<'a> Rounds<'a> {
 
     /// The share of all clients' acknowledged publishes that the brokers forwarded.
     pub(super) fn forwarded_share(&self) -> Option<f64> {
-        let [local, forwarded] =
-            [0, 1].map(|at| self.accounts.iter().map(|it| it.publishes[at]).sum::<u64>());
+        let [local, forwarded] = [0, 1].map(|at| {
+            self.accounts
+                .usages()
+                .map(|it| it.publishes[at])
+                .sum::<u64>()
+        });
         (local + forwarded > 0).then(|| forwarded as f64 / (local + forwarded) as f64)
     }
 
-    pub(super) fn bottleneck(&self, destination: &Destination) -> Bottleneck {
-        let meters = || self.broker_rounds.iter().map(|it| &it.meter);
+    pub(super) fn bottleneck(&self, result: &RunResult) -> Bottleneck {
+        let meters = || self.measured().map(|it| &it.meter);
         let loaded_s = self
             .placed
             .seat
             .as_ref()
             .map(|_| meters().map(|it| it.seconds()).sum());
-        let brokers = destination.admins.iter().zip(&self.accounts);
-        let cores = brokers.flat_map(|((node_id, _), account)| account.cores(node_id, loaded_s));
+        let brokers = self.accounts.brokers.iter();
+        let cores = brokers.flat_map(|broker| broker.usage.cores(&broker.node_id, loaded_s));
         Bottleneck::new(
+            result,
             Spread::of(meters().map(|it| it.busy())).median,
             cores.collect(),
         )
     }
 
+    /// Says which brokers' usage is incomplete.
+    pub(super) fn account_warnings(&self) -> Vec<String> {
+        self.accounts.warnings()
+    }
+
+    /// The rounds, without a last one that was interrupted in its warm-up.
+    fn measured(&self) -> impl Iterator<Item = &LoadReport> {
+        let rounds = self.broker_rounds.iter();
+        rounds.filter(|round| round.meter.seconds() > 0.0)
+    }
+
     /// The highest mean commit group size of any broker, in bytes.
     pub(super) fn group_bytes(&self) -> Option<u64> {
-        self.accounts.iter().filter_map(Usage::group_bytes).max()
+        self.accounts.usages().filter_map(Usage::group_bytes).max()
     }
 
     /// Builds the run's report. The caller adds the result of reading the acknowledged records back, the host's
     /// description, and the measurements of the disk's write rate and of QUIC's CPU cost.
     pub(super) fn report(&self, destination: &Destination) -> RunReport {
         let rounds = self.round_reports();
-        let result = self.result(&rounds, destination.shards);
-        let brokers = destination.admins.iter().zip(&self.accounts).enumerate();
-        let last = self.broker_rounds.last();
+        let result = run_result(self.args, &self.broker_rounds, &rounds, destination.shards);
+        let brokers = self.accounts.brokers.iter().enumerate();
+        let last = self.measured().last();
         let mut report = RunReport {
             brokers: brokers
-                .map(|(index, ((node_id, _), account))| {
+                .map(|(index, Account { node_id, usage, .. })| {
                     let role = destination.role_of(index, self.args.direct);
-                    account.report(node_id, role, result.records, result.bytes)
+                    usage.report(node_id, role, result.records, result.bytes)
                 })
                 .collect(),
             limits: self.relay_limits(&rounds),
             series: last.map(|round| round.meter.series()).unwrap_or_default(),
-            latency_curve: self.latency().curve(),
+            latency_curve: latency(&self.broker_rounds).curve(),
             rounds,
             result,
             ..RunReport::default()
         };
         report.workload.shards = u64::from(destination.shards);
+        // Only the last round can have been cut short.
+        let first = self.measured().next();
+        report.workload.duration_s = first.map_or(0.0, |round| round.meter.seconds());
+        fit_series(&mut report.series, report.workload.duration_s);
         report
     }
 
     fn round_reports(&self) -> Vec<Round> {
         let mut rounds = Vec::new();
-        for (index, round) in self.broker_rounds.iter().enumerate() {
+        for (index, round) in self.measured().enumerate() {
             let meter = &round.meter;
             let mb_per_s = meter.bytes() as f64 / meter.seconds() / 1e6;
             let around: Vec<f64> = self
@@ -377,54 +421,6 @@ impl<'a> Rounds<'a> {
             });
         }
         rounds
-    }
-
-    fn latency(&self) -> Latency {
-        Latency::of_all(self.broker_rounds.iter().map(|round| round.meter.latency()))
-    }
-
-    fn result(&self, rounds: &[Round], shards: u32) -> RunResult {
-        let batch = u64::from(self.args.batch);
-        let mut tally = Tally::default();
-        let mut per_shard = vec![0; shards as usize];
-        let mut result = RunResult::default();
-        let mut offered = 0u64;
-        for load in &self.broker_rounds {
-            tally.absorb(&load.tally);
-            result.records += load.meter.records();
-            result.bytes += load.meter.bytes();
-            result.client_cpu_s += load.cpu_s;
-            result.unsent += load.schedule.unsent * batch;
-            result.self_late += load.schedule.self_late;
-            let late_us = load.schedule.self_late_max_ns as f64 / 1e3;
-            result.self_late_max_us = result.self_late_max_us.max(late_us);
-            offered += load.schedule.offered;
-            for (sum, more) in per_shard.iter_mut().zip(&load.per_shard) {
-                *sum += more;
-            }
-        }
-        let seconds = self.args.duration.as_secs_f64() * rounds.len() as f64;
-        let rates = Spread::of(rounds.iter().map(|r| r.records_per_s));
-        // `self_late` counts batches sent behind schedule through the load tool's own delay. Up to one in a thousand is
-        // tolerated as noise.
-        result.schedule_kept = result.self_late * 1000 <= tally.acked;
-        result.offered_per_s = self
-            .args
-            .rate
-            .map(|_| (offered * batch) as f64 / seconds.max(1e-9));
-        RunResult {
-            records_per_s: rates.median,
-            records_per_s_spread: rates,
-            mb_per_s: Spread::of(rounds.iter().map(|r| r.mb_per_s)).median,
-            failed: tally.failed * batch,
-            unknown: tally.unknown * batch,
-            retried: tally.retried * batch,
-            latency_us: self.latency().summary(),
-            per_shard,
-            connections_lost: tally.connections_lost,
-            reasons: tally.reasons,
-            ..result
-        }
     }
 
     fn relay_limits(&self, rounds: &[Round]) -> Limits {

@@ -4,14 +4,17 @@ use std::net::SocketAddr;
 
 use anyhow::{Context, Result};
 use felix_uring_server::cluster::Cluster;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-#[derive(Debug, Clone, Serialize)]
+use crate::admin;
+use crate::verify::Unverified;
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct BrokerFacts {
     pub node_id: String,
     pub cores: u64,
-    queue_depth: Option<u64>,
+    pub queue_depth: Option<u64>,
     /// The largest UDP payload on the broker's links to other brokers; `None` without links.
     packet_bytes: Option<u64>,
     version: Value,
@@ -22,7 +25,7 @@ pub(crate) struct BrokerFacts {
 
 impl BrokerFacts {
     pub(crate) fn fetch(addr: SocketAddr) -> Result<Self> {
-        let status = crate::admin::status(addr)?;
+        let status = admin::status(addr, admin::TIMEOUT)?;
         let node_id = status["node_id"]
             .as_str()
             .with_context(|| format!("{addr} is not a broker's admin port"))?;
@@ -47,6 +50,11 @@ impl BrokerFacts {
             .map(|node| Self::fetch(node.admin_addr()))
             .collect()
     }
+}
+
+/// The warning of a run that did not last its `--duration`.
+pub(crate) fn ended_early(why: impl std::fmt::Display) -> String {
+    format!("the run ended early, and the figures are those of its time so far: {why}")
 }
 
 #[derive(Debug, Serialize)]
@@ -76,7 +84,13 @@ pub(crate) struct Described<R> {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mergeable: Option<crate::merge::Mergeable>,
     /// The paths of report fields whose value could not be determined. Such a field is 0 if it is numeric.
-    pub unknown: Vec<&'static str>,
+    pub unknown: Vec<String>,
+    /// For a verified run on a running cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unverified: Option<Unverified>,
+    /// What a reader of the figures must know: that the run ended early, or that a broker restarted.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 impl<R> Described<R> {
@@ -92,16 +106,27 @@ impl<R> Described<R> {
             bottleneck: None,
             mergeable: None,
             unknown: Vec::new(),
+            unverified: None,
+            warnings: Vec::new(),
         }
+    }
+
+    pub(crate) fn has_unverified(&self) -> bool {
+        self.unverified.as_ref().is_some_and(|it| it.records > 0)
     }
 
     /// Formats the inner report with `own`, then adds the optional measurements, the brokers and the unknown fields.
     pub(crate) fn render(&self, own: impl Fn(&R) -> String) -> String {
-        let mut out = own(&self.report) + "\n";
+        let mut out = own(&self.report);
+        out.extend(self.unverified.as_ref().map(ToString::to_string));
+        for warning in &self.warnings {
+            out += &format!("WARNING       {warning}\n");
+        }
+        out.push('\n');
         if let Some(sustained) = &self.sustained {
             out += &format!("{sustained}\n");
         }
-        out.extend(self.forwarded_share.map(super::forwarded));
+        out.extend(self.forwarded_share.map(super::text::forwarded));
         if let Some(bottleneck) = &self.bottleneck {
             out += &format!("{bottleneck}\n");
         }

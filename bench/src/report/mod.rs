@@ -7,7 +7,7 @@ mod record;
 mod row;
 mod text;
 
-pub(crate) use described::{BrokerFacts, Described};
+pub(crate) use described::{ended_early, BrokerFacts, Described};
 pub use host::{commit, describe_host, utc_now};
 pub use model::{
     BrokerAccount, Host, Limits, OneOutstanding, ReplicaCounts, Round, RunReport, RunResult,
@@ -16,7 +16,7 @@ pub use model::{
 pub(crate) use record::read_json;
 pub use record::{record_dir, write_json};
 pub(crate) use row::Row;
-pub(crate) use text::{checked, forwarded};
+pub(crate) use text::checked;
 pub use text::{count, micros, percentiles, render};
 
 #[doc(hidden)]

@@ -33,7 +33,7 @@ fn write_report(out: &mut String, report: &RunReport) -> std::fmt::Result {
         w.in_flight,
         w.shards,
         w.rounds,
-        w.duration_s
+        (w.duration_s * 1e3).round() / 1e3
     )?;
     if w.replicas > 0 {
         writeln!(out, "replicas {}, ack {}", w.replicas, w.ack)?;
@@ -52,7 +52,7 @@ fn write_report(out: &mut String, report: &RunReport) -> std::fmt::Result {
         if r.unsent > 0 {
             writeln!(
                 out,
-                "not sent      {} records fell due and were never sent: the brokers did not keep up",
+                "not sent      {} records fell due and were still waiting at the end",
                 count(r.unsent as f64)
             )?;
         }
@@ -192,6 +192,13 @@ fn write_verify(out: &mut String, report: &RunReport) -> std::fmt::Result {
             v.refused_present, v.misplaced
         )?;
     }
+    if v.foreign > 0 {
+        writeln!(
+            out,
+            "              {} of other clients were passed over",
+            v.foreign
+        )?;
+    }
     if v.unknown_present > 0 {
         writeln!(
             out,
@@ -240,7 +247,7 @@ pub fn count(n: f64) -> String {
     out
 }
 
-pub(crate) fn forwarded(share: f64) -> String {
+pub(super) fn forwarded(share: f64) -> String {
     format!("forwarded     {:.1} % of the publishes\n", 100.0 * share)
 }
 

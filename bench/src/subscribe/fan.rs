@@ -259,7 +259,8 @@ impl Fan {
     fn dial(&mut self, now: Instant) -> Result<()> {
         for index in self.conns.len()..(self.ready + MAX_DIALLING).min(self.spec.connections + 1) {
             let endpoint = self.endpoints[index % self.endpoints.len()];
-            let (addr, name, dial) = (self.spec.addr, &self.spec.server_name, self.dial.clone());
+            let (addr, dial) = (self.spec.addr, self.dial.clone());
+            let name = &crate::remote::server_name_at(&self.spec.server_name, addr);
             let id = self.pump.connect(endpoint, addr, name, dial, now)?;
             self.conns.push(id);
         }

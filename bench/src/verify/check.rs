@@ -101,11 +101,11 @@ impl Seen {
         let place = |what: &str| {
             format!("shard {shard} offset {offset}: writer {writer} sequence {sequence} {what}")
         };
+        if self.sequences.contains(sequence) {
+            counts.duplicated += 1;
+            return counts.find(place("is here a second time"));
+        }
         if self.next > sequence {
-            if self.sequences.contains(sequence) {
-                counts.duplicated += 1;
-                return counts.find(place("is here a second time"));
-            }
             counts.reordered += 1;
             counts.find(place(&format!(
                 "is stored after sequence {}",

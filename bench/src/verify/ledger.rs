@@ -37,6 +37,14 @@ pub struct ShardLedger {
     pub placement_sum: u64,
 }
 
+/// The outcomes in one shard up to some moment of a run, with which a subscriber can settle what it has seen.
+#[derive(Debug)]
+pub(crate) struct Checkpoint {
+    /// No acknowledged record lies at or above this offset.
+    pub(super) end_offset: u64,
+    pub(super) writers: Vec<(u32, WriterLedger)>,
+}
+
 /// All publish outcomes of a run. Consecutive sequence numbers with the same outcome are stored as one range, so memory
 /// does not grow with every record.
 #[derive(Debug, Clone)]
@@ -139,6 +147,34 @@ impl Ledger {
     /// The number of acknowledged records in all shards.
     pub fn acked_records(&self) -> u64 {
         self.shards.iter().map(|s| s.acked_records).sum()
+    }
+
+    /// Whether each acknowledgement in a shard named an offset.
+    pub(super) fn has_offsets(&self, shard: u32) -> bool {
+        let known = &self.shards[shard as usize];
+        known.placed_batches * u64::from(self.batch) == known.acked_records
+    }
+
+    /// The outcomes so far, for each shard. From here on the ledger keeps the refused sequences among the `acked` ones,
+    /// which closes the gap that each refusal left. It is then valid only for a check that was given the checkpoints.
+    pub(crate) fn take_checkpoints(&mut self) -> Vec<Checkpoint> {
+        let of_shard = |(shard, known): (u32, &ShardLedger)| Checkpoint {
+            end_offset: if self.has_offsets(shard) {
+                known.end_offset
+            } else {
+                u64::MAX
+            },
+            writers: Vec::new(),
+        };
+        let mut checkpoints: Vec<_> = (0..).zip(&self.shards).map(of_shard).collect();
+        for (&(shard, writer), outcomes) in self.writers.iter_mut() {
+            let writers = &mut checkpoints[shard as usize].writers;
+            writers.push((writer, outcomes.clone()));
+            for (start, end) in std::mem::take(&mut outcomes.refused).iter() {
+                outcomes.acked.insert(start, end);
+            }
+        }
+        checkpoints
     }
 
     /// Merges in the ledger of another part of the same run. The two ledgers must have no writer id in common.

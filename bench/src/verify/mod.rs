@@ -7,8 +7,11 @@ mod check;
 mod ledger;
 mod live;
 mod ranges;
+mod unverified;
 
 pub use check::{ShardCheck, VerifyCounts};
+pub(crate) use ledger::Checkpoint;
 pub use ledger::{Ledger, ShardLedger, WriterLedger};
 pub(crate) use live::LiveCheck;
 pub use ranges::RangeSet;
+pub(crate) use unverified::Unverified;

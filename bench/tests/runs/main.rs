@@ -1,6 +1,7 @@
 //! End-to-end runs of `felix-bench`: the clusters it starts, its reports and its errors.
 
 mod cache;
+mod disturbed;
 mod forward;
 mod replication;
 mod running_cluster;

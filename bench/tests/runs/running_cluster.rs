@@ -8,7 +8,7 @@ use serde_json::{json, Value};
 
 use crate::{bench, command_to_json, outcome, text, SERVE_FLAGS};
 
-fn cluster_spec(dir: &Path, brokers: usize) -> ClusterSpec {
+pub(crate) fn cluster_spec(dir: &Path, brokers: usize) -> ClusterSpec {
     let program = BrokerProgram {
         path: env!("CARGO_BIN_EXE_felix-bench").into(),
         args: vec!["broker".into()],
@@ -75,6 +75,7 @@ fn check_merge_with_a_twin(dir: &Path, mut report: Value) {
     let output = bench(&["merge", &first, &twin, "--json", &merged]);
     assert!(output.status.success(), "{}", text(&output));
     let merged: Value = serde_json::from_slice(&std::fs::read(merged).unwrap()).unwrap();
+    assert_eq!(merged["cluster"], report["cluster"]);
     for (path, factor) in [
         ("/records_per_s", 2.0),
         ("/latency_us/count", 2.0),

@@ -18,7 +18,7 @@ use anyhow::{Context, Result};
 
 use super::placement::Placement;
 use super::{Destination, Edge, ForwardArgs, Verify};
-use crate::client::{Consumer, Subscription, Tap};
+use crate::client::{Consumer, Interval, ShardRead, Source, Subscription, Tap};
 use crate::cpu::resident_bytes;
 use crate::verify::{Ledger, LiveCheck, VerifyCounts};
 use events::{AwayFollower, CacheLoad, LateSubscriber};
@@ -27,38 +27,39 @@ use report::{PhaseSums, TURNOVERS};
 
 /// The timeline has a point a second, but a short run has at least the first number and a long one at most the second.
 const POINTS: [u32; 2] = [20, 3600];
-/// After the load, the verifying subscriber may receive nothing for this long before the rest counts as missing.
-const PATIENCE: Duration = Duration::from_secs(30);
-const POLL: Duration = Duration::from_millis(50);
 
 /// What is needed to start a subscriber of the run's records.
-struct Source {
+struct Records {
     run: u64,
     batch: u32,
     tap: Arc<Tap>,
 }
 
-impl Source {
-    /// Subscribes to the given shards, each from an offset.
-    fn subscribe(
+impl Records {
+    /// What a subscriber needs to read the given shards, each from an offset.
+    fn subscriptions(
         &self,
         destination: &Destination,
         starts: impl Iterator<Item = (usize, u64)>,
-    ) -> Result<Consumer> {
+    ) -> Result<(Source, Vec<Subscription>)> {
         let own = destination.own.as_ref().context("no cluster of our own")?;
         let subscriptions = starts.map(|(shard, from)| Subscription {
-            shard: self.tap.shards[shard].clone(),
-            leader: own.node(destination.owner_of[shard]).client_addr(),
+            seeds: vec![own.node(destination.owner_of[shard]).client_addr()],
             check: LiveCheck::new(self.run, self.batch, shard as u32, from),
         });
-        Consumer::start(destination.read_plan(), subscriptions.collect())
+        let source = Source {
+            plan: destination.read_plan(),
+            token_file: None,
+            tap: Arc::clone(&self.tap),
+        };
+        Ok((source, subscriptions.collect()))
     }
 }
 
 pub(super) struct Monitor<'a> {
     args: &'a ForwardArgs,
     placed: &'a Placement,
-    source: Source,
+    records: Records,
     /// The byte limit of each shard.
     limits: Option<Vec<u64>>,
     verifier: Option<Consumer>,
@@ -85,10 +86,10 @@ impl<'a> Monitor<'a> {
         Self {
             args,
             placed,
-            source: Source {
+            records: Records {
                 run,
                 batch: args.batch,
-                tap: Arc::new(Tap::new(scene.shards(args))),
+                tap: Arc::new(Tap::with_intervals(scene.shards(args))),
             },
             limits: scene.limits(args),
             verifier: None,
@@ -110,14 +111,15 @@ impl<'a> Monitor<'a> {
     /// Call this before each round. The round's load must report to the returned tap.
     pub(super) fn start_round(&mut self, destination: &Destination) -> Result<Arc<Tap>> {
         if self.verifier.is_none() && self.args.verify_mode() != Verify::None {
-            let all = (0..self.source.tap.shards.len()).map(|shard| (shard, 0));
-            self.verifier = Some(self.source.subscribe(destination, all)?);
+            let all = (0..self.records.tap.shards.len()).map(|shard| (shard, 0));
+            let (source, all) = self.records.subscriptions(destination, all)?;
+            self.verifier = Some(Consumer::start_verifier(source, all)?);
         }
         if let Some(rate) = self.placed.scene.cache_rate {
             let cache = CacheLoad::start(rate, self.args, destination, &self.placed.plan)?;
             self.cache = Some(cache);
         }
-        Ok(Arc::clone(&self.source.tap))
+        Ok(Arc::clone(&self.records.tap))
     }
 
     pub(super) fn on_edge(&mut self, edge: Edge, destination: &mut Destination) -> Result<()> {
@@ -154,7 +156,7 @@ impl<'a> Monitor<'a> {
     /// Ends the current interval and begins the next.
     fn take_interval(&mut self, destination: &mut Destination) -> Result<PhaseSums> {
         let now = Instant::now();
-        let (records, latency) = self.source.tap.take();
+        let Interval { records, latency } = self.records.tap.take_interval();
         let put_bytes = self.cache.as_ref().map_or(0, CacheLoad::put_bytes);
         let put = put_bytes - std::mem::replace(&mut self.put_bytes, put_bytes);
         Ok(PhaseSums {
@@ -177,14 +179,16 @@ impl<'a> Monitor<'a> {
         if self.turnovers() >= TURNOVERS {
             self.turned_over.absorb(&interval);
         }
-        let (t_s, tails) = (self.whole_run.time.as_secs_f64(), self.source.tap.tails());
+        let (t_s, tails) = (self.whole_run.time.as_secs_f64(), self.records.tap.tails());
         if let Some(late) = &mut self.late {
-            let (source, limits) = (&self.source, self.limits.as_deref());
+            let (records, limits) = (&self.records, self.limits.as_deref());
             let keeps_most =
                 |shard: usize| limits.is_none_or(|it| it.iter().max() == Some(&it[shard]));
             late.on_sample(t_s, &tails, |from| {
                 let starts = from.iter().copied().enumerate();
-                source.subscribe(destination, starts.filter(|it| keeps_most(it.0)))
+                let starts = starts.filter(|it| keeps_most(it.0));
+                let (source, late) = records.subscriptions(destination, starts)?;
+                Consumer::start(source, late)
             })?;
         }
         let point = self.point(t_s, &interval, &gauges, &tails);
@@ -249,34 +253,21 @@ impl<'a> Monitor<'a> {
         };
         if let Some(mut late) = self.late {
             let checks = late.consumer.as_mut().map(Consumer::finish).transpose()?;
-            for check in checks.into_iter().flatten() {
+            for ShardRead { check, .. } in checks.into_iter().flatten() {
                 report.late_skipped_records += check.skipped();
                 counts.absorb(check.into_faults());
             }
             report.late_subscriber = Some(late.outcome);
         }
         if let Some(verifier) = &mut self.verifier {
-            drain(verifier, &self.source.tap.tails())?;
-            for check in verifier.finish()? {
+            verifier.drain(&self.records.tap.tails());
+            verifier.check_alive()?;
+            for ShardRead { check, .. } in verifier.finish()? {
                 report.unverified_records += check.skipped();
-                counts.absorb(check.finish(ledger));
+                counts.absorb(check.finish(ledger, None).0);
             }
         }
         report.conclude();
         Ok((counts, report))
     }
-}
-
-/// Waits until `consumer` has reached `tails`, or has stopped advancing.
-fn drain(consumer: &mut Consumer, tails: &[u64]) -> Result<()> {
-    let (mut lag, mut moved_at) = (consumer.lag(tails), Instant::now());
-    while lag > 0 && moved_at.elapsed() < PATIENCE {
-        consumer.check_alive()?;
-        std::thread::sleep(POLL);
-        let now = consumer.lag(tails);
-        if std::mem::replace(&mut lag, now) > now {
-            moved_at = Instant::now();
-        }
-    }
-    Ok(())
 }

@@ -1,0 +1,176 @@
+//! `forward` on a running cluster, whose records a subscriber verifies as they are published.
+//!
+//! Once a record is acknowledged, nothing that the cluster does and no interrupt costs the report. What could not be
+//! measured or verified is named in it.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use felix_uring_cli::CommandError;
+use felix_uring_protocol::wire::client::messages::OwnedKind;
+
+use super::rounds::Rounds;
+use super::{complete, load_failed, Destination, ForwardArgs, Launch, Placement, Verify};
+use crate::client::{Consumer, ShardRead, Source, StreamShard, Subscription, Tap, TokenFile};
+use crate::cpu::usable_cpus;
+use crate::interrupt;
+use crate::remote::{connected, Remote};
+use crate::report::{ended_early, Described, RunReport};
+use crate::run_args::failed;
+use crate::verify::{Ledger, LiveCheck, Unverified, VerifyCounts};
+
+const SILENT: &str = "their shard had not delivered them when the run ended";
+
+/// A running cluster, and the load that it is given.
+pub(crate) struct Running {
+    remote: Remote,
+    destination: Destination,
+    /// The flags, with the connections that this cluster needs.
+    args: ForwardArgs,
+    placed: Placement,
+    token_file: Option<TokenFile>,
+    /// The stream's replica count and consistency, if an admin port told them.
+    replication: Option<(u64, String)>,
+}
+
+impl Running {
+    /// `more_addrs` holds the addresses of `--addr` after the first. From here on, an interrupt only ends the load.
+    pub(crate) fn connect(
+        args: &ForwardArgs,
+        more_addrs: &[SocketAddr],
+        launch: &Launch,
+    ) -> Result<Self, CommandError> {
+        let remote = Remote::connect(&args.remote(more_addrs), OwnedKind::Stream);
+        let remote = remote.map_err(load_failed)?;
+        let mut destination = Destination::of_remote(&remote, args.direct).map_err(load_failed)?;
+        let cores = remote.admins.iter().map(|(facts, _)| facts.cores);
+        let cores = cores.fold(1, u64::max) as usize;
+        let args = launch.fitted(args, destination.targets.len(), cores);
+        if !args.direct && !launch.mixed {
+            destination.targets = remote.forwarding_targets(args.connections.into());
+            if matches!(remote.layout.mode(&destination.targets), "mixed" | "direct") {
+                eprintln!("felix-bench: warning: to forward every publish, name a second broker in --addr and allow two --connections");
+            }
+        }
+        destination.targets = connected(&destination.targets, args.connections.into()).to_vec();
+        let replication = remote.replication();
+        interrupt::watch()?;
+        Ok(Self {
+            placed: Placement::new(&args, launch, &usable_cpus()),
+            token_file: launch.token_file.as_deref().and_then(TokenFile::renewable),
+            remote,
+            destination,
+            args,
+            replication,
+        })
+    }
+
+    /// One run at a fixed `rate`, or in a closed loop.
+    pub(crate) fn run(&mut self, rate: Option<f64>) -> Result<Described<RunReport>, CommandError> {
+        let args = &ForwardArgs {
+            rate,
+            ..self.args.clone()
+        };
+        let shards = StreamShard::all(&args.stream, self.destination.shards);
+        let tap = Arc::new(Tap::new(shards));
+        let mut rounds = Rounds::new(args, &self.placed, None).map_err(failed)?;
+        rounds.on_running_cluster(Arc::clone(&tap), self.token_file.clone());
+        let verifier = match args.verify_mode() {
+            Verify::None => None,
+            Verify::Subscribe | Verify::Log => Some(self.start_verifier(rounds.id(), &tap)?),
+        };
+        let mut warnings = Vec::new();
+        match rounds.run(&mut self.destination) {
+            Ok(()) => {}
+            Err(error) if rounds.is_empty() => return Err(load_failed(error)),
+            Err(error) => warnings.push(ended_early(error)),
+        }
+        warnings.extend(interrupt::signal().map(|_| ended_early(interrupt::INTERRUPTED)));
+        warnings.extend(rounds.account_warnings());
+        // A broker may not know a shard's replicas before its first record.
+        self.replication = self
+            .replication
+            .take()
+            .or_else(|| self.remote.replication());
+        let mut run = self.describe(args, &rounds);
+        run.warnings = warnings;
+        if let Some(verifier) = verifier {
+            let ledger = rounds.ledger(self.destination.shards);
+            let (counts, unverified) = conclude(verifier, &tap, &ledger);
+            run.report.verify = counts;
+            run.unverified = Some(unverified);
+        }
+        Ok(run)
+    }
+
+    fn start_verifier(&self, run: u64, tap: &Arc<Tap>) -> Result<Consumer, CommandError> {
+        let source = Source {
+            plan: self.remote.plan.clone(),
+            token_file: self.token_file.clone(),
+            tap: Arc::clone(tap),
+        };
+        let subscriptions = (0..self.destination.shards).map(|shard| Subscription {
+            seeds: self.remote.addrs.clone(),
+            check: LiveCheck::shared(run, self.args.batch, shard),
+        });
+        let mut verifier =
+            Consumer::start_verifier(source, subscriptions.collect()).map_err(failed)?;
+        verifier.await_subscribed();
+        if let Err(error) = verifier.check_alive() {
+            eprintln!("felix-bench: warning: {error:#}; give a token that may subscribe, or --verify none");
+        }
+        Ok(verifier)
+    }
+
+    fn describe(&self, args: &ForwardArgs, rounds: &Rounds) -> Described<RunReport> {
+        let layout = &self.remote.layout;
+        let targets = &self.destination.targets;
+        let mut report = rounds.report(&self.destination);
+        for broker in &mut report.brokers {
+            broker.role = layout.role(&broker.node_id, targets).into();
+        }
+        complete(args, &self.placed, &mut report, PathBuf::new());
+        let workload = &mut report.workload;
+        workload.mode = layout.mode(targets).into();
+        workload.brokers = layout.brokers.len() as u64;
+        workload.cores_per_broker = self.remote.cores_per_broker();
+        workload.broker_flags.clear();
+        let replication = self.replication.clone();
+        (workload.replicas, workload.ack) = replication.unwrap_or((0, "unknown".into()));
+        let unknown: &[_] = match workload.replicas {
+            0 => &["workload.replicas", "workload.ack"],
+            _ => &[],
+        };
+        // The brokers' counters also know of a load balancer, and of leaders that changed during the run.
+        let has_all = self.remote.admins.len() >= layout.brokers.len();
+        let counted = rounds.forwarded_share().filter(|_| has_all);
+        let bottleneck = rounds.bottleneck(&report.result);
+        Described {
+            packet_bytes: rounds.packet_bytes(),
+            forwarded_share: counted.or_else(|| layout.forwarded_share(targets)),
+            bottleneck: (!report.rounds.is_empty()).then_some(bottleneck),
+            mergeable: self.placed.start_at.map(|_| rounds.mergeable()),
+            ..self.remote.describe(report, unknown)
+        }
+    }
+}
+
+/// Lets the verifier read the rest, and compares what it has read with `ledger`.
+fn conclude(mut verifier: Consumer, tap: &Tap, ledger: &Ledger) -> (VerifyCounts, Unverified) {
+    let mut counts = VerifyCounts::default();
+    let mut unverified = Unverified::default();
+    verifier.drain(&tap.tails());
+    match verifier.finish() {
+        Ok(reads) => {
+            for ShardRead { check, fault } in reads {
+                let why = fault.map(|fault| format!("their shard could not be read: {fault}"));
+                let (read, unread) = check.finish(ledger, Some(why.as_deref().unwrap_or(SILENT)));
+                counts.absorb(read);
+                unverified.absorb(&unread);
+            }
+        }
+        Err(error) => unverified.add(ledger.acked_records(), &format!("{error:#}")),
+    }
+    (counts, unverified)
+}
