@@ -13,6 +13,7 @@ use super::args::CacheArgs;
 use super::check::value_of;
 use super::session::{connect, CachePlan, Reply, Session};
 use super::RunOutcome;
+use crate::interrupt;
 use crate::meter::Latency;
 
 /// `first_answers` reads this many keys per shard, so that very likely some key hashes to every shard.
@@ -53,6 +54,12 @@ impl Measured {
     }
 }
 
+/// A failed request or an interrupt has ended the load.
+pub(crate) struct EarlyEnd {
+    pub measured: Duration,
+    pub why: String,
+}
+
 /// One worker of the load. It writes the keys whose number modulo the worker count is `index`.
 pub(super) struct Worker {
     pub index: usize,
@@ -83,25 +90,29 @@ impl Worker {
     pub(super) async fn fill(&mut self, session: &mut Session) -> Result<()> {
         let count = self.shared.borrow().keys.len();
         for key in (self.index..count).step_by(self.workers) {
+            if interrupt::signal().is_some() {
+                break;
+            }
             self.operate(session, CacheOp::Put, key).await?;
         }
         Ok(())
     }
 
-    /// Sends requests until `end`, and measures those sent from `measure_from` on.
-    pub(super) async fn run(
-        &mut self,
-        session: &mut Session,
-        measure_from: Instant,
-        end: Instant,
-    ) -> Result<()> {
+    /// Sends requests until `end` or an early end of the run, and measures those sent from `measure_from` on.
+    pub(super) async fn run(&mut self, session: &mut Session, measure_from: Instant, end: Instant) {
         loop {
             let started = Instant::now();
-            if started >= end {
-                return Ok(());
+            if started >= end || self.shared.borrow().early_end.is_some() {
+                return;
+            }
+            if interrupt::signal().is_some() {
+                return self.end_early(measure_from, end, interrupt::INTERRUPTED.into());
             }
             let (op, key) = self.choose();
-            let was_done = self.operate(session, op, key).await?;
+            let was_done = match self.operate(session, op, key).await {
+                Ok(was_done) => was_done,
+                Err(error) => return self.end_early(measure_from, end, format!("{error:#}")),
+            };
             let ended = Instant::now();
             if started >= measure_from && ended <= end && was_done {
                 let mut shared = self.shared.borrow_mut();
@@ -113,6 +124,14 @@ impl Worker {
                 }
             }
         }
+    }
+
+    fn end_early(&self, measure_from: Instant, end: Instant, why: String) {
+        let measured = Instant::now()
+            .min(end)
+            .saturating_duration_since(measure_from);
+        let early_end = &mut self.shared.borrow_mut().early_end;
+        early_end.get_or_insert(EarlyEnd { measured, why });
     }
 
     /// Performs one operation and checks its answer. Returns whether it succeeded.
@@ -264,7 +283,8 @@ pub(super) async fn run(
             let measure_from = *begun.get_or_init(Instant::now) + warmup;
             worker
                 .run(&mut session, measure_from, measure_from + duration)
-                .await
+                .await;
+            anyhow::Ok(())
         }));
     }
     for worker in workers {

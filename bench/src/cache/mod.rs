@@ -22,7 +22,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{bail, Result};
 use felix_uring_cli::{CommandError, Exit};
 use felix_uring_protocol::wire::client::messages::OwnedKind;
 use felix_uring_server::cluster::{Cluster, ShardedSpec};
@@ -30,14 +30,15 @@ use felix_uring_server::cluster::{Cluster, ShardedSpec};
 use crate::client::{ReadPlan, Target};
 use crate::cpu::{plan_cpus, resident_bytes, thread_cpu_seconds, usable_cpus, CpuPlan};
 use crate::forward::{load_failed, metric, spec_of_own, stop_cleanly, OWN_STREAM};
+use crate::interrupt;
 use crate::meter::Latency;
 use crate::place::random_u64;
 use crate::quic::tokio_side::{block_on, block_on_cpu};
 use crate::remote::{connected, Remote, RemoteArgs};
-use crate::report::{describe_host, BrokerFacts, Described};
+use crate::report::{describe_host, ended_early, BrokerFacts, Described};
 use crate::run_args::failed;
 use crate::transport::{measure, ServerProcess, Shape, Side};
-use load::Measured;
+use load::{EarlyEnd, Measured};
 use passes::{effect_of, CompactionEffect};
 use report::{CacheMemory, CacheRecovery};
 use session::{connect, CachePlan};
@@ -95,22 +96,30 @@ pub(crate) fn run_cache_on(
     };
     let plans: Vec<_> = targets.iter().map(plan_of).collect();
     let cpus = CpuPlan::without_brokers();
+    interrupt::watch()?;
     let outcome = block_on_cpu(cpus.client, async || drive(args, &plans, &plans[0]).await);
     if let Err(error) = block_on(load::delete_keys(&plans[0], args.keys)) {
         eprintln!("felix-bench: warning: keys that begin with {key_prefix} may remain: {error:#}");
     }
-    let mut report = report::make(
-        args,
-        outcome.map_err(failed)?,
-        describe_host(Path::new(""), &cpus),
-    );
+    let outcome = outcome.map_err(failed)?;
+    let warnings = outcome.warnings();
+    let mut args = args.clone();
+    args.duration = outcome
+        .early_end
+        .as_ref()
+        .map_or(args.duration, |end| end.measured);
+    let mut report = report::make(&args, outcome, describe_host(Path::new(""), &cpus));
     let workload = &mut report.workload;
     workload.mode = remote.layout.mode(targets).into();
     workload.brokers = remote.layout.brokers.len() as u64;
     workload.cores_per_broker = remote.cores_per_broker();
     workload.shards = shards.into();
     workload.broker_flags.clear();
-    finish(args, &remote.describe(report, &["memory"]), out)
+    let described = Described {
+        warnings,
+        ..remote.describe(report, &["memory"])
+    };
+    finish(&args, &described, out)
 }
 
 fn finish(
@@ -118,14 +127,16 @@ fn finish(
     described: &Described<CacheReport>,
     out: &mut dyn Write,
 ) -> Result<Exit, CommandError> {
-    write!(out, "{}", described.render(CacheReport::render)).map_err(CommandError::failed)?;
-    args.output.save(described).map_err(failed)?;
     let report = &described.report;
-    Ok(match (report.verify.is_clean(), report.result.operations) {
-        (false, _) => Exit::Damaged,
-        (true, 0) => Exit::Failed,
-        (true, _) => Exit::Done,
-    })
+    let text = described.render(CacheReport::render);
+    let is_whole = report.result.operations > 0 && described.warnings.is_empty();
+    match args
+        .output
+        .finish(out, &text, described, report.verify.is_clean())?
+    {
+        Exit::Done if !is_whole => Ok(Exit::Failed),
+        exit => Ok(exit),
+    }
 }
 
 fn on_own_cluster(args: &CacheArgs, plan: &CpuPlan, dir: &Path) -> Result<Described<CacheReport>> {
@@ -142,6 +153,10 @@ fn on_own_cluster(args: &CacheArgs, plan: &CpuPlan, dir: &Path) -> Result<Descri
         false => (run(), Vec::new()),
     };
     let mut outcome = outcome?;
+    let early_end = outcome.early_end.take().map(|end| end.why);
+    if let Some(why) = early_end.or(outcome.read_back_error.take()) {
+        bail!(why);
+    }
     if args.compaction {
         outcome.compaction = Some(effect_of(&outcome.measured.timed, &spans));
     }
@@ -223,6 +238,17 @@ pub(crate) struct RunOutcome {
     /// Latency of QUIC echoes between the client and an echo server on a broker's CPU.
     pub echo_client: Latency,
     pub echo_peer: Latency,
+    pub early_end: Option<EarlyEnd>,
+    pub read_back_error: Option<String>,
+}
+
+impl RunOutcome {
+    fn warnings(&self) -> Vec<String> {
+        let early_end = self.early_end.iter().map(|end| ended_early(&end.why));
+        let unread = self.read_back_error.iter();
+        let unread = unread.map(|why| format!("not every key was read back: {why}"));
+        early_end.chain(unread).collect()
+    }
 }
 
 async fn drive(args: &CacheArgs, entry: &[CachePlan], other: &CachePlan) -> Result<RunOutcome> {
@@ -234,8 +260,12 @@ async fn drive(args: &CacheArgs, entry: &[CachePlan], other: &CachePlan) -> Resu
     load::run(args, entry, &shared).await?;
     shared.borrow_mut().client_cpu_s = thread_cpu_seconds() - cpu_before;
     // Read the keys back through broker `other`: any broker must return them, not just the one that took the load.
-    let connection = connect(other).await?;
-    load::read_back(other, &connection, &shared, args.read_back).await?;
+    let read_back = async {
+        let connection = connect(other).await?;
+        load::read_back(other, &connection, &shared, args.read_back).await
+    };
+    let error = read_back.await.err();
+    shared.borrow_mut().read_back_error = error.map(|error| format!("{error:#}"));
     Ok(shared.take())
 }
 

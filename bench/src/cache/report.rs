@@ -133,7 +133,7 @@ pub(super) fn make(args: &CacheArgs, outcome: RunOutcome, host: Host) -> CacheRe
         },
         result: CacheResult {
             operations: measured.operations,
-            operations_per_s: measured.operations as f64 / args.duration.as_secs_f64(),
+            operations_per_s: measured.operations as f64 / args.duration.as_secs_f64().max(1e-9),
             refused: measured.refused,
             first_refusal: outcome.first_refusal.clone(),
             get_us: measured.get.summary(),

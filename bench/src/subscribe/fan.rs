@@ -26,6 +26,7 @@ use crate::client::{
     auth_message, load_pump, wait, FelixNames, LoadError, Protocol, ResponseDecoder,
 };
 use crate::cpu::{cpu_seconds, on_executor, resident_bytes, thread_cpu_seconds};
+use crate::interrupt;
 use crate::record::RecordMaker;
 use crate::relay::net::End;
 
@@ -140,7 +141,31 @@ impl Fan {
 
     async fn run(mut self) -> Result<FanReport> {
         let mut alarm = rt::Alarm::new();
+        if let Err(error) = self.run_stages(&mut alarm).await {
+            // A running cluster may lose a broker or move a leader, which must not cost the figures so far.
+            match self.stage {
+                _ if !self.spec.is_shared => return Err(error),
+                Stage::Running { since } => {
+                    let (from, _) = self.window(since);
+                    let measured = self.last_input.saturating_duration_since(from);
+                    self.spec.duration = self.spec.duration.min(measured);
+                    self.cpu_at[1] = Some(self.cpu());
+                }
+                Stage::Ending => {}
+                _ => return Err(error),
+            }
+            self.end(Instant::now());
+            self.report.early_end = Some(format!("{error:#}"));
+        }
+        self.close(&mut alarm).await;
+        Ok(self.report)
+    }
+
+    async fn run_stages(&mut self, alarm: &mut rt::Alarm) -> Result<()> {
         while self.stage != Stage::Over {
+            if interrupt::signal().is_some() {
+                bail!(interrupt::INTERRUPTED);
+            }
             let now = Instant::now();
             self.pump.poll_io(now);
             while let Some(event) = self.pump.next_event() {
@@ -152,19 +177,22 @@ impl Fan {
                 bail!("{}: no input for {PATIENCE:?}", self.context());
             }
             if !is_busy {
-                wait(&mut self.pump, &mut alarm, now + TICK).await;
+                wait(&mut self.pump, alarm, now + TICK).await;
             }
             rt::yield_if_needed().await;
         }
+        Ok(())
+    }
+
+    async fn close(&mut self, alarm: &mut rt::Alarm) {
         self.pump.close_all(0, b"done", Instant::now());
         let deadline = Instant::now() + Duration::from_secs(2);
         while !self.pump.is_quiet() && Instant::now() < deadline {
             self.pump.flush(Instant::now());
-            wait(&mut self.pump, &mut alarm, Instant::now() + TICK).await;
+            wait(&mut self.pump, alarm, Instant::now() + TICK).await;
             self.pump.poll_io(Instant::now());
             while self.pump.next_event().is_some() {}
         }
-        Ok(self.report)
     }
 
     fn context(&self) -> String {

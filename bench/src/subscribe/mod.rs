@@ -31,8 +31,9 @@ use crate::cpu::{plan_cpus, usable_cpus, CpuPlan};
 use crate::forward::{
     broker_spin_us, load_failed, spec_of_own, stop_cleanly, PathProbe, PathSample, OWN_STREAM,
 };
+use crate::interrupt;
 use crate::remote::{Remote, RemoteArgs};
-use crate::report::{describe_host, BrokerFacts, Described};
+use crate::report::{describe_host, ended_early, BrokerFacts, Described};
 use crate::run_args::failed;
 use fan::round;
 use spec::{FanReport, FanSpec};
@@ -68,15 +69,38 @@ pub(crate) fn run_subscribe_on(
         ..spec_of(args, &plan, remote.plan.clone())
     };
     let mut rounds = FanRounds::default();
-    for _ in 0..args.rounds {
-        rounds.broker.push(round(&spec).map_err(failed)?);
-        rounds.lone.push(round(&lone(&spec, args)).map_err(failed)?);
-    }
+    interrupt::watch()?;
+    let ran = (0..args.rounds).try_for_each(|_| {
+        add_round(&mut rounds.broker, &spec)?;
+        add_round(&mut rounds.lone, &lone(&spec, args))
+    });
+    let warnings = match ran {
+        Ok(()) => Vec::new(),
+        Err(error) if rounds.broker.is_empty() => return Err(failed(error)),
+        Err(error) => vec![ended_early(format!("{error:#}"))],
+    };
     let mut report = report::make(args, &rounds, describe_host(Path::new(""), &plan));
     report.workload.cores_per_broker = remote.cores_per_broker();
     report.workload.broker_flags.clear();
-    let report = remote.describe(report, &["result.broker_cpu_us_per_delivery"]);
-    finish(args, &report, out)
+    report.workload.duration_s = rounds.broker[0].seconds;
+    let report = Described {
+        warnings,
+        ..remote.describe(report, &["result.broker_cpu_us_per_delivery"])
+    };
+    match finish(args, &report, out)? {
+        Exit::Done if !report.warnings.is_empty() => Ok(Exit::Failed),
+        exit => Ok(exit),
+    }
+}
+
+/// Runs a round, and keeps it if it has measured anything. It is an error if the round did not last its time.
+fn add_round(rounds: &mut Vec<FanReport>, spec: &FanSpec) -> Result<()> {
+    let mut report = round(spec)?;
+    let early_end = report.early_end.take();
+    if early_end.is_none() || report.seconds > 0.0 {
+        rounds.push(report);
+    }
+    early_end.map_or(Ok(()), |why| Err(anyhow::Error::msg(why)))
 }
 
 fn finish(

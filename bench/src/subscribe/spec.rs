@@ -62,4 +62,6 @@ pub(super) struct FanReport {
     pub client_cpu_s: f64,
     /// The server's memory and CPU while nothing was published.
     pub idle: IdleReport,
+    /// Why a round on a running cluster did not last its time.
+    pub early_end: Option<String>,
 }
