@@ -75,8 +75,9 @@ enum Command {
     },
     /// The same publishes to Redis Streams, NATS JetStream and this broker
     Peers(PeersArgs),
-    /// Try cores, queue depths and rates, and recommend flags for this host
-    Sweep(SweepArgs),
+    /// Recommend cores and queue depth for this host, or find the rate that a running cluster holds
+    #[command(mut_arg("stream", |arg| arg.help("Stream of the running cluster")))]
+    Sweep(Box<SweepArgs>),
     /// Small forwarded publishes beside large ones on the same link
     Beside(BesideArgs),
     /// Kill the owner under load: how long until pending forwards are answered
@@ -218,12 +219,16 @@ fn parse_and_record(args: Vec<OsString>) -> Result<Cli, clap::Error> {
             Command::Cache { remote, .. } | Command::Subscribe { remote, .. } => {
                 Some(&remote.admin_access)
             }
+            Command::Sweep(args) => Some(&args.remote.admin_access),
             _ => None,
         };
         if let Some(Err(why)) = access.map(|it| crate::admin::configure(it, matches)) {
             return Err(clap::Error::raw(clap::error::ErrorKind::Io, why + "\n"));
         }
         let token_file = || matches.get_one::<PathBuf>("token_file").cloned();
+        if let Command::Sweep(args) = &mut cli.command {
+            args.token_file = token_file();
+        }
         if let Command::Forward {
             more_addrs, launch, ..
         } = &mut cli.command
@@ -463,7 +468,7 @@ mod tests {
             ("felix-bench forward orders", "write stream/TENANT"),
             ("felix-bench cache stream/a/b/c", "write cache/TENANT"),
             (
-                "felix-bench forward stream/a/b/c --tenant t",
+                "felix-bench sweep stream/a/b/c --tenant t",
                 "leave them out",
             ),
             ("felix-bench stream/a/b/c --mtu 1500", "cannot be used with"),

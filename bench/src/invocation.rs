@@ -15,12 +15,12 @@ const IGNORED: [(&str, bool, &str); 11] = [
         "addr",
         true,
         "brokers cores_per_broker queue_depth shards replicas ack durability catalog data_dir \
-        keep_data broker_program serve_flags probe_duration no_probe",
+        keep_data broker_program serve_flags probe_duration no_probe cores queue_depths readers",
     ),
     (
         "addr",
         false,
-        "ca token token_file admin tenant namespace stream server_name",
+        "ca token token_file admin tenant namespace stream server_name p99 no_verify",
     ),
     (
         "beside_publishes",

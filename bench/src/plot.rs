@@ -44,6 +44,7 @@ pub(crate) fn run_overlay(
     let svg = match first["schema"].as_str() {
         Some(peers::SCHEMA) if more.is_empty() => read::<peers::PeersReport>(&args.run)?.draw(),
         Some(sweep::SCHEMA) if more.is_empty() => read::<sweep::SweepReport>(&args.run)?.draw(),
+        Some(sweep::RATE_SCHEMA) if more.is_empty() => read::<sweep::RateReport>(&args.run)?.draw(),
         _ if more.is_empty() && first["sustained"]["timeline"][0].is_object() => {
             read::<LongRun>(&args.run)?.draw()
         }

@@ -23,7 +23,7 @@ const FLAGS: [(&str, &str); 4] = [
     (
         "sweep",
         "cores queue-depths forwarded replicas ack readers payload-bytes batch in-flight load-cores duration mtu \
-        data-dir plot json",
+        data-dir plot json addr p99",
     ),
 ];
 

@@ -107,6 +107,15 @@ impl Bottleneck {
         }
     }
 
+    pub(crate) fn is_load_generator(&self) -> bool {
+        self.limit == Limit::LoadGenerator
+    }
+
+    /// Whether an open loop fell short of its rate.
+    pub(crate) fn is_overloaded(&self) -> bool {
+        self.rate_served == Some(false)
+    }
+
     fn busiest(&self, of: fn(&CoreLoad) -> f64) -> String {
         let most = self.cores.iter().max_by(|a, b| of(a).total_cmp(&of(b)));
         most.map_or(String::new(), |it| {

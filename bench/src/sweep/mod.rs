@@ -1,6 +1,10 @@
-//! The `sweep` command: benchmarks brokers with varying core counts, io_uring queue depths and offered rates.
+//! The `sweep` command: benchmarks brokers with varying core counts, io_uring queue depths and offered rates. On a
+//! running cluster it varies only the rate.
 
+mod advice;
+mod point;
 mod report;
+mod running;
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -12,28 +16,36 @@ use felix_uring_cli::{CommandError, Exit};
 use crate::chart;
 use crate::cpu::usable_cpus;
 use crate::forward::{measure, Ack, ForwardArgs, Launch, Placement};
-use crate::report::{count, describe_host};
+use crate::remote::RemoteArgs;
+use crate::report::{count, describe_host, Workload};
 use crate::run_args::{failed, OutputArgs, ServeArgs};
 use crate::units::{parse_bytes, parse_duration, parse_rate};
-use report::{best, best_with_readers, Config, Curve, Point};
+use point::{Config, Point};
+use report::Curve;
 pub(crate) use report::{SweepReport, SCHEMA};
+pub(crate) use running::{RateReport, RATE_SCHEMA};
 
 #[derive(Debug, Clone, Args)]
 #[command(after_help = "Examples:\n  \
     # On the disk that the broker will use\n  \
     felix-bench sweep --data-dir /mnt/nvme --plot sweep.svg\n\n  \
     # A large host and large batches\n  \
-    felix-bench sweep --cores 4,8,16 --load-cores 8 --payload-bytes 1KiB --batch 64 --in-flight 4\n\n\
+    felix-bench sweep --cores 4,8,16 --load-cores 8 --payload-bytes 1KiB --batch 64 --in-flight 4\n\n  \
     # Through a forwarding broker, to a majority of three replicas\n  \
-    felix-bench sweep --forwarded --replicas 3 --ack quorum\n\n\
+    felix-bench sweep --forwarded --replicas 3 --ack quorum\n\n  \
+    # The highest rate that a running cluster holds within a p99 of 5 ms\n  \
+    felix-bench sweep stream/t1/default/load --forwarded --p99 5ms --plot rate.svg\n\n\
     It saturates fresh brokers with each number of cores and each queue depth, then offers fixed\n\
     rates at the best depth. The knee is the highest rate that is served with a p99 of at most three\n\
     times the lowest. It recommends the fewest cores within 5 % of the highest throughput. With those\n\
     it tries each depth beside lagging readers, and recommends the one that serves both publishers\n\
-    and readers best. If --cores has 1 and more, it also shows what crossing cores costs.")]
+    and readers best. If --cores has 1 and more, it also shows what crossing cores costs. It\n\
+    recommends nothing from a row that the load generator held back.\n\n\
+    On a running cluster it offers the rates, and then narrows the highest that is held down to 5 %.\n\
+    The exit status is 1 if it finds none.")]
 pub(crate) struct SweepArgs {
     /// Numbers of data cores [default: powers of two, until the brokers have two thirds of the CPUs]
-    #[arg(long, value_name = "N", value_delimiter = ',', value_parser = value_parser!(u16).range(1..=64))]
+    #[arg(long, value_name = "N", value_delimiter = ',', value_parser = value_parser!(u16).range(1..=i64::from(MAX_CORES)))]
     cores: Vec<u16>,
     /// Queue depths
     #[arg(long, value_name = "N", value_delimiter = ',', default_value = "32,128,512", value_parser = value_parser!(u32).range(32..=32_768))]
@@ -62,7 +74,7 @@ pub(crate) struct SweepArgs {
     /// Records of a batch
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = value_parser!(u32).range(1..=65_536))]
     batch: u32,
-    /// Client connections [default: 8 a core of the largest broker]
+    /// Client connections [default: 8 a core of the largest broker; with --addr, 8 or one for each core]
     #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..=4096))]
     connections: Option<u16>,
     /// Shards of the stream [default: as many as connections]
@@ -86,12 +98,71 @@ pub(crate) struct SweepArgs {
     /// Draw latency against throughput as SVG
     #[arg(long, value_name = "FILE")]
     plot: Option<PathBuf>,
+    /// On a running cluster: the highest p99 at which a rate counts as held
+    #[arg(long, default_value = "10ms", value_name = "TIME", value_parser = parse_duration)]
+    p99: Duration,
+    /// On a running cluster: run no subscriber beside the load, and so verify nothing
+    #[arg(long)]
+    no_verify: bool,
+    #[command(flatten)]
+    pub remote: RemoteArgs,
+    /// The command's `--token-file`.
+    #[arg(skip)]
+    pub token_file: Option<PathBuf>,
     #[command(flatten)]
     output: OutputArgs,
     #[command(flatten)]
     serve: ServeArgs,
 }
 
+impl SweepArgs {
+    /// The load of one run on brokers of `cores` cores.
+    fn load(&self, cores: u16) -> Result<ForwardArgs, CommandError> {
+        let connections = self.connections.unwrap_or(8 * cores);
+        Ok(ForwardArgs {
+            brokers: self.brokers(),
+            direct: !self.forwarded,
+            replicas: self.replicas,
+            ack: self.ack,
+            cores_per_broker: cores,
+            payload_bytes: self.payload_bytes,
+            batch: self.batch,
+            connections,
+            shards: self.shards.unwrap_or(connections.into()),
+            in_flight: self.in_flight,
+            duration: self.duration,
+            warmup: self.warmup,
+            output: self.output.clone(),
+            serve: self.serve.clone(),
+            ..ForwardArgs::of(&["--rounds=1", "--no-probe"]).map_err(CommandError::failed)?
+        })
+    }
+
+    fn brokers(&self) -> u16 {
+        self.replicas.max(1 + u16::from(self.forwarded))
+    }
+
+    /// The rates that `--loads` stands for.
+    fn loads_of(&self, saturated: &Point) -> Vec<f64> {
+        let rate = |percent: &u16| saturated.records_per_s.median * f64::from(*percent) / 100.0;
+        self.loads.iter().map(rate).collect()
+    }
+}
+
+/// The workload in one line.
+fn shape(load: &Workload) -> String {
+    let mut shape = format!(
+        "{} B x batch {}, {} x {} in flight, {} shards, {}",
+        load.payload_bytes, load.batch, load.connections, load.in_flight, load.shards, load.mode
+    );
+    if load.replicas > 0 {
+        shape += &format!(", replicas {}, ack {}", load.replicas, load.ack);
+    }
+    shape
+}
+
+/// The most cores that a sweep gives a broker.
+const MAX_CORES: u16 = 64;
 /// More than the reads that a core may have in flight at the default queue depth, so that a deeper queue can show.
 const READERS_PER_CORE: u32 = 48;
 
@@ -99,6 +170,8 @@ const READERS_PER_CORE: u32 = 48;
 struct Sweep {
     /// The core counts to measure, ascending.
     cores: Vec<u16>,
+    /// Why there are no more.
+    range_end: String,
     load: ForwardArgs,
     launch: Launch,
     rounds: u32,
@@ -107,11 +180,11 @@ struct Sweep {
 impl Sweep {
     fn new(args: &SweepArgs) -> Result<Self, CommandError> {
         let cpus = usable_cpus().len().clamp(1, 4096) as u16;
-        let brokers = args.replicas.max(1 + u16::from(args.forwarded));
+        let brokers = args.brokers();
         let mut cores = args.cores.clone();
         if cores.is_empty() {
             cores.extend(
-                (0..=6)
+                (0..=MAX_CORES.ilog2())
                     .map(|n| 1 << n)
                     .filter(|n| *n == 1 || *n * brokers <= (2 * cpus).div_ceil(3)),
             );
@@ -124,30 +197,22 @@ impl Sweep {
                 "--cores {most}: this process may use {cpus} CPUs"
             )));
         }
-        let connections = args.connections.unwrap_or(8 * most);
-        let load = ForwardArgs {
-            brokers,
-            direct: !args.forwarded,
-            replicas: args.replicas,
-            ack: args.ack,
-            cores_per_broker: most,
-            payload_bytes: args.payload_bytes,
-            batch: args.batch,
-            connections,
-            shards: args.shards.unwrap_or(connections.into()),
-            in_flight: args.in_flight,
-            duration: args.duration,
-            warmup: args.warmup,
-            output: args.output.clone(),
-            serve: args.serve.clone(),
-            ..ForwardArgs::of(&["--rounds=1", "--no-probe"]).map_err(CommandError::failed)?
+        let range_end = if !args.cores.is_empty() {
+            "--cores names no more".into()
+        } else if most == MAX_CORES {
+            "a sweep tries no more".into()
+        } else {
+            let next = 2 * most;
+            format!("{next} cores a broker would leave the load less than a third of the {cpus} CPUs; --cores tries others")
         };
+        let load = args.load(most)?;
         load.check()?;
         let load_cores = args
             .load_cores
             .or(Some(cpus.saturating_sub(most * brokers).clamp(1, most)));
         Ok(Self {
             cores,
+            range_end,
             load,
             launch: Launch {
                 load_cores,
@@ -201,10 +266,82 @@ impl Sweep {
             .map(|(config, runs)| Point::new(*config, runs))
             .collect())
     }
+
+    /// The curve of each number of cores: at the recommended depth for the recommended cores, else at the fastest.
+    fn curves(
+        &self,
+        args: &SweepArgs,
+        peaks: &[&Point],
+        recommended: Option<&Point>,
+    ) -> Result<Vec<Curve>, CommandError> {
+        let curve = |peak: &&Point| {
+            let peak = recommended
+                .filter(|it| it.config.cores == peak.config.cores)
+                .unwrap_or(peak);
+            let mut rates = args.rates.clone();
+            if rates.is_empty() {
+                rates = args.loads_of(peak);
+            }
+            rates.sort_by(f64::total_cmp);
+            let configs = rates.into_iter().map(|rate| Config {
+                offered_per_s: Some(rate),
+                ..peak.config
+            });
+            Ok(Curve::new(peak.config, self.measure(configs)?))
+        };
+        peaks.iter().map(curve).collect()
+    }
+
+    /// Runs at one rate with each number of cores, if one core is among them.
+    fn crossing(&self, peaks: &[&Point]) -> Result<Vec<Point>, CommandError> {
+        let [1, _, ..] = self.cores[..] else {
+            return Ok(Vec::new());
+        };
+        // These runs compare CPU time per record across core counts. Turn off busy-polling, which would inflate it.
+        let mut sweep = self.clone();
+        sweep.suggest("--spin-us", "0");
+        let offered_per_s = peaks
+            .iter()
+            .map(|peak| peak.records_per_s.median * 0.7)
+            .reduce(f64::min);
+        sweep.measure(self.cores.iter().map(|&cores| Config {
+            cores,
+            offered_per_s,
+            ..peaks[0].config
+        }))
+    }
+
+    fn range(&self) -> String {
+        let tried: Vec<_> = self.cores.iter().map(u16::to_string).collect();
+        let most = self.load.cores_per_broker;
+        format!(
+            "tried {}; the range ends at {most}, because {}",
+            tried.join(", "),
+            self.range_end
+        )
+    }
+
+    fn workload(&self) -> Workload {
+        let load = &self.load;
+        Workload {
+            mode: load.mode().into(),
+            payload_bytes: load.payload_bytes,
+            batch: load.batch,
+            connections: load.connections.into(),
+            in_flight: load.in_flight.into(),
+            shards: load.shards.into(),
+            replicas: load.replicas.into(),
+            ack: load.ack.name().into(),
+            ..Workload::default()
+        }
+    }
 }
 
 pub(crate) fn run_sweep(args: &SweepArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
-    let mut sweep = Sweep::new(args)?;
+    if !args.remote.addr.is_empty() {
+        return running::run(args, out);
+    }
+    let sweep = Sweep::new(args)?;
     let plan = Placement::new(&sweep.load, &sweep.launch, &usable_cpus()).plan;
     let host = describe_host(args.output.work_dir(1)?.path(), &plan);
     let saturated = sweep.measure(sweep.cores.iter().flat_map(|&cores| {
@@ -216,26 +353,10 @@ pub(crate) fn run_sweep(args: &SweepArgs, out: &mut dyn Write) -> Result<Exit, C
     }))?;
     let peaks: Vec<&Point> = saturated
         .chunks(args.queue_depths.len())
-        .filter_map(best)
+        .filter_map(advice::fastest)
         .collect();
-    let mut curves = Vec::new();
-    for peak in &peaks {
-        let mut rates = args.rates.clone();
-        if rates.is_empty() {
-            rates.extend(
-                args.loads
-                    .iter()
-                    .map(|load| peak.records_per_s.median * f64::from(*load) / 100.0),
-            );
-        }
-        rates.sort_by(f64::total_cmp);
-        let configs = rates.into_iter().map(|rate| Config {
-            offered_per_s: Some(rate),
-            ..peak.config
-        });
-        curves.push(Curve::new(peak.config, sweep.measure(configs)?));
-    }
-    let fastest = best(&saturated).map_or(peaks[0].config, |it| it.config);
+    let fastest = advice::fastest_sound(&saturated).or(advice::fastest(&saturated));
+    let fastest = fastest.unwrap_or(peaks[0]).config;
     let readers = args
         .readers
         .unwrap_or(READERS_PER_CORE * u32::from(fastest.cores));
@@ -246,48 +367,26 @@ pub(crate) fn run_sweep(args: &SweepArgs, out: &mut dyn Write) -> Result<Exit, C
             queue_depth,
             ..fastest
         }))?;
-    let mut crossing = Vec::new();
-    if let [1, _, ..] = sweep.cores[..] {
-        // These runs compare CPU time per record across core counts. Turn off busy-polling, which would inflate it.
-        sweep.suggest("--spin-us", "0");
-        let offered_per_s = peaks
-            .iter()
-            .map(|peak| peak.records_per_s.median * 0.7)
-            .reduce(f64::min);
-        crossing = sweep.measure(sweep.cores.iter().map(|&cores| Config {
-            cores,
-            offered_per_s,
-            ..peaks[0].config
-        }))?;
-    }
-    let load = &sweep.load;
+    let recommended = advice::recommend(&saturated, &lagging);
+    let its_peak = saturated
+        .iter()
+        .find(|point| Some(point.config) == recommended);
     let report = SweepReport {
         schema: SCHEMA.into(),
-        shape: format!(
-            "{} B x batch {}, {} x {} in flight, {} shards, {}, replicas {}, ack {}",
-            load.payload_bytes,
-            load.batch,
-            load.connections,
-            load.in_flight,
-            load.shards,
-            load.mode(),
-            load.replicas,
-            load.ack.name()
-        ),
-        recommended: best_with_readers(&lagging)
-            .map_or(fastest, |it| it.config)
-            .flags(),
+        shape: shape(&sweep.workload()),
+        recommended: recommended.map(|config| config.flags()).unwrap_or_default(),
+        caveat: advice::caveat(&saturated, recommended),
+        range: sweep.range(),
+        curves: sweep.curves(args, &peaks, its_peak)?,
+        crossing: sweep.crossing(&peaks)?,
         readers,
         lagging,
         saturated,
-        curves,
-        crossing,
         host,
     };
-    report.print(out).map_err(CommandError::failed)?;
-    args.output.save(&report).map_err(failed)?;
+    let exit = args.output.finish(out, &report.render(), &report, true)?;
     if let Some(path) = &args.plot {
         chart::save(path, report.draw())?;
     }
-    Ok(Exit::Done)
+    Ok(exit)
 }

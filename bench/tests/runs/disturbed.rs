@@ -115,9 +115,9 @@ fn retention_a_restart_a_death_and_an_interrupt_do_not_cost_the_report() {
 }
 
 #[test]
-fn a_token_that_cannot_read_is_reported_as_such() {
+fn a_token_that_cannot_read_and_a_p99_that_is_not_held_are_reported_as_such() {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let [json, token] = ["run.json", "token"].map(|name| dir.path().join(name));
+    let [json, token, svg] = ["run.json", "token", "rate.svg"].map(|name| dir.path().join(name));
     let cluster = start_cluster(dir.path(), None);
     let publish = vec!["stream.publish:stream:t1/default/load".into()];
     std::fs::write(&token, cluster.token_with(publish, HOUR).unwrap()).unwrap();
@@ -137,4 +137,17 @@ fn a_token_that_cannot_read_is_reported_as_such() {
         .to_string()
         .contains("could not be read"));
     assert_eq!(report["verify"]["missing"], 0);
+
+    let mut sweep = in_shell(&cluster, "sweep --rates 100 --rounds 1 --p99 1us", &json);
+    let output = sweep.arg("--plot").arg(&svg).output().unwrap();
+    assert_eq!(output.status.code(), Some(1), "{}", text(&output));
+    let report = read(&json);
+    assert!(report["answer"]
+        .as_str()
+        .unwrap()
+        .starts_with("no rate is held"));
+    assert!(report["verify"]["checked"].as_u64() > Some(0), "{report}");
+    assert!(std::fs::read_to_string(svg)
+        .unwrap()
+        .contains("holds no rate"));
 }

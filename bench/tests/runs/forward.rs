@@ -230,7 +230,7 @@ fn a_scene_with_retention_is_verified_as_it_goes_and_drawn() {
 }
 
 #[test]
-fn a_sweep_recommends_one_of_the_configurations_it_measured() {
+fn a_sweep_recommends_what_it_measured_unless_the_load_held_that_back() {
     let report =
         command_to_json("sweep --cores 1 --queue-depths 64 --rates 200 --rounds 1 --warmup 0 --forwarded --replicas 2 --readers 9");
     assert!(report["shape"]
@@ -241,7 +241,19 @@ fn a_sweep_recommends_one_of_the_configurations_it_measured() {
         report["lagging"][0]["read_mb_per_s"].as_f64() > Some(0.0),
         "{report}"
     );
-    assert_eq!(report["recommended"], "--cores 1 --queue-depth 64");
+    let row = &report["saturated"][0];
+    let is_understated = row["load_shares_cpu"] == true || row["load_is_limit"] == true;
+    let (recommended, caveat) = if is_understated {
+        ("", "understated")
+    } else {
+        ("--cores 1 --queue-depth 64", "the range ended here")
+    };
+    assert_eq!(report["recommended"], recommended);
+    assert!(
+        report["caveat"].as_str().unwrap().contains(caveat),
+        "{report}"
+    );
+    assert!(report["range"].as_str().unwrap().contains("ends at 1"));
     let rate = report["curves"][0]["points"][0]["records_per_s"]["median"]
         .as_f64()
         .unwrap();
