@@ -351,29 +351,10 @@ impl Rebalance {
         let sizes = OnceCell::new();
         let plan = |view: &View| {
             expect_state(view, ClusterState::Running)?;
-            let away = view
-                .nodes
-                .iter()
-                .filter(|(id, node)| node.intent != Intent::Leaving && !view.is_active(id));
-            let away: Vec<_> = away.map(|(id, _)| id.to_string()).collect();
-            refuse_any(
-                Exit::Failed,
-                "these brokers would lose all their replicas; first start, undrain or replace them:",
-                &away,
-            )?;
-            let stalled = view
-                .live
-                .iter()
-                .filter(|it| !it.1.disks.stalled_cores.is_empty());
-            let stalled = Vec::from_iter(stalled.map(|it| it.0.to_string()));
-            refuse_any(
-                Exit::Failed,
-                "these brokers have a stalled disk; first repair or replace them:",
-                &stalled,
-            )?;
             let sizes = sizes.get_or_init(|| self.admins.sizes(view));
             let (mut plan, mut copies, mut bytes) = (Plan::empty(""), 0, 0);
-            for (id, mut goal) in view.rebalance_with(sizes) {
+            let rebalance = view.rebalance_with(sizes);
+            for (id, mut goal) in rebalance.goals {
                 let state = state_of(view, &id)?;
                 let new = Vec::from_iter(
                     goal.replicas
@@ -387,7 +368,7 @@ impl Rebalance {
                 copies += new.len();
                 bytes += new.len() as u64 * sizes.shards.get(&id).unwrap_or(&0);
                 // The planner would hand the shard back.
-                goal.first_leads = !view.is_full(&goal.replicas[0], &id);
+                goal.first_leads &= !view.is_full(&goal.replicas[0], &id);
                 aim(&mut plan, &id, state, goal);
             }
             // A disk may fill meanwhile, and then its broker does not lead.
@@ -399,8 +380,21 @@ impl Rebalance {
                 plan.steps.len(),
                 bytesize::ByteSize(bytes)
             );
+            if rebalance.changed_cores > 0 {
+                plan.summary += &format!(
+                    "; give {} shards other cores, which takes effect as you restart each broker",
+                    rebalance.changed_cores
+                );
+                plan.steps.extend(rebalance.slot_steps);
+            }
+            for node in view.nodes.keys().filter(|node| view.is_away(node)) {
+                plan.details.insert(0, format!("{node} is gone, drained or has a stalled disk, so it neither gives nor takes replicas"));
+            }
             Ok(plan)
         };
-        self.consent.run(out, plan, |view| count(view, is_moving))
+        let pending = |view: &View| {
+            count(view, |state| is_moving(state) && view.can_move(state)) + view.uneven_stand_ins()
+        };
+        self.consent.run(out, plan, pending)
     }
 }

@@ -2,8 +2,9 @@
 //!
 //! A shard has one *slot*, and belongs to core `slot % cores` on each of its brokers. So between brokers with equally
 //! many cores, replication arrives on the core that stores it. With etcd the planner chooses the slot when it creates
-//! the shard (`etcd::slots`). With a file, every broker computes the same slots from the file.
+//! the shard, and a rebalance may change it (`etcd::slots`). With a file, every broker computes the same slots from the file.
 
+use super::etcd::view::View;
 use super::model::{Catalog, NodeIdx, ShardedSpec};
 use super::placement::{core_of, hash_of, weighted_score};
 use crate::ids::ShardId;
@@ -172,9 +173,12 @@ impl Catalog {
     /// A hash that differs between two catalogs if they may give a shard to different cores.
     pub fn digest_of_cores(&self, cores: u16) -> u64 {
         let mut digest = mix(cores.into());
-        // The slots in etcd change only when the cluster's keys are written again.
+        // The slots in etcd change only when the cluster's keys are written again, or a rebalance moves some.
         if let Some(cluster) = self.view().and_then(|it| it.cluster.as_ref()) {
             digest = mix(mix(digest ^ cluster.id.0) ^ cluster.epoch);
+            if let Some(moved) = self.view().and_then(View::digest_of_moved_slots) {
+                digest = mix(digest ^ moved);
+            }
         } else {
             for (spec, cores) in self.sharded.iter().zip(self.cores_of_shards(cores)) {
                 digest ^= hash_of(&spec.shard_id(0));

@@ -88,7 +88,7 @@ impl RouteBuilder {
             .as_ref()
             .is_some_and(|it| has_same_brokers(it.catalog(), catalog));
         let index = catalog.node_by_id(me.as_str());
-        let entry = |(spec, mut cores): (&ShardedSpec, Vec<u16>)| {
+        let entry = |(spec, wanted): (&ShardedSpec, Vec<u16>)| {
             let first = spec.shard_id(0);
             let revision = catalog
                 .view()
@@ -100,11 +100,13 @@ impl RouteBuilder {
             if let Some(entry) = earlier.filter(|entry| may_reuse && is_current(entry)) {
                 return Arc::clone(entry);
             }
+            let mut cores = wanted.clone();
             pins.pin_all(&first, &mut cores);
             let earlier = earlier.map_or(&[][..], |entry| &entry.route.shards);
             Arc::new(Entry {
                 route: route_of(catalog, spec, index, &cores, earlier),
                 revision,
+                has_outdated_cores: cores != wanted,
             })
         };
         let entries = catalog

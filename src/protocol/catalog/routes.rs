@@ -118,6 +118,8 @@ pub(super) struct Entry {
     pub route: StreamRoute,
     /// With etcd: the revision of the last write to its keys.
     pub revision: Revision,
+    /// Some shard keeps a core that the catalog no longer gives it.
+    pub has_outdated_cores: bool,
 }
 
 #[derive(Debug, Default)]
@@ -228,6 +230,13 @@ impl RouteTable {
                 .entry(id)
                 .zip(earlier.entry(id))
                 .is_some_and(|(a, b)| Arc::ptr_eq(a, b))
+    }
+
+    /// Whether some shard would get another core if the broker started now.
+    #[doc(hidden)]
+    pub fn has_outdated_cores(&self) -> bool {
+        let mut entries = self.index.by_name.values();
+        entries.any(|entry| entry.has_outdated_cores)
     }
 
     /// The shards of which `core` holds a replica.

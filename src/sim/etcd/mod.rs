@@ -106,6 +106,8 @@ impl Env {
     pub(super) fn start_etcd(&mut self) {
         (self.etcd.is_on, self.judge.promises.is_on) = (true, true);
         let mut cluster = Cluster::new(Id(1), None, ClusterState::Running);
+        // A scenario decides who leads.
+        cluster.limits.return_after_s = 0;
         if self.etcd.is_hurried {
             cluster.limits.replace_after_s = *self.etcd.choices.pick(&[0, 2]);
             cluster.limits.return_after_s = *self.etcd.choices.pick(&[0, 0, 2]);

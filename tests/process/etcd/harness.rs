@@ -7,6 +7,7 @@ use std::time::Duration;
 use felix_uring::cluster::{ChildSpec, ClusterSpec, EtcdSpec, LocalEtcd, NAMESPACE, TENANT};
 use serde_json::Value;
 
+use crate::manage::Operator;
 use crate::support::brokers::Brokers;
 use crate::support::command::{felix, run, Ran};
 use crate::support::replica_set::replicated;
@@ -38,7 +39,20 @@ pub fn declare(spec: &mut ClusterSpec) {
 }
 
 /// Starts etcd, with one server unless `adapt` says otherwise, but no broker. `None` if etcd is not installed.
+///
+/// The planner moves no leader that could stay, so that a test knows who leads.
 pub fn prepare(nodes: usize, adapt: impl FnOnce(&mut ClusterSpec)) -> Option<Brokers> {
+    let brokers = prepare_with_default_limits(nodes, adapt)?;
+    let ran = Operator::of(&brokers).run("set cluster --return-after 0s --yes");
+    assert_eq!(ran.code(), 0, "{}", ran.text());
+    Some(brokers)
+}
+
+/// Like [`prepare`], but leaders spread and return.
+pub fn prepare_with_default_limits(
+    nodes: usize,
+    adapt: impl FnOnce(&mut ClusterSpec),
+) -> Option<Brokers> {
     has_etcd().then(|| {
         Brokers::prepare_with(nodes, |spec| {
             declare(spec);

@@ -6,6 +6,7 @@ mod closed;
 mod drills;
 mod dump;
 mod effects;
+mod even;
 mod migration;
 mod moves;
 mod nesting;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::slots::CORE_SLOTS;
+use super::slots::{CORE_SLOTS, MOVED_SLOTS};
 use super::view::View;
 use crate::catalog::core_of;
 use crate::ids::{NodeId, ShardId};
@@ -79,8 +79,7 @@ impl Disks {
         self
     }
 
-    /// These disks as brokers of an older release must see them. They would look for a shard on the wrong core, so the
-    /// trouble of one core counts for all.
+    /// These disks for brokers that would look for a shard on the wrong core: the trouble of one core counts for all.
     pub(super) fn on_every_core(mut self) -> Self {
         for cores in [
             &mut self.full_cores,
@@ -135,9 +134,15 @@ impl View {
     fn is_on(&self, node: &NodeId, shard: &ShardId, cores: fn(&Disks) -> &BTreeSet<u16>) -> bool {
         self.live.get(node).is_some_and(|live| {
             let disks = &live.disks;
-            let core = || match self.lacking(CORE_SLOTS).any(|it| it == node) {
-                true => core_of(shard, disks.cores).0,
-                false => self.core_of(shard, disks.cores),
+            let lacks = |feature| self.lacking(feature).any(|it| it == node);
+            let core = || {
+                if lacks(CORE_SLOTS) {
+                    core_of(shard, disks.cores).0
+                } else if lacks(MOVED_SLOTS) {
+                    self.first_core_of(shard, disks.cores)
+                } else {
+                    self.core_of(shard, disks.cores)
+                }
             };
             disks.cores > 0 && cores(disks).contains(&core())
         })

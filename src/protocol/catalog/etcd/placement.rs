@@ -373,10 +373,10 @@ mod tests {
             assign(&mut view, id, replicas);
         }
         sizes.capacities.insert(nodes[3].clone(), 10 * GB);
-        for (id, goal) in view.rebalance_with(&sizes) {
+        for (id, goal) in view.rebalance_with(&sizes).goals {
             assign(&mut view, id, goal.replicas);
         }
-        assert_eq!(view.rebalance_with(&sizes), []);
+        assert_eq!(view.rebalance_with(&sizes).goals, []);
         let stored = |node: &NodeId| -> u64 {
             let held = view
                 .shards

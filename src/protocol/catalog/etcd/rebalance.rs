@@ -1,17 +1,24 @@
-//! Spreads replicas, bytes and leaderships over the *active* brokers: those that are registered, and not draining,
-//! stopping or being decommissioned. A broker's *share* of each is proportional to its weight.
+//! Spreads replicas, bytes and leaderships over the brokers and their cores. A broker's *share* of each is proportional
+//! to its weight.
+//!
+//! A broker that is *away* (gone, draining, stopping or with a stalled disk) is expected back. It neither gives nor
+//! takes replicas, and keeps its share of the preferred leaders, for which the planner spreads stand-ins meanwhile.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::balance::{Balancer, Stream};
 use super::key::Name;
-use super::shard::Goal;
+use super::shard::{Goal, ShardState};
+use super::store::Step;
+use super::values::{Intent, Live};
 use super::view::View;
 use crate::ids::{NodeId, ShardId};
 
 /// A broker may exceed its share by this many bytes without counting as overloaded.
 const SLACK_BYTES: u64 = 4 << 20;
+/// How often slots and leaders are fitted to each other. Each choice changes what is best for the other.
+const SLOT_ROUNDS: usize = 4;
 
 /// Disk usage, as reported by the brokers.
 #[derive(Debug, Default)]
@@ -23,28 +30,93 @@ pub struct Sizes {
     pub capacities: BTreeMap<NodeId, u64>,
 }
 
+/// The changes that make a cluster even.
+#[derive(Debug, Default)]
+#[doc(hidden)]
+#[non_exhaustive]
+pub struct Rebalance {
+    pub goals: Vec<(ShardId, Goal)>,
+    /// The writes that give shards other slots.
+    pub slot_steps: Vec<Step>,
+    /// The shards that these writes give another core when their brokers next start.
+    pub changed_cores: usize,
+}
+
 impl View {
-    /// The moves that give every active broker its share of the replicas and leaders of each stream and cache, and of
-    /// all together, as far as zones and racks allow. What is even already stays where it is.
+    /// The moves that give every broker its share of the replicas and leaders of each stream and cache, and of all
+    /// together, as far as zones and racks allow. What is even already stays where it is, and so do the replicas of a
+    /// broker that is gone or drained.
     pub fn rebalance(&self) -> Vec<(ShardId, Goal)> {
-        self.rebalance_with(&Sizes::default())
+        let (balancer, streams) = self.balance_brokers(&Sizes::default());
+        self.goals(&balancer, &streams)
     }
 
-    /// [`Self::rebalance`] that also moves large shards off brokers with over 110 % of their share of the bytes, or
-    /// over nine tenths of their capacity.
+    /// [`Self::rebalance`] that also evens out each broker's cores, and moves large shards off brokers with over 110 %
+    /// of their share of the bytes, or over nine tenths of their capacity.
     #[doc(hidden)]
-    pub fn rebalance_with(&self, sizes: &Sizes) -> Vec<(ShardId, Goal)> {
+    pub fn rebalance_with(&self, sizes: &Sizes) -> Rebalance {
+        let (mut balancer, mut streams) = self.balance_brokers(sizes);
+        for round in 1..=SLOT_ROUNDS {
+            let before = balancer.moves;
+            balancer.spread_slots(&mut streams);
+            if balancer.moves == before || round == SLOT_ROUNDS {
+                break;
+            }
+            self.spread_leaders(&mut balancer, &mut streams);
+        }
+        let mut rebalance = Rebalance {
+            goals: self.goals(&balancer, &streams),
+            ..Rebalance::default()
+        };
+        for stream in &streams {
+            let shards = stream.shards.iter();
+            let slots =
+                shards.filter_map(|shard| Some((shard.id.shard, balancer.changed_slot(shard)?)));
+            let slots = Vec::from_iter(slots);
+            if !slots.is_empty() {
+                let name = Name::of(&stream.shards[0].id);
+                rebalance.slot_steps.extend(self.move_slots(&name, &slots));
+                rebalance.changed_cores += slots.len();
+            }
+        }
+        rebalance
+    }
+
+    /// Whether the broker is gone, draining, stopping or has a stalled disk, but is not being decommissioned.
+    #[doc(hidden)]
+    pub fn is_away(&self, node: &NodeId) -> bool {
+        let is_stalled = |live: &Live| !live.disks.stalled_cores.is_empty();
+        self.stays(node)
+            && (!self.is_active(node) || self.live.get(node).is_some_and(|live| is_stalled(live)))
+    }
+
+    /// Whether the shard has a majority without the brokers that are away, which every step of a move needs.
+    #[doc(hidden)]
+    pub fn can_move(&self, state: &ShardState) -> bool {
+        let away = state.replicas.iter().filter(|node| self.is_away(node));
+        2 * away.count() < state.replicas.len()
+    }
+
+    fn stays(&self, node: &NodeId) -> bool {
+        let node = self.nodes.get(node);
+        node.is_some_and(|node| node.intent != Intent::Leaving)
+    }
+
+    fn balance_brokers(&self, sizes: &Sizes) -> (Balancer<'_>, Vec<Stream>) {
         let mut balancer = Balancer::new(self);
         let mut by_name: BTreeMap<Name, Vec<_>> = BTreeMap::new();
+        let spreads_stand_ins = self.spreads_stand_ins();
         for (id, state) in self.served_shards() {
-            let active = state.target().iter().filter(|it| self.is_active(it));
-            let replicas = self.place(id, active.cloned().collect(), state.target().len());
-            if replicas.len() == state.target().len() {
-                by_name
-                    .entry(Name::of(id))
-                    .or_default()
-                    .push((id.clone(), replicas));
+            let staying = state.target().iter().filter(|it| self.stays(it));
+            let mut replicas = self.place(id, staying.cloned().collect(), state.target().len());
+            if replicas.len() < state.target().len() {
+                continue;
             }
+            if !spreads_stand_ins && self.is_away(&replicas[0]) && self.can_move(state) {
+                replicas.sort_by_key(|node| (self.is_away(node), *node != state.leader.node));
+            }
+            let shards = by_name.entry(Name::of(id)).or_default();
+            shards.push((id.clone(), replicas));
         }
         let mut streams = Vec::from_iter(by_name.into_values().map(|it| balancer.stream(it)));
         // Zones and racks rank above bytes, and bytes above counts. No step harms what ranks above it, so this ends.
@@ -59,19 +131,36 @@ impl View {
             });
             bytes.even_out(&mut balancer, &mut streams);
         }
-        balancer.spread_leaders(&mut streams, |_, _| true);
-        let shards = streams.into_iter().flat_map(|it| it.shards);
+        self.spread_leaders(&mut balancer, &mut streams);
+        (balancer, streams)
+    }
+
+    /// Chooses the preferred leaders. If the planner spreads no stand-ins, brokers that are away get none.
+    fn spread_leaders(&self, balancer: &mut Balancer, streams: &mut [Stream]) {
+        let shards = streams.iter().flat_map(|stream| &stream.shards);
+        let stuck = shards.filter(|shard| !balancer.can_move(shard));
+        let stuck = BTreeSet::from_iter(stuck.map(|shard| shard.id.clone()));
+        let is_away = balancer.is_away.clone();
+        let spreads_stand_ins = self.spreads_stand_ins();
+        balancer.spread_leaders(streams, |id, to| {
+            !stuck.contains(id) && (spreads_stand_ins || !is_away[to])
+        });
+    }
+
+    fn goals(&self, balancer: &Balancer, streams: &[Stream]) -> Vec<(ShardId, Goal)> {
+        let shards = streams.iter().flat_map(|it| &it.shards);
         shards
             .filter_map(|shard| {
-                let (state, replicas) = (&self.shards[&shard.id], balancer.names(&shard));
+                let (state, replicas) = (&self.shards[&shard.id], balancer.names(shard));
+                let first_leads = !balancer.is_away[shard.replicas[0]] && balancer.can_move(shard);
                 let is_same_set = replicas.iter().all(|node| state.target().contains(node));
-                let is_same_leader =
-                    replicas[0] == state.target()[0] && replicas[0] == state.leader.node;
+                let is_same_leader = replicas[0] == state.target()[0]
+                    && (replicas[0] == state.leader.node || !first_leads);
                 let goal = Goal {
                     replicas,
-                    first_leads: true,
+                    first_leads,
                 };
-                (!is_same_set || !is_same_leader).then_some((shard.id, goal))
+                (!is_same_set || !is_same_leader).then(|| (shard.id.clone(), goal))
             })
             .collect()
     }
@@ -85,7 +174,7 @@ fn separate(balancer: &mut Balancer, stream: &mut Stream) {
             let crowding = |to| balancer.crowding(shard, from, to);
             let score = |to: usize| Reverse(balancer.view.score(&shard.id, balancer.nodes[to]));
             let better = (0..balancer.nodes.len())
-                .filter(|to| !shard.replicas.contains(to) && crowding(*to) < crowding(from));
+                .filter(|to| balancer.fits(shard, from, *to) && crowding(*to) < crowding(from));
             if let Some(to) = better.min_by_key(|to| (crowding(*to), score(*to))) {
                 balancer.exchange(stream, at, from, to);
             }

@@ -1,30 +1,39 @@
 //! The slots of shards in etcd, which decide their cores (see `catalog::cores`).
 //!
-//! Invariant: a shard's slot never changes, because running brokers have its logs open on that core. A removal
-//! therefore copies the slots into the name's tombstone, where they hold for every later use of the name.
+//! A shard's *first slot* never changes: older releases know no other, and assume that of it. A removal copies the first
+//! slots into the name's tombstone, where they hold for every later use of the name.
+//!
+//! A rebalance overrides it with a *moved slot*, in the name's spec and later in its tombstone. Running brokers have the
+//! shard's logs open on its old core, so each follows a moved slot only from its next start.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use super::key::Name;
+use super::key::{Key, Name};
 use super::shard::ShardState;
-use super::values::{Gone, Node};
+use super::store::Step;
+use super::values::{Gone, Node, Spec};
 use super::view::View;
 use crate::catalog::cores::{default_core, CoreLoads};
+use crate::catalog::placement::hash_of;
 use crate::catalog::{NodeIdx, ShardedSpec};
 use crate::ids::{NodeId, ShardId};
+use crate::wire::routing::mix;
 
 /// Feature flag: the broker gives shards to cores by their slots.
 pub const CORE_SLOTS: &str = "core-slots";
+/// Feature flag: the broker follows moved slots.
+pub(super) const MOVED_SLOTS: &str = "moved-slots";
 
 /// Further shards of a name get no slot, which bounds its tombstone. So many are even without one.
-const MAX_SLOTS: u32 = 2048;
+pub(super) const MAX_SLOTS: u32 = 2048;
 
 // JSON fields that are kept in `unknown`, so that older releases preserve them.
 const CORES: &str = "cores";
 const SLOT: &str = "core_slot";
 const SLOTS: &str = "core_slots";
+const MOVED: &str = "moved_core_slots";
 
 impl Node {
     pub fn with_cores(mut self, cores: usize) -> Self {
@@ -32,7 +41,7 @@ impl Node {
         self
     }
 
-    pub(super) fn cores(&self) -> Option<u16> {
+    fn cores(&self) -> Option<u16> {
         let cores = self.unknown.get(CORES)?.as_u64()?;
         (1..=256).contains(&cores).then_some(cores as u16)
     }
@@ -46,12 +55,17 @@ impl ShardState {
     }
 }
 
-fn slot_of(shard: &ShardId, gone: Option<&Gone>, state: Option<&ShardState>) -> Option<u32> {
+fn parse_slot(value: &Value) -> Option<u32> {
+    value.as_u64()?.try_into().ok()
+}
+
+fn first_slot(shard: &ShardId, gone: Option<&Gone>, state: Option<&ShardState>) -> Option<u32> {
     let kept = gone.and_then(|it| it.unknown.get(SLOTS)?.get(shard.shard as usize));
-    kept.or_else(|| state?.unknown.get(SLOT))?
-        .as_u64()?
-        .try_into()
-        .ok()
+    parse_slot(kept.or_else(|| state?.unknown.get(SLOT))?)
+}
+
+fn moved_slot(shard: &ShardId, moved: &[Value]) -> Option<u32> {
+    parse_slot(moved.get(shard.shard as usize)?)
 }
 
 fn core_at(shard: &ShardId, slot: Option<u32>, cores: u16) -> u16 {
@@ -62,14 +76,28 @@ fn core_at(shard: &ShardId, slot: Option<u32>, cores: u16) -> u16 {
 }
 
 impl View {
-    /// The shard's core on a broker of this release with that many cores.
-    pub(crate) fn core_of(&self, shard: &ShardId, cores: u16) -> u16 {
-        let gone = self.gone.get(&Name::of(shard)).map(|it| &**it);
-        let state = self.shards.get(shard).map(|it| &**it);
-        core_at(shard, slot_of(shard, gone, state), cores)
+    /// The broker's number of cores; 1 if it has registered none.
+    pub(super) fn core_count(&self, node: &NodeId) -> u16 {
+        let node = self.nodes.get(node);
+        node.and_then(|node| node.cores()).unwrap_or(1)
     }
 
-    /// The same for all shards of a stream or cache of this view's catalog.
+    /// The shard's core on a broker of this release that starts with that many cores.
+    pub(crate) fn core_of(&self, shard: &ShardId, cores: u16) -> u16 {
+        match moved_slot(shard, self.moved_slots(&Name::of(shard))) {
+            Some(slot) => core_at(shard, Some(slot), cores),
+            None => self.first_core_of(shard, cores),
+        }
+    }
+
+    /// The same on a broker that lacks [`MOVED_SLOTS`].
+    pub(super) fn first_core_of(&self, shard: &ShardId, cores: u16) -> u16 {
+        let gone = self.gone.get(&Name::of(shard)).map(|it| &**it);
+        let state = self.shards.get(shard).map(|it| &**it);
+        core_at(shard, first_slot(shard, gone, state), cores)
+    }
+
+    /// [`Self::core_of`] for all shards of a stream or cache of this view's catalog.
     pub(crate) fn cores_of(&self, spec: &ShardedSpec, cores: u16) -> Vec<u16> {
         let name = Name::of(&spec.shard_id(0));
         let slots = self.slots_of(&name).take(spec.assignments.len());
@@ -83,15 +111,58 @@ impl View {
         name: &'a Name,
     ) -> impl Iterator<Item = (&'a ShardId, &'a ShardState, Option<u32>)> {
         let gone = self.gone.get(name).map(|it| &**it);
-        self.shards_of(name)
-            .map(move |(id, state)| (id, &**state, slot_of(id, gone, Some(state))))
+        let moved = self.moved_slots(name);
+        self.shards_of(name).map(move |(id, state)| {
+            let slot = moved_slot(id, moved).or_else(|| first_slot(id, gone, Some(state)));
+            (id, &**state, slot)
+        })
     }
 
-    /// Adds to a name's next tombstone the slots that its last one lacks. A shard without a slot gets a null.
+    /// By shard number, with a null for a shard that has its first slot.
+    fn moved_slots(&self, name: &Name) -> &[Value] {
+        let of_spec = self.specs.get(name).and_then(|it| it.unknown.get(MOVED));
+        let moved = of_spec.or_else(|| self.gone.get(name)?.unknown.get(MOVED));
+        moved.and_then(Value::as_array).map_or(&[], Vec::as_slice)
+    }
+
+    /// The write that gives these shards, named by their numbers, these slots.
+    pub(super) fn move_slots(&self, name: &Name, slots: &[(u32, u32)]) -> Option<Step> {
+        let old = self.specs.get(name)?;
+        let mut moved = self.moved_slots(name).to_vec();
+        for &(shard, slot) in slots {
+            moved.resize(moved.len().max(shard as usize + 1), Value::Null);
+            moved[shard as usize] = slot.into();
+        }
+        let mut spec = Spec::clone(old);
+        spec.unknown.insert(MOVED.into(), moved.into());
+        Some(Step::put(&Key::Spec(name.clone()), old.revision, &spec))
+    }
+
+    /// A hash of all moved slots; `None` if there is none.
+    pub(crate) fn digest_of_moved_slots(&self) -> Option<u64> {
+        let mut digest = None;
+        for name in BTreeSet::from_iter(self.specs.keys().chain(self.gone.keys())) {
+            for (shard, slot) in (0..).zip(self.moved_slots(name)) {
+                if let Some(slot) = slot.as_u64() {
+                    let earlier = digest.unwrap_or(0);
+                    digest = Some(mix(mix(earlier ^ hash_of(&name.shard(shard))) ^ slot));
+                }
+            }
+        }
+        digest
+    }
+
+    /// Adds to a name's next tombstone its moved slots, and the first slots that its last one lacks. A shard without a
+    /// slot gets a null.
     pub(super) fn keep_slots(&self, name: &Name, gone: &mut Gone) {
+        let moved = self.moved_slots(name);
+        if !moved.is_empty() {
+            gone.unknown.insert(MOVED.into(), moved.into());
+        }
         let kept = gone.unknown.get(SLOTS).and_then(Value::as_array);
         let mut slots = kept.cloned().unwrap_or_default();
-        for (id, _, slot) in self.slots_of(name) {
+        for (id, state) in self.shards_of(name) {
+            let slot = first_slot(id, Some(gone), Some(state));
             if slot.is_some() && (slots.len() as u32..MAX_SLOTS).contains(&id.shard) {
                 slots.resize(id.shard as usize, Value::Null);
                 slots.push(slot.into());
@@ -147,7 +218,8 @@ impl<'a> NewSlots<'a> {
         let replicas = self.indexes(state);
         let has_existed = gone.is_some_and(|it| id.shard < it.shards);
         if has_existed || id.shard >= MAX_SLOTS || replicas.is_empty() {
-            return self.count(id, state, slot_of(id, gone, None));
+            let moved = moved_slot(id, self.view.moved_slots(&Name::of(id)));
+            return self.count(id, state, moved.or_else(|| first_slot(id, gone, None)));
         }
         state.set_slot(id, self.loads.choose(id, &replicas));
     }

@@ -11,8 +11,9 @@ use serde::{Deserialize, Serialize};
 
 use super::disks::Disks;
 use super::dormant::{REMOVAL_GRACE, RESTORES};
+use super::planner::STAND_INS;
 use super::removal::Fence;
-use super::slots::CORE_SLOTS;
+use super::slots::{CORE_SLOTS, MOVED_SLOTS};
 use super::store::Revision;
 use crate::catalog::trust::Trust;
 use crate::catalog::{Consistency, Quotas, TenantPolicy};
@@ -45,6 +46,8 @@ pub(crate) const FEATURES: &[&str] = &[
     REMOVAL_GRACE,
     IDENTITY_PROVIDERS,
     ISSUER_OPTIONS,
+    STAND_INS,
+    MOVED_SLOTS,
 ];
 /// The most shards in one cluster.
 pub const MAX_SHARDS: usize = 100_000;
@@ -157,7 +160,9 @@ pub enum ClusterState {
 pub struct PlannerLimits {
     /// Seconds until the replicas of an absent broker are placed elsewhere; 0 is never.
     pub replace_after_s: u64,
-    /// Seconds until a broker that has returned gets its leaderships back; 0 is never.
+    /// Seconds until a broker that has returned gets its leaderships back, if it has caught up. With 0 the planner
+    /// moves no leader that could stay. 300, which earlier releases stored as their default, counts as today's default
+    /// unless `cluster set` has stored it.
     pub return_after_s: u64,
     /// Seconds that a joining replica has to catch up before its move is abandoned; 0 is no limit.
     pub move_timeout_s: u64,
@@ -176,7 +181,7 @@ impl Default for PlannerLimits {
     fn default() -> Self {
         Self {
             replace_after_s: 900,
-            return_after_s: 300,
+            return_after_s: 5,
             move_timeout_s: 1800,
             move_bytes_per_second: 50_000_000,
             copies_at_once: 2,

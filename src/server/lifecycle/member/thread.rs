@@ -279,7 +279,8 @@ impl Driver {
         // At the start, the stored logs get their cores first.
         if self.stage != Stage::Start {
             let (me, cores) = (&self.admission.config.node_id, self.cores.len() as u16);
-            self.state.routing.routes(&catalog, me, cores);
+            let routes = self.state.routing.routes(&catalog, me, cores);
+            self.member.set_outdated_cores(routes.has_outdated_cores());
         }
         for core in &mut self.cores {
             core.catalog = Some(Arc::clone(&catalog));

@@ -1,6 +1,6 @@
 //! Keeps the cores of each broker even while replicas and leaders move.
 //!
-//! A shard's slot fixes its core on every broker, so the only choice is which shards move.
+//! A shard's slot fixes its core on every running broker, so the only choice here is which shards move.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Add;
@@ -20,9 +20,9 @@ pub(super) enum CoreFit {
 
 /// How much a move adds to the unevenness; negative if it helps. The earlier field decides.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct Cost {
-    in_stream: i64,
-    overall: i64,
+pub(super) struct Cost {
+    pub in_stream: i64,
+    pub overall: i64,
 }
 
 impl Add for Cost {
@@ -45,6 +45,7 @@ struct CoreCosts {
 /// What a change of leader costs. Even brokers matter more than even cores.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct HandOverCost {
+    overload: i64,
     brokers: Cost,
     cores: Cost,
 }
@@ -60,6 +61,7 @@ impl HandOverCost {
 
     fn pays_with(self, other: Self) -> bool {
         let both = Self {
+            overload: self.overload + other.overload,
             brokers: self.brokers + other.brokers,
             cores: self.cores + other.cores,
         };
@@ -94,7 +96,7 @@ impl Balancer<'_> {
         }
     }
 
-    fn has_cores(&self) -> bool {
+    pub(super) fn has_cores(&self) -> bool {
         self.empty.sizes.iter().any(|size| size.cores > 1)
     }
 
@@ -166,6 +168,7 @@ impl Balancer<'_> {
         };
         let CoreCosts { giver, taker } = self.core_costs(stream, Role::Leader, shard, from, to);
         Some(HandOverCost {
+            overload: self.overload_of_hand_over(from, to),
             brokers,
             cores: giver + taker,
         })

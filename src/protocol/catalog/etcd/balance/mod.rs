@@ -1,4 +1,4 @@
-//! Evens out replicas and leaders over the active brokers: first those of each stream or cache, then those of all.
+//! Evens out replicas and leaders over the brokers: first those of each stream or cache, then those of all.
 //! The spread over each broker's cores ranks last.
 //!
 //! A broker's *share* is proportional to its weight, and may be rounded either way. Every move lowers the sum of the
@@ -6,10 +6,12 @@
 //! their index in [`Balancer::nodes`].
 
 mod cores;
+mod slots;
 mod tally;
 
 use std::collections::{BTreeMap, VecDeque};
 
+use super::values::Intent;
 use super::view::View;
 use crate::ids::{NodeId, ShardId};
 use cores::CoreFit;
@@ -27,6 +29,7 @@ pub(super) struct Placed {
     pub replicas: Vec<usize>,
     /// Its core on each broker.
     cores: Vec<u16>,
+    new_slot: Option<u32>,
 }
 
 /// The shards of one stream or cache.
@@ -44,10 +47,23 @@ enum Gain {
     HelpsOverall,
 }
 
+/// What a chain of hand-overs is for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Aim {
+    /// Even totals, at no cost to any stream.
+    EvenTotals,
+    /// No broker far above its share, whatever that costs a stream.
+    NoOverload,
+}
+
 pub(super) struct Balancer<'a> {
     pub view: &'a View,
-    /// The active brokers, in order.
+    /// The brokers that have a share, in order.
     pub nodes: Vec<&'a NodeId>,
+    /// For each broker, whether it neither gives nor takes replicas.
+    pub is_away: Vec<bool>,
+    /// Whether relieving a broker that leads far more than its share ranks above the evenness of each stream.
+    relieves_overload: bool,
     /// [`View::crowding`] of each pair of brokers.
     crowding: Vec<Vec<(usize, usize)>>,
     empty: Tally,
@@ -57,20 +73,30 @@ pub(super) struct Balancer<'a> {
 }
 
 impl<'a> Balancer<'a> {
-    /// For shards that exist.
+    /// For shards that exist. A broker that is away keeps its share, since it is expected back.
     pub(super) fn new(view: &'a View) -> Self {
-        Self::with_cores(view, |node| {
-            view.nodes.get(node).and_then(|it| it.cores()).unwrap_or(1)
-        })
+        let staying = (view.nodes.iter()).filter(|(_, node)| node.intent != Intent::Leaving);
+        let nodes = Vec::from_iter(staying.map(|(id, _)| id));
+        Self {
+            is_away: nodes.iter().map(|node| view.is_away(node)).collect(),
+            ..Self::over(view, nodes, |node| view.core_count(node))
+        }
+    }
+
+    /// For the leaders of shards whose preferred leader is away.
+    pub(super) fn for_stand_ins(view: &'a View) -> Self {
+        Self {
+            relieves_overload: true,
+            ..Self::over(view, view.active().collect(), |node| view.core_count(node))
+        }
     }
 
     /// For new shards, whose cores are chosen after their brokers.
     pub(super) fn ignoring_cores(view: &'a View) -> Self {
-        Self::with_cores(view, |_| 1)
+        Self::over(view, view.active().collect(), |_| 1)
     }
 
-    fn with_cores(view: &'a View, cores: impl Fn(&NodeId) -> u16) -> Self {
-        let nodes = Vec::from_iter(view.active());
+    fn over(view: &'a View, nodes: Vec<&'a NodeId>, cores: impl Fn(&NodeId) -> u16) -> Self {
         let size = |it: &&NodeId| BrokerSize {
             weight: view.weight(it).into(),
             cores: cores(it),
@@ -80,6 +106,8 @@ impl<'a> Balancer<'a> {
         Self {
             view,
             crowding: nodes.iter().map(row).collect(),
+            is_away: vec![false; nodes.len()],
+            relieves_overload: false,
             nodes,
             totals: [empty.clone(), empty.clone()],
             empty,
@@ -87,7 +115,7 @@ impl<'a> Balancer<'a> {
         }
     }
 
-    /// Counts a shard towards the totals, with those of its replicas that are on active brokers.
+    /// Counts a shard towards the totals, with those of its replicas that are on [`Self::nodes`].
     pub(super) fn count(&mut self, id: ShardId, replicas: &[NodeId]) -> Placed {
         let active = replicas
             .iter()
@@ -95,6 +123,7 @@ impl<'a> Balancer<'a> {
         let shard = Placed {
             replicas: active.collect(),
             cores: self.cores_of(&id),
+            new_slot: None,
             id,
         };
         add_shard(&mut self.totals, &shard, 1);
@@ -131,9 +160,18 @@ impl<'a> Balancer<'a> {
             .fold((0, 0), |sum, it| (sum.0 + it.0, sum.1 + it.1))
     }
 
+    /// Whether a majority of the shard's replicas is there to carry out a move.
+    pub(super) fn can_move(&self, shard: &Placed) -> bool {
+        let away = shard.replicas.iter().filter(|it| self.is_away[**it]);
+        2 * away.count() < shard.replicas.len()
+    }
+
     /// Whether `to` can take the replica of `from` without worsening the spread over zones and racks.
     pub(super) fn fits(&self, shard: &Placed, from: usize, to: usize) -> bool {
         !shard.replicas.contains(&to)
+            && !self.is_away[from]
+            && !self.is_away[to]
+            && self.can_move(shard)
             && self.crowding(shard, from, to) <= self.crowding(shard, from, from)
     }
 
@@ -182,16 +220,9 @@ impl<'a> Balancer<'a> {
                     self.exchange(stream, shard, from, to);
                 }
             }
-            let harmless = streams.iter().enumerate().flat_map(|(at, stream)| {
-                hand_overs(stream, &may_lead)
-                    .filter(|it| {
-                        stream.tallies[Role::Leader as usize].cost_of_move(it.0, it.1) <= 0
-                    })
-                    .map(move |(from, to, shard)| (from, to, (at, shard)))
-            });
-            let helps = |from, to| self.totals[Role::Leader as usize].cost_of_move(from, to) < 0;
-            for (from, to, (at, shard)) in find_chain(harmless, helps) {
-                self.exchange(&mut streams[at], shard, from, to);
+            self.pass_on(streams, &may_lead, Aim::EvenTotals);
+            if self.relieves_overload {
+                self.pass_on(streams, &may_lead, Aim::NoOverload);
             }
             if self.moves == before {
                 self.trade_leaders(streams, &may_lead);
@@ -200,6 +231,42 @@ impl<'a> Balancer<'a> {
                 return;
             }
         }
+    }
+
+    /// Makes one chain of hand-overs, in any streams, if there is one that serves `aim`.
+    fn pass_on(
+        &mut self,
+        streams: &mut [Stream],
+        may_lead: &impl Fn(&ShardId, usize) -> bool,
+        aim: Aim,
+    ) {
+        let allowed = streams.iter().enumerate().flat_map(|(at, stream)| {
+            let leaders = &stream.tallies[Role::Leader as usize];
+            hand_overs(stream, may_lead)
+                .filter(move |(from, to, _)| {
+                    aim == Aim::NoOverload || leaders.cost_of_move(*from, *to) <= 0
+                })
+                .map(move |(from, to, shard)| (from, to, (at, shard)))
+        });
+        let helps = |from, to| {
+            let overload = self.overload_of_hand_over(from, to);
+            let unevenness = self.totals[Role::Leader as usize].cost_of_move(from, to);
+            match aim {
+                Aim::EvenTotals => overload <= 0 && unevenness < 0,
+                Aim::NoOverload => overload < 0,
+            }
+        };
+        for (from, to, (at, shard)) in find_chain(allowed, helps) {
+            self.exchange(&mut streams[at], shard, from, to);
+        }
+    }
+
+    fn overload_of_hand_over(&self, from: usize, to: usize) -> i64 {
+        if !self.relieves_overload {
+            return 0;
+        }
+        let leaders = &self.totals[Role::Leader as usize];
+        leaders.overload(from, -1) + leaders.overload(to, 1)
     }
 
     fn gain(&self, stream: &Stream, role: Role, from: usize, to: usize) -> Option<Gain> {
@@ -213,7 +280,11 @@ impl<'a> Balancer<'a> {
             std::cmp::Ordering::Equal => Gain::HarmsNeither,
             std::cmp::Ordering::Greater => Gain::HelpsOverall,
         };
-        ([giver[0] + taker[0], giver[1] + taker[1]] < [0, 0]).then_some(gain)
+        let overload = match role {
+            Role::Replica => 0,
+            Role::Leader => self.overload_of_hand_over(from, to),
+        };
+        ([overload, giver[0] + taker[0], giver[1] + taker[1]] < [0; 3]).then_some(gain)
     }
 
     /// Makes single moves until none helps.

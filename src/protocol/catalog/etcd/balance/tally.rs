@@ -51,6 +51,21 @@ impl Tally {
         self.cost(from, -1) + self.cost(to, 1)
     }
 
+    /// Like [`Self::cost`], but only for what exceeds the broker's share by more than a quarter.
+    pub(super) fn overload(&self, broker: usize, step: i64) -> i64 {
+        let share = self.sum * self.sizes[broker].weight;
+        let rounded_up = (share + self.total_weight - 1) / self.total_weight;
+        let limit = rounded_up.max(share * 5 / (self.total_weight * 4));
+        cost_above(limit, self.counts[broker], step)
+    }
+
+    /// Like [`Self::core_cost`], but only for what exceeds the mean of the broker's cores by a quarter and one.
+    pub(super) fn core_overload(&self, broker: usize, core: u16, step: i64) -> i64 {
+        let count = self.of_cores.get(&(broker, core)).copied().unwrap_or(0);
+        let cores = i64::from(self.sizes[broker].cores);
+        cost_above(self.counts[broker] * 5 / (cores * 4) + 1, count, step)
+    }
+
     /// The cost of changing the count of one of the broker's cores by `step`.
     pub(super) fn core_cost(&self, broker: usize, core: u16, step: i64) -> i64 {
         let count = self.of_cores.get(&(broker, core)).copied().unwrap_or(0);
@@ -70,4 +85,9 @@ impl Tally {
         let distance = |count: i64| (count - count.clamp(least, most)).pow(2);
         distance(count + step) - distance(count)
     }
+}
+
+fn cost_above(limit: i64, count: i64, step: i64) -> i64 {
+    let excess = |count: i64| (count - limit).max(0).pow(2);
+    excess(count + step) - excess(count)
 }

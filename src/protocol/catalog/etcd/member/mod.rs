@@ -130,6 +130,7 @@ pub struct Member {
     core_disks: BTreeMap<u16, CoreDisk>,
     disks: Disks,
     paces: Vec<DiskPace>,
+    has_outdated_cores: bool,
     /// Shards whose logs an operator deleted on this broker. Before it registers, the broker records in etcd that it
     /// can no longer be their leader or in-sync replica.
     disowned: BTreeSet<ShardId>,
@@ -165,6 +166,7 @@ impl Member {
             core_disks: BTreeMap::new(),
             disks: Disks::default(),
             paces: Vec::new(),
+            has_outdated_cores: false,
             disowned: BTreeSet::new(),
             routes_changed: false,
             reports_due: None,
@@ -233,6 +235,12 @@ impl Member {
     #[doc(hidden)]
     pub fn set_paces(&mut self, paces: Vec<DiskPace>) {
         self.paces = paces;
+    }
+
+    /// Sets whether this process has some shard on another core than the catalog names, as it does after a rebalance.
+    #[doc(hidden)]
+    pub fn set_outdated_cores(&mut self, has_outdated_cores: bool) {
+        self.has_outdated_cores = has_outdated_cores;
     }
 
     pub fn handle_notice(&mut self, notice: Notice, now: MonoTime) {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::{Member, Task};
 use crate::catalog::etcd::key::Key;
-use crate::catalog::etcd::slots::CORE_SLOTS;
+use crate::catalog::etcd::slots::{CORE_SLOTS, MOVED_SLOTS};
 use crate::catalog::etcd::store::{Change, LeaseId, Request, Revision, Step};
 use crate::catalog::etcd::values::{Holder, Id, Intent, Live, Node, FEATURES};
 use crate::ids::NodeId;
@@ -175,13 +175,17 @@ impl Member {
         )
     }
 
+    /// Whether every registered broker can tell from the catalog which of this broker's cores has a shard.
+    fn are_cores_known(&self) -> bool {
+        let view = &self.view;
+        let is_lacked = |feature| view.lacking(feature).any(|it| view.live.contains_key(it));
+        let are_moves_known = || !is_lacked(MOVED_SLOTS) || view.digest_of_moved_slots().is_none();
+        !self.has_outdated_cores && !is_lacked(CORE_SLOTS) && are_moves_known()
+    }
+
     fn live(&self) -> Live {
         let mut disks = self.disks.clone().at_paces(&self.paces);
-        if self
-            .view
-            .lacking(CORE_SLOTS)
-            .any(|it| self.view.live.contains_key(it))
-        {
+        if disks.cores > 0 && !self.are_cores_known() {
             disks = disks.on_every_core();
         }
         Live {
@@ -298,5 +302,31 @@ impl Member {
             }
         }
         steps
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::etcd::member::MemberConfig;
+    use crate::stall::DiskPace;
+
+    #[test]
+    fn a_stalled_core_counts_for_all_while_the_catalog_names_other_cores() {
+        let config = MemberConfig {
+            me: NodeId::new("a").unwrap(),
+            storage: Id(1),
+            process: Id(1),
+            node: Node::default(),
+            started_s: 0,
+            lease: Duration::from_secs(10),
+            confirm_after: Duration::from_secs(1),
+            source: "etcd".into(),
+        };
+        let mut member = Member::new(config, None, MonoTime::ZERO);
+        member.set_paces(vec![DiskPace::Normal, DiskPace::Stalled]);
+        assert_eq!(member.live().disks.stalled_cores, [1].into());
+        member.set_outdated_cores(true);
+        assert_eq!(member.live().disks.stalled_cores, [0, 1].into());
     }
 }

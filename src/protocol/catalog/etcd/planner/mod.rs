@@ -1,11 +1,14 @@
 //! The planner: computes from a view the writes to etcd that create shards, promote leaders and move replicas.
 //!
-//! Its only state is timers. Two planners at once do no harm, since each write fails if the keys that it is based on
-//! have changed. The planner never promotes a follower that is not in sync and never lowers a replica count unless an
-//! operator asks.
+//! Its only state is timers and the hand-overs that it intends. Two planners at once do no harm, since each write
+//! fails if the keys that it is based on have changed. The planner never promotes a follower that is not in sync and
+//! never lowers a replica count unless an operator asks.
 
 #[cfg(test)]
 mod core_tests;
+#[cfg(test)]
+mod even_tests;
+mod leaders;
 mod moves;
 mod presence;
 mod slow_leaders;
@@ -25,6 +28,8 @@ use super::view::{Versioned, View};
 use crate::catalog::Consistency;
 use crate::ids::{Generation, NodeId, ShardId};
 use crate::time::MonoTime;
+use leaders::Leaders;
+pub(super) use leaders::STAND_INS;
 use moves::{Moves, Timers};
 pub use presence::Presence;
 use slow_leaders::SlowLeaders;
@@ -36,6 +41,7 @@ const PARTITION_SETTLES: Duration = Duration::from_millis(1500);
 #[derive(Debug, Default)]
 pub struct Planner {
     timers: Timers,
+    leaders: Leaders,
     slow_leaders: SlowLeaders,
     /// When each removal's grace period ends. A new planner restarts the periods instead of trusting wall clocks, so
     /// that none ends early.
@@ -62,7 +68,8 @@ impl Planner {
             now,
         };
         self.slow_leaders.begin_round(now);
-        let mut moves = Moves::new(facts, &cluster.limits, &mut self.timers);
+        self.leaders.begin_round(now);
+        let mut moves = Moves::new(facts, &cluster.limits, &mut self.timers, &mut self.leaders);
         let (mut first, mut second, mut rest) = (Vec::new(), Vec::new(), Vec::new());
         let mut slots = None;
         let mut deposed: BTreeMap<_, usize> = BTreeMap::new();
@@ -81,6 +88,7 @@ impl Planner {
                     None => self.slow_leaders.replace(facts, id, state, spec),
                 };
                 if let Some((step, reason)) = promotion {
+                    moves.leaders.note_setback(id, state, now);
                     *deposed.entry((&state.leader.node, reason)).or_default() += 1;
                     match spec.consistency {
                         Consistency::Quorum => first.push(step),

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use super::leaders::{Leaders, DISKS_ARE_KNOWN};
 use super::Facts;
 use crate::catalog::etcd::shard::{Goal, ShardState};
 use crate::catalog::etcd::values::{Intent, PlannerLimits, Spec};
@@ -20,10 +21,6 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 const STALLED_COPY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long other brokers are preferred to one with which a hand-over or a copy has timed out.
 const PASS_OVER: Duration = Duration::from_secs(6 * 3600);
-/// The least time between two hand-overs of a shard back to its preferred leader, the first of its replicas.
-const RETURN_PAUSE: Duration = Duration::from_secs(3600);
-/// The time that a newly registered broker is given to report a full disk, before its disk is assumed to have room.
-const DISKS_ARE_KNOWN: Duration = Duration::from_secs(5);
 /// How long a leader may try to repair its damage, while reads of it fail, before a sound replica takes over.
 const REPAIR_PATIENCE: Duration = Duration::from_secs(3);
 /// Concurrent hand-overs from a stopping broker. The limit is high because its shutdown has a deadline.
@@ -38,8 +35,6 @@ enum Timer {
     HandOverFailed,
     LeaderDamaged,
     TimedOut(NodeId),
-    /// A hand-over to the preferred leader was requested at this generation.
-    Returned(Generation),
 }
 
 /// The start time of each running timer, by shard.
@@ -51,6 +46,7 @@ pub(super) struct Moves<'a> {
     facts: Facts<'a>,
     limits: &'a PlannerLimits,
     timers: &'a mut Timers,
+    pub leaders: &'a mut Leaders,
     /// Brokers whose replicas must move to other brokers.
     unwanted: BTreeSet<&'a NodeId>,
     /// The number of joining replicas on each broker.
@@ -65,7 +61,12 @@ fn is_past(elapsed: Duration, limit_s: u64) -> bool {
 }
 
 impl<'a> Moves<'a> {
-    pub(super) fn new(facts: Facts<'a>, limits: &'a PlannerLimits, timers: &'a mut Timers) -> Self {
+    pub(super) fn new(
+        facts: Facts<'a>,
+        limits: &'a PlannerLimits,
+        timers: &'a mut Timers,
+        leaders: &'a mut Leaders,
+    ) -> Self {
         let Facts {
             view,
             presence,
@@ -82,7 +83,6 @@ impl<'a> Moves<'a> {
                 Timer::HandingOver(at) => at == state.generation && state.successor.is_some(),
                 Timer::HandOverFailed => now.since(*began) < HANDOVER_TIMEOUT,
                 Timer::LeaderDamaged => view.may_be_damaged(&state.leader.node, id),
-                Timer::Returned(_) => now.since(*began) < RETURN_PAUSE,
             });
             !timers.is_empty()
         });
@@ -122,6 +122,7 @@ impl<'a> Moves<'a> {
             facts,
             limits,
             timers,
+            leaders,
             unwanted,
             copies,
             handovers,
@@ -230,22 +231,13 @@ impl<'a> Moves<'a> {
             .or_else(|| self.change_replicas(id, state))
     }
 
-    fn can_take_over(&self, id: &ShardId, state: &ShardState, node: &NodeId) -> bool {
-        let (view, leader) = (self.facts.view, &state.leader.node);
-        node != leader
-            && state.replicas.contains(node)
-            && view.takes(node, id)
-            && !view.is_cut(leader, node)
-            && self.facts.reaches_majority(state, node)
-    }
-
     fn withdraw_handover(
         &mut self,
         id: &ShardId,
         state: &ShardState,
         successor: &NodeId,
     ) -> Option<ShardState> {
-        if self.can_take_over(id, state, successor) {
+        if self.facts.can_take_over(id, state, successor) {
             if self.elapsed(id, Timer::HandingOver(state.generation)) < HANDOVER_TIMEOUT {
                 return None;
             }
@@ -277,7 +269,8 @@ impl<'a> Moves<'a> {
         if is_active && preferred == leader && !is_full && !is_damaged {
             return None;
         }
-        let limit = match view.live.get(leader)?.stopping {
+        let is_stopping = view.live.get(leader)?.stopping;
+        let limit = match is_stopping {
             true => HANDOVERS_AT_STOP,
             false => self
                 .limits
@@ -293,24 +286,27 @@ impl<'a> Moves<'a> {
         }
         // Do not hand over from a broker with disk space to a full one, or from a sound replica to a damaged one,
         // which would only hand the shard back.
-        let is_ready = self.can_take_over(id, state, preferred)
+        let is_ready = self.facts.can_take_over(id, state, preferred)
             && (is_full || has_room(preferred))
             && (!is_sound(leader) || is_sound(preferred));
-        let is_filled = target.iter().all(|node| state.replicas.contains(node));
         let successor =
             if is_active && is_ready && state.goal.as_ref().is_some_and(|goal| goal.first_leads) {
                 preferred
-            } else if !is_active || (is_filled && !target.contains(leader)) {
+            } else if self.facts.must_hand_over(state) {
+                let chosen = self.leaders.successor(self.facts, id).cloned();
                 let able = state
                     .replicas
                     .iter()
-                    .filter(|node| self.can_take_over(id, state, node));
+                    .filter(|node| self.facts.can_take_over(id, state, node));
                 able.filter(|node| !is_active || target.contains(node))
                     .min_by_key(|node| {
                         (
                             !has_room(node),
                             self.timed_out_at(id, node),
                             view.is_slow(node, id),
+                            // A stop cannot wait for a replica that may lag. The next leader passes the shard on.
+                            is_stopping && !state.is_in_sync(node),
+                            chosen.as_ref() != Some(node),
                             !state.is_in_sync(node),
                             !target.contains(node),
                         )
@@ -327,24 +323,15 @@ impl<'a> Moves<'a> {
                     } else {
                         is_full && is_damaged && is_sound(node)
                     };
-                    has_reported(*node) && is_better && self.can_take_over(id, state, node)
+                    has_reported(*node) && is_better && self.facts.can_take_over(id, state, node)
                 });
-                able.min_by_key(|node| (self.timed_out_at(id, node), !state.is_in_sync(node)))?
+                let best =
+                    able.min_by_key(|node| (self.timed_out_at(id, node), !state.is_in_sync(node)))?;
+                self.leaders.note_setback(id, state, now);
+                best
             } else {
-                let is_steady = is_past(
-                    now.since(presence.registered_at(preferred)?),
-                    self.limits.return_after_s,
-                );
-                let has_returned = self.has_timer(
-                    id,
-                    |timer| matches!(timer, Timer::Returned(at) if *at != state.generation),
-                );
-                let is_ready = is_ready && !view.is_slow(preferred, id);
-                if !is_ready || !is_steady || has_returned || state.goal.is_some() {
-                    return None;
-                }
-                self.elapsed(id, Timer::Returned(state.generation));
-                preferred
+                let chosen = self.leaders.successor(self.facts, id)?;
+                target.iter().find(|node| *node == chosen)?
             };
         let is_retry = self.timed_out_at(id, successor).is_some();
         if is_retry && self.has_timer(id, |timer| *timer == Timer::HandOverFailed) {
@@ -359,7 +346,7 @@ impl<'a> Moves<'a> {
 
     /// Revises the target replica set: as many replicas as `spec` declares, none on a broker in `unwanted`, and no
     /// majority in one zone or rack.
-    fn revise_goal(&self, id: &ShardId, state: &ShardState, spec: &Spec) -> Option<ShardState> {
+    fn revise_goal(&mut self, id: &ShardId, state: &ShardState, spec: &Spec) -> Option<ShardState> {
         let (view, target) = (self.facts.view, state.target());
         let aiming_at = |replicas, first_leads| ShardState {
             goal: Some(Goal {
@@ -401,6 +388,10 @@ impl<'a> Moves<'a> {
                 goal: None,
                 ..state.clone()
             });
+        }
+        if replicas[0] != target[0] {
+            self.leaders
+                .prefer_another(self.facts, id, &mut replicas, is_unwanted);
         }
         let first_leads =
             state.goal.as_ref().is_some_and(|goal| goal.first_leads) && replicas[0] == target[0];

@@ -1,0 +1,326 @@
+//! Chooses who should lead the shards that their preferred leader, the first of their replicas, does not lead.
+//!
+//! Such a shard returns to its preferred leader once that broker is fit again. Until then another replica is its
+//! *stand-in*, and the stand-ins are spread evenly over the active brokers and their cores. A shard that its preferred
+//! leader leads is never moved, so what an operator has placed stays.
+//!
+//! The choices only become hand-overs, which a leader makes once the successor is in sync. So a failover promotes an
+//! in-sync replica first, whatever it leads already, and a lagging broker gets nothing until it has caught up.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::{Facts, Presence};
+use crate::catalog::etcd::balance::Balancer;
+use crate::catalog::etcd::shard::ShardState;
+use crate::catalog::etcd::values::PlannerLimits;
+use crate::catalog::etcd::view::View;
+use crate::ids::{Generation, NodeId, ShardId};
+use crate::time::MonoTime;
+
+/// Feature flag: as planner, the broker spreads stand-ins.
+pub(in crate::catalog::etcd) const STAND_INS: &str = "stand-ins";
+
+/// The time that a newly registered broker is given to report a full disk, before its disk is assumed to have room.
+pub(super) const DISKS_ARE_KNOWN: Duration = Duration::from_secs(5);
+/// Each further setback multiplies by this how long the broker waits for the shard, so that leaders do not flap.
+const BACKOFF_FACTOR: u32 = 4;
+const MAX_BACKOFF: Duration = Duration::from_secs(3600);
+/// A broker's setbacks with a shard are forgotten after this long without one.
+const SETBACKS_EXPIRE: Duration = Duration::from_secs(2 * 3600);
+
+/// About how many shards are balanced together. That takes more than linear time, on the thread that also renews the
+/// broker's registration, so in a large cluster each round of planning balances one batch of streams.
+const BATCH_SHARDS: usize = 2048;
+
+/// The default of `return_after_s` that releases up to 0.4.0 stored with every cluster.
+const OLD_RETURN_AFTER_S: u64 = 300;
+/// The field of the planner's limits that tells an operator's choice of that value from the old default.
+const RETURN_AFTER_IS_CHOSEN: &str = "return_after_is_chosen";
+
+#[doc(hidden)]
+impl PlannerLimits {
+    /// `None` if the planner moves no leader that could stay.
+    pub fn return_after(&self) -> Option<Duration> {
+        let is_old_default = self.return_after_s == OLD_RETURN_AFTER_S
+            && !self.unknown.contains_key(RETURN_AFTER_IS_CHOSEN);
+        let seconds = if is_old_default {
+            Self::default().return_after_s
+        } else {
+            self.return_after_s
+        };
+        (seconds > 0).then(|| Duration::from_secs(seconds))
+    }
+
+    pub fn set_return_after_s(&mut self, seconds: u64) {
+        self.return_after_s = seconds;
+        if seconds == OLD_RETURN_AFTER_S {
+            self.unknown
+                .insert(RETURN_AFTER_IS_CHOSEN.into(), true.into());
+        }
+    }
+}
+
+/// How often a broker has lost a shard by a fault, and when it last did.
+#[derive(Debug)]
+struct Setbacks {
+    count: u32,
+    generation: Generation,
+    at: MonoTime,
+}
+
+/// The shards that should get another leader, each with the generation for which that was chosen.
+type Choices = BTreeMap<ShardId, (Generation, NodeId)>;
+
+#[derive(Debug, Default)]
+pub(super) struct Leaders {
+    setbacks: BTreeMap<ShardId, BTreeMap<NodeId, Setbacks>>,
+    /// A round of planning starts from the choices of the last one, since hand-overs are paced and some of them only
+    /// help together.
+    choices: Choices,
+    /// Whether `choices` are this round's. They are made at their first use, because that counts all shards.
+    are_current: bool,
+    /// How often `choices` were made, which gives each batch its turn.
+    turn: usize,
+    /// How many shards prefer each broker. Counted at the first use in a round.
+    preferences: Option<BTreeMap<NodeId, u64>>,
+}
+
+impl Leaders {
+    pub(super) fn begin_round(&mut self, now: MonoTime) {
+        self.are_current = false;
+        self.preferences = None;
+        self.setbacks.retain(|_, brokers| {
+            brokers.retain(|_, setbacks| now.since(setbacks.at) < SETBACKS_EXPIRE);
+            !brokers.is_empty()
+        });
+    }
+
+    /// Notes that the shard's leader is being replaced for a fault.
+    pub(super) fn note_setback(&mut self, id: &ShardId, state: &ShardState, now: MonoTime) {
+        let brokers = self.setbacks.entry(id.clone()).or_default();
+        let earlier = brokers.get(&state.leader.node);
+        let count = earlier.map_or(1, |earlier| {
+            earlier.count + u32::from(earlier.generation != state.generation)
+        });
+        let setbacks = Setbacks {
+            count,
+            generation: state.generation,
+            at: now,
+        };
+        brokers.insert(state.leader.node.clone(), setbacks);
+    }
+
+    /// The replica that should take the shard over, if any.
+    pub(super) fn successor(&mut self, facts: Facts<'_>, id: &ShardId) -> Option<&NodeId> {
+        if !self.are_current {
+            self.choices = self.choose(facts);
+            self.are_current = true;
+            self.turn += 1;
+        }
+        self.choices.get(id).map(|(_, node)| node)
+    }
+
+    fn choose(&self, facts: Facts<'_>) -> Choices {
+        let Some(return_after) = facts.view.return_after() else {
+            return facts.choose_leaders(&self.choices, Some(self.turn), |_, _| false);
+        };
+        let has_run_for = |node: &NodeId, time| {
+            let since = facts.presence.registered_at(node);
+            since.is_some_and(|since| facts.now >= since + time)
+        };
+        // A broker that still waits for its own shards must not get those of others instead.
+        let waiting: BTreeSet<&NodeId> = (facts.view.served_shards())
+            .map(|(_, state)| (&state.target()[0], &state.leader.node))
+            .filter(|(preferred, leader)| preferred != leader)
+            .map(|(preferred, _)| preferred)
+            .filter(|preferred| !has_run_for(preferred, return_after))
+            .collect();
+        let pause = return_after.min(DISKS_ARE_KNOWN);
+        facts.choose_leaders(&self.choices, Some(self.turn), |id, node| {
+            !waiting.contains(node)
+                && has_run_for(node, pause)
+                && !self.is_backing_off(id, node, pause, facts.now)
+        })
+    }
+
+    fn is_backing_off(&self, id: &ShardId, node: &NodeId, first: Duration, now: MonoTime) -> bool {
+        let setbacks = self.setbacks.get(id).and_then(|brokers| brokers.get(node));
+        setbacks.is_some_and(|setbacks| {
+            let backoff = first.saturating_mul(BACKOFF_FACTOR.saturating_pow(setbacks.count - 1));
+            now.since(setbacks.at) < backoff.min(MAX_BACKOFF)
+        })
+    }
+
+    /// Puts first in `replicas`, the next replicas of a shard that loses its preferred leader for good, the broker that
+    /// fewest shards prefer. Among equals that is the stand-in, which saves a hand-over.
+    pub(super) fn prefer_another(
+        &mut self,
+        facts: Facts<'_>,
+        id: &ShardId,
+        replicas: &mut [NodeId],
+        is_unwanted: impl Fn(&NodeId) -> bool,
+    ) {
+        let view = facts.view;
+        let successor = self.successor(facts, id).cloned();
+        let stand_in = successor.unwrap_or_else(|| view.shards[id].leader.node.clone());
+        let counts = self.preferences.get_or_insert_with(|| {
+            let mut counts = BTreeMap::new();
+            for (id, state) in view.served_shards() {
+                let mut preferred = &state.target()[0];
+                if is_unwanted(preferred) {
+                    let choice = self.choices.get(id);
+                    preferred = choice.map_or(&state.leader.node, |(_, node)| node);
+                }
+                *counts.entry(preferred.clone()).or_default() += 1;
+            }
+            counts
+        });
+        let rank = |node: &NodeId| {
+            let is_another = *node != stand_in;
+            let count = counts.get(node).copied().unwrap_or(0) + u64::from(is_another);
+            let load = count * 1000 / u64::from(view.weight(node));
+            (!view.is_active(node), load, is_another)
+        };
+        if let Some(best) = (0..replicas.len()).min_by_key(|at| rank(&replicas[*at])) {
+            replicas[..=best].rotate_right(1);
+            counts
+                .entry(stand_in)
+                .and_modify(|count| *count = count.saturating_sub(1));
+            *counts.entry(replicas[0].clone()).or_default() += 1;
+        }
+    }
+}
+
+impl Facts<'_> {
+    pub(super) fn can_take_over(&self, id: &ShardId, state: &ShardState, node: &NodeId) -> bool {
+        let leader = &state.leader.node;
+        node != leader
+            && state.replicas.contains(node)
+            && self.view.takes(node, id)
+            && !self.view.is_cut(leader, node)
+            && self.reaches_majority(state, node)
+    }
+
+    /// Balances the batch whose turn it is, or all batches. `is_trusted(shard, broker)` says whether the broker may be
+    /// given a shard whose leader could stay.
+    fn choose_leaders(
+        &self,
+        earlier: &Choices,
+        turn: Option<usize>,
+        is_trusted: impl Fn(&ShardId, &NodeId) -> bool,
+    ) -> Choices {
+        let view = self.view;
+        let mut balancer = Balancer::for_stand_ins(view);
+        let mut streams = Vec::new();
+        for name in view.specs.keys().filter(|name| !view.is_dormant(name)) {
+            let shards = Vec::from_iter(view.shards_of(name).map(|(id, state)| {
+                let mut candidates = self.candidates(id, state, |node| is_trusted(id, node));
+                let choice = earlier.get(id).filter(|(at, _)| *at == state.generation);
+                let begun = state.successor.as_ref().or(choice.map(|(_, node)| node));
+                candidates.sort_by_key(|node| Some(node) != begun);
+                (id.clone(), candidates)
+            }));
+            let is_settled = |(id, candidates): &(ShardId, Vec<NodeId>)| {
+                (candidates.iter()).all(|node| *node == view.shards[id].leader.node)
+            };
+            if shards.iter().all(is_settled) {
+                for (id, candidates) in shards {
+                    balancer.count(id, &candidates);
+                }
+            } else {
+                streams.push(balancer.stream(shards));
+            }
+        }
+        let total: usize = streams.iter().map(|stream| stream.shards.len()).sum();
+        let batch_streams = (streams.len() * BATCH_SHARDS).div_ceil(total.max(1));
+        let batches = streams.chunks_mut(batch_streams.max(1));
+        let count = batches.len();
+        for (number, batch) in batches.enumerate() {
+            if turn.is_none_or(|turn| turn % count == number) {
+                balancer.spread_leaders(batch, |_, _| true);
+            }
+        }
+        let shards = streams.into_iter().flat_map(|stream| stream.shards);
+        let choices = shards.filter_map(|shard| {
+            let state = &view.shards[&shard.id];
+            let node = balancer.nodes[*shard.replicas.first()?];
+            (*node != state.leader.node).then(|| (shard.id, (state.generation, node.clone())))
+        });
+        choices.collect()
+    }
+
+    /// The brokers among which the shard's leader is chosen, the one that takes the least effort first.
+    fn candidates(
+        &self,
+        id: &ShardId,
+        state: &ShardState,
+        is_trusted: impl Fn(&NodeId) -> bool,
+    ) -> Vec<NodeId> {
+        let view = self.view;
+        let leader = &state.leader.node;
+        let preferred = &state.target()[0];
+        let may_stay = view.is_present(&state.leader) && !self.must_hand_over(state);
+        // A hand-over would interrupt the copy to a joining replica.
+        if may_stay && (leader == preferred || !state.joining.is_empty()) {
+            return vec![leader.clone()];
+        }
+        let is_fit = |node: &NodeId| {
+            self.can_take_over(id, state, node)
+                && !view.is_full(node, id)
+                && !view.is_slow(node, id)
+                && !view.may_be_damaged(node, id)
+        };
+        let is_ordered = state.goal.as_ref().is_some_and(|goal| goal.first_leads);
+        if is_fit(preferred) && (is_ordered || is_trusted(preferred)) {
+            return vec![preferred.clone()];
+        }
+        // The preferred leader from before a move leads until the move replaces it.
+        if may_stay && *leader == state.replicas[0] {
+            return vec![leader.clone()];
+        }
+        let others = state.target().iter();
+        let others = others.filter(|node| is_fit(node) && (!may_stay || is_trusted(node)));
+        let staying = may_stay.then_some(leader);
+        let mut candidates = Vec::from_iter(staying.into_iter().chain(others).cloned());
+        candidates.sort_by_key(|node| (node != leader, node != preferred, !state.is_in_sync(node)));
+        candidates
+    }
+
+    /// Whether the leader's broker is going away, or its replica is all that a move has left to drop.
+    pub(super) fn must_hand_over(&self, state: &ShardState) -> bool {
+        let target = state.target();
+        let is_filled = target.iter().all(|node| state.replicas.contains(node));
+        !self.view.is_active(&state.leader.node)
+            || (is_filled && !target.contains(&state.leader.node))
+    }
+}
+
+impl View {
+    fn return_after(&self) -> Option<Duration> {
+        self.cluster.as_ref()?.limits.return_after()
+    }
+
+    /// Whether the planner spreads stand-ins, whichever broker is elected.
+    pub(in crate::catalog::etcd) fn spreads_stand_ins(&self) -> bool {
+        self.return_after().is_some() && self.lacking(STAND_INS).next().is_none()
+    }
+
+    /// How many shards the planner has yet to hand over to spread the leaders of the brokers that are away.
+    #[doc(hidden)]
+    pub fn uneven_stand_ins(&self) -> usize {
+        if !self.spreads_stand_ins() || !self.nodes.keys().any(|node| self.is_away(node)) {
+            return 0;
+        }
+        let facts = Facts {
+            view: self,
+            presence: &Presence::default(),
+            now: MonoTime::ZERO,
+        };
+        let choices = facts.choose_leaders(&Choices::new(), None, |_, _| true);
+        let states = choices.keys().map(|id| &self.shards[id]);
+        states
+            .filter(|state| self.is_away(&state.target()[0]) && self.can_move(state))
+            .count()
+    }
+}
