@@ -308,7 +308,7 @@ struct Limits {
     /// How long a broker may be gone before its replicas are placed elsewhere; 0s is never
     #[arg(long, value_name = "TIME", value_parser = seconds)]
     replace_after: Option<u64>,
-    /// How long a broker must be back before it gets its leaderships again; 0s is never
+    /// How long a broker must be back before it gets its leaderships again; with 0s no leader moves unless it must
     #[arg(long, value_name = "TIME", value_parser = seconds)]
     return_after: Option<u64>,
     /// How long a new replica may take to catch up; 0s is no limit
@@ -376,7 +376,9 @@ impl Set {
                 let (mut next, given) = (Cluster::clone(cluster), &self.limits);
                 let limits = &mut next.limits;
                 limits.replace_after_s = given.replace_after.unwrap_or(limits.replace_after_s);
-                limits.return_after_s = given.return_after.unwrap_or(limits.return_after_s);
+                if let Some(seconds) = given.return_after {
+                    limits.set_return_after_s(seconds);
+                }
                 limits.move_timeout_s = given.move_timeout.unwrap_or(limits.move_timeout_s);
                 limits.move_bytes_per_second = given
                     .move_bytes_per_second

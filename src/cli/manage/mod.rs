@@ -94,7 +94,7 @@ pub(super) enum Command {
         after_help = "Examples:\n  felix-uring cluster move stream/t1/default/orders/17 --leader b05\n  felix-uring cluster move stream/t1/default/orders/17 --from b02 --to b11 --wait"
     )]
     Move(moves::Move),
-    /// Spread replicas, bytes and leaderships over the active brokers
+    /// Spread replicas, bytes and leaderships over the brokers and their cores
     #[command(after_help = "Example:\n  felix-uring cluster rebalance --dry-run")]
     Rebalance(moves::Rebalance),
     /// Name leaders for shards that have none. This can give up records
