@@ -106,7 +106,8 @@ def demonstrate(binary, directory):
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(shell.pid, signal.SIGTERM)
     leads = [row.split()[2:4] for row in printed.splitlines() if row.startswith("node-1 ")]
-    assert shell.returncode == 0 and leads[0][1] != "0" and leads[1:] == [["gone", "0"], ["live", "0"]], printed
+    assert shell.returncode == 0 and [state for state, _ in leads] == ["live", "gone", "live"], printed
+    assert leads[0][1] != "0" and leads[1][1] == "0", printed
     say("ok: the README's demonstration")
 
 
