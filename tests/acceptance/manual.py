@@ -151,6 +151,15 @@ def run_setup():
     assert shell(publish) == FIRST_PUBLISH + "hello\n"
     shell(thaw, hosts[frozen - 1])
     in_own_shell("felix-uring cluster status --wait")
+    measure(publish)
+
+
+def measure(publish):
+    """The README's load, with the variables of the set-up. It is short and slow, so that a busy host can serve it."""
+    exports = "".join(line for line in publish.splitlines(keepends=True) if line.startswith("export"))
+    (load,) = blocks("README.md")["Measure your cluster"]
+    assert " 0 missing" in shell(exports + load.replace("--duration 10s", "--duration 1s --warmup 0s --rate 2k"))
+    assert Path("run.svg").stat().st_size > 0
 
 
 def run_with_file():
@@ -207,7 +216,8 @@ def run_readme():
     readme = blocks("README.md")
     assert " 0 missing" in shell(*readme.pop("Two commands"))
     first_publish(*readme.pop("First publish"))
-    assert list(readme) == ["A failover", "Install and run"], f"code blocks that nothing runs: {readme}"
+    run_elsewhere = ["A failover", "Install and run", "Measure your cluster"]
+    assert list(readme) == run_elsewhere, f"code blocks that nothing runs: {readme}"
 
 
 PARTS = {"setup": run_setup, "readme": run_readme, "file": run_with_file}

@@ -1,0 +1,262 @@
+#!/usr/bin/env python3
+"""Measures one build on this machine, and writes the tables and plots of docs/benchmarks.md and the README.
+
+    bench/figures.py target/release/felix-bench DIR [SECTION...]
+
+DIR lies on the disk that is to be measured, and needs 10 GB. The report of each run stays there and is used again, so
+an interrupted call goes on where it stopped; empty DIR to measure again. A call takes about 15 minutes of an idle
+machine, and needs what `felix-bench peers`, `failover` and `--mtu` need.
+"""
+
+import argparse
+import json
+import math
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+ROOT = Path(__file__).resolve().parent.parent
+PAGES = [ROOT / "README.md", ROOT / "docs/benchmarks.md"]
+PLOTS = ROOT / "docs/plots"
+
+SINGLES = "--payload-bytes 100 --batch 1 --connections 8 --in-flight 64"
+QUORUM = "--brokers 3 --replicas 3 --ack quorum --catalog etcd"
+SHARDS = 256
+# The load tool calls a run sustained once every shard has received this many times its limit.
+FILLS = 4
+SUSTAINED_SECONDS = 15
+PART_LOAD = 0.6
+
+
+@dataclass(frozen=True)
+class Shape:
+    name: str
+    flags: str
+    retention_bytes: int
+
+
+SHAPES = [
+    Shape("singles, `quorum`", f"{SINGLES} {QUORUM}", 128 << 10),
+    Shape("singles, one replica", SINGLES, 512 << 10),
+    Shape("batches, `quorum`", QUORUM, 1 << 20),
+    Shape("batches, one replica", "", 2 << 20),
+]
+# Only for the CPU time: on a small host these cores share CPUs, so their rate says nothing.
+FOUR_CORES = Shape("singles, `quorum`, 4 cores a broker", f"{SINGLES} {QUORUM} --cores-per-broker 4 --no-probe", 0)
+
+
+class Runs:
+    """Runs the load tool, and refuses to mix the reports of several builds or machines."""
+
+    def __init__(self, program: Path, directory: Path) -> None:
+        self.program = program
+        self.directory = directory
+        self.host: dict[str, Any] = {}
+
+    def report(self, name: str, arguments: str) -> Any:
+        path = self.directory / (re.sub(r"\W+", "-", name) + ".json")
+        if not path.exists():
+            print(f"felix-bench {arguments}", file=sys.stderr, flush=True)
+            # A run that fails writes a report too, which must not be used.
+            partial = path.with_suffix(".partial")
+            places = ["--mtu", "1500", "--data-dir", str(self.directory / "data"), "--json", str(partial)]
+            subprocess.run([str(self.program), *shlex.split(arguments), *places], check=True)
+            partial.rename(path)
+        report = json.loads(path.read_text())
+        if host := report.get("host"):
+            self.host = self.host or host
+            if any(host[key] != self.host[key] for key in ("commit", "cpu", "cpus", "kernel")):
+                sys.exit(f"{path} is of another build or machine than the other reports: empty {self.directory}")
+            if not host["optimised"]:
+                sys.exit(f"{path} is of a debug build: use `cargo build --release -p felix-bench`")
+        return report
+
+    def plot(self, name: str) -> str:
+        return str(self.directory / f"{name}.svg")
+
+    def publish_plot(self, name: str) -> None:
+        shutil.copyfile(self.plot(name), PLOTS / f"{name}.svg")
+
+
+def table(head: list[str], rows: Iterable[list[str]]) -> str:
+    lines = [f"| {' | '.join(row)} |" for row in [head, *rows]]
+    lines.insert(1, "|---" * len(head) + "|")
+    return "\n".join(lines)
+
+
+def count(value: float) -> str:
+    """Rounds to three digits, which is more than two runs agree on."""
+    return f"{float(f'{value:.3g}'):,.0f}"
+
+
+def millis(micros: float) -> str:
+    return f"{micros / 1000:.1f} ms" if micros < 10_000 else f"{micros / 1000:,.0f} ms"
+
+
+def spread(values: dict[str, float]) -> str:
+    return f"{values['median']:.2f} ({values['min']:.2f} to {values['max']:.2f})"
+
+
+def short_run(runs: Runs, shape: Shape, shards: int) -> Any:
+    flags = f"{shape.flags} --shards {shards} --rounds 3 --duration 1s --warmup 500ms"
+    return runs.report(f"short {shape.name} {shards}", f"forward {flags}")
+
+
+def sustained_run(runs: Runs, shape: Shape, rate: float | None) -> Any:
+    """The phase after the retained data has turned over, at `rate` or at full speed."""
+    short = short_run(runs, shape, SHARDS)
+    records = FILLS * SHARDS * shape.retention_bytes / short["workload"]["payload_bytes"]
+    # Retention and the verifying subscriber slow a run at full speed, and some shards fill later than others.
+    expected = rate or short["result"]["records_per_s"] / 2
+    seconds = math.ceil(1.25 * records / expected) + SUSTAINED_SECONDS
+    flags = f"{shape.flags} --shards {SHARDS} --retention {shape.retention_bytes} --rounds 1 --no-probe"
+    name = f"sustained {shape.name}"
+    if rate:
+        name += " paced"
+        flags += f" --rate {rate:.0f}"
+    phase = runs.report(name, f"forward {flags} --duration {seconds}s")["sustained"]["turned_over"]
+    if phase is None:
+        sys.exit(f"{name}: the data did not turn over in {seconds} s; is the machine idle?")
+    return phase
+
+
+def sustained(runs: Runs) -> str:
+    rows = []
+    for shape in SHAPES:
+        full = sustained_run(runs, shape, None)
+        part = sustained_run(runs, shape, PART_LOAD * full["records_per_s"])
+        latencies = [millis(part["latency_us"][quantile]) for quantile in ("p50", "p99")]
+        written = f"{part['device_bytes_per_payload_byte']:.2f}"
+        rows.append([shape.name, count(full["records_per_s"]), *latencies, written])
+    head = ["Records", "Full rate, records/s", f"p50 at {PART_LOAD} of it", f"p99 at {PART_LOAD} of it"]
+    return table([*head, "Device bytes a payload byte"], rows)
+
+
+def cost(runs: Runs) -> str:
+    rows = []
+    cases = [(shape, shards) for shape in SHAPES for shards in (1, SHARDS)]
+    for shape, shards in [*cases, (FOUR_CORES, SHARDS)]:
+        report = short_run(runs, shape, shards)
+        cpu_us = sum(broker["cpu_s_per_million_records"] for broker in report["brokers"])
+        ratio = report["limits"]["ratio_spread"]
+        rows.append([shape.name, str(shards), f"{cpu_us:.1f} us", spread(ratio) if ratio else ""])
+    return table(["Records", "Shards", "CPU time a record, all brokers", "Rate to the relay"], rows)
+
+
+def peers(runs: Runs) -> str:
+    report = runs.report("peers", f"peers --rounds 3 --duration 1s --warmup 300ms --plot {runs.plot('peers')}")
+    runs.publish_plot("peers")
+    rows = []
+    for shape in report["shapes"]:
+        ratios = {system["system"]: system["ratio_to_redis"] for system in shape["systems"]}
+        rows.append([shape["shape"], *(spread(ratios[system]) for system in ("direct", "forwarded", "nats"))])
+    versions = " and ".join(f"{program} {version}" for program, version in report["versions"].items())
+    return table(["Rate to that of Redis", "Direct", "Forwarded", "NATS"], rows) + f"\n\nThe peers are {versions}."
+
+
+def sweep(runs: Runs) -> str:
+    runs.report("sweep", f"sweep --duration 1s --warmup 300ms --plot {runs.plot('sweep')}")
+    runs.publish_plot("sweep")
+    return "![Latency against throughput](plots/sweep.svg)"
+
+
+def failover(runs: Runs) -> str:
+    report = runs.report("failover", "failover --kills 10")
+    others = report["operation_pause_s"]
+    kinds = {
+        "publishes": [report["publisher_pause_s"]],
+        "running subscriptions": [report["subscriber_pause_s"]],
+        "the slowest of caches, counters, commits, groups and new subscriptions": list(others.values()),
+    }
+    rows = [
+        [kind, *(f"{max(pause[key] for pause in pauses):.2f} s" for key in ("median", "max"))]
+        for kind, pauses in kinds.items()
+    ]
+    return table(["Pause of", "Median", "Worst"], rows)
+
+
+def tenants(runs: Runs) -> str:
+    report = runs.report("tenants", "tenants --kinds get,read,publish,publish-large,put --rounds 3")
+    rows = []
+    for row in report["kinds"]:
+        name = f"`{row['kind']}`" + (", forwarded" if row["forwarded"] else "")
+        rows.append([name, millis(row["p99_alone_us"]["median"]), millis(row["p99_us"]["median"])])
+    return table(["The noisy tenant's requests", "The quiet tenant's p99 alone", "Beside them"], rows)
+
+
+def other_work(runs: Runs) -> str:
+    def catch_up(report: Any) -> str:
+        return f"a follower catches up at {count(report['mb_per_s'])} MB/s"
+
+    def cache(report: Any) -> str:
+        result = report["result"]
+        return f"{count(result['operations_per_s'])} forwarded operations/s; a get's p50 is {millis(result['get_us']['p50'])}"
+
+    def fan_out(report: Any) -> str:
+        return f"{count(report['result']['deliveries_per_s'])} deliveries/s of 1 KiB"
+
+    def idle(report: Any) -> str:
+        mebibytes = max(broker["resident_bytes"] for broker in report["brokers"]) / (1 << 20)
+        percent = max(broker["cpu_percent"] for broker in report["brokers"])
+        shards = f"{report['shards']:,} shards of {report['replicas']} replicas"
+        return f"{shards} take {mebibytes:.0f} MiB and {percent:.1f} % of a CPU on each broker"
+
+    commands = {
+        "replicate --behind 256MiB --rounds 3": catch_up,
+        "cache --duration 2s": cache,
+        "subscribe --subscribers 10 --rounds 3 --duration 1s": fan_out,
+        "idle --duration 10s": idle,
+    }
+    rows = [
+        [f"`{command}`", describe(runs.report(command.split()[0], command))] for command, describe in commands.items()
+    ]
+    return table(["Command", "Result"], rows)
+
+
+def machine(runs: Runs) -> str:
+    host = short_run(runs, SHAPES[0], SHARDS)["host"]
+    hardware = f"{host['cpus']} CPUs ({host['cpu']}), Linux {host['kernel'].split('-')[0]} and {host['file_system']}"
+    return f"The figures are of commit {host['commit']}, on {hardware}."
+
+
+SECTIONS: dict[str, Callable[[Runs], str]] = {
+    section.__name__: section for section in (machine, cost, sustained, peers, sweep, failover, tenants, other_work)
+}
+
+
+def write_section(name: str, text: str) -> None:
+    """Replaces what stands between `<!-- figures: NAME -->` and `<!-- end -->`, in the page that has them."""
+    pattern = re.compile(rf"(<!-- figures: {name} -->\n).*?(<!-- end -->)", re.DOTALL)
+    for page in PAGES:
+        content, found = pattern.subn(lambda match: f"{match[1]}{text}\n{match[2]}", page.read_text())
+        if found:
+            page.write_text(content)
+            return
+    sys.exit(f"no page has a place for the section {name}")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("program", type=Path, help="a release build of felix-bench")
+    parser.add_argument("directory", type=Path, help="for the brokers' data and the reports")
+    parser.add_argument("sections", nargs="*", help=f"some of {', '.join(SECTIONS)} (default: all)")
+    args = parser.parse_args()
+    if unknown := set(args.sections) - set(SECTIONS):
+        parser.error(f"there is no section {', '.join(sorted(unknown))}")
+    (args.directory / "data").mkdir(parents=True, exist_ok=True)
+    runs = Runs(args.program.resolve(), args.directory.resolve())
+    for name in args.sections or SECTIONS:
+        try:
+            write_section(name, SECTIONS[name](runs))
+        except subprocess.CalledProcessError as error:
+            sys.exit(f"{name}: the load tool ended with status {error.returncode}; see its output above")
+
+
+if __name__ == "__main__":
+    main()
