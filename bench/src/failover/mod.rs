@@ -15,7 +15,7 @@ use serde::Serialize;
 use crate::cache::session::CachePlan;
 use crate::client::{fetch_owners, follow_shard, run_load, Gaps, LoadSpec, Progress, Tally};
 use crate::cpu::{plan_cpus, usable_cpus, CpuPlan};
-use crate::forward::{read_back, Destination, ForwardArgs, Verify};
+use crate::forward::{manage, read_back, Destination, ForwardArgs, Verify};
 use crate::lose::{wait_until, PATIENCE};
 use crate::meter::Spread;
 use crate::place::random_u64;
@@ -133,6 +133,9 @@ fn measure(
         tally: Tally::default(),
         next_writer: 0,
     };
+    // Leaders that return to the last victim would leave the next one between its choice and its death.
+    let keep_leaders = ["set", "cluster", "--return-after=0s"];
+    manage(run.destination.cluster()?, &keep_leaders)?;
     let mut kills = Vec::new();
     for _ in 0..args.kills {
         let kill = run.kill_once()?;
