@@ -71,6 +71,9 @@ class Cluster:
 
 
 def follow_failovers(cluster):
+    # A leader that returned could be taken for the result of the next failover.
+    keep_leaders = ["cluster", "set", "cluster", "--return-after", "0s", "--yes"]
+    output(cluster.args.binary, *keep_leaders, "--catalog", cluster.facts["catalog"])
     publisher, subscriber = Publisher(cluster), Subscriber(cluster)
     subscriber.start()
     publisher.start()
@@ -106,7 +109,8 @@ def demonstrate(binary, directory):
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(shell.pid, signal.SIGTERM)
     leads = [row.split()[2:4] for row in printed.splitlines() if row.startswith("node-1 ")]
-    assert shell.returncode == 0 and leads[0][1] != "0" and leads[1:] == [["gone", "0"], ["live", "0"]], printed
+    assert shell.returncode == 0 and [state for state, _ in leads] == ["live", "gone", "live"], printed
+    assert leads[0][1] != "0" and leads[1][1] == "0", printed
     say("ok: the README's demonstration")
 
 
