@@ -71,6 +71,9 @@ class Cluster:
 
 
 def follow_failovers(cluster):
+    # A leader that returned could be taken for the result of the next failover.
+    keep_leaders = ["cluster", "set", "cluster", "--return-after", "0s", "--yes"]
+    output(cluster.args.binary, *keep_leaders, "--catalog", cluster.facts["catalog"])
     publisher, subscriber = Publisher(cluster), Subscriber(cluster)
     subscriber.start()
     publisher.start()
