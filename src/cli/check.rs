@@ -14,6 +14,7 @@ use felix_uring_server::tls::served::{ClientTrust, ServedCertificate};
 use super::client_trust::TrustArgs;
 use super::exit::{output_error, CommandError, Exit};
 use super::manage::client_ports;
+use super::remote::link::Dialler;
 
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
@@ -59,6 +60,11 @@ pub(super) fn run(args: &CheckArgs, out: &mut dyn Write) -> Result<Exit, Command
     let cluster = deployment::check_catalog(&mut report, &config);
     if let (Some(Ok(loaded)), Some(view)) = (&loaded, &cluster) {
         compare_certificate(&mut report, loaded, view, &args.trust.load()?);
+        // A broker that has joined knows the cluster's CA, and its settings are checked against that.
+        if !view.nodes.contains_key(&loaded.config.node_id) {
+            let refusal = refusal_by_peers(loaded, view)?;
+            deployment::add_peer_certificate(&mut report, refusal.as_deref());
+        }
     }
     let text = if args.json {
         report.to_json() + "\n"
@@ -106,6 +112,22 @@ fn compare_certificate(
     let refusal = refusals.iter().find(|(node, _)| node == me.as_str());
     let message = refusal.map(|(_, message)| message.as_str());
     deployment::add_client_certificate(report, others, message);
+}
+
+/// Makes a handshake with each running broker, as this one would. Returns the first refusal.
+fn refusal_by_peers(loaded: &Loaded, view: &View) -> Result<Option<String>, CommandError> {
+    let dialler = Dialler::start(loaded.config.node_id.clone(), &loaded.peer_tls)
+        .map_err(CommandError::failed)?;
+    let running = (view.nodes.iter()).filter(|(id, _)| view.live.contains_key(*id));
+    Ok(std::thread::scope(|scope| {
+        let dialler = &dialler;
+        let handshakes = Vec::from_iter(
+            running.map(|(id, node)| scope.spawn(move || dialler.tls_refusal(id, &node.internal))),
+        );
+        handshakes
+            .into_iter()
+            .find_map(|handshake| handshake.join().ok()?)
+    }))
 }
 
 /// Where clients will be told to find this broker.

@@ -22,6 +22,7 @@ use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{ClientConfig, Connection, ConnectionError, Endpoint, RecvStream, SendStream};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
+use tokio::time::timeout;
 
 use super::cluster::locked;
 use super::workers::{Attempt, Fault};
@@ -32,6 +33,8 @@ pub(crate) const IN_FLIGHT: usize = 16;
 const IDLE_TIMEOUT_MS: u32 = 4000;
 /// Covers a slow disk. A dead broker is noticed by the idle timeout.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+/// In TLS 1.3 a server refuses a client's certificate only after the client has finished its handshake.
+const VERDICT_TIMEOUT: Duration = Duration::from_millis(500);
 const RECEIVE_BUFFER_BYTES: usize = 8 << 20;
 
 type AnyResult<T> = Result<T, Box<dyn Error>>;
@@ -159,6 +162,24 @@ impl Dialler {
             }
         }
         Err(lost(&peer, &*error))
+    }
+
+    /// Why this end or `node` refuses the other's certificate. `None` also if `node` does not answer. Nothing is sent
+    /// after the TLS handshake.
+    pub(crate) fn tls_refusal(&self, node: &NodeId, host_port: &str) -> Option<String> {
+        let remote = host_port.to_socket_addrs().ok()?.next()?;
+        let error = self.runtime.block_on(async {
+            let endpoint = self.endpoint(remote).ok()?;
+            let connecting = endpoint.connect_with(self.config.clone(), remote, node.as_str());
+            match connecting.ok()?.await {
+                Ok(connection) => timeout(VERDICT_TIMEOUT, connection.closed()).await.ok(),
+                Err(error) => Some(error),
+            }
+        })?;
+        match lost(&format!("{node} at {host_port}"), &error) {
+            Fault::Fatal(refusal) => Some(refusal.message),
+            Fault::Transient(_) => None,
+        }
     }
 }
 

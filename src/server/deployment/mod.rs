@@ -1,4 +1,4 @@
-//! What `check` tries beyond the host: the addresses to listen on, the catalog, and the certificate for clients.
+//! What `check` tries beyond the host: the addresses to listen on, the catalog, and the certificates.
 //!
 //! `serve` does not run these checks. It meets the same faults as it starts, and it may start while etcd is away.
 
@@ -30,6 +30,17 @@ pub fn add_client_certificate(report: &mut PreflightReport, others: usize, refus
     let current = format!("compared with {others} other brokers");
     let needed = "a name and an authority that the cluster's clients accept";
     let check = Check::ok("client-certificate", current, needed);
+    add_verdict(report, check, refusal);
+}
+
+/// Adds whether the running brokers and this one accept each other's certificates. A refusal reads "cause; remedy".
+pub fn add_peer_certificate(report: &mut PreflightReport, refusal: Option<&str>) {
+    let needed = "a certificate and a CA file that fit those of the other brokers";
+    let check = Check::ok("peer-certificate", "tried at the running brokers", needed);
+    add_verdict(report, check, refusal);
+}
+
+fn add_verdict(report: &mut PreflightReport, check: Check, refusal: Option<&str>) {
     report.add(match refusal {
         None => check,
         Some(message) => {

@@ -91,6 +91,41 @@ fn a_certificate_that_clients_refuse_fails_every_check() {
 }
 
 #[test]
+fn check_tries_the_peer_certificate_of_a_new_broker() {
+    let Some(mut brokers) = prepare(2, |_| {}) else {
+        return;
+    };
+    brokers.start_node(0);
+    certs(&brokers, "--node node-9");
+    let own = brokers.cluster.dir().to_owned();
+    let other = own.join("other");
+    let mut command = felix(&["certs", "--node=node-9", "--dir"]);
+    assert_eq!(run(command.arg(&other), PATIENCE).code(), 0);
+    let both = own.join("both.pem");
+    let authorities = [&own, &other].map(|dir| std::fs::read(dir.join("ca.pem")).unwrap());
+    std::fs::write(&both, authorities.concat()).unwrap();
+
+    // Both ends accept; this end refuses the other; the other refuses this one.
+    for (issuer, ca, failures) in [
+        (&own, own.join("ca.pem"), 0),
+        (&other, other.join("ca.pem"), 1),
+        (&other, both, 1),
+    ] {
+        let file = |name| issuer.join(name).display().to_string();
+        let changes = [
+            ("--node-id", "node-9"),
+            ("--internal-tls-cert", &file("node-9/peer-cert.pem")),
+            ("--internal-tls-key", &file("node-9/peer-key.pem")),
+            ("--internal-tls-ca", ca.to_str().unwrap()),
+        ];
+        let failed = failed_checks(&mut brokers, 1, &changes);
+        assert_eq!(failed.len(), failures, "{failed:?}");
+        let is_named = |line: &String| line.starts_with("peer-certificate: node-1 at");
+        assert!(failed.iter().all(is_named), "{failed:?}");
+    }
+}
+
+#[test]
 fn check_tries_the_addresses_and_the_catalog() {
     let Some(mut brokers) = prepare(2, |_| {}) else {
         return;
