@@ -98,7 +98,7 @@ fn is_held_by_broker(dir: &Path, addr: SocketAddr, kind: Type) -> bool {
         .is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)));
     is_locked
         && sockets_of_holder(&lock)
-            .zip(sockets_on_port(addr.port(), kind))
+            .zip(sockets_at(addr, kind))
             .is_none_or(|(own, bound)| !own.is_disjoint(&bound))
 }
 
@@ -118,8 +118,8 @@ fn sockets_of_holder(lock: &Path) -> Option<HashSet<u64>> {
     has_lock.then_some(sockets)
 }
 
-/// The inodes of the sockets that are bound to `port`. A host without IPv6 has no table for it.
-fn sockets_on_port(port: u16, kind: Type) -> Option<HashSet<u64>> {
+/// The inodes of the sockets that keep another from being bound to `addr`. A host without IPv6 has no table for it.
+fn sockets_at(addr: SocketAddr, kind: Type) -> Option<HashSet<u64>> {
     use procfs::net::{tcp, tcp6, udp, udp6};
     let bound: Vec<(SocketAddr, u64)> = if kind == Type::STREAM {
         let all = tcp().ok()?.into_iter().chain(tcp6().unwrap_or_default());
@@ -130,6 +130,10 @@ fn sockets_on_port(port: u16, kind: Type) -> Option<HashSet<u64>> {
         all.map(|entry| (entry.local_address, entry.inode))
             .collect()
     };
-    let on_port = bound.into_iter().filter(|(addr, _)| addr.port() == port);
-    Some(on_port.map(|(_, inode)| inode).collect())
+    let overlaps = |other: &SocketAddr| {
+        let is_wildcard = other.ip().is_unspecified() || addr.ip().is_unspecified();
+        other.port() == addr.port() && (is_wildcard || other.ip() == addr.ip())
+    };
+    let in_the_way = bound.into_iter().filter(|(other, _)| overlaps(other));
+    Some(in_the_way.map(|(_, inode)| inode).collect())
 }

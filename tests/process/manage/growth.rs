@@ -137,6 +137,9 @@ fn check_tries_the_addresses_and_the_catalog() {
     let tcp_addr = tcp.local_addr().unwrap().to_string();
     let first = brokers.cluster.node(0).client_addr().to_string();
     let wildcard = format!("0.0.0.0:{}", brokers.cluster.node(1).client_addr().port());
+    let own_port = brokers.cluster.node(0).client_addr().port();
+    let elsewhere = format!("127.0.0.2:{own_port}");
+    let _stranger = UdpSocket::bind(&elsewhere).unwrap();
     let other_prefix = format!("{}/other", brokers.etcd().url());
 
     // The first broker runs, and the second does not.
@@ -145,6 +148,7 @@ fn check_tries_the_addresses_and_the_catalog() {
     }
     for (node, flag, value, says) in [
         (0, "--internal-listen", &*udp_addr, "internal-listen: port"),
+        (0, "--client-listen", &*elsewhere, "client-listen: port"),
         (1, "--admin-listen", &*tcp_addr, "admin-listen: port"),
         (1, "--client-advertise", &*first, "node-1 is registered at"),
         (1, "--catalog", &*other_prefix, "there is no cluster"),
