@@ -109,6 +109,19 @@ fn broker(view: &View, id: &NodeId, node: &Node, statuses: &[Value]) -> Value {
         "uptime_s": live.map(|live| crate::now_s().saturating_sub(live.started_s)),
         "version": status.map(|status| &status["version"]),
         "cores": cores.or_else(|| registered_cores(node)),
+        "restart_for_cores": status.map(|status| &status["restart_for_cores"]),
+    })
+}
+
+/// No problem, or a rolling restart that waits for a healthy cluster would stop after its first broker.
+fn describe_owed_restarts(brokers: &[Value]) -> Option<String> {
+    let owing = (brokers.iter()).filter(|broker| broker["restart_for_cores"] == true);
+    let nodes = Vec::from_iter(owing.map(|broker| text(&broker["node"])));
+    (!nodes.is_empty()).then(|| {
+        format!(
+            "restart in turn, so that shards get the cores that a rebalance has chosen: {}",
+            nodes.join(", ")
+        )
     })
 }
 
@@ -265,6 +278,7 @@ impl Status {
             format!("{total} shards: {open} open, {opening} opening, {leaderless} without a leader; {degraded} with a replica missing; {moving} moving"),
         ];
         parts.extend(describe_dormant(&view));
+        parts.extend(describe_owed_restarts(&brokers));
         if !attention.is_empty() {
             parts.push(listing(
                 "needs attention:",

@@ -47,6 +47,10 @@ pub(super) fn status(state: &super::SharedState) -> Value {
         status["catalog"]["attention_total"] = all.len().into();
     }
     status["client_certificate"] = client_certificate(state);
+    let routes = super::routes::route_table(state);
+    status["restart_for_cores"] = routes
+        .is_some_and(|table| table.has_outdated_cores())
+        .into();
     status["time_ms"] = (crate::host::wall_us() / 1000).into();
     status["default_retention"] = serde_json::json!(state.agreement.default_retention.get());
     status["problems"] = problems(&status).into();

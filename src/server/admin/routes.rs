@@ -6,6 +6,7 @@ use std::time::Instant;
 use felix_uring_protocol::backup::CatalogDigests;
 use felix_uring_protocol::catalog::etcd::health::CAUSES;
 use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::catalog::RouteTable;
 use felix_uring_protocol::ids::NodeId;
 use hyper::header::{HeaderValue, ALLOW, CACHE_CONTROL, CONTENT_TYPE};
 use hyper::{Response, StatusCode};
@@ -71,13 +72,18 @@ fn sizes(state: &SharedState) -> Response<String> {
     }))
 }
 
-/// Read from the route table, which also has the shards that have stored nothing yet.
-fn cores_of_led_shards(state: &SharedState) -> Option<BTreeMap<String, u16>> {
+/// `None` while the broker starts.
+pub(super) fn route_table(state: &SharedState) -> Option<RouteTable> {
     let me = NodeId::new(&state.info().node_id).ok()?;
     let cores = state.info().cores as u16;
-    let table = state.routing.routes(&state.routing.catalog()?, &me, cores);
+    Some(state.routing.routes(&state.routing.catalog()?, &me, cores))
+}
+
+/// Read from the route table, which also has the shards that have stored nothing yet.
+fn cores_of_led_shards(state: &SharedState) -> Option<BTreeMap<String, u16>> {
+    let table = route_table(state)?;
     let mut found = BTreeMap::new();
-    for core in 0..cores {
+    for core in 0..state.info().cores as u16 {
         let led = table.shards_on(core).filter(|route| route.is_local);
         found.extend(led.map(|route| (route.shard_id.to_string(), core)));
     }

@@ -60,7 +60,9 @@ fn leaders_spread_and_return_and_a_rebalance_and_a_restart_fill_new_cores() {
     assert_eq!(operator.column("leads"), [6, 6, 0]);
     brokers.start_node(2);
     operator.wait_healthy();
+    operator.is_refused("status", 0, "a rebalance has chosen: node-1, node-2\n");
     (0..2).for_each(|node| restart(&mut brokers, node));
+    assert!(!operator.run("status").stdout.contains("restart in turn"));
     for node in 0..3 {
         eventually("even cores", || shards_by_core(&brokers, node) == [3; 4]);
     }
