@@ -225,7 +225,7 @@ impl Remote {
                     "cache"
                 };
                 LoadError::Refused(format!(
-                    "there is no {kind} {:?}; name one with --{kind}",
+                    "there is no {kind} {:?}; name one with --{kind}, or in full",
                     args.stream
                 ))
             })?;
@@ -317,7 +317,7 @@ fn ask_admins(addrs: &[SocketAddr]) -> anyhow::Result<Vec<(BrokerFacts, SocketAd
         match BrokerFacts::fetch(*addr) {
             Ok(facts) => admins.push((facts, *addr)),
             Err(error) if admins.is_empty() && addrs.last() == Some(addr) => return Err(error),
-            Err(error) => eprintln!("felix-bench: warning: {error:#}; going on without it"),
+            Err(error) => eprintln!("felix-bench: warning: {error}; going on without it"),
         }
     }
     Ok(admins)

@@ -42,7 +42,7 @@ impl Account {
         };
         match admin::status(self.admin, timeout) {
             Ok(status) => self.on_sample(Usage::read(&status)),
-            Err(error) => self.failure = Some(format!("{error:#}")),
+            Err(error) => self.failure = Some(error.to_string()),
         }
     }
 

@@ -203,7 +203,7 @@ impl Sweep {
             "a sweep tries no more".into()
         } else {
             let next = 2 * most;
-            format!("{next} cores a broker would leave the load less than a third of the {cpus} CPUs; --cores tries others")
+            format!("{next} cores a broker would leave the load too little of the {cpus} CPUs; --cores tries others")
         };
         let load = args.load(most)?;
         load.check()?;
