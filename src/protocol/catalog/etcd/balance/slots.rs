@@ -59,7 +59,8 @@ impl Balancer<'_> {
         }
         let brokers = shard.replicas.iter();
         let costs = Vec::from_iter(brokers.map(|broker| self.slot_costs(stream, shard, *broker)));
-        let is_period = |slots: &u32| (costs.iter()).all(|cores| slots % cores.len() as u32 == 0);
+        let is_period =
+            |slots: &u32| (costs.iter()).all(|cores| slots.is_multiple_of(cores.len() as u32));
         let period = (1..MAX_TRIED).find(is_period).unwrap_or(MAX_TRIED);
         let cost = |slot: u32| {
             let parts = costs.iter().map(|cores| cores[slot as usize % cores.len()]);

@@ -30,7 +30,7 @@ enum Change {
     Decommission,
     Add,
     BringBack,
-    ChangeCores,
+    SetCores,
     Rebalance,
 }
 
@@ -50,7 +50,7 @@ const ALL_CHANGES: [Change; 15] = {
         Decommission,
         Add,
         BringBack,
-        ChangeCores,
+        SetCores,
         Rebalance,
     ]
 };
@@ -128,7 +128,7 @@ impl Run {
                 self.brokers_started += 1;
             }
             Change::BringBack => self.bring_back(),
-            Change::ChangeCores => {
+            Change::SetCores => {
                 self.cores = *CORES.choose(&mut self.random)?;
                 let is_for_all = self.random.random_bool(0.7);
                 for node in self.serving() {
