@@ -6,6 +6,7 @@
 //! their index in [`Balancer::nodes`].
 
 mod cores;
+mod relief;
 mod slots;
 mod tally;
 
@@ -27,6 +28,8 @@ pub(super) struct Placed {
     pub id: ShardId,
     /// The leader is first.
     pub replicas: Vec<usize>,
+    /// The brokers that may lead it to relieve an overloaded one, the preferred leader first; see `relief`.
+    pub relievers: Vec<usize>,
     /// Its core on each broker.
     cores: Vec<u16>,
     new_slot: Option<u32>,
@@ -115,13 +118,17 @@ impl<'a> Balancer<'a> {
         }
     }
 
+    /// The indexes of those of `nodes` that have a share.
+    pub(super) fn indexes(&self, nodes: &[NodeId]) -> Vec<usize> {
+        let index = |node| self.nodes.binary_search(&node).ok();
+        nodes.iter().filter_map(index).collect()
+    }
+
     /// Counts a shard towards the totals, with those of its replicas that are on [`Self::nodes`].
     pub(super) fn count(&mut self, id: ShardId, replicas: &[NodeId]) -> Placed {
-        let active = replicas
-            .iter()
-            .filter_map(|it| self.nodes.binary_search(&it).ok());
         let shard = Placed {
-            replicas: active.collect(),
+            replicas: self.indexes(replicas),
+            relievers: Vec::new(),
             cores: self.cores_of(&id),
             new_slot: None,
             id,
@@ -391,7 +398,8 @@ fn hand_overs<'s>(
 }
 
 /// Finds an augmenting path: hand-overs in which each broker passes another shard on, so that only the counts of the
-/// first and the last change, and for which `helps(first, last)`. Those two need not share a shard.
+/// first and the last change, and for which `helps(first, last)`. Those two need not share a shard. Of several
+/// hand-overs between two brokers, the last is used.
 fn find_chain<Shard: Copy>(
     hand_overs: impl Iterator<Item = HandOver<Shard>>,
     helps: impl Fn(usize, usize) -> bool,

@@ -59,6 +59,12 @@ impl Tally {
         cost_above(limit, self.counts[broker], step)
     }
 
+    /// Whether the broker's count exceeds its share by more than a quarter and one.
+    pub(super) fn needs_relief(&self, broker: usize) -> bool {
+        let share = self.sum * self.sizes[broker].weight;
+        self.counts[broker] > share * 5 / (self.total_weight * 4) + 1
+    }
+
     /// Like [`Self::core_cost`], but only for what exceeds the mean of the broker's cores by a quarter and one.
     pub(super) fn core_overload(&self, broker: usize, core: u16, step: i64) -> i64 {
         let count = self.of_cores.get(&(broker, core)).copied().unwrap_or(0);

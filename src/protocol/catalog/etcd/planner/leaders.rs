@@ -1,8 +1,8 @@
-//! Chooses who should lead the shards that their preferred leader, the first of their replicas, does not lead.
+//! Chooses who should lead a shard in place of its preferred leader, the first of its replicas.
 //!
 //! Such a shard returns to its preferred leader once that broker is fit again. Until then another replica is its
-//! *stand-in*, and the stand-ins are spread evenly over the active brokers and their cores. A shard that its preferred
-//! leader leads is never moved, so what an operator has placed stays.
+//! *stand-in*, and the stand-ins are spread evenly over the active brokers and their cores. A preferred leader keeps its
+//! shards, so that what an operator has placed stays, unless it is overloaded while another broker is away.
 //!
 //! The choices only become hand-overs, which a leader makes once the successor is in sync. So a failover promotes an
 //! in-sync replica first, whatever it leads already, and a lagging broker gets nothing until it has caught up.
@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::{Facts, Presence};
-use crate::catalog::etcd::balance::Balancer;
+use crate::catalog::etcd::balance::{Balancer, Stream};
 use crate::catalog::etcd::shard::ShardState;
 use crate::catalog::etcd::values::PlannerLimits;
 use crate::catalog::etcd::view::View;
@@ -80,6 +80,8 @@ pub(super) struct Leaders {
     choices: Choices,
     /// Whether `choices` are this round's. They are made at their first use, because that counts all shards.
     are_current: bool,
+    /// Whether a broker is away, and another is overloaded even with `choices`.
+    needs_relief: bool,
     /// How often `choices` were made, which gives each batch its turn.
     turn: usize,
     /// How many shards prefer each broker. Counted at the first use in a round.
@@ -87,13 +89,32 @@ pub(super) struct Leaders {
 }
 
 impl Leaders {
-    pub(super) fn begin_round(&mut self, now: MonoTime) {
+    pub(super) fn begin_round(&mut self, facts: Facts<'_>) {
+        let Facts { view, now, .. } = facts;
+        let leaders = (view.served_shards())
+            .map(|(id, state)| self.next_leader(id, state).unwrap_or(&state.leader.node));
+        self.needs_relief =
+            view.relieves_leaders() && Balancer::ignoring_cores(view).needs_relief(leaders);
         self.are_current = false;
         self.preferences = None;
         self.setbacks.retain(|_, brokers| {
             brokers.retain(|_, setbacks| now.since(setbacks.at) < SETBACKS_EXPIRE);
             !brokers.is_empty()
         });
+    }
+
+    /// The broker to which the shard is being handed over, or which an earlier round has chosen.
+    fn next_leader<'a>(&'a self, id: &ShardId, state: &'a ShardState) -> Option<&'a NodeId> {
+        let choice = self
+            .choices
+            .get(id)
+            .filter(|(at, _)| *at == state.generation);
+        state.successor.as_ref().or(choice.map(|(_, node)| node))
+    }
+
+    /// Whether the shard may have a [`Self::successor`] although its preferred leader leads it.
+    pub(super) fn may_relieve(&self, id: &ShardId) -> bool {
+        self.needs_relief || self.choices.contains_key(id)
     }
 
     /// Notes that the shard's leader is being replaced for a fault.
@@ -123,7 +144,7 @@ impl Leaders {
 
     fn choose(&self, facts: Facts<'_>) -> Choices {
         let Some(return_after) = facts.view.return_after() else {
-            return facts.choose_leaders(&self.choices, Some(self.turn), |_, _| false);
+            return facts.choose_leaders(self, Some(self.turn), |_, _| false);
         };
         let has_run_for = |node: &NodeId, time| {
             let since = facts.presence.registered_at(node);
@@ -137,7 +158,7 @@ impl Leaders {
             .filter(|preferred| !has_run_for(preferred, return_after))
             .collect();
         let pause = return_after.min(DISKS_ARE_KNOWN);
-        facts.choose_leaders(&self.choices, Some(self.turn), |id, node| {
+        facts.choose_leaders(self, Some(self.turn), |id, node| {
             !waiting.contains(node)
                 && has_run_for(node, pause)
                 && !self.is_backing_off(id, node, pause, facts.now)
@@ -202,35 +223,78 @@ impl Facts<'_> {
             && self.reaches_majority(state, node)
     }
 
-    /// Balances the batch whose turn it is, or all batches. `is_trusted(shard, broker)` says whether the broker may be
-    /// given a shard whose leader could stay.
+    fn is_fit(&self, id: &ShardId, state: &ShardState, node: &NodeId) -> bool {
+        self.can_take_over(id, state, node)
+            && !self.view.is_full(node, id)
+            && !self.view.is_slow(node, id)
+            && !self.view.may_be_damaged(node, id)
+    }
+
+    /// Counts all leaders, and returns the streams in which one may change. `is_trusted(shard, broker)` says whether the
+    /// broker may be given a shard whose leader could stay.
+    fn streams_with_choices(
+        &self,
+        balancer: &mut Balancer<'_>,
+        earlier: &Leaders,
+        is_trusted: impl Fn(&ShardId, &NodeId) -> bool,
+    ) -> Vec<Stream> {
+        let view = self.view;
+        let may_relieve = view.relieves_leaders();
+        let mut streams = Vec::new();
+        for name in view.specs.keys().filter(|name| !view.is_dormant(name)) {
+            let mut shards = Vec::new();
+            let mut all_relievers = Vec::new();
+            let mut is_settled = true;
+            for (id, state) in view.shards_of(name) {
+                let is_trusted = |node: &NodeId| is_trusted(id, node);
+                let begun = earlier.next_leader(id, state);
+                let mut candidates = self.candidates(id, state, is_trusted);
+                candidates.sort_by_key(|node| Some(node) != begun);
+                let mut relievers = Vec::new();
+                let current = begun.unwrap_or(&state.leader.node);
+                let is_in_question = earlier.needs_relief || *current != state.replicas[0];
+                if may_relieve
+                    && is_in_question
+                    && state.goal.is_none()
+                    && candidates == state.replicas[..1]
+                {
+                    relievers = self.relievers(id, state, is_trusted);
+                    if relievers.contains(current) {
+                        candidates = vec![current.clone()];
+                    }
+                }
+                is_settled &=
+                    (candidates.iter().chain(&relievers)).all(|node| *node == state.leader.node);
+                shards.push((id.clone(), candidates));
+                all_relievers.push(balancer.indexes(&relievers));
+            }
+            if is_settled {
+                for (id, candidates) in shards {
+                    balancer.count(id, &candidates);
+                }
+                continue;
+            }
+            let mut stream = balancer.stream(shards);
+            for (shard, relievers) in stream.shards.iter_mut().zip(all_relievers) {
+                shard.relievers = relievers;
+            }
+            streams.push(stream);
+        }
+        streams
+    }
+
+    /// Balances the batch whose turn it is, or all batches.
     fn choose_leaders(
         &self,
-        earlier: &Choices,
+        earlier: &Leaders,
         turn: Option<usize>,
         is_trusted: impl Fn(&ShardId, &NodeId) -> bool,
     ) -> Choices {
         let view = self.view;
         let mut balancer = Balancer::for_stand_ins(view);
-        let mut streams = Vec::new();
-        for name in view.specs.keys().filter(|name| !view.is_dormant(name)) {
-            let shards = Vec::from_iter(view.shards_of(name).map(|(id, state)| {
-                let mut candidates = self.candidates(id, state, |node| is_trusted(id, node));
-                let choice = earlier.get(id).filter(|(at, _)| *at == state.generation);
-                let begun = state.successor.as_ref().or(choice.map(|(_, node)| node));
-                candidates.sort_by_key(|node| Some(node) != begun);
-                (id.clone(), candidates)
-            }));
-            let is_settled = |(id, candidates): &(ShardId, Vec<NodeId>)| {
-                (candidates.iter()).all(|node| *node == view.shards[id].leader.node)
-            };
-            if shards.iter().all(is_settled) {
-                for (id, candidates) in shards {
-                    balancer.count(id, &candidates);
-                }
-            } else {
-                streams.push(balancer.stream(shards));
-            }
+        let mut streams = self.streams_with_choices(&mut balancer, earlier, is_trusted);
+        for stream in &mut streams {
+            balancer.return_to_preferred(stream);
         }
         let total: usize = streams.iter().map(|stream| stream.shards.len()).sum();
         let batch_streams = (streams.len() * BATCH_SHARDS).div_ceil(total.max(1));
@@ -239,6 +303,7 @@ impl Facts<'_> {
         for (number, batch) in batches.enumerate() {
             if turn.is_none_or(|turn| turn % count == number) {
                 balancer.spread_leaders(batch, |_, _| true);
+                balancer.relieve(batch);
             }
         }
         let shards = streams.into_iter().flat_map(|stream| stream.shards);
@@ -257,20 +322,14 @@ impl Facts<'_> {
         state: &ShardState,
         is_trusted: impl Fn(&NodeId) -> bool,
     ) -> Vec<NodeId> {
-        let view = self.view;
         let leader = &state.leader.node;
         let preferred = &state.target()[0];
-        let may_stay = view.is_present(&state.leader) && !self.must_hand_over(state);
+        let may_stay = self.may_stay(state);
         // A hand-over would interrupt the copy to a joining replica.
         if may_stay && (leader == preferred || !state.joining.is_empty()) {
             return vec![leader.clone()];
         }
-        let is_fit = |node: &NodeId| {
-            self.can_take_over(id, state, node)
-                && !view.is_full(node, id)
-                && !view.is_slow(node, id)
-                && !view.may_be_damaged(node, id)
-        };
+        let is_fit = |node: &NodeId| self.is_fit(id, state, node);
         let is_ordered = state.goal.as_ref().is_some_and(|goal| goal.first_leads);
         if is_fit(preferred) && (is_ordered || is_trusted(preferred)) {
             return vec![preferred.clone()];
@@ -285,6 +344,28 @@ impl Facts<'_> {
         let mut candidates = Vec::from_iter(staying.into_iter().chain(others).cloned());
         candidates.sort_by_key(|node| (node != leader, node != preferred, !state.is_in_sync(node)));
         candidates
+    }
+
+    /// The brokers that may lead a shard whose preferred leader is fit to, in the order of its replicas.
+    fn relievers(
+        &self,
+        id: &ShardId,
+        state: &ShardState,
+        is_trusted: impl Fn(&NodeId) -> bool,
+    ) -> Vec<NodeId> {
+        let may_lead = |node: &&NodeId| {
+            if **node == state.leader.node {
+                self.may_stay(state)
+            } else {
+                self.is_fit(id, state, node) && is_trusted(node)
+            }
+        };
+        let others = state.replicas[1..].iter().filter(may_lead);
+        state.replicas[..1].iter().chain(others).cloned().collect()
+    }
+
+    fn may_stay(&self, state: &ShardState) -> bool {
+        self.view.is_present(&state.leader) && !self.must_hand_over(state)
     }
 
     /// Whether the leader's broker is going away, or its replica is all that a move has left to drop.
@@ -306,10 +387,15 @@ impl View {
         self.return_after().is_some() && self.lacking(STAND_INS).next().is_none()
     }
 
+    /// Whether an overloaded broker may lose shards of which it is the preferred leader.
+    fn relieves_leaders(&self) -> bool {
+        self.spreads_stand_ins() && self.nodes.keys().any(|node| self.is_away(node))
+    }
+
     /// How many shards the planner has yet to hand over to spread the leaders of the brokers that are away.
     #[doc(hidden)]
     pub fn uneven_stand_ins(&self) -> usize {
-        if !self.spreads_stand_ins() || !self.nodes.keys().any(|node| self.is_away(node)) {
+        if !self.relieves_leaders() {
             return 0;
         }
         let facts = Facts {
@@ -317,7 +403,7 @@ impl View {
             presence: &Presence::default(),
             now: MonoTime::ZERO,
         };
-        let choices = facts.choose_leaders(&Choices::new(), None, |_, _| true);
+        let choices = facts.choose_leaders(&Leaders::default(), None, |_, _| true);
         let states = choices.keys().map(|id| &self.shards[id]);
         states
             .filter(|state| self.is_away(&state.target()[0]) && self.can_move(state))

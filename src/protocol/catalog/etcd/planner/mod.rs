@@ -68,7 +68,7 @@ impl Planner {
             now,
         };
         self.slow_leaders.begin_round(now);
-        self.leaders.begin_round(now);
+        self.leaders.begin_round(facts);
         let mut moves = Moves::new(facts, &cluster.limits, &mut self.timers, &mut self.leaders);
         let (mut first, mut second, mut rest) = (Vec::new(), Vec::new(), Vec::new());
         let mut slots = None;

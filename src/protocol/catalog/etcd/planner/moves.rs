@@ -266,7 +266,8 @@ impl<'a> Moves<'a> {
         let is_sound = |node: &NodeId| !view.may_be_damaged(node, id);
         let is_damaged =
             !is_sound(leader) && self.elapsed(id, Timer::LeaderDamaged) >= REPAIR_PATIENCE;
-        if is_active && preferred == leader && !is_full && !is_damaged {
+        let is_well_led = is_active && preferred == leader && !is_full && !is_damaged;
+        if is_well_led && !self.leaders.may_relieve(id) {
             return None;
         }
         let is_stopping = view.live.get(leader)?.stopping;

@@ -171,16 +171,60 @@ fn the_stored_default_of_older_releases_counts_as_the_default() {
 }
 
 #[test]
-fn leaders_that_an_operator_has_placed_stay_and_return() {
+fn leaders_that_an_operator_has_placed_leave_only_while_a_broker_is_away() {
     let mut model = three_brokers(1);
     give_all_to(&mut model, &node(0));
-    for (broker, leads) in [(1, [48, 0, 0]), (0, [0, 24, 24])] {
+    for (broker, leads) in [(1, [31, 0, 17]), (0, [0, 24, 24])] {
         model.kill(&node(broker));
         model.wait(60);
         assert_eq!(model.leads(), leads);
         model.restart(&node(broker));
         model.wait(60);
         assert_eq!(model.leads(), [48, 0, 0]);
+    }
+}
+
+#[test]
+fn an_overloaded_broker_gives_up_few_leaders_once_and_from_all_its_cores() {
+    let mut model = three_brokers(4);
+    give_all_to(&mut model, &node(0));
+    let before = model.hand_overs;
+    model.drain(&node(1));
+    (0..10).for_each(|_| model.wait(60));
+    assert_eq!(model.hand_overs - before, 17);
+    let [_, mut led] = model.cores(&node(0));
+    led.sort_unstable();
+    assert_eq!(led, [7, 8, 8, 8]);
+}
+
+#[test]
+fn an_overloaded_broker_keeps_its_leaders_if_the_others_lag_or_returns_are_off() {
+    let obstacles: [fn(&mut Model); 2] = [
+        |model| model.lagging.extend([node(2)]),
+        |model| model.set_limits(|limits| limits.set_return_after_s(0)),
+    ];
+    for obstruct in obstacles {
+        let mut model = three_brokers(1);
+        give_all_to(&mut model, &node(0));
+        obstruct(&mut model);
+        model.drain(&node(1));
+        (0..10).for_each(|_| model.wait(11));
+        assert_eq!(model.leads(), [48, 0, 0]);
+    }
+}
+
+#[test]
+fn leaders_return_to_one_broker_while_another_is_still_away() {
+    let mut model = Model::of(5, 2);
+    model.declare(&name(0), 60, 5, Origin::Created);
+    model.kill(&node(0));
+    model.kill(&node(1));
+    model.settle();
+    model.restart(&node(1));
+    model.wait(6);
+    assert_eq!(model.leads(), [0, 15, 15, 15, 15]);
+    for state in model.view.shards.values() {
+        assert!([&node(0), &state.leader.node].contains(&&state.replicas[0]));
     }
 }
 

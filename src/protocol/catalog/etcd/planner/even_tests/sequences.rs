@@ -165,7 +165,11 @@ impl Run {
         self.history += &format!(" {node}");
         lose(&mut self.model, &node);
         self.model.settle();
-        self.check_leaders();
+        if self.model.view.is_away(&node) {
+            self.check_leaders();
+        } else {
+            self.check_leaders_of_whole_cluster();
+        }
         Some(())
     }
 
@@ -197,12 +201,41 @@ impl Run {
         }
     }
 
-    /// No broker may lead more than the bound, if any choice among the replicas avoids that. A shard that its preferred
-    /// leader can lead leaves no choice, and a broker with more of those must get no others.
+    fn shards_led_by(&self, brokers: &[NodeId]) -> Vec<&ShardState> {
+        let states = self.model.view.shards.values().map(|state| &**state);
+        states
+            .filter(|state| brokers.contains(&state.leader.node))
+            .collect()
+    }
+
+    /// The busiest broker leads no more than the bound, or else as few as any choice among the replicas allows.
     fn check_leaders(&self) {
         let serving = self.serving();
-        let states = self.model.view.shards.values();
-        let states = Vec::from_iter(states.filter(|state| serving.contains(&state.leader.node)));
+        let states = self.shards_led_by(&serving);
+        let counts = serving
+            .chunks(1)
+            .map(|broker| self.shards_led_by(broker).len());
+        let most = counts.max().unwrap();
+        if most <= bound(states.len(), serving.len()) {
+            return;
+        }
+        let choices = states.iter().map(|state| {
+            Vec::from_iter(state.replicas.iter().filter(|node| serving.contains(node)))
+        });
+        let limits = serving.iter().map(|node| (node, most - 1)).collect();
+        assert!(
+            !can_assign(&Vec::from_iter(choices), &limits),
+            "leaders {:?}: {}",
+            self.model.leads(),
+            self.history
+        );
+    }
+
+    /// After a decommission no broker is away, so preferred leaders keep their shards. A broker with more of those than
+    /// the bound must get no others.
+    fn check_leaders_of_whole_cluster(&self) {
+        let serving = self.serving();
+        let states = self.shards_led_by(&serving);
         let mut limits = BTreeMap::new();
         for node in &serving {
             let preferring = states.iter().filter(|state| state.replicas[0] == *node);
