@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::fair_queue::{FairQueue, Rate, LATENCY_GOAL};
+use crate::format::ALIGN;
 
 /// The weight of the foreground. That of upkeep is between 1 and the square of this.
 pub(crate) const FOREGROUND_WEIGHT: u32 = 16;
@@ -14,12 +15,52 @@ pub(crate) const MAX_WEIGHT: u32 = FOREGROUND_WEIGHT * FOREGROUND_WEIGHT;
 /// What a commit or a read costs beyond its bytes: about what a device transfers during one flush.
 pub(crate) const OPERATION_BYTES: u64 = 128 << 10;
 
+/// The bounds of one read or write of a rewrite.
+const MIN_TRANSFER_BYTES: usize = 32 << 10;
+pub(crate) const MAX_TRANSFER_BYTES: usize = 256 << 10;
+
 const OWN: usize = 0;
 const OTHER: usize = 1;
 
 /// Doubles with every half segment that upkeep owes, and so equals the foreground's weight at two segments.
 pub(crate) fn upkeep_weight(owed_bytes: u64, segment_bytes: u64) -> u32 {
     1 << (owed_bytes / (segment_bytes / 2)).min(MAX_WEIGHT.ilog2().into())
+}
+
+/// Sums over a core's commits.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Commits {
+    pub count: u64,
+    pub bytes: u64,
+    pub time_us: u64,
+}
+
+impl Commits {
+    pub(crate) fn since(self, earlier: Self) -> Self {
+        Self {
+            count: self.count - earlier.count,
+            bytes: self.bytes - earlier.bytes,
+            time_us: self.time_us - earlier.time_us,
+        }
+    }
+
+    /// 0 without commits.
+    pub(crate) fn mean_bytes(self) -> u64 {
+        self.bytes / self.count.max(1)
+    }
+
+    /// The most that a rewrite should read or write at once beside such commits.
+    ///
+    /// A commit may wait at the device behind one transfer, so that should be shorter than the commit. But where commits
+    /// are slow, each operation is costly, and short transfers would only starve the rewrite.
+    pub(crate) fn transfer_bytes(self) -> usize {
+        let mean_us = self.time_us.checked_div(self.count);
+        if mean_us.is_none_or(|mean_us| Duration::from_micros(mean_us) >= LATENCY_GOAL) {
+            return MAX_TRANSFER_BYTES;
+        }
+        let bytes = self.mean_bytes() as usize * 7 / 8;
+        (bytes / ALIGN * ALIGN).clamp(MIN_TRANSFER_BYTES, MAX_TRANSFER_BYTES)
+    }
 }
 
 /// What a party has used of the disk.
@@ -118,6 +159,23 @@ mod tests {
     fn the_share_of_upkeep_rises_with_its_debt_and_has_bounds() {
         let served = [0, 1, 2, 4, 1000].map(|owed| served(owed, 1) - 1);
         assert_eq!(served, [100, 400, 1600, 25_600, 25_600]);
+    }
+
+    #[test]
+    fn transfers_are_short_only_beside_small_and_fast_commits() {
+        let beside = |bytes, time_us| {
+            let commits = Commits {
+                count: 1,
+                bytes,
+                time_us,
+            };
+            commits.transfer_bytes()
+        };
+        assert_eq!(beside(4096, 50), MIN_TRANSFER_BYTES);
+        assert_eq!(beside(132 << 10, 200), 112 << 10);
+        assert_eq!(beside(1 << 20, 500), MAX_TRANSFER_BYTES);
+        assert_eq!(beside(4096, 2000), MAX_TRANSFER_BYTES);
+        assert_eq!(Commits::default().transfer_bytes(), MAX_TRANSFER_BYTES);
     }
 
     #[test]

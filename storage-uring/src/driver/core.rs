@@ -219,6 +219,9 @@ impl Core {
         gauges.commits.store(stats.commits, Ordering::Relaxed);
         let bytes = stats.committed_bytes;
         gauges.committed_bytes.store(bytes, Ordering::Relaxed);
+        gauges
+            .commit_time_us
+            .store(stats.commit_us_sum, Ordering::Relaxed);
         gauges.note_durable(&self.machine);
         gauges.is_waited_for.store(is_waiting, Ordering::Relaxed);
         let debt_bytes = self.machine.debt_bytes();

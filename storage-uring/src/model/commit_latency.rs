@@ -1,6 +1,6 @@
 //! Tests what a rewrite adds to the latency of appends, in virtual time.
 //!
-//! The pacing, the weights and the sizes of steps, commits and segments are the product's. The device is a model that does
+//! The pacing, the weights and the sizes of steps, transfers, commits and segments are the product's. The device is a model that does
 //! one operation at a time, in the order of arrival.
 
 use std::collections::VecDeque;
@@ -8,8 +8,10 @@ use std::time::Duration;
 
 use super::Rng;
 use crate::config::StorageConfig;
-use crate::disk_share::{upkeep_weight, DiskShare, Usage, FOREGROUND_WEIGHT, OPERATION_BYTES};
-use crate::fair_queue::LATENCY_GOAL;
+use crate::disk_share::{
+    upkeep_weight, Commits, DiskShare, Usage, FOREGROUND_WEIGHT, MAX_TRANSFER_BYTES,
+    OPERATION_BYTES,
+};
 use crate::rewrite::STEP_BYTES;
 
 const APPEND_BYTES: u64 = 16 << 10;
@@ -31,7 +33,10 @@ struct Commit {
 struct Rewrite {
     share: DiskShare,
     left_bytes: u64,
-    /// When the segment thread's step or wait ends.
+    /// What is left of the current step.
+    step_bytes: u64,
+    transfer_bytes: u64,
+    /// When the segment thread's transfer or wait ends.
     wakes_us: u64,
 }
 
@@ -48,6 +53,8 @@ struct Run {
     queued: VecDeque<u64>,
     commits: VecDeque<Commit>,
     foreground_cost: u64,
+    /// The commits since the last rewrite began.
+    recent: Commits,
     rewrite: Option<Rewrite>,
     latencies_us: Vec<u64>,
 }
@@ -65,6 +72,7 @@ impl Run {
             queued: VecDeque::new(),
             commits: VecDeque::new(),
             foreground_cost: 0,
+            recent: Commits::default(),
             rewrite: None,
             latencies_us: Vec::new(),
         }
@@ -100,6 +108,9 @@ impl Run {
             let max_appends = self.config.commit_max_bytes / APPEND_BYTES as usize;
             let count = self.queued.len().min(max_appends);
             let ends_us = self.submit(count as u64 * APPEND_BYTES, self.device.flush_us);
+            self.recent.count += 1;
+            self.recent.bytes += count as u64 * APPEND_BYTES;
+            self.recent.time_us += ends_us - self.now_us;
             let appends = self.queued.drain(..count).collect();
             self.commits.push_back(Commit { ends_us, appends });
         }
@@ -113,12 +124,17 @@ impl Run {
             return;
         };
         let now = Duration::from_micros(self.now_us);
-        if let Some(wait) = rewrite.share.poll_wait(self.foreground(), now) {
-            rewrite.wakes_us = self.now_us + wait.as_micros() as u64;
-        } else {
-            let bytes = rewrite.left_bytes.min(STEP_BYTES as u64);
+        if rewrite.step_bytes == 0 {
+            match rewrite.share.poll_wait(self.foreground(), now) {
+                Some(wait) => rewrite.wakes_us = self.now_us + wait.as_micros() as u64,
+                None => rewrite.step_bytes = rewrite.left_bytes.min(STEP_BYTES as u64),
+            }
+        }
+        let bytes = rewrite.step_bytes.min(rewrite.transfer_bytes);
+        if bytes > 0 {
             rewrite.wakes_us = self.submit(bytes, 0);
             rewrite.share.charge(bytes, now);
+            rewrite.step_bytes -= bytes;
             rewrite.left_bytes -= bytes;
         }
         self.rewrite = Some(rewrite);
@@ -136,7 +152,7 @@ impl Run {
                 .fold(self.next_append_us, u64::min);
             self.run_core();
             self.run_segment_thread();
-            assert!(self.now_us < 60_000_000, "the work is never done");
+            assert!(self.now_us < 600_000_000, "the work is never done");
         }
         self.latencies_us.sort_unstable();
         self.latencies_us[self.latencies_us.len() * 99 / 100]
@@ -147,7 +163,8 @@ impl Run {
     }
 
     /// The rewrite reads a segment, writes half of it, and reads that back.
-    fn p99_beside_rewrite_us(&mut self, owed_segments: u64) -> u64 {
+    fn p99_beside_rewrite_us(&mut self, owed_segments: u64, transfer_bytes: usize) -> u64 {
+        self.recent = Commits::default();
         let segment_bytes = self.config.segment_bytes;
         let mut share = DiskShare::new(self.foreground());
         let weight = upkeep_weight(owed_segments * segment_bytes, segment_bytes);
@@ -155,47 +172,74 @@ impl Run {
         self.rewrite = Some(Rewrite {
             share,
             left_bytes: 2 * segment_bytes,
+            step_bytes: 0,
+            transfer_bytes: transfer_bytes as u64,
             wakes_us: self.now_us,
         });
         self.run_until(|run| run.rewrite.is_none())
     }
 }
 
-/// Offers 0.6 of the device's capacity in an open loop. Returns the p99 without a rewrite, and during one.
-fn p99s_us(device: Device, owed_segments: u64) -> (u64, u64) {
+/// From a network volume to an NVMe drive whose cache needs no flush.
+fn devices() -> [Device; 9] {
+    let speeds = [
+        (125, 1000),
+        (700, 200),
+        (2000, 1000),
+        (500, 100),
+        (500, 20),
+        (1000, 20),
+        (2000, 20),
+        (2000, 100),
+        (6000, 20),
+    ];
+    speeds.map(|(bytes_per_us, flush_us)| Device {
+        bytes_per_us,
+        flush_us,
+    })
+}
+
+/// Offers 0.6 of the device's capacity in an open loop.
+fn under_load(device: Device) -> Run {
     let mut flood = Run::new(device, 1);
     flood.p99_alone_us();
-    let gap_us = flood.now_us * 10 / 6 / flood.latencies_us.len() as u64;
-    let mut run = Run::new(device, gap_us);
-    let usual_us = run.p99_alone_us();
-    let during_us = run.p99_beside_rewrite_us(owed_segments);
-    println!("{device:?}, {owed_segments} segments owed: from {usual_us} to {during_us} us");
-    (usual_us, during_us)
+    Run::new(
+        device,
+        flood.now_us * 10 / 6 / flood.latencies_us.len() as u64,
+    )
 }
 
 #[test]
 fn a_rewrite_of_any_weight_keeps_the_p99_within_three_times() {
-    for (bytes_per_us, flush_us) in [(125, 1000), (700, 200), (2000, 1000)] {
-        let device = Device {
-            bytes_per_us,
-            flush_us,
-        };
-        for owed_segments in [0, 1, 2, 4] {
-            let (usual_us, during_us) = p99s_us(device, owed_segments);
+    for device in devices() {
+        let mut run = under_load(device);
+        let usual_us = run.p99_alone_us();
+        // A rewrite makes commits larger, and so the transfers of the next one.
+        for owed_segments in [0, 1, 2, 4, 4, 4] {
+            let during_us = run.p99_beside_rewrite_us(owed_segments, run.recent.transfer_bytes());
+            println!(
+                "{device:?}, {owed_segments} segments owed: from {usual_us} to {during_us} us"
+            );
             assert!(during_us <= 3 * usual_us);
         }
     }
 }
 
-/// Here one step takes as long as several commits, so three times hold only while no space is owed.
 #[test]
-fn with_fast_flushes_an_urgent_rewrite_adds_less_than_the_latency_goal() {
-    let device = Device {
-        bytes_per_us: 2000,
-        flush_us: 20,
-    };
-    let (usual_us, during_us) = p99s_us(device, 0);
-    assert!(during_us <= 3 * usual_us);
-    let (usual_us, during_us) = p99s_us(device, 4);
-    assert!(Duration::from_micros(during_us - usual_us) < LATENCY_GOAL);
+fn short_transfers_leave_urgent_rewrites_over_half_of_their_speed() {
+    for device in devices() {
+        let time_us = |transfer_bytes: fn(Commits) -> usize| {
+            let mut run = under_load(device);
+            run.p99_alone_us();
+            let start_us = run.now_us;
+            for _ in 0..4 {
+                run.p99_beside_rewrite_us(4, transfer_bytes(run.recent));
+            }
+            run.now_us - start_us
+        };
+        let short_us = time_us(Commits::transfer_bytes);
+        let long_us = time_us(|_| MAX_TRANSFER_BYTES);
+        println!("{device:?}: {short_us} us instead of {long_us}");
+        assert!(short_us < 2 * long_us);
+    }
 }

@@ -40,6 +40,8 @@ pub struct FileSource {
     len: u64,
     /// Detects that another file has replaced this one under the same name.
     inode: u64,
+    /// The most that one system call reads; whole blocks.
+    pub(crate) transfer_bytes: usize,
 }
 
 impl FileSource {
@@ -71,6 +73,7 @@ impl FileSource {
             file: RefCell::new(None),
             len: found.len(),
             inode: found.ino(),
+            transfer_bytes: usize::MAX,
         })
     }
 }
@@ -96,7 +99,7 @@ impl SegmentSource for FileSource {
     fn read_at(&self, position: u64, out: &mut [u8]) -> io::Result<usize> {
         self.open()?;
         match self.file.borrow().as_ref() {
-            Some(file) => read_full(file, position, out),
+            Some(file) => read_full(file, position, out, self.transfer_bytes),
             None => Ok(0),
         }
     }
@@ -127,10 +130,16 @@ impl SegmentSource for FileSource {
 }
 
 /// Reads until `out` is full or the file ends.
-fn read_full(file: &File, position: u64, out: &mut [u8]) -> io::Result<usize> {
+fn read_full(
+    file: &File,
+    position: u64,
+    out: &mut [u8],
+    transfer_bytes: usize,
+) -> io::Result<usize> {
     let mut done = 0;
     while done < out.len() {
-        match file.read_at(&mut out[done..], position + done as u64) {
+        let len = transfer_bytes.min(out.len() - done);
+        match file.read_at(&mut out[done..][..len], position + done as u64) {
             Ok(0) => break,
             // A direct read that ends inside a block has reached the end of the file.
             Ok(n) if n % ALIGN != 0 => return Ok(done + n),

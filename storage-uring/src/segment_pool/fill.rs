@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use super::files::allocate_zeros;
 use super::{PoolGauges, Worker, READY_SEGMENTS};
 use crate::config::SegmentZeros;
-use crate::disk_share::{FOREGROUND_WEIGHT, MAX_WEIGHT, OPERATION_BYTES};
+use crate::disk_share::{Commits, FOREGROUND_WEIGHT, MAX_WEIGHT, OPERATION_BYTES};
 use crate::faults::FaultOp;
 use crate::slab::{Region, SlabWriter};
 
@@ -75,41 +75,45 @@ impl FillInputs {
     }
 }
 
-/// Computes the mean size of the core's recent commits from its running totals.
+/// Derives the core's recent commits from its running totals.
 #[derive(Debug)]
 pub(super) struct Meter {
     since: Instant,
-    commits: u64,
-    bytes: u64,
-    mean_bytes: u64,
+    totals: Commits,
+    recent: Commits,
 }
 
 impl Meter {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             since: now,
-            commits: 0,
-            bytes: 0,
-            mean_bytes: 0,
+            totals: Commits::default(),
+            recent: Commits::default(),
         }
     }
 
-    /// The mean of the last complete `WINDOW`; 0 if the core was idle.
-    pub(super) fn commit_bytes(&mut self, now: Instant, gauges: &PoolGauges) -> u64 {
-        let commits = gauges.commits.load(Ordering::Relaxed);
-        let bytes = gauges.committed_bytes.load(Ordering::Relaxed);
+    /// The commits of the last complete `WINDOW`.
+    pub(super) fn recent(&mut self, now: Instant, gauges: &PoolGauges) -> Commits {
+        let totals = Commits {
+            count: gauges.commits.load(Ordering::Relaxed),
+            bytes: gauges.committed_bytes.load(Ordering::Relaxed),
+            time_us: gauges.commit_time_us.load(Ordering::Relaxed),
+        };
         // A slow device may finish no commit within a window, and is not idle.
-        let awaits_commit = commits == self.commits && gauges.foreground.usage().is_busy;
+        let awaits_commit = totals.count == self.totals.count && gauges.foreground.usage().is_busy;
         if now >= self.since + WINDOW && !awaits_commit {
-            let mean = (bytes - self.bytes).checked_div(commits - self.commits);
             *self = Self {
                 since: now,
-                commits,
-                bytes,
-                mean_bytes: mean.unwrap_or(0),
+                totals,
+                recent: totals.since(self.totals),
             };
         }
-        self.mean_bytes
+        self.recent
+    }
+
+    /// Their mean size; 0 if the core was idle.
+    pub(super) fn commit_bytes(&mut self, now: Instant, gauges: &PoolGauges) -> u64 {
+        self.recent(now, gauges).mean_bytes()
     }
 }
 

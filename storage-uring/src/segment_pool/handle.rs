@@ -124,6 +124,8 @@ pub struct PoolGauges {
     pub commits: AtomicU64,
     /// Bytes committed so far, set by the core.
     pub committed_bytes: AtomicU64,
+    /// The sum of the commits' durations, set by the core.
+    pub(crate) commit_time_us: AtomicU64,
     /// The highest commit group that the next recovery must find. The core sets it, for the end marker.
     pub durable_group: AtomicU64,
     /// Segment of the newest durable group.

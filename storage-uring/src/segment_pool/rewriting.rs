@@ -164,10 +164,12 @@ impl Worker {
         self.check_room(plan, plan.expected_bytes)?;
         let replaced = File::open(old)?;
         let file = self.open(new, true, false)?;
-        let written = self.write_rewritten(job, old, &file)?;
+        let commits = self.meter.recent(Instant::now(), &self.gauges);
+        let transfer_bytes = commits.transfer_bytes();
+        let written = self.write_rewritten(job, old, &file, transfer_bytes)?;
         self.check_fault(FaultOp::SyncRewritten)?;
         file.sync_all()?;
-        let (map, totals) = self.read_back(plan, new)?;
+        let (map, totals) = self.read_back(plan, new, transfer_bytes)?;
         if totals != written {
             return Err(not_the_same());
         }
@@ -208,10 +210,11 @@ impl Worker {
         job: &RewriteJob,
         old: &Path,
         file: &File,
+        transfer_bytes: usize,
     ) -> Result<RewriteTotals, Fault> {
         let plan = &job.plan;
         let uuid = self.config.data_dir.meta.uuid;
-        let mut source = open_window(old)?;
+        let mut source = open_window(old, transfer_bytes)?;
         let rewriter = Rewriter::new(uuid, self.config.core, job.clone(), &mut source);
         opened(&mut source, old)?;
         let mut rewriter = rewriter?;
@@ -230,8 +233,10 @@ impl Worker {
             };
             if !frames.is_empty() {
                 self.check_room(plan, frames.len() as u64)?;
-                write_aligned(file, position, &frames)?;
-                position += frames.len() as u64;
+            }
+            for transfer in frames.chunks(transfer_bytes) {
+                write_aligned(file, position, transfer)?;
+                position += transfer.len() as u64;
             }
             self.end_rewrite_step(&mut share, plan, rewriter.io_bytes() - io_bytes);
             self.notify_no_space(&mut told);
@@ -273,8 +278,10 @@ impl Worker {
         &mut self,
         plan: &RewritePlan,
         new: &Path,
+        transfer_bytes: usize,
     ) -> Result<(RewrittenMap, RewriteTotals), Fault> {
-        let (mut window, mut share) = (open_window(new)?, self.begin_job());
+        let mut window = open_window(new, transfer_bytes)?;
+        let mut share = self.begin_job();
         let found = read_back(self.config.data_dir.meta.uuid, plan, &mut window, |bytes| {
             self.end_rewrite_step(&mut share, plan, bytes);
         });
@@ -283,9 +290,11 @@ impl Worker {
     }
 }
 
-/// Reads ahead only one step, since a commit may have to wait at the device behind a read.
-fn open_window(file: &Path) -> io::Result<Window> {
-    let mut window = Window::new(Box::new(FileSource::new(file)?));
+/// Reads ahead only one step, so that the reads keep to the pace of the steps.
+fn open_window(file: &Path, transfer_bytes: usize) -> io::Result<Window> {
+    let mut source = FileSource::new(file)?;
+    source.transfer_bytes = transfer_bytes;
+    let mut window = Window::new(Box::new(source));
     window.read_ahead = STEP_BYTES;
     Ok(window)
 }
@@ -390,6 +399,26 @@ mod tests {
             events,
             job: Box::new(plan).into(),
             _dir: dir,
+        }
+    }
+
+    /// The read calls of this thread so far; `None` on a kernel that does not count them.
+    fn read_calls() -> Option<u64> {
+        let counts = std::fs::read_to_string("/proc/thread-self/io").ok()?;
+        let calls = counts.lines().find_map(|line| line.strip_prefix("syscr: "));
+        calls?.parse().ok()
+    }
+
+    #[test]
+    fn a_long_group_is_read_in_several_transfers() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let content = Vec::from_iter((0..262_200u32).flat_map(u32::to_le_bytes));
+        std::fs::write(&file, &content).expect("writes");
+        let mut window = open_window(file.path(), 32 << 10).expect("opens");
+        let before = read_calls();
+        assert!(window.get(0, 2 << 20) == content);
+        if let Some((before, after)) = before.zip(read_calls()) {
+            assert!(after - before > 32, "{before} to {after}");
         }
     }
 
