@@ -50,6 +50,9 @@ pub(crate) struct Source {
     pub plan: ReadPlan,
     pub token_file: Option<TokenFile>,
     pub tap: Arc<Tap>,
+    /// Where the subscriber's thread may run; anywhere if empty. Left to itself, the kernel wakes it on the CPU of the
+    /// broker that sent to it, and that broker then pauses for whole time slices.
+    pub cpus: Vec<usize>,
 }
 
 /// What was read of one shard.
@@ -112,7 +115,12 @@ impl Consumer {
         let theirs = Arc::clone(&shared);
         let thread = std::thread::Builder::new()
             .name("consumer".into())
-            .spawn(move || block_on(read_all(&source, subscriptions, checkpoints, &theirs)))?;
+            .spawn(move || {
+                if !source.cpus.is_empty() {
+                    shard_executor::topology::pin_current_thread(&source.cpus)?;
+                }
+                block_on(read_all(&source, subscriptions, checkpoints, &theirs))
+            })?;
         Ok(Self {
             shared,
             thread: Some(thread),

@@ -76,6 +76,8 @@ pub(crate) struct Placement {
     pub plan: CpuPlan,
     /// The load generator's CPUs. The first is `plan.client`.
     pub load: Vec<usize>,
+    /// The CPUs without a working broker, for the subscribers of a run with retention; empty if there is none.
+    pub subscribers: Vec<usize>,
     /// CPUs that a broker's helper threads must avoid, unless one of that broker's cores is pinned there.
     pub reserved: Vec<usize>,
     pub program: Option<PathBuf>,
@@ -122,6 +124,8 @@ impl Placement {
             .cycle()
             .take(count.into())
             .collect();
+        let mut subscribers = cpus.to_vec();
+        subscribers.retain(|cpu| !is_used(*cpu, first_busy));
         plan.distinct = cpus
             .iter()
             .filter(|cpu| is_used(**cpu, 0) || load.contains(cpu))
@@ -131,6 +135,7 @@ impl Placement {
             plan,
             reserved: if launch.is_confined { cpus } else { &load }.to_vec(),
             load,
+            subscribers,
             program: launch.broker_program.clone(),
             replays: launch.replay,
             readers: launch.readers.unwrap_or(super::replay::READERS),
@@ -180,6 +185,17 @@ mod tests {
             place(&["--client-cpu=3"], Some(2), &[0, 1, 2, 3]),
             "[[2], [0]] [3, 1]"
         );
+    }
+
+    #[test]
+    fn subscribers_avoid_the_brokers_that_work() {
+        let place = |flags: &[&str], cpus: &[usize]| {
+            let args = ForwardArgs::of(flags).unwrap();
+            Placement::new(&args, &Launch::default(), cpus).subscribers
+        };
+        assert_eq!(place(&["--direct"], &[1, 0]), [0]);
+        assert_eq!(place(&[], &[0, 1, 2, 3]), [1, 3]);
+        assert!(place(&[], &[1, 0]).is_empty());
     }
 
     #[test]

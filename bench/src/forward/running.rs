@@ -109,6 +109,7 @@ impl Running {
             plan: self.remote.plan.clone(),
             token_file: self.token_file.clone(),
             tap: Arc::clone(tap),
+            cpus: Vec::new(),
         };
         let subscriptions = (0..self.destination.shards).map(|shard| Subscription {
             seeds: self.remote.addrs.clone(),

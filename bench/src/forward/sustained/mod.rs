@@ -33,6 +33,7 @@ struct Records {
     run: u64,
     batch: u32,
     tap: Arc<Tap>,
+    subscriber_cpus: Vec<usize>,
 }
 
 impl Records {
@@ -51,6 +52,7 @@ impl Records {
             plan: destination.read_plan(),
             token_file: None,
             tap: Arc::clone(&self.tap),
+            cpus: self.subscriber_cpus.clone(),
         };
         Ok((source, subscriptions.collect()))
     }
@@ -90,6 +92,7 @@ impl<'a> Monitor<'a> {
                 run,
                 batch: args.batch,
                 tap: Arc::new(Tap::with_intervals(scene.shards(args))),
+                subscriber_cpus: placed.subscribers.clone(),
             },
             limits: scene.limits(args),
             verifier: None,
