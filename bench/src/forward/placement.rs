@@ -23,6 +23,9 @@ pub(crate) struct Launch {
     /// p99 and CPU time divided by those of that program; each of --rounds has new clusters
     #[arg(long, value_name = "FILE", conflicts_with = "addr")]
     pub baseline_program: Option<PathBuf>,
+    /// With --baseline-program: alternate whole runs, so that neither build does background work in the other's turn
+    #[arg(long, requires = "baseline_program")]
+    pub whole_runs: bool,
     /// Replay shards from their start during every other round, and report the drop in publish rate; needs
     /// at least three --rounds
     #[arg(long, conflicts_with_all = ["addr", "baseline_program"])]

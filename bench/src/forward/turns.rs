@@ -84,8 +84,8 @@ fn measure_both(
     launches: [&Launch; 2],
 ) -> Result<[Described<RunReport>; 2], CommandError> {
     let [first, second] = launches;
-    if first.scene.has_retention(args) {
-        // In short turns, each cluster would trim and rewrite its segments at the other's expense.
+    if first.whole_runs || first.scene.has_retention(args) {
+        // In short turns, each cluster would zero, trim and rewrite its segments at the other's expense.
         return Ok([measure(args, first)?, measure(args, second)?]);
     }
     let threads = Placement::new(args, first, &usable_cpus()).load.len();

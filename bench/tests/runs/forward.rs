@@ -83,23 +83,41 @@ fn the_mtu_bounds_the_packets_and_a_run_without_arguments_has_that_of_ethernet()
     assert!(!sizes.is_empty() && sizes.iter().all(fits), "{said}");
 }
 
-#[test]
-fn two_broker_programs_run_in_turns() {
+/// Writes a broker program that runs the shell commands `before`, and then this build's broker with more `flags`.
+fn write_broker_program(program: &std::path::Path, before: &str, flags: &str) {
     use std::os::unix::fs::PermissionsExt;
-    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let (script, program) = (dir.path().join("script"), dir.path().join("baseline"));
-    // The program to compare with is the same broker with `--spin-us 7`, which identifies its runs in the report.
+    let script = program.with_extension("sh");
     let bench = env!("CARGO_BIN_EXE_felix-bench");
-    let lines = format!("#!/bin/sh\nshift\nexec '{bench}' broker \"$@\" --spin-us 7\n");
+    let lines = format!("#!/bin/sh\n{before}\nshift\nexec '{bench}' broker \"$@\" {flags}\n");
     std::fs::write(&script, lines).unwrap();
     std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755)).unwrap();
     // Let `cp` create the executable. If this process wrote it, a child that another test forks could inherit the open
     // descriptor, and running the file would fail with ETXTBSY.
-    assert!(Command::new("cp")
-        .args([&script, &program])
-        .status()
-        .unwrap()
-        .success());
+    let copied = Command::new("cp").arg(script).arg(program).status();
+    assert!(copied.unwrap().success());
+}
+
+#[test]
+fn in_whole_runs_only_one_cluster_is_up_at_a_time() {
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let program = dir.path().join("broker");
+    let count_running = r#"echo $$ >> "$0.pids"
+        for pid in $(cat "$0.pids"); do [ -d /proc/$pid ] && echo; done | wc -l >> "$0.counts""#;
+    write_broker_program(&program, count_running, "");
+    command_to_json(&format!(
+        "forward --rounds 1 --duration 1s --warmup 100ms --batch 4 --whole-runs --broker-program {0} --baseline-program {0}",
+        program.display()
+    ));
+    let counts = std::fs::read_to_string(program.with_extension("counts")).unwrap();
+    assert_eq!(counts.lines().max(), Some("2"));
+}
+
+#[test]
+fn two_broker_programs_run_in_turns() {
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let program = dir.path().join("baseline");
+    // The program to compare with is the same broker with `--spin-us 7`, which identifies its runs in the report.
+    write_broker_program(&program, "", "--spin-us 7");
     let report = command_to_json(&format!(
         "forward --rounds 2 --duration 1s --warmup 100ms --batch 4 --baseline-program {}",
         program.display()
