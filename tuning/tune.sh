@@ -354,9 +354,9 @@ show_memlock() {
     else
         count=$(echo "$data_cpus" | wc -w)
     fi
-    # Three rings an executor, each with 1 MiB of registered memory and, at depth 4096, 404 KiB.
-    bytes=$((count * 3 * (1048576 + 413696)))
-    echo "note    locked memory: $count executors at the default 1 MiB and queue depth 4096 need at most"
+    # An executor has three small rings of 72 KiB with their registered memory, and one of 404 KiB at depth 4096.
+    bytes=$((count * (3 * 72 + 404) * 1024))
+    echo "note    locked memory: $count executors at queue depth 4096 need at most"
     echo "        $bytes bytes. In the unit: LimitMEMLOCK=$bytes (felix-uring.service has infinity);"
     echo "        for a shell user: echo 'felix-uring - memlock $((bytes / 1024))' > /etc/security/limits.d/felix-uring.conf"
 }
