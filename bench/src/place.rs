@@ -39,7 +39,11 @@ impl WorkDir {
         };
         let mut last = None;
         for base in candidates {
-            if std::fs::create_dir_all(&base).is_err() {
+            if let Err(error) = std::fs::create_dir_all(&base) {
+                let base = base.display();
+                last.get_or_insert(format!(
+                    "the directory {base} cannot be made: {error}; name another with --data-dir"
+                ));
                 continue;
             }
             let cores = cores.clamp(1, crate::cpu::usable_cpus().len().max(1));
@@ -209,5 +213,15 @@ mod tests {
         remove_leftovers(base.path());
         assert!(left.exists());
         assert_ne!(random_u64(), random_u64());
+    }
+
+    #[test]
+    fn a_directory_that_cannot_be_made_is_named_with_the_cause() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let Err(error) = WorkDir::for_logs(Some(file.path()), 1, 128) else {
+            panic!("a file is no directory");
+        };
+        let expected = format!("{} cannot be made: File exists", file.path().display());
+        assert!(error.to_string().contains(&expected), "{error}");
     }
 }
