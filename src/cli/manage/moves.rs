@@ -393,7 +393,9 @@ impl Rebalance {
             Ok(plan)
         };
         let pending = |view: &View| {
-            count(view, |state| is_moving(state) && view.can_move(state)) + view.uneven_stand_ins()
+            let moving = (view.served_shards())
+                .filter(|(id, state)| is_moving(state) && view.can_move(id, state.replicas.iter()));
+            moving.count() + view.uneven_stand_ins()
         };
         self.consent.run(out, plan, pending)
     }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::balance::{Balancer, Stream};
 use super::key::Name;
-use super::shard::{Goal, ShardState};
+use super::shard::Goal;
 use super::store::Step;
 use super::values::{Intent, Live};
 use super::view::View;
@@ -91,10 +91,18 @@ impl View {
     }
 
     /// Whether the shard has a majority without the brokers that are away, which every step of a move needs.
+    /// A full disk cannot make up for such a broker, since it does not catch up. Full disks alone stop no move, which is
+    /// their remedy.
     #[doc(hidden)]
-    pub fn can_move(&self, state: &ShardState) -> bool {
-        let away = state.replicas.iter().filter(|node| self.is_away(node));
-        2 * away.count() < state.replicas.len()
+    pub fn can_move<'n>(
+        &self,
+        id: &ShardId,
+        replicas: impl ExactSizeIterator<Item = &'n NodeId> + Clone,
+    ) -> bool {
+        let unable = replicas
+            .clone()
+            .filter(|node| self.is_away(node) || self.is_full(node, id));
+        !replicas.clone().any(|node| self.is_away(node)) || 2 * unable.count() < replicas.len()
     }
 
     fn stays(&self, node: &NodeId) -> bool {
@@ -112,7 +120,10 @@ impl View {
             if replicas.len() < state.target().len() {
                 continue;
             }
-            if !spreads_stand_ins && self.is_away(&replicas[0]) && self.can_move(state) {
+            if !spreads_stand_ins
+                && self.is_away(&replicas[0])
+                && self.can_move(id, state.replicas.iter())
+            {
                 replicas.sort_by_key(|node| (self.is_away(node), *node != state.leader.node));
             }
             let shards = by_name.entry(Name::of(id)).or_default();

@@ -169,8 +169,11 @@ impl<'a> Balancer<'a> {
 
     /// Whether a majority of the shard's replicas is there to carry out a move.
     pub(super) fn can_move(&self, shard: &Placed) -> bool {
-        let away = shard.replicas.iter().filter(|it| self.is_away[**it]);
-        2 * away.count() < shard.replicas.len()
+        let brokers = shard.replicas.iter();
+        !brokers.clone().any(|broker| self.is_away[*broker])
+            || self
+                .view
+                .can_move(&shard.id, brokers.map(|broker| self.nodes[*broker]))
     }
 
     /// Whether `to` can take the replica of `from` without worsening the spread over zones and racks.

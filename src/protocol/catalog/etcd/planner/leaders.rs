@@ -404,9 +404,10 @@ impl View {
             now: MonoTime::ZERO,
         };
         let choices = facts.choose_leaders(&Leaders::default(), None, |_, _| true);
-        let states = choices.keys().map(|id| &self.shards[id]);
-        states
-            .filter(|state| self.is_away(&state.target()[0]) && self.can_move(state))
-            .count()
+        let is_awaited = |id: &&ShardId| {
+            let state = &self.shards[*id];
+            self.is_away(&state.target()[0]) && self.can_move(id, state.replicas.iter())
+        };
+        choices.keys().filter(is_awaited).count()
     }
 }

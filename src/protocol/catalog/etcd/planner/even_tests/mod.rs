@@ -264,6 +264,28 @@ fn a_rebalance_leaves_a_broker_that_is_away_its_replicas_and_its_share() {
     }
 }
 
+#[test]
+fn a_rebalance_does_not_count_on_a_full_disk_to_stand_in_for_a_dead_broker() {
+    let mut model = Model::of(5, 2);
+    model.declare(&name(0), 100, 3, Origin::Hashed);
+    model.fill_disk(&node(4));
+    model.wait(6);
+    model.kill(&node(3));
+    model.start(&node(5), 2);
+    model.wait(6);
+    let before = model.view.shards.clone();
+    assert!(model.rebalance() > 0);
+    model.wait(60);
+    let has_both = |replicas: &[NodeId]| replicas.contains(&node(3)) && replicas.contains(&node(4));
+    assert_eq!(model.view.uneven_stand_ins(), 0);
+    for (id, state) in &model.view.shards {
+        if has_both(&before[id].replicas) {
+            assert_eq!(state.goal, None, "{id}");
+            assert_eq!(state.replicas, before[id].replicas, "{id}");
+        }
+    }
+}
+
 /// Twelve shards that were created on brokers of one core, which now have twelve.
 fn with_more_cores() -> Model {
     let mut model = Model::of(3, 1);

@@ -154,6 +154,16 @@ impl Model {
         self.edit_live(id, |live| live.disks = Disks::default().at_paces(&paces));
     }
 
+    /// Its replicas fall behind from now on.
+    pub(super) fn fill_disk(&mut self, id: &NodeId) {
+        let cores = self.view.core_count(id);
+        self.edit_live(id, |live| {
+            live.disks.cores = cores;
+            live.disks.full_cores = (0..cores).collect();
+        });
+        self.lagging.insert(id.clone());
+    }
+
     pub(super) fn decommission(&mut self, id: &NodeId) {
         self.edit_node(id, |node| node.intent = Intent::Leaving);
         self.settle();
