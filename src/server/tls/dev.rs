@@ -4,7 +4,7 @@ use std::fmt;
 
 use rcgen::{
     BasicConstraints, CertificateParams, CustomExtension, DistinguishedName, DnType,
-    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, PKCS_ECDSA_P256_SHA256,
 };
 use time::{Duration, OffsetDateTime};
 
@@ -22,6 +22,11 @@ const NOT_A_CA: &[u8] = &[0x30, 0];
 const KEY_USAGE: &[u64] = &[2, 5, 29, 15];
 const DIGITAL_SIGNATURE: &[u8] = &[3, 2, 7, 0x80];
 const CERT_AND_CRL_SIGN: &[u8] = &[3, 2, 1, 0x06];
+
+/// A P-256 key. With rcgen's default, P-384, every handshake holds a core for milliseconds.
+fn new_key() -> Result<KeyPair, TlsFault> {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(generation_failed)
+}
 
 fn critical(oid: &[u64], der: &[u8]) -> CustomExtension {
     let mut extension = CustomExtension::from_oid_content(oid, der.to_vec());
@@ -129,7 +134,7 @@ impl fmt::Debug for DevCa {
 impl DevCa {
     /// Makes a new authority.
     pub fn generate(common_name: &str) -> Result<Self, TlsFault> {
-        let key = KeyPair::generate().map_err(generation_failed)?;
+        let key = new_key()?;
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         params
@@ -171,7 +176,7 @@ impl DevCa {
 
     /// Issues a certificate with a fresh key.
     pub fn issue(&self, request: &IssueRequest) -> Result<IssuedCert, TlsFault> {
-        let key = KeyPair::generate().map_err(generation_failed)?;
+        let key = new_key()?;
         let params = request.params().map_err(generation_failed)?;
         let signed = params.signed_by(&key, &self.issuer);
         Ok(IssuedCert {
@@ -186,7 +191,7 @@ impl DevCa {
 /// Also returns the end of its validity, in seconds since the epoch.
 pub(super) fn self_signed(names: &[String]) -> Result<(IssuedCert, i64), TlsFault> {
     let request = IssueRequest::for_broker(names, DEV_DAYS);
-    let key = KeyPair::generate().map_err(generation_failed)?;
+    let key = new_key()?;
     let params = request.params().map_err(generation_failed)?;
     let signed = params.self_signed(&key).map_err(generation_failed)?;
     let cert = IssuedCert {
@@ -199,6 +204,18 @@ pub(super) fn self_signed(names: &[String]) -> Result<(IssuedCert, i64), TlsFaul
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_new_key_is_on_the_curve_with_fast_handshakes() {
+        let names = ["a".to_owned()];
+        let ca = DevCa::generate("ca").unwrap();
+        let issued = ca.issue(&IssueRequest::for_broker(&names, 1)).unwrap();
+        let (own, _) = self_signed(&names).unwrap();
+        for pem in [ca.key_pem(), issued.key_pem, own.key_pem] {
+            let key = KeyPair::from_pem(&pem).unwrap();
+            assert_eq!(key.algorithm(), &PKCS_ECDSA_P256_SHA256);
+        }
+    }
 
     #[test]
     fn extensions_encode_no_default_and_no_trailing_zero_bits() {
