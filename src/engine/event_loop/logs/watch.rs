@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use felix_uring_protocol::ids::{Generation, ShardId};
 use felix_uring_protocol::machines::cache::watch::{changed_key, event_of, Held, WatchFilter};
-use felix_uring_protocol::wire::client::encode_message;
+use felix_uring_protocol::machines::client_session::LargeAnswer;
 use storage_uring::{LogRef, ReadBatch, ReadError};
 
 use super::Logs;
@@ -111,7 +111,7 @@ fn frames(batch: &ReadBatch, indexes: impl Iterator<Item = usize>) -> Vec<Bytes>
         indexes.filter_map(|at| event_of(batch.first_offset + at as u64, &batch.records[at]));
     // A record's size is bounded so that it fits a frame.
     events
-        .filter_map(|event| encode_message(&event).ok())
+        .filter_map(|event| LargeAnswer::encode_whole(event.into()).ok())
         .collect()
 }
 

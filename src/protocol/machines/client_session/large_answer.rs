@@ -29,6 +29,7 @@ fn values_of(answer: &mut Answer) -> (&'static [u8], Vec<&mut Blob>) {
     let (value, payload) = (br#""value":""#, br#""payload":""#);
     match answer {
         Answer::CacheValue(it) => (value, it.value.iter_mut().collect()),
+        Answer::CacheEvent(event) => (value, event.value.iter_mut().collect()),
         Answer::StateValue(it) => (value, it.value.iter_mut().collect()),
         Answer::StreamRecords(it) => (
             payload,
@@ -59,6 +60,19 @@ impl LargeAnswer {
                 .encode()
                 .and_then(|empty| Self::new(empty, field, values)),
         )
+    }
+
+    /// Encodes `answer` in one call. Unlike [`Answer::encode`], it does not search the base64 of large values for
+    /// characters to escape, which takes longer than the encoding.
+    pub fn encode_whole(mut answer: Answer) -> Result<Bytes, EncodeError> {
+        let Some(mut large) = Self::take_from(&mut answer).transpose()? else {
+            return answer.encode();
+        };
+        loop {
+            if let Some(frame) = large.step() {
+                return Ok(frame);
+            }
+        }
     }
 
     fn new(
@@ -125,7 +139,7 @@ impl LargeAnswer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::client::messages::{CacheValue, StreamRecord, StreamRecords};
+    use crate::wire::client::messages::{CacheEvent, CacheValue, StreamRecord, StreamRecords};
 
     #[test]
     fn the_steps_give_the_frame_of_the_whole_answer() {
@@ -153,8 +167,15 @@ mod tests {
             request_id: Some(1),
             version: Some(4),
         };
-        for mut answer in [Answer::from(page), value.into()] {
+        let event = CacheEvent {
+            key: misleading.clone(),
+            value: Some(blob(2 * STEP_BYTES + 1)),
+            offset: 9,
+            expires_at_millis: Some(5),
+        };
+        for mut answer in [Answer::from(page), value.into(), event.into()] {
             let whole = answer.encode().unwrap();
+            assert!(LargeAnswer::encode_whole(answer.clone()).unwrap() == whole);
             let mut large = LargeAnswer::take_from(&mut answer).unwrap().unwrap();
             assert_eq!(large.step(), None);
             assert!((0..10).find_map(|_| large.step()) == Some(whole));
