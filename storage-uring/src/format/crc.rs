@@ -196,13 +196,12 @@ fn append_short(register: u32, bytes: &[u8]) -> u32 {
 fn in_thirds(register: u32, bytes: &[u8]) -> u32 {
     use std::arch::x86_64::_mm_crc32_u64;
     let third = bytes.len() / 24 * 8;
-    let words = |nth: usize| bytes[nth * third..][..third].chunks_exact(8);
-    let word = |it: &[u8]| super::get_u64(it, 0);
+    let words = |nth: usize| bytes[nth * third..][..third].as_chunks().0.iter();
     let (mut a, mut b, mut c) = (u64::from(register), 0, 0);
     for ((first, second), last) in words(0).zip(words(1)).zip(words(2)) {
-        a = _mm_crc32_u64(a, word(first));
-        b = _mm_crc32_u64(b, word(second));
-        c = _mm_crc32_u64(c, word(last));
+        a = _mm_crc32_u64(a, u64::from_le_bytes(*first));
+        b = _mm_crc32_u64(b, u64::from_le_bytes(*second));
+        c = _mm_crc32_u64(c, u64::from_le_bytes(*last));
     }
     let joined = shift(a as u32, 2 * third) ^ shift(b as u32, third) ^ c as u32;
     more(joined, &bytes[3 * third..])

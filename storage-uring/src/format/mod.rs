@@ -83,24 +83,23 @@ pub(crate) fn is_zero(bytes: &[u8]) -> bool {
 }
 
 #[inline]
+fn get_array<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
+    *bytes[at..at + N].first_chunk().expect("N bytes were cut")
+}
+
+#[inline]
 pub(crate) fn get_u16(bytes: &[u8], at: usize) -> u16 {
-    let mut raw = [0u8; 2];
-    raw.copy_from_slice(&bytes[at..at + 2]);
-    u16::from_le_bytes(raw)
+    u16::from_le_bytes(get_array(bytes, at))
 }
 
 #[inline]
 pub(crate) fn get_u32(bytes: &[u8], at: usize) -> u32 {
-    let mut raw = [0u8; 4];
-    raw.copy_from_slice(&bytes[at..at + 4]);
-    u32::from_le_bytes(raw)
+    u32::from_le_bytes(get_array(bytes, at))
 }
 
 #[inline]
 pub(crate) fn get_u64(bytes: &[u8], at: usize) -> u64 {
-    let mut raw = [0u8; 8];
-    raw.copy_from_slice(&bytes[at..at + 8]);
-    u64::from_le_bytes(raw)
+    u64::from_le_bytes(get_array(bytes, at))
 }
 
 #[inline]
