@@ -262,11 +262,12 @@ pub(super) fn walk_images(
     log: &LogName,
     walk: &mut ReadWalk,
 ) -> Result<ReadBatch, ReadError> {
+    let id = log.id();
     walk.run(|wanted| {
         let image = images.get(&wanted.segment).map_or(&[][..], Vec::as_slice);
         assert_eq!(wanted.position as usize % ALIGN, 0);
         let map = map_of_image(wanted.segment, image);
-        Ok(read_image(image, map.as_ref(), log.id(), wanted))
+        Ok(read_image(image, map.as_ref(), id, wanted))
     })
 }
 
