@@ -264,17 +264,17 @@ impl Brokers {
 
     /// Waits until a metric is at least `least`.
     pub fn wait_metric(&self, index: usize, name: &str, least: f64) {
-        let deadline = Instant::now() + PATIENCE;
+        let started = Instant::now();
         loop {
             let value = self.metric(index, name);
             if value >= least {
                 return;
             }
             assert!(
-                Instant::now() < deadline,
+                started.elapsed() < PATIENCE,
                 "{name} is {value}, not {least}, on node {index}"
             );
-            std::thread::sleep(Duration::from_millis(50));
+            std::thread::sleep(super::poll_pause(started));
         }
     }
 
@@ -285,17 +285,17 @@ impl Brokers {
         what: &str,
         holds: impl Fn(&Value) -> bool,
     ) -> Value {
-        let deadline = Instant::now() + PATIENCE;
+        let started = Instant::now();
         loop {
             let status = self.status(index);
             if holds(&status) {
                 return status;
             }
             assert!(
-                Instant::now() < deadline,
+                started.elapsed() < PATIENCE,
                 "timed out: {what} on node {index}: {status}"
             );
-            tokio::time::sleep(Duration::from_millis(50)).await;
+            tokio::time::sleep(super::poll_pause(started)).await;
         }
     }
 
@@ -303,7 +303,7 @@ impl Brokers {
     pub async fn wait_fresh_status(&self, index: usize) {
         let called = Instant::now();
         while !self.has_reported_since(index, called) {
-            tokio::time::sleep(Duration::from_millis(50)).await;
+            tokio::time::sleep(super::poll_pause(called)).await;
         }
     }
 
@@ -313,7 +313,7 @@ impl Brokers {
         self.wait_metric(index, "felix_catalog_reloads_total", count);
         let counted = Instant::now();
         while !self.has_reported_since(index, counted) {
-            std::thread::sleep(Duration::from_millis(50));
+            std::thread::sleep(super::poll_pause(counted));
         }
     }
 

@@ -28,11 +28,16 @@ pub const PATIENCE: Duration = Duration::from_secs(120);
 /// Blocks until `holds` returns true. Panics, saying what was waited for, after [`PATIENCE`].
 #[track_caller]
 pub fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let started = Instant::now();
     while !holds() {
-        assert!(Instant::now() < deadline, "timed out: {what}");
-        std::thread::sleep(Duration::from_millis(100));
+        assert!(started.elapsed() < PATIENCE, "timed out: {what}");
+        std::thread::sleep(poll_pause(started));
     }
+}
+
+/// The pause between two polls. It grows with the wait, because an unoptimised broker works long on each answer.
+pub fn poll_pause(started: Instant) -> Duration {
+    (started.elapsed() / 4).clamp(Duration::from_millis(100), Duration::from_millis(300))
 }
 
 /// Waits for a future and panics, saying what was waited for, when it does not come in time.

@@ -236,7 +236,8 @@ impl BrokerNode {
                     log: self.log_tail(),
                 });
             }
-            std::thread::sleep(READY_STEP);
+            // Every question takes CPU time from the broker that is starting.
+            std::thread::sleep((started.elapsed() / 10).clamp(READY_STEP, 10 * READY_STEP));
         }
     }
 
