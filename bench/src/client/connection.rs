@@ -7,6 +7,7 @@ use bytes::BytesMut;
 use felix_uring_server::quic::{ConnId, EndpointId, Pump, StreamId};
 
 use super::protocol::ResponseDecoder;
+use crate::verify::EntryId;
 
 /// First wait before dialling again.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
@@ -28,8 +29,17 @@ pub(super) struct Pending {
     pub request: u64,
     pub op: Op,
     pub shard: u32,
+    pub entry: EntryId,
     pub first_sequence: u64,
     pub sent_ns: u64,
+}
+
+/// How far a writer has come in one shard.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct ShardCursor {
+    pub next_sequence: u64,
+    /// The ledger's entry, from the first batch on.
+    pub entry: Option<EntryId>,
 }
 
 /// A QUIC stream that carries publishes. Each has its own writer id, which its records carry.
@@ -39,8 +49,8 @@ pub(super) struct PublishStream {
     pub is_ready: bool,
     pub writer: u32,
     pub next_request: u64,
-    /// The next record sequence number for each shard, in the order of `Target::shards`.
-    pub next_sequence: Vec<u64>,
+    /// In the order of `Target::shards`.
+    pub cursors: Vec<ShardCursor>,
     pub next_shard: usize,
     /// Batches in flight, in the order of their request ids.
     pub pending: VecDeque<Pending>,

@@ -14,6 +14,8 @@ use crate::relay::net;
 
 /// The most attempts to publish one batch.
 const MAX_ATTEMPTS: u32 = 8;
+/// How many answers ahead the ledger's entries are prefetched.
+const PREFETCH_AHEAD: usize = 2;
 
 impl Load {
     pub(super) fn on_event(&mut self, event: PumpEvent, now: Instant) {
@@ -88,7 +90,7 @@ impl Load {
             decoder,
             writer: self.next_writer,
             next_request: 1,
-            next_sequence: vec![0; self.spec.targets[conn.target].shards.len()],
+            cursors: vec![Default::default(); self.spec.targets[conn.target].shards.len()],
             // Each QUIC stream starts at a different shard, so that even a few batches are spread evenly.
             next_shard: self.next_writer as usize,
             pending: Default::default(),
@@ -165,6 +167,10 @@ impl Load {
     fn take_pending(&mut self, index: usize, lane: usize, request: u64) -> Option<(u32, Pending)> {
         let lane = &mut self.conns[index].lanes[lane];
         let pending = lane.take(request);
+        // Answers mostly come in the order of their requests.
+        if let Some(later) = lane.pending.get(PREFETCH_AHEAD) {
+            self.ledger.prefetch_for_ack(later.entry, later.shard);
+        }
         if pending.is_none() {
             self.tally.late_answers += 1;
         }
@@ -176,8 +182,13 @@ impl Load {
         let now_ns = self.at_ns(now);
         self.encoder
             .on_acked(writer, pending.first_sequence, offset);
-        self.ledger
-            .on_acked(writer, pending.shard, pending.first_sequence, offset);
+        self.ledger.on_entry_acked(
+            pending.entry,
+            writer,
+            pending.shard,
+            pending.first_sequence,
+            offset,
+        );
         self.meter
             .on_acked(now_ns, pending.op.due_ns, records, self.spec.batch_bytes());
         self.tally.acked += 1;

@@ -66,7 +66,8 @@ impl Load {
             None => lane.next_shard % shards.len(),
         };
         lane.next_shard = place + 1;
-        let (shard, first_sequence) = (shards[place], lane.next_sequence[place]);
+        let shard = shards[place];
+        let first_sequence = lane.cursors[place].next_sequence;
         if lane.out.is_empty() {
             self.unflushed.push((slot.conn, lane_index));
         }
@@ -85,15 +86,20 @@ impl Load {
             return;
         }
         lane.next_request += 1;
-        lane.next_sequence[place] += u64::from(self.spec.batch);
+        let cursor = &mut lane.cursors[place];
+        cursor.next_sequence += u64::from(self.spec.batch);
+        let entry = *cursor
+            .entry
+            .get_or_insert_with(|| self.ledger.entry_id(shard, lane.writer));
+        self.ledger.entry_mut(entry).sent_to = cursor.next_sequence;
         lane.pending.push_back(Pending {
             request,
             op: Op { due_ns, attempts },
             shard,
+            entry,
             first_sequence,
             sent_ns: now_ns,
         });
-        self.ledger.on_sent(lane.writer, shard, first_sequence);
         self.per_shard[shard as usize] += u64::from(self.spec.batch);
     }
 }

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 
 use felix_uring_protocol::catalog::NameMap;
+use felix_uring_protocol::machines::prefetch;
 
 use super::ranges::RangeSet;
 
@@ -20,6 +21,10 @@ pub struct WriterLedger {
     /// Sequences that were refused, and so must not be in the log.
     pub refused: RangeSet,
 }
+
+/// Where a ledger keeps a [`WriterLedger`]. With it, a batch is recorded without a search.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct EntryId(u32);
 
 /// A summary of one shard's acknowledgements.
 #[derive(Debug, Clone, Default)]
@@ -52,8 +57,9 @@ pub struct Ledger {
     run: u64,
     batch: u32,
     shards: Vec<ShardLedger>,
-    /// By shard and writer. Every batch is looked up twice, for which a tree is too slow.
-    writers: NameMap<(u32, u32), WriterLedger>,
+    entries: Vec<WriterLedger>,
+    /// By shard and writer. A caller without an [`EntryId`] looks up every batch twice, for which a tree is too slow.
+    writers: NameMap<(u32, u32), EntryId>,
     /// The keys of `writers`, in order.
     keys: BTreeSet<(u32, u32)>,
 }
@@ -65,6 +71,7 @@ impl Ledger {
             run,
             batch,
             shards: vec![ShardLedger::default(); shards as usize],
+            entries: Vec::new(),
             writers: NameMap::default(),
             keys: BTreeSet::new(),
         }
@@ -89,19 +96,40 @@ impl Ledger {
     pub fn writers_of(&self, shard: u32) -> impl Iterator<Item = (u32, &WriterLedger)> + '_ {
         self.keys
             .range((shard, 0)..=(shard, u32::MAX))
-            .map(|key @ (_, writer)| (*writer, &self.writers[key]))
+            .map(|key @ (_, writer)| (*writer, self.entry(self.writers[key])))
     }
 
     /// The outcomes of one writer in one shard.
     pub fn writer(&self, shard: u32, writer: u32) -> Option<&WriterLedger> {
-        self.writers.get(&(shard, writer))
+        self.writers.get(&(shard, writer)).map(|id| self.entry(*id))
+    }
+
+    /// Finds or adds the entry of one writer in one shard.
+    pub(crate) fn entry_id(&mut self, shard: u32, writer: u32) -> EntryId {
+        *self.writers.entry((shard, writer)).or_insert_with(|| {
+            self.keys.insert((shard, writer));
+            self.entries.push(WriterLedger::default());
+            EntryId(self.entries.len() as u32 - 1)
+        })
+    }
+
+    fn entry(&self, id: EntryId) -> &WriterLedger {
+        &self.entries[id.0 as usize]
+    }
+
+    pub(crate) fn entry_mut(&mut self, id: EntryId) -> &mut WriterLedger {
+        &mut self.entries[id.0 as usize]
     }
 
     fn writer_mut(&mut self, shard: u32, writer: u32) -> &mut WriterLedger {
-        self.writers.entry((shard, writer)).or_insert_with(|| {
-            self.keys.insert((shard, writer));
-            WriterLedger::default()
-        })
+        let id = self.entry_id(shard, writer);
+        self.entry_mut(id)
+    }
+
+    /// Starts to load into the CPU's cache what an acknowledgement will change.
+    pub(crate) fn prefetch_for_ack(&self, id: EntryId, shard: u32) {
+        prefetch(&self.entry(id).acked);
+        prefetch(&self.shards[shard as usize]);
     }
 
     /// Records that the batch that starts at sequence number `first` was sent.
@@ -113,9 +141,21 @@ impl Ledger {
 
     /// Records that a batch was acknowledged.
     pub fn on_acked(&mut self, writer: u32, shard: u32, first: u64, offset: Option<u64>) {
+        let id = self.entry_id(shard, writer);
+        self.on_entry_acked(id, writer, shard, first, offset);
+    }
+
+    /// [`Self::on_acked`] for a caller that has kept the `id` of this writer and shard.
+    pub(crate) fn on_entry_acked(
+        &mut self,
+        id: EntryId,
+        writer: u32,
+        shard: u32,
+        first: u64,
+        offset: Option<u64>,
+    ) {
         let records = u64::from(self.batch);
-        let entry = self.writer_mut(shard, writer);
-        entry.acked.insert(first, first + records);
+        self.entry_mut(id).acked.insert(first, first + records);
         let Some(known) = self.shards.get_mut(shard as usize) else {
             return;
         };
@@ -138,8 +178,8 @@ impl Ledger {
 
     /// The number of records that were sent, but neither acknowledged nor refused.
     pub fn unknown_records(&self) -> u64 {
-        self.writers
-            .values()
+        self.entries
+            .iter()
             .map(|w| w.sent_to - w.acked.len() - w.refused.len())
             .sum()
     }
@@ -167,7 +207,8 @@ impl Ledger {
             writers: Vec::new(),
         };
         let mut checkpoints: Vec<_> = (0..).zip(&self.shards).map(of_shard).collect();
-        for (&(shard, writer), outcomes) in self.writers.iter_mut() {
+        for (&(shard, writer), id) in self.writers.iter() {
+            let outcomes = &mut self.entries[id.0 as usize];
             let writers = &mut checkpoints[shard as usize].writers;
             writers.push((writer, outcomes.clone()));
             for (start, end) in std::mem::take(&mut outcomes.refused).iter() {
@@ -178,7 +219,7 @@ impl Ledger {
     }
 
     /// Merges in the ledger of another part of the same run. The two ledgers must have no writer id in common.
-    pub fn absorb(&mut self, other: Ledger) {
+    pub fn absorb(&mut self, mut other: Ledger) {
         for (mine, theirs) in self.shards.iter_mut().zip(other.shards) {
             mine.first_offset = match (mine.first_offset, theirs.first_offset) {
                 (Some(a), Some(b)) => Some(a.min(b)),
@@ -189,8 +230,9 @@ impl Ledger {
             mine.placed_batches += theirs.placed_batches;
             mine.placement_sum = mine.placement_sum.wrapping_add(theirs.placement_sum);
         }
-        self.writers.extend(other.writers);
-        self.keys.extend(other.keys);
+        for ((shard, writer), id) in other.writers {
+            *self.writer_mut(shard, writer) = std::mem::take(&mut other.entries[id.0 as usize]);
+        }
     }
 }
 

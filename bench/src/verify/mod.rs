@@ -10,7 +10,7 @@ mod ranges;
 mod unverified;
 
 pub use check::{ShardCheck, VerifyCounts};
-pub(crate) use ledger::Checkpoint;
+pub(crate) use ledger::{Checkpoint, EntryId};
 pub use ledger::{Ledger, ShardLedger, WriterLedger};
 pub(crate) use live::LiveCheck;
 pub use ranges::RangeSet;
