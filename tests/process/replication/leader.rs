@@ -357,6 +357,29 @@ async fn a_follower_that_always_answers_malformed_is_halted_after_three_resends(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_disk_that_is_full_again_and_again_is_logged_once_a_minute() {
+    let mut s = Scripted::opened("leader", LONG_MS).await;
+    let (_client, mut stream, _) = s.client().await;
+    let started = Instant::now();
+    for tail in 1..=2 {
+        stream.must_publish(COPIED, "r").await;
+        s.b.next_of(RECORDS).await.refuse(STORAGE_FAILED, 0).await;
+        let mut stored = 0;
+        while stored < tail {
+            let shipped = s.b.next_of(RECORDS).await;
+            stored = shipped.offset + shipped.payloads.len() as u64;
+            shipped.ok(stored).await;
+        }
+    }
+    s.brokers
+        .wait_metric(0, "felix_replication_halts_total", 2.0);
+    let line = "a replica is halted";
+    let log = s.brokers.wait_log(0, line);
+    let minutes = started.elapsed().as_secs() as usize / 60;
+    assert!(log.matches(line).count() <= 1 + minutes, "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_with_a_full_disk_is_asked_again() {
     let mut s = scripted("quorum", LONG_MS).await;
     for _ in 0..2 {

@@ -72,6 +72,7 @@ pub(crate) struct Leader {
     readable: Vec<LogRef>,
     shipping: ship::Shipping,
     frames: frames::Frames,
+    halt_lines: report::HaltLines,
 
     // The rest is used only with a catalog on etcd.
     held: admission::Held,
@@ -332,7 +333,7 @@ impl Leader {
                 led.fail_waits(cx);
                 continue;
             }
-            led.report_event(cx, &event);
+            led.report_event(cx, &event, &mut self.halt_lines);
             match event {
                 ShardEvent::Record { log } => self.record_generation(cx, id, log),
                 ShardEvent::Opened => {

@@ -1,5 +1,8 @@
 //! What operators are told of replication: log lines, metrics, the halted list.
 
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
 use felix_uring_protocol::ids::ShardId;
 use felix_uring_protocol::machines::outcome::PeerCode;
 use felix_uring_protocol::machines::replication::leader::{
@@ -12,10 +15,26 @@ use crate::event_loop::context::Context;
 use crate::event_loop::host::Host;
 use crate::metrics::{HaltLabel, ShipOutcome};
 use crate::shared::{BehindSnapshot, HaltedSnapshot, ReplicationSnapshot, ShardFailure};
+use crate::throttle::Throttle;
 
 /// Replicas listed as halted by one core; the rest is in the metrics.
 const MAX_LISTED_HALTS: usize = 1024;
 const MAX_LISTED_BEHIND: usize = 256;
+
+/// Limits the log lines about each follower's disk. A full disk halts all its replicas, and halts them again whenever
+/// one write has succeeded.
+#[derive(Default)]
+pub(super) struct HaltLines(BTreeMap<String, Throttle>);
+
+impl HaltLines {
+    fn is_due(&mut self, follower: &str, reason: HaltReason, now: Instant) -> bool {
+        if reason != HaltReason::Storage {
+            return true;
+        }
+        let line = self.0.entry(follower.to_owned()).or_default();
+        line.is_due(now, Duration::from_secs(60))
+    }
+}
 
 impl LedShard {
     fn remedy(&self, reason: HaltReason) -> &'static str {
@@ -25,7 +44,12 @@ impl LedShard {
         }
     }
 
-    pub(super) fn report_event<H: Host>(&self, cx: &Context<H>, event: &ShardEvent) {
+    pub(super) fn report_event<H: Host>(
+        &self,
+        cx: &Context<H>,
+        event: &ShardEvent,
+        halt_lines: &mut HaltLines,
+    ) {
         let metrics = &cx.metrics;
         let (shard, generation) = (&self.shard, self.assignment.generation);
         let node = |follower: FollowerIdx| {
@@ -50,6 +74,9 @@ impl LedShard {
                 metrics.ship_halts.inc(halt_label(reason));
                 if let Some(dispute) = self.dispute().filter(|dispute| dispute.reason == reason) {
                     return tracing::error!(%shard, reason = reason.name(), remedy = self.remedy(reason), "{dispute}");
+                }
+                if !halt_lines.is_due(node(follower), reason, cx.now) {
+                    return;
                 }
                 tracing::error!(%shard, log = log_word(log), follower = node(follower), reason = reason.name(), remedy = self.remedy(reason), "a replica is halted");
             }
