@@ -6,6 +6,8 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::io::{ErrorKind, Write};
 use std::process::ExitCode;
 use std::sync::{mpsc, Once};
 use std::time::Instant;
@@ -194,14 +196,14 @@ fn main() -> ExitCode {
     let args = Args::parse();
     if let Some(scene) = &args.profile {
         let records = run_profile(scene).expect("the parser knows the names");
-        println!("{}", serde_json::json!({"records": records}));
+        print_line(serde_json::json!({"records": records}));
         return ExitCode::SUCCESS;
     }
     if let Some(generations) = args.exhaustive {
         let result = search_successions(args.catalog == "etcd", generations, args.records);
         match &result {
-            Ok(runs) => println!("{}", serde_json::json!({"passed": runs, "failed": 0})),
-            Err(failure) => println!("FAILED {failure}"),
+            Ok(runs) => print_line(serde_json::json!({"passed": runs, "failed": 0})),
+            Err(failure) => print_line(format_args!("FAILED {failure}")),
         }
         return ExitCode::from(u8::from(result.is_err()));
     }
@@ -243,12 +245,22 @@ fn main() -> ExitCode {
     }
 }
 
+/// Ends the program with status 2 if the line cannot be written, because the run then has no verdict.
+fn print_line(line: impl Display) {
+    if let Err(error) = writeln!(std::io::stdout(), "{line}") {
+        if error.kind() != ErrorKind::BrokenPipe {
+            eprintln!("cannot write to standard output: {error}");
+        }
+        std::process::exit(2);
+    }
+}
+
 fn print_seed(args: &Args, report: &SeedReport) {
     if let Some(failure) = &report.failure {
         let (seed, family) = (report.seed, args.family());
-        println!(
+        print_line(format_args!(
             "FAILED {failure}; replay: sim --no-kept --start {seed} --seeds 1 --trace{family}"
-        );
+        ));
     }
     if args.json {
         let object = serde_json::json!({
@@ -260,7 +272,7 @@ fn print_seed(args: &Args, report: &SeedReport) {
             "requests": report.requests,
             "acked_records": report.acked_records,
         });
-        println!("{object}");
+        print_line(object);
     }
 }
 
@@ -291,7 +303,7 @@ fn summarise(totals: &Totals, started: Instant) {
         "virtual_s": sum.virtual_ms / 1000,
         "ms_per_seed": (wall_ms / seeds.max(1) as f64 * 1000.0).round() / 1000.0,
     });
-    println!("{object}");
+    print_line(object);
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 //!
 //! The long tests run the program `sim`, or the build that `FELIX_TEST_SIM` names, on a hundred seeds or `SIM_SEEDS`.
 
+use std::io::Write;
 use std::process::Command;
 
 use felix_uring::sim::check::readings::ReadingCounts;
@@ -169,6 +170,22 @@ fn clusters_on_etcd_keep_their_invariants() {
         "orderly_stop",
     ];
     assert_counts_above(0, &totals["faults_by_kind"], &faults);
+}
+
+#[test]
+fn a_closed_pipe_ends_the_program_quietly_and_without_a_verdict() {
+    let (reader, writer) = std::io::pipe().unwrap();
+    drop(reader);
+    // A child of another test may hold the reader until it has started its program.
+    while (&writer).write(b"\n").is_ok() {}
+    let mut sim = Command::new(env!("CARGO_BIN_EXE_sim"));
+    let ran = sim
+        .args(["--no-kept", "--seeds=0"])
+        .stdout(writer)
+        .output()
+        .unwrap();
+    assert_eq!(String::from_utf8_lossy(&ran.stderr), "");
+    assert_eq!(ran.status.code(), Some(2));
 }
 
 /// Seeds 8 and 11 have several tenants and a revocation, and in 11 work takes time.
