@@ -3,6 +3,7 @@
 //! Every change goes to the machine (`SimStorage`) and to a plain in-memory image of its log. The checkers read the
 //! images. This module checks that the data which the machine reads or recovers equals the images.
 
+pub(crate) mod delegate;
 mod gather;
 mod machine;
 mod rot;

@@ -1,10 +1,12 @@
 //! The event loop's `Storage` trait, implemented on the simulated disk.
 
+use std::cell::RefMut;
 use std::ops::Range;
 
 use bytes::Bytes;
 use felix_uring_engine::event_loop::host::Storage;
 use felix_uring_protocol::ids::{ShardId, ShardKind};
+use storage_uring::machine::CommitMachine;
 use storage_uring::offsets::Offsets;
 use storage_uring::sim::violation::broken;
 use storage_uring::{
@@ -12,6 +14,7 @@ use storage_uring::{
     MachineStats, ReadBatch, ReadError, RecentRecord, Retention, StorageStats, Trim,
 };
 
+use super::delegate::{common_storage_methods, to_machine};
 use super::machine::{key_of, number, Disk, Observed, SimStorage};
 use super::{Change, LogKey, Operation, SimLog};
 use crate::catalog::node_index;
@@ -83,7 +86,15 @@ impl Disk {
     }
 }
 
+impl SimStorage {
+    fn machine(&self) -> RefMut<'_, CommitMachine> {
+        RefMut::map(self.disk(), |disk| &mut disk.sim.machine)
+    }
+}
+
 impl Storage for SimStorage {
+    common_storage_methods!();
+
     fn open_log(&self, name: &LogName) -> Result<LogRef, LogError> {
         let mut disk = self.disk();
         let number = disk.number_of(name).expect("a shard of the catalog");
@@ -156,10 +167,6 @@ impl Storage for SimStorage {
         self.disk().submit(Operation::new(key, change, token))
     }
 
-    fn note_commit(&self, log: LogRef, offset: u64) {
-        self.disk().sim.machine.note_commit(log, offset);
-    }
-
     /// Does nothing: the simulator itself starts the queued writes after each turn.
     fn kick(&self) {}
 
@@ -209,19 +216,6 @@ impl Storage for SimStorage {
         Some((ticket, read))
     }
 
-    fn set_retention(&self, log: LogRef, retention: Retention) {
-        self.disk().sim.machine.set_retention(log, retention);
-    }
-
-    fn set_retention_bound(&self, log: LogRef, below: u64) {
-        let retention = self.disk().sim.machine.retention(log);
-        self.set_retention(log, Retention { below, ..retention });
-    }
-
-    fn retention(&self, log: LogRef) -> Retention {
-        self.disk().sim.machine.retention(log)
-    }
-
     fn set_retention_time(&self, time_us: u64) {
         let mut disk = self.disk();
         disk.retention_origin_us = time_us - disk.sim.now_us;
@@ -232,69 +226,13 @@ impl Storage for SimStorage {
         due.map_or(0, |due| self.durable_tail(log).min(due))
     }
 
-    fn hold_retention(&self, log: LogRef, from: u64) {
-        self.disk().sim.machine.hold_retention(log, from);
-    }
-
-    fn exempt_from_limit(&self, log: LogRef, bytes: u64) {
-        self.disk().sim.machine.exempt_from_limit(log, bytes);
-    }
-
-    fn bytes_from(&self, log: LogRef, offset: u64) -> u64 {
-        self.disk().sim.machine.bytes_from(log, offset)
-    }
-
-    fn take_trim(&self, log: LogRef) -> Option<Trim> {
-        self.disk().sim.machine.take_trim(log)
-    }
-
-    fn poll_raised(&self, out: &mut Vec<LogRef>) {
-        out.extend(std::iter::from_fn(|| self.disk().sim.machine.poll_raised()));
-    }
-
-    fn base(&self, log: LogRef) -> u64 {
-        self.disk().sim.machine.base(log)
-    }
-
-    fn tail(&self, log: LogRef) -> u64 {
-        self.disk().sim.machine.tail(log)
-    }
-
-    fn durable_tail(&self, log: LogRef) -> u64 {
-        self.disk().sim.machine.durable_tail(log)
-    }
-
-    fn is_settled(&self, log: LogRef) -> bool {
-        self.disk().sim.machine.is_settled(log)
-    }
-
-    fn state(&self, log: LogRef) -> LogView {
-        self.disk().sim.machine.view(log)
-    }
-
     /// Small, so that reads have to queue.
     fn queue_depth(&self) -> usize {
         8
     }
 
-    fn queued_bytes(&self) -> usize {
-        self.disk().sim.machine.queued_bytes()
-    }
-
     fn max_queued_bytes(&self) -> usize {
         1 << 20
-    }
-
-    fn machine_stats(&self) -> MachineStats {
-        self.disk().sim.machine.stats().clone()
-    }
-
-    fn device_writes(&self) -> u64 {
-        self.disk().sim.machine.device_writes()
-    }
-
-    fn undos(&self) -> u64 {
-        self.disk().sim.machine.stats().undos
     }
 
     fn stats(&self) -> StorageStats {
@@ -303,10 +241,6 @@ impl Storage for SimStorage {
             failure: self.failure(),
             ..StorageStats::default()
         }
-    }
-
-    fn damage(&self, log: LogRef) -> Option<String> {
-        self.disk().sim.machine.damage(log).map(str::to_owned)
     }
 
     fn damaged_logs(&self) -> Vec<(LogName, String)> {
@@ -347,32 +281,8 @@ impl Storage for SimStorage {
         Ok(())
     }
 
-    fn loss(&self, log: LogRef) -> Option<Loss> {
-        self.disk().sim.machine.loss(log)
-    }
-
-    fn reopen(&self, log: LogRef, tail: u64) -> bool {
-        self.disk().sim.machine.reopen(log, tail)
-    }
-
-    fn unreadable(&self, log: LogRef) -> Vec<Range<u64>> {
-        self.disk().sim.machine.unreadable(log)
-    }
-
-    fn take_failed(&self, log: LogRef) -> Offsets {
-        self.disk().sim.machine.take_failed(log)
-    }
-
     /// The simulator corrupts no header, so damage can always be attributed to a log.
     fn unattributed_loss(&self) -> Option<String> {
         None
-    }
-
-    fn failure(&self) -> Option<String> {
-        self.disk().sim.machine.failure().map(str::to_owned)
-    }
-
-    fn fail(&self, reason: String) {
-        self.disk().sim.machine.fail(reason);
     }
 }

@@ -1,6 +1,6 @@
 //! The real commit machine on a device that keeps nothing. Readers are served from the machine's recent groups.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, RefCell, RefMut};
 use std::ops::Range;
 use std::rc::Rc;
 
@@ -14,6 +14,7 @@ use storage_uring::{
 };
 
 use super::host::Clock;
+use crate::disk::delegate::{common_storage_methods, to_machine};
 
 /// The writes that the commit machine has started.
 #[derive(Default)]
@@ -74,43 +75,24 @@ impl ProfileDisk {
             queue_depth: defaults.queue_depth as usize,
         }
     }
-}
 
-/// Implements methods by calling those of the same name on the commit machine.
-macro_rules! to_machine {
-    ($(fn $name:ident(&self $(, $arg:ident: $ty:ty)*) $(-> $ret:ty)?;)+) => {
-        $(fn $name(&self $(, $arg: $ty)*) $(-> $ret)? { self.machine.borrow_mut().$name($($arg),*) })+
-    };
+    fn machine(&self) -> RefMut<'_, CommitMachine> {
+        self.machine.borrow_mut()
+    }
 }
 
 impl Storage for ProfileDisk {
+    common_storage_methods!();
+
     to_machine! {
-        fn note_commit(&self, log: LogRef, offset: u64);
         fn read_recent(&self, log: LogRef, from: u64, max_bytes: usize) -> Option<ReadBatch>;
         fn visit_newest(
             &self, log: LogRef, from: u64, max_bytes: usize, each: impl FnMut(RecentRecord<'_>)
         ) -> Option<u64>;
-        fn set_retention(&self, log: LogRef, retention: Retention);
-        fn retention(&self, log: LogRef) -> Retention;
         fn retention_due(&self, log: LogRef) -> u64;
-        fn hold_retention(&self, log: LogRef, from: u64);
-        fn exempt_from_limit(&self, log: LogRef, bytes: u64);
-        fn bytes_from(&self, log: LogRef, offset: u64) -> u64;
         fn stored_bytes(&self, log: LogRef) -> u64;
-        fn take_trim(&self, log: LogRef) -> Option<Trim>;
-        fn base(&self, log: LogRef) -> u64;
-        fn tail(&self, log: LogRef) -> u64;
-        fn durable_tail(&self, log: LogRef) -> u64;
-        fn is_settled(&self, log: LogRef) -> bool;
-        fn queued_bytes(&self) -> usize;
         fn max_queued_bytes(&self) -> usize;
-        fn device_writes(&self) -> u64;
         fn is_full(&self) -> bool;
-        fn loss(&self, log: LogRef) -> Option<Loss>;
-        fn reopen(&self, log: LogRef, tail: u64) -> bool;
-        fn unreadable(&self, log: LogRef) -> Vec<Range<u64>>;
-        fn take_failed(&self, log: LogRef) -> Offsets;
-        fn fail(&self, reason: String);
     }
 
     fn open_log(&self, name: &LogName) -> Result<LogRef, LogError> {
@@ -184,32 +166,10 @@ impl Storage for ProfileDisk {
         None
     }
 
-    fn set_retention_bound(&self, log: LogRef, below: u64) {
-        let retention = self.retention(log);
-        self.set_retention(log, Retention { below, ..retention });
-    }
-
     fn set_retention_time(&self, _: u64) {}
-
-    fn poll_raised(&self, out: &mut Vec<LogRef>) {
-        let mut machine = self.machine.borrow_mut();
-        out.extend(std::iter::from_fn(|| machine.poll_raised()));
-    }
-
-    fn state(&self, log: LogRef) -> LogView {
-        self.machine.borrow().view(log)
-    }
 
     fn queue_depth(&self) -> usize {
         self.queue_depth
-    }
-
-    fn undos(&self) -> u64 {
-        self.machine.borrow().stats().undos
-    }
-
-    fn machine_stats(&self) -> MachineStats {
-        self.machine.borrow().stats().clone()
     }
 
     fn stats(&self) -> StorageStats {
@@ -230,19 +190,11 @@ impl Storage for ProfileDisk {
         panic!("{at:?} is repaired without damage");
     }
 
-    fn damage(&self, log: LogRef) -> Option<String> {
-        self.machine.borrow().damage(log).map(str::to_owned)
-    }
-
     fn damaged_logs(&self) -> Vec<(LogName, String)> {
         Vec::new()
     }
 
     fn unattributed_loss(&self) -> Option<String> {
         None
-    }
-
-    fn failure(&self) -> Option<String> {
-        self.machine.borrow().failure().map(str::to_owned)
     }
 }
