@@ -4,14 +4,14 @@ use std::process::{Command, Output};
 
 use felix_uring::config::SETTINGS;
 
-fn felix(args: &[&str]) -> Output {
+pub fn felix(args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_felix-uring"))
         .args(args)
         .output()
         .expect("the binary runs")
 }
 
-fn text(bytes: &[u8]) -> String {
+pub fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 

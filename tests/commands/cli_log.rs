@@ -2,22 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::Output;
 
 use serde_json::Value;
 use shard_executor::rt::{spawn_core, CoreSpec};
 use storage_uring::{recover, LogKind, LogName, Storage, StorageConfig};
 
-fn felix(args: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_felix-uring"))
-        .args(args)
-        .output()
-        .expect("the binary runs")
-}
-
-fn text(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(bytes).into_owned()
-}
+use crate::cli_help::{felix, text};
 
 fn json_lines(out: &Output) -> Vec<Value> {
     assert!(out.status.success(), "{}", text(&out.stderr));

@@ -238,9 +238,7 @@ impl Brokers {
 
     /// A token signed with the tenant's key. It allows only publishing, unless `adapt` changes its claims.
     pub fn token_of(&self, adapt: impl FnOnce(&mut MintRequest)) -> String {
-        let now_s = std::time::SystemTime::now()
-            .duration_since(std::time::UNIX_EPOCH)
-            .map_or(0, |since| since.as_secs());
+        let now_s = super::now_s();
         let mut request = MintRequest {
             tenant: TENANT.to_string(),
             sub: "process-tests".to_string(),

@@ -20,10 +20,15 @@ pub mod replica_set;
 pub mod transport;
 pub mod udp_relay;
 
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 /// The time limit of every wait. It only ends a hang, and says nothing about how fast a broker should be.
 pub const PATIENCE: Duration = Duration::from_secs(120);
+
+/// Seconds since 1970.
+pub fn now_s() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap().as_secs()
+}
 
 /// Blocks until `holds` returns true. Panics, saying what was waited for, after [`PATIENCE`].
 #[track_caller]

@@ -17,7 +17,7 @@ fn written(rng: &mut Rng) -> Sim {
 }
 
 /// The byte position and unpadded length of each commit group in a segment image.
-fn groups(image: &[u8]) -> Vec<(usize, usize)> {
+pub(super) fn groups(image: &[u8]) -> Vec<(usize, usize)> {
     let mut found = Vec::new();
     let mut at = 4096;
     while let Ok(header) =

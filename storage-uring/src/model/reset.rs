@@ -1,9 +1,9 @@
 //! Tests of resetting a damaged log: a *place* event empties it and restarts it at an offset, as in a replica's
 //! rebuild.
 
+use super::damage::groups;
 use super::{payload, recover, write_id, Images, Pending, Recovered, Rng, Sim, SimOptions};
 use crate::error::{AppendError, CommitError};
-use crate::format::group::GroupHeader;
 use crate::machine::ControlEvent;
 
 /// The offset at which these tests restart a log.
@@ -30,17 +30,6 @@ fn written(rng: &mut Rng) -> Sim {
         sim.settle();
     }
     sim
-}
-
-/// The position and used length of each commit group in a segment image.
-fn groups(image: &[u8]) -> Vec<(usize, usize)> {
-    let mut found = Vec::new();
-    let mut at = 4096;
-    while let Ok(header) = GroupHeader::decode(&super::UUID, &image[at.min(image.len())..]) {
-        found.push((at, header.used_len as usize));
-        at += header.total_len as usize;
-    }
-    found
 }
 
 /// Copies of `sim`'s segment files, each with one bit flipped in a commit group of the first two segments, such that

@@ -10,7 +10,7 @@ use storage_uring::{
     ReadError, Storage, StorageConfig, SyncMethod,
 };
 
-fn plan(op: FaultOp, nth: u64, count: u64, effect: FaultEffect) -> Option<FaultPlan> {
+pub fn plan(op: FaultOp, nth: u64, count: u64, effect: FaultEffect) -> Option<FaultPlan> {
     Some(FaultPlan {
         rules: vec![FaultRule {
             op,

@@ -1,20 +1,10 @@
 //! Tests that appends complete although the io_uring is full, the kernel refuses submissions, or a file opens slowly.
 
 use shard_executor::rt::{spawn_local, yield_now};
-use storage_uring::{FaultEffect, FaultOp, FaultPlan, FaultRule, Storage, StorageConfig};
+use storage_uring::{FaultEffect, FaultOp, Storage, StorageConfig};
 
 use crate::common::{config, disk_dir, name, on_core, outcomes, read_all};
-
-fn fault(op: FaultOp, count: u64, effect: FaultEffect) -> Option<FaultPlan> {
-    Some(FaultPlan {
-        rules: vec![FaultRule {
-            op,
-            nth: 1,
-            count,
-            effect,
-        }],
-    })
-}
+use crate::faults::plan;
 
 async fn commit(storage: &Storage, shard: u32) {
     let log = storage.open_log(&name(shard)).expect("opens");
@@ -27,7 +17,7 @@ async fn commit(storage: &Storage, shard: u32) {
 #[test]
 fn a_submission_refused_with_eagain_is_repeated() {
     let dir = disk_dir();
-    let faults = fault(FaultOp::Submit, 5, FaultEffect::Error(libc::EAGAIN));
+    let faults = plan(FaultOp::Submit, 1, 5, FaultEffect::Error(libc::EAGAIN));
     on_core(
         StorageConfig {
             faults,
@@ -57,7 +47,7 @@ fn a_slow_open_does_not_hold_up_the_core() {
     on_core(config(dir.path()), async |storage| {
         commit(&storage, 0).await
     });
-    let faults = fault(FaultOp::Open, 1, FaultEffect::DelayMs(10_000));
+    let faults = plan(FaultOp::Open, 1, 1, FaultEffect::DelayMs(10_000));
     on_core(
         StorageConfig {
             faults,

@@ -1,6 +1,6 @@
 //! Tests of the *shared frames* (kinds 0x4611 and 0x4614), which carry several small forwarded publishes to one stream.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use felix_uring::auth::LEEWAY_S;
 use felix_uring::cluster::{NAMESPACE, TENANT};
@@ -13,6 +13,7 @@ use felix_uring_protocol::wire::internal::HandlePublishWriter;
 use crate::support::brokers::{Brokers, FIRST, SECOND};
 use crate::support::client::Client;
 use crate::support::dialler::{raw_frame, PeerClient, PeerStream};
+use crate::support::now_s;
 use crate::support::owner::ScriptedOwner;
 
 /// Encodes a shared frame's body, with a one-record publish for each (correlation id, shard, generation).
@@ -30,13 +31,6 @@ fn body(token: &str, publishes: &[(u64, u32, u64)]) -> Vec<u8> {
         body.extend(prefixed(&format!("record {correlation}")));
     }
     body
-}
-
-fn now_s() -> u64 {
-    SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap()
-        .as_secs()
 }
 
 fn frame(body: &[u8]) -> Vec<u8> {

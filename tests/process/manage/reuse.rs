@@ -5,10 +5,10 @@ use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 
 use felix_uring::cluster::ShardedSpec;
-use felix_uring::wire::client::ack::PublishOutcome;
 use serde_json::{json, Value};
 use tokio::runtime::Runtime;
 
+use super::undo::try_publish;
 use super::{Operator, S0};
 use crate::etcd::harness::{prepare, start};
 use crate::support::brokers::Brokers;
@@ -59,15 +59,6 @@ impl Relay {
     }
 }
 
-/// Publishes through node 0, and returns the offset if the record is acknowledged.
-fn publish(brokers: &Brokers, stream: &str) -> Option<u64> {
-    let work = async { client(brokers, 0).await.1.publish(stream, "r").await };
-    match Runtime::new().unwrap().block_on(work) {
-        PublishOutcome::Accepted { offset } => offset,
-        PublishOutcome::Failed(_) => None,
-    }
-}
-
 /// Sends a JSON request to node 0, and returns the answer.
 fn ask(brokers: &Brokers, name: &str, request: Value) -> Value {
     Runtime::new().unwrap().block_on(async {
@@ -106,17 +97,19 @@ fn a_removal_is_done_only_when_no_broker_can_acknowledge_writes() {
     // Node 0, cut off from etcd, learns from its peer that a stream or cache was removed, and stops serving only that
     // stream or cache.
     relay.cut();
-    assert_eq!(publish(&brokers, "alone"), Some(0));
+    assert_eq!(try_publish(&brokers, "alone", "r"), Some(0));
     assert_eq!(put_if(&brokers, "a", "absent".into()), Some(0));
     operator.change(&format!("remove {ALONE}"));
-    assert_eq!(publish(&brokers, "alone"), None);
+    assert_eq!(try_publish(&brokers, "alone", "r"), None);
     operator.change(&format!("remove {VALUES}"));
     assert_eq!(put_if(&brokers, "b", "absent".into()), None);
     operator.change(&format!("create {ALONE} --replicas 1"));
-    assert_eq!(publish(&brokers, "alone"), None);
-    assert_eq!(publish(&brokers, "kept"), Some(0));
+    assert_eq!(try_publish(&brokers, "alone", "r"), None);
+    assert_eq!(try_publish(&brokers, "kept", "r"), Some(0));
     relay.heal();
-    eventually("the new stream", || publish(&brokers, "alone").is_some());
+    eventually("the new stream", || {
+        try_publish(&brokers, "alone", "r").is_some()
+    });
 
     // A stream's removal stays pending while its leader is down: that broker might only be partitioned and still take
     // writes.
@@ -151,7 +144,7 @@ fn offsets_and_versions_of_an_earlier_use_match_nothing() {
         let (mut offset, mut version) = (None, None);
         for key in 0..count {
             eventually("a publish", || {
-                offset = publish(&brokers, "s0");
+                offset = try_publish(&brokers, "s0", "r");
                 offset.is_some()
             });
             eventually("a put", || {

@@ -17,7 +17,7 @@ use crate::support::{eventually, PATIENCE};
 const S1: &str = "stream/t1/default/s1";
 
 /// Publishes through node 0, and returns the offset if the record is acknowledged.
-fn try_publish(brokers: &Brokers, stream: &str, record: &str) -> Option<u64> {
+pub(super) fn try_publish(brokers: &Brokers, stream: &str, record: &str) -> Option<u64> {
     let work = async { client(brokers, 0).await.1.publish(stream, record).await };
     match Runtime::new().unwrap().block_on(work) {
         PublishOutcome::Accepted { offset } => offset,

@@ -13,7 +13,7 @@ use crate::support::brokers::{Brokers, FIRST};
 use crate::support::cache_client::{CacheClient, CACHE};
 use crate::support::client::{json_frame, json_request, Answers, Client, End, Stream};
 use crate::support::group_client::GroupClient;
-use crate::support::{within, PATIENCE};
+use crate::support::{now_s, within, PATIENCE};
 
 const SUBJECT: &str = "process-tests";
 /// The life of a token whose expiry a test waits for. The test has to open its streams meanwhile.
@@ -26,13 +26,6 @@ fn start(flags: &[&str]) -> Brokers {
         spec.extra_args
             .extend(flags.iter().map(|it| it.to_string()));
     })
-}
-
-fn now_s() -> u64 {
-    SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap()
-        .as_secs()
 }
 
 async fn sleep_until(second: u64) {
