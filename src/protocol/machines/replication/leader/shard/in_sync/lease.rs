@@ -52,7 +52,12 @@ impl<G: ReportGate> ShardLeader<G> {
             .map_or(now, |set| now + set.spec.lease / 2);
         let mut asks = false;
         for place in 0..self.spec.followers.len() {
-            if self.lacks_grant(place, soon) {
+            // A batch renews the lease too. It would wait behind a status, and for ever where an answer takes half a
+            // lease, since the next status is due as soon as one is answered.
+            let (main, cursor) = (&self.logs[0], &self.logs[0].cursors[place]);
+            let has_batch =
+                || cursor.next < main.synced && cursor.is_streaming(main, self.spec.generation);
+            if self.lacks_grant(place, soon) && !has_batch() {
                 let cursor = &mut self.logs[0].cursors[place];
                 asks |= cursor.in_flight() == 0
                     && !std::mem::replace(&mut cursor.exchange.must_ask, true);
