@@ -56,6 +56,9 @@ pub(super) struct StatusArgs {
     /// How long --wait waits
     #[arg(long, value_name = "TIME", default_value = "30m", requires = "wait", value_parser = parse_duration)]
     timeout: Duration,
+    /// After waiting this long, accept followers that only lag, as they do for good under more load than the links carry
+    #[arg(long, value_name = "TIME", requires = "wait", conflicts_with = "ready", value_parser = parse_duration)]
+    allow_lag_after: Option<Duration>,
     /// List followers, consumer groups and the slowest subscribers with their lag
     #[arg(long, conflicts_with_all = ["ready", "check", "wait"])]
     lag: bool,
@@ -141,7 +144,9 @@ pub(super) fn run(args: &StatusArgs, out: &mut dyn Write) -> Result<Exit, Comman
         await_fresh_reports(args.timeout);
     }
     let answers = loop {
-        let mut answers: Vec<_> = ports.iter().map(|port| one(args, port)).collect();
+        let allows_lag = (args.allow_lag_after).is_some_and(|after| started.elapsed() >= after);
+        let answers = ports.iter().map(|port| one(args, port, allows_lag));
+        let mut answers: Vec<_> = answers.collect();
         if let Some(trust) = &trust {
             add_refused_certificates(&mut answers, trust);
         }
@@ -218,7 +223,7 @@ fn resolve<'a>(
         })
 }
 
-fn one(args: &StatusArgs, port: &Port) -> Result<Answer, CommandError> {
+fn one(args: &StatusArgs, port: &Port, allows_lag: bool) -> Result<Answer, CommandError> {
     let addr = port.addr;
     if args.ready {
         let answer = port.get("/ready")?;
@@ -252,8 +257,23 @@ fn one(args: &StatusArgs, port: &Port) -> Result<Answer, CommandError> {
                 why: "/status is not JSON: is this a broker's admin address?",
             })
         })?;
-    value["problems"] = json!(problems(&value));
+    value["problems"] = if allows_lag {
+        json!(problems(&without_lag(&value)))
+    } else {
+        json!(problems(&value))
+    };
     Ok(Answer::Status(value))
+}
+
+/// The status that the broker would have if the followers that only lag had caught up.
+fn without_lag(status: &Value) -> Value {
+    let mut status = status.clone();
+    let gauge = |key: &str| status["metrics"][key].as_u64().unwrap_or(0);
+    let others = gauge("shards_under_replicated").saturating_sub(gauge("shards_lagging"));
+    if let Some(gauge) = status.pointer_mut("/metrics/shards_under_replicated") {
+        *gauge = others.into();
+    }
+    status
 }
 
 fn fetch_lag(port: &Port) -> Result<Value, CommandError> {
@@ -297,6 +317,7 @@ mod tests {
             check: false,
             wait: false,
             timeout: Duration::ZERO,
+            allow_lag_after: None,
             lag: false,
             admin: AdminArgs::default(),
             trust: TrustArgs::default(),
@@ -304,6 +325,21 @@ mod tests {
         let mut out = Vec::new();
         let result = run(&args, &mut out);
         (result, String::from_utf8(out).unwrap())
+    }
+
+    #[test]
+    fn allowing_lag_excuses_no_follower_that_is_down() {
+        let count = |lagging: u64| {
+            let metrics = json!({
+                "shards_without_quorum": 0, "shards_under_replicated": 5, "shards_lagging": lagging,
+            });
+            let status = json!({ "state": "ready", "metrics": metrics });
+            [
+                problems(&status).len(),
+                problems(&without_lag(&status)).len(),
+            ]
+        };
+        assert_eq!([count(5), count(4)], [[1, 0], [1, 1]]);
     }
 
     #[test]

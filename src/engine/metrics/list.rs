@@ -270,6 +270,7 @@ metrics! {
     /// What is wrong with one core's shards, how busy it is, and how its disk does.
     HealthMetrics {
         gauge shards_under_replicated "shards_under_replicated" "Shards led here with a follower that is not caught up.";
+        gauge shards_lagging "shards_lagging" "Under-replicated shards whose followers all work, and only lag.";
         gauge shards_without_quorum "shards_without_quorum" "Shards led here without a working majority.";
         gauge shard_failures "shard_failures" "Entries of `failures` in /status.";
         gauge stream_records "stream_records" "Records that streams hold here.";

@@ -18,6 +18,7 @@ impl Leader {
         is_reachable: impl Fn(&NodeId) -> bool,
     ) -> Vec<FollowerLag> {
         let (mut all, mut under_replicated, mut without_quorum) = (Vec::new(), 0, 0);
+        let mut lagging = 0;
         for led in self.shards.values() {
             let (mut replicas, mut working, mut caught_up) = (1, 1, 1);
             let state = state_of(&cx.routes, &led.shard);
@@ -32,6 +33,7 @@ impl Leader {
                 all.push(follower);
             }
             under_replicated += u64::from(caught_up < replicas);
+            lagging += u64::from(caught_up < replicas && working == replicas);
             without_quorum += u64::from(working <= replicas / 2);
             for (&(_, log), reported) in led.logs.iter().zip(&led.reported_tails) {
                 reported.set(Some(cx.storage.durable_tail(log)));
@@ -39,6 +41,7 @@ impl Leader {
         }
         let health = cx.state.metrics().health(cx.index.into());
         health.shards_under_replicated.set(under_replicated);
+        health.shards_lagging.set(lagging);
         health.shards_without_quorum.set(without_quorum);
         all
     }
