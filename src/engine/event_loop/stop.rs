@@ -1,5 +1,7 @@
 //! The end of a core: when nothing is owed any more, or all that is left is cut and named.
 
+use felix_uring_protocol::machines::replication::types::log_word;
+
 use super::EventLoop;
 use crate::event_loop::host::{Host, Storage};
 
@@ -40,9 +42,10 @@ impl<H: Host> EventLoop<H> {
         ]
     }
 
-    /// The core was cut, or has drained.
+    /// The core was cut, or has drained and left its in-sync replicas with all that it has acknowledged.
     pub fn is_finished(&self) -> bool {
-        self.must_cut || (self.cx.is_draining && self.is_idle())
+        let is_replicated = || self.leader.unreplicated().next().is_none();
+        self.must_cut || (self.cx.is_draining && self.is_idle() && is_replicated())
     }
 
     /// What would be cut if the core stopped now, one line for each kind.
@@ -59,6 +62,13 @@ impl<H: Host> EventLoop<H> {
                 let to = end - 1;
                 lines.push(format!("{shard}: records {from} to {to} not durable"));
             }
+        }
+        for (shard, log, offsets) in self.leader.unreplicated() {
+            let (log, first, last) = (log_word(log), offsets.start, offsets.end - 1);
+            lines.push(format!(
+                "{shard}: acknowledged records {first} to {last} of its {log} log have not reached an in-sync replica, \
+                 and are lost if that takes over; save them with `felix-uring log dump` before this broker starts again"
+            ));
         }
         lines
     }

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use felix_uring_protocol::catalog::etcd::key::Key;
+use felix_uring_protocol::catalog::etcd::planner::HeldBack;
 use felix_uring_protocol::ids::{Generation, ShardId};
 use serde_json::{json, Value};
 
@@ -79,6 +80,7 @@ pub struct SharedState {
     cores: Vec<Mutex<Option<Published>>>,
     catalog: Mutex<Option<CatalogSnapshot>>,
     member: Mutex<Option<MemberSnapshot>>,
+    held_back: Mutex<Vec<HeldBack>>,
     pub notices: super::notices::Notices,
     pub routing: super::routing::Routing,
     inquiries: Mutex<Inquiries>,
@@ -129,6 +131,7 @@ impl SharedState {
             cores,
             catalog: Mutex::new(None),
             member: Mutex::new(None),
+            held_back: Mutex::default(),
             notices: Default::default(),
             routing: Default::default(),
             inquiries: Mutex::default(),
@@ -259,12 +262,19 @@ impl SharedState {
         *lock(&self.member) = Some(snapshot);
     }
 
+    /// On the planner: the brokers that wait to lead their shards again.
+    #[doc(hidden)]
+    pub fn publish_held_back(&self, brokers: &[HeldBack]) {
+        brokers.clone_into(&mut lock(&self.held_back));
+    }
+
     fn catalog_status(&self) -> Value {
         let mut status = json!(*lock(&self.catalog));
         if let Value::Object(fields) = json!(*lock(&self.member)) {
             for (key, value) in fields {
                 status[key] = value;
             }
+            status["held_back"] = json!(*lock(&self.held_back));
         }
         status
     }

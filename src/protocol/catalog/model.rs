@@ -241,10 +241,18 @@ pub struct Catalog {
     pub(super) by_hand: ByHandMap,
     /// Shards that their leader must not serve yet. The broker's own safety checks set this, never a catalog file.
     pub(super) withheld: HashSet<ShardId>,
+    /// The broker for which this catalog was made is handing its shards over before a stop.
+    pub(super) is_stopping: bool,
     pub(super) view: Option<Arc<View>>,
 }
 
 impl Catalog {
+    /// With etcd: whether the broker that uses this catalog has been told to stop. It knows that before etcd does.
+    #[doc(hidden)]
+    pub fn is_stopping(&self) -> bool {
+        self.is_stopping
+    }
+
     /// The view of etcd that this catalog was built from. Its in-sync replicas may have changed since.
     #[doc(hidden)]
     pub fn view(&self) -> Option<&View> {

@@ -166,6 +166,7 @@ fn read_root(
         by_hand,
         view: None,
         withheld: HashSet::new(),
+        is_stopping: false,
     }
 }
 

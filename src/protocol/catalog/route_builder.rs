@@ -125,7 +125,9 @@ impl RouteBuilder {
 fn has_same_brokers(a: &Catalog, b: &Catalog) -> bool {
     let is_same =
         |(a, b): (&View, &View)| a.cluster == b.cluster && a.nodes == b.nodes && a.live == b.live;
-    a.withheld == b.withheld && a.view().zip(b.view()).is_some_and(is_same)
+    a.withheld == b.withheld
+        && a.is_stopping == b.is_stopping
+        && a.view().zip(b.view()).is_some_and(is_same)
 }
 
 fn last_write(view: &View, name: &Name) -> Revision {

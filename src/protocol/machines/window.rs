@@ -30,6 +30,14 @@ pub struct Start {
     delivered_bytes: u64,
 }
 
+impl Start {
+    #[doc(hidden)]
+    #[inline]
+    pub fn at(self) -> MonoTime {
+        self.at
+    }
+}
+
 impl Window {
     pub fn new(first_bytes: usize, min_bytes: usize, goal: Duration) -> Self {
         Self {

@@ -18,6 +18,8 @@ pub mod member;
 pub mod nesting;
 pub mod notice;
 pub mod placement;
+#[doc(hidden)]
+pub mod planned;
 pub mod planner;
 #[doc(hidden)]
 pub mod rebalance;

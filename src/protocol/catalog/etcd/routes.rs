@@ -68,6 +68,7 @@ impl View {
                 .and_then(|cluster| cluster.name.clone()),
             by_hand: Default::default(),
             withheld: Default::default(),
+            is_stopping: false,
             view: Some(self.shared()),
         }
     }

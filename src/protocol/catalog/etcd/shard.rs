@@ -183,6 +183,7 @@ impl ShardState {
         self.generation == other.generation
             && self.successor == other.successor
             && self.goal == other.goal
+            && self.is_balancing() == other.is_balancing()
     }
 
     pub(super) fn check(&self) -> Result<(), String> {

@@ -212,7 +212,12 @@ impl Membership {
     pub(super) fn hand_over(&self, patience: Duration, signals: &Signals) {
         self.state.hold(HOLD, "handing over before a stop");
         if !self.finish(Stage::HandOver, patience, || signals.received() > 1) {
-            tracing::warn!("not every shard was handed over in time; the rest fails over");
+            let checkpoint = self.reports.borrow().checkpoint.clone();
+            let waits = checkpoint.map(|it| it.view.waits().join("; "));
+            tracing::warn!(
+                waits,
+                "not every shard was handed over in time; the rest fails over"
+            );
         }
     }
 

@@ -325,6 +325,7 @@ impl Driver {
         metrics.catalog_trouble.set(report.trouble.is_some().into());
         metrics.catalog_revision.set(member.view().revision);
         metrics.catalog_planner.set(member.is_planner().into());
+        self.state.publish_held_back(member.held_back());
         self.state.publish_member(MemberSnapshot {
             storage: member.storage(),
             revision: member.view().revision,

@@ -1,6 +1,6 @@
 //! With a catalog on etcd, requests wait briefly for a shard that is opening, is being handed over
-//! or lacks its lease, and writes for a `quorum` shard that is still on one disk. One that is refused
-//! here has not been applied.
+//! or lacks its lease. Writes also wait for a follower that a stop, drain or move needs, and for a `quorum`
+//! shard that is still on one disk. One that is refused here has not been applied.
 //!
 //! Bounds: [`MAX_HELD`] and [`MAX_HELD_BYTES`] for a core, which tenants share, and [`MAX_WAIT`].
 
@@ -20,7 +20,7 @@ use felix_uring_protocol::wire::internal::BackupOp;
 use super::shard_state::state_of;
 use super::{Leader, LedShard};
 use crate::event_loop::context::{Context, Failure, ReadRequest, Request, StreamOp, Ticket, Work};
-use crate::event_loop::host::Host;
+use crate::event_loop::host::{Host, Storage};
 
 const MAX_HELD: usize = 65_536;
 const MAX_HELD_BYTES: usize = 64 << 20;
@@ -119,6 +119,8 @@ pub(super) struct OlderReleases {
 pub(super) struct HeldQueue {
     requests: Vec<(Ticket, Request)>,
     tenant: Tenant,
+    /// Some of the requests are no writes, and so do not wait for a follower to catch up.
+    has_others: bool,
     /// All are refused together then, so that none overtakes a refused one.
     pub until: Option<MonoTime>,
 }
@@ -159,6 +161,7 @@ impl Held {
         self.count.take(tenant, 1);
         self.bytes.take(tenant, bytes);
         queue.tenant = tenant;
+        queue.has_others |= !request.work.is_client_write();
         cx.start_waiting(&mut request);
         queue.requests.push((ticket, request));
         queue.until.get_or_insert(cx.mono + MAX_WAIT);
@@ -245,13 +248,35 @@ impl LedShard {
         }
     }
 
+    /// Whether writers have to wait for a follower that a planned change needs.
+    #[inline]
+    fn holds_writes<H: Host>(&self, cx: &Context<H>) -> bool {
+        let end = self.machine.as_ref().and_then(|it| it.write_end());
+        end.is_some_and(|end| cx.storage.tail(self.main_log()) >= end)
+    }
+
+    /// Whether a request has to queue even if its shard meets its need.
+    #[inline]
+    fn must_queue<H: Host>(&self, cx: &Context<H>, work: &Work, need: Need) -> bool {
+        let queue = &self.held[need as usize];
+        if self.holds_writes(cx) {
+            // Reads and consumers pass the writes that wait for a follower.
+            work.is_client_write() || queue.has_others
+        } else {
+            queue.until.is_some()
+        }
+    }
+
     /// Lets held requests go on, or refuses them.
     pub(super) fn review_held<H: Host>(&mut self, cx: &mut Context<H>, held: &mut Held) {
+        let released_before = held.released.len();
         for need in Need::ALL {
             let Some(until) = self.held[need as usize].until else {
                 continue;
             };
-            if self.meets(cx, need) {
+            // Writes that are released together with other requests queue again, in their order.
+            let can_go_on = !self.holds_writes(cx) || self.held[need as usize].has_others;
+            if can_go_on && self.meets(cx, need) {
                 held.release(cx, &mut self.held[need as usize]);
             } else if cx.mono >= until
                 || self.dispute().is_some()
@@ -261,6 +286,10 @@ impl LedShard {
             } else if let (Need::Lease, Some(machine)) = (need, &mut self.machine) {
                 machine.renew_lease(cx.lease_time());
             }
+        }
+        // These may have queued again after an earlier release, and must stay ahead of the rest of that.
+        if released_before > 0 {
+            held.released.rotate_left(released_before);
         }
     }
 }
@@ -308,7 +337,7 @@ impl Leader {
         }
         // Held only for its generation, it would be overtaken by requests that have the present one.
         request.generation = led.assignment.generation;
-        if led.held[need as usize].until.is_none() && led.meets(cx, need) {
+        if !led.must_queue(cx, &request.work, need) && led.meets(cx, need) {
             // Written, it would end in a timeout and yet hold its key against everybody.
             if is_conditional_write(&request.work)
                 && led.machine.as_ref().is_some_and(|it| it.lacks_majority())

@@ -260,6 +260,7 @@ impl Leader {
                 };
                 led.followers = led.assignment.followers.iter().map(follower).collect();
                 led.epoch += 1;
+                led.update_plans(cx, &self.speeds);
                 self.run(cx, id);
             }
             Err(refusal) => {
@@ -320,6 +321,7 @@ impl Leader {
         if cx.is_on_etcd() {
             self.check_storage(cx, is_full);
             self.expire_writes_to_one_disk(cx);
+            self.compare_speeds(cx);
             self.log_changes();
             let wait = takeover_wait(cx.limits.lease, true);
             self.followed_at.retain(|_, at| cx.mono < *at + wait);

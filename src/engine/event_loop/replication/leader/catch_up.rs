@@ -126,7 +126,8 @@ impl Leader {
         }
     }
 
-    /// `None` unless the fetch is catch-up. Commits and leases wait for a follower without which there is no majority.
+    /// `None` unless the fetch is catch-up. Commits and leases wait for a follower without which there is no majority,
+    /// and writers for one that a stop, drain or move needs.
     fn pace_of(&mut self, fetch: &Fetch) -> Option<&mut Pace> {
         let origin = &fetch.origin;
         let led = self.shards.get_mut(origin.led)?;
@@ -136,8 +137,9 @@ impl Leader {
             .filter(|cursor| cursor.phase() == CursorPhase::Shipping)
             .filter(|cursor| cursor.position() > Some(fetch.from));
         let has_majority = ahead.count() >= led.followers.len().div_ceil(2);
+        let is_needed = !has_majority || machine.awaits(origin.follower);
         let follower = &mut led.followers[usize::from(origin.follower.0)];
-        (has_majority && is_main(origin.log)).then_some(&mut follower.pace)
+        (!is_needed && is_main(origin.log)).then_some(&mut follower.pace)
     }
 
     pub(crate) fn has_held_batches(&self) -> bool {

@@ -319,6 +319,10 @@ impl Leader {
         } else {
             0
         };
+        if done_bytes > 0 {
+            self.speeds
+                .on_answer(first.broker, first.start.at(), cx.mono);
+        }
         let broker = self.shipping.wake(first.broker);
         let in_flight_bytes = broker.queue.in_flight_bytes();
         broker

@@ -30,6 +30,7 @@ mod ship;
 mod stream;
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 
 use felix_uring_protocol::catalog::etcd::disks::CoreDisk;
@@ -37,7 +38,7 @@ use felix_uring_protocol::catalog::{NameMap, NameSet, ShardRoute};
 use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
 use felix_uring_protocol::machines::ownership::{Owner, Serving, ShardView};
 use felix_uring_protocol::machines::replication::leader::{
-    Dispute, FollowerIdx, OpeningPhase, QuorumWaits, ShardEvent, ShardLeader, ShownMark,
+    Dispute, FollowerIdx, OpeningPhase, QuorumWaits, ShardEvent, ShardLeader, ShownMark, Speeds,
 };
 use felix_uring_protocol::machines::shares::Tenant;
 use felix_uring_protocol::machines::MonoTime;
@@ -79,6 +80,8 @@ pub(crate) struct Leader {
     /// When this broker last heard from the leaders of shards that it has just stopped following.
     followed_at: NameMap<Arc<ShardId>, MonoTime>,
     unreachable: NameSet<NodeId>,
+    /// By the index of a broker in `shipping`.
+    speeds: Speeds,
     /// Shards closed for a hand-over that had an input in this turn.
     draining: NameSet<u64>,
     numbers: shard_state::ProposalNumbers,
@@ -243,6 +246,14 @@ impl Leader {
             .flat_map(|led| &led.waits)
             .map(QuorumWaits::len)
             .sum()
+    }
+
+    /// The records that may have been acknowledged, and that an in-sync replica lacks.
+    pub(crate) fn unreplicated(&self) -> impl Iterator<Item = (&ShardId, ReplicaLog, Range<u64>)> {
+        self.shards.values().flat_map(|led| {
+            let logs = led.machine.iter().flat_map(ShardLeader::unreplicated);
+            logs.map(|(log, offsets)| (&*led.shard, log, offsets))
+        })
     }
 
     /// The next log of which readers may see more.

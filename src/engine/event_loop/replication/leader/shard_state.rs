@@ -9,7 +9,9 @@ use felix_uring_protocol::catalog::etcd::notice::{Notice, Proposal, ProposalId, 
 use felix_uring_protocol::catalog::etcd::shard::ShardState;
 use felix_uring_protocol::catalog::{Consistency, NameSet, RouteTable};
 use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
-use felix_uring_protocol::machines::replication::leader::{FollowerFacts, InSyncSpec, ShardLeader};
+use felix_uring_protocol::machines::replication::leader::{
+    FollowerFacts, FollowerIdx, InSyncSpec, ShardLeader, Speeds,
+};
 
 use super::{Leader, LedShard};
 use crate::event_loop::context::{shard_of, Context};
@@ -78,6 +80,19 @@ impl ProposalNumbers {
 }
 
 impl LedShard {
+    /// Tells the machine of the stops, drains and moves that concern the shard, and which followers are the faster ones.
+    pub(super) fn update_plans<H: Host>(&mut self, cx: &Context<H>, speeds: &Speeds) {
+        let catalog = cx.routes.catalog();
+        let (Some(machine), Some(view)) = (&mut self.machine, catalog.view()) else {
+            return;
+        };
+        if let Some(state) = view.shards.get(&self.shard) {
+            machine.on_planned_change(view.planned_change(state, catalog.is_stopping()));
+        }
+        let broker = |follower: FollowerIdx| self.followers[usize::from(follower.0)].broker;
+        machine.on_speeds(|one, other| speeds.is_faster(broker(one), broker(other)));
+    }
+
     /// The error says why this broker's log is unfit to lead (I54).
     pub(super) fn in_sync_spec<H: Host>(
         &self,
@@ -155,6 +170,27 @@ impl Leader {
         let facts = facts_of(&cx.routes, &self.unreachable, &led.shard);
         if let Some((machine, facts)) = led.machine.as_mut().zip(facts) {
             machine.on_facts(facts);
+        }
+        led.update_plans(cx, &self.speeds);
+    }
+
+    /// Passes on which brokers have become clearly faster than others. A shard acts on that at its next input, so idle
+    /// shards write nothing to etcd.
+    pub(super) fn compare_speeds<H: Host>(&mut self, cx: &Context<H>) {
+        let changed = self.speeds.on_time(cx.mono);
+        if changed.is_empty() {
+            return;
+        }
+        for (one, other) in changed {
+            if self.speeds.is_faster(one, other) {
+                let [faster, slower] = [one, other].map(|at| &self.shipping.brokers[at].node);
+                tracing::info!(%faster, %slower, "one follower answers much sooner than another, and is preferred as in-sync replica");
+            }
+        }
+        for id in self.shards.tokens() {
+            if let Some(led) = self.shards.get_mut(id) {
+                led.update_plans(cx, &self.speeds);
+            }
         }
     }
 

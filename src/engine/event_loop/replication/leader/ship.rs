@@ -64,7 +64,7 @@ pub(super) struct Shipping {
 }
 
 pub(super) struct Broker {
-    node: NodeId,
+    pub node: NodeId,
     pub queue: ReplicationQueue<(u64, FollowerIdx)>,
     is_woken: bool,
     has_timer: bool,

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use super::disks::{CoreDisk, Disks};
 use super::notice::{Notice, ProposalId};
-use super::planner::{Planner, Presence};
+use super::planner::{HeldBack, Planner, Presence};
 use super::shard::min_in_sync;
 use super::store::{Body, Health, Request, Response, Revision, Step, StoreError};
 use super::values::{Id, Node};
@@ -41,6 +41,8 @@ const QUICK_RETRIES: u32 = 8;
 /// How often the planner runs while the view is unchanged, so that its timeouts fire.
 const PLAN_PERIOD: Duration = Duration::from_millis(500);
 const HEALTH_PERIOD: Duration = Duration::from_secs(5);
+/// How long a stop waits for an etcd that does not answer. That covers a request to a dead member, and an election.
+const OUTAGE_PATIENCE: Duration = Duration::from_secs(4);
 
 #[derive(Debug, Clone)]
 pub struct MemberConfig {
@@ -207,6 +209,7 @@ impl Member {
     /// The catalog for the cores. It lets this broker lead no shard until the broker has registered.
     pub fn catalog(&self) -> Arc<Catalog> {
         let mut catalog = self.view.catalog(self.config.source.clone());
+        catalog.is_stopping = self.is_stopping();
         for (id, state) in &self.view.shards {
             if state.leader.node == self.config.me && !self.may_lead(state) {
                 catalog.withheld.insert(id.clone());
@@ -216,7 +219,7 @@ impl Member {
     }
 
     /// After [`stop`](Self::stop): whether this broker is no longer leader or in-sync replica of any shard in which
-    /// another broker could replace it.
+    /// another broker could replace it, or etcd is unusable for longer than a stop can wait.
     pub fn is_drained(&self) -> bool {
         let (view, me) = (&self.view, &self.config.me);
         let is_needed = view.served_shards().any(|(id, state)| {
@@ -228,7 +231,21 @@ impl Member {
                 && view.is_present(&state.leader)
                 && active.count() > min_in_sync(state.replicas.len())
         });
-        !is_needed || !view.is_running() || self.trouble.is_some()
+        let is_hopeless = |(trouble, since): &(Trouble, MonoTime)| match trouble {
+            Trouble::Store(StoreError::Unavailable(_)) => self.now >= *since + OUTAGE_PATIENCE,
+            _ => true,
+        };
+        !is_needed || !view.is_running() || self.trouble.as_ref().is_some_and(is_hopeless)
+    }
+
+    /// If this broker is the planner: the brokers that wait to lead their shards again, and why.
+    #[doc(hidden)]
+    pub fn held_back(&self) -> &[HeldBack] {
+        if self.is_planner() {
+            self.planner.held_back()
+        } else {
+            &[]
+        }
     }
 
     /// Sets the pace of each core's disk. It does not come as a notice, because a stalled disk may block its core.

@@ -73,6 +73,11 @@ impl Member {
     /// Asks the other brokers to take over this broker's leaderships; see [`is_drained`](Self::is_drained).
     pub fn stop(&mut self) {
         self.registration.life = Life::Stopping;
+        self.routes_changed |= self.has_registered();
+    }
+
+    pub(super) fn is_stopping(&self) -> bool {
+        self.registration.life != Life::Running
     }
 
     /// Ends the registration, once the cores have stopped.
@@ -192,7 +197,7 @@ impl Member {
             storage: self.config.storage,
             process: self.config.process,
             started_s: self.config.started_s,
-            stopping: self.registration.life != Life::Running,
+            stopping: self.is_stopping(),
             suspects: BTreeMap::new(),
             rejects: None,
             disks,

@@ -161,15 +161,25 @@ impl Leaders {
         facts.choose_leaders(self, Some(self.turn), |id, node| {
             !waiting.contains(node)
                 && has_run_for(node, pause)
-                && !self.is_backing_off(id, node, pause, facts.now)
+                && self
+                    .backoff_left(id, node, return_after, facts.now)
+                    .is_zero()
         })
     }
 
-    fn is_backing_off(&self, id: &ShardId, node: &NodeId, first: Duration, now: MonoTime) -> bool {
+    /// How much longer the broker must not be given a shard that it has lost by faults.
+    pub(super) fn backoff_left(
+        &self,
+        id: &ShardId,
+        node: &NodeId,
+        return_after: Duration,
+        now: MonoTime,
+    ) -> Duration {
+        let first = return_after.min(DISKS_ARE_KNOWN);
         let setbacks = self.setbacks.get(id).and_then(|brokers| brokers.get(node));
-        setbacks.is_some_and(|setbacks| {
+        setbacks.map_or(Duration::ZERO, |setbacks| {
             let backoff = first.saturating_mul(BACKOFF_FACTOR.saturating_pow(setbacks.count - 1));
-            now.since(setbacks.at) < backoff.min(MAX_BACKOFF)
+            (setbacks.at + backoff.min(MAX_BACKOFF)).since(now)
         })
     }
 
@@ -370,15 +380,12 @@ impl Facts<'_> {
 
     /// Whether the leader's broker is going away, or its replica is all that a move has left to drop.
     pub(super) fn must_hand_over(&self, state: &ShardState) -> bool {
-        let target = state.target();
-        let is_filled = target.iter().all(|node| state.replicas.contains(node));
-        !self.view.is_active(&state.leader.node)
-            || (is_filled && !target.contains(&state.leader.node))
+        !self.view.is_active(&state.leader.node) || state.drops_leader()
     }
 }
 
 impl View {
-    fn return_after(&self) -> Option<Duration> {
+    pub(super) fn return_after(&self) -> Option<Duration> {
         self.cluster.as_ref()?.limits.return_after()
     }
 

@@ -8,6 +8,7 @@
 mod core_tests;
 #[cfg(test)]
 mod even_tests;
+mod held_back;
 mod leaders;
 mod moves;
 mod presence;
@@ -28,6 +29,8 @@ use super::view::{Versioned, View};
 use crate::catalog::Consistency;
 use crate::ids::{Generation, NodeId, ShardId};
 use crate::time::MonoTime;
+#[doc(hidden)]
+pub use held_back::HeldBack;
 use leaders::Leaders;
 pub(super) use leaders::STAND_INS;
 use moves::{Moves, Timers};
@@ -43,6 +46,7 @@ pub struct Planner {
     timers: Timers,
     leaders: Leaders,
     slow_leaders: SlowLeaders,
+    held_back: Vec<HeldBack>,
     /// When each removal's grace period ends. A new planner restarts the periods instead of trusting wall clocks, so
     /// that none ends early.
     grace_ends: BTreeMap<(Name, Generation), MonoTime>,
@@ -69,6 +73,7 @@ impl Planner {
         };
         self.slow_leaders.begin_round(now);
         self.leaders.begin_round(facts);
+        self.find_held_back(facts);
         let mut moves = Moves::new(facts, &cluster.limits, &mut self.timers, &mut self.leaders);
         let (mut first, mut second, mut rest) = (Vec::new(), Vec::new(), Vec::new());
         let mut slots = None;
@@ -96,7 +101,8 @@ impl Planner {
                     }
                     continue;
                 }
-                if let Some(next) = moves.next(id, state, spec) {
+                if let Some(mut next) = moves.next(id, state, spec) {
+                    next.set_balancing(state.is_balancing() && next.goal == state.goal);
                     let step = Step::put(&Key::Shard(id.clone()), state.revision, &next);
                     rest.push(facts.relying_on(step, &next.joining));
                 }

@@ -238,7 +238,11 @@ impl<'a> Moves<'a> {
         successor: &NodeId,
     ) -> Option<ShardState> {
         if self.facts.can_take_over(id, state, successor) {
-            if self.elapsed(id, Timer::HandingOver(state.generation)) < HANDOVER_TIMEOUT {
+            // For a stop no other replica would be quicker, and a new attempt would cost time.
+            let is_best = state.is_in_sync(successor)
+                && (self.facts.view.live.get(&state.leader.node)).is_some_and(|live| live.stopping);
+            if is_best || self.elapsed(id, Timer::HandingOver(state.generation)) < HANDOVER_TIMEOUT
+            {
                 return None;
             }
             self.elapsed(id, Timer::HandOverFailed);

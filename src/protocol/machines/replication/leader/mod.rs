@@ -31,6 +31,7 @@ mod opening;
 mod pace;
 mod readers;
 mod shard;
+mod speed;
 mod status;
 mod verify;
 mod waits;
@@ -50,5 +51,7 @@ pub use shard::{
     takeover_wait, FollowerFacts, FollowerIdx, HaltedReplica, InSyncSpec, RebuildSlots, ShardEvent,
     ShardLeader, ShardSpec, Stuck,
 };
+#[doc(hidden)]
+pub use speed::Speeds;
 pub use verify::Dispute;
 pub use waits::QuorumWaits;

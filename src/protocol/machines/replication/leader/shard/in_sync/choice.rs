@@ -8,6 +8,8 @@ use crate::machines::MonoTime;
 /// How long a follower that was slow stays on probation. Meanwhile, being in another zone or rack than the leader is
 /// not enough to bring it back into the in-sync set.
 const PROBATION: Duration = Duration::from_secs(60);
+/// The probation of a follower that usually answers clearly sooner than the in-sync replica in its place.
+const SHORT_PROBATION: Duration = Duration::from_secs(10);
 /// Commits pause for at most `HOLD` to let a follower reach the commit offset. Pauses start at least `HOLD_PERIOD`
 /// apart.
 const HOLD: Duration = Duration::from_millis(500);
@@ -26,6 +28,7 @@ pub(super) struct Rank {
     is_inactive: bool,
     is_on_probation: bool,
     crowding: (usize, usize),
+    faster_followers: usize,
     is_new: bool,
     is_incomplete: bool,
     place: usize,
@@ -52,7 +55,7 @@ impl Follower {
     }
 
     /// `None` if the follower must not be in the in-sync set, even if the set is then too small for a majority.
-    fn rank(&self, place: usize, is_quorum: bool) -> Option<Rank> {
+    fn rank(&self, place: usize, is_quorum: bool, is_any_stuck: bool) -> Option<Rank> {
         let Self {
             facts, progress, ..
         } = self;
@@ -61,12 +64,15 @@ impl Follower {
         // With `leader` consistency, writes go on without followers, so the commit offset may lag far behind the tail.
         // Reaching the commit offset (`is_complete`) is then not enough to join the set: a follower must also keep up
         // with the tail (`is_near`).
-        let is_dropped = !is_quorum && (facts.is_absent || progress.is_failing);
+        // A follower that stops together with its leader may never get the last records, so it must not be promoted.
+        let is_left_behind = self.role.stops_too && !progress.is_near;
+        let is_dropped = !is_quorum && (facts.is_absent || progress.is_failing || is_left_behind);
         let is_candidate = !is_down && (progress.is_near || (is_quorum && progress.is_complete));
         let is_barred = facts.is_joining || self.is_lost || is_dropped;
         (!is_barred && (!is_new || is_candidate)).then_some(Rank {
             is_down,
-            is_slow: progress.is_slow,
+            // A drain would never end if its broker took the place of a follower that is only slow.
+            is_slow: progress.is_slow || (self.role.is_departing && !is_any_stuck),
             is_absent: facts.is_absent,
             is_not_successor: !facts.is_successor,
             is_full: facts.is_full,
@@ -74,6 +80,7 @@ impl Follower {
             is_inactive: facts.is_inactive,
             is_on_probation: is_new && progress.slow_at.is_some(),
             crowding: facts.crowding,
+            faster_followers: self.faster_followers,
             is_new,
             is_incomplete: is_new && !progress.is_complete,
             place,
@@ -106,13 +113,20 @@ impl InSync {
 
     fn choose_anew(&mut self, is_quorum: bool, now: MonoTime) -> bool {
         self.ranking.clear();
+        let is_any_stuck = !self.change.departing.is_empty() && self.has_stuck_follower(now);
+        let slowest_named = self.named().map(|it| it.faster_followers).max();
         for place in 0..self.followers.len() {
             let slow_at = self.followers[place].progress.slow_at;
-            if slow_at.is_some_and(|at| self.is_due(at + PROBATION, now)) {
+            let probation = if Some(self.followers[place].faster_followers) < slowest_named {
+                SHORT_PROBATION
+            } else {
+                PROBATION
+            };
+            if slow_at.is_some_and(|at| self.is_due(at + probation, now)) {
                 self.followers[place].progress.slow_at = None;
             }
             let follower = &mut self.followers[place];
-            match follower.rank(place, is_quorum) {
+            match follower.rank(place, is_quorum, is_any_stuck) {
                 Some(rank) => self.ranking.push(rank),
                 None => self.must_report |= follower.listed.take().is_some(),
             }

@@ -56,9 +56,11 @@ impl InSync {
         let is_asked = self.followers.iter().any(|it| it.facts.is_successor);
         let step = match step {
             Step::Idle if is_open && self.ready_successor().is_some() => {
-                // The successor will serve at once, so earlier leaders' leases must have expired
-                // first.
-                if !self.is_due(until.max(self.spec.serves_from), now) {
+                // A pause would waste the moment for which the writers were slowed.
+                let is_caught_up = self.lag_limit.as_ref().is_some_and(|it| it.is_caught_up());
+                let pause_ends = if is_caught_up { now } else { until };
+                // The successor will serve at once, so earlier leaders' leases must have expired first.
+                if !self.is_due(pause_ends.max(self.spec.serves_from), now) {
                     return;
                 }
                 self.is_due(now + TIMEOUT, now);

@@ -12,9 +12,11 @@
 //!   conditional writes.
 //! * I29: no log of an in-sync follower is rebuilt or bootstrapped.
 
+mod backpressure;
 mod choice;
 mod conditional;
 mod hand_over;
+mod lag_limit;
 mod lease;
 mod progress;
 mod start;
@@ -24,12 +26,15 @@ use std::time::Duration;
 
 use super::{FollowerIdx, ReportGate, ShardEvent, ShardLeader};
 use crate::catalog::etcd::notice::Proposed;
+use crate::catalog::etcd::planned::PlannedChange;
 use crate::catalog::etcd::shard::{min_in_sync, Replica};
 use crate::catalog::etcd::values::Id;
 use crate::ids::{Generation, NodeId};
 use crate::machines::replication::leader::halt::HaltReason;
 use crate::machines::MonoTime;
+use backpressure::Role;
 use hand_over::HandOver;
+use lag_limit::LagLimit;
 use progress::{Offsets, Progress};
 
 pub use lease::takeover_wait;
@@ -74,6 +79,9 @@ pub struct InSyncSpec {
 #[derive(Debug, Clone, Default, PartialEq)]
 struct Follower {
     facts: FollowerFacts,
+    role: Role,
+    /// How many of the shard's other followers answer clearly sooner.
+    faster_followers: usize,
     progress: Progress,
     /// `Some` if the latest report lists the follower; the inner value is its storage id.
     listed: Option<Option<Id>>,
@@ -108,6 +116,10 @@ pub(super) struct InSync {
     /// When commits were last paused for a follower to catch up.
     held_at: Option<MonoTime>,
     hand_over: HandOver,
+    change: PlannedChange,
+    lag_limit: Option<LagLimit>,
+    /// No report of this leader with a majority has been stored yet, although followers have been running all along.
+    is_starting: bool,
     /// Why the broker's storage is unfit to lead.
     fault: Option<String>,
     has_refused: bool,
@@ -202,6 +214,7 @@ impl<G: ReportGate> ShardLeader<G> {
         let is_leading = self.opening.is_leading();
         if is_leading {
             self.track_progress(&mut set, now, heard_at);
+            self.review_backpressure(&mut set, now);
             set.review_hand_over(self.is_open(), now);
         }
         if is_leading && (self.is_open() || self.may_report_first(&mut set, now)) {
@@ -259,6 +272,7 @@ impl<G: ReportGate> ShardLeader<G> {
             follower.is_lost &= follower.is_named;
         }
         set.is_short = set.named().count() < set.minimum;
+        set.is_starting &= set.is_short;
         if self.opening.open() {
             self.events.push_back(ShardEvent::Opened);
         }
@@ -288,6 +302,20 @@ impl<G: ReportGate> ShardLeader<G> {
         let counted = set.followers.iter().filter(|it| !it.facts.is_joining);
         set.minimum = min_in_sync(1 + counted.count());
         self.in_sync = Some(set);
+    }
+
+    /// Refreshes which followers answer clearly sooner than others: `is_faster(a, b)` says that of `a` and `b`.
+    #[doc(hidden)]
+    pub fn on_speeds(&mut self, is_faster: impl Fn(FollowerIdx, FollowerIdx) -> bool) {
+        let Some(set) = &mut self.in_sync else {
+            return;
+        };
+        let all = (0..set.followers.len() as u16).map(FollowerIdx);
+        for (follower, index) in set.followers.iter_mut().zip(all.clone()) {
+            let faster = all.clone().filter(|other| is_faster(*other, index)).count();
+            set.is_choice_settled &= follower.faster_followers == faster;
+            follower.faster_followers = faster;
+        }
     }
 
     /// Requests a status again from the followers known to have damage, unless they are being rebuilt. One of an older
@@ -345,9 +373,11 @@ impl<G: ReportGate> ShardLeader<G> {
     pub fn is_filling(&self, follower: FollowerIdx) -> bool {
         let (place, set) = (usize::from(follower.0), self.in_sync.as_ref());
         set.is_some_and(|set| set.followers[place].facts.is_joining)
-            && self
-                .logs
-                .iter()
-                .any(|log| log.cursors[place].next < log.own.tail)
+            && self.lacks_first_records(place)
+    }
+
+    fn lacks_first_records(&self, place: usize) -> bool {
+        let mut logs = self.logs.iter();
+        logs.any(|log| log.cursors[place].next < log.own.tail)
     }
 }

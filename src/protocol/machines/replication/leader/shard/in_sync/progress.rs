@@ -12,7 +12,9 @@ use crate::machines::replication::types::is_a_state;
 use crate::machines::MonoTime;
 
 /// A follower whose rounds are shorter than this is nearly caught up.
-const NEAR: Duration = Duration::from_millis(500);
+pub(super) const NEAR: Duration = Duration::from_millis(500);
+/// A follower whose rounds are longer than this is far behind.
+const FAR: Duration = Duration::from_secs(2);
 /// Multiplies the stall timeout (`InSyncSpec::patience`) for a follower whose broker still answers for other shards:
 /// such a follower is busy, not stalled.
 const BUSY_FACTOR: u32 = 20;
@@ -34,6 +36,8 @@ pub(super) struct Progress {
     /// former leader's surplus, so it may join the in-sync set.
     pub is_complete: bool,
     pub is_near: bool,
+    /// The last round that ended was shorter than `FAR`.
+    was_within_reach: bool,
     /// Shipping to the follower is halted, or its disk is full.
     pub is_failing: bool,
     /// Another follower has been ahead of this one for longer than `InSyncSpec::patience`.
@@ -43,6 +47,8 @@ pub(super) struct Progress {
     /// round.
     outrun_at: Option<MonoTime>,
     pub slow_at: Option<MonoTime>,
+    /// While `is_slow`: when the follower last took a record, or else became slow.
+    advanced_at: MonoTime,
 }
 
 impl ShippedLog {
@@ -65,11 +71,21 @@ impl Progress {
         (furthest >= target[0]).then(|| *self.outrun_at.get_or_insert(now))
     }
 
+    pub(super) fn round_began(&self) -> Option<MonoTime> {
+        self.round.map(|(began, _)| began)
+    }
+
+    /// Whether the follower would catch up within moments if the writers paused.
+    pub(super) fn is_within_reach(&self, now: MonoTime) -> bool {
+        self.was_within_reach && self.round_began().is_none_or(|began| now < began + FAR)
+    }
+
     #[inline(always)]
     pub(super) fn advance(&mut self, synced: Offsets, now: MonoTime) {
         if reaches(self.held, synced) {
             (self.round, self.outrun_at) = (None, None);
             (self.is_near, self.is_slow) = (true, false);
+            self.was_within_reach = true;
             return;
         }
         let (began, target) = *self.round.get_or_insert((now, synced));
@@ -77,6 +93,7 @@ impl Progress {
         if reaches(self.held, target) {
             (self.round, self.outrun_at) = (Some((now, synced)), None);
             self.is_near = is_quick;
+            self.was_within_reach = now < began + FAR;
             self.is_slow &= !is_quick;
         }
         self.is_near &= is_quick && self.held.is_some();
@@ -129,7 +146,11 @@ impl<G: ReportGate> ShardLeader<G> {
             }
             follower.is_lost |= follower.is_named && needs_refill;
             let progress = &mut follower.progress;
-            progress.held = (has_answered && !needs_refill).then_some(held);
+            let held = (has_answered && !needs_refill).then_some(held);
+            if progress.is_slow && held > progress.held {
+                progress.advanced_at = now;
+            }
+            progress.held = held;
             progress.is_failing = is_failing;
             progress.is_complete = reaches(progress.held, inherited)
                 && reaches(progress.held, committed)
@@ -143,6 +164,13 @@ impl<G: ReportGate> ShardLeader<G> {
 }
 
 impl InSync {
+    /// Whether a slow follower takes no records at all.
+    pub(super) fn has_stuck_follower(&mut self, now: MonoTime) -> bool {
+        let slow = self.followers.iter().filter(|it| it.progress.is_slow);
+        let longest_idle = slow.map(|it| it.progress.advanced_at).min();
+        longest_idle.is_some_and(|at| self.is_due(at + self.spec.patience * BUSY_FACTOR, now))
+    }
+
     fn watch_for_stall(&mut self, place: usize, now: MonoTime, heard_at: impl Fn() -> MonoTime) {
         let follower = &self.followers[place];
         let is_watched = follower.is_named && !follower.progress.is_slow;
@@ -159,6 +187,7 @@ impl InSync {
         if self.is_due(since + patience, now) && self.is_due(limit(), now) {
             let progress = &mut self.followers[place].progress;
             (progress.is_slow, progress.slow_at) = (true, Some(now));
+            progress.advanced_at = now;
         }
     }
 }

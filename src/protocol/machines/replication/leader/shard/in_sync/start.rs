@@ -38,6 +38,7 @@ impl ShardLeader {
             spec: in_sync,
             followers,
             must_report: true,
+            is_starting: true,
             ..InSync::default()
         }));
         leader.on_facts(facts_of);

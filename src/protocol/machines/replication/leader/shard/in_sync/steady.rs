@@ -23,7 +23,9 @@ impl InSync {
             && !self.must_report
             && !self.is_short
             && self.fault.is_none()
-            && self.hand_over.is_idle();
+            && self.hand_over.is_idle()
+            && self.lag_limit.is_none()
+            && !self.change.needs_majority();
         let committed = self.committed.as_mut().filter(|_| is_steady)?;
         let needed = committed[0].max(self.promised).max(main.inherited());
         let mut reached = main.synced;
@@ -35,7 +37,7 @@ impl InSync {
             progress.held = Some([position, synced[1], synced[2]]);
             progress.is_complete = position >= needed;
             progress.advance(synced, now);
-            if !follower.keeps_up() || follower.facts.is_successor {
+            if !follower.keeps_up() || follower.facts.is_successor || follower.role.is_awaited {
                 return None;
             }
             if follower.is_named {
@@ -93,6 +95,7 @@ impl<G: ReportGate> ShardLeader<G> {
         let mut full = set.clone();
         full.deadline = None;
         self.track_progress(&mut full, now, |_| MonoTime::ZERO);
+        self.review_backpressure(&mut full, now);
         full.review_hand_over(true, now);
         full.is_held = full.choose(self.spec.is_quorum, now);
         full.commit(self.offsets(|log| log.synced)) == Some(commit)
