@@ -50,14 +50,18 @@ pub(super) fn describe(state: &ShardState, replicas: &[NodeId], leader: Option<&
 /// Adds a shard's new goal to the plan.
 pub(super) fn aim(plan: &mut Plan, id: &ShardId, state: &Versioned<ShardState>, goal: Goal) {
     plan.goals.push((id.clone(), goal.clone()));
-    if state.goal.as_ref() != Some(&goal) {
+    let mut next = ShardState {
+        goal: Some(goal.clone()),
+        ..ShardState::clone(state)
+    };
+    // A rebalance does not make a move less urgent that somebody has ordered.
+    if state.goal != next.goal || !plan.is_balancing {
+        next.set_balancing(plan.is_balancing);
+    }
+    if next != **state {
         let leader = goal.first_leads.then(|| &goal.replicas[0]);
         plan.details
             .push(format!("{id}: {}", describe(state, &goal.replicas, leader)));
-        let next = ShardState {
-            goal: Some(goal),
-            ..ShardState::clone(state)
-        };
         plan.steps
             .push(Step::put(&Key::Shard(id.clone()), state.revision, &next));
     }
@@ -353,6 +357,7 @@ impl Rebalance {
             expect_state(view, ClusterState::Running)?;
             let sizes = sizes.get_or_init(|| self.admins.sizes(view));
             let (mut plan, mut copies, mut bytes) = (Plan::empty(""), 0, 0);
+            plan.is_balancing = true;
             let rebalance = view.rebalance_with(sizes);
             for (id, mut goal) in rebalance.goals {
                 let state = state_of(view, &id)?;

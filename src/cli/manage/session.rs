@@ -1,6 +1,6 @@
 //! What all commands share: read the catalog, plan, ask, write, wait, report.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::io::{IsTerminal, Write};
 use std::sync::Arc;
@@ -30,6 +30,8 @@ use crate::exit::{output_error, CommandError, Exit};
 /// Plans made before a command gives up on keys that keep changing.
 const ATTEMPTS: usize = 10;
 const WAIT_STEP: Duration = Duration::from_millis(200);
+/// A wait says what it is waiting for after this time, and then as often if that has changed.
+const TELL_PERIOD: Duration = Duration::from_secs(3);
 /// Lines of a list in text; JSON has all.
 const LISTED: usize = 20;
 
@@ -168,6 +170,8 @@ pub(super) struct Plan {
     pub lists_all: bool,
     /// The moves that must have been made for the command to be done.
     pub goals: Vec<(ShardId, Goal)>,
+    /// The goals only even out the cluster, so no writer is to wait for a follower that is far behind.
+    pub is_balancing: bool,
 }
 
 impl Plan {
@@ -393,7 +397,8 @@ impl Store {
     /// Until `pending` counts nothing, and the brokers serve their clients by a catalog in which that is so.
     fn wait_until_served(&self, timeout_s: u64, pending: impl Fn(&View) -> usize) -> Result<View> {
         let done_at = Cell::new(None);
-        self.wait(timeout_s, |view| match pending(view) {
+        let waits = RefCell::new(Waits::new());
+        let pending = |view: &View| match pending(view) {
             0 => {
                 let revision = done_at
                     .get()
@@ -403,9 +408,41 @@ impl Store {
             }
             left => {
                 done_at.set(None);
+                waits.borrow_mut().tell(view);
                 left
             }
+        };
+        self.wait(timeout_s, pending).map_err(|error| {
+            let waits = self.load().map(|view| view.waits()).unwrap_or_default();
+            CommandError::new(error.exit, listing(&error.message, &waits))
         })
+    }
+}
+
+/// Tells the operator what a command is waiting for.
+struct Waits {
+    told: Vec<String>,
+    next_at: Instant,
+}
+
+impl Waits {
+    fn new() -> Self {
+        Self {
+            told: Vec::new(),
+            next_at: Instant::now() + TELL_PERIOD,
+        }
+    }
+
+    fn tell(&mut self, view: &View) {
+        if Instant::now() < self.next_at {
+            return;
+        }
+        self.next_at = Instant::now() + TELL_PERIOD;
+        let waits = view.waits();
+        if !waits.is_empty() && waits != self.told {
+            let _ = writeln!(std::io::stderr(), "{}", listing("waiting:", &waits));
+        }
+        self.told = waits;
     }
 }
 

@@ -125,6 +125,19 @@ fn describe_owed_restarts(brokers: &[Value]) -> Option<String> {
     })
 }
 
+/// A line for an entry of the planner's `held_back`.
+fn describe_held_back(broker: &Value) -> String {
+    let time_left = broker["left_s"].as_u64();
+    let time_left = time_left.map(|seconds| format!(", for up to {seconds} s more"));
+    format!(
+        "{} is held back from leading {} of its shards because it {}{}",
+        text(&broker["node"]),
+        broker["shards"],
+        text(&broker["reason"]),
+        time_left.unwrap_or_default()
+    )
+}
+
 fn etcd(store: &Store, attention: &mut Vec<Attention>) -> Value {
     let members = store.client.health();
     let healthy = || {
@@ -258,7 +271,13 @@ impl Status {
         });
         let moving = count(&view, |it| next_step(it).is_some());
         let planner = view.planner().map(|holder| &holder.node);
+        let held_back = statuses
+            .iter()
+            .flat_map(|it| items(&it["catalog"]["held_back"]));
+        let held_back = Vec::from_iter(held_back);
+        let waits = view.waits();
         let json = json!({
+            "held_back": held_back, "waits": waits,
             "cluster": *cluster.value, "revision": view.revision, "etcd": etcd, "planner": planner,
             "brokers": brokers, "declared": declared, "attention": attention,
             "shards": {
@@ -277,6 +296,12 @@ impl Status {
             table(&["name", "shards", "replicas", "consistency", "pending"], &declared),
             format!("{total} shards: {open} open, {opening} opening, {leaderless} without a leader; {degraded} with a replica missing; {moving} moving"),
         ];
+        let waits = Vec::from_iter(
+            waits
+                .into_iter()
+                .chain(held_back.into_iter().map(describe_held_back)),
+        );
+        parts.extend((!waits.is_empty()).then(|| listing("waiting:", &waits)));
         parts.extend(describe_dormant(&view));
         parts.extend(describe_owed_restarts(&brokers));
         if !attention.is_empty() {
@@ -338,9 +363,10 @@ pub(super) fn plan(access: &Access, out: &mut dyn Write) -> Result<()> {
             (json!({ "shard": shard, "from": state.replicas, "to": state.target(), "step": step }), line)
         })
         .unzip();
-    access.print(
-        out,
-        &json!({ "moves": json }),
-        &listing(&format!("{} shards are moving", lines.len()), &lines),
-    )
+    let mut text = listing(&format!("{} shards are moving", lines.len()), &lines);
+    let waits = view.waits();
+    if !waits.is_empty() {
+        text = format!("{text}\n{}", listing("waiting:", &waits));
+    }
+    access.print(out, &json!({ "moves": json, "waits": waits }), &text)
 }

@@ -18,6 +18,7 @@ mod reuse;
 mod stalls;
 mod tenants;
 mod undo;
+mod waits;
 
 use serde_json::Value;
 
