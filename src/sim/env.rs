@@ -11,7 +11,7 @@ use super::faults::DiskCrash;
 use super::network::{Network, NetworkEvent};
 use super::operator::Replacement;
 use super::queue::Queue;
-use super::random::Random;
+use super::random::{Choices, Random};
 use super::reports::{Draft, Reports};
 use super::subscribers::SubscriberEvent;
 use super::trace::Trace;
@@ -205,6 +205,8 @@ pub struct Env {
     pub(super) wiretap: super::scenarios::Wiretap,
     /// Whether brokers start with limits at which a short stream gets checkpoints.
     pub(super) has_checkpoints: bool,
+    /// `Some` if brokers draw settings from the whole range that `serve` accepts.
+    pub(super) extreme_settings: Option<Choices>,
     pub plan: Plan,
     pub faults: BTreeMap<Fault, u64>,
     /// The current incarnation of each broker; `None` while it is down.

@@ -20,6 +20,9 @@ pub(crate) enum Feature {
     OutageDrill,
     DamagedStretches,
     SlowRepairs,
+    UnequalLinks,
+    ExtremeSettings,
+    PlannedAct,
 }
 
 impl Feature {
@@ -29,9 +32,12 @@ impl Feature {
             Self::SharedBatches => 750,
             Self::Incidents => 400,
             Self::UnequalCores | Self::SlowRepairs => 300,
-            Self::DamagedStretches => 250,
+            Self::DamagedStretches | Self::UnequalLinks => 250,
             Self::ChangesOfCores | Self::AcceptedLosses | Self::RepeatedPayloads => 200,
-            Self::IdleShards | Self::HastyOperator | Self::OutageDrill => 150,
+            Self::IdleShards | Self::HastyOperator | Self::OutageDrill | Self::ExtremeSettings => {
+                150
+            }
+            Self::PlannedAct => 60,
         }
     }
 

@@ -6,7 +6,7 @@
 //!
 //! * `world`, `env`, `queue`, `random`, `trace`: virtual time, randomness and the event trace.
 //! * `features`: what a seed switches on.
-//! * `network`, `disk`, `log`, `catalog`: a broker's simulated surroundings.
+//! * `network`, `links`, `disk`, `log`, `catalog`: a broker's simulated surroundings.
 //! * `core`: hosts the event loop of one core.
 //! * `workload`, `consumers`, `subscribers`: the clients.
 //! * `tenancy`, `cost`: runs with several tenants, in which work takes time.
@@ -40,6 +40,7 @@ mod habits;
 mod hangs;
 mod incidents;
 pub mod linearizability;
+mod links;
 pub mod log;
 pub mod mistakes;
 pub mod moves;
@@ -170,7 +171,23 @@ pub fn run_seed_with_unsafe_promotion(seed: u64, is_shown: bool) -> SeedReport {
 /// Runs one seed with the catalog on a simulated etcd.
 pub fn run_etcd_seed(seed: u64, is_shown: bool) -> SeedReport {
     let report = run_world(World::drawn(seed, is_shown, true), seed, World::run);
-    run_beside(report, &[|seed| successions::run(seed, true)])
+    run_beside(
+        report,
+        &[|seed| successions::run(seed, true), run_planned_act],
+    )
+}
+
+/// Runs a stop, a drain or a move over unequal links in a cluster of its own, if the seed has one.
+fn run_planned_act(seed: u64) -> Result<(), String> {
+    const SCRIPT: &str = "a_drawn_act_meets_a_drawn_network";
+    if !features::Feature::PlannedAct.is_on(seed) {
+        return Ok(());
+    }
+    let report = run_scenario(SCRIPT, seed, false).expect("it is listed");
+    match report.failure {
+        Some(failure) => Err(format!("{failure} (trace it with --scenario {SCRIPT})")),
+        None => Ok(()),
+    }
 }
 
 /// The names of the scripted runs.

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use felix_uring_protocol::machines::handshake::CloseCause;
 
 use super::env::{CoreAt, Env, Event, Fault};
+use super::links::Link;
 
 /// An end closes its connection after this long without a packet.
 pub const IDLE_TIMEOUT_US: u64 = 2_000_000;
@@ -53,7 +54,8 @@ struct End {
 
 #[derive(Debug, Default)]
 struct Flow {
-    chunks: VecDeque<Bytes>,
+    /// Each with the time at which it leaves its sender.
+    chunks: VecDeque<(u64, Bytes)>,
     /// Arrival time of the last chunk sent. Later chunks do not arrive before it.
     last_us: u64,
 }
@@ -124,8 +126,8 @@ pub struct Network {
     /// By sending and receiving node: the time until which packets are blocked, or 0 if there is no cut.
     cut_until_us: Vec<Vec<u64>>,
     cut_since_us: Vec<Vec<u64>>,
-    /// One-way latency, by sending and receiving node.
-    latency_us: Vec<Vec<u64>>,
+    /// By sending and receiving node.
+    pub(super) links: Vec<Vec<Link>>,
     /// Number of cores of each node. A random one of them accepts each connection.
     pub(super) cores: Vec<usize>,
     /// Whether followers read frames of several batches.
@@ -135,12 +137,13 @@ pub struct Network {
 impl Network {
     pub fn new(latency_us: Vec<Vec<u64>>, cores: usize) -> Self {
         let nodes = latency_us.len();
+        let links_from = |delays: Vec<u64>| delays.into_iter().map(Link::with_delay).collect();
         Self {
             conns: Vec::new(),
             is_paused: vec![false; nodes],
             cut_until_us: vec![vec![0; nodes]; nodes],
             cut_since_us: vec![vec![0; nodes]; nodes],
-            latency_us,
+            links: latency_us.into_iter().map(links_from).collect(),
             cores: vec![cores; nodes],
             shares_batches: false,
         }
@@ -200,7 +203,7 @@ impl Network {
 
 impl Env {
     fn one_way_us(&mut self, from: usize, to: usize) -> u64 {
-        let base = self.network.latency_us[from][to];
+        let base = self.network.links[from][to].delay_us;
         let jitter = self.random.network.below(base / 2 + 20);
         let slow = self.slow_factor[from].max(self.slow_factor[to]);
         (base + jitter) * slow
@@ -242,14 +245,16 @@ impl Env {
         }
         for chunk in self.cut_into_chunks(bytes) {
             let (a, b) = self.network.nodes(id, from);
-            let mut at_us = self.now_us + self.one_way_us(a, b);
+            let leaves_us = self.network.links[a][b].transmit(chunk.len(), self.now_us);
+            let mut at_us = leaves_us + self.one_way_us(a, b);
             if self.may_inject && self.random.network.chance(self.plan.stall_per_mille) {
                 self.count_fault(Fault::Stall);
                 at_us += self.random.network.between(50_000, 6_000_000);
             }
             let flow = self.network.conn(id).flows.entry((stream, to)).or_default();
             flow.last_us = flow.last_us.max(at_us);
-            flow.chunks.push_back(chunk);
+            let earlier_us = flow.chunks.back().map_or(0, |(leaves_us, _)| *leaves_us);
+            flow.chunks.push_back((leaves_us.max(earlier_us), chunk));
             let at_us = flow.last_us;
             let event = NetworkEvent::Chunk {
                 conn: id,
@@ -293,7 +298,13 @@ impl Env {
 
     /// Drops the connections of a dead process without a close frame, so its peers time out.
     pub fn drop_ends_of(&mut self, node: usize) {
+        self.network.links[node].iter_mut().for_each(Link::clear);
         for (id, side) in self.network.ends_at(node) {
+            // What still queues for a narrow link dies with the process.
+            for ((_, to), flow) in &mut self.network.conn(id).flows {
+                flow.chunks
+                    .retain(|(leaves_us, _)| *to == side || *leaves_us <= self.now_us);
+            }
             let state = &mut self.network.end(id, side).state;
             if std::mem::replace(state, EndState::Closed) != EndState::Closed {
                 let after_us = IDLE_TIMEOUT_US + self.random.network.below(200_000);
@@ -366,7 +377,7 @@ impl Env {
         let cut = self.random.network.number();
         self.network.conn(id).is_broken = true;
         for flow in self.network.conn(id).flows.values_mut() {
-            if let Some(first) = flow.chunks.front_mut() {
+            if let Some((_, first)) = flow.chunks.front_mut() {
                 let keep = (cut % (first.len() as u64 + 1)) as usize;
                 first.truncate(keep);
                 flow.chunks.truncate(1);
@@ -466,7 +477,7 @@ impl Env {
         }
         let state = self.network.end(conn, to).state;
         let flow = self.network.conn(conn).flows.get_mut(&(stream, to))?;
-        let bytes = flow.chunks.pop_front()?;
+        let (_, bytes) = flow.chunks.pop_front()?;
         match state {
             EndState::Open => Some((target, conn, to, Arrival::Bytes { stream, bytes })),
             EndState::Pending | EndState::Closed => None,

@@ -38,6 +38,18 @@ impl Choices {
         low + self.below(high.saturating_sub(low) + 1)
     }
 
+    /// A number in `low ..= high`, where `low` is above 0. Both ends are likely, and so is each order of magnitude.
+    pub(crate) fn across(&mut self, low: u64, high: u64) -> u64 {
+        match self.below(4) {
+            0 => low,
+            1 => high,
+            _ => {
+                let floor = low << self.below(u64::from((high / low).ilog2()) + 1);
+                self.between(floor, high.min(2 * floor))
+            }
+        }
+    }
+
     /// A random index below `len`. `len` must not be 0.
     pub fn index(&mut self, len: usize) -> usize {
         self.below(len as u64) as usize

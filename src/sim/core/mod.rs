@@ -275,6 +275,11 @@ impl Core {
         if env.tenancy.has_scaled_limits {
             settings::scale(&mut settings, &mut limits);
         }
+        if let Some(choices) = &mut env.extreme_settings {
+            settings::draw_extremes(&mut settings, choices);
+            env.judge.count("starts_with_extreme_settings", 1);
+            env.note(|| format!("{self:?} starts with {settings:?}"));
+        }
         if let Some(requests) = env.tenancy.peer_inbound_in_flight {
             settings.peer_inbound_in_flight = requests;
         }

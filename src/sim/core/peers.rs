@@ -82,7 +82,11 @@ impl Core {
     }
 
     pub(super) fn on_close(&mut self, env: &mut Env, conn: transport::ConnId) {
-        assert_ne!(conn.generation, CLIENT, "a sound client is disconnected");
+        if conn.generation == CLIENT {
+            let running = self.running.as_ref();
+            let is_stopping = running.is_some_and(|it| it.event_loop.cx.is_draining);
+            return assert!(is_stopping, "a sound client is disconnected");
+        }
         let (conn, side) = end_of(conn);
         env.close(conn, side);
     }

@@ -106,6 +106,32 @@ pub(super) fn scale(settings: &mut Settings, limits: &mut Limits) {
     limits.bulk_piece_bytes = Limits::default().bulk_piece_bytes / SCALE;
 }
 
+/// Replaces a few settings with values from the whole range that `serve` accepts.
+pub(super) fn draw_extremes(settings: &mut Settings, choices: &mut Choices) {
+    const MINUTE_MS: u64 = 60_000;
+    let time = |choices: &mut Choices, low, high| Duration::from_millis(choices.across(low, high));
+    for _ in 0..3 {
+        match choices.below(12) {
+            0 => settings.link_limits.in_flight = choices.across(1, 65_536) as usize,
+            1 => settings.link_limits.streams = choices.across(1, 8) as u8,
+            2 => settings.link_limits.request_timeout = time(choices, 50, 10 * MINUTE_MS),
+            3 => settings.link_limits.idle_close = time(choices, 1_000, 60 * MINUTE_MS),
+            4 => settings.peer_inbound_in_flight = choices.across(1, 65_536) as usize,
+            5 => settings.forward_limits.max_attempts = choices.across(1, 20) as u8,
+            6 => settings.forward_limits.span = time(choices, 1, MINUTE_MS),
+            7 => settings.quorum_timeout = time(choices, 100, 10 * MINUTE_MS),
+            8 => settings.in_sync_patience = time(choices, 10, MINUTE_MS),
+            9 => settings.suspect_after = time(choices, 200, MINUTE_MS),
+            10 => settings.token_cache_entries = choices.across(16, 1 << 20) as usize,
+            _ => {
+                let window_bytes = choices.across(64 << 10, 1 << 30);
+                settings.peer_transport.send_window_bytes = window_bytes;
+                settings.ship_limits.window_bytes = window_bytes;
+            }
+        }
+    }
+}
+
 /// A real broker's defaults, as far as they bear on a request.
 pub(crate) fn default_settings(node_id: NodeId, cores: usize) -> Settings {
     Settings {

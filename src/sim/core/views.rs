@@ -111,6 +111,18 @@ impl Core {
         (!event_loop.is_idle()).then(|| event_loop.unfinished().join(", "))
     }
 
+    /// Whether the core has drained, and may end.
+    pub(crate) fn is_finished(&self) -> bool {
+        let running = self.running.as_ref();
+        running.is_none_or(|it| it.event_loop.is_finished())
+    }
+
+    /// What the core would report if it ended now.
+    pub(crate) fn unfinished(&self) -> Vec<String> {
+        let running = self.running.as_ref();
+        running.map_or_else(Vec::new, |it| it.event_loop.unfinished())
+    }
+
     /// The part of a shard's stream that readers may see.
     pub fn readable(&self, env: &Env, shard: usize) -> Readable {
         let mut shown = ShownMark::default();

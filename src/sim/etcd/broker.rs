@@ -53,6 +53,8 @@ pub(super) enum Input {
     Response(Task, Result<Response, StoreError>),
     Watch(u64, WatchEvent),
     StartUnregistered,
+    /// Begins the hand-over of a stop whose further steps a script takes.
+    HandOver,
     Stop,
     ShutdownDeadline,
 }
@@ -147,6 +149,10 @@ impl Env {
         }
     }
 
+    pub(crate) fn begin_hand_over(&mut self, node: usize) {
+        self.tell_member(0, node, Input::HandOver);
+    }
+
     /// Begins an orderly stop, as SIGTERM does.
     pub(crate) fn stop_in_order(&mut self, node: usize) {
         self.tell_member(0, node, Input::Stop);
@@ -177,6 +183,7 @@ impl World {
             Input::Watch(id, event) => member.handle_watch(id, event, now),
             Input::Paces(paces) => member.set_paces(paces),
             Input::StartUnregistered => starts = true,
+            Input::HandOver => member.stop(),
             Input::Stop => {
                 process.is_stopping = true;
                 member.stop();
@@ -206,6 +213,13 @@ impl World {
             self.start(node, journals);
             self.publish_catalog(node, catalog);
         }
+    }
+
+    /// Ends a broker's registration and its process, and keeps it stopped.
+    pub(crate) fn end_process(&mut self, node: usize) {
+        self.held[node] = true;
+        let process = self.env.etcd.brokers[node].process.as_ref();
+        self.member_input(node, process.expect("it runs").id, Input::ShutdownDeadline);
     }
 
     pub(crate) fn member(&self, node: usize) -> &Member {

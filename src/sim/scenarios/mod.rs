@@ -40,6 +40,7 @@ mod deposed;
 mod failover;
 mod fairness;
 mod histories;
+mod networks;
 mod overload;
 mod promises;
 mod replication;
@@ -58,6 +59,7 @@ pub(super) fn all() -> impl Iterator<Item = &'static Scenario> {
         .chain(failover::ALL)
         .chain(fairness::ALL)
         .chain(histories::ALL)
+        .chain(networks::ALL)
         .chain(overload::ALL)
         .chain(promises::ALL)
         .chain(reuse::ALL)

@@ -193,6 +193,10 @@ impl World {
             factor: *choices.pick(&[2.0, 5.0]),
             ..Flood::of_disk(DISK_RATE)
         };
+        // The capacity by which the overload is judged is that of the disks.
+        self.env
+            .all_links()
+            .for_each(|link| link.bytes_per_s = None);
         self.env.judge.count("overload_drills", 1);
         flood
             .run(&mut self.with_disk_rates(disk_rates))

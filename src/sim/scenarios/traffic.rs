@@ -54,8 +54,8 @@ struct Client {
     pending: BTreeMap<u64, (u64, u64)>,
     /// So many of `pending` have got an error, which names no request.
     unnamed_errors: usize,
-    /// The request id and offset of the publish that was acknowledged last.
-    last_stored: Option<(u64, u64)>,
+    /// The request id and offset of each publish, in the order of their acknowledgements.
+    stored: Vec<(u64, u64)>,
     tally: Tally,
 }
 
@@ -98,7 +98,7 @@ impl<'a> Traffic<'a> {
             next_us: 0,
             pending: BTreeMap::new(),
             unnamed_errors: 0,
-            last_stored: None,
+            stored: Vec::new(),
             tally: Tally::default(),
         });
         self.clients.len() - 1
@@ -114,6 +114,16 @@ impl<'a> Traffic<'a> {
     /// Makes a client send at most `per_s` requests a second.
     pub(super) fn set_rate(&mut self, client: usize, per_s: f64) {
         self.clients[client].gap_us = (1e6 / per_s) as u64;
+    }
+
+    /// Makes a client send no further requests.
+    pub(super) fn pause(&mut self, client: usize) {
+        self.clients[client].window = 0;
+    }
+
+    /// The request id and offset of each publish of the client that was acknowledged.
+    pub(super) fn acknowledged(&self, client: usize) -> &[(u64, u64)] {
+        &self.clients[client].stored
     }
 
     /// Ends the requests of all clients so far, and waits for their answers.
@@ -210,12 +220,13 @@ impl Client {
         let Some(offset) = offset else {
             return;
         };
-        if let Some((last_id, last_offset)) = self.last_stored.replace((id, offset)) {
+        if let Some((last_id, last_offset)) = self.stored.last().copied() {
             assert!(
                 (last_id < id) == (last_offset < offset),
                 "I39: the publishes {last_id} and {id} are stored out of order"
             );
         }
+        self.stored.push((id, offset));
     }
 
     fn count_unknown(&mut self, refusal: &Refusal) {

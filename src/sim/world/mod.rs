@@ -118,6 +118,13 @@ impl World {
                 .fill_with(|| cores::draw_count(&mut hosts));
             world.env.judge.count("runs_with_drawn_cores", 1);
         }
+        if let Some(choices) = Feature::UnequalLinks.choices(seed) {
+            world.env.draw_links(choices);
+        }
+        // An overload is judged by the default settings.
+        if !world.env.tenancy.has_scaled_limits {
+            world.env.extreme_settings = Feature::ExtremeSettings.choices(seed);
+        }
         world.env.draw_quotas();
         world.env.draw_ageing();
         world.env.draw_habits(seed);
@@ -158,6 +165,7 @@ impl World {
         let env = Env {
             wiretap: Default::default(),
             has_checkpoints: false,
+            extreme_settings: None,
             habits: Default::default(),
             tenancy: Tenancy::new(seed),
             ageing: super::ageing::Ageing::new(seed),
