@@ -1,13 +1,12 @@
 #!/usr/bin/env python3
-"""The published clients follow failovers by themselves, and the README's demonstration works as written.
+"""The published clients follow failovers by themselves.
 
     tests/acceptance/failover.py [--binary FILE] [--felixctl FILE]
 
-Needs etcd and jq on the PATH. A killed leader stays down until the clients have found the next one.
+Needs etcd on the PATH. A killed leader stays down until the clients have found the next one.
 """
 
 import argparse
-import contextlib
 import json
 import os
 import signal
@@ -15,7 +14,6 @@ import subprocess
 import sys
 import tempfile
 import time
-from pathlib import Path
 
 import felix
 from subscriber import Publisher, Subscriber, judge, say
@@ -97,30 +95,12 @@ def follow_failovers(cluster):
     say(f"ok: {len(subscriber.seen)} records without a gap; the application resumed {len(subscriber.resumes)} times")
 
 
-def demonstrate(binary, directory):
-    readme = (Path(__file__).parents[2] / "README.md").read_text()
-    script = readme.split("## A failover")[1].split("```")[1].removeprefix("sh")
-    script = script.replace("$PWD/target/release", os.path.dirname(binary))
-    options = {"env": os.environ | {"TMPDIR": directory}, "stdout": subprocess.PIPE, "text": True}
-    with subprocess.Popen(["bash", "-ec", script], start_new_session=True, **options) as shell:
-        try:
-            printed = shell.communicate(timeout=120)[0]
-        finally:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(shell.pid, signal.SIGTERM)
-    leads = [row.split()[2:4] for row in printed.splitlines() if row.startswith("node-1 ")]
-    assert shell.returncode == 0 and [state for state, _ in leads] == ["live", "gone", "live"], printed
-    assert leads[0][1] != "0" and leads[1][1] == "0", printed
-    say("ok: the README's demonstration")
-
-
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--binary", default="target/release/felix-uring", type=os.path.abspath)
     parser.add_argument("--felixctl", default="felixctl")
     args = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
-        demonstrate(args.binary, directory)
         up = [args.binary, "cluster", "up", "--nodes", "3", "--catalog", "etcd", "--json", "--dir", f"{directory}/c"]
         with subprocess.Popen(up, stdout=subprocess.PIPE) as launcher:
             try:

@@ -5,7 +5,7 @@
 
 The manual's three hosts are namespaces with their own network, /etc and /var/lib, inside one that has no way out and
 ends with this script. Two commands have stand-ins: `cargo` uses the programs already built, and `systemctl` runs etcd,
-or the unit's command lines as its user. It needs etcd on the PATH. The README's failover is run by failover.py.
+or the unit's command lines as its user. It needs etcd and jq on the PATH.
 """
 
 import os
@@ -15,6 +15,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from pathlib import Path
 
@@ -74,6 +75,29 @@ def shell(script, host=()):
 def interrupt(process):
     os.killpg(process.pid, signal.SIGINT)
     finish(process)
+
+
+class Terminal:
+    """One shell, so that each block meets the variables and jobs that the blocks before it have left."""
+
+    PROMPT = "the block has ended\n"
+
+    def __init__(self):
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        self.bash = subprocess.Popen(["bash", "-ex"], text=True, start_new_session=True, **pipes)
+
+    def run(self, block):
+        """Returns what the block has printed."""
+        print(f"{{\n{block}\n}} </dev/null; echo {self.PROMPT}", file=self.bash.stdin, flush=True)
+        watchdog = threading.Timer(PATIENCE_S, os.killpg, [self.bash.pid, signal.SIGKILL])
+        watchdog.daemon = True
+        watchdog.start()
+        printed = ""
+        while (line := self.bash.stdout.readline()) != self.PROMPT:
+            assert line, f"this block has failed or hangs:\n{block}\n{printed}"
+            printed += line
+        watchdog.cancel()
+        return printed
 
 
 def make_host(number):
@@ -192,13 +216,21 @@ def run_with_file():
     assert shell(publish) == FIRST_PUBLISH + "hello\n"
 
 
-def first_publish(commands, program):
+def first_publish(terminal, commands, program):
+    """The cluster keeps a terminal of its own."""
     directory = os.path.abspath("first")
     cluster = start(commands.replace("/tmp/felix", directory))
     while "Ctrl-C" not in next(cluster.stdout):
         pass
-    assert shell(program.replace("/tmp/felix", directory)) == FIRST_PUBLISH
+    assert terminal.run(program.replace("/tmp/felix", directory)) == FIRST_PUBLISH
     interrupt(cluster)
+
+
+def failover(terminal, commands):
+    printed = terminal.run(commands)
+    leads = [row.split()[2:4] for row in printed.splitlines() if row.startswith("node-1 ")]
+    assert [state for state, _ in leads] == ["live", "gone", "live"], printed
+    assert leads[0][1] != "0" and leads[1][1] == "0", printed
 
 
 def run_by_hand(commands, host):
@@ -213,11 +245,16 @@ def run_by_hand(commands, host):
 
 
 def run_readme():
-    readme = blocks("README.md")
-    assert " 0 missing" in shell(*readme.pop("Two commands"))
-    first_publish(*readme.pop("First publish"))
-    run_elsewhere = ["A failover", "Install and run", "Measure your cluster"]
-    assert list(readme) == run_elsewhere, f"code blocks that nothing runs: {readme}"
+    """From the top, in one shell."""
+    readme, terminal = blocks("README.md"), Terminal()
+    on_installed_hosts = ["Install and run", "Measure your cluster"]
+    assert list(readme) == ["Two commands", "First publish", "A failover", *on_installed_hosts], list(readme)
+    assert " 0 missing" in terminal.run(*readme["Two commands"])
+    first_publish(terminal, *readme["First publish"])
+    failover(terminal, *readme["A failover"])
+    # The other parts run the remaining blocks on their hosts, in shells without such variables.
+    left = terminal.run('echo "${!FELIX_*}"').split()
+    assert not left, f"these variables would override the next broker's configuration: {left}"
 
 
 PARTS = {"setup": run_setup, "readme": run_readme, "file": run_with_file}
@@ -239,9 +276,9 @@ def run_isolated(part, programs):
             (release / name).chmod(0o755)
         isolate = ["unshare", "--net", "--pid", "--kill-child", "--mount-proc"]
         isolate += ["--map-root-user"] if os.getuid() else []
-        path = f"{release}:{os.environ['PATH']}:/usr/sbin"
+        env = {"PATH": f"{release}:{os.environ['PATH']}:/usr/sbin", "TMPDIR": work}
         inner = [*isolate, sys.executable, Path(__file__).resolve(), "--isolated", part]
-        ran = subprocess.run(inner, cwd=work, env={"PATH": path}, stderr=subprocess.PIPE, timeout=600, check=False)
+        ran = subprocess.run(inner, cwd=work, env=env, stderr=subprocess.PIPE, timeout=600, check=False)
     return ran.returncode and ran.stderr.decode()
 
 
