@@ -7,6 +7,10 @@ use felix_uring_server::tls::served::ClientTrust;
 
 use crate::exit::CommandError;
 
+/// Why a wait ends if [`ClientTrust::fits_none`].
+pub(crate) const FITS_NONE: &str = "not waiting, because the given authority or name fits none of the brokers; \
+    check --ca and --server-name, or unset FELIX_CA_FILE and FELIX_SERVER_NAME if they are those of another cluster";
+
 // The variables are those of `publish` and `consume`.
 #[derive(Debug, Default, Args)]
 pub(crate) struct TrustArgs {

@@ -15,7 +15,7 @@ use felix_uring_server::logging::one_line;
 use felix_uring_server::tls::served::{ClientTrust, ServedCertificate};
 use serde_json::{json, Value};
 
-use super::client_trust::TrustArgs;
+use super::client_trust::{TrustArgs, FITS_NONE};
 use super::exit::{output_error, CommandError, Exit};
 pub(super) use page::{fill, table};
 use page::{lag_text, ready_text, status_text};
@@ -148,7 +148,11 @@ pub(super) fn run(args: &StatusArgs, out: &mut dyn Write) -> Result<Exit, Comman
         let answers = ports.iter().map(|port| one(args, port, allows_lag));
         let mut answers: Vec<_> = answers.collect();
         if let Some(trust) = &trust {
-            add_refused_certificates(&mut answers, trust);
+            let served = add_refused_certificates(&mut answers, trust);
+            if args.wait && trust.fits_none(&served, super::now_s()) {
+                tracing::warn!("{FITS_NONE}");
+                break answers;
+            }
         }
         let has_passed = answers
             .iter()
@@ -184,8 +188,11 @@ pub(super) fn run(args: &StatusArgs, out: &mut dyn Write) -> Result<Exit, Comman
     }
 }
 
-/// Adds a problem to the status of each broker whose certificate clients would refuse.
-fn add_refused_certificates(answers: &mut [Result<Answer, CommandError>], trust: &ClientTrust) {
+/// Adds a problem to the status of each broker whose certificate clients would refuse. Returns all certificates.
+fn add_refused_certificates(
+    answers: &mut [Result<Answer, CommandError>],
+    trust: &ClientTrust,
+) -> Vec<ServedCertificate> {
     let mut statuses = Vec::from_iter(answers.iter_mut().filter_map(|answer| match answer {
         Ok(Answer::Status(status)) => Some(status),
         _ => None,
@@ -193,12 +200,14 @@ fn add_refused_certificates(answers: &mut [Result<Answer, CommandError>], trust:
     let served = statuses
         .iter()
         .filter_map(|status| ServedCertificate::from_status(status));
-    for (node, message) in trust.refusals(&Vec::from_iter(served), super::now_s()) {
+    let served = Vec::from_iter(served);
+    for (node, message) in trust.refusals(&served, super::now_s()) {
         let status = statuses.iter_mut().find(|status| status["node_id"] == node);
         if let Some(problems) = status.and_then(|status| status["problems"].as_array_mut()) {
             problems.push(message.into());
         }
     }
+    served
 }
 
 fn resolve<'a>(

@@ -29,8 +29,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(20);
 
 type Chain = Vec<CertificateDer<'static>>;
 
-/// The problems that a client would have with the registered brokers. `statuses` are those that could be had.
-pub(super) fn examine(view: &View, statuses: &[Value], trust: &ClientTrust) -> Vec<Attention> {
+/// The registered brokers' certificates, and the problems of their ports. `statuses` are those that could be had.
+pub(super) fn examine(view: &View, statuses: &[Value]) -> (Vec<ServedCertificate>, Vec<Attention>) {
     let (mut served, mut problems) = visit(view, |_| true);
     for certificate in &mut served {
         let node = certificate.node();
@@ -39,8 +39,7 @@ pub(super) fn examine(view: &View, statuses: &[Value], trust: &ClientTrust) -> V
         }
     }
     problems.extend(shared_addresses(view));
-    problems.extend(refusals(&served, trust));
-    problems
+    (served, problems)
 }
 
 pub(super) fn refusals(served: &[ServedCertificate], trust: &ClientTrust) -> Vec<Attention> {

@@ -23,7 +23,7 @@ use super::moves::{count, describe};
 use super::session::{cluster_of, listing, names, seconds, shard_id, state_of, Access, Store};
 use super::shards::registered_cores;
 use super::{client_ports, Result};
-use crate::client_trust::TrustArgs;
+use crate::client_trust::{TrustArgs, FITS_NONE};
 use crate::exit::Exit;
 use crate::status::{await_fresh_reports, table};
 
@@ -60,6 +60,8 @@ struct Findings {
     attention: Vec<Attention>,
     /// `/status` of the brokers that have answered.
     statuses: Vec<Value>,
+    /// The clients' settings that this command was given fit no broker.
+    is_wait_futile: bool,
 }
 
 /// How long `--check` gives the brokers' own reports, which are a second old, to clear.
@@ -173,14 +175,16 @@ impl Status {
             return Findings {
                 attention: all,
                 statuses,
+                is_wait_futile: false,
             };
         };
-        let mut unreached = if self.skip_client_ports {
+        let (served, mut unreached) = if self.skip_client_ports {
             let served = statuses.iter().filter_map(ServedCertificate::from_status);
-            client_ports::refusals(&Vec::from_iter(served), trust)
+            (served.collect(), Vec::new())
         } else {
-            client_ports::examine(view, &statuses, trust)
+            client_ports::examine(view, &statuses)
         };
+        unreached.extend(client_ports::refusals(&served, trust));
         let is_unasked = |id: &&NodeId| {
             !self.skip_admin_ports && !statuses.iter().any(|it| it["node_id"] == id.as_str())
         };
@@ -201,8 +205,11 @@ impl Status {
                 )
             });
         }
-        // The cause may be with this host, and then no wait helps.
-        if let Some(first) = unreached.first().filter(|_| self.wait && all.is_empty()) {
+        let is_wait_futile = self.wait && trust.fits_none(&served, crate::now_s());
+        if is_wait_futile {
+            tracing::warn!("{FITS_NONE}");
+        } else if let Some(first) = unreached.first().filter(|_| self.wait && all.is_empty()) {
+            // The cause may be with this host, and then no wait helps.
             static WARNED: Once = Once::new();
             WARNED.call_once(|| tracing::warn!("waiting, because {}", first.line()));
         }
@@ -210,6 +217,7 @@ impl Status {
         Findings {
             attention: all,
             statuses,
+            is_wait_futile,
         }
     }
 
@@ -229,7 +237,7 @@ impl Status {
         let pending = |view: &View| {
             let found = self.examine(view, trust.as_ref());
             // `--check` does not wait for what the catalog shows.
-            let waits = self.wait || view.attention().is_empty();
+            let waits = !found.is_wait_futile && (self.wait || view.attention().is_empty());
             let count = if waits { found.attention.len() } else { 0 };
             last.set(Some(found));
             count
@@ -243,6 +251,7 @@ impl Status {
         let Findings {
             mut attention,
             statuses,
+            ..
         } = last
             .take()
             .unwrap_or_else(|| self.examine(&view, trust.as_ref()));

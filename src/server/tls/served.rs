@@ -241,6 +241,16 @@ impl ClientTrust {
         unreported.filter_map(refusal).collect()
     }
 
+    /// Whether the given CA file or name fits none of the brokers. It is then meant for another cluster, and no wait helps.
+    pub fn fits_none(&self, brokers: &[ServedCertificate], now_s: u64) -> bool {
+        let is_foreign = |broker: &ServedCertificate| {
+            broker.wrong_time(now_s).is_none()
+                && (self.wrong_authority(broker, None, now_s).is_some()
+                    || self.wrong_name(broker, None).is_some())
+        };
+        !brokers.is_empty() && brokers.iter().all(is_foreign)
+    }
+
     fn wrong_authority(
         &self,
         broker: &ServedCertificate,

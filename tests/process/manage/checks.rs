@@ -89,6 +89,32 @@ fn a_check_fails_for_ports_that_it_cannot_reach() {
 }
 
 #[test]
+fn a_wait_ends_if_the_given_authority_or_name_fits_no_broker() {
+    let Some(brokers) = start(1, |_| {}) else {
+        return;
+    };
+    let other = brokers.cluster.dir().join("other");
+    let mut certs = felix(&["certs", "--node=node-1", "--dir"]);
+    assert_eq!(run(certs.arg(&other), PATIENCE).code(), 0);
+    let admin = brokers.cluster.node(0).admin_addr().to_string();
+    let catalog = brokers.etcd().url();
+    for foreign in [
+        ("FELIX_CA_FILE", other.join("ca.pem")),
+        ("FELIX_SERVER_NAME", "other.example".into()),
+    ] {
+        for mut wait in [
+            felix(&["status", "--wait", &admin]),
+            felix(&["cluster", "status", "--wait", "--catalog", &catalog]),
+        ] {
+            let ran = run(wait.env(foreign.0, &foreign.1), PATIENCE);
+            assert_eq!(ran.code(), 1, "{ran:?}");
+            assert!(ran.stderr.contains("fits none of the brokers"), "{ran:?}");
+            assert!(ran.stdout.contains(foreign.0), "{ran:?}");
+        }
+    }
+}
+
+#[test]
 fn a_second_drain_names_its_danger_and_does_not_end() {
     let Some(brokers) = start(3, |_| {}) else {
         return;
