@@ -53,6 +53,12 @@ const TRIMMED: Archive = Archive {
     sharded_keys: 6000,
     has_trimmed_stream: true,
 };
+const REUSED: Archive = Archive {
+    file: "data-28804aa-etcd-backup-trim-reused.tar.xz",
+    cluster_id: "195ecb50355fb965",
+    sharded_keys: 6000,
+    has_trimmed_stream: true,
+};
 
 /// Unpacks `members` of an archive, or all of it if none are named.
 fn untar(archive: &str, to: &Path, members: &[&str]) {
@@ -348,6 +354,13 @@ async fn a_released_cluster_of_two_cores_with_a_trim_opens_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_released_cluster_with_reused_segments_opens_whole() {
+    if has_etcd() {
+        check_cluster_on_etcd(&REUSED, 2).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_released_backup_is_restored_whole() {
     check_restore(&REGROUPED).await;
 }
@@ -355,6 +368,11 @@ async fn a_released_backup_is_restored_whole() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_released_backup_with_a_trim_is_restored_whole() {
     check_restore(&TRIMMED).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_released_backup_made_after_a_removal_is_restored_whole() {
+    check_restore(&REUSED).await;
 }
 
 async fn check_restore(archive: &Archive) {
