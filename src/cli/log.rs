@@ -525,9 +525,17 @@ fn dump_log(
         PayloadForm::None => Show::Length,
     };
     while left > 0 {
-        let batch = reader
-            .read(log.id, next, BATCH_BYTES)
-            .map_err(|error| read_error(name, &error))?;
+        let batch = match reader.read(log.id, next, BATCH_BYTES) {
+            Err(ReadError::Trimmed { base, .. }) => {
+                let last = base - 1;
+                tracing::warn!(
+                    "{name}: the running broker has trimmed the offsets {next} to {last}"
+                );
+                next = base;
+                continue;
+            }
+            read => read.map_err(|error| read_error(name, &error))?,
+        };
         if batch.records.is_empty() {
             let Some(damage) = &log.damage else {
                 return Ok(());

@@ -1,9 +1,9 @@
 //! Reading a data directory without a broker: inspect, verify, dump.
 //!
 //! [`Editor`] changes a directory. [`Reader`] is read-only: it takes no lock, changes nothing, and works on the
-//! directory of a running broker (it then sees what was written when it was opened). Uses the broker's own decoders.
-//! Memory is bounded by the logs' sparse offset indexes, one log's records between two index entries, and one commit
-//! group.
+//! directory of a running broker (it then sees what was written when it was opened, less what is trimmed meanwhile).
+//! Uses the broker's own decoders. Memory is bounded by the logs' sparse offset indexes, one log's records between two
+//! index entries, and one commit group.
 
 mod edit;
 mod groups;
@@ -11,6 +11,7 @@ pub(crate) mod segment_file;
 
 use std::collections::{HashMap, HashSet};
 use std::io::{ErrorKind, Read};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -23,7 +24,8 @@ use crate::format::{is_zero, DataUuid, ALIGN};
 use crate::machine::{HistoryEntry, LogSeed, ReadBatch};
 use crate::name::{LogId, LogName};
 use crate::recovery::{
-    scan_read_only, FileSource, RecoveryProgress, RecoveryReport, RewrittenMaps, Window,
+    open_current, scan_read_only, FileSource, FreedSince, RecoveryProgress, RecoveryReport,
+    RewrittenMaps, Window,
 };
 use crate::walk::{ReadWalk, WantedRead};
 pub use edit::{Editor, Keep};
@@ -68,7 +70,7 @@ pub struct VerifyReport {
     pub payload_bytes: u64,
     /// The name of each damaged log, and what is wrong with it.
     pub damaged: Vec<(String, String)>,
-    /// Logs that were not fully verified, because a running broker freed their segments first.
+    /// Logs of which some records were not verified, because a running broker trimmed them first.
     pub given_back: Vec<String>,
 }
 
@@ -133,6 +135,8 @@ pub struct Reader {
     uses_page_cache: bool,
     /// The (core, sequence) of each segment that existed just before `open` scanned the directory.
     listed: HashSet<(u16, u64)>,
+    /// By core: the segments that a running broker has freed since then.
+    freed: HashMap<u16, FreedSince>,
 }
 
 impl Reader {
@@ -149,20 +153,24 @@ impl Reader {
     ) -> Result<Self, StorageError> {
         let layout = Layout::new(dir);
         let mut listed = HashSet::new();
+        let mut freed = HashMap::new();
+        let uuid = Meta::read(&layout)?.map_or([0; 16], |meta| meta.uuid);
         for core in layout.cores()? {
+            layout.check_files(core)?;
+            freed.insert(core, FreedSince::now(&layout, &uuid, core)?);
             listed.extend(layout.segments(core)?.into_iter().map(|seq| (core, seq)));
         }
         let found = scan_read_only(&layout, threads, progress)?;
-        let meta = Meta::read(&layout)?;
         Ok(Self {
             layout,
-            uuid: meta.map_or([0; 16], |meta| meta.uuid),
+            uuid,
             report: found.report,
             logs: found.logs,
             maps: found.maps,
             files: HashMap::new(),
             uses_page_cache: false,
             listed,
+            freed,
         })
     }
 
@@ -195,7 +203,7 @@ impl Reader {
     }
 
     /// The offsets that [`Editor::accept_loss`] would keep when it reduces this log to intact records.
-    pub fn kept(&self, id: u64, keep: Keep) -> std::ops::Range<u64> {
+    pub fn kept(&self, id: u64, keep: Keep) -> Range<u64> {
         self.logs
             .get(&LogId(id))
             .map_or(0..0, |(_, seed)| keep.of(seed))
@@ -225,20 +233,43 @@ impl Reader {
     }
 
     /// Records of a log from `from` on; empty at the tail. A damaged log is read up to the damage.
+    ///
+    /// If a running broker has trimmed the record at `from`, [`ReadError::Trimmed`] names the offset at which to go on.
     pub fn read(&mut self, id: u64, from: u64, max_bytes: usize) -> Result<ReadBatch, ReadError> {
+        let seed = self.logs.get(&LogId(id));
+        let held = seed.map_or(0..0, |(_, seed)| seed.base..seed.tail);
+        let trimmed = |base| Err(ReadError::Trimmed { offset: from, base });
+        if from < held.start {
+            return trimmed(held.start);
+        }
+        match self.walk(id, from, max_bytes) {
+            Err(ReadError::Trimmed { .. }) => trimmed(self.first_kept(id, from + 1..held.end)),
+            read => read,
+        }
+    }
+
+    /// The first of `offsets` that the broker has not trimmed, or their end. The search begins with short steps, because
+    /// a truncation may have freed the last ones too.
+    fn first_kept(&mut self, id: u64, mut offsets: Range<u64>) -> u64 {
+        let mut step = 0u64;
+        while !offsets.is_empty() {
+            let probe = offsets.start + step.min((offsets.end - offsets.start) / 2);
+            match self.walk(id, probe, 1) {
+                Err(ReadError::Trimmed { .. }) => offsets.start = probe + 1,
+                _ => offsets.end = probe,
+            }
+            step = step.saturating_mul(2).saturating_add(1);
+        }
+        offsets.start
+    }
+
+    /// [`Self::read`] at or above the base, but without the search for the next offset.
+    fn walk(&mut self, id: u64, from: u64, max_bytes: usize) -> Result<ReadBatch, ReadError> {
         let empty = ReadBatch::empty_at(from);
-        let Some((_, seed)) = self.logs.get(&LogId(id)) else {
+        let found = self.logs.get(&LogId(id));
+        let Some((_, seed)) = found.filter(|(_, seed)| from < seed.tail) else {
             return Ok(empty);
         };
-        if from < seed.base {
-            return Err(ReadError::Trimmed {
-                offset: from,
-                base: seed.base,
-            });
-        }
-        if from >= seed.tail {
-            return Ok(empty);
-        }
         let Some(interval) = seed.index.interval(from, seed.tail) else {
             return Ok(empty);
         };
@@ -255,8 +286,12 @@ impl Reader {
                 })
         });
         read.map_err(|error| match error {
-            // Since the scan, a running broker has rewritten the segment and dropped these records.
-            ReadError::Damaged { core, segment, .. } if self.is_newer(core, segment) => given_back,
+            // Since the scan, a running broker has dropped these records in a rewrite, or has reused the file.
+            ReadError::Damaged { core, segment, .. }
+                if self.is_newer(core, segment) || self.is_freed(core, segment) =>
+            {
+                given_back
+            }
             other => other,
         })
     }
@@ -271,6 +306,11 @@ impl Reader {
             position: wanted.position,
             detail: "the segment is missing",
         })
+    }
+
+    fn is_freed(&self, core: u16, segment: u64) -> bool {
+        let freed = self.freed.get(&core);
+        freed.is_some_and(|freed| freed.contains(segment))
     }
 
     fn is_newer(&self, core: u16, segment: u64) -> bool {
@@ -305,21 +345,28 @@ impl Reader {
             if let Some(damage) = &log.damage {
                 report.damaged.push((text.clone(), damage.clone()));
             }
-            for record in self.records(log.id) {
-                match record {
-                    Ok((_, payload)) => {
-                        report.records += 1;
-                        report.payload_bytes += payload.len() as u64;
-                        if report.records % PROGRESS_RECORDS == 0 {
-                            on_progress(&report);
+            let mut from = log.base;
+            loop {
+                match self.read(log.id, from, BATCH_BYTES) {
+                    Ok(batch) if batch.records.is_empty() => break,
+                    Ok(batch) => {
+                        for payload in &batch.records {
+                            report.records += 1;
+                            report.payload_bytes += payload.len() as u64;
+                            if report.records % PROGRESS_RECORDS == 0 {
+                                on_progress(&report);
+                            }
                         }
+                        from = batch.next_offset;
                     }
-                    Err(ReadError::Trimmed { .. }) => {
-                        report.given_back.push(text.clone());
-                        break;
+                    Err(ReadError::Trimmed { base, .. }) => {
+                        if report.given_back.last() != Some(&text) {
+                            report.given_back.push(text.clone());
+                        }
+                        from = base;
                     }
                     Err(error) => {
-                        report.damaged.push((text.clone(), error.to_string()));
+                        report.damaged.push((text, error.to_string()));
                         break;
                     }
                 }
@@ -341,7 +388,9 @@ impl Reader {
         for core in self.layout.cores()? {
             for segment in self.layout.segments(core)? {
                 let file = self.layout.segment(core, segment);
-                let source = match FileSource::new(&file) {
+                let opened = FileSource::new(&file)
+                    .and_then(|mut source| open_current(&mut source).map(|()| source));
+                let source = match opened {
                     Ok(source) => source,
                     // A running broker freed the segment after it was listed.
                     Err(error) if error.kind() == ErrorKind::NotFound => continue,
@@ -361,7 +410,12 @@ impl Reader {
                         .map(|whole| (whole.first_group, whole.last_group)),
                 };
                 on_segment(&view);
-                groups::each(&meta, &view, &mut window, &mut on_group)?;
+                groups::each(&meta, &view, &mut window, &mut |view, group| {
+                    // The file may have been reused while it was read.
+                    if group.body_matches || !self.is_freed(core, segment) {
+                        on_group(view, group);
+                    }
+                })?;
                 window.check(&view.file)?;
             }
         }

@@ -1,6 +1,5 @@
 //! Reads a segment file, which a rewrite may have replaced since the *scan*: recovery's pass over the data directory.
 
-use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -10,13 +9,10 @@ use crate::format::rewritten::{FrameHeader, FRAME_HEADER_BYTES};
 use crate::format::segment::{SegmentHeader, SEGMENT_HEADER_BYTES};
 use crate::format::{DataUuid, ALIGN};
 use crate::name::LogId;
-use crate::recovery::{FileSource, SegmentSource};
+use crate::recovery::{open_current, FileSource, SegmentSource};
 use crate::rewrite::{FrameTable, RewrittenMap};
 use crate::slab::{Region, SlabWriter};
 use crate::walk::WantedRead;
-
-/// The most attempts to open a segment file while rewrites replace it. A few suffice, as rewrites are rare.
-const LOOK_UPS_MAX: u32 = 4;
 
 pub(crate) struct SegmentFile {
     source: FileSource,
@@ -34,7 +30,8 @@ impl SegmentFile {
         seq: u64,
         scanned: Option<&Arc<RewrittenMap>>,
     ) -> std::io::Result<Self> {
-        let source = opened(path)?;
+        let mut source = FileSource::new(path)?;
+        open_current(&mut source)?;
         if let Some(map) = scanned.filter(|map| map.file_bytes() == source.len()) {
             return Ok(Self {
                 source,
@@ -83,19 +80,6 @@ impl SegmentFile {
             read(&self.source, range.start, range.end - range.start)
         })?;
         Ok(Bytes::from(bytes))
-    }
-}
-
-/// Opens `path`, and retries if the file is replaced between `FileSource::new` and `open`.
-fn opened(path: &Path) -> std::io::Result<FileSource> {
-    let mut left = LOOK_UPS_MAX;
-    loop {
-        let source = FileSource::new(path)?;
-        left -= 1;
-        match source.open() {
-            Err(error) if error.kind() == ErrorKind::NotFound && left > 0 => {}
-            other => return other.map(|()| source),
-        }
     }
 }
 

@@ -24,6 +24,8 @@ struct Assembly {
     suspect: Option<Arc<str>>,
     /// Some loss is not known to have been repaired.
     was_suspected: bool,
+    /// The scan has found a loss that may concern this log.
+    has_met_loss: bool,
     /// Damaged extents. Each causes the log to be refused, unless a later state extent shows that the log needs none of
     /// its offsets.
     damage: Vec<DamagedExtent>,
@@ -52,8 +54,12 @@ impl Assembly {
                 self.suspect = Some(detail);
                 self.may_lack_events = true;
                 self.was_suspected = true;
+                self.has_met_loss = true;
             }
-            ScanEvent::RestatedLoss => self.may_lack_events = true,
+            ScanEvent::RestatedLoss => {
+                self.may_lack_events = true;
+                self.has_met_loss = true;
+            }
             ScanEvent::Damaged(extent) => self.damage.push(extent),
             ScanEvent::Rescued(generation) => self.rescued = self.rescued.max(generation),
         }
@@ -251,6 +257,17 @@ impl Assembly {
         })
     }
 
+    /// After an overtaken scan, takes missing records and events for trimmed, unless damage may explain them.
+    fn assume_trimmed(&mut self) {
+        if self.has_met_loss || self.has_overlap || !self.damage.is_empty() {
+            return;
+        }
+        let gaps = self.gaps.iter().filter(|(from, to)| from < to);
+        self.seed.base = gaps.map(|(_, to)| *to).fold(self.seed.base, u64::max);
+        self.gaps.clear();
+        self.lost_change = false;
+    }
+
     fn finish(mut self) -> LogSeed {
         self.forget_faults(&(0..self.seed.base));
         if !self.was_suspected && self.doubts.iter().all(|doubt| doubt.offsets.is_empty()) {
@@ -322,6 +339,8 @@ pub(crate) fn assemble(
 ) -> HashMap<LogId, (Option<LogName>, LogSeed)> {
     let mut by_log: HashMap<LogId, Pieces> = HashMap::new();
     let mut names = HashMap::new();
+    // A log may have segments in several core directories.
+    let is_overtaken = cores.iter().any(|(_, chapters)| chapters.is_overtaken);
     for (core, chapters) in cores {
         names.extend(chapters.names);
         for (log, chapters) in chapters.logs {
@@ -348,6 +367,9 @@ pub(crate) fn assemble(
             let mut assembly = Assembly::default();
             for event in pieces.into_iter().flat_map(|(_, _, events)| events) {
                 assembly.apply(event);
+            }
+            if is_overtaken {
+                assembly.assume_trimmed();
             }
             let mut seed = assembly.finish();
             if let Some((epoch, core)) = newest {

@@ -7,6 +7,7 @@
 use std::collections::HashMap;
 
 use super::generations::corrected;
+use super::running::FreedSince;
 use super::scan::Since;
 use super::source::{SegmentSource, Window};
 use crate::error::StorageError;
@@ -41,6 +42,8 @@ pub(crate) struct Segment {
     pub has_damaged_link: bool,
     /// For a rewritten segment: the original file's link, range of commit groups and end position.
     pub rewritten: Option<Rewritten>,
+    /// A running broker has rewritten the segment since it was listed.
+    pub is_replaced: bool,
     /// The file's length without any trailer; groups can start only before this position.
     pub len: u64,
     /// The position at which the log ends in this segment, according to a later segment's link.
@@ -101,11 +104,12 @@ impl Segment {
         }
     }
 
-    /// Rereads the file's length and header, because a running broker may have rewritten it.
-    pub(super) fn reread_header(&mut self, uuid: &DataUuid, core: u16) {
-        self.window.refresh();
+    /// Opens the file, and rereads its length and header, because a running broker may have rewritten it.
+    pub(super) fn reopen(&mut self, uuid: &DataUuid, core: u16) -> std::io::Result<()> {
+        self.is_replaced |= self.window.reopen()?;
         self.len = self.window.data_len();
         self.rewritten = rewritten_of(uuid, core, self.seq, &mut self.window).map(|found| found.1);
+        Ok(())
     }
 }
 
@@ -232,7 +236,7 @@ pub(crate) fn link(
     uuid: &DataUuid,
     core: u16,
     inputs: Vec<SegmentInput>,
-    freed: &FreedRuns,
+    freed: &mut FreedRuns,
     since: Since<'_>,
 ) -> Result<Chain, StorageError> {
     let mut chain = Chain::default();
@@ -246,6 +250,12 @@ pub(crate) fn link(
         if let Some(segment) = open_segment(uuid, core, input, since, &mut chain)? {
             segments.push(segment);
         }
+    }
+    // A running broker may have freed some of them meanwhile, and reused their files.
+    if let Some(newer) = since.freed_since.and_then(FreedSince::changed) {
+        *freed = newer;
+        segments.retain(|segment| freed.run_of(segment.seq).is_none());
+        chain.strays.retain(|(seq, _)| freed.run_of(*seq).is_none());
     }
     mark_holes(&mut segments, freed);
     let mut ends: HashMap<u64, u64> = HashMap::new();
@@ -309,6 +319,12 @@ fn open_segment(
 ) -> Result<Option<Segment>, StorageError> {
     let SegmentInput { seq, file, source } = input;
     let mut window = Window::new(source);
+    let is_replaced = match since.freed_since.map(|freed| (freed, window.reopen())) {
+        None => false,
+        Some((_, Ok(is_replaced))) => is_replaced,
+        Some((freed, Err(_))) if freed.contains(seq) => return Ok(None),
+        Some((_, Err(error))) => return Err(StorageError::io("opening", file, error)),
+    };
     let len = window.data_len();
     // Only damage leaves a file shorter than its header: recovery never cuts into the header, and a new file is
     // complete before it gets its name.
@@ -379,6 +395,7 @@ fn open_segment(
         first_header,
         has_damaged_link,
         rewritten: rewritten.map(|(_, whole)| whole),
+        is_replaced,
         len,
         limit: None,
         freed_before: None,

@@ -88,6 +88,8 @@ impl Chapter {
 pub(crate) struct Chapters {
     pub logs: HashMap<LogId, Vec<Chapter>>,
     pub names: HashMap<LogId, LogName>,
+    /// A running broker has freed or rewritten segments since they were listed; see [`super::running`].
+    pub is_overtaken: bool,
     /// The newest loss that cannot be attributed to a log: its epoch, and the event for logs of that epoch.
     unknown_loss: Option<(u64, ScanEvent)>,
 }

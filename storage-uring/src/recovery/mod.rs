@@ -22,6 +22,7 @@ mod repair;
 pub(crate) mod restated;
 mod resume;
 mod rewritten;
+mod running;
 pub(crate) mod scan;
 mod set;
 pub(crate) mod settle;
@@ -44,7 +45,8 @@ pub use settle::{CoreVerdict, SettleStep};
 
 pub(crate) use chain::live_header;
 pub(crate) use repair::{corrupt_records, records_are_good};
-pub(crate) use source::Window;
+pub(crate) use running::FreedSince;
+pub(crate) use source::{open_current, Window};
 pub use source::{FileSource, ImageSource, SegmentSource};
 
 use crate::datadir::{sync_dir, DataDir, Layout, Meta, SEQUENCE_MAX};
@@ -297,7 +299,7 @@ pub(crate) fn scan_read_only(
             progress,
         };
         match scan_all(layout, &meta, threads, options) {
-            // A running broker removed a segment after it was listed.
+            // A starting broker has removed a segment after it was listed.
             Err(StorageError::Io { source, .. })
                 if source.kind() == ErrorKind::NotFound && attempt < SCANS_MAX =>
             {
@@ -336,10 +338,14 @@ pub(crate) fn scan_all(
             true => Some(EndMarker::OF_EMPTIED),
             false => read_marker(layout, *core)?.filter(|_| meta.cores.is_marked(*core)),
         };
+        let freed_since = options
+            .in_use
+            .then(|| FreedSince::now(layout, &meta.uuid, *core))
+            .transpose()?;
         let inputs = inputs(layout, *core)?;
         let bytes = inputs.iter().map(|input| input.source.len()).sum();
         options.progress.add_total(inputs.len() as u64, bytes);
-        all_inputs.push((*core, marker, inputs));
+        all_inputs.push((*core, marker, freed_since, inputs));
     }
     let queue = Mutex::new(all_inputs.into_iter());
     let results = Mutex::new(Vec::new());
@@ -347,11 +353,12 @@ pub(crate) fn scan_all(
         for _ in 0..threads.clamp(1, cores.len().max(1)) {
             scope.spawn(|| loop {
                 let next = queue.lock().unwrap_or_else(PoisonError::into_inner).next();
-                let Some((core, marker, inputs)) = next else {
+                let Some((core, marker, freed_since, inputs)) = next else {
                     break;
                 };
                 let mut options = options;
                 options.since.marker = marker;
+                options.since.freed_since = freed_since.as_ref();
                 let scan = scan_one(layout, &meta.uuid, core, inputs, options);
                 options.progress.on_core();
                 results
@@ -392,12 +399,13 @@ fn scan_one(
         let mut scan = scan::scan_core(uuid, core, segments, freed, options)?;
         scan.damages.extend(damage);
         scans += 1;
-        let is_clean = scan.damages.is_empty() && scan.cuts.is_empty();
+        let newer_freed = since.freed_since.and_then(FreedSince::changed);
+        scan.chapters.is_overtaken |= newer_freed.is_some();
         if scan.lost_end && options.in_use && scans == SCANS_MAX {
             let error = std::io::Error::other("the broker writes faster than it can be read");
             return Err(StorageError::io("reading", layout.core(core), error));
         }
-        if is_clean || !options.in_use || scans == SCANS_MAX {
+        if scan.damages.is_empty() || !options.in_use || scans == SCANS_MAX {
             return Ok(scan);
         }
         if scan.lost_end {

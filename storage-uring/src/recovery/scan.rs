@@ -22,6 +22,7 @@ use super::chain::{self, Segment, SegmentInput};
 use super::events::{Chapters, UnknownLoss};
 use super::lost::Start;
 use super::progress::RecoveryProgress;
+use super::running::FreedSince;
 use super::verdict::Verdict;
 use crate::end_marker::EndMarker;
 use crate::error::StorageError;
@@ -178,6 +179,8 @@ pub(crate) struct Since<'a> {
     pub restated: Option<u64>,
     /// Loads segment indexes. With `None`, every segment is read.
     pub indexes: Option<Indexes<'a>>,
+    /// The segments that a running broker has freed since they were listed.
+    pub freed_since: Option<&'a FreedSince>,
 }
 
 /// Finds the index of a segment by core directory and sequence.
@@ -212,16 +215,18 @@ pub(crate) struct Scanner<'a> {
     pub(super) vouched: u64,
     /// The number of the first lost group, if segments are missing and the segment after them has no readable link.
     pub(super) missing_at: Option<u64>,
+    /// A running broker has freed the last listed segment, so the core log goes on beyond the listing.
+    pub(super) is_end_freed: bool,
 }
 
 pub(crate) fn scan_core(
     uuid: &DataUuid,
     core: u16,
     inputs: Vec<SegmentInput>,
-    freed: FreedRuns,
+    mut freed: FreedRuns,
     options: ScanOptions<'_>,
 ) -> Result<CoreScan, StorageError> {
-    let chain = chain::link(uuid, core, inputs, &freed, options.since)?;
+    let chain = chain::link(uuid, core, inputs, &mut freed, options.since)?;
     let (live, unknown) = (chain.live, chain.unknown);
     let marker = options.since.marker.unwrap_or_default();
     let blank = chain.unused.iter().filter(|seq| !unknown.contains(seq));
@@ -246,8 +251,10 @@ pub(crate) fn scan_core(
         freed,
         ..CoreScan::default()
     };
-    let marks = live.iter().filter_map(|segment| segment.rewritten);
-    let vouched = marks
+    // A segment that was rewritten after the listing may vouch for groups that lie beyond it.
+    let as_listed = live.iter().filter(|segment| !segment.is_replaced);
+    let vouched = as_listed
+        .filter_map(|segment| segment.rewritten)
         .map(|whole| whole.durable_group)
         .chain(options.since.restated)
         .fold(marker.durable_group, u64::max);
@@ -261,21 +268,25 @@ pub(crate) fn scan_core(
         epoch: 0,
         vouched,
         missing_at: None,
+        is_end_freed: false,
     };
+    let newest_freed = scanner.out.freed.newest();
+    scanner.is_end_freed =
+        scanner.out.live.last() < Some(&newest_freed) && scanner.was_freed_meanwhile(newest_freed);
     let mut starts = Vec::new();
     let mut at = 0;
     while at < scanner.segments.len() {
-        if options.in_use {
-            scanner.segments[at].reread_header(uuid, core);
-            // A segment rewritten since it was listed may vouch for newer groups.
-            let mark = scanner.segments[at].rewritten.map(|it| it.durable_group);
-            scanner.vouched = scanner.vouched.max(mark.unwrap_or(0));
-        }
+        let is_freed = options.in_use && !scanner.open_current(at)?;
         starts.push(Start {
             link: scanner.out.end,
             group: scanner.out.next_group,
         });
         let goes_on = match scanner.segments[at].rewritten {
+            _ if is_freed => {
+                scanner.enter(at);
+                scanner.skip_freed(at);
+                true
+            }
             Some(whole) => scanner.scan_rewritten(at, &whole),
             None => scanner.scan_segment(at)?,
         };
@@ -291,7 +302,9 @@ pub(crate) fn scan_core(
     for segment in &mut scanner.segments {
         segment.window.check(&segment.file)?;
     }
-    scanner.check_end(&present);
+    if !scanner.is_end_freed {
+        scanner.check_end(&present);
+    }
     scanner.note_births();
     scanner.bridge_damage(&starts);
     scanner.out.uses.is_damage_accepted = scanner.out.damages.is_empty();
@@ -345,6 +358,11 @@ impl Scanner<'_> {
                     continue;
                 }
             }
+            // The file may have been reused while it was read.
+            if self.was_freed_meanwhile(self.segments[at].seq) {
+                self.skip_freed(at);
+                return Ok(true);
+            }
             let verdict = self.judge(at, position, header.as_ref())?;
             let is_fault = matches!(verdict, Verdict::Cut(_) | Verdict::Damaged(_));
             if self.options.in_use && is_fault && looked_again_at != position {
@@ -352,7 +370,7 @@ impl Scanner<'_> {
                 // groups.
                 looked_again_at = position;
                 for segment in &mut self.segments[at..] {
-                    segment.window.release();
+                    segment.window.drop_buffer();
                 }
                 continue;
             }

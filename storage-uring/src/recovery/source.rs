@@ -169,6 +169,22 @@ impl SegmentSource for ImageSource {
     }
 }
 
+/// The most attempts to open a segment file while rewrites replace it. A few suffice, as rewrites are rare.
+const LOOK_UPS_MAX: u32 = 4;
+
+/// Opens the file that now has the source's name.
+pub(crate) fn open_current(source: &mut dyn SegmentSource) -> io::Result<()> {
+    let mut left = LOOK_UPS_MAX;
+    loop {
+        source.refresh();
+        left -= 1;
+        match source.open() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound && left > 0 => {}
+            opened => return opened,
+        }
+    }
+}
+
 /// Bytes read ahead at once.
 const READ_AHEAD: usize = 1 << 20;
 /// One huge page, for long reads: faulting in fresh small pages costs more than the read.
@@ -224,17 +240,24 @@ impl Window {
         block.tail()[..read.unwrap_or(0)].to_vec()
     }
 
-    /// Frees the buffer and closes the file; the next `get` reads from the file again.
-    pub(crate) fn release(&mut self) {
+    /// Frees the buffer; the next `get` reads from the file again.
+    pub(super) fn drop_buffer(&mut self) {
         (self.buffer, self.held) = (None, 0);
         self.trailer = Trailer::default();
+    }
+
+    /// Frees the buffer and closes the file.
+    pub(crate) fn release(&mut self) {
+        self.drop_buffer();
         self.source.close();
     }
 
-    /// Like `release`, and looks the file up again by name.
-    pub(crate) fn refresh(&mut self) {
+    /// Opens the file that now has the segment's name. Returns whether its length has changed, as in every rewrite.
+    pub(crate) fn reopen(&mut self) -> io::Result<bool> {
+        let before = self.len();
         self.release();
-        self.source.refresh();
+        open_current(&mut *self.source)?;
+        Ok(self.len() != before)
     }
 
     /// Fails if any attempt to open the file failed. `get` then returned no bytes, which must not be taken for the

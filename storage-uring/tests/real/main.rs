@@ -9,6 +9,7 @@ mod indexes;
 mod killed;
 mod loop_fs;
 mod offline;
+mod overtaken;
 mod reading_ahead;
 mod reclaim;
 mod regrouping;

@@ -16,8 +16,8 @@ use storage_uring::{
     StorageConfig, SyncMethod,
 };
 
-const BUSY: u32 = 0;
-const SLOW: u32 = 1;
+pub const BUSY: u32 = 0;
+pub const SLOW: u32 = 1;
 const BUSY_KEEPS: u64 = 1 << 20;
 
 fn files(dir: &Path, ending: &str) -> Vec<u64> {
@@ -30,14 +30,14 @@ fn files(dir: &Path, ending: &str) -> Vec<u64> {
         .collect()
 }
 
-async fn append(storage: &Storage, log: LogRef, record: &[u8]) {
+pub async fn append(storage: &Storage, log: LogRef, record: &[u8]) {
     storage
         .append(log, 1, 1_000, [record].into_iter(), 0)
         .expect("appends");
 }
 
 /// Writes `count` commit groups, each with ten large records of the busy shard and a small one of the slow shard.
-async fn rounds(storage: &Storage, count: u64) {
+pub async fn rounds(storage: &Storage, count: u64) {
     let busy = storage.open_log(&name(BUSY)).expect("opens");
     let slow = storage.open_log(&name(SLOW)).expect("opens");
     for _ in 0..count {
@@ -53,7 +53,7 @@ async fn rounds(storage: &Storage, count: u64) {
     }
 }
 
-fn keep_little_of_the_busy_one(storage: &Storage) {
+pub fn keep_little_of_the_busy_one(storage: &Storage) {
     let busy = storage.open_log(&name(BUSY)).expect("opens");
     let retention = Retention {
         bytes: BUSY_KEEPS,

@@ -1,14 +1,19 @@
 //! Retention by size: space is freed, readers of trimmed records learn the new base, and followers below it are
 //! rebuilt.
 
+use std::io::Read;
+use std::process::Stdio;
+
 use bytes::Bytes;
 use felix_uring::cluster::ShardedSpec;
 use felix_uring::wire::client::messages::{Answer, CursorErrorReason, StartAt};
 use storage_uring::offline::Reader;
 use storage_uring::LogKind;
 
-use crate::support::brokers::Brokers;
+use crate::support::brokers::{Brokers, FIRST};
 use crate::support::client::{subscribe_frame, Stream};
+use crate::support::command::felix;
+use crate::support::eventually;
 use crate::support::replica_set::{client, wait_level, Log};
 
 const KEPT: &str = "kept";
@@ -101,6 +106,32 @@ async fn retention_frees_space_and_readers_of_trimmed_records_learn_the_base() {
     brokers.cluster.stop().unwrap_or_else(|e| panic!("{e}"));
     let (base, records) = replica_of(&brokers, 0);
     assert!(base + records.len() as u64 == 2 * MANY && records.len() as u64 >= MANY);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dump_goes_on_behind_the_records_that_are_trimmed_meanwhile() {
+    let brokers = start(1);
+    let (_client, mut stream) = client(&brokers, 0).await;
+    // `FIRST` is dumped first, and has the first segment to itself.
+    for _ in 0..13 {
+        stream.must_publish(FIRST, record(0)).await;
+    }
+    publish(&mut stream, 0..MANY / 2).await;
+    let mut dump = felix(&["log", "dump", "--payload", "text"])
+        .arg(brokers.cluster.node(0).data_dir())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    // The full pipe holds the command at its first record, while retention frees what it has found of `KEPT`.
+    dump.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+    let listed = super::segments(&brokers, 0, 0);
+    publish(&mut stream, MANY / 2..3 * MANY / 2).await;
+    eventually("a freed segment", || !listed.last().unwrap().exists());
+    let dumped = dump.wait_with_output().unwrap();
+    let said = String::from_utf8_lossy(&dumped.stderr);
+    assert!(dumped.status.success(), "{said}");
+    assert!(said.contains("has trimmed the offsets"), "{said}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
