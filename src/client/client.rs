@@ -273,8 +273,8 @@ impl Client {
             }
         );
         // The wait for earlier subscriptions has no limit: their answers queue behind the events of a backlog.
-        let mut count = broker.subscriptions.lock().await;
-        let subscribe = broker.subscribe(&mut count, encode(&request)?);
+        let _turn = broker.subscribes.acquire().await;
+        let subscribe = broker.subscribe(encode(&request)?);
         let answer = self.in_time(async { Ok(subscribe.await) }).await;
         // The event stream of a late answer would never be read, and would fill the connection's window.
         answer.inspect_err(|_| broker.quic.close(0u32.into(), b""))?

@@ -1,6 +1,7 @@
 //! One connection to a broker's client port, and its QUIC streams.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,7 +15,7 @@ use felix_uring_protocol::wire::client::{
 use futures_util::future::{select_ok, try_join};
 use quinn::{ClientConfig, ConnectionError, RecvStream, SendStream};
 use serde::de::DeserializeOwned;
-use tokio::sync::Semaphore;
+use tokio::sync::{Mutex, Semaphore};
 
 use crate::login::Login;
 use crate::{endpoint_for, Attempt, Fault};
@@ -24,6 +25,10 @@ const LONGEST_KEEP_ALIVE: Duration = Duration::from_secs(2);
 /// A broker that misses a close notices by its idle timeout, so the wait for sending one is short.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(250);
 const WINDOW_BYTES: u32 = 4 << 20;
+/// Less than the connection's window, so that an event stream that is not read leaves room for answers.
+const STREAM_WINDOW_BYTES: u32 = 3 << 20;
+/// Subscribe requests in flight. Further ones wait in order.
+const SUBSCRIBES: u32 = 8;
 /// The event streams that a broker may open at first. quinn takes memory for each, so the limit rises only with use.
 const FIRST_EVENT_STREAMS: u32 = 200;
 /// Authenticated QUIC streams that are kept for later requests.
@@ -58,6 +63,7 @@ impl Dialler {
             .receive_window(WINDOW_BYTES.into())
             .max_concurrent_uni_streams(FIRST_EVENT_STREAMS.into());
         let mut config = ClientConfig::new(Arc::new(tls));
+        transport.stream_receive_window(STREAM_WINDOW_BYTES.into());
         config.transport_config(Arc::new(transport));
         Ok(Self {
             config,
@@ -102,7 +108,11 @@ impl Dialler {
             login: Arc::clone(&self.login),
             calls: Semaphore::new(CALLS),
             idle: RefCell::default(),
-            subscriptions: Default::default(),
+            subscribes: Semaphore::new(SUBSCRIBES as usize),
+            most_subscribes: Cell::new(1),
+            subscriptions: Cell::new(0),
+            accepting: Mutex::default(),
+            unclaimed: RefCell::default(),
         })
     }
 }
@@ -112,8 +122,14 @@ pub struct Connection {
     login: Arc<Login>,
     calls: Semaphore,
     idle: RefCell<Vec<Stream>>,
-    /// Counts subscriptions. Locked from a subscribe request until its event stream has arrived.
-    pub(crate) subscriptions: tokio::sync::Mutex<u32>,
+    /// A permit is held from a subscribe request until its event stream has arrived.
+    pub(crate) subscribes: Semaphore,
+    /// The most of those permits that were held at once.
+    most_subscribes: Cell<u32>,
+    subscriptions: Cell<u32>,
+    accepting: Mutex<()>,
+    /// Event streams that have arrived, by their subscription's id.
+    unclaimed: RefCell<BTreeMap<u64, Frames>>,
 }
 
 pub struct Subscription {
@@ -161,6 +177,23 @@ impl Connection {
         Ok(answer)
     }
 
+    /// [`Self::call`], but gives up an answer of which more than `max_bytes` have arrived.
+    pub(crate) async fn call_within<A: Message + DeserializeOwned>(
+        &self,
+        request: Bytes,
+        max_bytes: usize,
+    ) -> Attempt<Option<A>> {
+        let _turn = self.calls.acquire().await;
+        let mut stream = self.open().await?;
+        stream.send(request).await;
+        let Some(frame) = stream.answers.frame_within(max_bytes).await? else {
+            return Ok(None);
+        };
+        let answer = decode_as(frame)?;
+        self.release(stream);
+        Ok(Some(answer))
+    }
+
     /// Sends several requests at once. The answers come in any order, and none follows a refusal.
     pub async fn call_all<A: Message + DeserializeOwned>(
         &self,
@@ -185,12 +218,23 @@ impl Connection {
         Ok(())
     }
 
-    /// `count` is the locked `subscriptions`.
-    pub(crate) async fn subscribe(&self, count: &mut u32, request: Bytes) -> Attempt<Subscription> {
-        *count = (*count + 1).min(MAX_SHARDS as u32);
+    /// The caller holds a permit of `subscribes`.
+    pub(crate) async fn subscribe(&self, request: Bytes) -> Attempt<Subscription> {
+        let count = (self.subscriptions.get() + 1).min(MAX_SHARDS as u32);
+        self.subscriptions.set(count);
         // quinn tells the broker of a higher limit only once it has risen by an eighth.
         self.quic
-            .set_max_concurrent_uni_streams(FIRST_EVENT_STREAMS.max(2 * *count).into());
+            .set_max_concurrent_uni_streams(FIRST_EVENT_STREAMS.max(2 * count).into());
+        let in_flight = SUBSCRIBES - self.subscribes.available_permits() as u32;
+        if in_flight == 1 {
+            // Whoever waited for these has been cancelled.
+            self.unclaimed.borrow_mut().clear();
+        } else if in_flight > self.most_subscribes.get() {
+            // Nobody reads an event stream before its answer has come, for which the window must still have room.
+            self.most_subscribes.set(in_flight);
+            let window = WINDOW_BYTES + (in_flight - 1) * STREAM_WINDOW_BYTES;
+            self.quic.set_receive_window(window.into());
+        }
         let answer: Subscribed = self.call(request).await?;
         Ok(Subscription {
             events: self.accept_events(answer.subscription_id).await?,
@@ -209,13 +253,21 @@ impl Connection {
         }
     }
 
-    /// The event stream of the subscription or watch `id`. It drops those of others, so start one at a time.
+    /// The event stream of the subscription or watch `id`.
     pub async fn accept_events(&self, id: u64) -> Attempt<Frames> {
         loop {
-            let mut events = Frames::new(self.quic.accept_uni().await.map_err(Fault::lost)?);
-            if events.expect::<EventStreamHello>().await?.subscription_id == id {
+            // The lock is given up after each stream, so that one who waits for it sees whether that was theirs.
+            let _turn = self.accepting.lock().await;
+            if let Some(events) = self.unclaimed.borrow_mut().remove(&id) {
                 return Ok(events);
             }
+            let mut events = Frames::new(self.quic.accept_uni().await.map_err(Fault::lost)?);
+            let hello: EventStreamHello = events.expect().await?;
+            if hello.subscription_id == id {
+                return Ok(events);
+            }
+            let mut unclaimed = self.unclaimed.borrow_mut();
+            unclaimed.insert(hello.subscription_id, events);
         }
     }
 }
@@ -248,10 +300,18 @@ impl Frames {
     }
 
     async fn frame(&mut self) -> Attempt<Frame> {
+        let frame = self.frame_within(usize::MAX).await?;
+        frame.ok_or_else(|| Fault::lost("a frame cannot be read"))
+    }
+
+    /// `None` once more than `max_bytes` have arrived without a whole frame.
+    async fn frame_within(&mut self, max_bytes: usize) -> Attempt<Option<Frame>> {
+        let mut arrived = 0;
         loop {
             match self.reader.next() {
-                Some(ReadEvent::Frame(frame)) => return Ok(frame),
+                Some(ReadEvent::Frame(frame)) => return Ok(Some(frame)),
                 Some(_) => return Err(Fault::lost("a frame cannot be read")),
+                None if arrived > max_bytes => return Ok(None),
                 None => {}
             }
             let mut chunks = [const { Bytes::new() }; 32];
@@ -261,7 +321,10 @@ impl Frames {
                 .await
                 .map_err(Fault::lost)?;
             read.ok_or_else(|| Fault::lost("the broker has ended the request"))?;
-            chunks.into_iter().for_each(|it| self.reader.push(it));
+            for chunk in chunks {
+                arrived += chunk.len();
+                self.reader.push(chunk);
+            }
         }
     }
 
@@ -270,16 +333,20 @@ impl Frames {
     }
 
     pub async fn expect<A: Message + DeserializeOwned>(&mut self) -> Attempt<A> {
-        #[derive(serde::Deserialize)]
-        struct Envelope {
-            r#type: String,
+        decode_as(self.frame().await?)
+    }
+}
+
+/// Any other message than an `A` is a fault.
+fn decode_as<A: Message + DeserializeOwned>(frame: Frame) -> Attempt<A> {
+    #[derive(serde::Deserialize)]
+    struct Envelope {
+        r#type: String,
+    }
+    match serde_json::from_slice(&frame.body) {
+        Ok(Envelope { r#type }) if r#type == A::TYPE => {
+            serde_json::from_slice(&frame.body).map_err(Fault::lost)
         }
-        let frame = self.frame().await?;
-        match serde_json::from_slice(&frame.body) {
-            Ok(Envelope { r#type }) if r#type == A::TYPE => {
-                serde_json::from_slice(&frame.body).map_err(Fault::lost)
-            }
-            _ => Err(ToClient::decode(frame).map_or_else(Fault::lost, Fault::of)),
-        }
+        _ => Err(ToClient::decode(frame).map_or_else(Fault::lost, Fault::of)),
     }
 }

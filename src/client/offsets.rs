@@ -4,9 +4,11 @@ use std::ops::Range;
 
 use felix_uring_protocol::wire::client::messages::{StreamRead, StreamRecord, StreamRecords};
 
-use crate::{encode, request, Attempt, Client, Connection, Fault};
+use crate::{encode, request, Attempt, Client, Connection, Fault, Outage};
 
 const PAGE_BYTES: u64 = 256 << 10;
+/// A full page, in base64 and with its offsets and times, is shorter. A page with one huge record is not.
+const MAX_PAGE_FRAME_BYTES: usize = 1 << 20;
 
 /// What a shard holds at one offset.
 pub enum Lookup {
@@ -44,6 +46,26 @@ impl Client {
     ) -> Attempt<StreamRecords> {
         let request = encode(&self.read_request(shard, offsets, 1))?;
         self.in_time(broker.call(request)).await
+    }
+
+    /// The events at `offsets`; `None` unless the shard has all those offsets and one page holds them.
+    pub async fn read_in_one_page(
+        &self,
+        shard: u32,
+        offsets: Range<u64>,
+    ) -> Attempt<Option<Vec<StreamRecord>>> {
+        let count = offsets.end.saturating_sub(offsets.start);
+        let request = encode(&self.read_request(shard, offsets.clone(), count))?;
+        let read = async |broker: &Connection, _: &Outage| {
+            let call = broker.call_within::<StreamRecords>(request.clone(), MAX_PAGE_FRAME_BYTES);
+            self.in_time(call).await
+        };
+        let page = match self.at_leader(shard, read).await {
+            Err(Fault::OutOfRange(_)) => None,
+            page => page?,
+        };
+        let whole = page.filter(|page| page.next_offset >= offsets.end);
+        Ok(whole.map(|page| page.records))
     }
 
     /// Asks `broker` about one offset, in an attempt of [`Self::at_leader`].

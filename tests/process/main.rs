@@ -13,6 +13,7 @@ mod manage;
 mod peers;
 mod released;
 mod replication;
+mod round_trips;
 mod serving;
 mod shares;
 mod storage;

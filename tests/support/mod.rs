@@ -14,6 +14,7 @@ pub mod dialler;
 pub mod faults;
 pub mod follower;
 pub mod group_client;
+pub mod lockstep;
 pub mod netns;
 pub mod owner;
 pub mod replica_set;

@@ -116,6 +116,21 @@ pub fn listen(
     )
     .build()
     .expect("a verifier");
+    listen_with(addr, identity, verifier, alpn)
+}
+
+/// Listens as a broker's client port does.
+pub fn listen_for_clients(addr: SocketAddr, identity: &Identity) -> quinn::Endpoint {
+    let anyone = rustls::server::WebPkiClientVerifier::no_client_auth();
+    listen_with(addr, identity, anyone, Some(felix_uring::tls::CLIENT_ALPN))
+}
+
+fn listen_with(
+    addr: SocketAddr,
+    identity: &Identity,
+    verifier: Arc<dyn rustls::server::danger::ClientCertVerifier>,
+    alpn: Option<&[u8]>,
+) -> quinn::Endpoint {
     let (chain, key) = identity.chain();
     let mut tls = rustls::ServerConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&rustls::version::TLS13])

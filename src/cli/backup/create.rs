@@ -84,11 +84,13 @@ pub(super) fn run(args: &CreateArgs, out: &mut dyn Write) -> Result<()> {
         0
     };
     let pool = Pool::new(transfer.jobs, args.rate.unwrap_or(default_rate));
+    let small = pool.small_shards(&cluster, &shards)?;
     let saved = pool.run_shards(
         (&cluster, transfer.timeout),
         "shards saved",
         &shards,
         |it| it,
+        |it| small.contains(it),
         |worker, it| download.shard(worker, it),
     )?;
     let has_read_any = saved.iter().any(|it| matches!(it, Ok(Some(_))));

@@ -73,7 +73,7 @@ struct Common {
 struct Transfer {
     #[command(flatten)]
     selection: Selection,
-    /// Shards that are copied at once
+    /// Large shards that are copied at once
     #[arg(long, value_name = "N", default_value = "4", value_parser = clap::value_parser!(u8).range(1..=64))]
     jobs: u8,
     /// How long a shard may be unavailable before the command goes on without it

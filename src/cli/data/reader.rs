@@ -1,4 +1,4 @@
-//! `consume` without a group: prints from subscriptions, and warns wherever it may have missed records.
+//! `consume` without a group: prints from subscriptions or single pages, and warns wherever it may have missed records.
 
 use std::cell::RefCell;
 use std::io::Write;
@@ -6,8 +6,9 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use felix_uring_client::{Attempt, Client, Connection, Fault, Lookup, Outage};
-use felix_uring_protocol::wire::client::messages::{StartAt, StreamRecords};
+use felix_uring_protocol::wire::client::messages::{StartAt, StreamRecord, StreamRecords};
 use felix_uring_protocol::wire::client::{EventBatch, ToClient};
+use futures_util::future::join_all;
 use futures_util::{stream, TryStreamExt};
 
 use super::client::each;
@@ -22,8 +23,13 @@ use crate::since_epoch;
 /// After so long without an event, the leader is asked whether the remaining offsets hold any. It doubles each time.
 const FIRST_SILENCE: Duration = Duration::from_millis(20);
 const LONGEST_SILENCE: Duration = Duration::from_secs(1);
+/// The shards of which a page each is read at once, and held until its turn.
+const READ_AHEAD_SHARDS: usize = 32;
+/// A shard with more offsets left is not read ahead.
+const READ_AHEAD_RECORDS: u64 = 1000;
 
 /// What is left to read of one shard.
+#[derive(Clone)]
 struct Cursor {
     shard: u32,
     offsets: Range<u64>,
@@ -118,10 +124,11 @@ pub(super) async fn run(args: &Consume, client: &Client, out: &mut dyn Write) ->
         printer,
     };
     let cursors = each(shards, async |shard| reader.cursor(shard).await).await?;
-    // Without `--follow`, one shard comes after another, so that the same records always give the same output.
-    let at_once = if args.follow { None } else { Some(1) };
+    if !args.follow {
+        return reader.read_in_order(cursors).await;
+    }
     stream::iter(cursors.into_iter().map(Ok))
-        .try_for_each_concurrent(at_once, |cursor| reader.read(cursor))
+        .try_for_each_concurrent(None, |cursor| reader.read(cursor))
         .await
 }
 
@@ -186,6 +193,49 @@ impl Reader<'_> {
             }
         }
         Ok(None)
+    }
+
+    /// Prints one shard after another, so that the same records always give the same output. A subscription for each
+    /// would cost a round trip for each, so shards that fit a page are read ahead.
+    async fn read_in_order(&self, mut cursors: Vec<Cursor>) -> Result<()> {
+        cursors.retain(|cursor| !cursor.offsets.is_empty());
+        // Pages that did not hold their shard, less those that did. With large records, every page is read in vain.
+        let mut net_misses = 0;
+        for some in cursors.chunks(READ_AHEAD_SHARDS) {
+            let is_worthwhile = cursors.len() > 1 && net_misses < READ_AHEAD_SHARDS as i64 / 2;
+            let read_ahead = async |cursor: &Cursor| {
+                let Cursor { shard, offsets, .. } = cursor;
+                if !is_worthwhile || offsets.end - offsets.start > READ_AHEAD_RECORDS {
+                    return None;
+                }
+                Some(self.client.read_in_one_page(*shard, offsets.clone()).await)
+            };
+            let pages = join_all(some.iter().map(read_ahead)).await;
+            for (cursor, page) in some.iter().zip(pages) {
+                match page.transpose()? {
+                    Some(Some(records)) => {
+                        net_misses -= 1;
+                        self.print_page(cursor.shard, records)?;
+                    }
+                    tried => {
+                        net_misses += i64::from(tried.is_some());
+                        self.read(cursor.clone()).await?;
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn print_page(&self, shard: u32, records: Vec<StreamRecord>) -> Result<()> {
+        let records = records.into_iter().map(|record| Record {
+            shard,
+            offset: record.offset,
+            time_us: record.timestamp_micros,
+            payload: record.payload.0,
+        });
+        self.client
+            .blocking(|| self.printer.borrow_mut().print(records))
     }
 
     async fn read(&self, mut cursor: Cursor) -> Result<()> {

@@ -28,7 +28,7 @@ use super::cluster::locked;
 use super::workers::{Attempt, Fault};
 use super::{CommandError, Exit};
 
-/// The most requests of one connection without an answer.
+/// The most requests of one link without an answer.
 pub(crate) const IN_FLIGHT: usize = 16;
 const IDLE_TIMEOUT_MS: u32 = 4000;
 /// Covers a slow disk. A dead broker is noticed by the idle timeout.
@@ -47,6 +47,10 @@ pub(crate) struct Dialler {
     endpoints: Mutex<BTreeMap<SocketAddr, Endpoint>>,
 }
 
+/// A connection on which the broker has accepted the greeting. It is closed when this is dropped.
+pub(super) struct Greeted(Link);
+
+/// One QUIC stream of a connection, with its own order of requests.
 pub(crate) struct Link {
     node: NodeId,
     runtime: Handle,
@@ -135,29 +139,16 @@ impl Dialler {
             node_id: Text::shortened(self.me.as_str()),
         };
         send.write_chunk(encode(&Message::Hello(hello))?).await?;
-        let ((requests, unsent), (received, answers)) =
-            (mpsc::channel(IN_FLIGHT), mpsc::channel(IN_FLIGHT));
-        tokio::spawn(write_frames(unsent, send));
-        tokio::spawn(read_frames(receive, received));
-        Ok(Link {
-            node: node.clone(),
-            runtime: self.runtime.clone(),
-            connection,
-            requests,
-            answers,
-            next_id: 1,
-            unanswered: 0,
-            last_refusal: None,
-        })
+        Ok(Link::new(node, &self.runtime, connection, send, receive))
     }
 
     /// Connects to the first address of `host_port` that answers.
-    pub(crate) fn dial(&self, node: &NodeId, host_port: &str) -> Attempt<Link> {
+    pub(super) fn dial(&self, node: &NodeId, host_port: &str) -> Attempt<Greeted> {
         let peer = format!("{node} at {host_port}");
         let mut error = "its name has no address".into();
         for remote in host_port.to_socket_addrs().map_err(|it| lost(&peer, &it))? {
             match self.runtime.block_on(self.connect(node, remote)) {
-                Ok(link) => return Ok(link),
+                Ok(link) => return Greeted::await_answer(link),
                 Err(failed) => error = failed,
             }
         }
@@ -229,7 +220,74 @@ async fn read_frames(mut stream: RecvStream, frames: mpsc::Sender<Frame>) -> Opt
     }
 }
 
+impl Greeted {
+    /// A refusal arrives only on the first stream, so no other is opened before the answer.
+    fn await_answer(link: Link) -> Attempt<Self> {
+        let mut greeted = Self(link);
+        let frame = greeted.0.next_frame(ANSWER_TIMEOUT)?;
+        match message_of(frame) {
+            Some(Message::HelloOk(_)) => Ok(greeted),
+            other => Err(greeted.0.refused("this command", other)),
+        }
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.0.connection.close_reason().is_none()
+    }
+
+    pub(super) fn open_link(&self) -> Attempt<Link> {
+        let Link {
+            node,
+            runtime,
+            connection,
+            ..
+        } = &self.0;
+        match runtime.block_on(async { timeout(ANSWER_TIMEOUT, connection.open_bi()).await }) {
+            Ok(Ok((send, receive))) => {
+                Ok(Link::new(node, runtime, connection.clone(), send, receive))
+            }
+            Ok(Err(_)) | Err(_) => Err(self.0.closed()),
+        }
+    }
+}
+
+impl Drop for Greeted {
+    fn drop(&mut self) {
+        self.0.connection.close(0u32.into(), b"");
+    }
+}
+
+fn message_of(frame: Frame) -> Option<Message> {
+    match frame {
+        Frame::Base(ReadEvent::Frame { kind, body }) => decode_body(kind, body).ok(),
+        Frame::Base(_) | Frame::Extension { .. } => None,
+    }
+}
+
 impl Link {
+    fn new(
+        node: &NodeId,
+        runtime: &Handle,
+        connection: Connection,
+        send: SendStream,
+        receive: RecvStream,
+    ) -> Self {
+        let (requests, unsent) = mpsc::channel(IN_FLIGHT);
+        let (received, answers) = mpsc::channel(IN_FLIGHT);
+        runtime.spawn(write_frames(unsent, send));
+        runtime.spawn(read_frames(receive, received));
+        Self {
+            node: node.clone(),
+            runtime: runtime.clone(),
+            connection,
+            requests,
+            answers,
+            next_id: 1,
+            unanswered: 0,
+            last_refusal: None,
+        }
+    }
+
     pub(crate) fn send(
         &mut self,
         at: LogAt,
@@ -273,7 +331,11 @@ impl Link {
 
     /// The next answer. After an error the link must be dropped, since other answers may still be in flight.
     pub(crate) fn receive(&mut self) -> Attempt<BackupAnswer> {
-        self.receive_as("backups", ANSWER_TIMEOUT, |answer| match answer {
+        self.receive_within(ANSWER_TIMEOUT)
+    }
+
+    fn receive_within(&mut self, timeout: Duration) -> Attempt<BackupAnswer> {
+        self.receive_as("backups", timeout, |answer| match answer {
             Extension::BackupOk(_, answer) => Some(answer),
             _ => None,
         })
@@ -294,38 +356,41 @@ impl Link {
         timeout: Duration,
         expected: fn(Extension) -> Option<T>,
     ) -> Attempt<T> {
-        let next = async { tokio::time::timeout(timeout, self.answers.recv()).await };
-        let refusal = match self.runtime.block_on(next) {
-            Ok(Some(Frame::Extension { kind, body })) => {
-                match Extension::decode(kind, body).map(expected) {
-                    Ok(Some(answer)) => {
-                        self.unanswered = self.unanswered.saturating_sub(1);
-                        return Ok(answer);
-                    }
-                    _ => None,
+        match self.next_frame(timeout)? {
+            Frame::Extension { kind, body } => match Extension::decode(kind, body).map(expected) {
+                Ok(Some(answer)) => {
+                    self.unanswered = self.unanswered.saturating_sub(1);
+                    Ok(answer)
                 }
-            }
-            Ok(Some(Frame::Base(ReadEvent::Frame { kind, body }))) => match decode_body(kind, body)
-            {
-                Ok(Message::HelloOk(_)) => return self.receive_as(feature, timeout, expected),
-                Ok(Message::ReplicateError(it)) => Some((it.code, it.detail)),
-                Ok(Message::ForwardPublishError(it)) => Some((it.code, it.detail)),
-                _ => None,
+                _ => Err(self.refused(feature, None)),
             },
-            Ok(Some(Frame::Base(_))) => None,
-            Ok(None) | Err(_) => return Err(self.closed()),
+            frame => Err(self.refused(feature, message_of(frame))),
+        }
+    }
+
+    fn next_frame(&mut self, limit: Duration) -> Attempt<Frame> {
+        let next = async { timeout(limit, self.answers.recv()).await };
+        let frame = self.runtime.block_on(next).ok().flatten();
+        frame.ok_or_else(|| self.closed())
+    }
+
+    /// The fault for a message that came in place of the expected answer.
+    fn refused(&mut self, feature: &str, message: Option<Message>) -> Fault {
+        let (code, detail) = match message {
+            Some(Message::ReplicateError(it)) => (it.code, it.detail),
+            Some(Message::ForwardPublishError(it)) => (it.code, it.detail),
+            _ => (
+                ErrorCode::Malformed,
+                Text::shortened("its answer does not decode"),
+            ),
         };
-        let (code, detail) = refusal.unwrap_or((
-            ErrorCode::Malformed,
-            Text::shortened("its answer does not decode"),
-        ));
         self.last_refusal = Some(code);
         let text = format!(
             "{}: {}",
             self.node,
             felix_uring_server::logging::one_line(detail.as_str())
         );
-        Err(match code {
+        match code {
             ErrorCode::UnsupportedKind => CommandError::failed(format!(
                 "{} runs a release without {feature}; upgrade it",
                 self.node
@@ -335,7 +400,7 @@ impl Link {
             ErrorCode::LogConflict => CommandError::new(Exit::WouldLoseData, text).into(),
             ErrorCode::Malformed | ErrorCode::FencedEpoch => CommandError::failed(text).into(),
             _ => Fault::transient(text),
-        })
+        }
     }
 
     pub(crate) fn call(
@@ -351,13 +416,18 @@ impl Link {
 
     /// Asks the core that holds, or would hold, the shard. `None` from a release that does not know the question.
     pub(crate) fn inquire<T: Inquiry>(&mut self, shard: &ShardId) -> Attempt<Option<T>> {
+        self.inquire_within(shard, ANSWER_TIMEOUT)
+    }
+
+    pub(super) fn inquire_within<T: Inquiry>(
+        &mut self,
+        shard: &ShardId,
+        timeout: Duration,
+    ) -> Attempt<Option<T>> {
         self.last_refusal = None;
-        match self.call(
-            LogAt::main(shard, Generation(0)),
-            BackupOp::Route,
-            0,
-            T::ARGUMENT,
-        ) {
+        let at = LogAt::main(shard, Generation(0));
+        self.send(at, BackupOp::Route, 0, T::ARGUMENT, Bytes::new())?;
+        match self.receive_within(timeout) {
             Ok(answer) => Ok(serde_json::from_slice(&answer.data).ok()),
             Err(_) if self.last_refusal == Some(ErrorCode::StaleRoute) => Ok(None),
             Err(fault) => Err(fault),
@@ -377,11 +447,5 @@ impl Link {
                 .close_reason()
                 .unwrap_or(ConnectionError::TimedOut),
         )
-    }
-}
-
-impl Drop for Link {
-    fn drop(&mut self) {
-        self.connection.close(0u32.into(), b"");
     }
 }

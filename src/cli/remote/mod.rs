@@ -2,6 +2,7 @@
 
 pub(super) mod cluster;
 pub(super) mod link;
+mod progress;
 pub(super) mod selection;
 pub(super) mod workers;
 

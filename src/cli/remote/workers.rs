@@ -1,19 +1,22 @@
 //! Runs one task for each shard or file on a few threads, with retries, a rate limit and a progress line.
+//!
+//! A *job* is one connection to each broker, and one thread that may move any amount of data. Tasks that move little
+//! spend their time waiting for answers, so further threads of the job run those, each on its own QUIC streams.
 
 use std::collections::btree_map::{BTreeMap, Entry};
-use std::collections::VecDeque;
-use std::io::{IsTerminal, Write};
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::RecvTimeoutError;
-use felix_uring_protocol::backup::Block;
+use felix_uring_protocol::backup::{Block, ShardRoom};
 use felix_uring_protocol::ids::{NodeId, ShardId};
 
 use super::cluster::{locked, Cluster};
-use super::link::Link;
-use super::{size, CommandError, Exit, Result};
+use super::link::{Greeted, Link};
+use super::progress::ProgressLine;
+use super::{CommandError, Exit, Result};
 
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// A shard that fails for longer than a failover takes is reported while the command waits for it.
@@ -22,6 +25,13 @@ const WARN_AFTER: Duration = Duration::from_secs(8);
 const REDIAL_AFTER: Duration = Duration::from_secs(3);
 /// What the rate limit charges for a record beyond its bytes, because small records cost brokers more for each byte.
 const RECORD_COST_BYTES: u64 = 256;
+/// A task is *small* if it moves at most this much.
+pub(crate) const SMALL_BYTES: u64 = 256 << 10;
+/// The threads of a job that run only small tasks. A broker takes 64 reads of one connection at once.
+const SMALL_THREADS_PER_JOB: usize = 15;
+const MAX_SMALL_THREADS: usize = 240;
+/// The size of a shard only decides which threads may take it, so it is not worth a long wait.
+const SIZE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why an attempt failed.
 pub(crate) enum Fault {
@@ -54,11 +64,16 @@ pub(crate) struct Pool {
     has_failed: AtomicBool,
     /// When a dial to each broker last failed, and why.
     unreachable: Mutex<BTreeMap<NodeId, (Instant, String)>>,
+    /// By job and broker. Each is locked while it is dialled.
+    connections: Mutex<BTreeMap<(usize, NodeId), SharedConnection>>,
 }
 
-/// One thread of a pool, with its connections.
+type SharedConnection = Arc<Mutex<Option<Greeted>>>;
+
+/// One thread of a pool, with its links.
 pub(crate) struct Worker<'a> {
     pool: &'a Pool,
+    job: usize,
     links: BTreeMap<NodeId, Link>,
     has_progressed: bool,
     /// The task is retried, so it need not wait for a broker that has just failed to answer another task.
@@ -70,10 +85,32 @@ pub(crate) struct Worker<'a> {
 /// A task that waits for a worker.
 struct Queued {
     index: usize,
+    is_small: bool,
     due: Instant,
     has_failed: bool,
     /// The time of the second failure without progress. After the first, the task has waited behind all others.
     stalled_since: Option<Instant>,
+}
+
+#[derive(Default)]
+struct Queue {
+    large: VecDeque<Queued>,
+    small: VecDeque<Queued>,
+}
+
+impl Queue {
+    fn push(&mut self, task: Queued) {
+        if task.is_small {
+            self.small.push_back(task);
+        } else {
+            self.large.push_back(task);
+        }
+    }
+
+    fn pop(&mut self, takes_large: bool) -> Option<Queued> {
+        let large = takes_large.then(|| self.large.pop_front()).flatten();
+        large.or_else(|| self.small.pop_front())
+    }
 }
 
 impl Pool {
@@ -85,6 +122,7 @@ impl Pool {
             bytes: 0.into(),
             has_failed: false.into(),
             unreachable: Mutex::default(),
+            connections: Mutex::default(),
         }
     }
 
@@ -104,9 +142,49 @@ impl Pool {
         tasks: &[T],
         work: impl Fn(&mut Worker, &T) -> Result<R> + Sync,
     ) -> Result<Vec<R>> {
-        self.run_queue(done, tasks.len(), |worker, task| {
+        self.run_by_size(done, tasks, |_| false, work)
+    }
+
+    /// [`Self::run`] for tasks of which some are small.
+    pub(crate) fn run_by_size<T: Sync, R: Send>(
+        &self,
+        done: &str,
+        tasks: &[T],
+        is_small: impl Fn(&T) -> bool,
+        work: impl Fn(&mut Worker, &T) -> Result<R> + Sync,
+    ) -> Result<Vec<R>> {
+        self.run_queue(done, tasks.iter().map(is_small), |worker, task| {
             Some(work(worker, &tasks[task.index]))
         })
+    }
+
+    /// Those of `shards` that hold at most [`SMALL_BYTES`]. A shard whose leader does not tell is not among them.
+    pub(crate) fn small_shards(
+        &self,
+        cluster: &Cluster,
+        shards: &[ShardId],
+    ) -> Result<BTreeSet<ShardId>> {
+        let view = cluster.view();
+        let silent = Mutex::new(BTreeSet::new());
+        let stored_bytes = |worker: &mut Worker, shard: &ShardId| {
+            let leader = &view.shards.get(shard)?.leader.node;
+            if locked(&silent).contains(leader) {
+                return None;
+            }
+            let room = worker
+                .link(cluster, leader)
+                .and_then(|link| link.inquire_within::<ShardRoom>(shard, SIZE_TIMEOUT));
+            if room.is_err() {
+                locked(&silent).insert(leader.clone());
+            }
+            Some(room.ok()??.stored_bytes)
+        };
+        let ask = |worker: &mut Worker, shard: &ShardId| {
+            let is_small = stored_bytes(worker, shard).is_some_and(|bytes| bytes <= SMALL_BYTES);
+            Ok(is_small.then(|| shard.clone()))
+        };
+        let small = self.run_by_size("shards measured", shards, |_| true, ask)?;
+        Ok(small.into_iter().flatten().collect())
     }
 
     /// The result of each task, of which none stops another. After a transient fault a task goes to the end of the
@@ -118,10 +196,11 @@ impl Pool {
         done: &str,
         tasks: &[T],
         shard: impl Fn(&T) -> &ShardId + Sync,
+        is_small: impl Fn(&T) -> bool,
         attempt: impl Fn(&mut Worker, &T) -> Attempt<R> + Sync,
     ) -> Result<Vec<Result<R>>> {
         let has_warned = AtomicBool::new(false);
-        self.run_queue(done, tasks.len(), |worker, queued| {
+        self.run_queue(done, tasks.iter().map(is_small), |worker, queued| {
             let task = &tasks[queued.index];
             (worker.has_progressed, worker.fails_fast, worker.is_urgent) = (false, true, false);
             let fault = match attempt(worker, task) {
@@ -143,32 +222,48 @@ impl Pool {
         })
     }
 
-    /// Runs `count` tasks. One for which `work` returns `None` is queued again.
+    /// A task is paced only after a read, so those that start together must stay within a second of the rate.
+    fn small_threads(&self) -> usize {
+        let most = MAX_SMALL_THREADS.min(usize::from(self.jobs) * SMALL_THREADS_PER_JOB);
+        match self.rate {
+            0 => most,
+            rate => most.min((rate / SMALL_BYTES) as usize),
+        }
+    }
+
+    /// Runs a task for each of `are_small`. One for which `work` returns `None` is queued again.
     fn run_queue<R: Send>(
         &self,
         done: &str,
-        count: usize,
+        are_small: impl Iterator<Item = bool>,
         work: impl Fn(&mut Worker, &mut Queued) -> Option<Result<R>> + Sync,
     ) -> Result<Vec<R>> {
-        let queue = Mutex::new(VecDeque::from_iter((0..count).map(Queued::new)));
-        let (queue, work) = (&queue, &work);
+        let mut queue = Queue::default();
+        for (index, is_small) in are_small.enumerate() {
+            queue.push(Queued::new(index, is_small));
+        }
+        let count = queue.large.len() + queue.small.len();
+        let jobs = usize::from(self.jobs);
+        let threads = jobs + self.small_threads().min(queue.small.len());
+        let (queue, work) = (&Mutex::new(queue), &work);
         let (sender, finished) = crossbeam_channel::bounded(0);
         std::thread::scope(|scope| {
-            for sender in std::iter::repeat_n(sender, self.jobs.into()) {
+            for (thread, sender) in std::iter::repeat_n(sender, threads).enumerate() {
                 scope.spawn(move || -> Option<()> {
                     let mut worker = Worker {
                         pool: self,
+                        job: thread % jobs,
                         links: BTreeMap::new(),
                         has_progressed: false,
                         fails_fast: false,
                         is_urgent: false,
                     };
                     loop {
-                        let mut task = locked(queue).pop_front()?;
+                        let mut task = locked(queue).pop(thread < jobs)?;
                         std::thread::sleep(task.due.saturating_duration_since(Instant::now()));
                         match work(&mut worker, &mut task) {
                             Some(result) => sender.send((task.index, result)).ok()?,
-                            None => locked(queue).push_back(task),
+                            None => locked(queue).push(task),
                         }
                     }
                 });
@@ -199,9 +294,10 @@ impl Pool {
 }
 
 impl Queued {
-    fn new(index: usize) -> Self {
+    fn new(index: usize, is_small: bool) -> Self {
         Self {
             index,
+            is_small,
             due: Instant::now(),
             has_failed: false,
             stalled_since: None,
@@ -224,21 +320,30 @@ impl Worker<'_> {
             Entry::Occupied(it) => return Ok(it.into_mut()),
             Entry::Vacant(place) => place,
         };
-        let failure = locked(&self.pool.unreachable).get(node).cloned();
-        if let Some((_, why)) =
-            failure.filter(|it| self.fails_fast && it.0.elapsed() < REDIAL_AFTER)
-        {
+        let (pool, asked_at) = (self.pool, Instant::now());
+        let key = (self.job, node.clone());
+        let shared = Arc::clone(locked(&pool.connections).entry(key).or_default());
+        let mut connection = locked(&shared);
+        if let Some(open) = connection.as_ref().filter(|it| it.is_open()) {
+            return Ok(place.insert(open.open_link()?));
+        }
+        // The threads that have waited for a dial share its failure.
+        let is_recent = |failed_at: Instant| {
+            failed_at >= asked_at || (self.fails_fast && failed_at.elapsed() < REDIAL_AFTER)
+        };
+        let failure = locked(&pool.unreachable).get(node).cloned();
+        if let Some((_, why)) = failure.filter(|(failed_at, _)| is_recent(*failed_at)) {
             return Err(Fault::Transient(CommandError::new(Exit::Unreachable, why)));
         }
         let view = cluster.view();
         let Some(known) = view.nodes.get(node) else {
             return Err(Fault::transient(format!("{node} is not in the catalog")));
         };
-        let link = cluster.dialler.dial(node, &known.internal);
-        if let Err(Fault::Transient(why)) = &link {
-            locked(&self.pool.unreachable).insert(node.clone(), (Instant::now(), why.to_string()));
+        let dialled = cluster.dialler.dial(node, &known.internal);
+        if let Err(Fault::Transient(why)) = &dialled {
+            locked(&pool.unreachable).insert(node.clone(), (Instant::now(), why.to_string()));
         }
-        Ok(place.insert(link?))
+        Ok(place.insert(connection.insert(dialled?).open_link()?))
     }
 
     pub(crate) fn drop_link(&mut self, node: &NodeId) {
@@ -278,7 +383,7 @@ impl Worker<'_> {
         }
     }
 
-    /// Repeats one step of a task with new connections and a newer catalog, for at most `timeout_s`.
+    /// Repeats one step of a task with new links and a newer catalog, for at most `timeout_s`.
     pub(crate) fn retry<R>(
         &mut self,
         cluster: &Cluster,
@@ -304,46 +409,36 @@ impl Worker<'_> {
     }
 }
 
-/// Redrawn each second on a terminal, and otherwise logged twice a minute.
-struct ProgressLine {
-    is_terminal: bool,
-    began: Instant,
-    due: Instant,
-}
+#[cfg(test)]
+mod tests {
+    use std::sync::Condvar;
 
-impl ProgressLine {
-    const CLEAR: &str = "\r\x1b[K";
+    use super::*;
 
-    fn new() -> Self {
-        let began = Instant::now();
-        Self {
-            is_terminal: std::io::stderr().is_terminal(),
-            began,
-            due: began + Duration::from_secs(1),
-        }
-    }
-
-    fn show(&mut self, tasks: &str, bytes: u64) {
-        let rate = (bytes as f64 / self.began.elapsed().as_secs_f64()) as u64;
-        let amount = (bytes > 0).then(|| format!(", {} at {}/s", size(bytes), size(rate)));
-        let (start, end, interval_s) = if self.is_terminal {
-            (Self::CLEAR, "", 1)
-        } else {
-            ("", "\n", 30)
+    #[test]
+    fn large_tasks_run_only_on_one_thread_of_each_job() {
+        let tasks = Vec::from_iter((0..2048).map(|task| task % 2 == 0));
+        // No task ends before every thread has begun one.
+        let (begun, changed) = (Mutex::new(0), Condvar::new());
+        let work = |worker: &mut Worker, is_small: &bool| {
+            *locked(&begun) += 1;
+            changed.notify_all();
+            let patience = Duration::from_secs(60);
+            let waited = changed.wait_timeout_while(locked(&begun), patience, |begun| *begun < 64);
+            assert!(!waited.unwrap().1.timed_out());
+            Ok((*is_small, worker.job, std::thread::current().id()))
         };
-        let _ = write!(
-            std::io::stderr(),
-            "{start}{tasks}{}{end}",
-            amount.unwrap_or_default()
-        );
-        self.due = Instant::now() + Duration::from_secs(interval_s);
+        let ran = Pool::new(4, 0).run_by_size("", &tasks, |is_small| *is_small, work);
+        let ran = std::collections::HashSet::<_>::from_iter(ran.unwrap());
+        let large = ran.iter().filter(|(is_small, ..)| !is_small);
+        let mut jobs = Vec::from_iter(large.map(|(_, job, _)| *job));
+        jobs.sort_unstable();
+        assert_eq!(jobs, [0, 1, 2, 3]);
     }
-}
 
-impl Drop for ProgressLine {
-    fn drop(&mut self) {
-        if self.is_terminal {
-            let _ = write!(std::io::stderr(), "{}", Self::CLEAR);
-        }
+    #[test]
+    fn a_low_rate_limits_the_small_tasks_that_run_at_once() {
+        let threads = [0, 20_000, 1 << 20].map(|rate| Pool::new(4, rate).small_threads());
+        assert_eq!(threads, [60, 0, 4]);
     }
 }

@@ -11,6 +11,7 @@ use std::io::Write;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use felix_uring_protocol::ids::ShardId;
 use felix_uring_server::config::PeerArgs;
 
 use super::exit::{output_error, CommandError, Exit};
@@ -39,7 +40,7 @@ pub(super) struct VerifyArgs {
     /// Bytes a second to compare, which each of their replicas reads; 0 is no limit
     #[arg(long, value_name = "SIZE", default_value = "32MiB", value_parser = felix_uring_protocol::units::parse_size)]
     rate: u64,
-    /// Shards that are compared at once
+    /// Large shards that are compared at once
     #[arg(long, value_name = "N", default_value = "4", value_parser = clap::value_parser!(u8).range(1..=64))]
     jobs: u8,
     /// How long to wait for a replica before the others are compared without it
@@ -69,10 +70,21 @@ pub(super) fn run(args: &VerifyArgs, out: &mut dyn Write) -> Result<Exit, Comman
         args.ignore_times,
     );
     let pool = Pool::new(args.jobs, args.rate);
+    let view = cluster.view();
+    let is_replicated = |shard: &&ShardId| {
+        view.shards
+            .get(*shard)
+            .is_some_and(|it| it.replicas.len() > 1)
+    };
+    let replicated = Vec::from_iter(shards.iter().filter(is_replicated).cloned());
+    let small = pool.small_shards(&cluster, &replicated)?;
     let report = Report {
-        shards: pool.run("shards compared", &shards, |worker, shard| {
-            verifier.verify(worker, shard)
-        })?,
+        shards: pool.run_by_size(
+            "shards compared",
+            &shards,
+            |shard| small.contains(shard),
+            |worker, shard| verifier.verify(worker, shard),
+        )?,
         bytes: pool.bytes(),
         seconds: began.elapsed().as_secs_f64(),
     };

@@ -316,6 +316,7 @@ impl Restore<'_> {
             &uploads,
             &mut failures,
             |it| &it.target,
+            |_| true,
             |worker, it| self.rooms(worker, it),
         )? {
             let footprint =

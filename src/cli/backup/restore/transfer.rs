@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
+use felix_uring_protocol::backup::{Footprint, SavedLog};
 use felix_uring_protocol::catalog::etcd::key::Name;
 use felix_uring_protocol::ids::ShardId;
 use felix_uring_protocol::wire::internal::BackupOp;
@@ -16,13 +17,20 @@ use crate::backup::Result;
 use crate::manage::restore::{EtcdCatalog, Reservation};
 use crate::remote::cluster::locked;
 use crate::remote::link::LogAt;
-use crate::remote::workers::{Attempt, Fault, Worker};
+use crate::remote::workers::{Attempt, Fault, Worker, SMALL_BYTES};
 
 /// With etcd, names are served as soon as their batch is written. A batch ends once it has this size and a shard for
 /// each job.
 const BATCH_BYTES: u64 = 1 << 30;
 
 pub(super) type Placed<'a> = (&'a Item<'a>, Reservation);
+
+/// The files are compressed, and the footprint leaves out records that have expired, so both count.
+fn is_small(saved: &[SavedLog], footprint: &Footprint) -> bool {
+    let files = saved.iter().flat_map(|log| &log.files);
+    let file_bytes: u64 = files.map(|file| file.bytes).sum();
+    file_bytes.max(footprint.disk_bytes) <= SMALL_BYTES
+}
 
 impl Restore<'_> {
     /// Returns the tasks of the names for which all succeeded, each with its result.
@@ -32,12 +40,13 @@ impl Restore<'_> {
         tasks: &'t [T],
         failures: &mut Failures,
         shard: fn(&T) -> &ShardId,
+        is_small: fn(&T) -> bool,
         attempt: impl Fn(&mut Worker, &T) -> Attempt<R> + Sync,
     ) -> Result<Vec<(&'t T, R)>> {
         let (patience, mut finished) = ((self.cluster, self.args.transfer.timeout), Vec::new());
         for (task, result) in tasks.iter().zip(
             self.pool
-                .run_shards(patience, done, tasks, shard, attempt)?,
+                .run_shards(patience, done, tasks, shard, is_small, attempt)?,
         ) {
             match result {
                 Ok(result) => finished.push((task, result)),
@@ -65,6 +74,7 @@ impl Restore<'_> {
                 restore_id: item.id,
                 until_us: self.args.until.map(|it| it * 1_000_000),
                 shift: item.shift(saved),
+                is_small: is_small(saved, &item.footprints[number as usize]),
             }));
         }
         uploads
@@ -77,6 +87,7 @@ impl Restore<'_> {
             &uploads,
             failures,
             |it| &it.target,
+            |it| it.is_small,
             |worker, it| it.run(worker),
         )?;
         self.each(
@@ -84,6 +95,7 @@ impl Restore<'_> {
             &written,
             failures,
             |(it, _)| &it.target,
+            |(it, _)| it.is_small,
             |worker, (it, ends)| it.confirm(worker, ends),
         )
         .map(drop)
@@ -145,6 +157,7 @@ impl Restore<'_> {
             &shards,
             &mut failures,
             |it| it,
+            |_| true,
             |worker, it| self.check_served(worker, it),
         )?;
         plan.findings.faults.extend(

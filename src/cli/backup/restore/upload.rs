@@ -29,6 +29,7 @@ pub(super) struct Upload<'a> {
     pub until_us: Option<u64>,
     /// What is added to the offsets of the main log.
     pub shift: u64,
+    pub is_small: bool,
 }
 
 impl Upload<'_> {

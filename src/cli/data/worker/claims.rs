@@ -78,6 +78,8 @@ pub(super) struct Claims {
     max_window: usize,
     /// How many more jobs may start; 0 once the worker stops.
     left: u64,
+    /// The most records that the next poll can bring.
+    expected: u64,
     /// The records that the polls in flight may bring.
     reserved: usize,
     waiting: VecDeque<Job>,
@@ -102,17 +104,23 @@ impl Claims {
         Self {
             max_window,
             left: count,
+            expected: u64::MAX,
             ..Self::default()
         }
     }
 
-    /// How many records a poll may ask for now: half of the window or none, so that polls stay few.
+    /// Limits the next poll, so that a shard with few records leaves the rest of the window to others.
+    pub(super) fn expect(&mut self, records: u64) {
+        self.expected = records.max(1);
+    }
+
+    /// How many records a poll may ask for now: half of the window, all that are expected, or none. So polls stay few.
     pub(super) fn room(&self) -> usize {
         let taken_soon = (HORIZON.as_nanos() / self.pace.as_nanos().max(1)) as usize;
         let window = taken_soon.min(self.streak).clamp(1, self.max_window);
         let unstarted = self.reserved + self.waiting.len();
         let uncovered = self.left.saturating_sub(unstarted as u64);
-        let wanted = uncovered.min(window.div_ceil(2) as u64) as usize;
+        let wanted = uncovered.min(self.expected).min(window.div_ceil(2) as u64) as usize;
         // Returning records count, so that later ones of their shard do not overtake them.
         let in_hand = unstarted + usize::from(self.current.is_some()) + self.returning;
         let is_full = in_hand + wanted > window

@@ -73,14 +73,21 @@ impl Worker<'_> {
         }
         let end = *end.get_or_insert(info.tail);
         let mut has_more = info.owed > 0 || info.committed.unwrap_or(0) < info.tail;
+        let mut expected = info.owed + info.tail.saturating_sub(info.committed.unwrap_or(0));
         while has_more || self.waits_in_polls() {
-            let room = client.aside(outage, self.shared.reserve()).await;
+            if self.shard_count == 1 {
+                expected = u64::MAX;
+            }
+            let room = client.aside(outage, self.shared.reserve(expected)).await;
             let polled = self.poll(broker, shard, room).await;
             let jobs = polled.inspect_err(|_| self.shared.on_polled(room, Vec::new()))?;
             outage.end();
             has_more = jobs
                 .last()
-                .is_some_and(|job| self.follows || job.record.offset < end);
+                .is_some_and(|job| self.follows || job.record.offset + 1 < end);
+            // Records may have been added since the shard was described.
+            let polled = jobs.len() as u64;
+            expected = expected.saturating_sub(polled).max(2 * polled);
             self.shared.on_polled(room, jobs);
         }
         Ok(())

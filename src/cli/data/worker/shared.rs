@@ -72,9 +72,10 @@ impl Shared {
         self.stop();
     }
 
-    /// Waits for room, and returns how many records the caller may poll for.
-    pub(super) async fn reserve(&self) -> usize {
+    /// Waits for room, and returns how many records the caller may poll for: at most `expected`, or one.
+    pub(super) async fn reserve(&self, expected: u64) -> usize {
         let _turn = self.turn.lock().await;
+        self.lock().expect(expected);
         loop {
             match self.with(Claims::reserve) {
                 0 => self.room.notified().await,
