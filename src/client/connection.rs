@@ -56,7 +56,7 @@ impl Dialler {
     ) -> Attempt<Self> {
         let tls = quinn::crypto::rustls::QuicClientConfig::try_from(tls).map_err(Fault::failed)?;
         let keep_alive = LONGEST_KEEP_ALIVE.min(idle_timeout / KEEP_ALIVES_IN_A_TIMEOUT);
-        let mut transport = quinn::TransportConfig::default();
+        let mut transport = crate::transport_config();
         transport
             .keep_alive_interval(Some(keep_alive))
             .max_idle_timeout(Some(idle_timeout.try_into().map_err(Fault::failed)?))

@@ -19,4 +19,4 @@ pub use client::{encode, Client, Outage};
 pub use connection::{Connection, Dialler, Frames, Stream, Subscription};
 pub use fault::{Attempt, Fault};
 pub use offsets::Lookup;
-pub use socket::{any_local, endpoint_for};
+pub use socket::{any_local, endpoint_for, transport_config};

@@ -92,6 +92,16 @@ pub const MAX_STORED_GROUPS_PER_CORE: usize = 100_000;
 #[doc(hidden)]
 pub const USUAL_ANSWER_BYTES: usize = 16 << 10;
 
+/// QUIC declares a packet lost once one that was sent this many packets later is acknowledged. With the 3 of RFC 9002,
+/// slight reordering counts as loss, and quinn never undoes the cut of its window. A quinn receiver drops a packet that
+/// is this late, so waiting longer gains nothing.
+#[doc(hidden)]
+pub const LOSS_PACKET_THRESHOLD: u32 = 129;
+/// QUIC also declares an overtaken packet lost this many round trips after it was sent. TCP widens its tolerance up to
+/// the same bound when it sees reordering (RFC 8985, section 6.2); quinn's is fixed.
+#[doc(hidden)]
+pub const LOSS_TIME_THRESHOLD: f32 = 2.0;
+
 /// A limit that tenants share. A request is refused when its tenant holds its share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]

@@ -94,7 +94,7 @@ impl<'a> LogAt<'a> {
 
 impl Dialler {
     pub(crate) fn start(me: NodeId, tls: &PeerTls) -> AnyResult<Self> {
-        let mut transport = quinn::TransportConfig::default();
+        let mut transport = felix_uring_client::transport_config();
         transport
             .keep_alive_interval(Some(Duration::from_secs(1)))
             .max_idle_timeout(Some(quinn::VarInt::from_u32(IDLE_TIMEOUT_MS).into()));

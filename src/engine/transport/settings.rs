@@ -6,7 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quinn_proto::{MtuDiscoveryConfig, TransportConfig};
+use felix_uring_protocol::limits::{LOSS_PACKET_THRESHOLD, LOSS_TIME_THRESHOLD};
+use quinn_proto::{AckFrequencyConfig, MtuDiscoveryConfig, TransportConfig};
 
 use super::close_gate::Gated;
 use super::TransportSettings;
@@ -17,6 +18,10 @@ pub const MAX_HELLO_BYTES: usize = 16 * 1024;
 /// Default upper bound of path MTU discovery: the payload of a 9000-byte jumbo frame. Most of QUIC's CPU cost
 /// is per packet, not per byte.
 pub const LARGEST_PROBED_UDP_PAYLOAD_BYTES: u16 = 8_952;
+
+/// How long a broker may delay an acknowledgement to another. A lost packet with none behind it is resent only after a
+/// probe timeout, which includes this delay; QUIC's default is 25 ms.
+const PEER_MAX_ACK_DELAY: Duration = Duration::from_millis(5);
 
 /// A setting that cannot work.
 #[derive(Debug, thiserror::Error)]
@@ -72,6 +77,23 @@ impl TransportSettings {
 
     /// Checks the settings and converts them to quinn-proto's configuration.
     pub fn build(&self) -> Result<Arc<TransportConfig>, SetupError> {
+        self.config().map(Arc::new)
+    }
+
+    /// [`Self::build`] for links between brokers, which also ask for prompt acknowledgements. From thousands of slow
+    /// clients, each of those would be a datagram of its own.
+    #[doc(hidden)]
+    pub fn build_for_peers(&self) -> Result<Arc<TransportConfig>, SetupError> {
+        let mut acks = AckFrequencyConfig::default();
+        // The threshold is that of a peer that is asked nothing: it reports a gap at once.
+        acks.max_ack_delay(Some(PEER_MAX_ACK_DELAY))
+            .reordering_threshold(1u32.into());
+        let mut config = self.config()?;
+        config.ack_frequency_config(Some(acks));
+        Ok(Arc::new(config))
+    }
+
+    fn config(&self) -> Result<TransportConfig, SetupError> {
         if let Some(keep_alive) = self.keep_alive {
             if keep_alive * 2 >= self.idle_timeout {
                 return Err(SetupError::KeepAliveTooLong {
@@ -98,16 +120,17 @@ impl TransportSettings {
             .send_window(self.send_window_bytes)
             .max_concurrent_bidi_streams(self.max_bidi_streams.into())
             .max_concurrent_uni_streams(self.max_uni_streams.into())
+            .packet_threshold(LOSS_PACKET_THRESHOLD)
+            .time_threshold(LOSS_TIME_THRESHOLD)
             .initial_mtu(self.initial_mtu_bytes)
             .mtu_discovery_config(Some(discovery))
             .congestion_controller_factory(Arc::new(Gated {
                 cubic: Arc::default(),
             }))
             .crypto_buffer_size(MAX_HELLO_BYTES)
-            // Disable QUIC's DATAGRAM extension, which neither clients nor brokers use. The ACK frequency is left at
-            // its default, because lowering it gained nothing.
+            // Disable QUIC's DATAGRAM extension, which neither clients nor brokers use.
             .datagram_receive_buffer_size(None);
-        Ok(Arc::new(config))
+        Ok(config)
     }
 }
 

@@ -81,7 +81,7 @@ impl Core {
         let settings = parts.settings;
         let mut pump = Pump::new(PumpConfig::new(parts.index, settings.cores, parts.keys))?;
         let client_transport = settings.client_transport.build()?;
-        let peer_transport = settings.peer_transport.build()?;
+        let peer_transport = settings.peer_transport.build_for_peers()?;
         let client = pump.add_endpoint(EndpointSpec {
             role: 0,
             io: Box::new(UdpIo::new(parts.client_socket)?),

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::receive::FULL_PACKET_BYTES;
 
-/// Longer than most commits, and far below the 25 ms that the peer allows for.
+/// Longer than most commits, and below the 5 ms that the peer allows for.
 pub(super) const MAX_DELAY: Duration = Duration::from_millis(2);
 /// Less than QUIC's initial congestion window.
 const MAX_UNACKED_BYTES: usize = 8 << 10;

@@ -3,5 +3,6 @@
 mod faults;
 mod handshake;
 mod lifecycle;
+mod paths;
 mod support;
 mod transfer;

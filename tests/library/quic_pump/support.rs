@@ -13,6 +13,7 @@ use felix_uring::driver::quic::{
     client_config, ConnId, DatagramIo, EndpointId, EndpointSpec, Pump, PumpConfig, PumpEvent,
     ServerSetup, ServerTls, SharedKeys, TransportSettings,
 };
+use quinn_proto::TransportConfig;
 use quinn_udp::{EcnCodepoint, RecvMeta, Transmit};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -49,7 +50,16 @@ pub struct NetState {
     rng: StdRng,
     pub delay: Duration,
     pub loss: f64,
+    /// The share of datagrams that are late.
     pub reorder: f64,
+    /// How late they are; by default half of `delay`.
+    pub late: Option<Duration>,
+    /// Every datagram takes up to this much longer.
+    pub jitter: Duration,
+    /// The rate of each direction, if limited. Its queue holds one round trip, and drops the rest.
+    pub bytes_per_s: Option<u32>,
+    /// When the queue towards each address will be empty.
+    busy_until: HashMap<SocketAddr, Instant>,
     /// The path MTU: larger datagrams are dropped.
     pub path_bytes: usize,
     /// Diverts datagrams for the key's address to the value's, as if the kernel had steered them to the wrong core.
@@ -141,11 +151,22 @@ impl NetState {
         if data.len() > self.path_bytes || self.rng.random_bool(self.loss) {
             return;
         }
-        let extra = if self.rng.random_bool(self.reorder) {
-            self.delay / 2
-        } else {
-            Duration::ZERO
-        };
+        let mut extra = Duration::ZERO;
+        if let Some(bytes_per_s) = self.bytes_per_s {
+            let busy_until = self.busy_until.entry(to).or_insert(self.now);
+            let queued = busy_until.saturating_duration_since(self.now);
+            if queued > 2 * self.delay {
+                return;
+            }
+            extra = queued + Duration::from_secs(data.len() as u64) / bytes_per_s;
+            *busy_until = self.now + extra;
+        }
+        if self.rng.random_bool(self.reorder) {
+            extra += self.late.unwrap_or(self.delay / 2);
+        }
+        if !self.jitter.is_zero() {
+            extra += self.jitter.mul_f64(self.rng.random());
+        }
         self.sequence += 1;
         let packet = Packet {
             from,
@@ -194,6 +215,10 @@ impl World {
                 delay: Duration::from_millis(1),
                 loss: 0.0,
                 reorder: 0.0,
+                late: None,
+                jitter: Duration::ZERO,
+                bytes_per_s: None,
+                busy_until: HashMap::new(),
                 path_bytes: 1_500,
                 misdeliver: HashMap::new(),
                 delivered: 0,
@@ -447,7 +472,10 @@ impl Pair {
     }
 
     pub fn dial_with(&mut self, tls: rustls::ClientConfig) -> ConnId {
-        let transport = self.settings.build().expect("settings");
+        self.dial_over(tls, self.settings.build().expect("settings"))
+    }
+
+    fn dial_over(&mut self, tls: rustls::ClientConfig, transport: Arc<TransportConfig>) -> ConnId {
         let config = client_config(Arc::new(tls), transport).expect("client config");
         let now = self.world.now;
         self.world.pumps[CLIENT]
@@ -463,7 +491,12 @@ impl Pair {
 
     /// Connects, clears the recorded events, and returns the client's and the server's connection id.
     pub fn connect(&mut self) -> (ConnId, ConnId) {
-        let client = self.dial(&["felix/1"]);
+        self.connect_over(self.settings.build().expect("settings"))
+    }
+
+    /// [`Self::connect`] with another configuration at the client.
+    pub fn connect_over(&mut self, transport: Arc<TransportConfig>) -> (ConnId, ConnId) {
+        let client = self.dial_over(self.tls.client(&["felix/1"]), transport);
         let limit = Duration::from_secs(5);
         assert!(
             self.world
