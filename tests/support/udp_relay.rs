@@ -1,16 +1,19 @@
-//! Injects network faults between two brokers: a relay for UDP datagrams that loses, delays, reorders, duplicates and
-//! blocks them, and changes the port they come from.
+//! Injects network faults between two brokers: a relay for UDP datagrams that loses, delays, reorders, duplicates,
+//! throttles and blocks them, and changes the port they come from.
 //!
 //! The relay forwards to one listener. Like a NAT, it uses a separate source socket for each dialler.
 
 use std::cmp::Reverse;
-use std::collections::{BinaryHeap, HashMap};
+use std::collections::{BinaryHeap, HashMap, HashSet};
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
+
+/// A narrow path drops a datagram that would have to queue for longer.
+const MAX_QUEUEING: Duration = Duration::from_millis(100);
 
 /// The faults that the relay applies to datagrams.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -23,6 +26,8 @@ pub struct Path {
     pub late_per_mille: u64,
     /// Added to every datagram, each way.
     pub delay: Duration,
+    /// The rate of each direction of each dialler.
+    pub bytes_per_s: Option<u32>,
     /// Larger datagrams vanish.
     pub max_bytes: Option<usize>,
     /// Nothing gets through to the listener.
@@ -35,6 +40,7 @@ struct Shared {
     path: Mutex<Path>,
     stop: AtomicBool,
     change_ports: AtomicBool,
+    cut_flows: AtomicBool,
     relayed: AtomicU64,
     dropped: AtomicU64,
     largest_bytes: AtomicU64,
@@ -56,6 +62,7 @@ impl UdpRelay {
             path: Mutex::default(),
             stop: AtomicBool::default(),
             change_ports: AtomicBool::default(),
+            cut_flows: AtomicBool::default(),
             relayed: AtomicU64::default(),
             dropped: AtomicU64::default(),
             largest_bytes: AtomicU64::default(),
@@ -65,6 +72,8 @@ impl UdpRelay {
             target,
             shared: shared.clone(),
             diallers: HashMap::new(),
+            cut_diallers: HashSet::new(),
+            busy_until: HashMap::new(),
             waiting: BinaryHeap::new(),
             order: 0,
             random: seed | 1,
@@ -90,6 +99,13 @@ impl UdpRelay {
     /// Makes the relay send to the listener from new source ports, as in a NAT rebinding.
     pub fn change_ports(&self) {
         self.shared.change_ports.store(true, Ordering::Release);
+    }
+
+    /// Drops all further datagrams from the source ports that have been seen so far.
+    pub fn cut_flows(&self) {
+        let is_pending = &self.shared.cut_flows;
+        is_pending.store(true, Ordering::Release);
+        super::eventually("cut flows", || !is_pending.load(Ordering::Acquire));
     }
 
     /// The numbers of datagrams relayed and dropped so far.
@@ -124,7 +140,7 @@ fn socket() -> UdpSocket {
 }
 
 /// A datagram's direction: from one dialler to the listener, or back to that dialler.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Way {
     Forth(SocketAddr),
     Back(SocketAddr),
@@ -138,6 +154,9 @@ struct Relay {
     target: SocketAddr,
     shared: Arc<Shared>,
     diallers: HashMap<SocketAddr, UdpSocket>,
+    cut_diallers: HashSet<SocketAddr>,
+    /// When the queue of each direction of a narrow path will be empty.
+    busy_until: HashMap<Way, Instant>,
     waiting: BinaryHeap<Reverse<Waiting>>,
     order: u64,
     random: u64,
@@ -149,6 +168,9 @@ impl Relay {
         while !self.shared.stop.load(Ordering::Acquire) {
             if self.shared.change_ports.swap(false, Ordering::AcqRel) {
                 self.diallers.values_mut().for_each(|s| *s = socket());
+            }
+            if self.shared.cut_flows.swap(false, Ordering::AcqRel) {
+                self.cut_diallers.extend(self.diallers.keys());
             }
             let moved = self.receive(&mut buffer) | self.send_due();
             if !moved {
@@ -186,15 +208,17 @@ impl Relay {
 
     fn pass(&mut self, path: &Path, way: Way, bytes: Vec<u8>) {
         let is_cut = match way {
-            Way::Forth(_) => path.cut_forth,
+            Way::Forth(dialler) => path.cut_forth || self.cut_diallers.contains(&dialler),
             Way::Back(_) => path.cut_back,
         };
         let is_too_large = path.max_bytes.is_some_and(|max| bytes.len() > max);
-        if is_cut || is_too_large || self.chance(path.loss_per_mille) {
+        let is_lost = is_cut || is_too_large || self.chance(path.loss_per_mille);
+        let departure = (!is_lost).then(|| self.departure(path, way, bytes.len()));
+        let Some(departure) = departure.flatten() else {
             self.shared.dropped.fetch_add(1, Ordering::Relaxed);
             return;
-        }
-        let mut due = Instant::now() + path.delay;
+        };
+        let mut due = departure + path.delay;
         if self.chance(path.late_per_mille) {
             due += Duration::from_millis(10);
         }
@@ -202,6 +226,20 @@ impl Relay {
             self.wait(due, way, bytes.clone());
         }
         self.wait(due, way, bytes);
+    }
+
+    /// When a datagram leaves the path's queue; `None` if that is full.
+    fn departure(&mut self, path: &Path, way: Way, bytes: usize) -> Option<Instant> {
+        let now = Instant::now();
+        let Some(bytes_per_s) = path.bytes_per_s else {
+            return Some(now);
+        };
+        let busy_until = self.busy_until.entry(way).or_insert(now);
+        if *busy_until > now + MAX_QUEUEING {
+            return None;
+        }
+        *busy_until = now.max(*busy_until) + Duration::from_secs(bytes as u64) / bytes_per_s;
+        Some(*busy_until)
     }
 
     fn wait(&mut self, due: Instant, way: Way, bytes: Vec<u8>) {

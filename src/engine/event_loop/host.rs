@@ -205,6 +205,16 @@ pub trait Network {
     fn inject(&mut self, endpoint: EndpointId, datagram: StrayDatagram, now: Instant);
     /// `Connected` or `HandshakeFailed` follows. The error is a reason for the operator.
     fn dial(&mut self, addr: SocketAddr, node: &NodeId, now: Instant) -> Result<ConnId, String>;
+    /// [`Self::dial`] after `unanswered` dials in a row have timed out, for which the source port may be to blame.
+    fn redial(
+        &mut self,
+        addr: SocketAddr,
+        node: &NodeId,
+        _unanswered: u32,
+        now: Instant,
+    ) -> Result<ConnId, String> {
+        self.dial(addr, node, now)
+    }
     /// The names an accepted peer has proven; `None` when peers are not authenticated.
     fn peer_names(&self, certificates: &[CertificateDer<'static>]) -> Option<Vec<String>>;
     fn ping(&mut self, conn: ConnId) -> Option<u64>;

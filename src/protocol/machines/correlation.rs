@@ -8,7 +8,7 @@
 //! * An id is a slot's index and its reuse counter. The counter grows each time a slot is freed, so a late or repeated
 //!   answer never reaches another request (48 bits: no wrap in the life of a connection).
 //! * Each context passed to `reserve` is returned exactly once: by `complete`, `take`, `expire` or `fail_all`.
-//! * All operations are O(1) apiece: the occupied slots form a list in the order of their deadlines.
+//! * All operations on one request are O(1): the occupied slots form a list in the order of their deadlines.
 //! * Id 0 is never handed out; the Hello handshake uses it.
 
 use super::outcome::PeerCode;
@@ -104,6 +104,13 @@ struct Slot<C> {
     live: Option<Live<C>>,
 }
 
+impl<C> Slot<C> {
+    /// The id of the request in this slot, which has the given index.
+    fn id(&self, index: u32) -> CorrelationId {
+        CorrelationId(self.generation << SLOT_BITS | u64::from(index))
+    }
+}
+
 #[derive(Debug)]
 struct Live<C> {
     context: C,
@@ -190,28 +197,44 @@ impl<C> Slots<C> {
                 capacity: self.capacity,
             });
         }
-        let deadline = match self.live(self.newest) {
-            Some(newest) => deadline.max(newest.deadline),
-            None => deadline,
-        };
         let index = self.take_free();
-        let newest = self.newest;
-        let slot = &mut self.slots[index as usize];
-        slot.live = Some(Live {
+        let live = Live {
             context,
             family,
             deadline,
-        });
+        };
+        Ok(self.link_last(index, live))
+    }
+
+    /// Gives a request a later deadline, as [`Self::reserve`] would. It keeps its id.
+    pub(super) fn postpone(&mut self, id: CorrelationId, deadline: MonoTime) {
+        let Some(index) = self.find(id) else {
+            return;
+        };
+        if let Some(live) = self.unlink(index) {
+            self.link_last(index, Live { deadline, ..live });
+        }
+    }
+
+    /// Occupies a slot, at the end of the deadline list.
+    #[inline(always)]
+    fn link_last(&mut self, index: u32, mut live: Live<C>) -> CorrelationId {
+        if let Some(newest) = self.live(self.newest) {
+            live.deadline = live.deadline.max(newest.deadline);
+        }
+        let newest = self.newest;
+        let slot = &mut self.slots[index as usize];
+        slot.live = Some(live);
         slot.prev = newest;
         slot.next = NIL;
-        let id = CorrelationId(slot.generation << SLOT_BITS | u64::from(index));
+        let id = slot.id(index);
         match newest {
             NIL => self.oldest = index,
             _ => self.slots[newest as usize].next = index,
         }
         self.newest = index;
         self.live_count += 1;
-        Ok(id)
+        id
     }
 
     /// Matches an answer to its request and frees the slot.
@@ -243,13 +266,33 @@ impl<C> Slots<C> {
         self.live(index).map(|live| &live.context)
     }
 
+    pub(super) fn get_mut(&mut self, id: CorrelationId) -> Option<&mut C> {
+        let index = self.find(id)?;
+        let live = self.slots[index as usize].live.as_mut()?;
+        Some(&mut live.context)
+    }
+
+    /// The requests in flight, in the order of their deadlines.
+    pub(super) fn ids(&self) -> Vec<CorrelationId> {
+        let mut ids = Vec::with_capacity(self.live_count);
+        let mut index = self.oldest;
+        while let Some(slot) = self.slots.get(index as usize) {
+            ids.push(slot.id(index));
+            index = slot.next;
+        }
+        ids
+    }
+
+    /// The oldest request, if its deadline is not after `now`.
+    pub(super) fn first_overdue(&self, now: MonoTime) -> Option<CorrelationId> {
+        (self.next_deadline()? <= now).then(|| self.slots[self.oldest as usize].id(self.oldest))
+    }
+
     /// Removes, oldest first, every request whose deadline is not after `now`. Requests that the
     /// caller does not consume from the iterator stay in flight.
     pub fn expire(&mut self, now: MonoTime) -> impl Iterator<Item = (CorrelationId, C)> + '_ {
         std::iter::from_fn(move || {
-            if self.next_deadline()? > now {
-                return None;
-            }
+            self.first_overdue(now)?;
             self.expired += 1;
             self.release_oldest()
         })
@@ -262,9 +305,8 @@ impl<C> Slots<C> {
 
     fn release_oldest(&mut self) -> Option<(CorrelationId, C)> {
         let index = self.oldest;
-        let generation = self.slots.get(index as usize)?.generation;
+        let id = self.slots.get(index as usize)?.id(index);
         let live = self.release(index)?;
-        let id = CorrelationId(generation << SLOT_BITS | u64::from(index));
         Some((id, live.context))
     }
 
@@ -300,12 +342,20 @@ impl<C> Slots<C> {
     }
 
     fn release(&mut self, index: u32) -> Option<Live<C>> {
-        let slot = self.slots.get_mut(index as usize)?;
-        let live = slot.live.take()?;
+        let live = self.unlink(index)?;
+        let slot = &mut self.slots[index as usize];
         slot.generation += 1;
-        let (prev, next) = (slot.prev, slot.next);
         slot.next = self.free_head;
         self.free_head = index;
+        Some(live)
+    }
+
+    /// Empties a slot and takes it out of the deadline list.
+    #[inline(always)]
+    fn unlink(&mut self, index: u32) -> Option<Live<C>> {
+        let slot = self.slots.get_mut(index as usize)?;
+        let live = slot.live.take()?;
+        let (prev, next) = (slot.prev, slot.next);
         match prev {
             NIL => self.oldest = next,
             _ => self.slots[prev as usize].next = next,

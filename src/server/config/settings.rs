@@ -270,7 +270,7 @@ pub const SETTINGS: &[Setting] = &[
     setting(PEERS, "peer-connections-per-node", Whole(1, 65_536), Default("512"),
         "Connections that a core accepts with the same peer certificate; each core of a peer makes one"),
     setting(PEERS, "peer-request-timeout-ms", Whole(50, 10 * MINUTE_MS), Default("5000"),
-        "How long a peer may take to answer, in ms; then the outcome is unknown"),
+        "How long a peer may take to answer, in ms; then the outcome is unknown. For replication and repairs, time on the network does not count"),
     setting(PEERS, "peer-connect-timeout-ms", Whole(50, MINUTE_MS), Default("2000"),
         "How long connecting and the Hello exchange may take, in ms; the QUIC handshake also ends after 10 s, or peer-idle-timeout-ms of silence"),
     setting(PEERS, "peer-keep-alive-ms", Whole(50, MINUTE_MS), Default("1000"),

@@ -10,7 +10,7 @@ use felix_uring_engine::metrics::CoreMetrics;
 use felix_uring_protocol::ids::NodeId;
 use rustls::pki_types::CertificateDer;
 
-use crate::host::dial_sockets::DialSockets;
+use crate::host::dial_sockets::{unmapped, DialSockets};
 use crate::quic::{
     ConnId, ConnStats, EndpointId, Pump, PumpEvent, ReadEnd, SendCounters, StrayDatagram,
     StreamError, StreamId,
@@ -26,9 +26,25 @@ pub(super) struct Quic {
 
 impl Network for Quic {
     fn dial(&mut self, addr: SocketAddr, node: &NodeId, now: Instant) -> Result<ConnId, String> {
+        self.redial(addr, node, 0, now)
+    }
+
+    fn redial(
+        &mut self,
+        addr: SocketAddr,
+        node: &NodeId,
+        unanswered: u32,
+        now: Instant,
+    ) -> Result<ConnId, String> {
+        let addr = unmapped(addr);
+        let endpoint = self
+            .dial
+            .choose(&mut self.pump, addr, node, unanswered)
+            .map_err(|error| error.to_string())?;
         let config = self.peer_client_config.clone();
-        self.dial
-            .connect(&mut self.pump, addr, node.as_str(), config, now)
+        self.pump
+            .connect(endpoint, addr, node.as_str(), config, now)
+            .map_err(|error| error.to_string())
     }
 
     fn peer_names(&self, certificates: &[CertificateDer<'static>]) -> Option<Vec<String>> {

@@ -97,11 +97,17 @@ pub(super) struct Endpoint {
     pub(super) is_bulk: bool,
     /// Bytes received since the socket was last found empty.
     pub(super) backlog_bytes: usize,
+    /// Its socket is ignored while it has no connection.
+    is_spare: bool,
 }
 
 impl Endpoint {
     pub(super) fn is_full(&self) -> bool {
         self.open >= self.max_connections
+    }
+
+    pub(super) fn is_polled(&self) -> bool {
+        self.open > 0 || !self.is_spare
     }
 }
 
@@ -193,8 +199,27 @@ impl Pump {
             more_to_receive: false,
             is_bulk: false,
             backlog_bytes: 0,
+            is_spare: false,
         });
         Ok(EndpointId(id))
+    }
+
+    /// Adds an endpoint that only dials, and whose socket costs a turn nothing while it has no connection.
+    pub(crate) fn add_spare(&mut self, spec: EndpointSpec) -> Result<EndpointId, SetupError> {
+        let endpoint = self.add_endpoint(spec)?;
+        self.endpoints[endpoint.index()].is_spare = true;
+        Ok(endpoint)
+    }
+
+    /// Whether an endpoint has a connection that is not closed.
+    pub(crate) fn is_in_use(&self, endpoint: EndpointId) -> bool {
+        let mut conns = self.conns.iter();
+        conns.any(|conn| conn.endpoint == endpoint && conn.phase != Phase::Closed)
+    }
+
+    /// Closes an endpoint's socket, and gives it another.
+    pub(crate) fn replace_socket(&mut self, endpoint: EndpointId, io: Box<dyn DatagramIo>) {
+        self.endpoints[endpoint.index()].outbox.io = io;
     }
 
     /// Replaces certificates and settings for connections accepted from now on.

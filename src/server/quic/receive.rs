@@ -28,8 +28,9 @@ pub(super) const FULL_PACKET_BYTES: usize = 1200;
 
 impl Pump {
     pub(super) fn receive(&mut self, index: usize, now: Instant) -> bool {
-        let full =
-            self.endpoints[index].outbox.io.may_receive() && self.receive_batches(index, now);
+        let endpoint = &mut self.endpoints[index];
+        let may_receive = endpoint.is_polled() && endpoint.outbox.io.may_receive();
+        let full = may_receive && self.receive_batches(index, now);
         self.endpoints[index].more_to_receive = full;
         if !full {
             self.endpoints[index].backlog_bytes = 0;

@@ -189,7 +189,7 @@ impl Pump {
             return Poll::Ready(());
         }
         let mut ready = false;
-        for endpoint in &mut self.endpoints {
+        for endpoint in self.endpoints.iter_mut().filter(|it| it.is_polled()) {
             match endpoint.outbox.io.poll_readable(cx) {
                 Poll::Pending => {}
                 Poll::Ready(Ok(())) => ready = true,

@@ -2,6 +2,7 @@
 
 mod cases;
 mod sequences;
+mod transfers;
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -119,8 +120,8 @@ impl Pair {
     }
 
     fn finish(&mut self, token: u32, result: SendResult<Reply>) {
-        let was_sent = self.sent.iter().any(|(t, _)| *t == token);
-        self.sent.retain(|(t, _)| *t != token);
+        let place = self.sent.iter().position(|(t, _)| *t == token);
+        let was_sent = place.map(|place| self.sent.remove(place)).is_some();
         if matches!(result, SendResult::Unknown(_)) {
             assert!(was_sent, "unknown, but never transmitted");
         }
@@ -129,6 +130,10 @@ impl Pair {
     }
 
     fn request_of(&mut self, bytes: u32, family: Family) -> u32 {
+        self.request_on(None, bytes, family)
+    }
+
+    fn request_on(&mut self, pin: Option<StreamSlot>, bytes: u32, family: Family) -> u32 {
         let token = self.next_token;
         self.next_token += 1;
         let request = Request {
@@ -136,7 +141,7 @@ impl Pair {
             family,
             kind: ForwardKind::Authorized,
             bytes,
-            pin: None,
+            pin,
         };
         self.link.request(self.now, request);
         self.drain();

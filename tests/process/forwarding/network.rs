@@ -22,7 +22,14 @@ fn batches() -> usize {
 
 /// Starts two brokers. The first reaches the second through a UDP relay that can drop, delay or duplicate packets.
 fn with_relay(seed: u64) -> (Brokers, UdpRelay) {
-    let mut brokers = Brokers::prepare_with(2, |_| {});
+    with_relay_and_flags(seed, &[])
+}
+
+fn with_relay_and_flags(seed: u64, flags: &[&str]) -> (Brokers, UdpRelay) {
+    let mut brokers = Brokers::prepare_with(2, |spec| {
+        spec.extra_args
+            .extend(flags.iter().map(|flag| flag.to_string()));
+    });
     let relay = UdpRelay::start(brokers.cluster.node(1).internal_addr(), seed);
     brokers.set_internal_addr("node-2", relay.addr());
     brokers.start_node(1);
@@ -183,6 +190,21 @@ async fn a_changed_source_port_keeps_the_link() {
     publish_all(&mut stream, "after the last change").await;
     let opened = "felix_connections_opened_total{role=\"peer_listener\"}";
     assert_eq!(brokers.metric(1, opened), 1.0, "the link was made again");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_link_whose_flow_is_dropped_comes_back_from_another_port() {
+    let (brokers, relay) = with_relay_and_flags(11, &["--peer-connect-timeout-ms=1000"]);
+    let client = Client::connect(&brokers, 0).await;
+    let mut stream = client.stream(&brokers.token()).await;
+    stream.publish_until_taken(SECOND).await;
+    // The second time, the port that mended the first is dropped too.
+    for _ in 0..2 {
+        relay.cut_flows();
+        stream.publish_until_taken(SECOND).await;
+    }
+    let opened = "felix_connections_opened_total{role=\"peer_dialler\"}";
+    brokers.wait_metric(0, opened, 3.0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -10,5 +10,6 @@ mod leader;
 mod leader_disk;
 mod lost_disk;
 mod members;
+mod narrow_link;
 mod scripted_leader;
 mod three_brokers;

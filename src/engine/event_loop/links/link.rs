@@ -32,6 +32,8 @@ pub(super) struct Link {
     pub liveness: Liveness,
     pub places: Places,
     pub conn: Option<Connection>,
+    /// Dials since the peer last answered one.
+    unanswered_dials: u32,
 }
 
 pub(super) struct Connection {
@@ -57,7 +59,8 @@ impl Link {
                 node.clone(),
                 with_own_requests(&cx.settings),
                 cx.host.random_u64(),
-            ),
+            )
+            .with_markers(Requester::Marker),
             addr,
             addressed_by: None,
             errors: LinkErrors::default(),
@@ -65,6 +68,7 @@ impl Link {
             liveness: Liveness::default(),
             places: Places::default(),
             conn: None,
+            unanswered_dials: 0,
         }
     }
 
@@ -105,9 +109,11 @@ impl Link {
         cx: &mut Context<impl Host>,
         epoch: ConnectionEpoch,
     ) -> Option<ConnId> {
-        let dialled = match self.addr {
-            Some(addr) => cx.pump.dial(addr, self.machine.peer(), cx.now),
-            None => Err("its address has not been resolved yet".to_owned()),
+        let node = self.machine.peer();
+        let dialled = match (self.addr, self.unanswered_dials) {
+            (Some(addr), 0) => cx.pump.dial(addr, node, cx.now),
+            (Some(addr), unanswered) => cx.pump.redial(addr, node, unanswered, cx.now),
+            (None, _) => Err("its address has not been resolved yet".to_owned()),
         };
         self.errors.of_transport = dialled.as_ref().err().cloned();
         let Ok(id) = dialled else {
@@ -115,6 +121,7 @@ impl Link {
                 .on_closed(epoch, cx.mono, CloseCause::Transport);
             return None;
         };
+        self.unanswered_dials = self.unanswered_dials.wrapping_add(1);
         self.conn = Some(Connection {
             id,
             epoch,
@@ -134,6 +141,7 @@ impl Link {
                 .connections_opened
                 .inc(ConnectionRole::PeerDialler);
             conn.is_open = true;
+            self.unanswered_dials = 0;
             self.machine.on_connected(conn.epoch, cx.mono);
         }
     }
@@ -270,6 +278,10 @@ impl Link {
         let Some(conn) = self.conn.take() else {
             return false;
         };
+        if *reason != CloseReason::TimedOut {
+            // A refusal is an answer too.
+            self.unanswered_dials = 0;
+        }
         let was_up = matches!(self.machine.phase(), LinkPhase::Up | LinkPhase::Draining);
         self.errors.lost_at = was_up.then(|| cx.host.now());
         self.errors.of_transport = Some(reason.to_string());

@@ -52,6 +52,8 @@ pub(super) enum Requester {
     Fetch(u64),
     MultiPublishProbe(ConnectionEpoch, Sharing),
     MultiRecordsProbe(ConnectionEpoch),
+    /// Sent by the link itself, behind overdue requests. Any answer serves, so the peer need not know its kind.
+    Marker,
 }
 
 impl Requester {
@@ -103,6 +105,12 @@ fn own_request(token: Requester, bytes: u32, slot: StreamSlot) -> Request<Reques
         bytes,
         pin: Some(slot),
     }
+}
+
+/// A frame of no batches, which a peer answers without its disk.
+fn no_batches(correlation: CorrelationId) -> Option<[Bytes; 3]> {
+    let frame = Extension::MultiRecords(correlation, Vec::new());
+    frame.parts().ok()
 }
 
 impl Links {
@@ -296,10 +304,10 @@ impl Links {
                         Requester::MultiPublishProbe(_, Sharing::Handles) => {
                             Extension::HandlePublishProbe(correlation).parts().ok()
                         }
-                        Requester::MultiRecordsProbe(_) => {
-                            Extension::MultiRecords(correlation, Vec::new())
-                                .parts()
-                                .ok()
+                        Requester::MultiRecordsProbe(_) => no_batches(correlation),
+                        Requester::Marker => {
+                            link.report_overdue(cx);
+                            no_batches(correlation)
                         }
                         Requester::Fetch(token) => self.fetches.encode(token, correlation),
                         Requester::Fence(token) => self.fences.encode(token, correlation),
@@ -339,6 +347,7 @@ impl Links {
                             };
                         }
                     }
+                    Requester::Marker => {}
                     Requester::Fetch(token) => self.fetches.handle_answer(token, result),
                     Requester::Fence(token) => self.handle_fenced(cx, token, &result),
                 },

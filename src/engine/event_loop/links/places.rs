@@ -10,7 +10,7 @@ use crate::event_loop::host::Host;
 use crate::event_loop::replication::FRAME_COST_BYTES;
 use crate::event_loop::settings::Settings;
 
-/// Places for surveys, fences and probes, and for the reads from the disk that end when the window is full.
+/// Places for surveys, fences, probes and markers, and for the reads from the disk that end when the window is full.
 const OTHER_REQUESTS: usize = 512;
 
 #[derive(Default)]

@@ -17,7 +17,7 @@ use crate::transport::{CloseReason, Refuser};
 /// The TLS alert of two ends without a common application protocol (RFC 7301).
 const NO_APPLICATION_PROTOCOL: u8 = 120;
 
-/// How often a link that stays down is logged.
+/// How often a link that stays down or slow is logged.
 const REPEAT_PERIOD: Duration = Duration::from_secs(60);
 /// A peer chooses part of the text.
 const MAX_ERROR_CHARS: usize = 512;
@@ -35,6 +35,7 @@ pub(super) struct LinkErrors {
     is_sound: bool,
     unreachable_line: Throttle,
     refused_line: Throttle,
+    overdue_line: Throttle,
 }
 
 impl super::Links {
@@ -85,6 +86,13 @@ impl Link {
                 }
                 tracing::warn!(peer = %node, cause = cause.name(), unknown_requests, "peer link lost");
             }
+        }
+    }
+
+    pub(super) fn report_overdue(&mut self, cx: &Context<impl Host>) {
+        if self.errors.overdue_line.is_due(cx.now, REPEAT_PERIOD) {
+            let unanswered_bytes = self.machine.held_bytes();
+            tracing::warn!(peer = %self.machine.peer(), unanswered_bytes, "replication is not answered within peer-request-timeout-ms; check the speed of the link and of the peer's disk");
         }
     }
 

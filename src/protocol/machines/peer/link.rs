@@ -17,6 +17,7 @@
 
 use std::collections::VecDeque;
 
+use super::transfer::{Markers, Transfer};
 use super::{
     Answer, ConnectionEpoch, LinkAction, LinkClose, LinkCounters, LinkLimits, LinkPhase, Placed,
     Request, StreamSlot, Streams,
@@ -61,6 +62,7 @@ pub(super) struct InFlight<T> {
     pub(super) kind: ForwardKind,
     pub(super) bytes: u32,
     pub(super) stream: StreamSlot,
+    pub(super) transfer: Transfer,
 }
 
 /// One core's link to one peer. `T` is the caller's id for a request, and `R` the payload of a successful answer.
@@ -75,6 +77,7 @@ pub struct PeerLink<T, R> {
     pub(super) waiting_bytes: u64,
     pub(super) in_flight: Slots<InFlight<T>>,
     pub(super) streams: Streams,
+    pub(super) markers: Option<Markers<T>>,
     /// The peer does not support the forwards that carry a credential.
     pub(super) legacy_only: bool,
     pub(super) actions: VecDeque<LinkAction<T, R>>,
@@ -94,6 +97,7 @@ impl<T: Copy, R> PeerLink<T, R> {
             waiting_bytes: 0,
             in_flight: Slots::new(limits.in_flight),
             streams: Streams::new(limits.streams, limits.large_request_bytes),
+            markers: None,
             legacy_only: false,
             actions: VecDeque::new(),
             counters: LinkCounters::default(),

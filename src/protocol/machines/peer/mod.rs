@@ -10,6 +10,7 @@
 mod heartbeat;
 mod link;
 mod streams;
+mod transfer;
 mod transitions;
 
 use std::time::Duration;

@@ -30,7 +30,7 @@ impl StreamSlot {
         Self(REPLICATION_SLOT.0 + (number.saturating_sub(1) % REPLICATION_STREAMS) as u8)
     }
 
-    fn is_for_replication(self) -> bool {
+    pub(super) fn is_for_replication(self) -> bool {
         (MAX_STREAMS..ALL_STREAMS).contains(&usize::from(self.0))
     }
 }

@@ -3,6 +3,7 @@
 //! Every request gets exactly one result, and none is sent unless the link is up.
 
 use super::link::{InFlight, PeerLink, State};
+use super::transfer::Transfer;
 use super::{Answer, ConnectionEpoch, LinkAction, LinkClose, LinkReport, Placed, Request};
 use crate::ids::CorrelationId;
 use crate::machines::backoff::Severity;
@@ -75,6 +76,7 @@ impl<T: Copy, R> PeerLink<T, R> {
             kind,
             bytes: request.bytes,
             stream,
+            transfer: Transfer::Unknown,
         };
         let deadline = now + self.limits.request_timeout;
         let Ok(correlation) = self.in_flight.reserve(sent, request.family, deadline) else {
@@ -119,6 +121,9 @@ impl<T: Copy, R> PeerLink<T, R> {
             }
             Completion::Matched(sent) => {
                 self.streams.remove(sent.stream, sent.bytes);
+                if sent.transfer == Transfer::Marker {
+                    self.on_marker_ended(now, sent.stream);
+                }
                 self.deliver(now, sent, answer);
                 self.finish_drain_when_empty(now);
             }
@@ -259,9 +264,17 @@ impl<T: Copy, R> PeerLink<T, R> {
     }
 
     pub(super) fn expire(&mut self, now: MonoTime) {
-        for (_, sent) in Vec::from_iter(self.in_flight.expire(now)) {
-            self.counters.timeouts += 1;
-            self.end_unknown(sent, UnknownCause::Timeout);
+        while let Some(overdue) = self.in_flight.first_overdue(now) {
+            if self.awaits_transfer(now, overdue) {
+                self.in_flight
+                    .postpone(overdue, now + self.limits.request_timeout);
+                continue;
+            }
+            let expired = self.in_flight.expire(now).next();
+            if let Some((_, sent)) = expired {
+                self.counters.timeouts += 1;
+                self.end_unknown(sent, UnknownCause::Timeout);
+            }
         }
     }
 
