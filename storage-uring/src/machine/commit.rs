@@ -311,9 +311,10 @@ impl CommitMachine {
         self.index.add_group(flight.position, &flight.header, bytes);
         let mut lists = flight.lists;
         let extents = &mut lists.extents;
+        // Also for a group that is too large to keep: it must leave no gap behind older groups in memory.
+        self.recent.make_room(flight.region.len(), &mut self.logs);
         let keeps = self.recent.keeps(flight.region.len());
         if keeps {
-            self.recent.make_room(flight.region.len(), &mut self.logs);
             self.recent.begin(flight.region.clone());
         }
         let mut pending = lists.changes.drain(..);

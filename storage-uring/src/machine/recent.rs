@@ -1,4 +1,7 @@
 //! A ring of the newest durable commit groups, kept in memory for readers at the tail.
+//!
+//! Invariant: the groups are consecutive and end with the newest durable one. So all of a log's records from its oldest
+//! one in memory on are in memory, and readers do not look for those on disk.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -128,7 +131,7 @@ impl RecentRing {
         len <= self.limit_bytes
     }
 
-    /// Evicts the oldest groups until `len` more bytes fit.
+    /// Evicts the oldest groups until `len` more bytes fit, or none is left.
     pub(super) fn make_room(&mut self, len: usize, logs: &mut LogTable) {
         while self.held_bytes + len > self.limit_bytes {
             let Some(mut oldest) = self.groups.pop_front() else {

@@ -11,6 +11,7 @@ mod loop_fs;
 mod offline;
 mod overtaken;
 mod reading_ahead;
+mod recent;
 mod reclaim;
 mod regrouping;
 mod repair;
