@@ -26,6 +26,7 @@ mod saturation;
 mod scattered;
 mod torn_tail;
 mod unreadable;
+mod unwritten;
 mod upkeep;
 mod version1;
 

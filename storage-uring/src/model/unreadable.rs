@@ -38,7 +38,7 @@ impl SegmentSource for Faulty {
     }
 }
 
-fn scan(
+pub(super) fn scan(
     sim: &Sim,
     bad_block: Option<(u64, u64)>,
     open_error: Option<(u64, i32)>,

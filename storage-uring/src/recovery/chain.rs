@@ -273,12 +273,14 @@ pub(crate) fn link(
         }
         if chain.live.is_empty() {
             let holds_anything = holds_anything(uuid, core, &mut segment)?;
+            let is_ours =
+                segment.born.is_some() || has_correctable_header(uuid, core, &mut segment);
             segment.window.release();
             segment.window.check(&segment.file)?;
             let shows_loss = segment.fault.is_some() || segment.hole_before;
             if !holds_anything && !shows_loss {
                 chain.unused.push(segment.seq);
-                if segment.born.is_none() {
+                if !is_ours {
                     chain.unknown.push(segment.seq);
                 }
                 continue;
@@ -404,6 +406,19 @@ fn open_segment(
         fault,
         hole_before: false,
     }))
+}
+
+/// Whether the file's header is that of this segment but for one flipped bit. A prepared segment with such a header is
+/// not missing.
+fn has_correctable_header(uuid: &DataUuid, core: u16, segment: &mut Segment) -> bool {
+    let mut block = segment.window.get(0, ALIGN).to_vec();
+    let header = corrected(&mut block, ALIGN, |bytes| SegmentHeader::decode(bytes).ok());
+    header.is_some_and(|header| {
+        header.uuid == *uuid
+            && header.core == core
+            && header.seq == segment.seq
+            && header.rewritten.is_none()
+    })
 }
 
 /// Whether the file holds a group or frame of the segment that `header` names.

@@ -1,8 +1,9 @@
 //! Hides what a reused segment's file held before, so that its readers can treat it like a new one: an unchanged sector
 //! reads as zeros. See [`crate::format::reuse`].
 
+use super::generations::corrected;
 use super::source::Window;
-use crate::format::group::GroupHeader;
+use crate::format::group::{resembles_header, GroupHeader, GROUP_HEADER_BYTES};
 use crate::format::reuse::{self, fingerprint, Overwrite, FINGERPRINT_BYTES};
 use crate::format::segment::SegmentHeader;
 use crate::format::{ALIGN, SECTOR};
@@ -13,10 +14,31 @@ pub(super) struct Trailer {
     is_located: bool,
     /// Where the trailer begins; `None` if the file has none.
     position: Option<u64>,
+    /// The file's header, if it is readable.
+    segment: Option<SegmentHeader>,
     block_at: Option<u64>,
     block: Vec<u8>,
     /// The result of the last `written`.
     masked: Vec<u8>,
+}
+
+impl Trailer {
+    /// Zeroes the first sector of `masked` if it begins a group of an earlier segment. That is old content, which shows
+    /// because it or its fingerprint is damaged. It must not pass for the damaged header of an acknowledged group.
+    fn hide_old_header(&mut self) {
+        let (Some(segment), Some(sector)) = (self.segment, self.masked.get_mut(..SECTOR)) else {
+            return;
+        };
+        if !resembles_header(sector, segment.seq, 0) {
+            return;
+        }
+        let decode = |bytes: &[u8]| GroupHeader::decode(&segment.uuid, bytes).ok();
+        let mut bytes = sector[..GROUP_HEADER_BYTES].to_vec();
+        let header = corrected(&mut bytes, GROUP_HEADER_BYTES, decode);
+        if header.is_some_and(|old| old.core == segment.core && old.segment < segment.seq) {
+            sector.fill(0);
+        }
+    }
 }
 
 impl Window {
@@ -35,6 +57,9 @@ impl Window {
         let start = position - skipped as u64;
         let wanted = (skipped + len).next_multiple_of(SECTOR);
         self.mask(start, wanted.min(data_len.saturating_sub(start) as usize));
+        if position.is_multiple_of(ALIGN as u64) {
+            self.trailer.hide_old_header();
+        }
         let masked = self.trailer.masked.get(skipped..).unwrap_or_default();
         &masked[..len.min(masked.len())]
     }
@@ -107,6 +132,7 @@ impl Window {
         if let Ok(header) = SegmentHeader::decode(block) {
             // When recovery shortens a file, the trailer goes with the old content.
             let has_trailer = header.file_bytes(block).min(len) > header.segment_bytes;
+            self.trailer.segment = Some(header);
             return has_trailer.then_some(header.segment_bytes);
         }
         let last_block = (len / ALIGN as u64).checked_sub(1)?;

@@ -58,10 +58,11 @@ impl Scanner<'_> {
         let limited = self.segments[at].limit.is_some();
         let seq = self.segments[at].seq;
         let expected = self.missing_group(at).unwrap_or(0);
+        let is_closed = self.is_closed(at);
         let block = self.segments[at].window.written(position, ALIGN);
         let blank = is_zero(block);
         let block_evidence = block.len() < ALIGN || zero_sectors(&block[..SECTOR]) > 0;
-        let resembles = resembles_header(block, seq, expected);
+        let resembles = !is_closed && resembles_header(block, seq, expected);
         let may_end = blank && !is_last && !limited && header.is_none();
         if may_end && self.rest_is_unwritten(at, position) {
             // No later group's link says where this segment ends, so take the unwritten rest as its end. If groups were
@@ -114,6 +115,13 @@ impl Scanner<'_> {
             (false, true) => "the header of a durable group is damaged",
             (_, false) => "a group is damaged although later groups are intact",
         }))
+    }
+
+    /// Whether the scan has passed the closing group of the run that created `segments[at]`. That run wrote nothing
+    /// more, and no other run writes to its segments.
+    fn is_closed(&self, at: usize) -> bool {
+        let born = self.segments[at].born;
+        self.out.orderly_stop && born.is_some_and(|(epoch, _)| epoch == self.epoch)
     }
 
     /// The valid groups after `bad_group` (0 if its number is unknown), in this and later segments. Stops once it has
