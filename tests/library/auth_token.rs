@@ -290,14 +290,6 @@ fn remembered_tokens_are_bounded_and_the_used_one_stays() {
         assert!(verifier.remembered_size().0 <= 16);
     }
     assert_eq!(verifier.stats().verified, 101);
-    // With long tokens, the verifier's cache is limited by its bytes, not by its number of entries.
-    let mut verifier = Verifier::new(&catalog(&[("k1", &key)]), 100_000);
-    for n in 0..600 {
-        let perms = vec![format!("cache.read:{n}{}", "x".repeat(11_000))];
-        let token = mint(&MintRequest { perms, ..request() }, &key).expect("minted");
-        verifier.verify(&token, "t1", NOW).expect("verifies");
-        assert!(verifier.remembered_size().1 <= 4 << 20);
-    }
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The tokens that verified recently, so that the next stream of a connection costs no
+//! The tokens that verified recently, so that the next stream of a connection, or the next forwarded request, costs no
 //! signature check.
 
 use std::hash::{BuildHasher, RandomState};
@@ -6,28 +6,27 @@ use std::hash::{BuildHasher, RandomState};
 use super::verify::Verified;
 use crate::catalog::NameMap;
 
-/// Two generations of entries. New and used entries go into the young one; when it is full it
-/// becomes the old one and the previous old one is dropped. So a token in use stays, one that
-/// is not used is gone after two turns, and the bounds hold without any list to maintain.
+/// A cache of `max_entries` tokens, which bounds its memory because the size of a token is bounded.
+///
+/// It evicts only when it is full, by the CLOCK rule with a hand that jumps. A plain hand, like LRU, would always evict
+/// the token that is needed next when a few too many clients take turns.
 #[derive(Debug)]
 pub(super) struct Remembered {
-    young: Half,
-    old: Half,
-    max_half_entries: usize,
-    max_half_bytes: usize,
+    entries: Vec<Entry>,
+    /// Indexes into `entries`. The keys are keyed hashes already.
+    slots: NameMap<u64, usize>,
+    max_entries: usize,
+    /// The state of the generator that moves the hand. It is not seeded, so that simulations repeat.
+    hand: u64,
     hasher: RandomState,
 }
 
-#[derive(Debug, Default)]
-struct Half {
-    /// The keys are keyed hashes already.
-    entries: NameMap<u64, Entry>,
-    bytes: usize,
-}
-
 struct Entry {
+    key: u64,
     token: Box<str>,
     verified: Verified,
+    /// The token has been used since the hand last passed it.
+    is_used: bool,
 }
 
 impl std::fmt::Debug for Entry {
@@ -39,14 +38,16 @@ impl std::fmt::Debug for Entry {
 /// How many bytes at a token's end are hashed: they are the signature, which differs between
 /// any two tokens that verify.
 const HASHED_TAIL_BYTES: usize = 32;
+/// Of Knuth's linear congruential generator for 64 bits.
+const HAND_MULTIPLIER: u64 = 6_364_136_223_846_793_005;
 
 impl Remembered {
-    pub(super) fn new(max_entries: usize, max_bytes: usize) -> Self {
+    pub(super) fn new(max_entries: usize) -> Self {
         Self {
-            young: Half::default(),
-            old: Half::default(),
-            max_half_entries: max_entries / 2,
-            max_half_bytes: max_bytes / 2,
+            entries: Vec::new(),
+            slots: NameMap::default(),
+            max_entries,
+            hand: 0,
             hasher: RandomState::new(),
         }
     }
@@ -59,65 +60,69 @@ impl Remembered {
 
     /// What is known of a token that verified before. Compares the whole token.
     pub(super) fn get(&mut self, token: &str) -> Option<Verified> {
-        let key = self.key(token);
-        if let Some(entry) = self.young.entries.get(&key) {
-            return (*entry.token == *token).then(|| entry.verified.clone());
-        }
-        let is_same = |entry: &Entry| *entry.token == *token;
-        if !self.old.entries.get(&key).is_some_and(is_same) {
+        let slot = *self.slots.get(&self.key(token))?;
+        let entry = &mut self.entries[slot];
+        if *entry.token != *token {
             return None;
         }
-        let entry = self.old.entries.remove(&key)?;
-        self.old.bytes -= entry.token.len();
-        let verified = entry.verified.clone();
-        self.put(key, entry);
-        Some(verified)
+        entry.is_used = true;
+        Some(entry.verified.clone())
     }
 
     /// Remembers a token that has just verified.
     pub(super) fn insert(&mut self, token: &str, verified: Verified) {
-        let key = self.key(token);
-        let token = Box::from(token);
-        self.put(key, Entry { token, verified });
-    }
-
-    fn put(&mut self, key: u64, entry: Entry) {
-        let bytes = entry.token.len();
-        if bytes > self.max_half_bytes || self.max_half_entries == 0 {
+        if self.max_entries == 0 {
             return;
         }
-        let full = self.young.entries.len() >= self.max_half_entries
-            || self.young.bytes + bytes > self.max_half_bytes;
-        if full {
-            self.old = std::mem::take(&mut self.young);
+        let key = self.key(token);
+        self.remove_key(key);
+        if self.entries.len() >= self.max_entries {
+            let victim = self.choose_victim();
+            self.remove_key(self.entries[victim].key);
         }
-        self.young.bytes += bytes;
-        if let Some(replaced) = self.young.entries.insert(key, entry) {
-            self.young.bytes -= replaced.token.len();
+        self.slots.insert(key, self.entries.len());
+        self.entries.push(Entry {
+            key,
+            token: token.into(),
+            verified,
+            is_used: false,
+        });
+    }
+
+    fn choose_victim(&mut self) -> usize {
+        self.hand = self.hand.wrapping_mul(HAND_MULTIPLIER).wrapping_add(1);
+        // The high bits of such a generator are the random ones.
+        let mut slot = (self.hand >> 32) as usize % self.entries.len();
+        while std::mem::take(&mut self.entries[slot].is_used) {
+            slot = (slot + 1) % self.entries.len();
         }
+        slot
     }
 
     /// Forgets one token, which has expired.
     pub(super) fn remove(&mut self, token: &str) {
-        let key = self.key(token);
-        for half in [&mut self.young, &mut self.old] {
-            if let Some(entry) = half.entries.remove(&key) {
-                half.bytes -= entry.token.len();
-            }
+        self.remove_key(self.key(token));
+    }
+
+    fn remove_key(&mut self, key: u64) {
+        let Some(slot) = self.slots.remove(&key) else {
+            return;
+        };
+        self.entries.swap_remove(slot);
+        if let Some(moved) = self.entries.get(slot) {
+            self.slots.insert(moved.key, slot);
         }
     }
 
     /// Forgets everything: keys may have been withdrawn.
     pub(super) fn clear(&mut self) {
-        self.young = Half::default();
-        self.old = Half::default();
+        self.entries.clear();
+        self.slots.clear();
     }
 
     /// Entries and bytes held.
     pub(super) fn size(&self) -> (usize, usize) {
-        (
-            self.young.entries.len() + self.old.entries.len(),
-            self.young.bytes + self.old.bytes,
-        )
+        let bytes = self.entries.iter().map(|entry| entry.token.len()).sum();
+        (self.entries.len(), bytes)
     }
 }

@@ -374,3 +374,37 @@ fn a_key_file_with_a_mistake_is_refused() {
         assert!(error.contains(says), "{error}");
     }
 }
+
+/// The signatures that a verifier with room for `entries` tokens checks in the fourth round, when `clients` take turns.
+fn checks_in_a_round(entries: usize, clients: usize, padding_bytes: usize) -> u64 {
+    let (ring, _) = start(TENANT);
+    let mut verifier = Verifier::new(&catalog(TENANT).unwrap(), entries).with_key_ring(ring);
+    let padding = "x".repeat(padding_bytes);
+    let tokens =
+        Vec::from_iter((0..clients).map(|n| token(1, json!({"jti": format!("{n}{padding}")}))));
+    let mut before = 0;
+    for _ in 0..4 {
+        before = verifier.stats().verified;
+        for token in &tokens {
+            verifier.verify_forward(token, "t", 0).unwrap();
+        }
+        assert!(verifier.remembered_size().0 <= entries);
+    }
+    verifier.stats().verified - before
+}
+
+#[test]
+fn as_many_tokens_as_were_asked_for_are_remembered() {
+    assert_eq!(checks_in_a_round(100, 100, 0), 0);
+}
+
+#[test]
+fn megabytes_of_tokens_are_remembered() {
+    assert_eq!(checks_in_a_round(100_000, 400, 5_000), 0);
+}
+
+#[test]
+fn a_few_tokens_too_many_cost_only_some_checks() {
+    let checks = checks_in_a_round(100, 110, 0);
+    assert!((10..40).contains(&checks), "{checks}");
+}

@@ -14,9 +14,6 @@ use super::LEEWAY_S;
 use crate::catalog::{Catalog, NameMap, Tenant};
 use crate::ids::TenantId;
 
-/// Bytes of tokens one verifier remembers at most.
-const MAX_REMEMBERED_BYTES: usize = 4 << 20;
-
 /// How often a verifier did what.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct VerifierStats {
@@ -84,7 +81,7 @@ impl Verifier {
             version: 0,
             streams_outlive_tokens: false,
             refusals: RefusalLog::default(),
-            remembered: Remembered::new(max_remembered, MAX_REMEMBERED_BYTES),
+            remembered: Remembered::new(max_remembered),
             stats: VerifierStats::default(),
         }
     }
@@ -273,7 +270,7 @@ impl Verifier {
         self.stats
     }
 
-    /// Entries and bytes of remembered tokens, never above the bounds.
+    /// The number of remembered tokens, never above the bound, and their bytes.
     pub fn remembered_size(&self) -> (usize, usize) {
         self.remembered.size()
     }
