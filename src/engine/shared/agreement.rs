@@ -43,6 +43,11 @@ impl SharedAgreement {
         self.lock().time.is_confirmed
     }
 
+    /// Whether the other brokers have outvoted this one's wall clock by more than the leeway of tokens.
+    pub fn has_wrong_clock(&self) -> bool {
+        self.lock().time.is_wall_far_off()
+    }
+
     pub(crate) fn lock(&self) -> MutexGuard<'_, Agreement> {
         self.latest.lock().unwrap_or_else(PoisonError::into_inner)
     }

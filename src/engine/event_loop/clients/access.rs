@@ -86,13 +86,13 @@ impl Schedule {
         }
     }
 
-    fn is_expiry_due(&self, wall_us: u64) -> bool {
+    fn is_expiry_due(&self, now_s: u64) -> bool {
         let first = self.expiries.first();
-        first.is_some_and(|(at_s, _)| *at_s <= wall_us / 1_000_000)
+        first.is_some_and(|(at_s, _)| *at_s <= now_s)
     }
 
-    fn pop_due(&mut self, wall_us: u64) -> Option<ConnId> {
-        match self.is_expiry_due(wall_us) {
+    fn pop_due(&mut self, now_s: u64) -> Option<ConnId> {
+        match self.is_expiry_due(now_s) {
             true => self.expiries.pop_first().map(|(_, id)| id),
             false => self.unchecked.pop(),
         }
@@ -111,7 +111,7 @@ pub(super) fn refusal_of(denial: Denial, offer: &ClientOffer) -> Refusal {
 
 fn lapse(cx: &Context<impl Host>, identity: &Identity) -> Option<Denial> {
     let expiry_s = cx.verifier.stream_expiry_s(&identity.grant);
-    match expiry_s.is_some_and(|at_s| at_s <= cx.wall_us / 1_000_000) {
+    match expiry_s.is_some_and(|at_s| at_s <= cx.agreed.civil_s()) {
         true => Some(AuthError::Expired.into()),
         false => cx
             .verifier
@@ -131,7 +131,7 @@ impl Clients {
         let schedule = &self.shared.access;
         schedule.verifier_version != cx.verifier.version()
             || !schedule.unchecked.is_empty()
-            || schedule.is_expiry_due(cx.wall_us)
+            || schedule.is_expiry_due(cx.agreed.civil_s())
     }
 
     /// Call before streams are read.
@@ -143,7 +143,7 @@ impl Clients {
         }
         let mut checks = 0;
         while checks < CHECKS_PER_TURN {
-            let Some(id) = self.shared.access.pop_due(cx.wall_us) else {
+            let Some(id) = self.shared.access.pop_due(cx.agreed.civil_s()) else {
                 break;
             };
             checks += 1 + self.check_connection(cx, id);

@@ -97,7 +97,7 @@ impl<H: Host> Stream<'_, H> {
             return self.state.session.on_verified(&offer, Err(refusal));
         }
         let (cx, last) = (&mut *self.cx, self.conn.last_identity.clone());
-        let now_s = cx.wall_us / 1_000_000;
+        let now_s = cx.agreed.civil_s();
         // A token that was read from a file ends in a newline.
         let token = auth.token.trim_ascii();
         let verdict = cx

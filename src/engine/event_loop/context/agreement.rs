@@ -63,6 +63,11 @@ impl Agreed {
         disconnected.unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// The time by which tokens are judged, in seconds since 1970.
+    pub(crate) fn civil_s(&self) -> u64 {
+        self.latest.time.civil_s(self.now)
+    }
+
     /// The steady clock, in microseconds since 1970.
     pub(crate) fn steady_us(&self) -> u64 {
         self.latest.time.steady_us(self.now)

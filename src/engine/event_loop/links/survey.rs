@@ -154,7 +154,7 @@ fn warn(cx: &Context<impl Host>, concern: &Concern) {
     match concern {
         Concern::Clock(node, ahead_s) => {
             let node = node.as_ref().unwrap_or(&cx.me);
-            tracing::warn!(%node, ahead_s, "a wall clock has stepped or differs from those of other brokers; deletion by age and TTLs do not go by it. Check NTP on that host");
+            tracing::warn!(%node, ahead_s, "a wall clock has stepped or differs from those of other brokers; deletion by age and TTLs do not go by it, nor do tokens if the others outvote it. Check NTP on that host");
         }
         Concern::Defaults(peer, theirs) => {
             let (retention_bytes, retention_age_s) =

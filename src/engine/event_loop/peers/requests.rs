@@ -52,7 +52,7 @@ enum Needed<'a> {
 struct Arrival {
     from: SocketAddr,
     now: Instant,
-    wall_s: u64,
+    civil_s: u64,
 }
 
 impl<H: Host> PeerStream<'_, H> {
@@ -185,7 +185,7 @@ impl<H: Host> PeerStream<'_, H> {
         let arrival = Arrival {
             from: self.conn.remote,
             now: cx.now,
-            wall_s: cx.wall_us / 1_000_000,
+            civil_s: cx.agreed.civil_s(),
         };
         let (mut allowed, mut lacks_key) = (None, false);
         let admission = admit_forward(&cx.me, view, generation, load, || {
@@ -537,7 +537,7 @@ fn verify(
     needed: Needed<'_>,
 ) -> Verified {
     let token = credential.ok_or(CredentialVerdict::Missing)?;
-    let verified = verifier.verify_forward(token.as_str(), tenant, arrival.wall_s);
+    let verified = verifier.verify_forward(token.as_str(), tenant, arrival.civil_s);
     let grant = verified.map_err(|denial| {
         let (remote, subject) = (arrival.from, None);
         let who = Refused {

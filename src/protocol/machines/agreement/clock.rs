@@ -5,6 +5,9 @@
 //! timestamp, the one furthest behind measures the record's age, so setting a clock never makes records look older than
 //! they are.
 //!
+//! Tokens are issued by the time of day, so they go by the *civil clock*: this broker's wall clock, or the other
+//! brokers' where they outvote it. Unlike the steady clock, it follows a corrected wall clock at once.
+//!
 //! Each clock is kept as its *origin*: the microseconds since 1970 that it implies for monotonic time zero.
 
 use std::collections::BTreeMap;
@@ -18,6 +21,8 @@ use crate::machines::MonoTime;
 const TOLERANCE_US: i64 = 2_000_000;
 /// Within the tolerance, the steady clock slews towards the wall clock by at most 1/`SLEW` of the elapsed time.
 const SLEW: i64 = 1000;
+/// A wall clock that is off by less does no harm: the times of tokens have as much leeway.
+const HARMLESS_ERROR_US: i64 = 60_000_000;
 const SETTLE: Duration = Duration::from_secs(300);
 /// A peer's clock readings are ignored as too imprecise if the request for them took longer than this.
 const LONGEST_ROUND_TRIP: Duration = Duration::from_secs(1);
@@ -31,6 +36,10 @@ const SECOND_US: i64 = 1_000_000;
 #[derive(Debug, Clone, Default)]
 pub struct Time {
     origin: i64,
+    /// The origin of the civil clock. A step of the wall clock reaches it only after the next vote.
+    civil: i64,
+    /// By how much the wall clock is ahead of the civil clock; 0 unless it is outvoted.
+    wall_error_us: i64,
     /// The steady clock has been checked against other brokers' clocks.
     pub is_confirmed: bool,
     /// This broker's steady clock agrees with a majority of the steady clocks, but not with its own wall clock.
@@ -52,6 +61,7 @@ impl Time {
         let origin = origin_of(wall_us, MonoTime::ZERO);
         Self {
             origin,
+            civil: origin,
             earliest: origin,
             ..Self::default()
         }
@@ -59,6 +69,16 @@ impl Time {
 
     pub fn steady_us(&self, now: MonoTime) -> u64 {
         now.as_micros().saturating_add_signed(self.origin)
+    }
+
+    /// The civil clock, in seconds since 1970.
+    pub fn civil_s(&self, now: MonoTime) -> u64 {
+        now.as_micros().saturating_add_signed(self.civil) / SECOND_US as u64
+    }
+
+    /// Whether the other brokers have outvoted this one's wall clock by so much that it should not be given leaders.
+    pub fn is_wall_far_off(&self) -> bool {
+        self.wall_error_us.abs() > HARMLESS_ERROR_US
     }
 
     /// The timestamp for a new record: the later of the steady and wall clocks, because too late a timestamp only
@@ -173,6 +193,24 @@ impl Clock {
             .fold(i64::MAX, |a, b| a.min(*b));
         time.behind
             .retain(|(at, _)| at.as_micros().saturating_add(memory_us) > now.as_micros());
+        self.set_civil(by_walls);
+    }
+
+    fn set_civil(&mut self, by_walls: Option<i64>) {
+        let time = &mut self.time;
+        // Between two wall clocks the steady clock decides: it sides with the one that has not stepped.
+        let is_seconded = |witness: &Witness| agree(witness.wall, time.origin);
+        let is_outvoted = time.is_wall_outvoted && self.witnesses.values().any(is_seconded);
+        let by_steady = is_outvoted.then_some(time.origin);
+        // A verdict outlasts its witnesses until the wall clock is set. Otherwise a partition would end all streams.
+        let is_unchanged = agree(self.wall, time.civil + time.wall_error_us);
+        let by_memory = is_unchanged.then_some(time.civil);
+        let by_walls = by_walls.filter(|_| time.has_witness);
+        time.civil = match by_walls.or(by_steady).or(by_memory) {
+            Some(origin) if !agree(origin, self.wall) => origin,
+            _ => self.wall,
+        };
+        time.wall_error_us = self.wall - time.civil;
     }
 
     fn follow_peers(&mut self, now: MonoTime, by_walls: Option<i64>) {

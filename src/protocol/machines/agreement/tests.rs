@@ -112,6 +112,15 @@ impl Cluster {
             - now_s as i64
     }
 
+    /// Seconds by which the broker's time for tokens is ahead of the true time, and whether it declines to lead.
+    fn civil(&mut self, at: usize) -> (i64, bool) {
+        let now_s = self.now_s;
+        let broker = self.at(at);
+        let time = &broker.agreement.time;
+        let civil_s = time.civil_s(broker.clocks(now_s).0) as i64;
+        (civil_s - EPOCH_S - now_s as i64, time.is_wall_far_off())
+    }
+
     /// The real age at which the broker deletes a correctly timestamped record; `None` if it deletes nothing.
     fn deletes_at_s(&mut self, at: usize) -> Option<i64> {
         let now_s = self.now_s;
@@ -269,5 +278,53 @@ fn trims_wait_for_a_majority_and_are_off_beside_an_older_follower() {
             survey.conclude(now, 0).policy.obey_trims(followers.iter()),
             Some(obeys)
         );
+    }
+}
+
+#[test]
+fn tokens_never_go_by_a_wall_clock_that_is_outvoted() {
+    for size in [2, 3, 5] {
+        for (offset_s, is_far_off) in [(WRONG_S, true), (-WRONG_S, true), (10, false)] {
+            for is_restarted in [false, true] {
+                let mut cluster = Cluster::new(size);
+                if is_restarted {
+                    cluster.start(0, offset_s);
+                } else {
+                    cluster.at(0).wall_offset_s = offset_s;
+                    assert_eq!(cluster.civil(0), (0, false));
+                }
+                for _ in 0..400 {
+                    cluster.run(1);
+                    assert_eq!(cluster.civil(0), (0, is_far_off), "{size} {offset_s}");
+                    assert_eq!(cluster.civil(1), (0, false), "{size} {offset_s}");
+                }
+                cluster.at(0).wall_offset_s = 0;
+                cluster.run(1);
+                assert_eq!(cluster.civil(0), (0, false));
+            }
+        }
+    }
+}
+
+#[test]
+fn a_wall_clock_stays_outvoted_without_witnesses_until_it_is_set() {
+    let mut cluster = Cluster::new(3);
+    cluster.start(0, WRONG_S);
+    cluster.run(2);
+    cluster.brokers[1..].fill_with(|| None);
+    cluster.run(30);
+    assert_eq!(cluster.civil(0), (0, true));
+    cluster.at(0).wall_offset_s = 100;
+    cluster.run(1);
+    assert_eq!(cluster.civil(0), (100, false));
+}
+
+#[test]
+fn tokens_follow_at_once_when_all_wall_clocks_are_corrected() {
+    for size in [1, 2, 3] {
+        let mut cluster = Cluster::new(size);
+        (0..size).for_each(|at| cluster.at(at).wall_offset_s = WRONG_S);
+        cluster.run(1);
+        (0..size).for_each(|at| assert_eq!(cluster.civil(at), (WRONG_S, false)));
     }
 }
