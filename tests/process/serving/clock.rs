@@ -1,10 +1,12 @@
 //! Retention and TTLs must not delete data early when a wall clock is wrong or brokers' retention defaults differ.
+//! A broker whose wall clock is outvoted must accept good tokens, and gets no leaders.
 
 use std::time::{Duration, Instant};
 
 use felix_uring::cluster::ShardedSpec;
 use storage_uring::LogKind;
 
+use crate::etcd::harness::prepare_with_default_limits;
 use crate::support::brokers::Brokers;
 use crate::support::cache_client::{CacheClient, CACHE};
 use crate::support::faults::WallClock;
@@ -15,6 +17,8 @@ use crate::support::{eventually, PATIENCE};
 
 const KEPT: Log = Log::of(LogKind::Stream, "kept");
 const WRONG_S: i64 = 2700;
+/// Twice the life of the tests' tokens.
+const PAST_EXPIRY_S: i64 = 7200;
 
 fn uncached(clock: &WallClock) -> impl Iterator<Item = (String, String)> {
     let uncached = ("FAKETIME_NO_CACHE".into(), "1".into());
@@ -126,6 +130,50 @@ async fn a_broker_that_starts_with_its_clock_ahead_deletes_nothing_as_follower_o
     assign(&brokers, "stream", KEPT.name, 5, &[1, 0, 2]);
     wait_open_at(&brokers, 1, KEPT, 5).await;
     assert_eq!(base_later(&brokers, 1).await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_whose_clock_steps_keeps_its_streams_and_accepts_good_tokens() {
+    let Some(clock) = WallClock::or_skip() else {
+        return;
+    };
+    let brokers = three([1800; 3], Some(&clock));
+    assign(&brokers, "stream", KEPT.name, 5, &[1, 0, 2]);
+    wait_open_at(&brokers, 1, KEPT, 5).await;
+    let (_client, mut open) = client(&brokers, 1).await;
+    open.publish_until_taken(KEPT.name).await;
+    // After a period of the survey, the brokers have compared their clocks.
+    brokers.wait_fresh_status(1).await;
+    brokers.wait_fresh_status(1).await;
+    clock.set_offset(PAST_EXPIRY_S);
+    brokers.wait_metric(1, "felix_wrong_clocks", 1.0);
+    open.must_publish(KEPT.name, "on an open stream").await;
+    publish(&brokers, 1, 1).await;
+    publish(&brokers, 0, 1).await;
+}
+
+#[test]
+fn a_broker_gets_its_leaders_back_only_once_its_clock_is_right() {
+    let Some(clock) = WallClock::or_skip() else {
+        return;
+    };
+    let Some(mut brokers) = prepare_with_default_limits(3, |_| {}) else {
+        return;
+    };
+    let command = brokers.cluster.node_mut(2).command_mut();
+    command.env.extend(uncached(&clock));
+    brokers.start_all();
+    brokers.stop(2);
+    clock.set_offset(PAST_EXPIRY_S);
+    brokers.start_node(2);
+    brokers.wait_in_sync();
+    // A broker that returns later gets its leader back, so the one with the wrong clock has waited long enough.
+    brokers.stop(1);
+    brokers.start_node(1);
+    eventually("a leader returns", || brokers.shard("s1").leader == 1);
+    assert_ne!(brokers.shard("s2").leader, 2);
+    clock.set_offset(0);
+    eventually("the other returns", || brokers.shard("s2").leader == 2);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

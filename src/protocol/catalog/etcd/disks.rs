@@ -56,6 +56,9 @@ pub struct Disks {
     pub slow_cores: BTreeSet<u16>,
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub stalled_cores: BTreeSet<u16>,
+    /// The broker's wall clock is wrong. It then lists all cores as slow, so that no release's planner gives it leaders.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_wrong_clock: bool,
 }
 
 impl Disks {
@@ -72,6 +75,9 @@ impl Disks {
                 .map(|it| it.0)
         };
         self.slow_cores = from(DiskPace::Slow).collect();
+        if self.has_wrong_clock {
+            self.slow_cores.extend(0..paces.len() as u16);
+        }
         self.stalled_cores = from(DiskPace::Stalled).collect();
         if !self.slow_cores.is_empty() {
             self.cores = paces.len() as u16;

@@ -197,6 +197,8 @@ impl Driver {
         let now = boot_time();
         let paces = self.state.paces().iter().map(|core| core.pace());
         self.member.set_paces(paces.collect());
+        let has_wrong_clock = self.state.agreement.has_wrong_clock();
+        self.member.set_wrong_clock(has_wrong_clock);
         while let Some(output) = self.member.poll(now) {
             self.carry_out(output, now)?;
         }

@@ -254,6 +254,12 @@ impl Member {
         self.paces = paces;
     }
 
+    /// Sets whether the other brokers have outvoted this one's wall clock.
+    #[doc(hidden)]
+    pub fn set_wrong_clock(&mut self, has_wrong_clock: bool) {
+        self.disks.has_wrong_clock = has_wrong_clock;
+    }
+
     /// Sets whether this process has some shard on another core than the catalog names, as it does after a rebalance.
     #[doc(hidden)]
     pub fn set_outdated_cores(&mut self, has_outdated_cores: bool) {
