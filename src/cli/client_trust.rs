@@ -7,8 +7,10 @@ use felix_uring_server::tls::served::ClientTrust;
 
 use crate::exit::CommandError;
 
+/// A wait goes on this long although [`ClientTrust::fits_none`], because brokers look for renewed certificates every 30 s.
+pub(crate) const RENEWAL_PATIENCE: std::time::Duration = std::time::Duration::from_secs(35);
 /// Why a wait ends if [`ClientTrust::fits_none`].
-pub(crate) const FITS_NONE: &str = "not waiting, because the given authority or name fits none of the brokers; \
+pub(crate) const FITS_NONE: &str = "giving up, because the given authority or name fits none of the brokers; \
     check --ca and --server-name, or unset FELIX_CA_FILE and FELIX_SERVER_NAME if they are those of another cluster";
 
 // The variables are those of `publish` and `consume`.

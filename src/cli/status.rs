@@ -15,7 +15,7 @@ use felix_uring_server::logging::one_line;
 use felix_uring_server::tls::served::{ClientTrust, ServedCertificate};
 use serde_json::{json, Value};
 
-use super::client_trust::{TrustArgs, FITS_NONE};
+use super::client_trust::{TrustArgs, FITS_NONE, RENEWAL_PATIENCE};
 use super::exit::{output_error, CommandError, Exit};
 pub(super) use page::{fill, table};
 use page::{lag_text, ready_text, status_text};
@@ -149,7 +149,10 @@ pub(super) fn run(args: &StatusArgs, out: &mut dyn Write) -> Result<Exit, Comman
         let mut answers: Vec<_> = answers.collect();
         if let Some(trust) = &trust {
             let served = add_refused_certificates(&mut answers, trust);
-            if args.wait && trust.fits_none(&served, super::now_s()) {
+            if args.wait
+                && started.elapsed() >= RENEWAL_PATIENCE
+                && trust.fits_none(&served, super::now_s())
+            {
                 tracing::warn!("{FITS_NONE}");
                 break answers;
             }

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::io::Write;
 use std::sync::Once;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use felix_uring_protocol::catalog::etcd::health::Attention;
@@ -23,7 +23,7 @@ use super::moves::{count, describe};
 use super::session::{cluster_of, listing, names, seconds, shard_id, state_of, Access, Store};
 use super::shards::registered_cores;
 use super::{client_ports, Result};
-use crate::client_trust::{TrustArgs, FITS_NONE};
+use crate::client_trust::{TrustArgs, FITS_NONE, RENEWAL_PATIENCE};
 use crate::exit::Exit;
 use crate::status::{await_fresh_reports, table};
 
@@ -165,7 +165,7 @@ fn etcd(store: &Store, attention: &mut Vec<Attention>) -> Value {
 
 impl Status {
     /// Everything that needs attention. A check, which has `trust`, adds what it cannot reach or verify from this host.
-    fn examine(&self, view: &View, trust: Option<&ClientTrust>) -> Findings {
+    fn examine(&self, view: &View, trust: Option<&ClientTrust>, waited: Duration) -> Findings {
         let (statuses, errors) = match self.skip_admin_ports {
             true => Default::default(),
             false => self.admins.statuses(view),
@@ -205,7 +205,8 @@ impl Status {
                 )
             });
         }
-        let is_wait_futile = self.wait && trust.fits_none(&served, crate::now_s());
+        let is_wait_futile =
+            self.wait && waited >= RENEWAL_PATIENCE && trust.fits_none(&served, crate::now_s());
         if is_wait_futile {
             tracing::warn!("{FITS_NONE}");
         } else if let Some(first) = unreached.first().filter(|_| self.wait && all.is_empty()) {
@@ -234,8 +235,9 @@ impl Status {
         }
         // The last look is the one reported. Another could show a passing problem, and fail a wait before its timeout.
         let last = Cell::new(None);
+        let began = Instant::now();
         let pending = |view: &View| {
-            let found = self.examine(view, trust.as_ref());
+            let found = self.examine(view, trust.as_ref(), began.elapsed());
             // `--check` does not wait for what the catalog shows.
             let waits = !found.is_wait_futile && (self.wait || view.attention().is_empty());
             let count = if waits { found.attention.len() } else { 0 };
@@ -254,7 +256,7 @@ impl Status {
             ..
         } = last
             .take()
-            .unwrap_or_else(|| self.examine(&view, trust.as_ref()));
+            .unwrap_or_else(|| self.examine(&view, trust.as_ref(), Duration::ZERO));
         let etcd = etcd(&store, &mut attention);
         let brokers: Vec<_> = view
             .nodes

@@ -98,20 +98,26 @@ fn a_wait_ends_if_the_given_authority_or_name_fits_no_broker() {
     assert_eq!(run(certs.arg(&other), PATIENCE).code(), 0);
     let admin = brokers.cluster.node(0).admin_addr().to_string();
     let catalog = brokers.etcd().url();
-    for foreign in [
+    let foreigners = [
         ("FELIX_CA_FILE", other.join("ca.pem")),
         ("FELIX_SERVER_NAME", "other.example".into()),
-    ] {
-        for mut wait in [
-            felix(&["status", "--wait", &admin]),
-            felix(&["cluster", "status", "--wait", "--catalog", &catalog]),
-        ] {
-            let ran = run(wait.env(foreign.0, &foreign.1), PATIENCE);
-            assert_eq!(ran.code(), 1, "{ran:?}");
-            assert!(ran.stderr.contains("fits none of the brokers"), "{ran:?}");
-            assert!(ran.stdout.contains(foreign.0), "{ran:?}");
+    ];
+    // All at once, because each first waits for the brokers to reload their certificates.
+    std::thread::scope(|scope| {
+        for foreign in &foreigners {
+            for mut wait in [
+                felix(&["status", "--wait", &admin]),
+                felix(&["cluster", "status", "--wait", "--catalog", &catalog]),
+            ] {
+                scope.spawn(move || {
+                    let ran = run(wait.env(foreign.0, &foreign.1), PATIENCE);
+                    assert_eq!(ran.code(), 1, "{ran:?}");
+                    assert!(ran.stderr.contains("fits none of the brokers"), "{ran:?}");
+                    assert!(ran.stdout.contains(foreign.0), "{ran:?}");
+                });
+            }
         }
-    }
+    });
 }
 
 #[test]
