@@ -149,7 +149,11 @@ impl Dialler {
         for remote in host_port.to_socket_addrs().map_err(|it| lost(&peer, &it))? {
             match self.runtime.block_on(self.connect(node, remote)) {
                 Ok(link) => return Greeted::await_answer(link),
-                Err(failed) => error = failed,
+                Err(failed) => {
+                    // The next attempt gets another source port, in case the network drops only this flow.
+                    locked(&self.endpoints).remove(&any_local(remote.is_ipv4()));
+                    error = failed;
+                }
             }
         }
         Err(lost(&peer, &*error))
