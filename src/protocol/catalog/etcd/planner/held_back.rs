@@ -70,6 +70,13 @@ impl Planner {
         if let Some(obstacle) = view.obstacle(id, state, node) {
             return (obstacle, None);
         }
+        if view
+            .live
+            .get(node)
+            .is_some_and(|live| live.disks.has_wrong_clock)
+        {
+            return ("has a wrong clock", None);
+        }
         if view.is_slow(node, id) {
             return ("has a slow disk", None);
         }
