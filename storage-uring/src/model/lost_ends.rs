@@ -89,6 +89,7 @@ fn start_again_and_again(sim: &Sim, images: Images, last_epoch: u64, what: &str)
             accepted: None,
             epoch,
             shortened: Some(&marks),
+            freed_since: None,
         };
         found = recover_since(images, since);
         check(sim, &found, &format!("{what}, start {start}"));
