@@ -399,6 +399,17 @@ fn a_reserve_below_a_segment_a_core_is_warned_about() {
 }
 
 #[test]
+fn a_commit_delay_that_outlasts_requests_of_peers_is_warned_of() {
+    let mut site = Site::new();
+    site.set("peer-request-timeout-ms", "200");
+    for (delay, is_warned) in [("199ms", false), ("200ms", true)] {
+        site.set("commit-max-delay-us", delay);
+        let warnings = site.load().expect("works").warnings.join("\n");
+        assert_eq!(warnings.contains("commit-max-delay-us"), is_warned);
+    }
+}
+
+#[test]
 fn a_data_directory_that_is_a_file() {
     let mut site = Site::new();
     let file = site.file("data");

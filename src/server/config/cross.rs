@@ -143,6 +143,18 @@ pub(super) fn warnings(config: &Config) -> Option<String> {
         })
 }
 
+/// A follower answers after its commit. This is no error, because a broker without peers works.
+pub(super) fn commit_delay_warning(config: &Config) -> Option<String> {
+    let timeout = config.peer.request_timeout;
+    (config.storage.commit_max_delay >= timeout).then(|| {
+        format!(
+            "commit-max-delay-us is not below peer-request-timeout-ms = {}: replication and forwards to this broker \
+             will time out; lower the delay, or raise the timeout",
+            ms(timeout)
+        )
+    })
+}
+
 /// The path itself or a parent of it that exists and is no directory.
 fn existing_file_in(path: &Path) -> Option<&Path> {
     let nearest = path

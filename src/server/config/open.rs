@@ -123,6 +123,7 @@ pub fn load(
     let draft = resolve(args, environment, &mut errors)?;
     warnings.extend(ignored_warning(environment));
     warnings.extend(cross::warnings(&draft.config));
+    warnings.extend(cross::commit_delay_warning(&draft.config));
     warnings.extend(
         draft
             .config
