@@ -9,4 +9,5 @@ pub mod harness;
 mod hosts;
 pub mod load;
 mod outages;
+mod stops;
 mod up;

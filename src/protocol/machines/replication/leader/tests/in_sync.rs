@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::catalog::etcd::notice::Proposed;
+use crate::catalog::etcd::planned::PlannedChange;
 use crate::catalog::etcd::values::Id;
 use crate::machines::replication::types::ReplicaStatus;
 
@@ -416,6 +417,50 @@ fn only_the_in_sync_replica_renews_the_lease() {
     assert!(!rig.has_lease());
     rig.serve(B);
     assert!(rig.has_lease());
+}
+
+#[test]
+fn records_that_wait_renew_the_lease_in_place_of_a_status() {
+    let mut rig = Rig::three();
+    rig.pass(3001);
+    rig.append(MAIN, 110);
+    rig.lead.leader.renew_lease(rig.lead.now);
+    rig.step(B);
+    assert_eq!(rig.commit(), Some(110));
+    rig.pass(5999);
+    assert!(rig.has_lease());
+}
+
+#[test]
+fn speed_decides_only_among_followers_of_equal_zones() {
+    let mut rig = Rig::three();
+    rig.learn(C, |c| c.crowding = (1, 0));
+    rig.lead
+        .leader
+        .on_speeds(|one, other| (one, other) == (C, B));
+    rig.review();
+    assert!(rig.proposals.is_empty());
+    rig.learn(B, |b| b.crowding = (1, 0));
+    rig.store();
+    assert_eq!(rig.named(), "c");
+}
+
+#[test]
+fn a_lagging_follower_that_stops_with_its_leader_is_not_left_in_sync() {
+    let mut rig = Rig::with(&[100], false, |_| ()).open();
+    rig.append(MAIN, 110);
+    rig.lead.leader.on_planned_change(PlannedChange {
+        is_stop: true,
+        leader_leaves: true,
+        departing: vec![node("b")],
+        stopping: vec![node("b")],
+        ..PlannedChange::default()
+    });
+    rig.pass(500);
+    let left = |rig: &Rig| Vec::from_iter(rig.lead.leader.unreplicated());
+    assert_eq!(left(&rig), [(MAIN, 100..110)]);
+    rig.store();
+    assert_eq!((rig.named(), left(&rig)), (String::new(), Vec::new()));
 }
 
 #[test]

@@ -1,0 +1,63 @@
+//! A leader stops while its followers, behind narrow links, lack an acknowledged record.
+
+use std::time::Duration;
+
+use super::harness::prepare;
+use crate::support::brokers::Brokers;
+use crate::support::eventually;
+use crate::support::replica_set::{client, replicated};
+use crate::support::udp_relay::{Path, UdpRelay};
+
+const STREAM: &str = "behind";
+const BYTES_PER_S: u32 = 100_000;
+
+/// Node 0 leads, and has acknowledged offset 0, which needs six seconds at least to reach a follower.
+async fn with_backlog(shutdown_deadline: &str) -> Option<(Brokers, [UdpRelay; 2])> {
+    let mut brokers = prepare(3, |spec| {
+        spec.streams = vec![replicated(STREAM, 3, "leader")];
+    })?;
+    let leader = brokers.cluster.node_mut(0);
+    leader.set_flag("--shutdown-deadline-ms", shutdown_deadline);
+    let relays = [1, 2].map(|node| {
+        let follower = brokers.cluster.node_mut(node);
+        let relay = UdpRelay::start(follower.internal_addr(), 7);
+        relay.set(Path {
+            delay: Duration::from_millis(10),
+            late_per_mille: 10,
+            bytes_per_s: Some(BYTES_PER_S),
+            ..Path::default()
+        });
+        follower.set_flag("--internal-advertise", relay.addr().to_string());
+        relay
+    });
+    brokers.start_all();
+    let (_client, mut stream) = client(&brokers, 0).await;
+    let record = vec![b'.'; 6 * BYTES_PER_S as usize];
+    assert_eq!(stream.must_publish(STREAM, record).await, 0);
+    Some((brokers, relays))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stop_hands_its_backlog_over() {
+    let Some((mut brokers, _relays)) = with_backlog("100s").await else {
+        return;
+    };
+    assert!(brokers.stop(0).is_clean(), "{}", brokers.log(0));
+    let leader = brokers.shard(STREAM).leader;
+    assert_ne!(leader, 0);
+    eventually("the record on the next leader", || {
+        brokers.durable_offset(leader, STREAM) == 1
+    });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stop_that_leaves_a_record_behind_names_it_and_fails() {
+    let Some((mut brokers, _relays)) = with_backlog("200ms").await else {
+        return;
+    };
+    let status = brokers.stop(0).status.and_then(|status| status.code());
+    let log = brokers.log(0);
+    assert_eq!(status, Some(1), "{log}");
+    assert!(log.contains("acknowledged records 0 to 0"), "{log}");
+    assert!(!log.contains("stopped in order"), "{log}");
+}
