@@ -101,6 +101,8 @@ fn simulated_clusters_keep_their_invariants() {
         "subscriptions",
         "subscriber_deliveries",
         "subscriptions_ended_moved",
+        "runs_with_unequal_links",
+        "starts_with_extreme_settings",
     ];
     assert_counts_above(0, &totals["readings"], &readings);
     let faults = [

@@ -41,7 +41,8 @@ impl Judge {
         };
         watched.sends += 1;
         let sends = watched.sends;
-        if sends > SEND_BUDGET + u32::from(self.promises.is_on) * FAILOVER_SENDS {
+        let budget = SEND_BUDGET.max(self.most_attempts);
+        if sends > budget + u32::from(self.promises.is_on) * FAILOVER_SENDS {
             self.fail(39, format!("request {id} is attempted {sends} times"));
         }
     }

@@ -134,6 +134,8 @@ pub struct Judge {
     /// Logs that their broker deletes because its catalog, which may lag, has it outside the replica set: the shard's
     /// generation in that catalog. An entry lasts until the log has accepted a later one.
     pub(super) unassigned: BTreeMap<(usize, LogKey), u64>,
+    /// The highest `forward-attempts` that a broker has drawn.
+    pub(super) most_attempts: u32,
     lookups: Vec<answers::Lookup>,
 }
 

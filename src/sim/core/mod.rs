@@ -277,6 +277,8 @@ impl Core {
         }
         if let Some(choices) = &mut env.extreme_settings {
             settings::draw_extremes(&mut settings, choices);
+            let attempts = u32::from(settings.forward_limits.max_attempts);
+            env.judge.most_attempts = env.judge.most_attempts.max(attempts);
             env.judge.count("starts_with_extreme_settings", 1);
             env.note(|| format!("{self:?} starts with {settings:?}"));
         }

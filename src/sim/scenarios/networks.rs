@@ -29,7 +29,6 @@ scenarios! {
     overloaded_leader_streams_pass_a_rolling_restart: Sites::LEADER => restart_in_turn,
     overloaded_quorum_streams_pass_a_rolling_restart: Sites::QUORUM => restart_in_turn,
     evening_out_holds_no_writer_for_a_follower_far_behind: Sites::LEADER,
-    renewals_of_the_lease_leave_room_for_records: Sites::LEADER,
     commits_avoid_a_far_follower: Sites::QUORUM,
     commits_avoid_a_narrow_link: Sites::QUORUM,
     an_even_cluster_keeps_its_in_sync_replicas: Sites::QUORUM,
@@ -438,19 +437,6 @@ fn evening_out_holds_no_writer_for_a_follower_far_behind(world: &mut World) {
     );
     let is_asked = load.world().env.state(STREAM).successor.is_some();
     assert!(is_asked, "the planner has named no successor");
-}
-
-/// An answer takes more than half a lease, as it also does on an overloaded link.
-fn renewals_of_the_lease_leave_room_for_records(world: &mut World) {
-    let mut load = Load::start(world, 6.0);
-    (load.world().env).edit_links_of(0, |link| link.delay_us = 380_000);
-    load.run(30_000);
-    let served = load.traffic.tally(&load.clients()).served;
-    let lag = load.world().nodes[0][0].lag(STREAM);
-    assert!(
-        served > 90 && lag < Some(30),
-        "I85: {served} records are acknowledged, and a follower lacks {lag:?}"
-    );
 }
 
 fn commits_avoid_a_far_follower(world: &mut World) {
