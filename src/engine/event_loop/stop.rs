@@ -67,7 +67,7 @@ impl<H: Host> EventLoop<H> {
             let (log, first, last) = (log_word(log), offsets.start, offsets.end - 1);
             lines.push(format!(
                 "{shard}: acknowledged records {first} to {last} of its {log} log have not reached an in-sync replica, \
-                 and are lost if that takes over; save them with `felix-uring log dump` before this broker starts again"
+                 and are lost if another replica takes over; save them with `felix-uring log dump` before this broker starts again"
             ));
         }
         lines

@@ -31,6 +31,7 @@ async fn with_backlog(shutdown_deadline: &str) -> Option<(Brokers, [UdpRelay; 2]
         relay
     });
     brokers.start_all();
+    brokers.wait_replaceable("stream", STREAM);
     let (_client, mut stream) = client(&brokers, 0).await;
     let record = vec![b'.'; 6 * BYTES_PER_S as usize];
     assert_eq!(stream.must_publish(STREAM, record).await, 0);

@@ -39,6 +39,6 @@ fn a_move_names_the_replica_that_it_waits_for() {
     brokers.cluster.node_mut(paused).sigstop().unwrap();
     let paused = super::node(paused);
     // The hand-over itself needs no answer of the successor, but the shard then waits for it to lead.
-    let line = format!("move {S0} --leader {paused} --yes --wait --timeout 8s");
+    let line = format!("move {S0}/0 --leader {paused} --yes --wait --timeout 8s");
     operator.is_refused(&line, 1, &format!("1 shard waits for {paused} to"));
 }

@@ -212,8 +212,9 @@ impl Membership {
     pub(super) fn hand_over(&self, patience: Duration, signals: &Signals) {
         self.state.hold(HOLD, "handing over before a stop");
         if !self.finish(Stage::HandOver, patience, || signals.received() > 1) {
-            let checkpoint = self.reports.borrow().checkpoint.clone();
-            let waits = checkpoint.map(|it| it.view.waits().join("; "));
+            let catalog = self.reports.borrow().catalog.clone();
+            let view = catalog.as_deref().and_then(Catalog::view);
+            let waits = view.map(|view| view.waits().join("; "));
             tracing::warn!(
                 waits,
                 "not every shard was handed over in time; the rest fails over"

@@ -464,6 +464,20 @@ fn a_lagging_follower_that_stops_with_its_leader_is_not_left_in_sync() {
 }
 
 #[test]
+fn records_are_unreplicated_while_a_running_follower_is_not_in_sync_yet() {
+    let mut rig = Rig::with(&[40], false, |_| ());
+    rig.serve(B);
+    rig.store();
+    let left = |rig: &Rig| Vec::from_iter(rig.lead.leader.unreplicated());
+    assert_eq!(
+        (rig.named(), left(&rig)),
+        (String::new(), vec![(MAIN, 40..100)])
+    );
+    rig.learn(B, |b| b.is_absent = true);
+    assert_eq!(left(&rig), []);
+}
+
+#[test]
 fn the_choice_follows_zones_and_all_in_sync() {
     let mut rig = Rig::three();
     rig.learn(B, |b| b.crowding = (1, 0));

@@ -189,20 +189,28 @@ impl<G: ReportGate> ShardLeader<G> {
         })
     }
 
-    /// The records that may have been acknowledged, and that a failover could lose because an in-sync replica lacks them.
+    /// The records that may have been acknowledged, and that an in-sync replica lacks. Without any such replica, those
+    /// that no follower has, if one could still take them.
     #[doc(hidden)]
     pub fn unreplicated(&self) -> impl Iterator<Item = (ReplicaLog, Range<u64>)> + '_ {
         let set = self.in_sync.as_deref();
         let set = set.filter(|_| self.is_open() && !self.spec.is_quorum);
         self.logs.iter().enumerate().filter_map(move |(at, log)| {
             let set = set?;
-            let named = set.followers.iter().zip(&log.cursors);
-            let named = named.filter(|(follower, _)| follower.is_named && !follower.is_lost);
-            let held = named
-                .map(|(_, cursor)| cursor.position.unwrap_or(0))
-                .min()?;
-            let committed = set.committed.map_or(0, |committed| committed[at]);
-            let first = held.max(committed).max(log.inherited());
+            let position = |place: usize| log.cursors[place].position.unwrap_or(0);
+            let followers = || set.followers.iter().enumerate();
+            let named = followers().filter(|(_, it)| it.is_named && !it.is_lost);
+            let first = match named.map(|(place, _)| position(place)).min() {
+                Some(held) => {
+                    let committed = set.committed.map_or(0, |committed| committed[at]);
+                    held.max(committed).max(log.inherited())
+                }
+                None => {
+                    let staying = followers().filter(|(_, it)| it.stays());
+                    staying.map(|(place, _)| position(place)).max()?
+                }
+            };
+            let first = first.max(log.base);
             (first < log.synced).then_some((log.log, first..log.synced))
         })
     }
