@@ -384,7 +384,7 @@ impl SegmentSource for Replaced {
 }
 
 /// A read-only recovery scan lists a running broker's segments. The broker then rewrites some, because of a trim in a
-/// newer, unlisted segment. The scan must report that the core log ends too early (`lost_end`); a rescan must not.
+/// newer, unlisted segment. The scan must know that it was overtaken, and take nothing for lost or damaged.
 #[test]
 fn a_segment_that_is_rewritten_after_it_was_listed_is_read_again() {
     let mut rng = Rng(84);
@@ -417,7 +417,9 @@ fn a_segment_that_is_rewritten_after_it_was_listed_is_read_again() {
         let freed = FreedRuns::default();
         scan_core(&UUID, 0, inputs.collect(), freed, options).expect("scans")
     };
-    assert!(scan(&listed).lost_end, "the listed segments end too early");
-    let again = scan(now);
-    assert!(!again.lost_end && again.damages.is_empty());
+    for (images, is_overtaken) in [(&listed, true), (now, false)] {
+        let found = scan(images);
+        assert_eq!(found.chapters.is_overtaken, is_overtaken);
+        assert!(!found.lost_end && found.damages.is_empty());
+    }
 }
