@@ -195,6 +195,18 @@ impl<'a> Load<'a> {
         });
     }
 
+    /// While a broker is drained, no stream runs ahead of its in-sync replicas.
+    fn check_in_sync_replicas_catch_up(&mut self) {
+        let streams = self.streams();
+        self.finish_act("catching up beside a drained broker", |world| {
+            streams.clone().all(|shard| {
+                let leader = &world.nodes[world.leader(shard)][0];
+                let tail = leader.journal.durable_tail(stream_of(shard));
+                leader.mark(shard).is_some_and(|commit| tail <= commit + 24)
+            })
+        });
+    }
+
     /// Stops a broker as its control thread does after SIGTERM. Returns the work that it reports as unfinished.
     fn stop(&mut self, node: usize, deadline: Duration) -> Vec<String> {
         let half_ms = deadline.as_millis() as u64 / 2;
@@ -407,6 +419,7 @@ fn restart_in_turn(world: &mut World) {
     let mut load = Load::overload(world);
     for node in load.world().replicas() {
         load.drain(node);
+        load.check_in_sync_replicas_catch_up();
         let unfinished = load.stop(node, Duration::from_secs(10));
         assert!(unfinished.is_empty(), "I93: a drain leaves {unfinished:?}");
         load.world().boot(node);

@@ -88,6 +88,10 @@ impl InSync {
         self.is_starting = self.is_starting && self.followers.iter().any(is_there);
         let is_handing_over = self.is_handing_over(is_quorum, now);
         let replacements = self.replacements();
+        // `leader` shards that ran ahead during a drain would take the links from those that it waits for, and leave the
+        // next drain of a rolling restart an ever longer backlog. `quorum` writers cannot run ahead.
+        let is_drained = |it: &Follower| it.role.is_departing && !it.facts.is_absent;
+        let keeps_pace = !is_quorum && self.followers.iter().any(is_drained);
         let mut has_changed = false;
         for (place, follower) in self.followers.iter_mut().enumerate() {
             let is_needed = if follower.facts.is_joining {
@@ -96,7 +100,7 @@ impl InSync {
                     && !is_filling(place)
                     && (self.change.is_moving || follower.progress.is_within_reach(now))
             } else if follower.is_named {
-                is_handing_over || self.change.is_stop
+                is_handing_over || self.change.is_stop || (keeps_pace && follower.stays())
             } else {
                 let takes_over = follower.facts.is_successor || follower.role.is_next_leader;
                 (is_handing_over && takes_over) || replacements.contains(&place)
