@@ -30,8 +30,12 @@ async fn with_backlog(shutdown_deadline: &str) -> Option<(Brokers, [UdpRelay; 2]
         follower.set_flag("--internal-advertise", relay.addr().to_string());
         relay
     });
-    brokers.start_all();
-    brokers.wait_replaceable("stream", STREAM);
+    // The followers register their relays first. A leader that had dialled them directly would keep those links.
+    for node in [1, 2, 0] {
+        brokers.start_node(node);
+    }
+    brokers.wait_in_sync();
+    assert_eq!(brokers.wait_replaceable("stream", STREAM).leader, 0);
     let (_client, mut stream) = client(&brokers, 0).await;
     let record = vec![b'.'; 6 * BYTES_PER_S as usize];
     assert_eq!(stream.must_publish(STREAM, record).await, 0);
