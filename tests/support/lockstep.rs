@@ -21,9 +21,9 @@ use super::brokers::Brokers;
 use super::transport::{dial, listen_as_peer, listen_for_clients, Dial, Identity};
 use super::PATIENCE;
 
-/// The looks in a row that must find everything idle, since a datagram may be on its way during one.
-const IDLE_LOOKS: u32 = 5;
-const LOOK_PERIOD: Duration = Duration::from_millis(5);
+/// How many consecutive polls must find the connections idle, since a datagram may be in flight during one.
+const IDLE_POLLS: u32 = 5;
+const POLL_PERIOD: Duration = Duration::from_millis(5);
 
 #[derive(Default)]
 pub struct Lockstep {
@@ -77,17 +77,17 @@ impl Lockstep {
         let mut child = command.stdout(output.try_clone().unwrap()).spawn().unwrap();
         let deadline = Instant::now() + PATIENCE;
         let mut round_trips = 0;
-        let mut idle_looks = 0;
+        let mut idle_polls = 0;
         while child.try_wait().unwrap().is_none() {
             if Instant::now() > deadline {
                 child.kill().unwrap();
             }
-            tokio::time::sleep(LOOK_PERIOD).await;
+            tokio::time::sleep(POLL_PERIOD).await;
             let is_idle = !self.has_moved.swap(false, SeqCst)
                 && self.unanswered.load(SeqCst) == 0
                 && is_asleep(child.id());
-            idle_looks = if is_idle { idle_looks + 1 } else { 0 };
-            if idle_looks >= IDLE_LOOKS && self.has_held.swap(false, SeqCst) {
+            idle_polls = if is_idle { idle_polls + 1 } else { 0 };
+            if idle_polls >= IDLE_POLLS && self.has_held.swap(false, SeqCst) {
                 round_trips += 1;
                 self.released.notify_waiters();
             }
