@@ -126,6 +126,8 @@ pub struct Forward {
     last: Option<Refused>,
     /// Until this time, the request waits for a failover if its shard has no reachable leader.
     failover_until: MonoTime,
+    /// No wait lasts until this time, whatever the limits allow.
+    retry_before: Option<MonoTime>,
 }
 
 impl Forward {
@@ -152,6 +154,7 @@ impl Forward {
             doubt: None,
             last: None,
             failover_until: now,
+            retry_before: None,
         };
         let kind = forward.kind;
         (forward, Step::Send { target, kind })
@@ -160,6 +163,12 @@ impl Forward {
     /// Makes the request wait up to `FAILOVER_WAIT` for a new leader. For clusters with automatic failover.
     pub fn expect_failover(&mut self) {
         self.failover_until = self.sent_at + FAILOVER_WAIT;
+    }
+
+    /// Makes the request fail with its last refusal instead of waiting for a retry at or after `time`, when an answer
+    /// would no longer reach its client.
+    pub fn retry_only_before(&mut self, time: MonoTime) {
+        self.retry_before = Some(time);
     }
 
     pub fn op(&self) -> ForwardOp {
@@ -350,8 +359,7 @@ impl Forward {
             let until = now + FAILOVER_POLL;
             self.limits.max_attempts += 1;
             self.deadline = self.deadline.max(until + self.limits.span);
-            self.phase = Phase::Waiting { until };
-            return Step::WaitUntil(until);
+            return self.wait_until(until);
         }
         let wait =
             super::backoff::doubled(self.limits.first_wait, Duration::MAX, self.waits.into());
@@ -360,6 +368,13 @@ impl Forward {
             return self.abandon();
         }
         self.waits = self.waits.saturating_add(1);
+        self.wait_until(until)
+    }
+
+    fn wait_until<R>(&mut self, until: MonoTime) -> Step<R> {
+        if self.retry_before.is_some_and(|time| until >= time) {
+            return self.abandon();
+        }
         self.phase = Phase::Waiting { until };
         Step::WaitUntil(until)
     }
@@ -451,6 +466,39 @@ mod tests {
                 Step::Finish(_) | Step::Nothing => return now.as_micros() / 1000,
             };
         }
+    }
+
+    #[test]
+    fn a_long_budget_ends_with_the_clients_time_and_the_last_refusal() {
+        let target = Target {
+            node: NodeId::new("a").unwrap(),
+            generation: Generation(1),
+        };
+        let limits = ForwardLimits {
+            max_attempts: 20,
+            span: Duration::from_secs(60),
+            ..ForwardLimits::default()
+        };
+        let mut now = MonoTime::ZERO;
+        let end = now + Duration::from_secs(5);
+        let (mut forward, mut step) =
+            Forward::start::<()>(ForwardOp::CachePut, target, now, limits);
+        forward.expect_failover();
+        forward.retry_only_before(end);
+        let cause = NotSentCause::Unreachable;
+        let outcome = loop {
+            step = match step {
+                Step::Send { kind, .. } => forward.on_result(now, kind, SendResult::NotSent(cause)),
+                Step::WaitUntil(at) => {
+                    now = at;
+                    forward.on_time(now, None)
+                }
+                Step::Finish(outcome) => break outcome,
+                Step::Nothing => panic!("the forward has no outcome"),
+            };
+        };
+        assert!(MonoTime::ZERO + FAILOVER_WAIT < now && now < end, "{now:?}");
+        assert_eq!(outcome, Outcome::Refused(Refused::NotSent(cause)));
     }
 
     #[test]

@@ -296,7 +296,7 @@ pub const SETTINGS: &[Setting] = &[
     setting(PEERS, "forward-attempts", Whole(1, 20), Default("5"),
         "Times a forwarded request is sent at most, redirects included"),
     setting(PEERS, "forward-budget-ms", Whole(1, MINUTE_MS), Default("250"),
-        "No attempt of a forwarded request begins later than this, in ms"),
+        "No attempt of a forwarded request begins later than this, in ms, or after half of publish-answer-timeout-ms"),
     setting(CLIENTS, "max-connections", Whole(1, 1_000_000), Default("16384"),
         "Client connections of the broker, divided evenly among the cores; beyond it new connections are refused"),
     setting(CLIENTS, "client-streams", Whole(128, 65_536), Default("256"),

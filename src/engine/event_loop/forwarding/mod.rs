@@ -489,6 +489,7 @@ impl Pending {
             let (target, limits) = (self.target.clone(), cx.settings.forward_limits);
             let (mut machine, _) =
                 Forward::start::<()>(self.body.op(), target, self.begun_at, limits);
+            machine.retry_only_before(self.since + cx.settings.max_client_wait());
             if cx.is_on_etcd() {
                 machine.expect_failover();
             }
@@ -511,7 +512,7 @@ impl Pending {
         if links.is_silent(link) {
             return Err(NotSentCause::Unreachable);
         }
-        // After retries, or a wait for those of its chain, the answer might not reach the client in time.
+        // After a redirect, or a wait for those of its chain, the answer might not reach the client in time.
         if self.since < cx.mono && cx.mono >= self.since + cx.settings.max_client_wait() {
             return Err(NotSentCause::InFlightFull);
         }
