@@ -278,7 +278,7 @@ pub const SETTINGS: &[Setting] = &[
     setting(PEERS, "peer-idle-timeout-ms", Whole(200, 10 * MINUTE_MS), Default("4000"),
         "A link is closed after this long without a packet from the peer, in ms"),
     setting(PEERS, "peer-unused-close-ms", Whole(1_000, 60 * MINUTE_MS), Default("60000"),
-        "A link without requests for this long is closed, in ms"),
+        "A link without requests for this long is closed, in ms; with etcd, links stay open"),
     setting(PEERS, "peer-backoff-min-ms", Whole(1, MINUTE_MS), Default("50"),
         "First wait before dialling again, in ms; doubles, with jitter"),
     setting(PEERS, "peer-backoff-max-ms", Whole(10, 10 * MINUTE_MS), Default("5000"),

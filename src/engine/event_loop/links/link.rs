@@ -54,13 +54,14 @@ impl Link {
         node: &NodeId,
         addr: Option<SocketAddr>,
     ) -> Self {
+        let mut limits = with_own_requests(&cx.settings);
+        if cx.is_on_etcd() {
+            // Each ping keeps the link up. If it closed between two of them, its peer would seem to answer none.
+            limits.idle_close = limits.idle_close.max(cx.settings.suspect_after);
+        }
         Self {
-            machine: PeerLink::new(
-                node.clone(),
-                with_own_requests(&cx.settings),
-                cx.host.random_u64(),
-            )
-            .with_markers(Requester::Marker),
+            machine: PeerLink::new(node.clone(), limits, cx.host.random_u64())
+                .with_markers(Requester::Marker),
             addr,
             addressed_by: None,
             errors: LinkErrors::default(),
