@@ -17,7 +17,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use felix_uring_engine::event_loop::{Control, EventLoop, Setup};
 use felix_uring_engine::metrics::{CoreMetrics, FrameFault, MetricsHub};
@@ -277,6 +277,10 @@ impl Core {
         }
         if let Some(choices) = &mut env.extreme_settings {
             settings::draw_extremes(&mut settings, choices);
+            if env.all_links().any(|link| link.bytes_per_s.is_some()) {
+                // A timeout below the time that a link takes fails every write, and says so.
+                settings.quorum_timeout = settings.quorum_timeout.max(Duration::from_secs(1));
+            }
             let attempts = u32::from(settings.forward_limits.max_attempts);
             env.judge.most_attempts = env.judge.most_attempts.max(attempts);
             env.judge.count("starts_with_extreme_settings", 1);

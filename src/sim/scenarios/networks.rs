@@ -40,6 +40,8 @@ const RECORD_BYTES: usize = 3_700;
 const WIRE_BYTES: u64 = 4_096;
 /// The script looks at the cluster this often.
 const STEP_MS: u64 = 20;
+/// The longest that a forwarded request takes (I40).
+const FORWARD_MS: u64 = 10_000;
 /// What a planned act may take beyond its backlog: the planner's timeouts, and the writes to etcd.
 const ACT_ALLOWANCE_MS: u64 = 25_000;
 
@@ -266,10 +268,15 @@ impl<'a> Load<'a> {
     /// I93: a stop names every record that is lost, and leaves none behind that the links could carry in time.
     fn check_stop(&mut self, deadline: Duration) -> Vec<String> {
         // The rest is for the writes to etcd, and for what is acknowledged before the leader finds its followers lagging.
-        let has_time = self.backlog_ms() + 3_000 <= deadline.as_millis() as u64;
+        let spare_ms = (deadline.as_millis() as u64).checked_sub(self.backlog_ms() + 3_000);
         let unfinished = self.stop(0, deadline);
+        // Publishes that arrive meanwhile are forwarded over the same narrow links, and are no part of the backlog.
+        let may_be_left = |line: &String| match spare_ms {
+            None => true,
+            Some(spare_ms) => spare_ms < FORWARD_MS && line.contains("forwarded requests"),
+        };
         assert!(
-            unfinished.is_empty() || !has_time,
+            unfinished.iter().all(may_be_left),
             "I93: a stop has time, and leaves {unfinished:?}"
         );
         self.recover(0);
