@@ -187,6 +187,9 @@ impl SegmentsByLog {
         }
         if list.is_empty() {
             self.0.remove(&log);
+            if self.0.len() < self.0.capacity() / 8 {
+                self.0.shrink_to(2 * self.0.len());
+            }
         }
     }
 
@@ -302,6 +305,15 @@ impl SegmentTable {
 
     pub(crate) fn file_bytes(&self) -> u64 {
         self.file_bytes
+    }
+
+    /// The segments that hold anything of the log, oldest first.
+    pub(crate) fn segments_of(&self, log: LogId) -> impl DoubleEndedIterator<Item = u64> + '_ {
+        self.by_log.0.get(&log).into_iter().flatten().copied()
+    }
+
+    pub(crate) fn is_only_segment(&self, log: LogId, seq: u64) -> bool {
+        self.segments_of(log).eq([seq])
     }
 
     /// The log's entries in the segments after `seq`, oldest first.

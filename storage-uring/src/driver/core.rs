@@ -180,10 +180,25 @@ impl Core {
     pub(super) fn adopt_logs(&mut self) {
         let (core, count) = (self.config.core_index, self.config.core_count);
         for name in self.recovered.logs_at_home(core, count) {
-            if let Err(error) = self.open_log(&name) {
-                tracing::warn!(%name, %error, "a log cannot be opened; its segments are not freed");
+            match self.open_log(&name) {
+                Ok(log) if self.recovered.is_removed(&name) && self.machine.try_close_log(log) => {
+                    self.recovered.forget(name.id());
+                }
+                Ok(_) => {}
+                Err(error) => {
+                    tracing::warn!(%name, %error, "a log cannot be opened; its segments are not freed");
+                }
             }
         }
+    }
+
+    pub(super) fn close_log(&mut self, log: LogRef, time_us: u64) -> bool {
+        let id = self.machine.log_state(log).id;
+        let is_done = self.machine.close_log(log, time_us, self.now_us());
+        if self.machine.log_state(log).handle != log {
+            self.recovered.forget(id);
+        }
+        is_done
     }
 
     /// Processes I/O results and events of the helper threads, then starts the machine's actions.

@@ -112,9 +112,15 @@ impl Storage {
     /// [`RecoveredSet::assign_logs`], only this core's are listed.
     pub fn recovered_logs(&self) -> Vec<LogName> {
         let core = self.shared.core.borrow();
-        core.recovered
-            .assigned_to(core.config.core_index)
-            .unwrap_or_else(|| core.recovered.log_names())
+        let assigned = core.recovered.assigned_to(core.config.core_index);
+        let mut names = assigned.unwrap_or_else(|| core.recovered.log_names());
+        names.retain(|name| core.recovered.knows(name));
+        names
+    }
+
+    /// See [`CommitMachine::close_log`]. `now_us` is the wall time, in microseconds since 1970.
+    pub fn close_log(&self, log: LogRef, now_us: u64) -> bool {
+        self.shared.core.borrow_mut().close_log(log, now_us)
     }
 
     /// The name and damage of each open log that recovery refused or in which a read found damage.
@@ -397,6 +403,16 @@ impl Storage {
     /// Durable records from memory; `None` when they are not there.
     pub fn read_recent(&self, log: LogRef, from: u64, max_bytes: usize) -> Option<ReadBatch> {
         self.machine().read_recent(log, from, max_bytes)
+    }
+
+    /// [`Self::read_recent`] that returns no record beyond `offsets`.
+    pub fn read_recent_range(
+        &self,
+        log: LogRef,
+        offsets: Range<u64>,
+        max_bytes: usize,
+    ) -> Option<ReadBatch> {
+        self.machine().read_recent_range(log, offsets, max_bytes)
     }
 
     /// See [`CommitMachine::visit_newest`]. `each` must not use the storage.

@@ -139,7 +139,7 @@ impl CommitMachine {
         ) {
             self.check_before_removal(log)?;
         }
-        if let (ControlEvent::Place(base), true) = (event, self.damage(log).is_some()) {
+        if let (ControlEvent::Place(base), true) = (event, self.is_damaged(log)) {
             return self.reset_log(log, base, time_us, now_us);
         }
         self.check_usable(log)?;
@@ -160,6 +160,12 @@ impl CommitMachine {
         }
         self.count_open();
         Ok(())
+    }
+
+    /// False for the handle of a closed log, whatever log has its index now.
+    fn is_damaged(&self, log: LogRef) -> bool {
+        let state = self.logs.get(log);
+        state.damage.is_some() && state.handle == log
     }
 
     fn check_event(&self, log: LogRef, event: ControlEvent<'_>) -> Result<(), AppendError> {
@@ -212,8 +218,12 @@ impl CommitMachine {
 
     pub(super) fn check_usable(&self, log: LogRef) -> Result<(), AppendError> {
         self.check_working()?;
-        if self.logs.get(log).damage.is_some() {
+        let state = self.logs.get(log);
+        if state.damage.is_some() || state.handle != log {
             return Err(AppendError::Damaged);
+        }
+        if state.awaits_state {
+            return Err(AppendError::Overloaded);
         }
         Ok(())
     }

@@ -374,6 +374,7 @@ impl CommitMachine {
         let state = self.logs.get_mut(extent.log);
         state.restated_in = extent.place.segment;
         state.restating = false;
+        state.awaits_state = false;
         self.segments
             .on_event(state.id, &mut state.use_slot, extent.total_len());
         self.stats.restatements += 1;
@@ -505,6 +506,9 @@ impl CommitMachine {
             if extent.kind == ExtentKind::State {
                 state.restating = false;
                 self.repairs.on_state_undone(extent.log);
+                if state.awaits_state {
+                    self.repairs.owe_state(extent.log);
+                }
             }
             if extent.kind.is_change() {
                 self.trims.push(extent.log, state);

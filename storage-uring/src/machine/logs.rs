@@ -20,10 +20,19 @@ use crate::usage::UseSlot;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct LogRef(pub(crate) u32);
 
+/// The low bits of a handle are its index. The others count how often that index was used before.
+const INDEX_BITS: u32 = 24;
+
 impl LogRef {
-    /// The log's number on its core. Logs are numbered from 0 in the order of opening.
+    /// The log's number on its core. Logs are numbered from 0 in the order of opening, but the number of a closed log is
+    /// used again.
     pub const fn index(self) -> usize {
-        self.0 as usize
+        (self.0 % (1 << INDEX_BITS)) as usize
+    }
+
+    /// The next handle with the same index.
+    const fn successor(self) -> Self {
+        Self(self.0.wrapping_add(1 << INDEX_BITS))
     }
 }
 
@@ -104,6 +113,12 @@ pub(crate) struct LogState {
     pub damage: Option<Arc<str>>,
     /// Number of events that the log has had, durable or not.
     pub changes: u32,
+    /// Tells this log from closed ones that had its index.
+    pub handle: LogRef,
+    /// The log takes no write until a state extent of it is durable.
+    pub awaits_state: bool,
+    /// This is no log: the one that had the index was closed.
+    is_vacant: bool,
 
     // These fill what would be padding.
     /// A state extent is queued and not durable yet.
@@ -148,7 +163,7 @@ pub(crate) struct LogState {
 }
 
 impl LogState {
-    fn new(name: &LogName, mut seed: LogSeed) -> Self {
+    fn new(handle: LogRef, name: &LogName, mut seed: LogSeed) -> Self {
         let encoded_name = name.encode().into_boxed_slice();
         if seed.damage.is_some() {
             // The damage may have destroyed the newest *accept* event, so also accept the highest generation on any
@@ -156,6 +171,9 @@ impl LogState {
             seed.control.accepted = seed.control.accepted.max(seed.generation);
         }
         Self {
+            handle,
+            awaits_state: false,
+            is_vacant: false,
             id: LogId::of_encoded(&encoded_name),
             name: Rc::new(name.clone()),
             kind: name.kind,
@@ -254,6 +272,8 @@ pub(super) fn prefetch<T>(at: *const T) {
 pub(crate) struct LogTable {
     logs: Vec<LogState>,
     by_id: HashMap<LogId, LogRef>,
+    /// The next handle of each index whose log was closed.
+    free: Vec<LogRef>,
 }
 
 impl LogTable {
@@ -278,28 +298,46 @@ impl LogTable {
         if !name.fits() {
             return Err(LogError::too_long(name));
         }
-        let state = LogState::new(name, seed);
-        let log = LogRef(self.logs.len() as u32);
+        let log = self.free.pop().unwrap_or(LogRef(self.logs.len() as u32));
+        let state = LogState::new(log, name, seed);
         self.by_id.insert(state.id, log);
-        self.logs.push(state);
+        if log.index() < self.logs.len() {
+            self.replace(state);
+        } else {
+            self.logs.push(state);
+        }
         Ok(log)
+    }
+
+    /// Takes an empty log out of the table.
+    pub(crate) fn close(&mut self, log: LogRef) -> LogState {
+        let mut vacant = LogState::new(log.successor(), &unnamed(""), LogSeed::default());
+        vacant.is_vacant = true;
+        self.free.push(vacant.handle);
+        let state = self.replace(vacant);
+        self.by_id.remove(&state.id);
+        state
+    }
+
+    /// Puts `state` at the index of its handle, and returns what was there.
+    fn replace(&mut self, mut state: LogState) -> LogState {
+        let place = self.get_mut(state.handle);
+        // Commit groups in memory still count the extents of the earlier log, and reads compare the number of cuts.
+        state.recent = std::mem::take(&mut place.recent);
+        state.recent.restart(state.tail);
+        state.cuts = place.cuts.wrapping_add(1);
+        std::mem::replace(place, state)
     }
 
     /// Adds a log that is known only by its id, because its name was lost. Its new extents carry no name.
     pub(crate) fn add_unnamed(&mut self, id: LogId, seed: LogSeed) -> LogRef {
-        let name = LogName {
-            kind: LogKind::Stream,
-            tenant: String::new(),
-            namespace: String::new(),
-            name: format!("{:016x}", id.0),
-            shard: 0,
-        };
+        let name = unnamed(&format!("{:016x}", id.0));
         let log = LogRef(self.logs.len() as u32);
         self.by_id.insert(id, log);
         self.logs.push(LogState {
             id,
             encoded_name: Box::default(),
-            ..LogState::new(&name, seed)
+            ..LogState::new(log, &name, seed)
         });
         log
     }
@@ -310,13 +348,13 @@ impl LogTable {
     }
 
     pub(crate) fn get(&self, log: LogRef) -> &LogState {
-        &self.logs[log.0 as usize]
+        &self.logs[log.index()]
     }
 
     /// Prefetches the fields that change when one of the log's extents becomes durable.
     #[inline]
     pub(crate) fn prefetch(&self, log: LogRef) {
-        if let Some(state) = self.logs.get(log.0 as usize) {
+        if let Some(state) = self.logs.get(log.index()) {
             prefetch(&state.durable_tail);
             prefetch(&state.index);
             prefetch(&state.recent);
@@ -326,7 +364,7 @@ impl LogTable {
     /// Prefetches the fields that `ClosedGroup::place_extents` uses when it seals a commit group.
     #[inline]
     pub(crate) fn prefetch_sealed(&self, log: LogRef) {
-        if let Some(state) = self.logs.get(log.0 as usize) {
+        if let Some(state) = self.logs.get(log.index()) {
             prefetch(&state.last_sealed);
             prefetch(&state.id);
         }
@@ -336,24 +374,35 @@ impl LogTable {
     /// the log some time before.
     #[inline]
     pub(crate) fn prefetch_recent(&self, log: LogRef) {
-        if let Some(state) = self.logs.get(log.0 as usize) {
+        if let Some(state) = self.logs.get(log.index()) {
             state.recent.prefetch_end();
         }
     }
 
     pub(crate) fn get_mut(&mut self, log: LogRef) -> &mut LogState {
-        &mut self.logs[log.0 as usize]
+        &mut self.logs[log.index()]
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &LogState> {
-        self.logs.iter()
+        self.logs.iter().filter(|state| !state.is_vacant)
     }
 
-    pub(crate) fn refs(&self) -> impl Iterator<Item = LogRef> {
-        (0..self.logs.len() as u32).map(LogRef)
+    pub(crate) fn refs(&self) -> impl Iterator<Item = LogRef> + '_ {
+        self.iter().map(|state| state.handle)
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.logs.len()
+        self.logs.len() - self.free.len()
+    }
+}
+
+/// A name that no caller has, since it lacks a tenant.
+fn unnamed(title: &str) -> LogName {
+    LogName {
+        kind: LogKind::Stream,
+        tenant: String::new(),
+        namespace: String::new(),
+        name: title.to_owned(),
+        shard: 0,
     }
 }

@@ -13,6 +13,7 @@
 mod append;
 mod backpressure;
 mod batch;
+mod closed;
 mod commit;
 mod commit_offsets;
 pub(crate) mod control;
@@ -229,6 +230,9 @@ pub struct CommitMachine {
     /// Why the core log refuses writes until a restart.
     failure: Option<String>,
     logs: LogTable,
+    closed_logs: closed::ClosedLogs,
+    /// Closed logs that are open only for a state extent. Nobody else has their handles.
+    reopened: std::collections::BTreeSet<LogRef>,
     pool: SlabPool,
     writer: SlabWriter,
     open: Option<OpenGroup>,
@@ -302,6 +306,8 @@ impl CommitMachine {
         Self {
             failure: None,
             logs: LogTable::default(),
+            closed_logs: Default::default(),
+            reopened: Default::default(),
             pool,
             writer,
             open: None,
@@ -351,7 +357,8 @@ impl CommitMachine {
 
     /// The log with this name, if it is open on this core.
     pub fn find_log(&self, name: &LogName) -> Result<Option<LogRef>, LogError> {
-        self.logs.find(name)
+        let found = self.logs.find(name)?;
+        Ok(found.filter(|log| !self.reopened.contains(log)))
     }
 
     /// The name of a log.
@@ -434,6 +441,11 @@ impl CommitMachine {
     /// Number of open logs.
     pub fn log_count(&self) -> usize {
         self.logs.len()
+    }
+
+    #[cfg(test)]
+    pub(crate) fn closed_log_count(&self) -> usize {
+        self.closed_logs.len()
     }
 
     /// The counters of this core log.
@@ -530,7 +542,7 @@ impl CommitMachine {
 
     /// Opens a log, with `seed` as the state that recovery found for it.
     pub fn add_log(&mut self, name: &LogName, seed: LogSeed) -> Result<LogRef, LogError> {
-        self.logs.add(name, seed)
+        self.open_or_reopen(name, seed)
     }
 
     /// The next completion, in the order of the appends.
@@ -568,12 +580,22 @@ impl CommitMachine {
     /// Reads durable records from memory, starting at `from`. `None` if that record is no longer in memory, or not yet
     /// durable.
     pub fn read_recent(&self, log: LogRef, from: u64, max_bytes: usize) -> Option<ReadBatch> {
+        self.read_recent_range(log, from..u64::MAX, max_bytes)
+    }
+
+    /// [`Self::read_recent`] that returns no record beyond `offsets`.
+    pub fn read_recent_range(
+        &self,
+        log: LogRef,
+        offsets: Range<u64>,
+        max_bytes: usize,
+    ) -> Option<ReadBatch> {
         let state = self.logs.get(log);
-        if state.damage.is_some() || from < state.base || from >= self.durable_tail(log) {
+        let end = offsets.end.min(state.settled_tail());
+        if state.damage.is_some() || !(state.base..end).contains(&offsets.start) {
             return None;
         }
-        self.recent
-            .read(state, from, self.durable_tail(log), max_bytes)
+        self.recent.read(state, offsets.start, end, max_bytes)
     }
 
     /// Passes the durable records from `from` on to `each`, without a copy, and returns the durable tail.

@@ -50,6 +50,13 @@ impl MovedLogs {
         self.known.below.get(&log).copied()
     }
 
+    /// Whether another core's directory may still have anything of the log.
+    pub(super) fn was_elsewhere(&self, log: LogRef, id: LogId) -> bool {
+        self.remnants.contains_key(&log)
+            || self.unpublished.contains_key(&id)
+            || self.known.below.contains_key(&id)
+    }
+
     pub(super) fn remnants_of(&self, log: LogRef) -> impl Iterator<Item = &Remnant> {
         self.remnants.get(&log).into_iter().flatten()
     }

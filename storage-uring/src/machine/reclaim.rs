@@ -3,7 +3,8 @@
 //! A segment is *due* for examination when it is sealed, and when trims (`trimming`) have released enough of it to
 //! change the verdict. An examination reads a bounded number of *entries* (`LogUse`: what one log stores in one
 //! segment) per step. When no records of a segment are needed, each log with events there and no later state extent
-//! gets a state extent at the end of the core log. Once those extents are durable, the segment is freed.
+//! gets a state extent at the end of the core log. Once those extents are durable, the segment is freed. A closed log
+//! (`closed`) gets none if no other segment has anything of it.
 //!
 //! While nothing is due, the *sweep* examines all sealed segments in turn, at a fixed rate. It finds what no trim
 //! announces, such as a segment that is old enough to regroup, or one that a repaired or moved log no longer needs.
@@ -30,7 +31,7 @@ use super::{Action, CommitMachine};
 use crate::format::body::CRC_BYTES;
 use crate::format::extent::EXTENT_HEADER_BYTES;
 use crate::format::freed::{FreedRuns, RUNS_MAX};
-use crate::name::LogKind;
+use crate::name::{LogId, LogKind};
 use crate::usage::{LogUse, Part, SegmentTable, SegmentUse};
 
 /// Usage entries (one per log and segment) examined in one step.
@@ -90,6 +91,14 @@ impl Reclaim {
         self.due.insert(segment);
     }
 
+    /// Makes sure that `segment` is examined again before it is freed. Returns false if it is too late for that.
+    pub(super) fn try_keep(&mut self, segment: u64) -> bool {
+        if self.cursor.segment == segment {
+            self.examine_again(segment);
+        }
+        self.freed.run_of(segment).is_none()
+    }
+
     fn next_due(&mut self) -> Option<u64> {
         let may_free = self.leaving.is_none() && std::mem::take(&mut self.may_free);
         let unneeded = self.unneeded.first().copied().filter(|_| may_free);
@@ -116,6 +125,8 @@ struct Cursor {
     /// A trim of records in the segment is pending.
     is_trimming: bool,
     read_cost: ReadCost,
+    /// Closed logs whose state is here, and of which an older segment has something.
+    closed: Vec<LogId>,
 }
 
 /// What one log still needs from a segment.
@@ -128,6 +139,8 @@ enum Need {
     Needed,
     /// Only the log's events are needed, until a state extent is written for it.
     Restate(LogRef),
+    /// As `Restate`, for a closed log.
+    Reopen,
     /// The log needs nothing in the segment.
     Nothing,
 }
@@ -211,6 +224,7 @@ impl CommitMachine {
             self.reclaim.retry_freeing();
         }
         self.restate_owed(wall_us, now_us);
+        self.close_reopened();
         // Segments wait for the end of the round, so that one examination sees the trims of all logs.
         if !self.trim_logs(wall_us, now_us, STEP_ENTRIES.max(entries / 4)) {
             return self.is_ending();
@@ -301,6 +315,7 @@ impl CommitMachine {
     /// Reports that [`Action::Free`] is done: the `freed` list is durable and the segment's file is gone.
     pub fn on_segment_freed(&mut self, segment: u64) {
         self.reclaim.leaving = None;
+        self.forget_closed_in(segment);
         self.segments.remove(segment);
         self.stats.segments_freed += 1;
         self.reclaim.retry_freeing();
@@ -365,6 +380,7 @@ impl CommitMachine {
                     let state = self.logs.get_mut(log);
                     state.progress.owes_state = state.is_in_flux() && !state.restating;
                 }
+                Need::Reopen => self.reclaim.cursor.closed.push(entry.log),
                 Need::Nothing => {}
             }
         }
@@ -391,6 +407,18 @@ impl CommitMachine {
         wall_us: u64,
     ) -> (u64, Need) {
         let Some(log) = self.logs.by_id(entry.log) else {
+            if let Some(closed) = self.closed_logs.get(&entry.log) {
+                let is_spent = closed.restated_in > segment
+                    || self.segments.is_only_segment(entry.log, segment);
+                return (
+                    0,
+                    if is_spent {
+                        Need::Nothing
+                    } else {
+                        Need::Reopen
+                    },
+                );
+            }
             return match self.moved.released_below(entry.log) {
                 Some(below) if entry.end <= below => (0, Need::Nothing),
                 Some(_) => (entry.bytes, Need::Needed),
@@ -466,7 +494,11 @@ impl CommitMachine {
             self.keep_segment(segment, &seen, wall_us);
         } else if self.is_being_rewritten(segment) {
             // The end of the rewrite makes the segment due.
+        } else if !seen.closed.is_empty() && !self.frees_older_than(segment) {
+            self.reopen_closed(&seen.closed);
+            self.reclaim.examine_again(segment);
         } else if seen.missing > 0
+            || !seen.closed.is_empty()
             || self.reclaim.leaving.is_some()
             || self.reclaim.is_freeing_paused
             || self.writes_out.reach(segment)
@@ -477,6 +509,17 @@ impl CommitMachine {
             self.free(segment);
         }
         self.reclaim.may_free |= was_unneeded;
+    }
+
+    /// Whether a segment before `segment` may be about to go.
+    fn frees_older_than(&self, segment: u64) -> bool {
+        let reclaim = &self.reclaim;
+        let next = [
+            reclaim.leaving,
+            reclaim.unneeded.first().copied(),
+            reclaim.due.first().copied(),
+        ];
+        next.into_iter().flatten().any(|older| older < segment)
     }
 
     /// Considers rewriting a needed segment, and decides when it is due again.

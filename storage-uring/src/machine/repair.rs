@@ -63,6 +63,17 @@ impl Repairs {
         *self.redirects.entry(log).or_default() += 1;
     }
 
+    pub(super) fn owe_state(&mut self, log: LogRef) {
+        self.to_restate.insert(log);
+    }
+
+    /// The log was closed.
+    pub(super) fn forget(&mut self, log: LogRef) {
+        self.unreadable.remove(&log);
+        self.redirects.remove(&log);
+        self.to_restate.remove(&log);
+    }
+
     /// A full disk has undone a state extent of the log.
     pub(super) fn on_state_undone(&mut self, log: LogRef) {
         if self.restated_group.is_some() {

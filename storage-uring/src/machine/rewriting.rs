@@ -270,6 +270,9 @@ impl CommitMachine {
     /// Estimated bytes that one log's data in `segment` would take after a rewrite.
     pub(super) fn kept_bytes(&self, segment: u64, entry: LogUse) -> u64 {
         let Some(log) = self.logs.by_id(entry.log) else {
+            if let Some(closed) = self.closed_logs.get(&entry.log) {
+                return entry.kept_bytes(false, closed.restated_in <= segment);
+            }
             let released = self.moved.released_below(entry.log);
             return entry.kept_bytes(Some(entry.end) > released, false);
         };
@@ -400,7 +403,10 @@ impl CommitMachine {
                 match self.logs.by_id(entry.log).map(|log| self.logs.get(log)) {
                     Some(state) if state.damage.is_some() => return None,
                     Some(state) => (state.base, state.restated_in > segment),
-                    None => (self.moved.released_below(entry.log)?, true),
+                    None => match self.closed_logs.get(&entry.log) {
+                        Some(closed) => (u64::MAX, closed.restated_in > segment),
+                        None => (self.moved.released_below(entry.log)?, true),
+                    },
                 };
             let records_above = match entry.end > base {
                 true => base,

@@ -73,6 +73,11 @@ impl TrimQueue {
         }
     }
 
+    /// The log is being closed. If it is queued, its visit is skipped.
+    pub(super) fn remove(&mut self, log: LogRef, state: &mut LogState) {
+        self.set_timer(log, state, None);
+    }
+
     fn set_timer(&mut self, log: LogRef, state: &mut LogState, at_us: Option<u64>) {
         let before = std::mem::replace(&mut state.progress.wake_at_us, at_us.unwrap_or(0));
         self.timers.remove(&(before, log));
@@ -132,6 +137,9 @@ impl CommitMachine {
     /// Returns the number of parts visited.
     fn visit(&mut self, log: LogRef, wall_us: u64, now_us: u64) -> usize {
         let state = self.logs.get_mut(log);
+        if state.handle != log {
+            return 0;
+        }
         (state.progress.is_queued, state.progress.wake_after_bytes) = (false, 0);
         self.trims.set_timer(log, state, None);
         if state.damage.is_some() {

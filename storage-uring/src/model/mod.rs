@@ -2,6 +2,7 @@
 //! damage the stored bytes.
 
 mod against_plain;
+mod closing;
 mod commit_latency;
 mod commit_offsets;
 mod damage;

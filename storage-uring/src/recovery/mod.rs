@@ -108,6 +108,8 @@ struct RecoveredLog {
     /// The log has held records since it was last deleted, or is damaged. Still valid after a core has taken `seed`.
     has_data: bool,
     taken_by: Option<u16>,
+    /// See [`RecoveredSet::note_removed`].
+    is_removed: bool,
 }
 
 impl RecoveredLog {
@@ -118,6 +120,7 @@ impl RecoveredLog {
             has_data: seed.tail > 0 || seed.damage.is_some(),
             seed,
             taken_by: None,
+            is_removed: false,
         }
     }
 }

@@ -108,6 +108,30 @@ impl RecoveredSet {
         logs.contains_key(&name.id())
     }
 
+    /// Has the cores [close](crate::machine::CommitMachine::close_log) the empty logs that `is_removed` names by name and
+    /// accepted generation, in place of keeping them open. Call it before any core opens its storage.
+    pub fn note_removed(&self, is_removed: impl Fn(&LogName, u64) -> bool) {
+        let mut logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
+        for log in logs.values_mut().filter(|log| !log.has_data) {
+            log.is_removed = (log.name.as_ref()).is_some_and(|name| is_removed(name, log.accepted));
+        }
+    }
+
+    pub(crate) fn is_removed(&self, name: &LogName) -> bool {
+        let logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
+        logs.get(&name.id()).is_some_and(|log| log.is_removed)
+    }
+
+    /// A core has closed the log.
+    pub(crate) fn forget(&self, log: crate::LogId) {
+        let mut logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
+        logs.remove(&log);
+        if logs.len() < logs.capacity() / 8 {
+            let len = logs.len();
+            logs.shrink_to(2 * len);
+        }
+    }
+
     /// Takes the locations of the damage in the directory of `core`, unless it may concern a log that is not open, or one
     /// of another core that is not whole yet.
     pub(crate) fn take_damage(
@@ -148,6 +172,7 @@ impl RecoveredSet {
             accepted: 0,
             has_data: false,
             taken_by: None,
+            is_removed: false,
         });
         if let Some(held) = log.name.as_ref().filter(|held| *held != name) {
             return Err(LogError::IdCollision {
