@@ -159,6 +159,12 @@ impl<T> Queues<T> {
         self.holds(tenant).then(|| &self.by_tenant[tenant.0])
     }
 
+    /// The items of all tenants.
+    pub fn iter(&self) -> impl Iterator<Item = &T> {
+        let waiting = self.waiting.iter();
+        waiting.flat_map(|tenant| &self.by_tenant[tenant.0])
+    }
+
     pub fn push(&mut self, tenant: Tenant, item: T) {
         self.count_one_more(tenant).push_back(item);
     }

@@ -71,6 +71,17 @@ impl View {
             .then_some((gone.generation, fence))
     }
 
+    /// If `name` was removed for good by the revision `saved`, and is not declared again: the generation below which its
+    /// logs are deleted.
+    #[doc(hidden)]
+    pub fn deleted_for_good(&self, name: &Name, saved: u64) -> Option<Generation> {
+        let gone = self.gone.get(name)?;
+        let is_declared =
+            self.specs.contains_key(name) || self.unreadable.contains_key(&Key::Spec(name.clone()));
+        let is_final = !gone.is_kept() && gone.fence.is_none() && gone.revision <= saved;
+        (is_final && !is_declared).then(|| gone.deleted_below())
+    }
+
     /// All removals that wait for brokers.
     pub fn fences(&self) -> impl Iterator<Item = (&Name, Generation, &Fence)> {
         self.fenced_names.iter().filter_map(|name| {

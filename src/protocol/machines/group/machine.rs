@@ -5,9 +5,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use storage_uring::offsets::Offsets;
 
 use super::admin::Deleting;
+use super::claims::Moment;
 use super::polls::{ActivePoll, WaitingPoll};
 use super::progress::{Failures, Progress};
 use super::settle::{CursorWriter, EntryWrite};
+use super::waits::Wait;
 use super::{
     DeadEntry, GroupAction, GroupLimits, GroupOp, GroupRefusal, GroupReply, Member, Restored,
 };
@@ -89,11 +91,16 @@ pub struct Group {
     pub(super) cursor: CursorWriter,
     pub(super) polls: VecDeque<WaitingPoll>,
     pub(super) active: Option<ActivePoll>,
+    pub(super) waits: Vec<Wait>,
     pub(super) deleting: Option<Deleting>,
     pub(super) actions: VecDeque<GroupAction>,
     /// A member has polled the group since the group was restored. Deleting the group clears this.
     pub(super) has_members: bool,
-    last_asked: MonoTime,
+    pub(super) last_asked: MonoTime,
+    /// See [`Self::defer_acks`].
+    pub(super) defers_acks: bool,
+    /// Set while this broker is about to stop serving the group; see [`Self::save_claims`].
+    pub(super) leaving_since: Option<Moment>,
 }
 
 impl Group {
@@ -137,10 +144,13 @@ impl Group {
             cursor: CursorWriter::new(restored.position, progress),
             polls: VecDeque::new(),
             active: None,
+            waits: Vec::new(),
             deleting: None,
             actions: VecDeque::new(),
             has_members: false,
             last_asked: now,
+            defers_acks: false,
+            leaving_since: None,
         };
         for (offset, entry) in restored.entries {
             match entry {
@@ -157,6 +167,12 @@ impl Group {
         }
         group.on_bounds(now, base, tail);
         group
+    }
+
+    /// Makes the group answer an ack in order at once, and store it soon after, as it does with an ack out of order. A
+    /// crash then repeats the records of the last moments.
+    pub fn defer_acks(&mut self) {
+        self.defers_acks = true;
     }
 
     pub fn poll_action(&mut self) -> Option<GroupAction> {
@@ -236,26 +252,41 @@ impl Group {
         let claims = self.due.first().map(|(at, _)| *at);
         // While one poll's records are being read, the other polls do not time out.
         let is_reading = self.active.is_some() || self.deleting.is_some();
-        let polls = self.polls.iter().filter(|_| !is_reading);
-        let polls = polls.map(|poll| poll.until).min();
+        let polls = self.polls.iter().map(|poll| poll.until);
+        let waits = self.waits.iter().map(|wait| wait.until);
+        let polls = polls.chain(waits).filter(|_| !is_reading).min();
         [claims, polls, self.cursor.retry_at]
             .into_iter()
             .flatten()
             .min()
     }
 
-    /// Whether the group may be dropped from memory: it has had no recent request, and has no claims or pending
-    /// work.
+    /// Whether the group should be dropped from memory: it has no claims or pending work, and either does not exist or
+    /// has had no recent request.
     pub fn is_idle(&self, now: MonoTime) -> bool {
-        now.since(self.last_asked) >= self.limits.idle
+        let exists = self.has_members || self.cursor.committed.is_some() || self.held() > 0;
+        (!exists || now.since(self.last_asked) >= self.limits.idle)
             && self.is_still()
             && !self.cursor.has_progress
             && self.describe().in_flight == 0
     }
 
+    /// The time of the last request, if the group can make room for another: it has no claims, delays or pending work.
+    #[doc(hidden)]
+    pub fn unused_since(&self) -> Option<MonoTime> {
+        let is_stored = !self.cursor.has_progress && !self.cursor.is_dirty;
+        (self.is_still() && is_stored && self.due.is_empty()).then_some(self.last_asked)
+    }
+
+    /// The number of dead letters, and that of redriven ones that are not finished.
+    #[doc(hidden)]
+    pub fn letter_counts(&self) -> (usize, usize) {
+        (self.dead.len(), self.redriven.len())
+    }
+
     /// Whether no write, read or poll of the group is pending.
     pub fn is_still(&self) -> bool {
-        self.polls.is_empty()
+        !self.is_awaited()
             && self.active.is_none()
             && self.cursor.writing.is_none()
             && self.entry_writes.is_empty()
@@ -264,12 +295,13 @@ impl Group {
 
     /// How many records, ranges and polls the group holds, as a measure of its memory.
     pub fn held(&self) -> usize {
-        self.unsettled() + self.dead.len() + self.ahead.iter().len() + self.polls.len()
+        let waiting = self.polls.len() + self.waits.len();
+        self.unsettled() + self.dead.len() + self.ahead.iter().len() + waiting
     }
 
-    /// Whether any poll is waiting for records.
+    /// Whether any member is waiting for records.
     pub fn is_awaited(&self) -> bool {
-        !self.polls.is_empty()
+        !self.polls.is_empty() || !self.waits.is_empty()
     }
 
     /// From which log start offset on `on_bounds` must be called at once when the log changes. That is always while a
@@ -285,7 +317,9 @@ impl Group {
 
     /// Fails every waiting request with `why`. Afterwards, only `poll_action` may be called, to get those answers.
     pub fn end(&mut self, why: GroupRefusal) {
-        let mut tickets = self.poll_tickets();
+        self.wake_members(None);
+        let mut tickets = self.abandon_polls();
+        self.active = None;
         let writing = self.cursor.writing.take();
         let cursors = writing.into_iter().flat_map(|write| write.waiters);
         let cursors = cursors.chain(std::mem::take(&mut self.cursor.waiting));

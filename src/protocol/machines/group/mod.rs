@@ -4,8 +4,8 @@
 //! The members of a group share the records of a shard. A poll claims records and an ack finishes one. After a nack or
 //! an expired claim the record is *owed*: due for redelivery. A record that was delivered too often becomes a dead
 //! letter. The group's *position* is the lowest offset that is not finished. The position, the acks and failure counts
-//! beyond it, and the dead letters are stored in logs. Claims are kept only in memory, so losing them causes
-//! redeliveries but never loses a record.
+//! beyond it, and the dead letters are stored in logs. Claims are stored only for a planned change of leader. Losing
+//! them causes redeliveries but never loses a record.
 //!
 //! The state machine does no I/O. Its inputs are the time, the bounds of the shard's log, requests,
 //! and the results of reads and writes. Its outputs are answers, reads and writes.
@@ -16,19 +16,23 @@
 //! * GRP-2: a dead letter's entry is durable before the position passes it, and before any client
 //!   learns of it.
 //! * GRP-3: an ack that moves the position, a redrive, a discard and the ack of a redriven record are answered only
-//!   when the resulting log write is durable.
+//!   when the resulting log write is durable. [`Group::defer_acks`] lifts that for the first of them.
 //! * GRP-4: every request is answered exactly once, or its poll was cancelled.
 //! * GRP-5: memory is bounded by the limits. Only unsettled records, dead letters and waiting polls
 //!   take any; finished records do not.
 //! * GRP-6: a range that is stored as finished holds only records that are acked, dead-lettered or trimmed.
 
 mod admin;
+mod claims;
 pub mod entry;
 mod machine;
 mod polls;
 pub mod progress;
 mod refusal;
 mod settle;
+#[cfg(test)]
+mod tests;
+mod waits;
 
 use std::sync::Arc;
 use std::time::Duration;

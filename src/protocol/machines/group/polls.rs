@@ -11,12 +11,16 @@ use crate::machines::cache::CacheFailure;
 use crate::machines::stream::Label;
 use crate::machines::MonoTime;
 
-/// The size limit of each log read that a poll makes.
+/// The size limit of each log read that a poll makes. See also [`Group::records_wanted`].
 const READ_BYTES: usize = 1 << 20;
 /// The bytes that a record takes in an answer, beyond its payload.
 const RECORD_ROOM_BYTES: usize = 128;
 /// The bytes that one offset takes in a list of dead letters.
 const OFFSET_ROOM_BYTES: usize = 16;
+
+/// A record that has failed this often is delivered alone, and so is one that has a single attempt left. Otherwise a
+/// record that brings its member down would use up the attempts of all that are delivered with it.
+const ALONE_AFTER_FAILURES: u32 = 2;
 
 /// A poll that waits for records, or for earlier polls to finish.
 #[derive(Debug)]
@@ -39,6 +43,8 @@ pub(super) struct ActivePoll {
     reads: u32,
     /// The first offset of the read in flight.
     from: u64,
+    /// The most records of that read which the poll can take.
+    wanted: usize,
     /// The poll was cancelled, so the records that it takes are released again.
     is_cancelled: bool,
 }
@@ -78,6 +84,7 @@ impl Group {
 
     pub(super) fn on_poll(&mut self, now: MonoTime, ticket: u64, poll: Poll) {
         self.has_members = true;
+        self.leaving_since = None;
         if poll.reclaim {
             if let Some(member) = &poll.member {
                 self.reclaim(now, member);
@@ -112,18 +119,20 @@ impl Group {
 
     /// Answers every waiting poll with no records.
     pub fn end_waits(&mut self) {
+        self.wake_members(None);
         for poll in std::mem::take(&mut self.polls) {
             self.answer(poll.ticket, Ok(GroupReply::Records(Vec::new())));
         }
     }
 
-    /// Removes all polls and returns the tickets that still need an answer.
-    pub(super) fn poll_tickets(&mut self) -> Vec<u64> {
-        let waiting = std::mem::take(&mut self.polls);
-        let active = self.active.take().filter(|active| !active.is_cancelled);
-        let active = active.map(|active| active.poll.ticket);
-        let waiting = waiting.into_iter().map(|poll| poll.ticket);
-        waiting.chain(active).collect()
+    /// Cancels all polls, and returns the tickets that still need an answer.
+    pub(super) fn abandon_polls(&mut self) -> Vec<u64> {
+        let mut tickets = Vec::from_iter(self.polls.drain(..).map(|poll| poll.ticket));
+        if let Some(active) = self.active.as_mut().filter(|active| !active.is_cancelled) {
+            active.is_cancelled = true;
+            tickets.push(active.poll.ticket);
+        }
+        tickets
     }
 
     /// Releases for redelivery the records that this member claimed on its other connections.
@@ -134,7 +143,7 @@ impl Group {
                 DeliveryState::Claimed {
                     member: Some(member),
                     ..
-                } => member.name == by.name && member.session != by.session,
+                } => member.precedes(by),
                 _ => false,
             })
             .map(|(offset, _)| *offset)
@@ -150,9 +159,10 @@ impl Group {
         if self.active.is_some() || self.deleting.is_some() {
             return;
         }
-        match (self.next_work(), self.polls.is_empty()) {
-            (Some(from), false) => self.start_poll(from),
-            (Some(_) | None, _) => self.expire_polls(now),
+        match self.next_work() {
+            Some(_) if self.polls.is_empty() => self.wake_members(None),
+            Some(from) => self.start_poll(from),
+            None => self.expire_polls(now),
         }
     }
 
@@ -166,12 +176,14 @@ impl Group {
             bytes: 0,
             reads: 0,
             from,
+            wanted: 0,
             is_cancelled: false,
         });
         self.read_on(from);
     }
 
     fn expire_polls(&mut self, now: MonoTime) {
+        self.wake_members(Some(now));
         let polls = std::mem::take(&mut self.polls);
         for poll in polls {
             match poll.until <= now {
@@ -218,18 +230,36 @@ impl Group {
         offset == self.next && offset < self.tail && self.unsettled() < self.limits.unsettled
     }
 
+    /// See [`ALONE_AFTER_FAILURES`].
+    fn goes_alone(&self, offset: u64) -> bool {
+        let enough = ALONE_AFTER_FAILURES.min(self.limits.attempts.saturating_sub(1));
+        let failures = self.failures.get(&offset);
+        failures.is_some_and(|failures| *failures >= enough)
+    }
+
+    /// How many records of the [`GroupAction::Read`] in flight its poll can take. The driver need not read more.
+    pub fn records_wanted(&self) -> usize {
+        self.active.as_ref().map_or(0, |active| active.wanted)
+    }
+
+    /// Whether the record at `offset` has never been handed out, so that those after it will be wanted next.
+    #[doc(hidden)]
+    pub fn is_undelivered(&self, offset: u64) -> bool {
+        offset >= self.next
+    }
+
     fn read_on(&mut self, from: u64) {
-        let is_run = self.ready.contains(&(from + 1)) || from >= self.next;
+        let has_next = self.ready.contains(&(from + 1)) || from >= self.next;
+        let is_run = has_next && !self.goes_alone(from);
         let Some(active) = &mut self.active else {
             return;
         };
         active.reads += 1;
         active.from = from;
+        let room = active.poll.max_records.saturating_sub(active.taken.len());
+        active.wanted = if is_run { room.max(1) } else { 1 };
         // A read returns at least one record, so a limit of one byte reads exactly one.
-        let max_bytes = match is_run && active.poll.max_records - active.taken.len() > 1 {
-            true => READ_BYTES,
-            false => 1,
-        };
+        let max_bytes = if active.wanted > 1 { READ_BYTES } else { 1 };
         self.actions
             .push_back(GroupAction::Read { from, max_bytes });
     }
@@ -273,8 +303,9 @@ impl Group {
             }
             let bytes = active.bytes + payload.len();
             let beside = (active.taken.len() + 1) * RECORD_ROOM_BYTES;
-            let has_room = active.taken.is_empty()
-                || bytes <= self.limits.poll_bytes && bytes + beside <= active.poll.room;
+            let goes_alone = self.goes_alone(offset);
+            let fits = bytes <= self.limits.poll_bytes && bytes + beside <= active.poll.room;
+            let has_room = active.taken.is_empty() || (fits && !goes_alone);
             if active.taken.len() >= active.poll.max_records || !has_room {
                 is_full = true;
                 break;
@@ -284,6 +315,10 @@ impl Group {
             delivered.time_us = label.map(|it| it.time_us);
             delivered.publisher = label.and_then(|it| it.publisher_name());
             active.taken.push(delivered);
+            if goes_alone {
+                is_full = true;
+                break;
+            }
         }
         is_full |= active.taken.len() >= active.poll.max_records
             || active.bytes >= self.limits.poll_bytes

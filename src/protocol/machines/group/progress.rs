@@ -8,7 +8,7 @@
 //! Progress is encoded as 12-byte cells. A failure count takes one cell: the record's offset and the count. All other
 //! progress is one byte string, split into four-byte pieces that go in cells with the offset [`NO_OFFSET`]. Older
 //! releases, which know only failure counts, drop such cells when they read a group, so they neither act on them nor
-//! write outdated ones back.
+//! write outdated ones back. Each number of the stored claims is written as an empty range, for the same reason.
 
 #[cfg(test)]
 mod tests;
@@ -19,6 +19,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use storage_uring::offsets::Offsets;
 
+use super::claims::Claims;
 use super::entry::{of_position_value, position_value, KnownEnds, POSITION_BYTES};
 use super::machine::Group;
 use crate::ids::Generation;
@@ -56,17 +57,12 @@ impl Progress {
         let Ok((position, generation)) = of_position_value(value) else {
             return progress;
         };
-        let (end, mut string) = (ends.end_of(generation), Vec::new());
-        let cells = value.get(POSITION_BYTES..).unwrap_or_default();
-        for mut cell in cells.chunks_exact(CELL_BYTES) {
-            match cell.get_u64_le() {
-                NO_OFFSET => string.extend_from_slice(cell),
-                offset if offset < end => _ = progress.failures.insert(offset, cell.get_u32_le()),
-                _ => {}
-            }
-        }
-        let mut string = &string[..];
-        let mut numbers = std::iter::from_fn(|| take_varint(&mut string));
+        let end = ends.end_of(generation);
+        let failures = cells(value).filter(|(offset, _)| *offset < end);
+        progress.failures = failures
+            .map(|(offset, mut count)| (offset, count.get_u32_le()))
+            .collect();
+        let mut numbers = numbers(value).into_iter();
         if numbers.next() != Some(LAYOUT) || position > end {
             return progress;
         }
@@ -82,12 +78,17 @@ impl Progress {
     }
 
     pub(crate) fn encode(&self, position: u64, generation: Generation) -> Bytes {
+        self.encode_with_claims(position, generation, &Claims::default())
+    }
+
+    fn encode_with_claims(&self, position: u64, generation: Generation, claims: &Claims) -> Bytes {
+        let claims = claims.to_numbers();
         let mut value = BytesMut::from(position_value(position, generation));
         for (offset, count) in &self.failures {
             value.put_u64_le(*offset);
             value.put_u32_le(*count);
         }
-        if self.skipped == 0 && self.finished.iter().len() == 0 {
+        if self.skipped == 0 && self.finished.iter().len() == 0 && claims.is_empty() {
             return value.freeze();
         }
         let (mut string, mut at) = (Vec::new(), position);
@@ -98,6 +99,11 @@ impl Progress {
             put_varint(&mut string, range.end - range.start);
             at = range.end;
         }
+        for number in claims {
+            // One more, to tell it from the padding.
+            put_varint(&mut string, number + 1);
+            put_varint(&mut string, 0);
+        }
         string.resize(string.len().next_multiple_of(4), 0);
         for piece in string.chunks(4) {
             value.put_u64_le(NO_OFFSET);
@@ -105,6 +111,36 @@ impl Progress {
         }
         value.freeze()
     }
+}
+
+/// The offset and the four bytes of each cell of a stored position.
+fn cells(value: &[u8]) -> impl Iterator<Item = (u64, &[u8])> {
+    let cells = value.get(POSITION_BYTES..).unwrap_or_default();
+    cells
+        .chunks_exact(CELL_BYTES)
+        .map(|mut cell| (cell.get_u64_le(), cell))
+}
+
+/// The numbers in the byte string of a stored position.
+fn numbers(value: &[u8]) -> Vec<u64> {
+    let pieces = cells(value).filter(|(offset, _)| *offset == NO_OFFSET);
+    let string = Vec::from_iter(pieces.flat_map(|(_, piece)| piece).copied());
+    let mut rest = &string[..];
+    std::iter::from_fn(|| take_varint(&mut rest)).collect()
+}
+
+/// The numbers of the claims that are stored with a position, and the offset from which a failover may have replaced
+/// their records.
+pub(super) fn stored_claims(value: &[u8], ends: &KnownEnds) -> (Vec<u64>, u64) {
+    let end = of_position_value(value).map_or(0, |(_, generation)| ends.end_of(generation));
+    let numbers = numbers(value);
+    let [LAYOUT, _skipped, ranges @ ..] = &numbers[..] else {
+        return (Vec::new(), end);
+    };
+    let pairs = ranges.as_chunks().0.iter();
+    let empty = pairs.filter(|[_, length]| *length == 0);
+    let claims = empty.filter_map(|[gap, _]| gap.checked_sub(1));
+    (claims.collect(), end)
 }
 
 /// Unsigned LEB128.
@@ -132,7 +168,9 @@ impl Group {
     /// The value to store for [`GroupAction::WriteCursor`](super::GroupAction::WriteCursor).
     pub fn cursor_value(&self, position: u64, generation: Generation) -> Bytes {
         match &self.cursor.writing {
-            Some(write) => write.progress.encode(position, generation),
+            Some(write) => write
+                .progress
+                .encode_with_claims(position, generation, &write.claims),
             None => position_value(position, generation),
         }
     }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::admin::AfterWrite;
+use super::claims::Claims;
 use super::machine::{DeliveryState, Group};
 use super::progress::Progress;
 use super::{DeadEntry, GroupAction, GroupRefusal, GroupReply};
@@ -60,6 +61,7 @@ pub(super) struct CursorWrite {
     /// The position being written; `None` deletes the stored one.
     position: Option<u64>,
     pub progress: Progress,
+    pub claims: Claims,
     pub waiters: Vec<(u64, AfterWrite)>,
 }
 
@@ -70,6 +72,7 @@ pub(super) struct CursorWriter {
     /// The durable position.
     pub committed: Option<u64>,
     committed_progress: Progress,
+    pub committed_claims: Claims,
     /// The log may hold a newer position than `committed`, because a write ended with an unknown outcome.
     is_in_doubt: bool,
     /// The latest write failed.
@@ -93,6 +96,12 @@ impl CursorWriter {
             ..Self::default()
         }
     }
+
+    /// The claims that the log has once the write in flight is durable.
+    pub(super) fn newest_claims(&self) -> &Claims {
+        let writing = self.writing.as_ref();
+        writing.map_or(&self.committed_claims, |write| &write.claims)
+    }
 }
 
 impl Group {
@@ -114,13 +123,13 @@ impl Group {
             return self.write_entry(offset, EntryWrite::Finish { waiter: ticket });
         }
         self.drop_delivery(offset);
-        if self.lowest_open() > self.position {
+        if self.lowest_open() > self.position && !self.defers_acks {
             self.cursor.waiting.push((ticket, AfterWrite::Settled));
-            self.advance();
-        } else {
-            self.note_finished(offset);
-            self.answer(ticket, Ok(GroupReply::Settled));
+            return self.advance();
         }
+        self.note_finished(offset);
+        self.position = self.position.max(self.lowest_open());
+        self.answer(ticket, Ok(GroupReply::Settled));
     }
 
     /// Handles an ack of a record that is already finished, or was never delivered.
@@ -366,10 +375,12 @@ impl Group {
         let waiters = std::mem::take(&mut self.cursor.waiting);
         self.cursor.has_progress = false;
         let progress = position.map_or_else(Progress::default, |_| self.progress());
+        let claims = position.map_or_else(Claims::default, |_| self.claims());
         self.cursor.is_dirty = false;
         self.cursor.retry_at = None;
-        let is_durable =
-            position == self.cursor.committed && progress == self.cursor.committed_progress;
+        let is_durable = position == self.cursor.committed
+            && progress == self.cursor.committed_progress
+            && claims == self.cursor.committed_claims;
         if position.is_some() && is_durable && !self.cursor.is_in_doubt {
             for (ticket, after) in waiters {
                 self.answer(ticket, Ok(after.reply()));
@@ -379,6 +390,7 @@ impl Group {
         self.cursor.writing = Some(CursorWrite {
             position,
             progress,
+            claims,
             waiters,
         });
         self.actions
@@ -390,6 +402,7 @@ impl Group {
         let Some(CursorWrite {
             position,
             progress,
+            claims,
             waiters,
         }) = self.cursor.writing.take()
         else {
@@ -401,13 +414,15 @@ impl Group {
                 self.cursor.committed = position;
                 self.cursor.is_in_doubt = false;
                 self.cursor.committed_progress = progress;
+                self.cursor.committed_claims = claims;
             }
             Err(failure) => {
                 self.cursor.is_in_doubt |= matches!(
                     failure,
                     CacheFailure::QuorumTimeout | CacheFailure::LeadershipLost
                 );
-                self.cursor.has_progress |= progress != self.cursor.committed_progress;
+                self.cursor.has_progress |= progress != self.cursor.committed_progress
+                    || (self.defers_acks && position != self.cursor.committed);
                 self.cursor.is_dirty = true;
                 self.cursor.retry_at = Some(now + self.limits.write_retry);
             }

@@ -74,6 +74,47 @@ pub struct ListedGroup {
 }
 
 message! {
+    /// A [`GroupPage`] with all its fields: brokers count dead letters since 0.5.0.
+    #[non_exhaustive]
+    "felix-uring.groups" CountedGroupPage {
+        groups: Vec<CountedGroup>,
+        next?: String,
+        request_id: u64,
+    }
+}
+
+impl CountedGroupPage {
+    pub fn new(groups: Vec<CountedGroup>, next: Option<String>, request_id: u64) -> Self {
+        Self {
+            groups,
+            next,
+            request_id,
+        }
+    }
+}
+
+/// A [`ListedGroup`] with its dead letters.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct CountedGroup {
+    pub group: String,
+    /// The readable offsets from its position on.
+    pub lag: u64,
+    /// `None` from a broker before 0.5.0.
+    pub dead_letters: Option<u64>,
+}
+
+impl CountedGroup {
+    pub fn new(group: &str, lag: u64, dead_letters: u64) -> Self {
+        Self {
+            group: group.to_owned(),
+            lag,
+            dead_letters: Some(dead_letters),
+        }
+    }
+}
+
+message! {
     /// Every event below the subscription's `end` has been delivered.
     #[non_exhaustive]
     "subscription_ended" SubscriptionEnded {

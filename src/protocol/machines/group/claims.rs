@@ -1,0 +1,244 @@
+//! Carries a group's claims and redelivery delays over a planned change of leader, or an orderly restart.
+//!
+//! The leader stores them with the position before it stops serving, and its successor restores them. Members then
+//! extend and acknowledge as if nothing had happened. After a crash they are lost, which only causes redeliveries.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::entry::KnownEnds;
+use super::machine::{AfterGap, Delivery, DeliveryState, Group};
+use super::progress::stored_claims;
+use super::{GroupRefusal, Member};
+use crate::machines::MonoTime;
+
+/// A restored claim lasts at least this long, or for the default time of a claim if that is shorter. Its member could
+/// not extend it while the shard had no leader.
+const GRACE: Duration = Duration::from_secs(10);
+/// The `Member::session` of a restored claim, which no connection has.
+const EARLIER_SESSION: u64 = u64::MAX;
+
+/// One moment by the core's clock and by the wall clock, which is all that two leaders share.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Moment {
+    mono: MonoTime,
+    wall_ms: u64,
+}
+
+/// The state that consecutive records share, as those of one poll do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Held {
+    attempts: u32,
+    /// False for the delay after a nack.
+    is_claimed: bool,
+    /// From `Claims::saved_ms` until it ends.
+    left_ms: u64,
+    /// See [`digest`]; 0 if the member has no name.
+    member: u32,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Run {
+    offsets: std::ops::Range<u64>,
+    held: Held,
+}
+
+/// The stored form of a group's claims and delays.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Claims {
+    /// In milliseconds since 1970; 0 without runs.
+    saved_ms: u64,
+    /// Ascending.
+    runs: Vec<Run>,
+}
+
+impl Claims {
+    /// Empty if there are no claims.
+    pub(super) fn to_numbers(&self) -> Vec<u64> {
+        if self.runs.is_empty() {
+            return Vec::new();
+        }
+        let mut numbers = vec![self.saved_ms];
+        let mut end = 0;
+        for Run { offsets, held } in &self.runs {
+            numbers.extend([
+                offsets.start - end,
+                offsets.end - offsets.start,
+                u64::from(held.attempts) << 1 | u64::from(held.is_claimed),
+                held.left_ms,
+                held.member.into(),
+            ]);
+            end = offsets.end;
+        }
+        numbers
+    }
+
+    fn of_numbers(numbers: &[u64]) -> Self {
+        let Some((&saved_ms, rest)) = numbers.split_first() else {
+            return Self::default();
+        };
+        let mut runs = Vec::new();
+        let mut end = 0_u64;
+        for &[gap, length, attempts, left_ms, member] in rest.as_chunks().0 {
+            let start = end.saturating_add(gap);
+            end = start.saturating_add(length);
+            let held = Held {
+                attempts: (attempts >> 1) as u32,
+                is_claimed: attempts & 1 == 1,
+                left_ms,
+                member: member as u32,
+            };
+            let offsets = start..end;
+            runs.push(Run { offsets, held });
+        }
+        Self { saved_ms, runs }
+    }
+}
+
+/// Stands for a member's name in the log, which a thousand names of 128 bytes would swell.
+fn digest(member: &Member) -> u32 {
+    let restored = (member.session == EARLIER_SESSION).then(|| member.name.parse().ok());
+    restored
+        .flatten()
+        .unwrap_or_else(|| crc32fast::hash(member.name.as_bytes()).max(1))
+}
+
+impl Member {
+    /// Whether this claim's owner is `other` on an earlier connection, at this leader or at the one before it.
+    pub(super) fn precedes(&self, other: &Self) -> bool {
+        if self.session == EARLIER_SESSION {
+            return digest(self) == digest(other);
+        }
+        self.name == other.name && self.session != other.session
+    }
+}
+
+impl Group {
+    /// [`Self::save`], with the claims and delays. Later writes have them too, until the next poll shows that this broker
+    /// goes on serving. `wall_ms` is the time in milliseconds since 1970.
+    #[doc(hidden)]
+    pub fn save_claims(&mut self, now: MonoTime, wall_ms: u64) {
+        self.leaving_since
+            .get_or_insert(Moment { mono: now, wall_ms });
+        self.cursor.has_progress |= self.claims() != *self.cursor.newest_claims();
+        self.save();
+    }
+
+    /// Fails all polls with `why`, also the one whose records are being read, so that no claim is added.
+    #[doc(hidden)]
+    pub fn refuse_polls(&mut self, why: GroupRefusal) {
+        for ticket in self.abandon_polls() {
+            self.answer(ticket, Err(why));
+        }
+    }
+
+    /// Whether a write of the position has to follow the one in flight.
+    #[doc(hidden)]
+    pub fn has_queued_write(&self) -> bool {
+        self.cursor.writing.is_some() && self.cursor.is_dirty
+    }
+
+    /// The claims for the next write of the position.
+    pub(super) fn claims(&self) -> Claims {
+        let Some(since) = self.leaving_since else {
+            return Claims::default();
+        };
+        let mut deliveries = Vec::from_iter(self.open.iter().chain(&self.redriven));
+        deliveries.sort_unstable_by_key(|(offset, _)| **offset);
+        let mut runs = Vec::<Run>::new();
+        for (&offset, delivery) in deliveries {
+            let (until, member) = match &delivery.state {
+                DeliveryState::Claimed { until, member } => (until, member.as_ref()),
+                DeliveryState::Delayed { until } => (until, None),
+                DeliveryState::Ready | DeliveryState::Taken | DeliveryState::Writing => continue,
+            };
+            let held = Held {
+                attempts: delivery.attempts,
+                is_claimed: matches!(delivery.state, DeliveryState::Claimed { .. }),
+                left_ms: until.since(since.mono).as_millis() as u64,
+                member: member.map_or(0, digest),
+            };
+            match runs.last_mut() {
+                Some(run) if run.offsets.end == offset && run.held == held => run.offsets.end += 1,
+                _ => runs.push(Run {
+                    offsets: offset..offset + 1,
+                    held,
+                }),
+            }
+        }
+        let saved_ms = if runs.is_empty() { 0 } else { since.wall_ms };
+        Claims { saved_ms, runs }
+    }
+
+    /// Restores the claims and delays in `value`, the stored position from which the group was just made.
+    #[doc(hidden)]
+    pub fn restore_claims(&mut self, now: MonoTime, wall_ms: u64, value: &[u8], ends: &KnownEnds) {
+        let (numbers, end) = stored_claims(value, ends);
+        let claims = Claims::of_numbers(&numbers);
+        // If this broker's clock is behind, a claim lasts as long as it had left.
+        let elapsed_ms = wall_ms.saturating_sub(claims.saved_ms);
+        let records = claims.runs.iter().flat_map(|run| {
+            let offsets = run.offsets.start..run.offsets.end.min(end);
+            offsets.map(|offset| (offset, run.held))
+        });
+        for (offset, held) in records.take(self.limits.unsettled) {
+            if !self.redriven.contains_key(&offset) && !self.open_through(offset) {
+                continue;
+            }
+            let left = Duration::from_millis(held.left_ms.saturating_sub(elapsed_ms));
+            let state = self.restored_state(now, held, left.min(self.limits.longest_claim));
+            if let Some(delivery) = self.delivery_mut(offset) {
+                delivery.attempts = held.attempts;
+                self.set_state(offset, state);
+            }
+        }
+        if let Some(&offset) = self.open.keys().next().filter(|_| self.skipped > 0) {
+            self.after_gap = Some(AfterGap {
+                offset,
+                skipped: std::mem::take(&mut self.skipped),
+                is_told: false,
+            });
+        }
+        self.cursor.committed_claims = claims;
+    }
+
+    fn restored_state(&self, now: MonoTime, held: Held, left: Duration) -> DeliveryState {
+        if !held.is_claimed {
+            return DeliveryState::Delayed { until: now + left };
+        }
+        let member = (held.member != 0).then(|| Member {
+            name: Arc::from(held.member.to_string()),
+            session: EARLIER_SESSION,
+        });
+        DeliveryState::Claimed {
+            until: now + left.max(GRACE.min(self.limits.claim)),
+            member,
+        }
+    }
+
+    /// Makes the unfinished records up to `last` unsettled: the earlier leader has handed them all out. Returns false if
+    /// the limit of unsettled records is reached first.
+    fn open_through(&mut self, last: u64) -> bool {
+        while self.next <= last {
+            let offset = self.next;
+            if let Some(end) = self.ahead.end_of(offset) {
+                self.next = end.min(last + 1);
+                continue;
+            }
+            if !self.dead.contains(&offset) && !self.redriven.contains_key(&offset) {
+                if self.unsettled() >= self.limits.unsettled {
+                    break;
+                }
+                let delivery = Delivery {
+                    attempts: 0,
+                    state: DeliveryState::Ready,
+                };
+                self.open.insert(offset, delivery);
+                self.ready.insert(offset);
+            }
+            self.next += 1;
+        }
+        self.ahead.remove_below(self.next);
+        self.next > last
+    }
+}

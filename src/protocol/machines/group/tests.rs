@@ -1,0 +1,266 @@
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::entry::{restore, KnownEnds};
+use super::progress::Progress;
+use super::*;
+use crate::ids::Generation;
+use crate::machines::MonoTime;
+
+fn wall_ms(now: MonoTime) -> u64 {
+    1_800_000_000_000 + now.since(MonoTime::ZERO).as_millis() as u64
+}
+
+/// A consumer group's machine, with a fake storage that completes every read and write immediately.
+pub(super) struct Rig {
+    pub group: Group,
+    pub cursor: Option<Bytes>,
+    pub now: MonoTime,
+    pub base: u64,
+    pub tail: u64,
+    cursor_writes: usize,
+    /// The most records that a read has wanted.
+    most_wanted: usize,
+}
+
+impl Rig {
+    pub(super) fn new(tail: u64) -> Self {
+        let (now, limits) = (MonoTime::ZERO, GroupLimits::default());
+        Self {
+            group: Group::new(limits, now, Default::default(), 0, tail),
+            cursor: None,
+            now,
+            base: 0,
+            tail,
+            cursor_writes: 0,
+            most_wanted: 0,
+        }
+    }
+
+    pub(super) fn restart(&mut self) {
+        let (ends, cursor) = (KnownEnds::default(), self.cursor.as_deref());
+        let restored = restore("g", &ends, cursor, std::iter::empty()).unwrap();
+        let (progress, limits) = (Progress::decode(cursor, &ends), GroupLimits::default());
+        self.group = Group::resume(limits, self.now, restored, progress, self.base, self.tail);
+        let (value, wall_ms) = (cursor.unwrap_or_default(), wall_ms(self.now));
+        self.group.restore_claims(self.now, wall_ms, value, &ends);
+        self.run();
+    }
+
+    pub(super) fn run(&mut self) -> Option<GroupReply> {
+        let (group, now, mut reply) = (&mut self.group, self.now, None);
+        while let Some(action) = group.poll_action() {
+            match action {
+                GroupAction::Read { from, .. } => {
+                    self.most_wanted = self.most_wanted.max(group.records_wanted());
+                    let count = (self.tail - from).min(2000) as usize;
+                    group.on_records(now, from, vec![Bytes::new(); count])
+                }
+                GroupAction::Answer { result, .. } => reply = Some(result.unwrap()),
+                GroupAction::WriteCursor { position } => {
+                    self.cursor_writes += 1;
+                    self.cursor = position.map(|at| group.cursor_value(at, Generation(1)));
+                    group.on_cursor_written(now, Ok(()));
+                }
+                GroupAction::WriteEntry { offset, .. } => {
+                    group.on_entry_written(now, offset, Ok(()))
+                }
+            }
+        }
+        reply
+    }
+
+    pub(super) fn ask(&mut self, op: GroupOp) -> GroupReply {
+        self.group.on_bounds(self.now, self.base, self.tail);
+        self.group.on_request(self.now, 1, op);
+        self.run().expect("an answer")
+    }
+
+    /// Polls, and returns each record's offset, delivery attempts, and the number of offsets skipped just before it.
+    pub(super) fn poll(&mut self, max_records: usize) -> Vec<(u64, u32, u64)> {
+        let poll = Poll {
+            max_records,
+            ..Poll::default()
+        };
+        let GroupReply::Records(records) = self.ask(GroupOp::Poll(poll)) else {
+            panic!("no records");
+        };
+        let facts = records.iter();
+        Vec::from_iter(facts.map(|it| (it.offset, it.attempts, it.skipped_before)))
+    }
+
+    pub(super) fn offsets(&mut self) -> Vec<u64> {
+        self.poll(1000).into_iter().map(|it| it.0).collect()
+    }
+
+    pub(super) fn ack(&mut self, offsets: impl IntoIterator<Item = u64>) {
+        for offset in offsets {
+            self.ask(GroupOp::Ack { offset });
+        }
+    }
+
+    /// Stops in order, and starts again after `ms`.
+    fn hand_over(&mut self, ms: u64) {
+        self.group.save_claims(self.now, wall_ms(self.now));
+        self.run();
+        self.now = self.now + Duration::from_millis(ms);
+        self.restart();
+    }
+
+    fn nack(&mut self, offset: u64, attempts: u32, delay_s: u64) {
+        let delay = Duration::from_secs(delay_s);
+        self.ask(GroupOp::Nack {
+            offset,
+            delay,
+            attempts,
+        });
+    }
+
+    pub(super) fn pass(&mut self, ms: u64) {
+        let end = self.now + Duration::from_millis(ms);
+        while let Some(at) = self.group.next_deadline().filter(|at| *at <= end) {
+            self.now = at;
+            self.group.on_time(at);
+            self.run();
+        }
+        self.now = end;
+    }
+}
+
+#[test]
+fn claims_and_delays_outlast_two_hand_overs() {
+    let mut rig = Rig::new(6);
+    rig.poll(5);
+    rig.ack([1]);
+    rig.nack(2, 1, 100);
+    rig.nack(3, 1, 0);
+    rig.hand_over(2_000);
+    rig.hand_over(2_000);
+    assert_eq!(rig.poll(9), [(3, 2, 0), (5, 1, 0)]);
+    rig.ack([0, 3, 5]);
+    rig.pass(25_000);
+    assert_eq!(rig.poll(9), [], "the claim of 4 lasts 30 s in all");
+    rig.pass(2_000);
+    assert_eq!(rig.poll(9), [(4, 2, 0)]);
+    rig.ack([4]);
+    rig.pass(68_000);
+    assert_eq!(rig.poll(9), []);
+    rig.pass(2_000);
+    assert_eq!(rig.poll(9), [(2, 2, 0)]);
+}
+
+#[test]
+fn a_claim_that_ran_out_without_a_leader_can_still_be_extended() {
+    let mut rig = Rig::new(1);
+    rig.poll(1);
+    rig.hand_over(600_000);
+    assert_eq!(rig.poll(1), []);
+    rig.ask(GroupOp::Extend {
+        offset: 0,
+        attempts: 1,
+        by: Duration::from_secs(60),
+    });
+    rig.pass(59_000);
+    assert_eq!(rig.poll(1), []);
+}
+
+#[test]
+fn only_its_own_member_reclaims_a_restored_claim() {
+    let mut rig = Rig::new(1);
+    let poll_as = |rig: &mut Rig, name: &str| {
+        let reply = rig.ask(GroupOp::Poll(Poll {
+            max_records: 1,
+            member: Some(Member {
+                name: name.into(),
+                session: 1,
+            }),
+            reclaim: true,
+            ..Poll::default()
+        }));
+        matches!(reply, GroupReply::Records(records) if !records.is_empty())
+    };
+    assert!(poll_as(&mut rig, "ann"));
+    rig.hand_over(0);
+    rig.hand_over(0);
+    assert!(!poll_as(&mut rig, "bob"));
+    assert!(poll_as(&mut rig, "ann"));
+}
+
+/// `Progress::decode` is all that an earlier release reads.
+#[test]
+fn stored_claims_change_no_progress() {
+    let mut rig = Rig::new(9);
+    rig.poll(9);
+    rig.ack([0, 3, 4]);
+    rig.nack(7, 1, 5);
+    rig.pass(1_000);
+    let plain = rig.cursor.clone();
+    rig.hand_over(0);
+    assert_ne!(rig.cursor, plain);
+    let decode = |value: &Option<Bytes>| Progress::decode(value.as_deref(), &KnownEnds::default());
+    assert_eq!(decode(&rig.cursor), decode(&plain));
+}
+
+#[test]
+fn a_record_that_ends_its_member_takes_no_neighbour_along() {
+    let mut rig = Rig::new(32);
+    for _ in 0..20 {
+        // The member dies of the record 3 before it has acknowledged anything of that poll.
+        while let batch @ [_, ..] = &rig.offsets()[..] {
+            if batch.contains(&3) {
+                break;
+            }
+            rig.ack(batch.iter().copied());
+        }
+        rig.pass(31_000);
+    }
+    assert_eq!(Vec::from_iter(&rig.group.dead), [&3]);
+    assert_eq!(rig.group.describe().committed, Some(32));
+}
+
+#[test]
+fn deferred_acks_share_a_write_within_a_second() {
+    let mut rig = Rig::new(17);
+    rig.group.defer_acks();
+    rig.poll(16);
+    rig.pass(1_000);
+    rig.cursor_writes = 0;
+    rig.ack(0..16);
+    assert_eq!(rig.cursor_writes, 0);
+    rig.pass(1_000);
+    assert_eq!(rig.cursor_writes, 1);
+    rig.restart();
+    assert_eq!(rig.offsets(), [16]);
+}
+
+#[test]
+fn a_read_wants_no_more_than_its_poll() {
+    let mut rig = Rig::new(100_000);
+    assert_eq!(rig.poll(32).len(), 32);
+    assert_eq!(rig.most_wanted, 32);
+}
+
+#[test]
+fn a_wait_ends_with_new_or_due_records_and_claims_none() {
+    let mut rig = Rig::new(0);
+    let (wait, nothing) = (Duration::from_secs(10), GroupReply::Records(Vec::new()));
+    rig.group.on_wait(rig.now, 7, wait);
+    assert_eq!(rig.run(), None);
+    rig.tail = 1;
+    rig.group.on_bounds(rig.now, 0, 1);
+    assert_eq!(rig.run(), Some(nothing));
+    assert_eq!(rig.poll(1), [(0, 1, 0)]);
+
+    rig.nack(0, 1, 3);
+    rig.group.on_wait(rig.now, 8, wait);
+    rig.pass(2_000);
+    assert!(rig.group.is_awaited());
+    rig.pass(2_000);
+    assert!(!rig.group.is_awaited());
+    assert_eq!(rig.poll(1), [(0, 2, 0)]);
+
+    rig.group.on_wait(rig.now, 9, wait);
+    rig.pass(10_000);
+    assert!(!rig.group.is_awaited());
+}
