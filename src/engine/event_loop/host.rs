@@ -145,6 +145,8 @@ pub struct Limits {
     /// Bytes of cache values that one core keeps in memory.
     pub cache_value_bytes: usize,
     pub groups: GroupLimits,
+    /// The setting `group-deferred-acks`.
+    pub defers_group_acks: bool,
     pub stream_index: IndexLimits,
     /// Whether compaction may keep the versions of cache keys, which older brokers cannot read.
     pub copies_keep_versions: bool,
@@ -184,6 +186,7 @@ impl Default for Limits {
             subscriptions: SubscriptionLimits::default(),
             cache_value_bytes: felix_uring_protocol::limits::CACHE_VALUE_BYTES_PER_CORE,
             groups: GroupLimits::default(),
+            defers_group_acks: false,
             stream_index: IndexLimits::default(),
             copies_keep_versions: true,
             value_compaction: CompactionLimits::VALUES,
@@ -269,6 +272,7 @@ pub trait Storage {
     fn open_log(&self, name: &LogName) -> Result<LogRef, LogError>;
     fn holds(&self, name: &LogName) -> bool;
     fn recovered_logs(&self) -> Vec<LogName>;
+    fn close_log(&self, log: LogRef, now_us: u64) -> bool;
 
     fn append<'a>(
         &self,
@@ -290,7 +294,15 @@ pub trait Storage {
     fn kick(&self);
     fn poll_completions(&self, out: &mut Vec<Completion>);
 
-    fn read_recent(&self, log: LogRef, from: u64, max_bytes: usize) -> Option<ReadBatch>;
+    fn read_recent_range(
+        &self,
+        log: LogRef,
+        offsets: Range<u64>,
+        max_bytes: usize,
+    ) -> Option<ReadBatch>;
+    fn read_recent(&self, log: LogRef, from: u64, max_bytes: usize) -> Option<ReadBatch> {
+        self.read_recent_range(log, from..u64::MAX, max_bytes)
+    }
     fn visit_newest(
         &self,
         log: LogRef,

@@ -215,6 +215,7 @@ impl<H: Host> EventLoop<H> {
         // Alerts on this gauge must fire before anybody knows which logs a damaged segment concerns.
         m.storage_failed_logs
             .set((stats.failed_logs.len() as u64).max(damaged.min(1)));
+        m.storage_logs.set(stats.logs);
         m.storage_queued_bytes.set(stats.queued_bytes);
         m.storage_free_bytes.set(stats.free_bytes);
     }

@@ -96,8 +96,9 @@ impl<H: Host> EventLoop<H> {
         {
             self.dispatch();
         }
-        self.leader
-            .hand_over(&mut self.cx, |shard| self.logs.has_batches(shard));
+        self.leader.hand_over(&mut self.cx, |shard| {
+            self.logs.has_batches(shard) || self.groups.has_queued_writes(shard)
+        });
         is_busy |= self.logs.is_piece_due(&self.cx);
         self.logs.end_turn();
         self.cx.storage.kick();
@@ -150,6 +151,7 @@ impl<H: Host> EventLoop<H> {
         self.follower.housekeep(&self.cx);
         self.housekeep_repairs();
         self.delete_unassigned();
+        self.forget_removed();
         self.peers.housekeep(&mut self.cx);
         self.clients.release_ended(&mut self.cx);
         self.forwards.housekeep();

@@ -215,6 +215,7 @@ metrics! {
         gauge_per_core storage_queued_bytes "storage_queued_bytes" "Bytes waiting for a commit.";
         gauge_min storage_free_bytes "storage_free_bytes" "Free bytes of the fullest data disk.";
         gauge storage_failed_logs "storage_failed_logs" "Logs that are damaged, or halted by a storage failure until the next start.";
+        gauge storage_logs "storage_logs" "Logs that are open here. Each takes a few KiB of memory.";
 
         counter udp_datagrams_in "udp_datagrams_received_total" "Datagrams received.";
         counter udp_datagrams_out "udp_datagrams_sent_total" "Datagrams sent.";
@@ -276,6 +277,7 @@ metrics! {
         gauge stream_records "stream_records" "Records that streams hold here.";
         gauge_per_core storage_headroom_bytes "storage_headroom_bytes" "Free bytes of its disk beyond the reserve and one segment.";
         gauge_per_core group_lag_records "group_lag_records" "The largest lag of a consumer group led here, updated every 5 s; /lag names the groups.";
+        gauge_per_core group_dead_letter_records "group_dead_letter_records" "Dead letters of the consumer groups led here, updated every 5 s; `felix-uring group list` names the groups.";
         counter storage_scrubbed_bytes "storage_scrubbed_bytes_total" "Bytes that the scrub has verified.";
         gauge storage_owed_bytes "storage_owed_bytes" "Disk space that waits for segments to be freed or rewritten. If it keeps growing, the disk will fill.";
         gauge upkeep_lagging_cores "upkeep_lagging_cores" "Cores whose owed disk space has grown by 256 MiB and not fallen for 30 s.";

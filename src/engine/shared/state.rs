@@ -90,6 +90,8 @@ pub struct SharedState {
     pub usage: super::usage::Usage,
     /// The revision of the catalog that each core serves.
     served: Vec<AtomicU64>,
+    /// The revision of the copy of etcd's catalog in the data directory; 0 without one.
+    saved: AtomicU64,
     /// By core, whether it has no room left for publishes.
     pub(crate) is_full: Vec<AtomicBool>,
     paces: Vec<CorePace>,
@@ -115,6 +117,7 @@ impl SharedState {
             sizes: Mutex::default(),
             logs: Mutex::default(),
             usage: Default::default(),
+            saved: AtomicU64::new(0),
             served: (0..info.cores).map(|_| AtomicU64::new(0)).collect(),
             is_full: (0..info.cores).map(|_| AtomicBool::new(false)).collect(),
             client_counts: (0..info.cores).map(|_| AtomicU32::new(0)).collect(),
@@ -254,6 +257,11 @@ impl SharedState {
         lock(&self.accepted).get(shard).copied()
     }
 
+    /// The shard was removed for good.
+    pub(crate) fn forget_accepted(&self, shard: &ShardId) {
+        lock(&self.accepted).remove(shard);
+    }
+
     pub fn all_accepted(&self) -> HashMap<ShardId, Generation> {
         lock(&self.accepted).clone()
     }
@@ -310,6 +318,17 @@ impl SharedState {
     #[doc(hidden)]
     pub fn logs(&self) -> MutexGuard<'_, Inquiry<Vec<(String, Value)>>> {
         lock(&self.logs)
+    }
+
+    /// The data directory has a durable copy of the catalog of that revision.
+    #[doc(hidden)]
+    pub fn note_saved(&self, revision: u64) {
+        self.saved.store(revision, Ordering::Release);
+    }
+
+    #[doc(hidden)]
+    pub fn saved_revision(&self) -> u64 {
+        self.saved.load(Ordering::Acquire)
     }
 
     pub(crate) fn note_served(&self, core: usize, revision: u64) {

@@ -196,6 +196,8 @@ pub struct Config {
     pub(crate) etcd: Option<crate::etcd::Settings>,
     pub(crate) member: super::etcd::MemberSettings,
     pub(crate) groups: felix_uring_protocol::machines::group::GroupLimits,
+    /// The setting `group-deferred-acks`.
+    pub(crate) defers_group_acks: bool,
     /// The age at which a segment is rewritten with its records sorted by log; `None` is never.
     pub(crate) regroup_after: Option<Duration>,
     /// With a catalog file: how long the logs of a shard no longer assigned here are kept; `None` is for ever.

@@ -296,6 +296,7 @@ pub(super) fn read_config(reader: &ValueReader, values: &Values) -> Draft {
         tls_cert_export: reader.path("tls-cert-export"),
         etcd: etcd::read_etcd(reader, values),
         admin: super::admin::read_admin(reader),
+        defers_group_acks: reader.switch("group-deferred-acks"),
         streams_outlive_tokens: reader.switch("streams-outlive-tokens"),
         disk_stall: reader.ms("disk-stall-ms"),
         busy_tenant_percent: reader.whole("busy-tenant-percent") as u32,

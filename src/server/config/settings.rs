@@ -325,6 +325,8 @@ pub const SETTINGS: &[Setting] = &[
         "How long a consumer's claim lasts unless its poll says otherwise, in ms"),
     setting(CLIENTS, "group-max-attempts", Whole(1, 1_000_000), Default("5"),
         "Failed deliveries that make a record a dead letter"),
+    setting(CLIENTS, "group-deferred-acks", Switch, Default("false"),
+        "Answer every ack of a consumer group at once and store it within a second; after a crash, the records of that second come again"),
     setting(CLIENTS, "busy-tenant-percent", Whole(0, 100), Default("0"),
         "Percent of a core's time that a busy tenant gets while a light tenant is using the core; 0 or 100: no limit"),
     setting(CLIENTS, "streams-outlive-tokens", Switch, Default("false"),

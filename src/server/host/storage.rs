@@ -97,13 +97,14 @@ impl Storage for Disk {
         fn open_log(&self, name: &LogName) -> Result<LogRef, LogError>;
         fn holds(&self, name: &LogName) -> bool;
         fn recovered_logs(&self) -> Vec<LogName>;
+        fn close_log(&self, log: LogRef, now_us: u64) -> bool;
         fn control(
             &self, log: LogRef, event: ControlEvent<'_>, now_us: u64, token: u64
         ) -> Result<(), AppendError>;
         fn note_commit(&self, log: LogRef, offset: u64);
         fn kick(&self);
         fn poll_completions(&self, out: &mut Vec<Completion>);
-        fn read_recent(&self, log: LogRef, from: u64, max_bytes: usize) -> Option<ReadBatch>;
+        fn read_recent_range(&self, log: LogRef, offsets: Range<u64>, max_bytes: usize) -> Option<ReadBatch>;
         fn visit_newest(
             &self, log: LogRef, from: u64, max_bytes: usize, each: impl FnMut(RecentRecord<'_>)
         ) -> Option<u64>;

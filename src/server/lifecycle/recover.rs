@@ -5,7 +5,9 @@ use std::sync::{mpsc, Arc};
 use std::time::{Duration, Instant};
 
 use felix_uring_engine::event_loop::shard_of;
+use felix_uring_protocol::catalog::etcd::key::Name;
 use felix_uring_protocol::catalog::Catalog;
+use felix_uring_protocol::ids::ShardId;
 use storage_uring::{Placement, RecoveredSet, RecoveryProgress, StorageError};
 
 use super::serve::ServeError;
@@ -82,6 +84,15 @@ pub(super) fn assign_logs(
         }
     }
     state.routing.routes(catalog, &config.node_id, cores);
+    if let Some(view) = catalog.view() {
+        let is_removed = |shard: &ShardId, accepted: u64| {
+            let below = view.deleted_for_good(&Name::of(shard), state.saved_revision());
+            below.is_some_and(|below| accepted < below.0)
+        };
+        recovered.note_removed(|log, accepted| {
+            shard_of(log).is_some_and(|shard| is_removed(&shard, accepted))
+        });
+    }
     recovered.assign_logs(placement, |log| {
         shard_of(log).map_or(0, |it| pins.pin(&it, catalog.core_of_unrouted(&it, cores)))
     });

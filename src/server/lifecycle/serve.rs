@@ -247,6 +247,7 @@ impl Broker {
         super::key_fetcher::start(&state, &in_force, &config.data_dir)
             .map_err(|error| start_error("cannot start the key fetcher", &error))?;
         (state.agreement.streams_outlive_tokens).get_or_init(|| config.streams_outlive_tokens);
+        (state.agreement.defers_group_acks).get_or_init(|| config.defers_group_acks);
         (state.agreement.busy_tenant_percent).get_or_init(|| config.busy_tenant_percent);
         let settings = Arc::new(settings::core_settings(&config));
         let peer_tls = Arc::new(peer_tls);

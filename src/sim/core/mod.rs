@@ -297,6 +297,8 @@ impl Core {
             metrics: Arc::clone(&metrics),
             state: SharedState::new(NodeInfo::default(), MetricsHub::new(Vec::new())),
         };
+        // A simulated broker saves each catalog as it gets it.
+        setup.state.note_saved(u64::MAX);
         // A simulated disk holds the logs of one core, so no catalog may give a shard to another.
         for (index, shard) in self.shards.iter().enumerate() {
             setup

@@ -112,6 +112,16 @@ impl Storage for SimStorage {
         disk.sim.logs.values().map(|log| disk.name(*log)).collect()
     }
 
+    fn close_log(&self, log: LogRef, time_us: u64) -> bool {
+        let sim = &mut self.disk().sim;
+        let name = sim.machine.log_name(log).clone();
+        let is_done = sim.machine.close_log(log, time_us, sim.now_us);
+        if sim.machine.find_log(&name) == Ok(None) {
+            sim.logs.remove(&name.shard);
+        }
+        is_done
+    }
+
     fn is_full(&self) -> bool {
         self.disk().is_full
     }
@@ -176,8 +186,13 @@ impl Storage for SimStorage {
         out.append(&mut disk.completions);
     }
 
-    fn read_recent(&self, log: LogRef, from: u64, max_bytes: usize) -> Option<ReadBatch> {
-        let batch = self.disk().sim.machine.read_recent(log, from, max_bytes)?;
+    fn read_recent_range(
+        &self,
+        log: LogRef,
+        offsets: Range<u64>,
+        max_bytes: usize,
+    ) -> Option<ReadBatch> {
+        let batch = self.machine().read_recent_range(log, offsets, max_bytes)?;
         self.disk().count_read(&batch);
         let read = Observed::Read(self.key(log), batch.clone());
         self.disk().observed.push_back(read);

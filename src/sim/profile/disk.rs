@@ -85,7 +85,7 @@ impl Storage for ProfileDisk {
     common_storage_methods!();
 
     to_machine! {
-        fn read_recent(&self, log: LogRef, from: u64, max_bytes: usize) -> Option<ReadBatch>;
+        fn read_recent_range(&self, log: LogRef, offsets: Range<u64>, max_bytes: usize) -> Option<ReadBatch>;
         fn visit_newest(
             &self, log: LogRef, from: u64, max_bytes: usize, each: impl FnMut(RecentRecord<'_>)
         ) -> Option<u64>;
@@ -109,6 +109,10 @@ impl Storage for ProfileDisk {
 
     fn recovered_logs(&self) -> Vec<LogName> {
         Vec::new()
+    }
+
+    fn close_log(&self, log: LogRef, now_us: u64) -> bool {
+        self.machine().close_log(log, now_us, self.clock.get())
     }
 
     fn append<'a>(

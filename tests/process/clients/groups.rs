@@ -239,7 +239,8 @@ async fn attempts_and_acks_are_kept_across_restarts() {
     for attempt in 1..=5 {
         let mut member = GroupClient::connect(&brokers, 0, FIRST).await;
         let other = u64::from(attempt);
-        assert_eq!(member.poll(2, 0).await, [(0, attempt), (other, 1)]);
+        assert_eq!(member.poll(1, 0).await, [(0, attempt)]);
+        assert_eq!(member.poll(1, 0).await, [(other, 1)]);
         assert_eq!(member.ack(other).await, Ok(()));
         assert_eq!(member.nack(0, attempt).await, Ok(()));
         drop(member);
@@ -249,6 +250,23 @@ async fn attempts_and_acks_are_kept_across_restarts() {
     let mut member = GroupClient::connect(&brokers, 0, FIRST).await;
     assert_eq!(member.dead_letters().await, [0]);
     assert_eq!(member.poll(1, 0).await, [(6, 1)]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn claims_and_deferred_acks_outlast_an_orderly_restart() {
+    let mut brokers = Brokers::start_with(1, |spec| {
+        spec.extra_args.push("--group-deferred-acks".into());
+    });
+    publish(&brokers, 0, FIRST, 0..4).await;
+    let mut member = GroupClient::connect(&brokers, 0, FIRST).await;
+    assert_eq!(member.poll_for(3, 3_600_000).await.len(), 3);
+    assert_eq!(member.ack(0).await, Ok(()));
+    brokers.stop(0);
+    brokers.start_node(0);
+    let mut member = GroupClient::connect(&brokers, 0, FIRST).await;
+    assert_eq!(member.ack(2).await, Ok(()));
+    assert_eq!(member.extend(1, 1, 60_000).await, Ok(60_000));
+    assert_eq!(member.poll(10, 0).await, [(3, 1)]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

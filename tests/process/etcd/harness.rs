@@ -234,7 +234,9 @@ impl Brokers {
                 .ok();
             answer.is_some()
         });
-        answer.unwrap()["log"]["durable_offset"].as_u64().unwrap()
+        // A broker forgets the log of a removed stream.
+        let offset = answer.unwrap()["log"]["durable_offset"].as_u64();
+        offset.unwrap_or(0)
     }
 
     /// `catalog` of a broker's `/status`.

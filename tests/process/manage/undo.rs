@@ -121,6 +121,40 @@ fn a_tenant_comes_back_whole_after_a_crash_and_the_loss_of_etcd() {
 }
 
 #[test]
+fn the_logs_of_a_removed_stream_are_forgotten_also_by_a_broker_that_was_away() {
+    let Some(mut brokers) = start(3, |_| {}) else {
+        return;
+    };
+    const NAME: &str = "stream/t1/default/wide";
+    const SHARDS: u32 = 100;
+    let operator = Operator::of(&brokers);
+    let create = format!("create {NAME} --shards {SHARDS} --replicas 3 --consistency quorum");
+    let holds_its_logs =
+        |brokers: &Brokers, node| brokers.metric(node, "felix_storage_logs") >= f64::from(SHARDS);
+    operator.change(&create);
+    publish(&brokers, "wide", "old");
+    operator.wait_healthy();
+    eventually("open logs", || holds_its_logs(&brokers, 2));
+    operator.change("drain node-3");
+    brokers.stop(2);
+    operator.change(&format!("remove {NAME} --now"));
+    brokers.start_node(2);
+    for node in 0..3 {
+        eventually("closed logs", || {
+            brokers.metric(node, "felix_storage_logs") > 0.0 && !holds_its_logs(&brokers, node)
+        });
+    }
+
+    operator.change(&create);
+    let first = publish(&brokers, "wide", "new");
+    brokers.cluster.kill();
+    brokers.start_all();
+    operator.wait_healthy();
+    assert_eq!(first, 100_000_000_000_000);
+    assert_eq!(publish(&brokers, "wide", "newer"), first + 1);
+}
+
+#[test]
 fn the_records_go_when_the_grace_period_is_ended_or_impossible() {
     let Some(brokers) = start(1, |_| {}) else {
         return;

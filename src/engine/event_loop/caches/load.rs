@@ -139,6 +139,10 @@ impl Caches {
         }
     }
 
+    pub(crate) fn has_index(&self, log: LogRef) -> bool {
+        self.caches.contains_key(&log)
+    }
+
     /// The bytes of a log's current values, if its index is loaded.
     pub(crate) fn live_bytes(&self, log: LogRef) -> Option<u64> {
         let cache = self

@@ -110,7 +110,7 @@ fn accept(cx: &mut Context<impl Host>, view: &View, name: &Name, at: Generation)
     let declared = view.specs.get(name).map_or(0, |spec| spec.shards);
     let removed = view.gone.get(name).map_or(0, |gone| gone.shards);
     let mut is_durable = true;
-    for log in held_logs(cx, name, declared.max(removed)) {
+    for (_, log) in held_logs(cx, name, declared.max(removed)) {
         if cx.storage.state(log).accepted < at.0 && cx.storage.damage(log).is_none() {
             is_durable = false;
             if cx.storage.is_settled(log) {

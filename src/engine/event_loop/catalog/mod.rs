@@ -5,6 +5,7 @@
 //! the new use is led only once its log begins at that use's first offset; followers learn it from their leader.
 
 mod fences;
+mod removed;
 mod unassigned;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,8 +26,9 @@ use super::EventLoop;
 
 #[derive(Default)]
 pub(super) struct ReusedNames {
-    /// For each name, the generation below which this core holds nothing.
-    emptied_below: BTreeMap<Name, Generation>,
+    emptied: BTreeMap<Name, removed::Emptied>,
+    /// The revisions of the catalog and of its saved copy at which no log was left to forget.
+    forgotten_at: Option<(u64, u64)>,
     fences: fences::Fences,
     unassigned: unassigned::Unassigned,
     /// The newest catalog from etcd, including the names and shards that this core does not serve yet.
@@ -44,7 +46,7 @@ impl<H: Host> EventLoop<H> {
             return self.apply_routes(routes);
         };
         self.reused.fences.handle_view(view, &self.cx.me);
-        let emptied = &self.reused.emptied_below;
+        let emptied = &self.reused.emptied;
         let is_known = |name: &Name| {
             view.specs.contains_key(name) || !view.unreadable.contains_key(&Key::Spec(name.clone()))
         };
@@ -61,16 +63,20 @@ impl<H: Host> EventLoop<H> {
                 (name, (gone.shards, first))
             });
         let mut hidden: Vec<_> = removed
-            .filter(|(name, (_, first))| emptied.get(name) != Some(first))
+            .filter(|(name, (_, first))| emptied.get(name).is_none_or(|it| it.below != *first))
             .collect();
         let mut is_placed = self.apply_without(&routes, view, hidden.iter().map(|it| it.0));
         let before = hidden.len();
         hidden.retain(|&(name, (shards, first))| {
             let logs = held_logs(&self.cx, name, shards).into_iter();
-            let left = logs.filter(|log| !empty_if_older(&mut self.cx, *log, first));
+            let left = logs.filter(|(_, log)| !empty_if_older(&mut self.cx, *log, first));
             let is_empty = left.count() == 0;
             if is_empty {
-                self.reused.emptied_below.insert(Name::clone(name), first);
+                let emptied = removed::Emptied {
+                    below: first,
+                    is_forgotten: false,
+                };
+                self.reused.emptied.insert(Name::clone(name), emptied);
             }
             !is_empty
         });
@@ -169,17 +175,19 @@ impl<H: Host> EventLoop<H> {
 }
 
 /// The logs that this core has of the name's first `shards` shards.
-fn held_logs(cx: &Context<impl Host>, name: &Name, shards: u32) -> Vec<LogRef> {
+fn held_logs(cx: &Context<impl Host>, name: &Name, shards: u32) -> Vec<(Arc<ShardId>, LogRef)> {
     let own = cx.state.routing.pins.shards_on(name, cx.index).into_iter();
-    own.filter(|number| *number < shards)
-        .map(|number| name.shard(number))
-        .flat_map(|shard| {
-            let kinds = logs_of(shard.kind).iter();
-            kinds.map(move |&kind| log_name(&shard, log_kind(kind)))
-        })
-        .filter(|name| cx.storage.holds(name))
-        .filter_map(|name| cx.storage.open_log(&name).ok())
-        .collect()
+    let mut held = Vec::new();
+    for number in own.filter(|number| *number < shards) {
+        let shard = Arc::new(name.shard(number));
+        let names = logs_of(shard.kind)
+            .iter()
+            .map(|&kind| log_name(&shard, log_kind(kind)));
+        let names = names.filter(|name| cx.storage.holds(name));
+        let logs = names.filter_map(|name| cx.storage.open_log(&name).ok());
+        held.extend(logs.map(|log| (Arc::clone(&shard), log)));
+    }
+    held
 }
 
 /// True unless this core has to wait for the shard's main log to begin at `first`.

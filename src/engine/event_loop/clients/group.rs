@@ -17,7 +17,7 @@ use felix_uring_protocol::machines::group::{
     Delivered, GroupOp, GroupRefusal, GroupReply, Member, Poll, SeekTo,
 };
 use felix_uring_protocol::wire::client::later::{
-    GroupDefaultsView, GroupList, GroupPage, GroupRelease,
+    CountedGroupPage, GroupDefaultsView, GroupList, GroupRelease,
 };
 use felix_uring_protocol::wire::client::messages::{
     CacheOk, GroupDeadLetterList, GroupDeleted, GroupExtended, GroupInfo, GroupPosition,
@@ -59,7 +59,7 @@ macro_rules! parsed {
             group: $m.group,
             request_id: $m.request_id,
             action: Action::$action,
-            op: GroupWork::Op($op),
+            op: GroupWork::from($op),
         })
     };
 }
@@ -265,11 +265,7 @@ impl<H: Host> Stream<'_, H> {
             };
             who.is_some_and(|who| who.grant.allows(Action::GroupConsume, &resource))
         });
-        self.answer_later(&GroupPage {
-            groups,
-            next,
-            request_id: request.request_id,
-        });
+        self.answer_later(&CountedGroupPage::new(groups, next, request.request_id));
     }
 
     pub(super) fn send_group(&mut self, taken: Box<ClientGroup>) {

@@ -113,6 +113,14 @@ impl<H: Host> Context<H> {
         }
     }
 
+    /// Whether a read of the log is queued, in flight or not yet answered.
+    pub(crate) fn is_reading(&self, log: LogRef) -> bool {
+        let reads = &self.disk_reads;
+        let queued = reads.queued.iter().chain(reads.started.values());
+        let finished = reads.finished.iter().map(|(read, _)| read);
+        queued.chain(finished).any(|read| read.log == log)
+    }
+
     pub(crate) fn has_finished_reads(&self) -> bool {
         self.has_runnable(&self.disk_reads.finished)
     }

@@ -23,6 +23,12 @@ pub(super) struct Floors {
     last_read: u64,
 }
 
+impl Floors {
+    pub(super) fn forget(&mut self, log: LogRef) {
+        self.by_log.remove(&log);
+    }
+}
+
 #[derive(Default)]
 struct Entry {
     floor: Floor,

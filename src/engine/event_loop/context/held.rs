@@ -24,6 +24,21 @@ pub(super) struct Held {
     full_rounds: u32,
 }
 
+impl Held {
+    /// Returns whether that was the shard's last log.
+    pub(super) fn forget(&mut self, shard: &ShardId, log: LogRef) -> bool {
+        self.kinds.remove(&log);
+        if let Some(logs) = self.by_shard.get_mut(shard) {
+            logs.retain(|other| *other != log);
+            if !logs.is_empty() {
+                return false;
+            }
+        }
+        self.by_shard.remove(shard);
+        true
+    }
+}
+
 impl<H: Host> Context<H> {
     pub(super) fn note_held(&mut self, shard: &Arc<ShardId>, kind: LogKind, log: LogRef) {
         let tenant = self.tenant(&shard.tenant);

@@ -14,7 +14,7 @@ use felix_uring_protocol::machines::outcome::Appended;
 use felix_uring_protocol::machines::replication::{ReplicaLogKey, ReplicateAnswer, ReplicateBody};
 use felix_uring_protocol::machines::stream::{Produced, Sequenced, StateAt};
 use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::wire::client::later::ListedGroup;
+use felix_uring_protocol::wire::client::later::CountedGroup;
 use felix_uring_protocol::wire::client::messages::{
     InspectedSubscription, ShardInspection, SubscriptionCursor, SubscriptionFilter,
 };
@@ -108,7 +108,25 @@ impl Request {
 #[derive(Debug, Clone)]
 pub enum GroupWork {
     Op(GroupOp),
-    Release { offset: u64, attempts: u32 },
+    Release {
+        offset: u64,
+        attempts: u32,
+    },
+    /// A poll for no records that waits, until a poll for some might get one.
+    Wait(std::time::Duration),
+}
+
+impl From<GroupOp> for GroupWork {
+    fn from(op: GroupOp) -> Self {
+        match op {
+            GroupOp::Poll(poll)
+                if poll.max_records == 0 && !poll.wait.is_zero() && !poll.reclaim =>
+            {
+                Self::Wait(poll.wait)
+            }
+            op => Self::Op(op),
+        }
+    }
 }
 
 impl GroupWork {
@@ -317,8 +335,12 @@ pub enum ReadRequest {
     Latest,
     /// A [`Read::Run`], as soon as there is a record.
     Records { from: u64, max_bytes: usize },
-    /// The same as a [`Read::Batch`].
-    Batch { from: u64, max_bytes: usize },
+    /// The same as a [`Read::Batch`]. `max_records` limits only a read from memory.
+    Batch {
+        from: u64,
+        max_bytes: usize,
+        max_records: u32,
+    },
     /// The same without waiting: [`Read::Bounds`] if there is no record.
     Range { from: u64, max_bytes: usize },
     /// The same for the one record that holds a value of the state, which a head trim does not hide.
@@ -336,7 +358,7 @@ pub enum Response {
     Cache(CacheReply),
     Group(Result<GroupReply, GroupRefusal>),
     /// With the name after which more follow.
-    Groups(Vec<ListedGroup>, Option<String>),
+    Groups(Vec<CountedGroup>, Option<String>),
     Replicated(ReplicateAnswer),
     /// In the order of the request's batches.
     ReplicatedAll(Vec<BatchAnswer>),

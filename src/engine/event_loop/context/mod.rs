@@ -117,6 +117,8 @@ impl<H: Host> Context<H> {
         let (settings, now) = (setup.settings, host.now());
         let outlive = setup.agreement.streams_outlive_tokens.get() == Some(&true);
         let busy_percent = setup.agreement.busy_tenant_percent.get().copied();
+        let mut limits = host.limits();
+        limits.defers_group_acks |= setup.agreement.defers_group_acks.get() == Some(&true);
         let routes = setup
             .state
             .routing
@@ -125,7 +127,7 @@ impl<H: Host> Context<H> {
         Self {
             index: setup.index,
             me: settings.node_id.clone(),
-            limits: host.limits(),
+            limits,
             node_ids: unshared_node_ids(routes.catalog()),
             routes: Arc::new(routes),
             routes_version: 0,

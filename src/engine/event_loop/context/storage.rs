@@ -203,6 +203,18 @@ impl<H: Host> Context<H> {
         Ok(log)
     }
 
+    /// The storage has closed a log of a removed shard, and may give its index to another.
+    pub(crate) fn forget_log(&mut self, shard: &Arc<ShardId>, log: LogRef) {
+        if self.io.shards.remove(&log).is_some() {
+            self.io.main_logs.remove(shard);
+        }
+        *self.plain_run(log) = PlainRun::default();
+        self.floors.forget(log);
+        if self.held.forget(shard, log) {
+            self.state.forget_accepted(shard);
+        }
+    }
+
     pub(crate) fn find_main_log(&self, shard: &ShardId) -> Option<LogRef> {
         self.io.main_logs.get(shard).copied()
     }

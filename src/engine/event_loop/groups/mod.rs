@@ -8,9 +8,11 @@
 //! so claims and polls go on.
 //!
 //! Bounds: groups of a core, the records they hold together, and requests that wait for the logs to
-//! be loaded. Past its share of any of them, a tenant's requests are refused.
+//! be loaded. Past its share of any of them, a tenant's requests are refused, unless [`room`] can drop unused groups.
 
+mod reads;
 mod report;
+mod room;
 mod run;
 mod wakeups;
 
@@ -20,7 +22,7 @@ use std::time::{Duration, Instant};
 
 use felix_uring_protocol::catalog::NameMap;
 use felix_uring_protocol::ids::{Generation, ShardId};
-use felix_uring_protocol::limits::{Limit, MAX_GROUPS_PER_CORE, MAX_GROUP_HELD_PER_CORE};
+use felix_uring_protocol::limits::{Limit, MAX_GROUP_HELD_PER_CORE};
 use felix_uring_protocol::machines::cache::CacheLog;
 use felix_uring_protocol::machines::group::entry::{restore, KnownEnds};
 use felix_uring_protocol::machines::group::progress::Progress;
@@ -55,10 +57,15 @@ pub(crate) struct Groups {
     waiting: Vec<GroupRequest>,
     /// Records that the groups hold.
     held: Pool,
+    /// What the groups have read ahead.
+    kept_bytes: usize,
+    /// No group could make room since the last housekeeping, so none is looked for.
+    are_all_in_use: bool,
 }
 
 struct Running {
     machine: Group,
+    ahead: reads::ReadAhead,
     tenant: Tenant,
     /// Its records, as they are counted in the pool.
     held: usize,
@@ -103,33 +110,6 @@ impl Groups {
         cx.cap(MAX_WAITING).admits(own.count(), self.waiting.len())
     }
 
-    /// Whether the tenant may have one more group in memory.
-    fn check_room(
-        &self,
-        cx: &Context<impl Host>,
-        caches: &Caches,
-        (shard, group): &GroupKey,
-    ) -> Result<Tenant, Limit> {
-        let tenant = cx.tenant(&shard.tenant);
-        let cursors = caches.index(&(Arc::clone(shard), CacheLog::Cursors));
-        let is_stored = cursors
-            .and_then(|it| it.values())
-            .is_some_and(|it| it.contains(group));
-        if !self.running.has_room(tenant, cx.cap(MAX_GROUPS_PER_CORE)) {
-            Err(Limit::Groups)
-        } else if !self
-            .held
-            .has_room(tenant, cx.cap(2 * MAX_GROUP_HELD_PER_CORE))
-        {
-            // Twice what stops polls, so that a group can still be restored to have its records settled.
-            Err(Limit::GroupRecords)
-        } else if !is_stored && !caches.has_room_for_group(cx, tenant) {
-            Err(Limit::StoredGroups)
-        } else {
-            Ok(tenant)
-        }
-    }
-
     /// The stream's log once the group is in memory; `None` while the group's logs are not ready.
     fn open(
         &mut self,
@@ -164,6 +144,7 @@ impl Groups {
         self.last_serial += 1;
         let running = Running {
             machine: restore_group(cx, caches, key, log)?,
+            ahead: reads::ReadAhead::default(),
             tenant,
             held: 0,
             serial: self.last_serial,
@@ -182,8 +163,8 @@ impl Groups {
     fn serve(&mut self, cx: &mut Leading<impl Host>, log: LogRef, request: GroupRequest) {
         let (ticket, key) = (request.ticket, request.key);
         let is_poll = request.op.is_poll();
-        let cap = cx.cap(MAX_GROUP_HELD_PER_CORE);
-        if is_poll && !self.held.has_room(cx.tenant(&key.0.tenant), cap) {
+        let (tenant, cap) = (cx.tenant(&key.0.tenant), cx.cap(MAX_GROUP_HELD_PER_CORE));
+        if is_poll && !self.make_room(cx, &key, |groups| groups.held.has_room(tenant, cap)) {
             return cx.reply(ticket, Err(Failure::Full(Limit::GroupRecords)));
         }
         let number = self.requests.insert(ticket);
@@ -191,7 +172,6 @@ impl Groups {
             self.polls.insert(ticket, (key.clone(), number));
         }
         let (base, end) = (cx.oldest(log), cx.readable(log).end());
-        let is_draining = cx.is_draining;
         self.drive(cx, &key, |group, now| {
             group.on_bounds(now, base, end);
             match request.op {
@@ -199,10 +179,7 @@ impl Groups {
                 GroupWork::Release { offset, attempts } => {
                     group.on_release(now, number, offset, attempts)
                 }
-            }
-            if is_draining {
-                group.end_waits();
-                group.save();
+                GroupWork::Wait(wait) => group.on_wait(now, number, wait),
             }
         });
     }
@@ -238,28 +215,19 @@ impl Groups {
     pub(super) fn housekeep(&mut self, cx: &mut Context<impl Host>) {
         let now = cx.now;
         self.refuse_waiting(cx, Failure::NotReady, |it| now >= it.since + MAX_WAIT);
-        self.shards.retain(|shard, groups| {
-            groups.retain(|group, running| {
-                let is_idle = running.machine.is_idle(cx.mono);
-                if is_idle {
-                    self.wakeups
-                        .update((shard, group), &mut running.wakes_at_base, None);
-                    self.running.release(running.tenant, 1);
-                    self.held.release(running.tenant, running.held);
-                }
-                !is_idle
-            });
-            !groups.is_empty()
-        });
+        self.drop_idle(cx);
         cx.metrics.groups.set(self.running.total() as u64);
         cx.metrics.group_held.set(self.held.total() as u64);
     }
 
-    /// The broker stops: polls no longer wait for records, nor acks for their write.
+    /// The broker stops: polls no longer wait for records, and acks and claims are stored at once.
     pub(super) fn drain(&mut self, cx: &mut Context<impl Host>) {
+        let wall_ms = wall_ms(cx);
         for key in self.all() {
-            self.drive(cx, &key, |group, _| group.end_waits());
-            self.drive(cx, &key, |group, _| group.save());
+            self.drive(cx, &key, |group, now| {
+                group.end_waits();
+                group.save_claims(now, wall_ms);
+            });
         }
     }
 
@@ -272,9 +240,23 @@ impl Groups {
             keys.extend(groups.map(|group| (Arc::clone(shard), Arc::clone(group))));
         }
         for key in &keys {
-            self.drive(cx, key, |group, _| group.save());
+            let wall_ms = wall_ms(cx);
+            self.drive(cx, key, |group, now| {
+                group.refuse_polls(GroupRefusal::Log(Failure::Moved));
+                group.save_claims(now, wall_ms);
+            });
         }
         !keys.is_empty()
+    }
+
+    /// Whether one of the shard's groups has yet to start a write, which a hand-over must wait for.
+    pub(super) fn has_queued_writes(&self, shard: &ShardId) -> bool {
+        let mut groups = self
+            .shards
+            .get(shard)
+            .into_iter()
+            .flat_map(BTreeMap::values);
+        groups.any(|running| running.machine.has_queued_write())
     }
 
     pub(super) fn handle_catalog(&mut self, cx: &mut Leading<impl Host>, caches: &mut Caches) {
@@ -300,6 +282,7 @@ impl Groups {
         };
         self.running.release(running.tenant, 1);
         self.held.release(running.tenant, running.held);
+        self.kept_bytes -= running.ahead.kept_bytes();
         self.wakeups
             .update((shard, group), &mut running.wakes_at_base, None);
         if running.writes_in_flight > 0 {
@@ -362,7 +345,17 @@ fn restore_group(
     }
     let (base, end) = (cx.oldest(log), cx.readable(log).end());
     let (limits, progress) = (cx.limits.groups, Progress::decode(cursor, &ends));
-    Ok(Group::resume(
-        limits, cx.mono, restored, progress, base, end,
-    ))
+    let mut machine = Group::resume(limits, cx.mono, restored, progress, base, end);
+    if let Some(value) = cursor {
+        machine.restore_claims(cx.mono, wall_ms(cx), value, &ends);
+    }
+    if cx.limits.defers_group_acks {
+        machine.defer_acks();
+    }
+    Ok(machine)
+}
+
+/// The time that the brokers agree on, by which claims outlast their leader.
+fn wall_ms(cx: &Context<impl Host>) -> u64 {
+    cx.agreed.steady_us() / 1000
 }

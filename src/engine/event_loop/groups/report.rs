@@ -1,16 +1,16 @@
-//! The lag of every consumer group, also of those whose consumers have gone.
+//! The lag and the dead letters of every consumer group, also of those whose consumers have gone.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use felix_uring_protocol::ids::{ShardId, ShardKind};
 use felix_uring_protocol::machines::cache::CacheLog;
-use felix_uring_protocol::machines::group::entry::of_position_value;
-use felix_uring_protocol::wire::client::later::ListedGroup;
+use felix_uring_protocol::machines::group::entry::{of_position_value, DeadEntry};
+use felix_uring_protocol::wire::client::later::CountedGroup;
 use storage_uring::LogKind;
 
 use super::{Caches, Groups, Host, Leading, Storage};
-use crate::event_loop::context::{log_name, Failure, Reply, Response};
+use crate::event_loop::context::{log_name, Context, Failure, Reply, Response};
 use crate::shared::lag::{CoreLag, GroupLag};
 
 /// Groups in one answer to a client, which then needs no reserved room.
@@ -22,7 +22,7 @@ const MAX_LOADS: usize = 256;
 const LAG_PERIOD: Duration = Duration::from_secs(5);
 
 impl Groups {
-    /// Keeps the gauge of the largest lag current. Call it for each report.
+    /// Keeps the gauges of the largest lag and of dead letters current. Call it for each report.
     pub(crate) fn measure_lag(&mut self, cx: &mut Leading<impl Host>, caches: &mut Caches) {
         if cx.mono < self.lag_due {
             return;
@@ -32,8 +32,49 @@ impl Groups {
         self.each_lag(cx, caches, &mut CoreLag::default(), |_, _, _, records| {
             largest = records.max(largest)
         });
+        let dead_letters = self.count_dead_letters(cx, caches);
         let health = cx.state.metrics().health(cx.index.into());
         health.group_lag_records.set(largest);
+        health.group_dead_letter_records.set(dead_letters);
+    }
+
+    /// The dead letters of all shards that this core leads. Redriven ones count while their group is not in memory,
+    /// since telling them apart would take a look at each.
+    fn count_dead_letters(&self, cx: &mut Leading<impl Host>, caches: &mut Caches) -> u64 {
+        let (mut count, mut loads) = (0, 0);
+        for route in Arc::clone(&cx.routes).shards_on(cx.index) {
+            let shard = &route.shard_id;
+            if !route.is_local || loads >= MAX_LOADS || !has_letters_log(cx, shard) {
+                continue;
+            }
+            let key = (Arc::clone(shard), CacheLog::DeadLetters);
+            if cx.check_leads(shard, route.generation).is_err() {
+                continue;
+            }
+            if caches.load(cx, &key) == Ok(false) {
+                loads += 1;
+                continue;
+            }
+            let stored = caches.index(&key).and_then(|index| index.values());
+            let running = self.shards.get(shard).into_iter().flatten();
+            let redriven = running.map(|(_, running)| running.machine.letter_counts().1);
+            count += stored.map_or(0, |it| it.keys().saturating_sub(redriven.sum()));
+        }
+        count as u64
+    }
+
+    fn dead_letters_of(&self, caches: &Caches, shard: &Arc<ShardId>, group: &str) -> usize {
+        if let Some(running) = self.shards.get(shard).and_then(|it| it.get(group)) {
+            return running.machine.letter_counts().0;
+        }
+        let index = caches.index(&(Arc::clone(shard), CacheLog::DeadLetters));
+        let Some(letters) = index.and_then(|index| index.values()) else {
+            return 0;
+        };
+        let keys = letters.letters_of(group);
+        let values = keys.iter().filter_map(|key| letters.resident(key));
+        let entries = values.filter_map(|value| DeadEntry::of_value(value).ok());
+        entries.filter(|entry| entry.0 == DeadEntry::Dead).count()
     }
 
     /// Adds the groups and the ends of the streams that this core serves.
@@ -125,7 +166,12 @@ impl Groups {
     ) -> Reply {
         cx.open_generation(shard).ok_or(Failure::Moved)?;
         let log = cx.main_log(shard)?;
-        if !cx.find_floor(log) || !caches.load(cx, &(Arc::clone(shard), CacheLog::Cursors))? {
+        let mut is_ready = cx.find_floor(log);
+        is_ready &= caches.load(cx, &(Arc::clone(shard), CacheLog::Cursors))?;
+        if has_letters_log(cx, shard) {
+            is_ready &= caches.load(cx, &(Arc::clone(shard), CacheLog::DeadLetters))?;
+        }
+        if !is_ready {
             return Err(Failure::NotReady);
         }
         let mut page = Vec::from_iter(self.positions(caches, shard).filter(|it| it.0 > after));
@@ -134,15 +180,25 @@ impl Groups {
         page.truncate(PAGE_GROUPS);
         page.sort_unstable();
         let (base, end) = (cx.oldest(log), cx.readable(log).end());
-        let listed = |(group, offset): (&str, _)| ListedGroup {
-            group: group.to_owned(),
-            lag: lag_of(offset, base, end),
+        let listed = |(group, offset): (&str, _)| {
+            let dead_letters = self.dead_letters_of(caches, shard, group) as u64;
+            CountedGroup::new(group, lag_of(offset, base, end), dead_letters)
         };
         Ok(Response::Groups(
             page.into_iter().map(listed).collect(),
             next,
         ))
     }
+}
+
+/// Whether the shard's log of dead letters holds anything. If not, it gets no index.
+fn has_letters_log(cx: &Context<impl Host>, shard: &ShardId) -> bool {
+    if shard.kind != ShardKind::Stream {
+        return false;
+    }
+    let name = log_name(shard, LogKind::DeadLetters);
+    let log = cx.storage.holds(&name).then(|| cx.storage.open_log(&name));
+    matches!(log, Some(Ok(log)) if cx.storage.tail(log) > cx.storage.base(log))
 }
 
 fn lag_of(position: Option<u64>, base: u64, end: u64) -> u64 {

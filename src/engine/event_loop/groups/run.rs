@@ -10,9 +10,10 @@ use felix_uring_protocol::machines::group::entry::{dead_key, DeadEntry};
 use felix_uring_protocol::machines::group::{Group, GroupAction, GroupRefusal, GroupReply};
 use felix_uring_protocol::machines::stream::{into_events, Label};
 use felix_uring_protocol::machines::MonoTime;
-use storage_uring::LogRef;
+use storage_uring::{LogRef, ReadBatch};
 
-use super::{Caches, Groups};
+use super::reads::MAX_KEPT_BYTES;
+use super::{wall_ms, Caches, Groups};
 use crate::event_loop::context::{
     Context, GroupKey, GroupWrite, Read, ReadRequest, Reply, Request, Response, Timer, Waiter, Work,
 };
@@ -29,6 +30,10 @@ impl Groups {
     ) {
         if let Some(running) = self.get_mut(key) {
             input(&mut running.machine, cx.mono);
+            if cx.is_draining {
+                running.machine.end_waits();
+                running.machine.save_claims(cx.mono, wall_ms(cx));
+            }
         }
         while let Some(running) = self.shards.get_mut(shard).and_then(|it| it.get_mut(group)) {
             let (machine, generation) = (&mut running.machine, running.generation);
@@ -53,8 +58,22 @@ impl Groups {
                     self.answer(cx, ticket, result);
                     continue;
                 }
-                GroupAction::Read { from, max_bytes } => {
-                    let work = Work::Read(ReadRequest::Batch { from, max_bytes });
+                GroupAction::Read { from, .. } => {
+                    let wanted = machine.records_wanted();
+                    self.kept_bytes -= running.ahead.kept_bytes();
+                    let kept = running.ahead.take(cx.mono, from, wanted);
+                    self.kept_bytes += running.ahead.kept_bytes();
+                    if let Some(batch) = kept {
+                        deliver(machine, cx.mono, batch);
+                        continue;
+                    }
+                    let share_bytes = MAX_KEPT_BYTES / self.running.total();
+                    let are_new = machine.is_undelivered(from);
+                    let work = Work::Read(ReadRequest::Batch {
+                        from,
+                        max_bytes: running.ahead.read_bytes(wanted, are_new, share_bytes),
+                        max_records: wanted as u32,
+                    });
                     (work, Waiter::GroupRead(key.clone(), running.serial))
                 }
                 GroupAction::WriteCursor { position } => {
@@ -100,22 +119,24 @@ impl Groups {
         serial: u64,
         reply: Reply,
     ) {
-        if self.get_mut(key).is_none_or(|it| it.serial != serial) {
+        let room_bytes = MAX_KEPT_BYTES - self.kept_bytes;
+        let Some(running) = self.get_mut(key).filter(|it| it.serial == serial) else {
             return;
-        }
-        self.drive(cx, key, |group, now| match reply {
+        };
+        match reply {
             Ok(Response::Read(Read::Batch(batch))) => {
-                let batch = into_events(batch);
-                group.on_labelled(
-                    now,
-                    batch.first_offset,
-                    batch.records.clone(),
-                    Label::of_each(&batch),
-                )
+                let wanted = running.machine.records_wanted();
+                let before = running.ahead.kept_bytes();
+                let batch = running.ahead.on_read(batch, wanted, room_bytes);
+                let after = running.ahead.kept_bytes();
+                self.kept_bytes = self.kept_bytes + after - before;
+                self.drive(cx, key, |group, now| deliver(group, now, batch));
             }
-            Ok(Response::Read(Read::Trimmed { base, .. })) => group.on_trimmed(now, base),
-            Ok(_) | Err(_) => group.on_read_failed(now),
-        });
+            Ok(Response::Read(Read::Trimmed { base, .. })) => {
+                self.drive(cx, key, |group, now| group.on_trimmed(now, base));
+            }
+            Ok(_) | Err(_) => self.drive(cx, key, Group::on_read_failed),
+        }
     }
 
     pub(crate) fn handle_written(
@@ -164,6 +185,12 @@ impl Groups {
             self.drive(cx, key, Group::on_time);
         }
     }
+}
+
+fn deliver(group: &mut Group, now: MonoTime, batch: ReadBatch) {
+    let batch = into_events(batch);
+    let records = batch.records.clone();
+    group.on_labelled(now, batch.first_offset, records, Label::of_each(&batch));
 }
 
 fn write(log: CacheLog, key: Arc<str>, value: Option<Bytes>) -> Work {

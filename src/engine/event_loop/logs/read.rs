@@ -73,7 +73,9 @@ impl Logs {
         let end = readable.end();
         let (from, max_bytes, is_shared) = match request {
             ReadRequest::Records { from, max_bytes } => (from, max_bytes, true),
-            ReadRequest::Batch { from, max_bytes } => (from, max_bytes, false),
+            ReadRequest::Batch {
+                from, max_bytes, ..
+            } => (from, max_bytes, false),
             ReadRequest::Range { from, max_bytes } if from < end => (from, max_bytes, false),
             // One byte asks for one record.
             ReadRequest::Value { at } if at < end => (at, 1, false),
@@ -97,6 +99,10 @@ impl Logs {
             self.waiting.entry(log).or_default().insert(ticket, request);
             return;
         }
+        let wanted = match request {
+            ReadRequest::Batch { max_records, .. } => from..from + u64::from(max_records),
+            _ => from..u64::MAX,
+        };
         let read = if from < base {
             Read::Trimmed {
                 base,
@@ -107,7 +113,7 @@ impl Logs {
                 run,
                 readable_end: end,
             }
-        } else if let Some(batch) = cx.storage.read_recent(log, from, max_bytes) {
+        } else if let Some(batch) = cx.storage.read_recent_range(log, wanted, max_bytes) {
             let read = records(batch, end, is_shared);
             if let Read::Run { run, .. } = &read {
                 self.runs.keep(log, max_bytes, run);

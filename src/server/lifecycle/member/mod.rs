@@ -92,6 +92,7 @@ impl Membership {
         let dir = &config.data_dir;
         let remembered = read_remembered(dir)?;
         let is_new = remembered.is_none();
+        state.note_saved(remembered.as_ref().map_or(0, |it| it.snapshot.revision));
         let admission = Admission::new(config, remembered.as_ref(), recovered, state)?;
         let mut member = thread::member(config, storage_id(dir)?, remembered);
         let disowned = read_disowned_shards(dir)?;
@@ -196,6 +197,7 @@ impl Membership {
             snapshot: next.view.snapshot(),
         };
         self.writer.run(move |dir| remember(dir, &remembered))?;
+        self.state.note_saved(next.view.revision);
         self.saved = Some(next);
         Ok(())
     }

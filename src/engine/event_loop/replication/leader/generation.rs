@@ -95,6 +95,13 @@ impl Leader {
         Ok(())
     }
 
+    /// The log was closed, and its index may be given to another.
+    pub(crate) fn forget_log(&mut self, log: LogRef) {
+        if let Some(begun) = self.begun.get_mut(log.index()) {
+            *begun = None;
+        }
+    }
+
     /// The log's tail when this process first appended to it under that generation.
     pub(super) fn begun_at(&mut self, log: LogRef, generation: Generation) -> Option<&mut u64> {
         let (begun, at) = self.begun.get_mut(log.index())?.as_mut()?;

@@ -282,7 +282,7 @@ impl Leader {
     pub(crate) fn hand_over<H: Host>(
         &mut self,
         cx: &mut Context<H>,
-        has_batches: impl Fn(&ShardId) -> bool,
+        has_queued_writes: impl Fn(&ShardId) -> bool,
     ) {
         if self.draining.is_empty() {
             return;
@@ -293,9 +293,10 @@ impl Leader {
                 continue;
             };
             let is_settled = led.logs.iter().all(|(_, log)| cx.storage.is_settled(*log));
-            if let (Some(machine), true) =
-                (&mut led.machine, is_settled && !has_batches(&led.shard))
-            {
+            if let (Some(machine), true) = (
+                &mut led.machine,
+                is_settled && !has_queued_writes(&led.shard),
+            ) {
                 for &(kind, log) in &led.logs {
                     machine.on_log(kind, cx.storage.base(log), cx.storage.durable_tail(log));
                 }

@@ -1,0 +1,93 @@
+//! Which groups stay in memory. A group without claims or pending work can be read from its logs again, so it gives way
+//! to one that is needed.
+
+use std::sync::Arc;
+
+use felix_uring_protocol::limits::{Limit, MAX_GROUPS_PER_CORE, MAX_GROUP_HELD_PER_CORE};
+use felix_uring_protocol::machines::cache::CacheLog;
+use felix_uring_protocol::machines::shares::Tenant;
+
+use super::{Caches, Context, GroupKey, Groups, Host};
+
+/// The fewest groups that are dropped together, since finding them takes a look at all.
+const DROPPED_AT_ONCE: usize = 64;
+
+impl Groups {
+    /// Whether the tenant may have one more group in memory.
+    pub(super) fn check_room(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        caches: &Caches,
+        key @ (shard, group): &GroupKey,
+    ) -> Result<Tenant, Limit> {
+        let tenant = cx.tenant(&shard.tenant);
+        let cursors = caches.index(&(Arc::clone(shard), CacheLog::Cursors));
+        let is_stored = cursors
+            .and_then(|it| it.values())
+            .is_some_and(|it| it.contains(group));
+        let places = cx.cap(MAX_GROUPS_PER_CORE);
+        // Twice what stops polls, so that a group can still be restored to have its records settled.
+        let records = cx.cap(2 * MAX_GROUP_HELD_PER_CORE);
+        if !self.make_room(cx, key, |groups| groups.running.has_room(tenant, places)) {
+            Err(Limit::Groups)
+        } else if !self.make_room(cx, key, |groups| groups.held.has_room(tenant, records)) {
+            Err(Limit::GroupRecords)
+        } else if !is_stored && !caches.has_room_for_group(cx, tenant) {
+            Err(Limit::StoredGroups)
+        } else {
+            Ok(tenant)
+        }
+    }
+
+    /// Drops unused groups until there is room for `needed`: its own tenant's first, and the longest unused first.
+    /// Returns whether there is room.
+    pub(super) fn make_room(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        needed: &GroupKey,
+        has_room: impl Fn(&Self) -> bool,
+    ) -> bool {
+        if has_room(self) || self.are_all_in_use {
+            return has_room(self);
+        }
+        let mut unused = Vec::new();
+        for (shard, groups) in &self.shards {
+            let is_foreign = shard.tenant != needed.0.tenant;
+            for (group, running) in groups {
+                let since = running.machine.unused_since();
+                let key = || (Arc::clone(shard), Arc::clone(group));
+                unused.extend(since.map(|since| (is_foreign, since, key())));
+            }
+        }
+        unused.retain(|(.., key)| key != needed);
+        unused.sort_unstable();
+        for (dropped, (is_foreign, _, key)) in unused.iter().enumerate() {
+            if has_room(self) && (*is_foreign || dropped >= DROPPED_AT_ONCE) {
+                break;
+            }
+            self.end(cx, key);
+        }
+        self.are_all_in_use = !has_room(self);
+        has_room(self)
+    }
+
+    /// Drops the groups that are idle or do not exist, and the records that slow ones have read ahead.
+    pub(super) fn drop_idle(&mut self, cx: &mut Context<impl Host>) {
+        self.are_all_in_use = false;
+        self.kept_bytes = 0;
+        let mut idle = Vec::new();
+        for (shard, groups) in &mut self.shards {
+            for (group, running) in groups {
+                running.ahead.expire(cx.mono);
+                self.kept_bytes += running.ahead.kept_bytes();
+                if running.machine.is_idle(cx.mono) {
+                    idle.push((Arc::clone(shard), Arc::clone(group)));
+                }
+            }
+        }
+        for key in &idle {
+            self.end(cx, key);
+        }
+        self.shards.retain(|_, groups| !groups.is_empty());
+    }
+}
