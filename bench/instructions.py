@@ -26,7 +26,11 @@ BUDGETS = {
     "etcd-4-cores": 25_000,
     "one-record": 193_000,
     "subscribers": 31_000,
+    "group": 60_000,
+    "group-backlog": 60_000,
 }
+# The most that a poll may cost behind a backlog, as a multiple of one at the end of the log.
+BACKLOG_FACTOR = 1.3
 # The functions `step_*` of src/sim/profile, in the order of a record's path.
 STEPS = [
     "ingress_forwards",
@@ -38,6 +42,7 @@ STEPS = [
     "ingress_acknowledges",
     "other",
 ]
+GROUP_STEPS = ["group_polls", "group_acks"]
 STEP_FUNCTION = re.compile(r"fn=felix_uring_sim::profile::step_(\w+)")
 
 
@@ -51,6 +56,10 @@ def inclusive_costs(profile: Path) -> Counter[str]:
         elif step and line[:1].isdigit() and " " in line:
             costs[step[1]] += int(line.split()[1])
     return costs
+
+
+def steps_of(scene: str) -> list[str]:
+    return GROUP_STEPS if scene.startswith("group") else STEPS
 
 
 def count(sim: Path, scene: str, directory: Path) -> dict[str, float]:
@@ -72,13 +81,22 @@ def count(sim: Path, scene: str, directory: Path) -> dict[str, float]:
         sys.exit(f"the scene {scene} fails:\n{ran.stderr}")
     records = json.loads(ran.stdout)["records"]
     costs = inclusive_costs(profile)
-    if missing := [step for step in STEPS[:-1] if not costs[step]]:
+    if missing := [step for step in steps_of(scene) if step != "other" and not costs[step]]:
         sys.exit(f"the profile of {scene} has no step {missing[0]}; {sim} must keep its symbols")
-    return {step: costs[step] / records for step in STEPS}
+    return {step: costs[step] / records for step in steps_of(scene)}
 
 
 def print_row(title: str, cells: list[str]) -> None:
     print(f"{title:<22}" + "".join(f"{cell:>14}" for cell in cells))
+
+
+def print_table(counts: dict[str, dict[str, float]]) -> None:
+    """Prints scenes that have the same steps."""
+    print_row("", list(counts))
+    for step in next(iter(counts.values())):
+        print_row(step.replace("_", " "), [f"{steps[step]:,.0f}" for steps in counts.values()])
+    print_row("sum", [f"{sum(steps.values()):,.0f}" for steps in counts.values()])
+    print_row("budget", [f"{BUDGETS[scene]:,}" for scene in counts])
 
 
 def main() -> int:
@@ -102,18 +120,20 @@ def main() -> int:
 
     with tempfile.TemporaryDirectory() as temporary, ThreadPoolExecutor(os.cpu_count()) as pool:
         directory = options.keep or Path(temporary)
-        counts = list(pool.map(lambda scene: count(options.sim.resolve(), scene, directory), scenes))
-    sums = [sum(steps.values()) for steps in counts]
+        counted = pool.map(lambda scene: count(options.sim.resolve(), scene, directory), scenes)
+        counts = dict(zip(scenes, counted, strict=True))
 
-    print_row("", scenes)
-    for step in STEPS:
-        print_row(step.replace("_", " "), [f"{steps[step]:,.0f}" for steps in counts])
-    print_row("sum", [f"{total:,.0f}" for total in sums])
+    for steps in (STEPS, GROUP_STEPS):
+        if table := {scene: costs for scene, costs in counts.items() if steps_of(scene) == steps}:
+            print_table(table)
     if platform.machine() != "x86_64":
         print("BUDGETS NOT CHECKED: they are for x86-64")
         return 0
-    print_row("budget", [f"{BUDGETS[scene]:,}" for scene in scenes])
-    exceeded = [scene for scene, total in zip(scenes, sums, strict=True) if total > BUDGETS[scene]]
+    exceeded = [scene for scene, costs in counts.items() if sum(costs.values()) > BUDGETS[scene]]
+    if {"group", "group-backlog"} <= counts.keys():
+        factor = counts["group-backlog"]["group_polls"] / counts["group"]["group_polls"]
+        if factor > BACKLOG_FACTOR:
+            exceeded.append(f"a poll behind a backlog, which costs {factor:.2f} times one at the end")
     if exceeded:
         print(f"over budget: {', '.join(exceeded)}; compare the steps with those of the commit before")
     return int(bool(exceeded))

@@ -20,7 +20,7 @@ use crate::core::{auth_frame, publish_batch, scoped};
 use crate::random::Choices;
 use crate::workload::{mint_for, unmarked_record};
 
-const RECORD_BYTES: usize = 100;
+pub(super) const RECORD_BYTES: usize = 100;
 
 #[derive(Debug, Default)]
 struct Counts {
@@ -44,7 +44,7 @@ impl std::fmt::Debug for Clients {
     }
 }
 
-fn authenticate(subject: &str) -> Bytes {
+pub(super) fn authenticate(subject: &str) -> Bytes {
     let stream = shard_id(ShardKind::Stream, 0);
     let tenant = stream.tenant.as_str();
     auth_frame(

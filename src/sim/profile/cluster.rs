@@ -72,7 +72,8 @@ struct Broker {
 }
 
 impl Broker {
-    fn start(node: usize, cores: usize, catalog: &Arc<Catalog>, clock: &Clock) -> Self {
+    fn start(node: usize, scene: &Scene, catalog: &Arc<Catalog>, clock: &Clock) -> Self {
+        let cores = scene.cores;
         let id = catalog.nodes()[node].node_id.clone();
         let settings = Arc::new(default_settings(id.clone(), cores));
         let state = SharedState::new(NodeInfo::default(), MetricsHub::new(Vec::new()));
@@ -96,7 +97,7 @@ impl Broker {
                 choices: Choices::new(node as u64, index.into()),
             };
             let device = Rc::default();
-            let disk = ProfileDisk::new(index, Rc::clone(&device), Rc::clone(clock));
+            let disk = ProfileDisk::new(index, scene, Rc::clone(&device), Rc::clone(clock));
             let mut event_loop =
                 EventLoop::new(setup, host.clone(), host.clone(), disk, host.clone());
             event_loop.start();
@@ -164,7 +165,7 @@ impl Cluster {
         let clock = Clock::default();
         let start = |node| {
             let stored = members.as_ref().map(|members| members.catalog(node));
-            Broker::start(node, scene.cores, stored.as_ref().unwrap_or(&file), &clock)
+            Broker::start(node, scene, stored.as_ref().unwrap_or(&file), &clock)
         };
         let mut cluster = Self {
             brokers: (0..BROKERS).map(start).collect(),
@@ -210,6 +211,12 @@ impl Cluster {
     pub(super) fn send(&mut self, to: End, stream: StreamId, bytes: &Bytes) {
         let written = self.to_brokers.entry((to, stream)).or_default();
         written.extend_from_slice(bytes);
+    }
+
+    /// Ends a client's side of a stream, of which the broker has read everything.
+    pub(super) fn finish(&mut self, to: End, stream: StreamId) {
+        let mut io = self.brokers[to.node].cores[to.core].host.io.borrow_mut();
+        io.finish(to.conn, stream);
     }
 
     pub(super) fn step(&mut self, input: Input, turn: Turn) {

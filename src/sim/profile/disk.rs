@@ -14,6 +14,7 @@ use storage_uring::{
 };
 
 use super::host::Clock;
+use super::Scene;
 use crate::disk::delegate::{common_storage_methods, to_machine};
 
 /// The writes that the commit machine has started.
@@ -48,8 +49,12 @@ pub(super) struct ProfileDisk {
 }
 
 impl ProfileDisk {
-    pub(super) fn new(core: u16, device: Rc<RefCell<Device>>, clock: Clock) -> Self {
-        let defaults = StorageConfig::new("", core, 0);
+    pub(super) fn new(core: u16, scene: &Scene, device: Rc<RefCell<Device>>, clock: Clock) -> Self {
+        let mut defaults = StorageConfig::new("", core, 0);
+        if scene.group_backlog.is_some() {
+            // There is no device from which a backlog could be read.
+            defaults.recent_bytes = 128 << 20;
+        }
         let machine = CommitMachine::new(MachineConfig {
             uuid: [1; 16],
             core,

@@ -49,6 +49,8 @@ pub(super) struct Io {
 struct Connection {
     /// The unread pieces of each bidirectional stream.
     streams: Vec<VecDeque<Bytes>>,
+    /// The streams below this index have ended.
+    finished: u64,
     event_streams: u64,
     pings: u64,
 }
@@ -97,6 +99,12 @@ impl Io {
         while !bytes.is_empty() {
             streams[index].push_back(bytes.split_to(bytes.len().min(PACKET_BYTES)));
         }
+        self.events.push_back(PumpEvent::Readable { conn, stream });
+    }
+
+    /// Streams must end in the order in which they were opened.
+    pub(super) fn finish(&mut self, conn: ConnId, stream: StreamId) {
+        self.connection(conn).finished = stream.index() + 1;
         self.events.push_back(PumpEvent::Readable { conn, stream });
     }
 
@@ -239,6 +247,9 @@ impl Network for ProfileHost {
             if read_bytes >= max_bytes {
                 return ReadEnd::Limit;
             }
+        }
+        if stream.index() < io.connection(conn).finished {
+            return ReadEnd::Finished;
         }
         ReadEnd::Blocked
     }

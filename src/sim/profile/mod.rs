@@ -3,12 +3,14 @@
 //! Three brokers run with the limits of a real broker, and without checkers. Clients of broker 0 publish keyed single
 //! records at `quorum` to a stream whose shards the other two lead. The records travel in *rounds*: all of a round take
 //! one [`Step`] before any takes the next, so the instructions of a turn belong to one step whatever the compiler inlines.
+//! The scenes of [`workers`] count a consumer group instead.
 
 mod clients;
 mod cluster;
 mod disk;
 mod host;
 mod members;
+mod workers;
 
 use std::hint::black_box;
 
@@ -33,6 +35,8 @@ struct Scene {
     in_flight: usize,
     rounds: usize,
     has_subscribers: bool,
+    /// For the scene of a consumer group: how many records of each shard it is behind.
+    group_backlog: Option<usize>,
 }
 
 const FILE: Scene = Scene {
@@ -43,6 +47,7 @@ const FILE: Scene = Scene {
     in_flight: 64,
     rounds: 8,
     has_subscribers: false,
+    group_backlog: None,
 };
 
 const ETCD: Scene = Scene {
@@ -50,7 +55,14 @@ const ETCD: Scene = Scene {
     ..FILE
 };
 
-const SCENES: [(&str, Scene); 6] = [
+const GROUP: Scene = Scene {
+    shards: 32,
+    rounds: 4,
+    group_backlog: Some(0),
+    ..ETCD
+};
+
+const SCENES: [(&str, Scene); 8] = [
     ("file", FILE),
     ("etcd", ETCD),
     ("file-4-cores", Scene { cores: 4, ..FILE }),
@@ -69,6 +81,15 @@ const SCENES: [(&str, Scene); 6] = [
         Scene {
             has_subscribers: true,
             ..ETCD
+        },
+    ),
+    ("group", GROUP),
+    (
+        "group-backlog",
+        Scene {
+            // Over 1 MiB a shard, and yet all in memory.
+            group_backlog: Some(11_000),
+            ..GROUP
         },
     ),
 ];
@@ -97,7 +118,9 @@ counted_turns!(
     step_followers_answer,
     step_leader_commits,
     step_ingress_acknowledges,
-    step_other
+    step_other,
+    step_group_polls,
+    step_group_acks
 );
 
 /// What arrives at the brokers at the start of a step.
@@ -136,6 +159,9 @@ pub fn run_profile(name: &str) -> Option<u64> {
 }
 
 fn run(scene: &Scene) -> u64 {
+    if let Some(backlog) = scene.group_backlog {
+        return workers::run(scene, backlog);
+    }
     let mut cluster = Cluster::start(scene);
     let mut clients = Clients::connect(scene, &mut cluster);
     finish_round(&mut cluster, &mut clients, EventLoop::turn);
@@ -178,8 +204,11 @@ mod tests {
                 rounds: 2,
                 ..scene
             };
-            let published = small.rounds * small.connections * small.in_flight;
-            assert_eq!(run(&small), published as u64, "{name}");
+            let of_round = match small.group_backlog {
+                Some(_) => small.shards as usize * workers::POLL_RECORDS,
+                None => small.connections * small.in_flight,
+            };
+            assert_eq!(run(&small), (small.rounds * of_round) as u64, "{name}");
         }
     }
 }
