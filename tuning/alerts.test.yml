@@ -12,6 +12,7 @@ tests:
       - {series: 'felix_cluster_problems{cause="no_majority"}', values: 0x10 1x9}
       - {series: 'felix_cluster_problems{cause="disk_full"}', values: 0x10 1x9}
       - {series: 'felix_group_lag_records', values: 0x10 200000x9}
+      - {series: 'felix_group_dead_letter_records', values: 0x10 1x9}
       - {series: 'felix_shards_without_quorum', values: 0x10 1x9}
       - {series: 'felix_shards_under_replicated', values: 0x10 1x9}
       - {series: 'felix_replicated_shards_led', values: 0x10 1x9}
@@ -39,7 +40,7 @@ tests:
       - {expr: ALERTS, eval_time: 10m, exp_samples: []}
       - expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
         eval_time: 17m
-        exp_samples: [{labels: "{}", value: 28}]
+        exp_samples: [{labels: "{}", value: 29}]
   - name: a lag that grows fires, and one that shrinks does not
     interval: 1m
     input_series:

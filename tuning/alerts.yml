@@ -43,6 +43,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The lag of a consumer group keeps growing, so its consumers have stopped or are too few.
+      - alert: FelixGroupDeadLetters
+        expr: felix_group_dead_letter_records > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: A consumer group has given up on records; see "Bringing back dead letters" in the runbooks.
       - alert: FelixShardsWithoutQuorum
         expr: felix_shards_without_quorum > 0
         for: 15s

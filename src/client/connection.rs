@@ -18,6 +18,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{Mutex, Semaphore};
 
 use crate::login::Login;
+use crate::pipeline::Pipelines;
 use crate::{endpoint_for, Attempt, Fault};
 
 const KEEP_ALIVES_IN_A_TIMEOUT: u32 = 6;
@@ -106,6 +107,7 @@ impl Dialler {
         Ok(Connection {
             quic,
             login: Arc::clone(&self.login),
+            pipelines: Pipelines::default(),
             calls: Semaphore::new(CALLS),
             idle: RefCell::default(),
             subscribes: Semaphore::new(SUBSCRIBES as usize),
@@ -119,7 +121,8 @@ impl Dialler {
 
 pub struct Connection {
     pub quic: quinn::Connection,
-    login: Arc<Login>,
+    pub(crate) login: Arc<Login>,
+    pub(crate) pipelines: Pipelines,
     calls: Semaphore,
     idle: RefCell<Vec<Stream>>,
     /// A permit is held from a subscribe request until its event stream has arrived.
@@ -273,8 +276,8 @@ impl Connection {
 }
 
 pub struct Stream {
-    send: SendStream,
-    token_serial: u64,
+    pub(crate) send: SendStream,
+    pub(crate) token_serial: u64,
     pub answers: Frames,
 }
 

@@ -13,6 +13,7 @@ mod connection;
 mod fault;
 mod login;
 mod offsets;
+mod pipeline;
 mod socket;
 
 pub use client::{encode, Client, Outage};

@@ -268,11 +268,40 @@ def empty_full_cluster(blocks):
     publisher.verify()
 
 
+def bring_back_dead_letters(blocks):
+    find, read, redrive, discard = blocks
+    set_up_cluster()
+    group = (*EVENTS, 0, "billing")
+    with connect() as client:
+
+        def poll():
+            return {bytes(it.payload): it.offset for it in client.group_poll(*group, max_records=9, wait=5)}
+
+        def bury(payload):
+            client.publish(*EVENTS, payload)
+            offset = poll()[payload]
+            for _ in range(4):
+                client.group_nack(*group, offset)
+                assert poll() == {payload: offset}
+            client.group_nack(*group, offset)
+            while not re.search(r"(?m)^billing .* 1$", run_step(find)):
+                time.sleep(0.1)
+            return offset
+
+        bury(b"good job")
+        assert "good job" in run_step(read)
+        run_step(redrive)
+        client.group_ack(*group, poll()[b"good job"])
+        run_step(discard.replace("--offset 17", f"--offset {bury(b'bad job')}"))
+    assert re.search(r"(?m)^billing .* 0$", run_step(find))
+
+
 RUNBOOKS = {
     "add": ("Adding a broker", add_broker),
     "ca": ("Changing the CA", change_ca),
     "etcd": ("etcd with TLS and a password", secure_etcd),
     "full": ("Emptying a full cluster", empty_full_cluster),
+    "letters": ("Bringing back dead letters", bring_back_dead_letters),
 }
 
 

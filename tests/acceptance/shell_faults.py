@@ -38,7 +38,8 @@ def total(c, column, stream=EVENTS):
 
 
 def fill(c, count, stream=EVENTS):
-    """Leaves the numbers up to `count` in the stream, and the group g before them."""
+    """Leaves the numbers up to `count` in the stream, and a new group g before them."""
+    c.run(f"felix-uring group delete {stream} g --yes || true")
     c.run(f"felix-uring trim {stream} --all --yes; felix-uring group seek {stream} g --to latest --yes")
     c.run(f"felix-uring publish {stream} --key-delimiter ,", numbers(1, count))
 
@@ -117,6 +118,98 @@ def long_job(c):
     assert worker.wait(PATIENCE_S) == -signal.SIGTERM and total(c, "in_flight") == total(c, "owed") == 0
     # The lag would also count the checkpoint that follows the trim in `fill`.
     assert c.run(f"felix-uring consume {EVENTS} --group g") == b""
+
+
+def closed_output(c):
+    fill(c, 60)
+    c.run(f"felix-uring consume {EVENTS} --group g --exec 'echo >> runs; sleep 0.02; cat; echo' | head -n 2")
+    assert total(c, "dead_letters") == 0 and len((c.work / "runs").read_bytes()) < 60
+
+
+def shared_pipe(c):
+    fill(c, 0, WIDE)
+    lines = [b"%d,%s" % (number, bytes([97 + number % 26]) * 6000) for number in range(600)]
+    c.run(f"felix-uring publish {WIDE} --key-delimiter ,", b"\n".join(lines))
+    printed = c.run(f"(for _ in 1 2 3; do felix-uring consume {WIDE} --group g & done; wait) | cat")
+    assert sorted(printed.splitlines()) == sorted(lines)
+
+
+def hung_command(c):
+    fill(c, 3)
+    job = f'read -r job; test $job != 2 || sleep {PATIENCE_S}; echo $job'
+    # `run` returns only when `sleep` has closed its output too.
+    printed = c.run(f"felix-uring consume {EVENTS} --group g --exec-timeout 1s --exec '{job}'", status=1)
+    assert printed == b"1\n3\n" and total(c, "dead_letters") == 1
+
+
+def dead_letters(c):
+    def group(command, flags="", **expected):
+        return c.run(f"felix-uring group {command} {WIDE} g {flags}", **expected)
+
+    def listed():
+        return [json.loads(line) for line in group("dead-letters", "--json").splitlines()]
+
+    fill(c, 0)
+    fill(c, 20, WIDE)
+    c.run(f"felix-uring consume {WIDE} --group g --failure-pause 0s --exec 'grep -qv 1.'", status=1)
+    letters = listed()
+    assert sorted(int(letter["payload"]) for letter in letters) == list(range(10, 20))
+    assert json.loads(c.run(f"felix-uring group list {WIDE} --json"))["groups"][0]["dead_letters"] == 10
+    gauge = re.compile(rb"^felix_group_dead_letter_records\S* (\d+)", re.MULTILINE)
+    until(lambda: sum(map(int, gauge.findall(admin(c.facts["nodes"][0], "/metrics")))) == 10, "the gauge")
+
+    discarded, redriven, *rest = letters
+    group("discard", "--offset {offset} --yes".format_map(discarded), status=2, says="needs --shard")
+    group("discard", "--shard {shard} --offset {offset} --yes".format_map(discarded))
+    group("redrive", "--shard {shard} --offset {offset} --yes".format_map(discarded), status=1, says="no dead letter")
+    group("redrive", "--shard {shard} --offset {offset} --yes".format_map(redriven))
+    group("discard", "--all --dry-run")
+    assert listed() == rest
+    group("redrive", "--all --yes")
+    again = c.run(f"felix-uring consume {WIDE} --group g").decode().split()
+    assert sorted(again) == sorted(letter["payload"] for letter in [redriven, *rest]) and not listed()
+    c.run(f"felix-uring group dead-letters {WIDE} misspelt", status=1, says="has no group")
+
+
+def first_process(c):
+    """As in a container without an init."""
+    fill(c, 3)
+    isolate = f"unshare --pid --kill-child --mount-proc {'--map-root-user' if os.getuid() else ''}"
+    worker = c.start(f"exec {isolate} felix-uring consume {EVENTS} --group g --follow --exec '(sleep 0.1 &); cat'")
+    assert worker.stdout.read(3) == b"123"
+
+    def children(pid):
+        return [child for task in Path(f"/proc/{pid}/task").iterdir() for child in (task / "children").read_text().split()]
+
+    [first] = children(worker.pid)
+    until(lambda: not children(first), "the orphans are reaped")
+    os.kill(int(first), signal.SIGTERM)
+    assert worker.wait(PATIENCE_S) == 128 + signal.SIGTERM
+
+
+def idle_workers(c):
+    def requests():
+        counts = re.findall(rb"^felix_group_requests_total\S* (\d+)", admin(c.facts["nodes"][0], "/metrics"), re.MULTILINE)
+        return sum(map(int, counts))
+
+    fill(c, 1, WIDE)
+    before = requests()
+    worker = c.start(f"exec felix-uring consume {WIDE} --group g --follow", bufsize=0)
+    assert worker.stdout.readline() == b"1\n"
+    time.sleep(4)
+    c.run(f"echo 2 | felix-uring publish {WIDE}")
+    assert worker.stdout.readline() == b"2\n"
+    # Each shard is described, perhaps polled, and then waited for.
+    assert requests() - before < 5 * SHARDS
+    stop(worker)
+
+
+def many_groups(c):
+    """More than the 4,096 that a core keeps in memory."""
+    fill(c, 1, WIDE)
+    for run in range(4096 // SHARDS + 2):
+        assert c.run(f"felix-uring consume {WIDE} --group run-{run} --timeout 20s") == b"1\n"
+    assert c.run(f"felix-uring consume {WIDE} --group run-0 --timeout 20s") == b""
 
 
 def interrupted_job(c):
@@ -318,6 +411,7 @@ def outage(c):
 
 PARTS = [dying_readers, stalled_reader, counts, commands, long_job, trimmed_group, wide_group, unread_shards, token_file]
 PARTS += [interrupted_job, wrong_clock, lost_records, outage, backlog, copies, forgotten_publisher]
+PARTS += [closed_output, shared_pipe, hung_command, dead_letters, first_process, idle_workers, many_groups]
 
 if __name__ == "__main__":
     signal.signal(signal.SIGALRM, lambda *_: sys.exit("timed out"))

@@ -13,6 +13,11 @@ JOBS = "stream/t1/default/jobs"
 WORKERS = 8
 
 
+def total(cluster, group, column):
+    shards = json.loads(cluster.run(f"felix-uring group describe {JOBS} {group} --json"))["shards"]
+    return sum(shard[column] for shard in shards)
+
+
 class Crew:
     """The workers of one group. Each job adds its number to a file."""
 
@@ -44,8 +49,7 @@ class Crew:
             self.workers.append(self.start_worker())
 
     def total(self, column):
-        shards = json.loads(self.cluster.run(f"felix-uring group describe {JOBS} {self.group} --json"))["shards"]
-        return sum(shard[column] for shard in shards)
+        return total(self.cluster, self.group, column)
 
     def finish(self):
         """Returns how many jobs were repeated."""
@@ -62,6 +66,31 @@ class Crew:
         return len(done) - jobs
 
 
+def hand_overs(cluster):
+    """Jobs that are running while each broker is drained in turn must not start again."""
+    (cluster.work / "busy").touch()
+    (cluster.work / "started").touch()
+    job = 'read -r job; echo $job >> started; while [ -e busy ]; do sleep 0.2; done'
+    cluster.run(f"felix-uring group seek {JOBS} long --to latest --yes; seq 4 | felix-uring publish {JOBS} --key-delimiter ,")
+    command = f"exec felix-uring consume {JOBS} --group long --follow --exec '{job}'"
+    workers = [cluster.start(command) for _ in range(WORKERS)]
+
+    def started():
+        return sorted((cluster.work / "started").read_bytes().split())
+
+    until(lambda: len(started()) >= 4, "the jobs start")
+    for node in cluster.facts["nodes"]:
+        cluster.run(f"felix-uring cluster drain {node['node_id']} --yes --wait")
+        cluster.run(f"felix-uring cluster undrain {node['node_id']} --yes --wait")
+    (cluster.work / "busy").unlink()
+    until(lambda: total(cluster, "long", "lag") == 0, "every job is acknowledged")
+    for worker in workers:
+        worker.terminate()
+        assert not (warnings := worker.communicate(timeout=PATIENCE_S)[1]), warnings
+    assert started() == [b"1", b"2", b"3", b"4"], started()
+    print("4 jobs ran once through the drain of each broker", flush=True)
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("programs", help="the directory of felix-uring")
@@ -75,6 +104,9 @@ def main():
         cluster.run(f"felix-uring cluster create {JOBS} {shape} --yes --wait")
         cluster.run(f"seq {options.jobs} | felix-uring publish {JOBS} --key-delimiter ,")
         assert Crew(cluster, "healthy", options).finish() == 0
+
+        hand_overs(cluster)
+        cluster.run(f"felix-uring group delete {JOBS} long --yes")
 
         crew = Crew(cluster, "killed", options)
         crew.wait_for(options.jobs // 4)

@@ -2,12 +2,14 @@
 
 use std::ffi::OsString;
 use std::io::Write;
+use std::time::Duration;
 
 use clap::Args;
 
 use super::client::ClientArgs;
 use super::clock::PositionOrAge;
 use super::{reader, stream_name, worker, Name, Result};
+use crate::manage::seconds;
 
 pub(super) const HELP: &str = "Examples:\n  \
     felix-uring consume stream/t1/default/events\n  \
@@ -40,6 +42,12 @@ pub(crate) struct Consume {
     /// Run this shell command for each record, which is its standard input. Status 0 acknowledges the record
     #[arg(long, value_name = "COMMAND", requires = "group", conflicts_with_all = ["from", "last", "until"])]
     pub(super) exec: Option<OsString>,
+    /// End a run of the command that takes longer, and count it as failed [default: no limit]
+    #[arg(long, value_name = "TIME", requires = "exec", value_parser = time_limit)]
+    pub(super) exec_timeout: Option<Duration>,
+    /// The longest pause between runs while the command fails for every record; 0s: never pause [default: 30s]
+    #[arg(long, value_name = "TIME", requires = "exec", value_parser = seconds)]
+    pub(super) failure_pause: Option<u64>,
     /// Stop after N records
     #[arg(long, value_name = "N")]
     pub(super) count: Option<u64>,
@@ -51,6 +59,13 @@ pub(crate) struct Consume {
     pub(super) json: bool,
     #[command(flatten)]
     client: ClientArgs,
+}
+
+fn time_limit(text: &str) -> std::result::Result<Duration, &'static str> {
+    match seconds(text)? {
+        0 => Err("must be at least 1s; leave it out for no limit"),
+        limit => Ok(Duration::from_secs(limit)),
+    }
 }
 
 impl Consume {

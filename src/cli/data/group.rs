@@ -5,7 +5,7 @@ use std::io::Write;
 
 use clap::{Args, Subcommand};
 use felix_uring_client::{request, Client};
-use felix_uring_protocol::wire::client::later::{self, GroupList, GroupPage, ListedGroup};
+use felix_uring_protocol::wire::client::later::{self, CountedGroup, CountedGroupPage, GroupList};
 use felix_uring_protocol::wire::client::messages::{
     GroupDelete, GroupDeleted, GroupDescribe, GroupInfo, GroupPosition, GroupSeek, StartAt,
 };
@@ -14,6 +14,7 @@ use serde_json::{json, Value};
 
 use super::client::{each, lookup_error};
 use super::clock::PositionOrAge;
+use super::letters::{Change, Chosen};
 use super::target::{Consent, Output, Target};
 use super::{CommandError, Result};
 use crate::status::table;
@@ -22,11 +23,14 @@ pub(super) const HELP: &str = "Examples:\n  \
     felix-uring group list stream/t1/default/events\n  \
     felix-uring group describe stream/t1/default/events billing\n  \
     felix-uring group seek stream/t1/default/events billing --to 2026-01-31T12:00:00Z --dry-run\n  \
+    felix-uring group dead-letters stream/t1/default/events billing\n  \
+    felix-uring group redrive stream/t1/default/events billing --all --yes\n  \
+    felix-uring group discard stream/t1/default/events billing --shard 0 --offset 17 --yes\n  \
     felix-uring group delete stream/t1/default/events billing --yes";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Group {
-    /// List the groups of a stream with their lag
+    /// List the groups of a stream with their lag and dead letters
     #[command(after_help = HELP)]
     List(Target),
     /// Show a group's position, lag and dead letters in each shard
@@ -43,6 +47,15 @@ pub(crate) enum Group {
         #[command(flatten)]
         named: Named,
     },
+    /// Print a group's dead letters with their records; with --json, as `consume --json` does
+    #[command(after_help = HELP)]
+    DeadLetters(Named),
+    /// Deliver dead letters again, with all their attempts
+    #[command(after_help = HELP)]
+    Redrive(Chosen),
+    /// Give up dead letters for good
+    #[command(after_help = HELP)]
+    Discard(Chosen),
     /// Forget a group's position and dead letters
     #[command(after_help = HELP)]
     Delete {
@@ -57,34 +70,40 @@ pub(crate) enum Group {
 pub(crate) struct Named {
     /// The group's name
     #[arg(index = 2)]
-    group: String,
+    pub(super) group: String,
     #[command(flatten)]
-    target: Target,
+    pub(super) target: Target,
 }
 
 impl Group {
     pub(super) async fn run(&self, out: &mut dyn Write) -> Result<()> {
-        let (Self::List(target)
-        | Self::Describe(Named { target, .. })
-        | Self::Seek {
-            named: Named { target, .. },
-            ..
-        }
-        | Self::Delete {
-            named: Named { target, .. },
-            ..
-        }) = self;
-        target
-            .run(out, async |client| match self {
-                Self::List(_) => list(client, target.shard).await,
-                Self::Describe(named) => {
+        match self {
+            Self::List(target) => {
+                let list = async |client: &Client| list(client, target.shard).await;
+                target.run(out, list).await
+            }
+            Self::Describe(named) => {
+                let describe = async |client: &Client| {
                     let rows = named.rows(client).await?;
                     Ok((json!({ "shards": rows }), table(&COLUMNS, &rows)))
-                }
-                Self::Seek { to, consent, named } => named.seek(client, *to, consent).await,
-                Self::Delete { consent, named } => named.delete(client, consent).await,
-            })
-            .await
+                };
+                named.target.run(out, describe).await
+            }
+            Self::Seek { to, consent, named } => {
+                let seek = async |client: &Client| named.seek(client, *to, consent).await;
+                named.target.run(out, seek).await
+            }
+            Self::DeadLetters(named) => {
+                let print = async |client: &Client| named.print_letters(client, out).await;
+                named.target.connect(print).await
+            }
+            Self::Redrive(chosen) => chosen.run(Change::Redrive, out).await,
+            Self::Discard(chosen) => chosen.run(Change::Discard, out).await,
+            Self::Delete { consent, named } => {
+                let delete = async |client: &Client| named.delete(client, consent).await;
+                named.target.run(out, delete).await
+            }
+        }
     }
 }
 
@@ -111,7 +130,7 @@ pub(super) async fn describe(client: &Client, shard: u32, group: &str) -> Result
     client.call(shard, &request).await.map_err(lookup_error)
 }
 
-pub(super) async fn groups_of(client: &Client, shard: u32) -> Result<Vec<ListedGroup>> {
+pub(super) async fn groups_of(client: &Client, shard: u32) -> Result<Vec<CountedGroup>> {
     let (mut groups, mut next) = (Vec::new(), Some(String::new()));
     while let Some(after) = next {
         let request = request!(
@@ -123,7 +142,7 @@ pub(super) async fn groups_of(client: &Client, shard: u32) -> Result<Vec<ListedG
                 request_id: 0
             }
         );
-        let page: GroupPage = client
+        let page: CountedGroupPage = client
             .call(shard, &later::wrap(GroupList::TYPE, &request))
             .await?;
         groups.extend(page.groups);
@@ -149,6 +168,9 @@ async fn unread_lag(client: &Client, shard: u32, group: &str) -> Result<u64> {
 struct Total {
     shards: u32,
     lag: u64,
+    dead_letters: u64,
+    /// A broker of an earlier release has not counted its dead letters.
+    is_uncounted: bool,
     /// The sum of [`unread_lag`] of those shards.
     unread_lag: u64,
 }
@@ -171,18 +193,21 @@ async fn list(client: &Client, shard: Option<u32>) -> Result<Output> {
             let total = totals.entry(listed.group).or_default();
             total.shards += 1;
             total.lag += listed.lag;
+            total.dead_letters += listed.dead_letters.unwrap_or(0);
+            total.is_uncounted |= listed.dead_letters.is_none();
             total.unread_lag += unread_lag;
         }
     }
     let whole_stream: u64 = unread_lags.iter().sum();
     let row = |(group, total): (String, Total)| {
         let lag = total.lag + (whole_stream - total.unread_lag);
-        json!({ "group": group, "shards": total.shards, "lag": lag })
+        let dead_letters = (!total.is_uncounted).then_some(total.dead_letters);
+        json!({ "group": group, "shards": total.shards, "lag": lag, "dead_letters": dead_letters })
     };
     let rows = Vec::from_iter(totals.into_iter().map(row));
     Ok((
         json!({ "groups": rows }),
-        table(&["group", "shards", "lag"], &rows),
+        table(&["group", "shards", "lag", "dead_letters"], &rows),
     ))
 }
 
@@ -213,11 +238,26 @@ impl Named {
         .await?;
         match rows.iter().any(|it| it.0) {
             true => Ok(rows.into_iter().map(|it| it.1).collect()),
-            false => Err(CommandError::failed(format!(
-                "{} has no group {:?}; see `felix-uring group list`",
-                client.name, self.group
-            ))),
+            false => Err(self.unknown()),
         }
+    }
+
+    /// Fails unless some shard lists the group.
+    pub(super) async fn check_exists(&self, client: &Client) -> Result<()> {
+        let lists = each(client.shards(None)?, async |shard| {
+            groups_of(client, shard).await
+        })
+        .await?;
+        let mut listed = lists.iter().flatten();
+        let exists = listed.any(|listed| listed.group == self.group);
+        exists.then_some(()).ok_or_else(|| self.unknown())
+    }
+
+    fn unknown(&self) -> CommandError {
+        CommandError::failed(format!(
+            "{} has no group {:?}; see `felix-uring group list`",
+            self.target.name, self.group
+        ))
     }
 
     async fn seek(&self, client: &Client, to: PositionOrAge, consent: &Consent) -> Result<Output> {
@@ -288,7 +328,7 @@ impl Named {
             .await
     }
 
-    fn change(&self, verb: &str) -> String {
+    pub(super) fn change(&self, verb: &str) -> String {
         format!("{verb} the group {:?} of {}", self.group, self.target.name)
     }
 }

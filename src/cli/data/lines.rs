@@ -10,7 +10,7 @@ use felix_uring_protocol::limits::MAX_RECORD_BYTES;
 use felix_uring_protocol::wire::internal::Payloads;
 use felix_uring_protocol::wire::routing::{shard_for_key, Routing};
 
-use super::print::parse_json;
+use super::print::{parse_json, Destination};
 
 /// The most that one read takes, and so about the size of a batch.
 pub(super) const READ_BYTES: usize = 256 << 10;
@@ -41,8 +41,7 @@ impl Keys {
 /// The record in one line.
 struct Line<'a> {
     payload: Cow<'a, [u8]>,
-    /// The shard that a line of JSON names.
-    shard: u32,
+    destination: Destination,
 }
 
 pub(super) struct Batch {
@@ -86,8 +85,18 @@ pub(super) fn read_whole(input: impl Read) -> Result<Vec<u8>, String> {
 }
 
 impl Splitter {
-    /// The batches of the next lines, without waiting for more than one; none at the end of the input.
+    /// The batches of the next records, without waiting for more than one; none at the end of the input.
     pub(super) fn read(&mut self, input: &mut impl BufRead) -> Result<Vec<Batch>, String> {
+        loop {
+            let before = self.lines_done;
+            let batches = self.read_lines(input)?;
+            if !batches.is_empty() || self.lines_done == before {
+                return Ok(batches);
+            }
+        }
+    }
+
+    fn read_lines(&mut self, input: &mut impl BufRead) -> Result<Vec<Batch>, String> {
         let number = self.lines_done + 1;
         let unreadable = |error| format!("line {number} cannot be read: {error}");
         let longest = if self.is_json {
@@ -144,32 +153,38 @@ impl Splitter {
         self.sort(&[self.decode(line)?])
     }
 
-    /// An error names the first line that is not sorted yet.
-    fn decode<'a>(&self, line: &'a [u8]) -> Result<Line<'a>, String> {
+    /// `None` for a blank line of JSON. An error names the first line that is not sorted yet.
+    fn decode<'a>(&self, line: &'a [u8]) -> Result<Option<Line<'a>>, String> {
         if !self.is_json {
-            return Ok(Line {
+            return Ok(Some(Line {
                 payload: line.into(),
-                shard: 0,
-            });
+                destination: Destination::Shard(0),
+            }));
         }
         let number = self.lines_done + 1;
-        let (shard, payload) = parse_json(line)
+        let parsed = parse_json(line)
             .map_err(|why| format!("line {number} is not a record of `consume --json`: {why}"))?;
+        let Some((destination, payload)) = parsed else {
+            return Ok(None);
+        };
         if payload.len() > MAX_RECORD_BYTES as usize {
             return Err(format!(
                 "line {number} is longer than the {MAX_RECORD_BYTES} bytes of a record"
             ));
         }
-        Ok(Line {
+        Ok(Some(Line {
             payload: payload.into(),
-            shard,
-        })
+            destination,
+        }))
     }
 
     fn key_of<'a>(&'a self, record: &'a Line) -> Option<&'a [u8]> {
         let line = &*record.payload;
         match &self.keys {
-            Keys::OfShards(keys) => Some(&keys[record.shard as usize % keys.len()]),
+            Keys::OfShards(keys) => Some(match &record.destination {
+                Destination::Shard(shard) => &keys[*shard as usize % keys.len()],
+                Destination::Key(key) => key,
+            }),
             Keys::Fixed(key) => key.as_deref(),
             Keys::Before(delimiter) => Some(
                 match line.windows(delimiter.len()).position(|it| it == delimiter) {
@@ -180,9 +195,10 @@ impl Splitter {
         }
     }
 
-    fn sort(&mut self, records: &[Line]) -> Result<Vec<Batch>, String> {
+    fn sort(&mut self, records: &[Option<Line>]) -> Result<Vec<Batch>, String> {
         let mut by_shard = BTreeMap::new();
         for (number, record) in (self.lines_done + 1..).zip(records) {
+            let Some(record) = record else { continue };
             let key = self.key_of(record);
             if key.is_some_and(|it| it.len() > MAX_KEY_BYTES) {
                 return Err(format!(
@@ -218,6 +234,61 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    /// The number, shard and payload of each record in JSON lines, of which a read gets `capacity` bytes.
+    fn read_json(text: &str, capacity: usize) -> Result<Vec<(u64, u32, String)>, String> {
+        let (shards, routing) = (4, Routing::Modulo);
+        let mut splitter = Splitter {
+            keys: Keys::of_shards(shards, routing),
+            is_json: true,
+            shards,
+            routing,
+            lines_done: 0,
+        };
+        let mut input = std::io::BufReader::with_capacity(capacity, text.as_bytes());
+        let mut found = Vec::new();
+        while let batches @ [_, ..] = &splitter.read(&mut input)?[..] {
+            for batch in batches {
+                let numbers = batch.lines.iter().cloned().flatten();
+                let payloads = batch.payloads.iter().map(String::from_utf8_lossy);
+                found.extend(
+                    numbers
+                        .zip(payloads)
+                        .map(|(n, it)| (n, batch.shard, it.into())),
+                );
+            }
+        }
+        found.sort();
+        Ok(found)
+    }
+
+    #[test]
+    fn json_lines_may_be_blank_or_have_a_byte_order_mark() {
+        let text = "\u{feff}{\"payload\":\"a\"}\r\n\r\n \n\u{feff}{\"payload\":\"b\"}\n\n";
+        for capacity in [1, 7, 1000] {
+            let expected = vec![(1, 0, "a".into()), (4, 0, "b".into())];
+            assert_eq!(read_json(text, capacity), Ok(expected));
+            let error = read_json("\n\n[\n", capacity).unwrap_err();
+            assert!(error.starts_with("line 3 is not a record"), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_dump_of_another_tool_keeps_its_keys_or_partitions() {
+        let shard_of = |line: &str| read_json(line, 1000).map(|found| found[0].1);
+        let of_key = |key: &str| Ok(shard_for_key(Some(key.as_bytes()), 4, Routing::Modulo));
+        for key in ["ann", "bob", "cy", "7"] {
+            let line = format!(r#"{{"partition":2,"key":"{key}","payload":""}}"#);
+            assert_eq!(shard_of(&line), of_key(key));
+        }
+        assert_eq!(shard_of(r#"{"key":7,"payload":""}"#), of_key("7"));
+        assert_eq!(
+            shard_of(r#"{"partition":6,"key":null,"payload":""}"#),
+            Ok(2)
+        );
+        assert_eq!(shard_of(r#"{"shard":3,"key":"ann","payload":""}"#), Ok(3));
+        assert!(shard_of(r#"{"key":{"id":1},"payload":""}"#).is_err());
+    }
 
     proptest! {
         #[test]

@@ -5,6 +5,7 @@ mod client;
 mod clock;
 mod consume;
 mod group;
+mod letters;
 mod lines;
 mod position;
 mod print;
@@ -35,7 +36,7 @@ pub(super) enum Command {
     /// Print the records of a stream
     #[command(after_help = consume::HELP)]
     Consume(consume::Consume),
-    /// List, describe, move and delete consumer groups
+    /// List, describe, move and delete consumer groups, and handle their dead letters
     #[command(subcommand, after_help = group::HELP)]
     Group(group::Group),
     /// Read and write the keys of a cache
@@ -47,6 +48,7 @@ pub(super) enum Command {
 }
 
 pub(super) fn run(command: &Command, out: &mut dyn Write) -> Result<Exit> {
+    signals::end_first_process()?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()

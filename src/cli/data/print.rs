@@ -6,6 +6,7 @@ use bytes::Bytes;
 use felix_uring_protocol::wire::client::Blob;
 use felix_uring_server::logging::one_line;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use time::macros::format_description;
 use time::OffsetDateTime;
 
@@ -34,22 +35,43 @@ struct JsonRecord<'a> {
     payload_base64: Option<Blob>,
 }
 
-/// What `publish` reads of a [`JsonRecord`].
+/// What `publish` reads of a [`JsonRecord`], or of another tool's dump.
 #[derive(Deserialize)]
 struct JsonInput {
-    #[serde(default)]
-    shard: u32,
+    shard: Option<u32>,
+    key: Option<Value>,
+    partition: Option<u32>,
     payload: Option<String>,
     payload_base64: Option<Blob>,
 }
 
-/// The shard and the payload of a line in [`Format::Json`].
-pub(super) fn parse_json(line: &[u8]) -> Result<(u32, Vec<u8>), String> {
+/// Where a line of JSON wants its record.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Destination {
+    Shard(u32),
+    Key(Vec<u8>),
+}
+
+/// The destination and the payload of a line in [`Format::Json`]; `None` for a blank line.
+pub(super) fn parse_json(line: &[u8]) -> Result<Option<(Destination, Vec<u8>)>, String> {
+    // Each of several concatenated files may begin with a byte-order mark.
+    let line = line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(line);
+    if line.trim_ascii().is_empty() {
+        return Ok(None);
+    }
     let input: JsonInput = serde_json::from_slice(line)
         .map_err(|error| error.to_string().replace("at line 1 ", "at "))?;
+    // A key goes before a partition, so that the record joins those that are published with its key later.
+    let destination = match (input.shard, input.key) {
+        (Some(shard), _) => Destination::Shard(shard),
+        (None, Some(Value::String(key))) => Destination::Key(key.into()),
+        (None, Some(Value::Number(key))) => Destination::Key(key.to_string().into()),
+        (None, Some(_)) => return Err("its key is neither text nor a number".into()),
+        (None, None) => Destination::Shard(input.partition.unwrap_or(0)),
+    };
     match (input.payload, input.payload_base64) {
-        (Some(text), None) => Ok((input.shard, text.into())),
-        (None, Some(Blob(bytes))) => Ok((input.shard, bytes.into())),
+        (Some(text), None) => Ok(Some((destination, text.into()))),
+        (None, Some(Blob(bytes))) => Ok(Some((destination, bytes.into()))),
         _ => Err("it needs either payload or payload_base64".into()),
     }
 }

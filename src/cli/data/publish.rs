@@ -50,7 +50,7 @@ pub(crate) struct Publish {
     /// Each line's key is what stands before this text (\t is a tab), or else the whole line. The record keeps it
     #[arg(long, value_name = "TEXT", conflicts_with_all = ["key", "file"], value_parser = NonEmptyStringValueParser::new())]
     key_delimiter: Option<String>,
-    /// Read lines as `consume --json` prints them. Without a key, each record keeps its shard
+    /// Read lines as `consume --json` prints them. Without a key flag, each record goes by its shard, key or partition
     #[arg(long, conflicts_with = "file")]
     from_json: bool,
     /// Print the result as one JSON object
@@ -103,25 +103,28 @@ impl Publish {
                 let _ = stop.try_send(fault.into());
             }
         };
-        let mut lines = 0;
+        let mut taken = Taken::default();
         let (fed, _) = join(
-            feed(input, queues, &room, &mut stops, &mut lines),
+            feed(input, queues, &room, &mut stops, &mut taken),
             join_all(producers.iter_mut().map(produce)),
         )
         .await;
-        let unread_from = fed.is_err().then_some(lines + 1);
+        let unread_from = fed.is_err().then_some(taken.last_line + 1);
         let (mut unknown, mut unpublished) = (Vec::new(), Vec::new());
         for producer in producers {
             producer.add_leftovers(&mut unknown, &mut unpublished);
         }
         let report = Report {
-            lines,
+            records: taken.records,
             unknown: merged(unknown),
             unpublished: merged(unpublished),
             unread_from,
         };
         // A signal that came after the last line has stopped nothing.
-        let late = stops.try_recv().ok().filter(|_| report.published() < lines);
+        let late = stops
+            .try_recv()
+            .ok()
+            .filter(|_| report.published() < taken.records);
         let printed = match self.json {
             true => writeln!(out, "{}", report.json()),
             false => writeln!(
@@ -185,13 +188,20 @@ impl Publish {
     }
 }
 
-/// Hands the input to the producers, and counts its `lines`. Fails if it stops before the end.
+/// What the producers were given. Blank lines of JSON are no records.
+#[derive(Default)]
+struct Taken {
+    records: u64,
+    last_line: u64,
+}
+
+/// Hands the input to the producers. Fails if it stops before the end.
 async fn feed<'a>(
     mut input: Input,
     queues: Vec<mpsc::UnboundedSender<Queued<'a>>>,
     room: &'a Semaphore,
     stops: &mut mpsc::Receiver<CommandError>,
-    lines: &mut u64,
+    taken: &mut Taken,
 ) -> Result<()> {
     loop {
         let read = tokio::select! {
@@ -207,7 +217,9 @@ async fn feed<'a>(
                 + size_of_val(&batch.lines[..])
                 + 2 * size_of::<Queued>();
             let permit = room.acquire_many(bytes.min(QUEUED_BYTES) as u32).await.ok();
-            *lines += batch.payloads.len() as u64;
+            taken.records += batch.payloads.len() as u64;
+            let last_line = batch.lines.last().map_or(0, |lines| lines.end - 1);
+            taken.last_line = taken.last_line.max(last_line);
             queues[batch.shard as usize]
                 .send((batch, permit))
                 .map_err(CommandError::failed)?;
@@ -226,9 +238,9 @@ fn records(count: u64) -> String {
     format!("{count} record{}", if count == 1 { "" } else { "s" })
 }
 
-/// What became of the first `lines` lines. Those in neither list are durable.
+/// What became of the records that were read. Those whose lines are in neither list are durable.
 struct Report {
-    lines: u64,
+    records: u64,
     unknown: Vec<Range<u64>>,
     unpublished: Vec<Range<u64>>,
     unread_from: Option<u64>,
@@ -236,7 +248,7 @@ struct Report {
 
 impl Report {
     fn published(&self) -> u64 {
-        self.lines
+        self.records
             - self
                 .unknown
                 .iter()

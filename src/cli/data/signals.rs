@@ -1,5 +1,7 @@
 //! SIGINT and SIGTERM, for commands that have something to finish.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use signal_hook::iterator::Signals;
@@ -9,9 +11,35 @@ use super::{CommandError, Result};
 /// Signals this close together count as one: `timeout` signals a process, and then its group.
 const SAME_REQUEST: Duration = Duration::from_millis(200);
 
+const SIGNALS: [i32; 2] = [libc::SIGINT, libc::SIGTERM];
+
+/// True until the command handles the signals itself.
+static IS_UNHANDLED: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(true.into()));
+
+/// The kernel does not let a signal end the first process of a container, which has to exit by itself.
+fn is_first_process() -> bool {
+    std::process::id() == 1
+}
+
+/// What a shell reports for a process that `signal` has ended.
+fn status_of(signal: i32) -> i32 {
+    128 + signal
+}
+
+/// Makes the signals end the first process of a container like any other, until [`on_first`] is called.
+pub fn end_first_process() -> Result<()> {
+    for signal in SIGNALS.into_iter().filter(|_| is_first_process()) {
+        let condition = Arc::clone(&IS_UNHANDLED);
+        signal_hook::flag::register_conditional_shutdown(signal, status_of(signal), condition)
+            .map_err(CommandError::failed)?;
+    }
+    Ok(())
+}
+
 /// Calls `stop` with the first signal. The second one ends the process.
 pub fn on_first(stop: impl FnOnce(i32) + Send + 'static) -> Result<()> {
-    let mut signals = Signals::new([libc::SIGINT, libc::SIGTERM]).map_err(CommandError::failed)?;
+    let mut signals = Signals::new(SIGNALS).map_err(CommandError::failed)?;
+    IS_UNHANDLED.store(false, Ordering::SeqCst);
     let watch = move || {
         if let Some(first) = signals.forever().next() {
             stop(first);
@@ -30,6 +58,9 @@ pub fn on_first(stop: impl FnOnce(i32) + Send + 'static) -> Result<()> {
 
 /// Ends the process as if `signal` had not been caught, which also ends a shell's loop around it.
 pub fn die_of(signal: i32) {
+    if is_first_process() {
+        signal_hook::low_level::exit(status_of(signal));
+    }
     // This fails only for an unknown signal.
     let _ = signal_hook::low_level::emulate_default_handler(signal);
 }

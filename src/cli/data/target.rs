@@ -21,9 +21,9 @@ pub(crate) struct Target {
     /// Only this shard
     #[arg(long, value_name = "N")]
     pub(super) shard: Option<u32>,
-    /// Print one JSON object
+    /// Print JSON
     #[arg(long)]
-    json: bool,
+    pub(super) json: bool,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -32,6 +32,14 @@ pub(crate) struct Target {
 pub(super) type Output = (Value, String);
 
 impl Target {
+    /// For a command that prints its results itself.
+    pub(super) async fn connect(
+        &self,
+        work: impl AsyncFnOnce(&Client) -> Result<()>,
+    ) -> Result<()> {
+        self.client.with(&self.name, work).await
+    }
+
     pub(super) async fn run(
         &self,
         out: &mut dyn Write,

@@ -17,7 +17,6 @@ const MAX_WAITING_BYTES: usize = 8 << 20;
 const MAX_UNSETTLED: usize = 4096;
 /// Failed records that are remembered for the exit status.
 const MAX_FAILED: usize = 100_000;
-const LONGEST_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Claim {
@@ -27,13 +26,6 @@ pub(super) struct Claim {
     pub attempts: u32,
 }
 
-impl Claim {
-    /// How long the record rests if this delivery fails, so that a brief fault does not use up its attempts.
-    pub(super) fn retry_delay(self) -> Duration {
-        Duration::from_secs(self.attempts.saturating_sub(1).into()).min(LONGEST_RETRY_DELAY)
-    }
-}
-
 pub(super) struct Job {
     pub record: Record,
     pub attempts: u32,
@@ -41,7 +33,7 @@ pub(super) struct Job {
 }
 
 impl Job {
-    fn claim(&self) -> Claim {
+    pub(super) fn claim(&self) -> Claim {
         Claim {
             shard: self.record.shard,
             offset: self.record.offset,
@@ -53,7 +45,8 @@ impl Job {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Outcome {
     Done,
-    Failed,
+    /// With the time for which the record rests.
+    Failed(Duration),
     /// Nobody has worked on the record.
     Unused,
 }
@@ -96,6 +89,8 @@ pub(super) struct Claims {
     streak: usize,
     /// The shards and offsets of the records whose last job here failed.
     failed: BTreeSet<(u32, u64)>,
+    /// Nothing is claimed, because the command keeps failing.
+    pub is_paused: bool,
 }
 
 impl Claims {
@@ -124,6 +119,7 @@ impl Claims {
         // Returning records count, so that later ones of their shard do not overtake them.
         let in_hand = unstarted + usize::from(self.current.is_some()) + self.returning;
         let is_full = in_hand + wanted > window
+            || self.is_paused
             || self.waiting_bytes >= MAX_WAITING_BYTES
             || self.unsettled >= MAX_UNSETTLED;
         if is_full {
@@ -174,7 +170,7 @@ impl Claims {
         self.pace = (self.pace * (samples - 1) + took) / samples;
         if outcome == Outcome::Done {
             self.failed.remove(&(claim.shard, claim.offset));
-        } else if outcome == Outcome::Failed && self.failed.len() < MAX_FAILED {
+        } else if matches!(outcome, Outcome::Failed(_)) && self.failed.len() < MAX_FAILED {
             self.failed.insert((claim.shard, claim.offset));
         }
         self.finish(claim, outcome);
@@ -233,7 +229,7 @@ impl Claims {
             let due = match outcome {
                 Outcome::Done if were_valid => None,
                 Outcome::Done | Outcome::Unused => Some(now),
-                Outcome::Failed => Some(now + claim.retry_delay()),
+                Outcome::Failed(retry_after) => Some(now + retry_after),
             };
             let shard = self.shard(claim.shard);
             shard.held -= 1;

@@ -5,23 +5,42 @@ use std::fs::File;
 use std::io;
 use std::os::fd::FromRawFd;
 use std::os::unix::fs::FileExt;
-use std::os::unix::process::ExitStatusExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, ExitStatus, Stdio};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use super::claims::Job;
+use crate::data::consume::Consume;
 use crate::data::print::Format;
 use crate::data::{CommandError, Result};
 
 const SHELL: &str = "/bin/sh";
 
+/// How long a command that has overrun its time limit gets between SIGTERM and SIGKILL.
+const KILL_AFTER: Duration = Duration::from_secs(5);
+const DEFAULT_FAILURE_PAUSE: Duration = Duration::from_secs(30);
+
 pub(super) struct Exec {
     script: OsString,
     is_json: bool,
+    /// With a limit, each run has a process group of its own, so that all its programs can be ended.
+    time_limit: Option<Duration>,
+    pub failure_pause: Duration,
+    /// The process id of the shell that runs.
+    running: Mutex<Option<libc::pid_t>>,
+}
+
+/// How a run has ended.
+pub(super) enum Ending {
+    Exited(ExitStatus),
+    TimedOut,
 }
 
 impl Exec {
     /// Refuses an empty script, which would acknowledge every record, and a malformed one, which would fail them all.
-    pub(super) fn new(script: &OsStr, is_json: bool) -> Result<Self> {
+    pub(super) fn new(script: &OsStr, args: &Consume) -> Result<Self> {
         if script.as_encoded_bytes().trim_ascii().is_empty() {
             return Err(CommandError::usage("--exec needs a command"));
         }
@@ -38,11 +57,14 @@ impl Exec {
         }
         Ok(Self {
             script: script.to_owned(),
-            is_json,
+            is_json: args.json,
+            time_limit: args.exec_timeout,
+            failure_pause: (args.failure_pause).map_or(DEFAULT_FAILURE_PAUSE, Duration::from_secs),
+            running: Mutex::default(),
         })
     }
 
-    pub(super) fn run(&self, job: &Job) -> io::Result<ExitStatus> {
+    pub(super) fn run(&self, job: &Job) -> io::Result<Ending> {
         let input = if self.is_json {
             let mut line = Vec::new();
             Format::Json.write_line(&mut line, &job.record)?;
@@ -50,15 +72,86 @@ impl Exec {
         } else {
             file_in_memory(&job.record.payload)?
         };
-        Command::new(SHELL)
+        let mut command = Command::new(SHELL);
+        command
             .arg("-c")
             .arg(&self.script)
             .env("FELIX_RECORD_SHARD", job.record.shard.to_string())
             .env("FELIX_RECORD_OFFSET", job.record.offset.to_string())
             .env("FELIX_RECORD_ATTEMPT", job.attempts.to_string())
-            .stdin(input)
-            .status()
+            .stdin(input);
+        if self.time_limit.is_some() {
+            command.process_group(0);
+        }
+        let mut shell = {
+            let mut running = self.running();
+            let shell = command.spawn()?;
+            *running = Some(shell.id() as libc::pid_t);
+            shell
+        };
+        let group = shell.id() as libc::pid_t;
+        let ending = std::thread::scope(|scope| {
+            let (exit, exited) = mpsc::channel();
+            let limit = self.time_limit;
+            let watch = limit.map(|limit| scope.spawn(move || enforce(limit, group, &exited)));
+            let status = shell.wait();
+            drop(exit);
+            if watch.is_some_and(|watch| watch.join().unwrap_or(false)) {
+                return Ok(Ending::TimedOut);
+            }
+            status.map(Ending::Exited)
+        });
+        *self.running() = None;
+        ending
     }
+
+    fn running(&self) -> MutexGuard<'_, Option<libc::pid_t>> {
+        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Passes on a Ctrl-C, which a terminal does not send to a command with a process group of its own.
+    pub(super) fn interrupt(&self) {
+        if let Some(group) = self.running().filter(|_| self.time_limit.is_some()) {
+            signal_group(group, libc::SIGINT);
+        }
+    }
+
+    /// Collects the programs that a command has left behind and that have ended. They become children of the first process
+    /// of a container, and would otherwise use up its process ids.
+    pub(super) fn reap_orphans(&self) {
+        let running = self.running();
+        loop {
+            // SAFETY: `siginfo_t` holds only numbers, and `waitid` fills it in or leaves its process id 0.
+            let child = unsafe {
+                let mut info: libc::siginfo_t = std::mem::zeroed();
+                let options = libc::WEXITED | libc::WNOHANG | libc::WNOWAIT;
+                libc::waitid(libc::P_ALL, 0, &raw mut info, options);
+                info.si_pid()
+            };
+            // The status of the shell is for `run`.
+            if child == 0 || Some(child) == *running {
+                return;
+            }
+            // SAFETY: the status may be null.
+            unsafe { libc::waitpid(child, std::ptr::null_mut(), libc::WNOHANG) };
+        }
+    }
+}
+
+/// Ends the process group unless `exited` is closed within `limit`. Returns whether it had to.
+fn enforce(limit: Duration, group: libc::pid_t, exited: &Receiver<()>) -> bool {
+    if exited.recv_timeout(limit) != Err(RecvTimeoutError::Timeout) {
+        return false;
+    }
+    signal_group(group, libc::SIGTERM);
+    let _ = exited.recv_timeout(KILL_AFTER);
+    signal_group(group, libc::SIGKILL);
+    true
+}
+
+fn signal_group(group: libc::pid_t, signal: libc::c_int) {
+    // SAFETY: takes no pointer. It fails only if the group has ended.
+    unsafe { libc::killpg(group, signal) };
 }
 
 /// Whether the shell says that it has not found a program, or may not run it.

@@ -1,7 +1,7 @@
 //! Claims the records of one shard, whenever the worker has room and it is the shard's turn.
 //!
-//! Polls that waited in every shard would claim a record in each at once. So a worker of several shards looks for work
-//! with `group_describe`, which claims nothing.
+//! Polls that waited in every shard would claim a record in each at once. So a worker of several shards waits in polls
+//! for no records, and learns from `group_describe` how many to ask for.
 
 use std::time::{Duration, Instant};
 
@@ -10,13 +10,20 @@ use felix_uring_protocol::wire::client::messages::{
     GroupDescribe, GroupInfo, GroupPoll, GroupRecord, GroupRecords,
 };
 
+use futures_util::future::join;
+
 use super::claims::Job;
 use super::Worker;
 use crate::data::print::Record;
 
 /// How long the poll of a worker with one shard waits, and so how long a stop can take.
 const POLL_WAIT_MS: u64 = 250;
-/// The pause of an idle shard grows with the number of shards: an idle worker makes at most 500 looks a second.
+/// How long an idle worker waits for work before it looks again. It has then noticed a leader that is cut off.
+const IDLE_WAIT_MS: u64 = 10_000;
+/// A worker of more shards only pauses, since its waits would use up the QUIC streams of a connection.
+const MAX_WAITING_SHARDS: u32 = 4096;
+/// The least time between two looks at a shard grows with the number of shards: a worker makes at most 500 a second,
+/// also where its waits end at once, as they do at brokers before 0.5.0.
 const PAUSE_PER_SHARD: Duration = Duration::from_millis(2);
 const SHORTEST_PAUSE: Duration = Duration::from_millis(50);
 
@@ -32,7 +39,12 @@ impl Worker<'_> {
                 return self.shared.fail(fault);
             }
             if self.follows {
-                tokio::time::sleep(SHORTEST_PAUSE.max(PAUSE_PER_SHARD * self.shard_count)).await;
+                let pause = SHORTEST_PAUSE.max(PAUSE_PER_SHARD * self.shard_count);
+                join(
+                    tokio::time::sleep(pause),
+                    Box::pin(self.wait_for_work(shard)),
+                )
+                .await;
                 continue;
             }
             self.shared.wait_until_settled(shard).await;
@@ -40,6 +52,20 @@ impl Worker<'_> {
                 Some(due) => tokio::time::sleep_until(due.into()).await,
                 None => return,
             }
+        }
+    }
+
+    /// Returns when the shard may have work. Whatever goes wrong, the next look finds out.
+    async fn wait_for_work(&self, shard: u32) {
+        let mut poll = self.poll_request(shard, 0);
+        (poll.wait_ms, poll.request_id) = (IDLE_WAIT_MS, shard.into());
+        let wait = async |broker: &Connection, _: &Outage| {
+            let _ = broker.wait_for_group(poll.request_id, encode(&poll)?).await;
+            Ok(())
+        };
+        if self.shard_count <= MAX_WAITING_SHARDS {
+            let patience = Duration::from_millis(2 * IDLE_WAIT_MS);
+            let _ = tokio::time::timeout(patience, self.client.at_leader(shard, wait)).await;
         }
     }
 
@@ -93,15 +119,15 @@ impl Worker<'_> {
         Ok(())
     }
 
-    async fn poll(&self, broker: &Connection, shard: u32, room: usize) -> Attempt<Vec<Job>> {
-        let poll = request!(
+    fn poll_request(&self, shard: u32, room: usize) -> GroupPoll {
+        request!(
             self.client,
             GroupPoll {
                 stream,
                 shard,
                 group: self.group.to_owned(),
                 max_records: room as u32,
-                wait_ms: if self.waits_in_polls() {
+                wait_ms: if self.waits_in_polls() && room > 0 {
                     POLL_WAIT_MS
                 } else {
                     0
@@ -111,7 +137,11 @@ impl Worker<'_> {
                 reclaim: false,
                 visibility_ms: self.claim_time.as_millis() as u64,
             }
-        );
+        )
+    }
+
+    async fn poll(&self, broker: &Connection, shard: u32, room: usize) -> Attempt<Vec<Job>> {
+        let poll = self.poll_request(shard, room);
         let answer: GroupRecords = self.client.in_time(broker.call(encode(&poll)?)).await?;
         let claimed_at = Instant::now();
         // Trimmed offsets lie below all others, so only the first gap can have any.

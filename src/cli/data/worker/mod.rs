@@ -8,6 +8,7 @@
 //! * No claim lapses while the worker runs and reaches the leader: it is extended, or given back early.
 //! * The worker exits only when its polls are answered and its claims settled, or their leader has timed out.
 
+mod breaker;
 mod claims;
 mod exec;
 mod fetch;
@@ -90,10 +91,13 @@ async fn claim_time(client: &Client, shard: u32) -> Attempt<Duration> {
 }
 
 fn start_threads(sink: Arc<Sink>, shared: Arc<Shared>) -> Result<()> {
-    let signalled = Arc::clone(&shared);
+    let (signalled, running) = (Arc::clone(&shared), Arc::clone(&sink));
     signals::on_first(move |signal| {
         signalled.signal.get_or_init(|| signal);
         signalled.stop();
+        if let (Sink::Exec(exec), libc::SIGINT) = (&*running, signal) {
+            exec.interrupt();
+        }
     })?;
     let thread = std::thread::Builder::new().name("sink".into());
     thread
@@ -103,17 +107,27 @@ fn start_threads(sink: Arc<Sink>, shared: Arc<Shared>) -> Result<()> {
 }
 
 impl Worker<'_> {
-    /// Notices a reader that has stalled or gone.
     async fn watch(&self, sink: &Sink) {
-        let Sink::Print(output, _) = sink else {
-            return;
-        };
+        match sink {
+            Sink::Print(..) => self.watch_reader().await,
+            Sink::Exec(exec) => loop {
+                tokio::time::sleep(TICK).await;
+                exec.reap_orphans();
+                if output::has_lost_reader() {
+                    self.shared.stop();
+                }
+            },
+        }
+    }
+
+    /// Notices a reader that has stalled or gone.
+    async fn watch_reader(&self) {
         let shared = self.shared;
         let patience = PATIENCE.min(self.claim_time / 4);
         loop {
             tokio::time::sleep(TICK).await;
             shared.with(|claims| claims.on_tick(Instant::now(), patience));
-            if output.is_closed() {
+            if output::has_lost_reader() {
                 shared.stop();
             }
             if shared
@@ -139,7 +153,7 @@ impl Worker<'_> {
             0 => Ok(()),
             count => Err(CommandError::failed(format!(
                 "the command failed for {count} of the records, which come again or are dead letters; \
-                 see `felix-uring group describe`"
+                 see `felix-uring group dead-letters`"
             ))),
         }
     }

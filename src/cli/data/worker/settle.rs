@@ -98,7 +98,7 @@ impl Worker<'_> {
                 ));
             }
             Outcome::Unused => 0,
-            Outcome::Failed => finished.claim.retry_delay().as_millis() as u64,
+            Outcome::Failed(retry_after) => retry_after.as_millis() as u64,
         };
         let nack = request!(
             self.client,
@@ -160,7 +160,11 @@ impl Worker<'_> {
             {
                 Ok(_) => {}
                 // The job goes on, and its ack may still count.
-                Err(fault) if is_claim_over(&fault) => std::future::pending().await,
+                Err(fault) if is_claim_over(&fault) => {
+                    let Claim { shard, offset, .. } = claim;
+                    tracing::warn!("shard {shard}, offset {offset}: the claim has ended, so another member may be doing this record too");
+                    std::future::pending().await
+                }
                 Err(fault) => self.shared.fail(fault),
             }
         }

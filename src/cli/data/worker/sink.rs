@@ -1,11 +1,13 @@
 //! The thread that hands a worker's records, one at a time, to standard output or to a command.
 
 use std::io::ErrorKind;
+use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
+use super::breaker::Breaker;
 use super::claims::{Job, Outcome};
-use super::exec::{could_not_start, was_interrupted, Exec};
-use super::output::Output;
+use super::exec::{could_not_start, was_interrupted, Ending, Exec};
+use super::output::{has_lost_reader, is_closed, Output};
 use super::shared::Shared;
 use crate::data::consume::Consume;
 use crate::data::print::{Format, Record};
@@ -25,7 +27,7 @@ pub(super) enum Sink {
 impl Sink {
     pub(super) fn of(args: &Consume) -> Result<Self> {
         Ok(match &args.exec {
-            Some(script) => Self::Exec(Exec::new(script, args.json)?),
+            Some(script) => Self::Exec(Exec::new(script, args)?),
             None => Self::Print(Output::open().map_err(output_error)?, Format::of(args.json)),
         })
     }
@@ -40,17 +42,14 @@ impl Sink {
 
     /// Runs until the process ends.
     pub(super) fn run(&self, shared: &Shared) {
-        let mut has_succeeded = false;
-        loop {
-            let job = shared.next_job();
-            let began = Instant::now();
-            let outcome = match self {
-                Self::Print(output, format) => print(shared, output, *format, &job.record),
-                Self::Exec(exec) => execute(shared, exec, &job, has_succeeded),
-            };
-            has_succeeded |= outcome == Outcome::Done;
-            let took = began.elapsed();
-            shared.with(|claims| claims.finish_job(outcome, took));
+        match self {
+            Self::Print(output, format) => loop {
+                let job = shared.next_job();
+                let began = Instant::now();
+                let outcome = print(shared, output, *format, &job.record);
+                shared.with(|claims| claims.finish_job(outcome, began.elapsed()));
+            },
+            Self::Exec(exec) => run_commands(shared, exec),
         }
     }
 }
@@ -68,35 +67,86 @@ fn print(shared: &Shared, output: &Output, format: Format, record: &Record) -> O
     Outcome::Unused
 }
 
-fn execute(shared: &Shared, exec: &Exec, job: &Job, has_succeeded: bool) -> Outcome {
+fn run_commands(shared: &Shared, exec: &Exec) {
+    let mut breaker = Breaker::new(exec.failure_pause);
+    loop {
+        let job = shared.next_job();
+        let began = Instant::now();
+        let was_open = breaker.is_open();
+        let (outcome, pause) = match execute(shared, exec, &job, breaker.has_succeeded()) {
+            Run::Succeeded => {
+                breaker.on_success(Instant::now());
+                (Outcome::Done, Duration::ZERO)
+            }
+            Run::Failed => {
+                let verdict = breaker.on_failure(Instant::now(), job.claim());
+                (Outcome::Failed(verdict.retry_after), verdict.pause)
+            }
+            Run::Excused => (Outcome::Unused, Duration::ZERO),
+        };
+        if breaker.is_open() && !was_open {
+            tracing::warn!("the command fails for one record after another, so this worker slows down until a run succeeds");
+        } else if was_open && !breaker.is_open() {
+            tracing::warn!("the command has succeeded again");
+        }
+        if has_lost_reader() {
+            shared.stop();
+        }
+        shared.with(|claims| {
+            claims.is_paused = !pause.is_zero();
+            claims.finish_job(outcome, began.elapsed());
+        });
+        if !pause.is_zero() {
+            std::thread::sleep(pause);
+            shared.with(|claims| claims.is_paused = false);
+        }
+    }
+}
+
+/// What a run of the command says about its record.
+enum Run {
+    Succeeded,
+    Failed,
+    /// It has failed for a reason that stops the worker.
+    Excused,
+}
+
+fn execute(shared: &Shared, exec: &Exec, job: &Job, has_succeeded: bool) -> Run {
+    let Record { shard, offset, .. } = job.record;
+    let title = format!("shard {shard}, offset {offset}, attempt {}", job.attempts);
     let status = match exec.run(job) {
-        Ok(status) if status.success() => return Outcome::Done,
-        Ok(status) => status,
+        Ok(Ending::Exited(status)) if status.success() => return Run::Succeeded,
+        Ok(Ending::Exited(status)) => status,
+        Ok(Ending::TimedOut) => {
+            tracing::warn!("{title}: the command was ended by --exec-timeout");
+            return Run::Failed;
+        }
         Err(error) => {
             shared.fail(CommandError::failed(format!(
                 "the command cannot be started: {error}"
             )));
-            return Outcome::Unused;
+            return Run::Excused;
         }
     };
     // A terminal and a service manager signal the command together with the worker, which is no fault of the record.
     if was_interrupted(status) {
         std::thread::sleep(SIGNAL_DELAY);
     }
-    if shared.signal.get().is_some() {
-        return Outcome::Unused;
+    // Nor is it if the command could not write.
+    if has_lost_reader() || is_closed(std::io::stderr().as_fd()) {
+        shared.stop();
+        return Run::Excused;
     }
-    let Record { shard, offset, .. } = job.record;
-    tracing::warn!(
-        "shard {shard}, offset {offset}, attempt {}: the command ended with {status}",
-        job.attempts
-    );
+    if shared.signal.get().is_some() {
+        return Run::Excused;
+    }
+    tracing::warn!("{title}: the command ended with {status}");
     if could_not_start(status) && !has_succeeded {
         // Going on, or being restarted again and again, must not make a dead letter of every record.
         shared.fail(CommandError::usage(
             "a program of --exec is missing or not executable",
         ));
-        return Outcome::Unused;
+        return Run::Excused;
     }
-    Outcome::Failed
+    Run::Failed
 }

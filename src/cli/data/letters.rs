@@ -1,0 +1,288 @@
+//! The dead letters of a consumer group: lists them with their records, redrives them, or discards them.
+
+use std::cell::{Cell, RefCell};
+use std::io::Write;
+
+use clap::{ArgGroup, Args};
+use felix_uring_client::{request, Client, Connection, Fault, Lookup, Outage};
+use felix_uring_protocol::wire::client::messages::{
+    CacheOk, GroupDeadLetterList, GroupDeadLetters, GroupDiscard, GroupRedrive, StreamRecord,
+};
+use felix_uring_protocol::wire::client::ErrorCode;
+use futures_util::{stream, StreamExt, TryStreamExt};
+use serde_json::{json, Value};
+
+use super::client::{each, lookup_error};
+use super::group::Named;
+use super::print::{escaped, Format, Record};
+use super::target::{Consent, Output};
+use super::{CommandError, Result};
+use crate::exit::output_error;
+
+/// Records that are read at once. Each may have 11 MiB.
+const PARALLEL_READS: usize = 16;
+/// The bytes of a record that a line of the table shows.
+const SHOWN_BYTES: usize = 80;
+
+/// A dead letter's shard and offset.
+type Letter = (u32, u64);
+
+/// The dead letters that a command changes.
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("letters").required(true))]
+pub(crate) struct Chosen {
+    /// The dead letter at this offset; needs --shard if the stream has several
+    #[arg(long, value_name = "N", group = "letters")]
+    offset: Option<u64>,
+    /// All dead letters, or all of --shard
+    #[arg(long, group = "letters")]
+    all: bool,
+    #[command(flatten)]
+    consent: Consent,
+    #[command(flatten)]
+    named: Named,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Change {
+    Redrive,
+    Discard,
+}
+
+impl Change {
+    fn verb(self) -> &'static str {
+        match self {
+            Self::Redrive => "redrive",
+            Self::Discard => "discard",
+        }
+    }
+}
+
+impl Named {
+    /// Ascending. Fails unless some shard has the group.
+    async fn letters(&self, client: &Client) -> Result<Vec<Letter>> {
+        let of_shards = each(client.shards(self.target.shard)?, async |shard| {
+            let offsets = self.letters_of(client, shard).await?;
+            Ok(offsets.into_iter().map(move |offset| (shard, offset)))
+        });
+        let letters = Vec::from_iter(of_shards.await?.into_iter().flatten());
+        if letters.is_empty() {
+            self.check_exists(client).await?;
+        }
+        Ok(letters)
+    }
+
+    async fn letters_of(&self, client: &Client, shard: u32) -> Result<Vec<u64>> {
+        let request = request!(
+            client,
+            GroupDeadLetters {
+                stream,
+                shard,
+                group: self.group.clone(),
+                request_id: 0
+            }
+        );
+        let list = client.call::<GroupDeadLetterList>(shard, &request).await;
+        Ok(list.map_err(lookup_error)?.offsets)
+    }
+
+    /// Prints each dead letter as its record arrives, since all together may not fit into memory.
+    pub(super) async fn print_letters(&self, client: &Client, out: &mut dyn Write) -> Result<()> {
+        let letters = self.letters(client).await?;
+        let offset_width = letters.iter().map(|it| it.1.to_string().len()).max();
+        let offset_width = offset_width.unwrap_or(0).max("OFFSET".len());
+        let mut print = |line: &[u8]| {
+            client
+                .blocking(|| out.write_all(line))
+                .map_err(output_error)
+        };
+        if !self.target.json {
+            print(format!("SHARD  {:offset_width$}  RECORD\n", "OFFSET").as_bytes())?;
+        }
+        let read = async |letter| Result::Ok((letter, content_of(client, letter).await?));
+        let mut contents = stream::iter(letters).map(read).buffered(PARALLEL_READS);
+        while let Some(((shard, offset), content)) = contents.try_next().await? {
+            if self.target.json {
+                print(&content.json_line(shard, offset).map_err(output_error)?)?;
+            } else {
+                let text = content.text();
+                print(format!("{shard:<5}  {offset:<offset_width$}  {text}\n").as_bytes())?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// What a dead letter's offset holds.
+enum Content {
+    Record(StreamRecord),
+    /// Why the record cannot be shown, in one word.
+    Missing(&'static str),
+}
+
+async fn content_of(client: &Client, (shard, offset): Letter) -> Result<Content> {
+    let look_up =
+        async |broker: &Connection, _: &Outage| client.look_up(broker, shard, offset).await;
+    Ok(match client.at_leader(shard, look_up).await {
+        Ok(Lookup::Event(record)) => Content::Record(record),
+        Ok(Lookup::Trimmed) => Content::Missing("trimmed"),
+        // A failover has lost it.
+        Ok(Lookup::NoEvent | Lookup::BeyondEnd) => Content::Missing("lost"),
+        // A token that is only for groups reads no stream.
+        Err(fault) if fault.has_code(ErrorCode::Forbidden) => Content::Missing("forbidden"),
+        Err(fault) => return Err(fault.into()),
+    })
+}
+
+impl Content {
+    fn text(&self) -> String {
+        match self {
+            Self::Record(record) => {
+                let payload = &record.payload.0;
+                match payload.split_at_checked(SHOWN_BYTES) {
+                    Some((start, [_, ..])) => {
+                        format!("{}... ({} bytes)", escaped(start), payload.len())
+                    }
+                    _ => escaped(payload),
+                }
+            }
+            Self::Missing(why) => format!("({why})"),
+        }
+    }
+
+    fn json_line(self, shard: u32, offset: u64) -> std::io::Result<Vec<u8>> {
+        let mut line = Vec::new();
+        match self {
+            Self::Record(record) => {
+                let record = Record {
+                    shard,
+                    offset,
+                    time_us: record.timestamp_micros,
+                    payload: record.payload.0,
+                };
+                Format::Json.write_line(&mut line, &record)?;
+            }
+            Self::Missing(why) => {
+                let fields = json!({ "shard": shard, "offset": offset, "missing": why });
+                writeln!(line, "{fields}")?;
+            }
+        }
+        Ok(line)
+    }
+}
+
+impl Chosen {
+    pub(super) async fn run(&self, change: Change, out: &mut dyn Write) -> Result<()> {
+        let work = async |client: &Client| self.change(client, change).await;
+        self.named.target.run(out, work).await
+    }
+
+    async fn change(&self, client: &Client, change: Change) -> Result<Output> {
+        let letters = self.letters(client).await?;
+        let by_shard = letters.chunk_by(|a, b| a.0 == b.0);
+        let row =
+            |of_shard: &[Letter]| json!({ "shard": of_shard[0].0, "dead_letters": of_shard.len() });
+        let rows: Vec<Value> = by_shard.map(row).collect();
+        let plural = if letters.len() == 1 { "" } else { "s" };
+        let verb = format!("{} {} dead letter{plural} of", change.verb(), letters.len());
+        let work = self.apply_all(client, change, &letters);
+        let table = (&["shard", "dead_letters"][..], &rows[..]);
+        let title = self.named.change(&verb);
+        self.consent.run(&title, table, "yes", work).await
+    }
+
+    async fn letters(&self, client: &Client) -> Result<Vec<Letter>> {
+        let shards = client.shards(self.named.target.shard)?;
+        if self.offset.is_some() && shards.len() > 1 {
+            return Err(CommandError::usage(
+                "each shard has offsets of its own, so --offset needs --shard",
+            ));
+        }
+        let mut letters = self.named.letters(client).await?;
+        if let Some(offset) = self.offset {
+            letters.retain(|letter| letter.1 == offset);
+            if letters.is_empty() {
+                return Err(CommandError::failed(format!(
+                    "offset {offset} of shard {} is no dead letter of this group; see `felix-uring group dead-letters`",
+                    shards.start
+                )));
+            }
+        }
+        Ok(letters)
+    }
+
+    async fn apply_all(&self, client: &Client, change: Change, letters: &[Letter]) -> Result<()> {
+        let refused = RefCell::new(Vec::new());
+        let done = Cell::new(0);
+        let applied = each(letters, async |&letter| {
+            match self.apply(client, change, letter).await {
+                Ok(()) => done.set(done.get() + 1),
+                Err(fault) if fault.has_code(ErrorCode::InvalidRequest) => {
+                    refused.borrow_mut().push(letter);
+                }
+                Err(fault) => return Err(fault.into()),
+            }
+            Ok(())
+        });
+        if let Err(error) = applied.await {
+            let (done, all) = (done.get(), letters.len());
+            let text =
+                format!("{error}; {done} of {all} are done, and the same command does the rest");
+            return Err(CommandError::new(error.exit, text));
+        }
+        self.check_refused(client, refused.take()).await
+    }
+
+    async fn apply(
+        &self,
+        client: &Client,
+        change: Change,
+        (shard, offset): Letter,
+    ) -> std::result::Result<(), Fault> {
+        let group = self.named.group.clone();
+        let answer = match change {
+            Change::Redrive => {
+                let request = request!(
+                    client,
+                    GroupRedrive {
+                        stream,
+                        shard,
+                        group,
+                        offset,
+                        request_id: 0
+                    }
+                );
+                client.call::<CacheOk>(shard, &request).await
+            }
+            Change::Discard => {
+                let request = request!(
+                    client,
+                    GroupDiscard {
+                        stream,
+                        shard,
+                        group,
+                        offset,
+                        request_id: 0
+                    }
+                );
+                client.call::<CacheOk>(shard, &request).await
+            }
+        };
+        answer.map(drop)
+    }
+
+    /// A letter that has left the list was changed by an attempt whose answer was lost, or by somebody else. One that is
+    /// still listed was trimmed.
+    async fn check_refused(&self, client: &Client, mut refused: Vec<Letter>) -> Result<()> {
+        if !refused.is_empty() {
+            let listed = self.named.letters(client).await?;
+            refused.retain(|letter| listed.binary_search(letter).is_ok());
+        }
+        match refused.len() {
+            0 => Ok(()),
+            count => Err(CommandError::failed(format!(
+                "{count} of them stay dead letters, because their records were trimmed; `felix-uring group discard` removes them"
+            ))),
+        }
+    }
+}
