@@ -27,6 +27,7 @@ PLOTS = ROOT / "docs/plots"
 
 SINGLES = "--payload-bytes 100 --batch 1 --connections 8 --in-flight 64"
 QUORUM = "--brokers 3 --replicas 3 --ack quorum --catalog etcd"
+DEFERRED = " -- --group-deferred-acks"
 SHARDS = 256
 # The load tool calls a run sustained once every shard has received this many times its limit.
 FILLS = 4
@@ -66,7 +67,8 @@ class Runs:
             # A run that fails writes a report too, which must not be used.
             partial = path.with_suffix(".partial")
             places = ["--mtu", "1500", "--data-dir", str(self.directory / "data"), "--json", str(partial)]
-            subprocess.run([str(self.program), *shlex.split(arguments), *places], check=True)
+            command, *flags = shlex.split(arguments)
+            subprocess.run([str(self.program), command, *places, *flags], check=True)
             partial.rename(path)
         report = json.loads(path.read_text())
         if host := report.get("host"):
@@ -160,6 +162,17 @@ def peers(runs: Runs) -> str:
     return table(["Rate to that of Redis", "Direct", "Forwarded", "NATS"], rows) + f"\n\nThe peers are {versions}."
 
 
+def groups(runs: Runs) -> str:
+    command = "peers --shapes group-backlog,group-live --systems direct,redis --rounds 3"
+    rows = []
+    for title, name, flags in ("the default", "groups", ""), ("`group-deferred-acks`", "groups-deferred", DEFERRED):
+        for phase, shape in zip(("behind a backlog", "live"), runs.report(name, command + flags)["shapes"], strict=True):
+            ours, redis = shape["systems"]
+            rates = [f"{round(system['records_per_s']['median'], -3):,.0f}" for system in (ours, redis)]
+            rows.append([f"{phase}, with {title}", *rates, spread(ours["ratio_to_redis"])])
+    return table(["Workers", "Records a second", "Redis", "Rate to that of Redis"], rows)
+
+
 def sweep(runs: Runs) -> str:
     runs.report("sweep", f"sweep --duration 1s --warmup 300ms --plot {runs.plot('sweep')}")
     runs.publish_plot("sweep")
@@ -226,7 +239,8 @@ def machine(runs: Runs) -> str:
 
 
 SECTIONS: dict[str, Callable[[Runs], str]] = {
-    section.__name__: section for section in (machine, cost, sustained, peers, sweep, failover, tenants, other_work)
+    section.__name__: section
+    for section in (machine, cost, sustained, peers, groups, sweep, failover, tenants, other_work)
 }
 
 

@@ -14,6 +14,7 @@ use crate::cache::{run_cache, run_cache_on, CacheArgs};
 use crate::compare::{run_compare, CompareArgs};
 use crate::failover::{run_failover, FailoverArgs};
 use crate::forward::{run_beside, run_launched, BesideArgs, ForwardArgs, Launch};
+use crate::group::{run_group, GroupArgs};
 use crate::idle::{run_idle, IdleArgs};
 use crate::interrupt;
 use crate::invocation;
@@ -73,7 +74,7 @@ enum Command {
         #[arg(skip)]
         more_addrs: Vec<SocketAddr>,
     },
-    /// The same publishes to Redis Streams, NATS JetStream and this broker
+    /// The same load on Redis Streams, NATS JetStream and this broker
     Peers(PeersArgs),
     /// Recommend cores and queue depth for this host, or find the rate that a running cluster holds
     #[command(mut_arg("stream", |arg| arg.help("Stream of the running cluster")))]
@@ -106,6 +107,17 @@ enum Command {
     Subscribe {
         #[command(flatten)]
         args: Box<SubscribeArgs>,
+        #[command(flatten)]
+        remote: RemoteArgs,
+    },
+    /// Workers of a consumer group poll and acknowledge, every record checked
+    #[command(
+        mut_arg("stream", |arg| arg.hide_default_value(true).help("Stream of the running cluster, which keeps the records")),
+        mut_arg("addr", |arg| arg.requires("stream").conflicts_with_all(["shards", "replicas", "ack", "cores_per_broker", "broker_program"]))
+    )]
+    Group {
+        #[command(flatten)]
+        args: Box<GroupArgs>,
         #[command(flatten)]
         remote: RemoteArgs,
     },
@@ -216,9 +228,9 @@ fn parse_and_record(args: Vec<OsString>) -> Result<Cli, clap::Error> {
         }
         let access = match &cli.command {
             Command::Forward { launch, .. } => Some(&launch.admin_access),
-            Command::Cache { remote, .. } | Command::Subscribe { remote, .. } => {
-                Some(&remote.admin_access)
-            }
+            Command::Cache { remote, .. }
+            | Command::Subscribe { remote, .. }
+            | Command::Group { remote, .. } => Some(&remote.admin_access),
             Command::Sweep(args) => Some(&args.remote.admin_access),
             _ => None,
         };
@@ -285,6 +297,7 @@ fn dispatch(command: &Command, out: &mut dyn Write) -> Result<Exit, CommandError
         Command::Cache { args, remote } => run_cache_on(args, remote, out),
         Command::Subscribe { args, remote } if remote.addr.is_empty() => run_subscribe(args, out),
         Command::Subscribe { args, remote } => run_subscribe_on(args, remote, out),
+        Command::Group { args, remote } => run_group(args, remote, out),
         Command::Append(args) => run_append(args, out).map(|()| Exit::Done),
         Command::Quic(args) => done(run_quic(args, out)),
         Command::Limits(args) => run_limits(args, out).map(|()| Exit::Done),
@@ -386,7 +399,7 @@ mod tests {
         let shown = || program.get_subcommands().filter(|it| !it.is_hide_set());
         let names: Vec<_> = shown().map(clap::Command::get_name).collect();
         assert_eq!(listed("felix-bench --help"), names);
-        assert_eq!(listed("felix-bench -h").len(), 8);
+        assert_eq!(listed("felix-bench -h").len(), 9);
         for command in shown() {
             let name = command.get_name();
             let short = listed(&format!("felix-bench {name} -h"));

@@ -46,6 +46,7 @@ pub mod disk;
 mod failover;
 #[doc(hidden)]
 pub mod forward;
+mod group;
 #[doc(hidden)]
 pub mod idle;
 mod interrupt;

@@ -2,10 +2,10 @@
 
 use clap::Command;
 
-const COMMANDS: &str = "forward peers sweep failover cache subscribe compare plot";
+const COMMANDS: &str = "forward peers sweep failover cache subscribe group compare plot";
 
 /// The flags that `-h` shows, in this order, for each command that has too many to read at once.
-const FLAGS: [(&str, &str); 4] = [
+const FLAGS: [(&str, &str); 5] = [
     (
         "forward",
         "cores-per-broker queue-depth brokers shards replicas ack payload-bytes batch connections in-flight rate \
@@ -19,6 +19,10 @@ const FLAGS: [(&str, &str); 4] = [
     (
         "subscribe",
         "cores-per-broker subscribers payload-bytes batch in-flight rounds duration mtu data-dir json addr",
+    ),
+    (
+        "group",
+        "phases workers batch records payload-bytes shards replicas ack cores-per-broker mtu data-dir json addr stream",
     ),
     (
         "sweep",

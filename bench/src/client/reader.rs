@@ -72,7 +72,7 @@ impl ReadPlan {
         self.client_at(&[self.addr], None, timeout)
     }
 
-    pub(super) fn client_at(
+    pub(crate) fn client_at(
         &self,
         seeds: &[SocketAddr],
         token_file: Option<TokenFile>,

@@ -1,5 +1,6 @@
-//! The `peers` command: compares durable publishes to Redis Streams, NATS JetStream and this broker, run in turn.
+//! The `peers` command: compares durable publishes and consumer groups of Redis Streams, NATS JetStream and this broker, run in turn.
 
+mod group;
 mod load;
 mod protocol;
 mod report;
@@ -16,8 +17,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::chart;
 use crate::client::KeyArgs;
-use crate::cpu::usable_cpus;
+use crate::cpu::{usable_cpus, CpuPlan};
 use crate::forward::{measure, ForwardArgs, Launch, Placement};
+use crate::group::{on_own_cluster, GroupArgs, Phase, Workload};
 use crate::quic::tokio_side::block_on_cpu;
 use crate::report::{count, describe_host};
 use crate::run_args::{failed, OutputArgs, ServeArgs};
@@ -32,7 +34,9 @@ use server::Server;
     # Everything; redis-server and nats-server (2.10 or newer) must be on the PATH\n  \
     felix-bench peers --json peers.json --plot peers.svg\n\n  \
     # One question\n  \
-    felix-bench peers --shapes 16x1 --systems direct,redis --rounds 3\n\n\
+    felix-bench peers --shapes 16x1 --systems direct,redis --rounds 3\n\n  \
+    # Consumer groups, against XREADGROUP and XACK\n  \
+    felix-bench peers --shapes group-backlog,group-live --systems direct,redis\n\n\
     Each round starts each server afresh, with all its threads on one CPU and the load on another.\n\
     Redis and NATS speak plain TCP and get a batch as pipelined appends; this broker uses TLS.\n\
     Their stream's length must equal what they acknowledged; this broker's records are read back.\n\
@@ -93,7 +97,18 @@ enum LoadShape {
     KeyedPipelined,
     /// As batches, each batch to a random one of 256 shards or streams
     KeyedBatches,
+    /// 16 workers of a group finish 200,000 records of 100 B, polled 32 at a time; only direct and redis
+    GroupBacklog,
+    /// As group-backlog, while the records are published
+    GroupLive,
 }
+
+const GROUP_WORKLOAD: Workload = Workload {
+    records: 200_000,
+    payload_bytes: 100,
+    workers: 16,
+    batch: 32,
+};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -184,6 +199,18 @@ pub(crate) fn run_peers(args: &PeersArgs, out: &mut dyn Write) -> Result<Exit, C
             LoadShape::Concurrent => (100, 1, 16, 1),
             LoadShape::Pipelined | LoadShape::KeyedPipelined => (100, 1, 8, 64),
             LoadShape::Batches | LoadShape::KeyedBatches => (1024, 64, 4, 16),
+            LoadShape::GroupBacklog => {
+                report
+                    .shapes
+                    .push(compare_groups(args, &plan, Phase::Backlog)?);
+                continue;
+            }
+            LoadShape::GroupLive => {
+                report
+                    .shapes
+                    .push(compare_groups(args, &plan, Phase::Live)?);
+                continue;
+            }
         };
         let (shards, keyed) = match shape {
             LoadShape::KeyedPipelined | LoadShape::KeyedBatches => (256, ", 256 shards"),
@@ -194,23 +221,10 @@ pub(crate) fn run_peers(args: &PeersArgs, out: &mut dyn Write) -> Result<Exit, C
             "{} B x batch {}, {} x {} in flight{keyed}",
             load.payload_bytes, load.batch, load.connections, load.in_flight
         );
-        let mut samples: Vec<_> = args
-            .systems
-            .iter()
-            .map(|system| (*system, Vec::new()))
-            .collect();
-        for round in 1..=args.rounds {
-            for (system, samples) in &mut samples {
-                let sample = turn(*system, &load)?;
-                eprintln!(
-                    "{name}, round {round}, {}: {} records/s",
-                    system.name(),
-                    count(sample.records_per_s)
-                );
-                samples.push(sample);
-            }
-        }
-        report.shapes.push(ShapeReport::new(name, &samples));
+        let shape = in_turns(name, &args.systems, args.rounds, |system| {
+            turn(system, &load)
+        });
+        report.shapes.push(shape?);
     }
     report.print(out).map_err(CommandError::failed)?;
     args.output.save(&report).map_err(failed)?;
@@ -218,4 +232,70 @@ pub(crate) fn run_peers(args: &PeersArgs, out: &mut dyn Write) -> Result<Exit, C
         chart::save(path, report.draw())?;
     }
     Ok(Exit::Done)
+}
+
+fn in_turns(
+    name: String,
+    systems: &[System],
+    rounds: u32,
+    turn: impl Fn(System) -> Result<Sample, CommandError>,
+) -> Result<ShapeReport, CommandError> {
+    let mut samples = Vec::from_iter(systems.iter().map(|system| (*system, Vec::new())));
+    for round in 1..=rounds {
+        for (system, samples) in &mut samples {
+            let sample = turn(*system)?;
+            eprintln!(
+                "{name}, round {round}, {}: {} records/s",
+                system.name(),
+                count(sample.records_per_s)
+            );
+            samples.push(sample);
+        }
+    }
+    Ok(ShapeReport::new(name, &samples))
+}
+
+/// Leaves out forwarding, since a group is served by its shard's leader, and NATS, for which there is no such load.
+fn compare_groups(
+    args: &PeersArgs,
+    plan: &CpuPlan,
+    phase: Phase,
+) -> Result<ShapeReport, CommandError> {
+    let mut systems = args.systems.clone();
+    systems.retain(|it| matches!(it, System::Direct | System::Redis));
+    if systems.is_empty() {
+        let why = "the group shapes need direct or redis among --systems";
+        return Err(CommandError::new(Exit::Usage, why));
+    }
+    let own = GroupArgs {
+        broker_program: args.broker_program.clone(),
+        output: args.output.clone(),
+        serve: args.serve.clone(),
+        ..GroupArgs::single(phase, GROUP_WORKLOAD)
+    };
+    let turn = |system: System| {
+        let dir = args.output.work_dir(1)?;
+        dir.sync().map_err(failed)?;
+        let result = match system.peer() {
+            None => on_own_cluster(&own)?.report.phases.remove(0),
+            Some(peer) => Server::start(peer, dir.path(), plan.brokers[0][0])
+                .and_then(|server| {
+                    block_on_cpu(plan.client, async || {
+                        group::run(&server, &GROUP_WORKLOAD, phase).await
+                    })
+                })
+                .context(peer.program())
+                .map_err(failed)?,
+        };
+        if !result.is_clean() {
+            let why = format!("{} did not finish every record: {result:?}", system.name());
+            return Err(CommandError::new(Exit::Damaged, why));
+        }
+        Ok(Sample::from(&result))
+    };
+    let name = match phase {
+        Phase::Backlog => "a group of 16 workers behind a backlog",
+        Phase::Live => "a group of 16 workers beside a publisher",
+    };
+    in_turns(name.into(), &systems, args.rounds, turn)
 }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::System;
 use crate::chart;
+use crate::group::PhaseResult;
 use crate::meter::{LatencySummary, Spread};
 use crate::report::{count, micros, Host, RunReport};
 
@@ -32,6 +33,18 @@ impl Sample {
             server_cpus: run.brokers.iter().map(|b| b.cpu_s).sum::<f64>() / run.workload.duration_s,
             load_cpus: run.result.client_cpu_s / run.workload.duration_s,
             stored: run.verify.checked,
+        }
+    }
+}
+
+impl From<&PhaseResult> for Sample {
+    fn from(result: &PhaseResult) -> Self {
+        Self {
+            records_per_s: result.records_per_s,
+            latency_us: result.acks_us,
+            server_cpus: result.server_cpu_s / result.seconds,
+            load_cpus: result.client_cpu_s / result.seconds,
+            stored: result.finished,
         }
     }
 }

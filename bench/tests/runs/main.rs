@@ -3,6 +3,7 @@
 mod cache;
 mod disturbed;
 mod forward;
+mod group;
 mod replication;
 mod running_cluster;
 mod subscribe;
