@@ -154,3 +154,26 @@ async fn with_etcd_the_way_out_ends_a_difference_and_damage_is_named() {
     let damaged = json!([{"type": "damaged", "log": "stream", "node": "node-3", "offset": 10}]);
     assert_eq!(verify(&brokers, "", 5)["attention"][0]["findings"], damaged);
 }
+
+#[test]
+fn each_attempt_to_reach_a_silent_broker_comes_from_a_new_port() {
+    let brokers = Brokers::start_with(2, |spec| {
+        spec.streams = vec![replicated(STREAM, 2, "quorum").led_by(&[0])];
+    });
+    let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    silent.set_read_timeout(Some(PATIENCE)).unwrap();
+    let catalog = std::fs::read_to_string(brokers.cluster.catalog()).unwrap();
+    let real = brokers.cluster.node(0).internal_addr().to_string();
+    let path = brokers.cluster.catalog().with_extension("silent");
+    let in_its_place = silent.local_addr().unwrap().to_string();
+    std::fs::write(&path, catalog.replace(&real, &in_its_place)).unwrap();
+    let mut command = felix(&["cluster", "verify", "--timeout", "20s"]);
+    command.envs(peer_settings(&brokers));
+    let mut verify = command.env("FELIX_CATALOG", &path).spawn().unwrap();
+    let source = || silent.recv_from(&mut [0; 2048]).ok().map(|it| it.1);
+    let first = source();
+    let has_other = std::iter::from_fn(source).any(|it| Some(it) != first);
+    verify.kill().unwrap();
+    verify.wait().unwrap();
+    assert!(has_other, "every attempt came from {first:?}");
+}
