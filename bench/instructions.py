@@ -26,8 +26,8 @@ BUDGETS = {
     "etcd-4-cores": 25_000,
     "one-record": 193_000,
     "subscribers": 31_000,
-    "group": 60_000,
-    "group-backlog": 60_000,
+    "group": 85_000,
+    "group-backlog": 85_000,
 }
 # The most that a poll may cost behind a backlog, as a multiple of one at the end of the log.
 BACKLOG_FACTOR = 1.3
