@@ -166,7 +166,8 @@ def groups(runs: Runs) -> str:
     command = "peers --shapes group-backlog,group-live --systems direct,redis --rounds 3"
     rows = []
     for title, name, flags in ("the default", "groups", ""), ("`group-deferred-acks`", "groups-deferred", DEFERRED):
-        for phase, shape in zip(("behind a backlog", "live"), runs.report(name, command + flags)["shapes"], strict=True):
+        shapes = runs.report(name, command + flags)["shapes"]
+        for phase, shape in zip(("behind a backlog", "live"), shapes, strict=True):
             ours, redis = shape["systems"]
             rates = [f"{round(system['records_per_s']['median'], -3):,.0f}" for system in (ours, redis)]
             rows.append([f"{phase}, with {title}", *rates, spread(ours["ratio_to_redis"])])

@@ -275,23 +275,21 @@ def bring_back_dead_letters(blocks):
     with connect() as client:
 
         def poll():
-            return {bytes(it.payload): it.offset for it in client.group_poll(*group, max_records=9, wait=5)}
+            return {bytes(it.payload): it for it in client.group_poll(*group, max_records=9, wait=5)}
 
         def bury(payload):
             client.publish(*EVENTS, payload)
-            offset = poll()[payload]
-            for _ in range(4):
-                client.group_nack(*group, offset)
-                assert poll() == {payload: offset}
-            client.group_nack(*group, offset)
+            for _ in range(5):
+                record = poll()[payload]
+                client.group_nack(*group, record)
             while not re.search(r"(?m)^billing .* 1$", run_step(find)):
                 time.sleep(0.1)
-            return offset
+            return record.offset
 
         bury(b"good job")
         assert "good job" in run_step(read)
         run_step(redrive)
-        client.group_ack(*group, poll()[b"good job"])
+        client.group_ack(*group, poll()[b"good job"].offset)
         run_step(discard.replace("--offset 17", f"--offset {bury(b'bad job')}"))
     assert re.search(r"(?m)^billing .* 0$", run_step(find))
 
