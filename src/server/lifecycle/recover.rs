@@ -86,8 +86,9 @@ pub(super) fn assign_logs(
     state.routing.routes(catalog, &config.node_id, cores);
     if let Some(view) = catalog.view() {
         let is_removed = |shard: &ShardId, accepted: u64| {
-            let below = view.deleted_for_good(&Name::of(shard), state.saved_revision());
-            below.is_some_and(|below| accepted < below.0)
+            let deleted = view.deleted_for_good(&Name::of(shard), state.saved_revision());
+            deleted
+                .is_some_and(|(shards, below)| shards.contains(&shard.shard) && accepted < below.0)
         };
         recovered.note_removed(|log, accepted| {
             shard_of(log).is_some_and(|shard| is_removed(&shard, accepted))

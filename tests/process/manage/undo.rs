@@ -131,6 +131,11 @@ fn the_logs_of_a_removed_stream_are_forgotten_also_by_a_broker_that_was_away() {
     let create = format!("create {NAME} --shards {SHARDS} --replicas 3 --consistency quorum");
     let holds_its_logs =
         |brokers: &Brokers, node| brokers.metric(node, "felix_storage_logs") >= f64::from(SHARDS);
+    let wait_closed = |brokers: &Brokers, node| {
+        eventually("closed logs", || {
+            brokers.metric(node, "felix_storage_logs") > 0.0 && !holds_its_logs(brokers, node)
+        });
+    };
     operator.change(&create);
     publish(&brokers, "wide", "old");
     operator.wait_healthy();
@@ -140,9 +145,7 @@ fn the_logs_of_a_removed_stream_are_forgotten_also_by_a_broker_that_was_away() {
     operator.change(&format!("remove {NAME} --now"));
     brokers.start_node(2);
     for node in 0..3 {
-        eventually("closed logs", || {
-            brokers.metric(node, "felix_storage_logs") > 0.0 && !holds_its_logs(&brokers, node)
-        });
+        wait_closed(&brokers, node);
     }
 
     operator.change(&create);
@@ -152,6 +155,15 @@ fn the_logs_of_a_removed_stream_are_forgotten_also_by_a_broker_that_was_away() {
     operator.wait_healthy();
     assert_eq!(first, 100_000_000_000_000);
     assert_eq!(publish(&brokers, "wide", "newer"), first + 1);
+
+    operator.change(&format!("remove {NAME} --now"));
+    operator.change(&format!("create {NAME} --shards 1 --replicas 3"));
+    brokers.cluster.kill();
+    brokers.start_all();
+    assert_eq!(publish(&brokers, "wide", "narrow"), 2 * first);
+    for node in 0..3 {
+        wait_closed(&brokers, node);
+    }
 }
 
 #[test]

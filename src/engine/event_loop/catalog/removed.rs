@@ -1,8 +1,9 @@
-//! Forgetting the logs of streams and caches that were removed for good.
+//! Forgetting the logs of streams and caches that were removed for good, unless a new use of the name has their shards.
 //!
 //! An emptied log still refuses the leaders of the removed name, by its accepted generation. That is no longer needed
 //! once the data directory has a catalog that shows the removal: no later start has a route on which to follow them.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use felix_uring_protocol::catalog::etcd::key::Name;
@@ -36,14 +37,19 @@ impl<H: Host> EventLoop<H> {
         if self.reused.forgotten_at == Some(state) {
             return;
         }
-        let due = self.reused.emptied.iter().filter(|(name, emptied)| {
-            !emptied.is_forgotten && view.deleted_for_good(name, saved) == Some(emptied.below)
-        });
-        let due = Vec::from_iter(due.map(|(name, emptied)| (name.clone(), emptied.below)));
+        let unforgotten = self
+            .reused
+            .emptied
+            .iter()
+            .filter(|(_, it)| !it.is_forgotten);
+        let due = Vec::from_iter(unforgotten.filter_map(|(name, emptied)| {
+            let (shards, below) = view.deleted_for_good(name, saved)?;
+            (below == emptied.below).then(|| (name.clone(), shards, below))
+        }));
         let mut budget = LOGS_A_ROUND;
         let mut is_done = !self.reused.is_waiting;
-        for (name, below) in due {
-            let is_forgotten = self.forget_name(&name, view.gone[&name].shards, below, &mut budget);
+        for (name, shards, below) in due {
+            let is_forgotten = self.forget_name(&name, shards, below, &mut budget);
             is_done &= is_forgotten;
             let emptied = Emptied {
                 below,
@@ -54,11 +60,11 @@ impl<H: Host> EventLoop<H> {
         self.reused.forgotten_at = is_done.then_some(state);
     }
 
-    /// Closes at most `budget` of the name's logs. Returns whether none is left.
+    /// Closes at most `budget` of the logs of those shards. Returns whether none is left.
     fn forget_name(
         &mut self,
         name: &Name,
-        shards: u32,
+        shards: Range<u32>,
         below: Generation,
         budget: &mut usize,
     ) -> bool {
@@ -66,7 +72,10 @@ impl<H: Host> EventLoop<H> {
             return false;
         }
         let mut is_done = true;
-        for (shard, log) in held_logs(&self.cx, name, shards) {
+        for (shard, log) in held_logs(&self.cx, name, shards.end) {
+            if shard.shard < shards.start {
+                continue;
+            }
             // A peer has told of a later removal, which this catalog does not show yet.
             if self.cx.storage.state(log).accepted >= below.0 {
                 continue;

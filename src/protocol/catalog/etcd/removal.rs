@@ -8,6 +8,7 @@
 //! gets its own range of offsets, and those of an earlier use look trimmed.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -71,15 +72,20 @@ impl View {
             .then_some((gone.generation, fence))
     }
 
-    /// If `name` was removed for good by the revision `saved`, and is not declared again: the generation below which its
-    /// logs are deleted.
+    /// If `name` was removed for good by the revision `saved`: its shards that no new use of the name has, and the
+    /// generation below which their logs are deleted.
     #[doc(hidden)]
-    pub fn deleted_for_good(&self, name: &Name, saved: u64) -> Option<Generation> {
+    pub fn deleted_for_good(&self, name: &Name, saved: u64) -> Option<(Range<u32>, Generation)> {
         let gone = self.gone.get(name)?;
-        let is_declared =
-            self.specs.contains_key(name) || self.unreadable.contains_key(&Key::Spec(name.clone()));
         let is_final = !gone.is_kept() && gone.fence.is_none() && gone.revision <= saved;
-        (is_final && !is_declared).then(|| gone.deleted_below())
+        let below = gone.deleted_below();
+        let in_use = match self.specs.get(name) {
+            Some(spec) if spec.first_generation == below => spec.shards,
+            None if !self.unreadable.contains_key(&Key::Spec(name.clone())) => 0,
+            // A name that was imported again, or whose removal was undone, keeps its logs.
+            _ => return None,
+        };
+        is_final.then_some((in_use..gone.shards, below))
     }
 
     /// All removals that wait for brokers.
