@@ -170,6 +170,13 @@ def dead_letters(c):
     assert sorted(again) == sorted(letter["payload"] for letter in [redriven, *rest]) and not listed()
     c.run(f"felix-uring group dead-letters {WIDE} misspelt", status=1, says="has no group")
 
+    fill(c, 3)
+    c.run(f"felix-uring consume {EVENTS} --group g --failure-pause 0s --exec false", status=1)
+    second = json.loads(c.run(f"felix-uring group dead-letters {EVENTS} g --json").splitlines()[1])["offset"]
+    c.run(f"felix-uring trim {EVENTS} --before {second} --yes")
+    c.run(f"felix-uring group redrive {EVENTS} g --all --yes", status=1, says="2 of 3 dead letters are done")
+    assert b"(trimmed)" in c.run(f"felix-uring group dead-letters {EVENTS} g")
+
 
 def first_process(c):
     """As in a container without an init."""

@@ -185,10 +185,14 @@ impl Chosen {
         let rows: Vec<Value> = by_shard.map(row).collect();
         let plural = if letters.len() == 1 { "" } else { "s" };
         let verb = format!("{} {} dead letter{plural} of", change.verb(), letters.len());
-        let work = self.apply_all(client, change, &letters);
+        let refused = RefCell::new(Vec::new());
+        let work = self.apply_all(client, change, &letters, &refused);
         let table = (&["shard", "dead_letters"][..], &rows[..]);
         let title = self.named.change(&verb);
-        self.consent.run(&title, table, "yes", work).await
+        let output = self.consent.run(&title, table, "yes", work).await?;
+        self.check_refused(client, refused.take(), letters.len())
+            .await?;
+        Ok(output)
     }
 
     async fn letters(&self, client: &Client) -> Result<Vec<Letter>> {
@@ -211,8 +215,13 @@ impl Chosen {
         Ok(letters)
     }
 
-    async fn apply_all(&self, client: &Client, change: Change, letters: &[Letter]) -> Result<()> {
-        let refused = RefCell::new(Vec::new());
+    async fn apply_all(
+        &self,
+        client: &Client,
+        change: Change,
+        letters: &[Letter],
+        refused: &RefCell<Vec<Letter>>,
+    ) -> Result<()> {
         let done = Cell::new(0);
         let applied = each(letters, async |&letter| {
             match self.apply(client, change, letter).await {
@@ -230,7 +239,7 @@ impl Chosen {
                 format!("{error}; {done} of {all} are done, and the same command does the rest");
             return Err(CommandError::new(error.exit, text));
         }
-        self.check_refused(client, refused.take()).await
+        Ok(())
     }
 
     async fn apply(
@@ -273,7 +282,12 @@ impl Chosen {
 
     /// A letter that has left the list was changed by an attempt whose answer was lost, or by somebody else. One that is
     /// still listed was trimmed.
-    async fn check_refused(&self, client: &Client, mut refused: Vec<Letter>) -> Result<()> {
+    async fn check_refused(
+        &self,
+        client: &Client,
+        mut refused: Vec<Letter>,
+        all: usize,
+    ) -> Result<()> {
         if !refused.is_empty() {
             let listed = self.named.letters(client).await?;
             refused.retain(|letter| listed.binary_search(letter).is_ok());
@@ -281,7 +295,8 @@ impl Chosen {
         match refused.len() {
             0 => Ok(()),
             count => Err(CommandError::failed(format!(
-                "{count} of them stay dead letters, because their records were trimmed; `felix-uring group discard` removes them"
+                "{} of {all} dead letters are done; the records of the other {count} were trimmed, and `felix-uring group discard` removes those",
+                all - count
             ))),
         }
     }

@@ -65,7 +65,7 @@ pub(crate) struct Consent {
 pub(crate) fn seconds(text: &str) -> std::result::Result<u64, &'static str> {
     let seconds = felix_uring_protocol::units::seconds_with_unit(text)
         .filter(|it| *it <= felix_uring_protocol::limits::MAX_RETENTION_AGE_S);
-    seconds.ok_or("use a whole number with its unit: 90s, 30m, 12h or 7d")
+    seconds.ok_or("use a whole number with its unit: 90s, 30m, 12h or 7d, up to 3660d")
 }
 
 pub(super) fn size_up_to<const MAX: u64>(text: &str) -> std::result::Result<u64, String> {
