@@ -354,11 +354,19 @@ async fn a_tenant_leaves_group_slots_to_another() {
     let brokers = start(&[]);
     let client = Client::connect(&brokers, 0).await;
     let mut session = Session::open(&brokers, &client, TENANT).await;
-    let describe = |n| json!({"type": "group_describe", "shard": 0, "group": format!("g{n}")});
+    let mut publisher = client.stream(&brokers.token()).await;
+    publisher.must_publish(FIRST, b"job").await;
+    // A group without a claim would make room for the next.
+    let claim = |n| {
+        json!({
+            "type": "group_poll", "shard": 0, "group": format!("g{n}"),
+            "max_records": 1, "wait_ms": 0, "visibility_ms": 3_600_000,
+        })
+    };
     for n in 0..3072 {
-        session.must(FIRST, describe(n)).await;
+        session.must(FIRST, claim(n)).await;
     }
-    let refusal = session.ask(FIRST, describe(3072)).await;
+    let refusal = session.ask(FIRST, claim(3072)).await;
     assert_eq!(refusal["code"], "overloaded");
     assert!(
         refusal.to_string().contains("4096 active consumer groups"),
@@ -367,7 +375,7 @@ async fn a_tenant_leaves_group_slots_to_another() {
     let other = Client::connect(&brokers, 0).await;
     Session::open(&brokers, &other, OTHER)
         .await
-        .must(FIRST, describe(0))
+        .must(FIRST, claim(0))
         .await;
 }
 
