@@ -248,34 +248,24 @@ impl Chosen {
         change: Change,
         (shard, offset): Letter,
     ) -> std::result::Result<(), Fault> {
-        let group = self.named.group.clone();
+        macro_rules! send {
+            ($message:ident) => {{
+                let request = request!(
+                    client,
+                    $message {
+                        stream,
+                        shard,
+                        group: self.named.group.clone(),
+                        offset,
+                        request_id: 0
+                    }
+                );
+                client.call::<CacheOk>(shard, &request).await
+            }};
+        }
         let answer = match change {
-            Change::Redrive => {
-                let request = request!(
-                    client,
-                    GroupRedrive {
-                        stream,
-                        shard,
-                        group,
-                        offset,
-                        request_id: 0
-                    }
-                );
-                client.call::<CacheOk>(shard, &request).await
-            }
-            Change::Discard => {
-                let request = request!(
-                    client,
-                    GroupDiscard {
-                        stream,
-                        shard,
-                        group,
-                        offset,
-                        request_id: 0
-                    }
-                );
-                client.call::<CacheOk>(shard, &request).await
-            }
+            Change::Redrive => send!(GroupRedrive),
+            Change::Discard => send!(GroupDiscard),
         };
         answer.map(drop)
     }

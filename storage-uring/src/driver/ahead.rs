@@ -128,12 +128,7 @@ impl ReadsAhead {
             .answers
             .iter()
             .find(|(of, it)| *of == version && it.first_offset < from && from < it.next_offset)?;
-        let mut rest = ReadBatch {
-            first_offset: from,
-            records: kept.records[(from - kept.first_offset) as usize..].to_vec(),
-            next_offset: kept.next_offset,
-            stamps: kept.stamps_from(from),
-        };
+        let mut rest = kept.slice(from, usize::MAX);
         split_off(&mut rest, max_bytes);
         Some(rest)
     }

@@ -59,24 +59,22 @@ impl ReadBatch {
         let records = &self.records[(from - self.first_offset) as usize..];
         let records = records[..count.min(records.len())].to_vec();
         let next_offset = from + records.len() as u64;
-        let later = self.stamps.partition_point(|it| it.first_offset <= from);
-        let stamps = self.stamps[later.saturating_sub(1)..].iter();
-        let stamps = stamps.take_while(|it| it.first_offset < next_offset);
-        let mut stamps = Vec::from_iter(stamps.cloned());
-        if let Some(first) = stamps.first_mut() {
-            first.first_offset = from;
-        }
         Self {
             first_offset: from,
             records,
             next_offset,
-            stamps,
+            stamps: self.stamps_between(from, next_offset),
         }
     }
 
     pub(crate) fn stamps_from(&self, offset: u64) -> Vec<Stamp> {
+        self.stamps_between(offset, u64::MAX)
+    }
+
+    fn stamps_between(&self, offset: u64, end: u64) -> Vec<Stamp> {
         let later = self.stamps.partition_point(|it| it.first_offset <= offset);
-        let mut stamps = self.stamps[later.saturating_sub(1)..].to_vec();
+        let stamps = self.stamps[later.saturating_sub(1)..].iter();
+        let mut stamps = Vec::from_iter(stamps.take_while(|it| it.first_offset < end).cloned());
         if let Some(first) = stamps.first_mut() {
             first.first_offset = offset;
         }
