@@ -48,7 +48,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: A consumer group has given up on records; see "Bringing back dead letters" in the runbooks.
+          summary: A consumer group has dead letters; see "Bringing back dead letters" in the runbooks.
       - alert: FelixShardsWithoutQuorum
         expr: felix_shards_without_quorum > 0
         for: 15s

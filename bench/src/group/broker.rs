@@ -24,7 +24,7 @@ use crate::record::RecordMaker;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_WAIT_MS: u64 = 20;
-/// Short enough that the records of a lost answer come again before the phase gives up.
+/// Short enough that the records of a lost answer come again before the phase times out.
 const CLAIM_MS: u64 = 20_000;
 
 pub(super) struct BrokerQueue {

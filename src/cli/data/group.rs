@@ -53,7 +53,7 @@ pub(crate) enum Group {
     /// Deliver dead letters again, with all their attempts
     #[command(after_help = HELP)]
     Redrive(Chosen),
-    /// Give up dead letters for good
+    /// Remove dead letters without delivering them
     #[command(after_help = HELP)]
     Discard(Chosen),
     /// Forget a group's position and dead letters

@@ -25,7 +25,7 @@ pub(super) struct ClosedLog {
 pub(super) type ClosedLogs = HashMap<LogId, ClosedLog>;
 
 impl CommitMachine {
-    /// Gives up the handle of an empty log, which may then vanish from the disk with its accepted generation. Opening its
+    /// Releases the handle of an empty log, which may then vanish from the disk with its accepted generation. Opening its
     /// name again is safe at any time.
     ///
     /// Returns false if a write has to become durable first; call it again then. After true, `log` must not be used.
@@ -125,7 +125,7 @@ impl CommitMachine {
         let log = self.logs.add(name, seed)?;
         self.closed_logs.remove(&id);
         if let Some(segment) = self.segments.segments_of(id).next_back() {
-            // If that segment is on its way out, recovery could not follow the log's next event without a state extent.
+            // If the log's last segment is being freed, a state extent must precede its next event, or recovery would find a gap.
             self.logs.get_mut(log).awaits_state = !self.reclaim.try_keep(segment);
         }
         // Also because closed logs get none after damage.

@@ -17,7 +17,7 @@ const MAX_READ_BYTES: usize = 1 << 20;
 const FIRST_RECORD_BYTES: usize = 1024;
 /// What a kept record takes beyond its payload, with its time and label.
 const RECORD_OVERHEAD_BYTES: usize = 96;
-/// A group that has not read for so long gives up what it has kept.
+/// A group that has not read for so long discards the records that it has read ahead.
 const KEPT_FOR: Duration = Duration::from_secs(5);
 
 /// The reads of one group.
