@@ -230,20 +230,10 @@ impl World {
                     self.name_leader(shard, current.leader);
                     continue;
                 }
-                // A replica that was placed beyond all others and never got a record neither leads nor lets them lead.
-                // Deleting it, as the remedy says, discards nothing that the leader lacks.
-                let is_bare = |node: &&usize| {
-                    let images = self.images(shard, **node);
-                    let mut pairs = images.iter().zip(self.images(shard, current.leader));
-                    images[0].base > 0
-                        && images[0].history.is_empty()
-                        && images[0].records.is_empty()
-                        && pairs.all(|(own, leaders)| {
-                            own.records.is_empty() || own.tail() <= leaders.tail()
-                        })
-                };
+                let leaders = self.images(shard, current.leader);
+                let blocks = |node: &&usize| blocks_in_vain(&self.images(shard, **node), &leaders);
                 let mut followers = current.replicas.iter().filter(|it| **it != current.leader);
-                if let Some(&node) = followers.find(is_bare) {
+                if let Some(&node) = followers.find(blocks) {
                     if self.incidents.refusals > 20 {
                         self.delete_replica(shard, node);
                         self.name_leader(shard, current.leader);
@@ -279,4 +269,16 @@ impl World {
         }
         has_acted
     }
+}
+
+/// Whether a follower keeps its leader from opening although it has no record that the leader lacks, so that deleting
+/// it discards nothing. That happens when one of the two was emptied for a refill, and got no record afterwards.
+fn blocks_in_vain(follower: &[LogImage], leader: &[LogImage]) -> bool {
+    let is_unfilled =
+        |log: &LogImage| log.base > 0 && log.history.is_empty() && log.records.is_empty();
+    let has_no_more = |(own, leaders): (&LogImage, &LogImage)| {
+        own.records.is_empty() || own.tail() <= leaders.tail()
+    };
+    let is_trimmed_away = is_unfilled(&leader[0]) && !follower[0].records.is_empty();
+    (is_unfilled(&follower[0]) || is_trimmed_away) && follower.iter().zip(leader).all(has_no_more)
 }

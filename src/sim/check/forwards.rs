@@ -12,9 +12,11 @@ use crate::workload::{RecordMark, Request};
 const SEND_BUDGET: u32 = 5;
 /// Extra attempts allowed with etcd, where the ingress looks for a new leader every 25 ms for 3 s.
 const FAILOVER_SENDS: u32 = 120;
-/// The longest time from a request's start to its end. Its last attempt begins within 2.25 s of the start, and waits up
-/// to 2 s for a connection and 5 s for the answer.
-const LIFE_BOUND_US: u64 = 10_000_000;
+/// The longest time from a request's start until its last attempt is sent. That attempt begins within 2.25 s of the
+/// start, and waits up to 2 s for a connection.
+const SEND_BOUND_US: u64 = 5_000_000;
+/// How long an attempt waits for its answer by default.
+const REQUEST_TIMEOUT_US: u64 = 5_000_000;
 
 impl Judge {
     pub fn on_start(&mut self, request: &Arc<Request>, at: CoreAt, now_us: u64) {
@@ -69,7 +71,12 @@ impl Judge {
         let request = Arc::clone(&watched.request);
         let durable = watched.durable.clone();
         let paused_us = self.paused_us.get(&at.node).copied().unwrap_or(0);
-        if now_us - started_us > LIFE_BOUND_US + paused_us {
+        // A publish has a timeout of its own, however long the broker is set to wait for its peers.
+        let answer_us = match request.work {
+            Work::Cache(_) => REQUEST_TIMEOUT_US.max(self.longest_request_timeout_us),
+            _ => REQUEST_TIMEOUT_US,
+        };
+        if now_us - started_us > SEND_BOUND_US + answer_us + paused_us {
             let life_ms = (now_us - started_us) / 1000;
             self.fail(40, format!("request {id} took {life_ms} ms to end"));
         }

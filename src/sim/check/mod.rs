@@ -136,6 +136,8 @@ pub struct Judge {
     pub(super) unassigned: BTreeMap<(usize, LogKey), u64>,
     /// The highest `forward-attempts` that a broker has drawn.
     pub(super) most_attempts: u32,
+    /// The largest `peer-request-timeout-ms` that was drawn for a broker.
+    pub(super) longest_request_timeout_us: u64,
     lookups: Vec<answers::Lookup>,
 }
 

@@ -283,6 +283,9 @@ impl Core {
             }
             let attempts = u32::from(settings.forward_limits.max_attempts);
             env.judge.most_attempts = env.judge.most_attempts.max(attempts);
+            let timeout_us = settings.link_limits.request_timeout.as_micros() as u64;
+            env.judge.longest_request_timeout_us =
+                env.judge.longest_request_timeout_us.max(timeout_us);
             env.judge.count("starts_with_extreme_settings", 1);
             env.note(|| format!("{self:?} starts with {settings:?}"));
         }
