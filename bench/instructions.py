@@ -24,8 +24,10 @@ BUDGETS = {
     "etcd": 24_000,
     "file-4-cores": 24_500,
     "etcd-4-cores": 25_000,
-    "one-record": 193_000,
+    "one-record": 125_000,
     "subscribers": 31_000,
+    "single": 10_600,
+    "single-read": 14_800,
     "group": 85_000,
     "group-backlog": 85_000,
 }
@@ -42,6 +44,7 @@ STEPS = [
     "ingress_acknowledges",
     "other",
 ]
+SINGLE_STEPS = ["ingress_forwards", "leader_appends", "leader_commits", "ingress_acknowledges", "other"]
 GROUP_STEPS = ["group_polls", "group_acks"]
 STEP_FUNCTION = re.compile(r"fn=felix_uring_sim::profile::step_(\w+)")
 
@@ -59,7 +62,9 @@ def inclusive_costs(profile: Path) -> Counter[str]:
 
 
 def steps_of(scene: str) -> list[str]:
-    return GROUP_STEPS if scene.startswith("group") else STEPS
+    if scene.startswith("group"):
+        return GROUP_STEPS
+    return SINGLE_STEPS if scene.startswith("single") else STEPS
 
 
 def count(sim: Path, scene: str, directory: Path) -> dict[str, float]:
@@ -123,7 +128,7 @@ def main() -> int:
         counted = pool.map(lambda scene: count(options.sim.resolve(), scene, directory), scenes)
         counts = dict(zip(scenes, counted, strict=True))
 
-    for steps in (STEPS, GROUP_STEPS):
+    for steps in (STEPS, SINGLE_STEPS, GROUP_STEPS):
         if table := {scene: costs for scene, costs in counts.items() if steps_of(scene) == steps}:
             print_table(table)
     if platform.machine() != "x86_64":

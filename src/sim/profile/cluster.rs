@@ -160,7 +160,7 @@ pub(super) struct Cluster {
 impl Cluster {
     /// Returns once all shards are open.
     pub(super) fn start(scene: &Scene) -> Self {
-        let file = catalog_file(scene.shards);
+        let file = catalog_file(scene);
         let members = scene.is_on_etcd.then(|| Members::start(&file));
         let clock = Clock::default();
         let start = |node| {
@@ -177,7 +177,8 @@ impl Cluster {
         };
         for _ in 0..MAX_STEPS {
             cluster.step(Input::Both, EventLoop::turn);
-            if (0..scene.shards).all(|shard| cluster.is_open(shard)) {
+            // A shard with one replica is open from the start.
+            if scene.replicas == 1 || (0..scene.shards).all(|shard| cluster.is_open(shard)) {
                 return cluster;
             }
         }
@@ -276,7 +277,9 @@ impl Cluster {
     }
 }
 
-fn catalog_file(shards: u32) -> Arc<Catalog> {
+fn catalog_file(scene: &Scene) -> Arc<Catalog> {
+    let shards = scene.shards;
+    let is_replicated = scene.replicas > 1;
     let name = |node: usize| format!("n{node}");
     let stream = shard_id(ShardKind::Stream, 0);
     let sharded = DraftSharded {
@@ -284,8 +287,8 @@ fn catalog_file(shards: u32) -> Arc<Catalog> {
         namespace: stream.namespace.to_string(),
         name: stream.name.to_string(),
         shards,
-        replicas: BROKERS as u16,
-        consistency: Some("quorum".into()),
+        replicas: scene.replicas as u16,
+        consistency: is_replicated.then(|| "quorum".into()),
         ..DraftSharded::default()
     };
     let assignment = |shard| DraftAssignment {
@@ -295,7 +298,10 @@ fn catalog_file(shards: u32) -> Arc<Catalog> {
         name: sharded.name.clone(),
         shard,
         leader: name(leader_of(shard)),
-        replicas: (0..BROKERS).map(name).collect(),
+        replicas: (0..BROKERS)
+            .filter(|node| is_replicated || *node == leader_of(shard))
+            .map(name)
+            .collect(),
         generation: Some(0),
     };
     let draft = CatalogDraft {

@@ -1,8 +1,9 @@
 //! Fault-free runs in which `bench/instructions.py` counts what a record costs the event loop.
 //!
 //! Three brokers run with the limits of a real broker, and without checkers. Clients of broker 0 publish keyed single
-//! records at `quorum` to a stream whose shards the other two lead. The records travel in *rounds*: all of a round take
-//! one [`Step`] before any takes the next, so the instructions of a turn belong to one step whatever the compiler inlines.
+//! records to a stream whose shards the other two lead, at `quorum` unless it has one replica. The records travel in
+//! *rounds*: all of a round take one [`Step`] before any takes the next, so the instructions of a turn belong to one
+//! step whatever the compiler inlines.
 //! The scenes of [`workers`] count a consumer group instead.
 
 mod clients;
@@ -20,8 +21,6 @@ use clients::Clients;
 use cluster::Cluster;
 use host::ProfileHost;
 
-/// Rounds that are not counted: links negotiate shared frames in them, and buffers grow.
-const WARM_UP_ROUNDS: usize = 3;
 /// The most steps that the brokers may take to open their shards, or to end a round.
 const MAX_STEPS: usize = 100_000;
 
@@ -30,9 +29,13 @@ struct Scene {
     is_on_etcd: bool,
     cores: usize,
     shards: u32,
+    /// One, or as many as there are brokers.
+    replicas: usize,
     /// Client connections, each with its own token, and the publishes that each sends in a round.
     connections: usize,
     in_flight: usize,
+    /// Rounds that are not counted: links negotiate shared frames in them, followers join, and buffers grow.
+    warm_up_rounds: usize,
     rounds: usize,
     has_subscribers: bool,
     /// For the scene of a consumer group: how many records of each shard it is behind.
@@ -43,8 +46,10 @@ const FILE: Scene = Scene {
     is_on_etcd: false,
     cores: 1,
     shards: 512,
+    replicas: 3,
     connections: 8,
     in_flight: 64,
+    warm_up_rounds: 3,
     rounds: 8,
     has_subscribers: false,
     group_backlog: None,
@@ -62,7 +67,13 @@ const GROUP: Scene = Scene {
     ..ETCD
 };
 
-const SCENES: [(&str, Scene); 8] = [
+const UNREPLICATED: Scene = Scene {
+    shards: 256,
+    replicas: 1,
+    ..FILE
+};
+
+const SCENES: [(&str, Scene); 10] = [
     ("file", FILE),
     ("etcd", ETCD),
     ("file-4-cores", Scene { cores: 4, ..FILE }),
@@ -72,6 +83,8 @@ const SCENES: [(&str, Scene); 8] = [
         Scene {
             connections: 1,
             in_flight: 1,
+            // Three seconds, in which nearly every shard gets its first record.
+            warm_up_rounds: 4096,
             rounds: 1024,
             ..ETCD
         },
@@ -81,6 +94,14 @@ const SCENES: [(&str, Scene); 8] = [
         Scene {
             has_subscribers: true,
             ..ETCD
+        },
+    ),
+    ("single", UNREPLICATED),
+    (
+        "single-read",
+        Scene {
+            has_subscribers: true,
+            ..UNREPLICATED
         },
     ),
     ("group", GROUP),
@@ -144,6 +165,14 @@ const STEPS: [Step; 7] = [
     Step(Input::Frames, step_ingress_acknowledges),
 ];
 
+/// The path of a forwarded publish to a shard with one replica.
+const UNREPLICATED_STEPS: [Step; 4] = [
+    Step(Input::Frames, step_ingress_forwards),
+    Step(Input::Frames, step_leader_appends),
+    Step(Input::SyncedWrites, step_leader_commits),
+    Step(Input::Frames, step_ingress_acknowledges),
+];
+
 /// The names that [`run_profile`] takes.
 pub fn profile_names() -> impl Iterator<Item = &'static str> {
     SCENES.iter().map(|(name, _)| *name)
@@ -165,14 +194,19 @@ fn run(scene: &Scene) -> u64 {
     let mut cluster = Cluster::start(scene);
     let mut clients = Clients::connect(scene, &mut cluster);
     finish_round(&mut cluster, &mut clients, EventLoop::turn);
-    for _ in 0..WARM_UP_ROUNDS {
+    for _ in 0..scene.warm_up_rounds {
         clients.publish(&mut cluster);
         finish_round(&mut cluster, &mut clients, EventLoop::turn);
     }
     let warm_records = clients.acknowledged();
+    let steps: &[Step] = if scene.replicas == 1 {
+        &UNREPLICATED_STEPS
+    } else {
+        &STEPS
+    };
     for _ in 0..scene.rounds {
         clients.publish(&mut cluster);
-        for Step(input, turn) in STEPS {
+        for &Step(input, turn) in steps {
             cluster.step(input, turn);
         }
         finish_round(&mut cluster, &mut clients, step_other);
@@ -201,6 +235,7 @@ mod tests {
         for (name, scene) in SCENES {
             let small = Scene {
                 shards: 8,
+                warm_up_rounds: 3,
                 rounds: 2,
                 ..scene
             };
