@@ -7,6 +7,8 @@
 //! Invariants: every record returned passed its own checksum, which also covers its log id and offset; memory is
 //! bounded by one interval plus one extent.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 
 use crate::error::ReadError;
@@ -63,6 +65,24 @@ pub enum WalkStep {
     Done(ReadBatch),
 }
 
+/// An extent whose location is known without reading the one after it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct LocatedExtent {
+    pub place: Place,
+    /// Its bytes, with the header.
+    pub len: u64,
+    /// One past the last of its records that may be read.
+    pub end_offset: u64,
+}
+
+impl LocatedExtent {
+    /// Its range of the segment.
+    fn bytes(&self) -> Range<u64> {
+        let start = u64::from(self.place.position);
+        start..start + self.len
+    }
+}
+
 struct Found {
     place: Place,
     header: ExtentHeader,
@@ -98,6 +118,10 @@ pub struct ReadWalk {
     near_bytes: u64,
     /// A first read that probably covers the whole walk. Anything that it misses is read separately.
     at_once: Option<WantedRead>,
+    /// The extents of the walk if their locations are known, oldest first.
+    located: Vec<LocatedExtent>,
+    /// The bytes of those that were fetched and have not been visited, oldest first.
+    fetched: Vec<(WantedRead, Bytes)>,
     forward: bool,
     batch: ReadBatch,
     payload_bytes: usize,
@@ -120,6 +144,8 @@ impl ReadWalk {
             guess: None,
             near_bytes: 0,
             at_once: None,
+            located: Vec::new(),
+            fetched: Vec::new(),
             forward: false,
             batch: ReadBatch::empty_at(from),
             payload_bytes: 0,
@@ -145,11 +171,64 @@ impl ReadWalk {
         }
     }
 
+    /// Like `new`, for consecutive extents of one segment, oldest first. `None` if there are none.
+    pub(crate) fn of_located(
+        log: LogId,
+        from: u64,
+        max_bytes: usize,
+        located: Vec<LocatedExtent>,
+    ) -> Option<Self> {
+        let last = located.last()?;
+        let interval = Interval {
+            newest: last.place,
+            end: last.end_offset,
+        };
+        Some(Self {
+            located,
+            ..Self::new(log, from, max_bytes, interval)
+        })
+    }
+
+    /// The reads that cover the located extents. They can be in flight together. Pass their results to `on_fetched`,
+    /// in this order and before the first `step`.
+    pub(crate) fn located_reads(&self) -> Vec<WantedRead> {
+        let mut reads: Vec<WantedRead> = Vec::new();
+        for extent in &self.located {
+            let start = extent.bytes().start / ALIGN as u64 * ALIGN as u64;
+            let end = align_up(extent.bytes().end);
+            match reads.last_mut() {
+                Some(read) if start <= read.position + read.len => {
+                    read.len = read.len.max(end - read.position);
+                }
+                _ => reads.push(WantedRead::in_segment_of(extent.place, start, end - start)),
+            }
+        }
+        reads
+    }
+
+    /// Keeps the located extents that one of `located_reads` has returned.
+    pub(crate) fn on_fetched(&mut self, read: WantedRead, bytes: &Bytes) {
+        for extent in &self.located[self.fetched.len()..] {
+            let Range { start, end } = extent.bytes();
+            if start >= read.position + read.len {
+                break;
+            }
+            // The file may have ended early.
+            let index = |position: u64| bytes.len().min((position - read.position) as usize);
+            let own = own_bytes(bytes, index(start)..index(end));
+            let window = WantedRead::in_segment_of(extent.place, start, extent.len);
+            self.fetched.push((window, own));
+        }
+    }
+
     /// Runs the whole walk, with blocking reads.
     pub(crate) fn run(
         &mut self,
         mut read: impl FnMut(WantedRead) -> Result<Bytes, ReadError>,
     ) -> Result<ReadBatch, ReadError> {
+        for wanted in self.located_reads() {
+            self.on_fetched(wanted, &read(wanted)?);
+        }
         let mut input = None;
         loop {
             match self.step(input)? {
@@ -196,7 +275,7 @@ impl ReadWalk {
 
     /// The part of `wanted`, the read just requested, that walks of other logs will not read: the inside of a single
     /// extent, beyond the reach of its neighbours' `header_window`. It is empty for other reads.
-    pub(crate) fn unshared(&self, wanted: WantedRead) -> std::ops::Range<u64> {
+    pub(crate) fn unshared(&self, wanted: WantedRead) -> Range<u64> {
         if !self.forward {
             return 0..0;
         }
@@ -250,6 +329,12 @@ impl ReadWalk {
         if !place.is_some() {
             return Err(damaged(place, "the chain of extents ends too early"));
         }
+        let is_here = |(window, _): &mut (WantedRead, Bytes)| {
+            window.segment == place.segment && window.position == u64::from(place.position)
+        };
+        if let Some(fetched) = self.fetched.pop_if(is_here) {
+            self.window = Some(fetched);
+        }
         let (Some(at), Some((_, window))) = (self.in_window(place, 0), &self.window) else {
             if let Some(window) = self.next_window(place) {
                 return Ok(Some(window));
@@ -282,14 +367,7 @@ impl ReadWalk {
         self.guess_next(place, &header);
         if header.first_offset < self.cap {
             let total = header.total_len();
-            // Copy small extents, so that each does not pin a whole read buffer.
-            let kept = (bytes.len() >= total).then(|| {
-                if total < ALIGN {
-                    Bytes::copy_from_slice(&bytes[..total])
-                } else {
-                    bytes.slice(..total)
-                }
-            });
+            let kept = (bytes.len() >= total).then(|| own_bytes(&bytes, 0..total));
             self.found.push(Found {
                 place,
                 header,
@@ -416,6 +494,15 @@ impl ReadWalk {
             offset += 1;
         }
         Ok(true)
+    }
+}
+
+/// An extent's part of a read. A small one is copied, so that it does not pin the whole read buffer.
+fn own_bytes(read: &Bytes, extent: Range<usize>) -> Bytes {
+    if extent.len() < ALIGN {
+        Bytes::copy_from_slice(&read[extent])
+    } else {
+        read.slice(extent)
     }
 }
 

@@ -17,8 +17,8 @@ use super::{Check, Remedy};
 const BASE_BYTES: u64 = 40 << 20;
 const IDLE_BYTES_PER_CORE: u64 = 2 << 20;
 const IDLE_BYTES_PER_LANE: u64 = 1 << 10;
-/// Buffers for disk reads, received datagrams and the commit being filled.
-const BUFFER_BYTES_PER_CORE: u64 = 40 << 20;
+/// Buffers for disk reads, received datagrams and the commit being filled, and 32 MiB for the locations of extents.
+const BUFFER_BYTES_PER_CORE: u64 = 72 << 20;
 /// Offset indexes and segment tables for a GiB of regrouped segments with 1,000 logs each.
 const INDEX_BYTES_PER_GIB: u64 = 3 << 20;
 /// The executor, four helper threads and one io_uring worker of the kernel.

@@ -19,6 +19,11 @@ use crate::format::ALIGN;
 const BLOCKS_MAX: usize = 4096;
 const BLOCK_BYTES: u64 = ALIGN as u64;
 
+/// While several logs are read from a segment, a read of located extents stays within one aligned part of this size.
+/// Readers that take turns then move through the segment side by side, and the cache holds the blocks between the
+/// first and the last of them, however many logs there are.
+pub(super) const SHARED_WINDOW_BYTES: u32 = (BLOCKS_MAX * ALIGN / 4) as u32;
+
 /// Identifies an open file; never reused while the core runs.
 pub(super) type FileId = u64;
 

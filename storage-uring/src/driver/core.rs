@@ -221,7 +221,7 @@ impl Core {
         }
     }
 
-    fn submit(&mut self) {
+    pub(super) fn submit(&mut self) {
         if let Err(error) = self.ring.submit(self.faults.as_mut()) {
             self.machine
                 .fail(format!("io_uring does not take submissions: {error}"));
@@ -520,13 +520,12 @@ impl Core {
         self.ring.ring_bell();
     }
 
-    /// Starts a disk read of records that are no longer in memory.
+    /// Queues a disk read of records that are no longer in memory. It starts with the next `submit`.
     pub(super) fn start_read(&mut self, read: ReadOp) {
         let fault = self.next_fault(FaultOp::Read, false);
         self.reads += 1;
         self.read_bytes += read.len as u64;
         self.start(Op::Read(read), fault);
-        self.submit();
     }
 
     /// The file position below which the blocks of `segment` no longer change.

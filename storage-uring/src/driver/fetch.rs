@@ -8,15 +8,17 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 
 use super::reading::OpenSegment;
 use super::ring::{ReadOp, Slot};
 use super::Shared;
 use crate::error::ReadError;
 use crate::format::ALIGN;
+use crate::name::LogId;
 use crate::segment_index::scrub::Notice;
 use crate::slab::Draft;
-use crate::walk::{ReadWalk, WantedRead};
+use crate::walk::{ReadWalk, WantedRead, EXTENT_BYTES};
 
 /// How many overlapping reads of other readers a read waits for before it goes to the device itself.
 const WAITS_MAX: usize = 4;
@@ -37,15 +39,45 @@ pub(super) struct Frames {
     bytes: Bytes,
 }
 
-/// Reads a range of a segment. If the segment was rewritten, original positions are translated to positions in the new
-/// file.
+/// Fetches the extents of a walk whose locations are known, as many at once as the ring has room for.
+pub(super) async fn fetch_located(
+    shared: &Rc<Shared>,
+    walk: &mut ReadWalk,
+) -> Result<(), ReadError> {
+    let log = walk.log();
+    let fetch_one = async |wanted: &WantedRead| {
+        // Other logs have extents only in the first and the last block, unless these are small extents in a row.
+        let inside = wanted.position + ALIGN as u64..wanted.position + wanted.len - ALIGN as u64;
+        let unshared = if wanted.len >= EXTENT_BYTES {
+            inside
+        } else {
+            0..0
+        };
+        fetch(shared, log, *wanted, unshared, &mut None).await
+    };
+    let reads = walk.located_reads();
+    let mut left = &reads[..];
+    while !left.is_empty() {
+        let room = shared.core.borrow().ring.room_for_reads();
+        let together;
+        (together, left) = left.split_at(room.clamp(1, left.len()));
+        let results = join_all(together.iter().map(fetch_one)).await;
+        for (wanted, bytes) in together.iter().zip(results) {
+            walk.on_fetched(*wanted, &bytes?);
+        }
+    }
+    Ok(())
+}
+
+/// Reads a range of a segment for `log`. If the segment was rewritten, original positions are translated to positions
+/// in the new file. Blocks in `unshared` are of no use to other logs.
 pub(super) async fn fetch(
     shared: &Rc<Shared>,
-    walk: &ReadWalk,
+    log: LogId,
     wanted: WantedRead,
+    unshared: Range<u64>,
     frames: &mut Option<Frames>,
 ) -> Result<Bytes, ReadError> {
-    let log = walk.log();
     let key = (wanted.core, wanted.segment);
     let open = shared.core.borrow_mut().reading.segment(key);
     let segment = match open {
@@ -73,7 +105,7 @@ pub(super) async fn fetch(
         result.inspect_err(|_| suspect(shared, wanted.core, wanted.segment))
     };
     let Some(map) = &segment.map else {
-        return read(wanted.position, wanted.len, walk.unshared(wanted)).await;
+        return read(wanted.position, wanted.len, unshared).await;
     };
     let mut gathered = map.zeros(wanted.position, wanted.len);
     for range in map.file_ranges(log, wanted.position, wanted.len).rev() {

@@ -3,21 +3,25 @@
 
 use std::cell::RefCell;
 use std::future::{poll_fn, Future};
+use std::pin::pin;
 use std::rc::Rc;
 use std::task::{Context, Waker};
 
 use shard_executor::rt::spawn_local;
 
 use super::ahead::{split_off, Ahead, AheadSlot, Version};
+use super::blocks::SHARED_WINDOW_BYTES;
+use super::core::Core;
 use super::damage::relink;
-use super::fetch::fetch;
+use super::fetch::{fetch, fetch_located};
 use super::Shared;
 use crate::error::ReadError;
 use crate::format::record::RECORD_HEADER_BYTES;
-use crate::index::INDEX_EVERY_BYTES;
+use crate::format::Place;
+use crate::index::{Stretch, INDEX_EVERY_BYTES};
 use crate::machine::logs::LogState;
 use crate::machine::{LogRef, ReadBatch};
-use crate::walk::{ReadWalk, WalkStep, EXTENT_BYTES as LONGEST_EXTENT_BYTES};
+use crate::walk::{LocatedExtent, ReadWalk, WalkStep, EXTENT_BYTES as LONGEST_EXTENT_BYTES};
 
 /// The bytes that a stretch's disk read is assumed to need beyond `span_bytes`: for block alignment before the first
 /// extent, and for the last extent itself.
@@ -286,7 +290,14 @@ fn stretch_ahead(
         .saturating_mul(4)
         .max(REACH_MIN_BYTES)
         .min(longest);
-    if let Some(stretch) = state.index.stretch(from, tail, reach) {
+    let stretch = state.index.stretch(from, tail, reach);
+    let located = locate(&core, version.log, from, max_bytes, stretch.as_ref());
+    if let Some(end) = located.last().map(|extent| extent.end_offset) {
+        let bytes = located.iter().map(|extent| extent.len).sum();
+        let walk = ReadWalk::of_located(state.id, from, usize::MAX, located)?;
+        return Some((walk, of(end, bytes)));
+    }
+    if let Some(stretch) = stretch {
         let bytes = stretch.span_bytes() + LONGEST_EXTENT_BYTES;
         let walk = ReadWalk::of_stretch(state.id, from, bytes as usize, &stretch);
         return Some((walk, of(stretch.interval.end, bytes)));
@@ -318,6 +329,22 @@ async fn run(
     walk: &mut ReadWalk,
     has_room: impl Fn(u64) -> bool,
 ) -> Result<ReadBatch, ReadError> {
+    let mut work = pin!(fetch_and_step(&permit.shared, walk, has_room));
+    poll_fn(|cx| {
+        let progress = work.as_mut().poll(cx);
+        // One system call starts all the disk reads that the walk has just queued.
+        permit.shared.core.borrow_mut().submit();
+        progress
+    })
+    .await
+}
+
+async fn fetch_and_step(
+    shared: &Rc<Shared>,
+    walk: &mut ReadWalk,
+    has_room: impl Fn(u64) -> bool,
+) -> Result<ReadBatch, ReadError> {
+    fetch_located(shared, walk).await?;
     let (mut input, mut frames) = (None, None);
     loop {
         match walk.step(input.take())? {
@@ -326,11 +353,40 @@ async fn run(
                 if !has_room(wanted.len) {
                     return Err(ReadError::Overloaded);
                 }
-                let bytes = fetch(&permit.shared, walk, wanted, &mut frames).await?;
+                let bytes = fetch(
+                    shared,
+                    walk.log(),
+                    wanted,
+                    walk.unshared(wanted),
+                    &mut frames,
+                )
+                .await?;
                 input = Some((wanted, bytes));
             }
         }
     }
+}
+
+/// The extents to fetch one by one for a read at `from`. Empty if `stretch` covers several extents, since one long disk
+/// read is cheaper than many short ones.
+fn locate(
+    core: &Core,
+    log: LogRef,
+    from: u64,
+    max_bytes: usize,
+    stretch: Option<&Stretch>,
+) -> Vec<LocatedExtent> {
+    if stretch.is_some_and(|stretch| stretch.span_bytes() > 0) {
+        return Vec::new();
+    }
+    let window_bytes = |place: Place| {
+        if core.reading.is_shared(place.segment_id()) {
+            SHARED_WINDOW_BYTES
+        } else {
+            u32::MAX
+        }
+    };
+    core.machine.locate(log, from, max_bytes, window_bytes)
 }
 
 /// Whether a read at `from` needs no disk: the record is in memory, or `from` is at or past the tail.
@@ -373,9 +429,13 @@ fn start(
     let reach =
         within.min((core.config.max_transfer_bytes as u64).saturating_sub(READ_AROUND_BYTES));
     let stretch = state.index.stretch(from, tail, reach);
-    if let Some(stretch) = stretch.filter(|_| many_at_once) {
-        let walk = ReadWalk::of_stretch(state.id, from, max_bytes, &stretch);
-        return Ok(Some(walk));
+    if many_at_once {
+        let located = locate(&core, log, from, max_bytes, stretch.as_ref());
+        let walk = ReadWalk::of_located(state.id, from, max_bytes, located)
+            .or_else(|| Some(ReadWalk::of_stretch(state.id, from, max_bytes, &stretch?)));
+        if walk.is_some() {
+            return Ok(walk);
+        }
     }
     let interval = state.index.interval(from, tail);
     Ok(interval.map(|interval| ReadWalk::new(state.id, from, max_bytes, interval)))

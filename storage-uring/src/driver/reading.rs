@@ -115,6 +115,12 @@ impl Reading {
         Some(open)
     }
 
+    /// Whether several logs were read from a segment lately.
+    pub(super) fn is_shared(&self, key: Key) -> bool {
+        let open = self.files.iter().find(|(held, _)| *held == key);
+        open.is_some_and(|(_, open)| open.readers.get().1 > 0)
+    }
+
     /// Asks the opener, a helper thread for blocking calls, to open a segment file, unless that is pending already.
     pub(super) fn start_opening(&mut self, key: Key) -> Result<Rc<RefCell<Opening>>, ReadError> {
         let map = self.maps.get(&key).cloned();

@@ -171,6 +171,11 @@ impl Ring {
         self.in_kernel += 1;
     }
 
+    /// How many more reads fit in half of the ring. The other half is left to commits, and to readers that come later.
+    pub(super) fn room_for_reads(&self) -> usize {
+        (self.depth / 2).saturating_sub(self.in_kernel + self.backlog.len())
+    }
+
     /// Whether `submit` has operations to hand over. The backlog does not count.
     pub(super) fn has_unsubmitted(&self) -> bool {
         !self.unsubmitted.is_empty()

@@ -340,6 +340,7 @@ impl CommitMachine {
                 if keeps {
                     self.recent.add(extent, state);
                 }
+                self.locations.add(extent);
             } else if extent.kind == ExtentKind::State {
                 self.apply_restated(extent);
             } else if let Some(pending) = pending.next() {
@@ -391,6 +392,7 @@ impl CommitMachine {
         if let Some(offset) = change.cuts_from() {
             self.moved.on_cut(log, offset);
             state.on_cut_over();
+            self.locations.on_cut(log);
             state.progress.forget_expired();
         }
         self.trims.push(log, state);
@@ -421,6 +423,7 @@ impl CommitMachine {
             Change::Base(offset) => {
                 state.base = state.base.max(*offset);
                 state.index.on_base(state.base);
+                self.locations.on_base(log, state.base);
                 if !std::mem::replace(&mut state.base_rise_is_unpolled, true) {
                     self.raised.push_back(log);
                 }

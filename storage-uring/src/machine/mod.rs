@@ -22,6 +22,7 @@ mod expiry;
 mod fingerprints;
 pub(crate) mod group;
 pub(crate) mod invariants;
+mod locations;
 pub(crate) mod logs;
 pub(crate) mod moved;
 mod recent;
@@ -273,6 +274,7 @@ pub struct CommitMachine {
     raised: VecDeque<LogRef>,
     spare_lists: Vec<GroupLists>,
     recent: RecentRing,
+    locations: locations::Locations,
     segments: SegmentTable,
     /// The segment index that is being built for the newest segment. It covers the groups that are durable.
     index: SegmentIndex,
@@ -337,6 +339,7 @@ impl CommitMachine {
             raised: VecDeque::new(),
             spare_lists: Vec::new(),
             recent: RecentRing::new(config.recent_bytes),
+            locations: Default::default(),
             segments: SegmentTable::default(),
             index: SegmentIndex::default(),
             sealed: VecDeque::new(),

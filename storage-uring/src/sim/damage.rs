@@ -34,6 +34,8 @@ impl Sim {
                 self.machine.on_unreadable(log, &met);
             }
             if let Ok(batch) = &read {
+                // The driver would repeat a failed read without the locations, as was done above.
+                let _ = self.check_located(log, max_bytes, batch);
                 self.machine.forget_unreadable(log, from..batch.next_offset);
             }
             return read;

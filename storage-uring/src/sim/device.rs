@@ -8,11 +8,12 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::losses::since;
-use super::recovered::{read_images, recover_since, Images, Recovered, FREED};
+use super::recovered::{read_images, recover_since, walk_images, Images, Recovered, FREED};
 use super::reuse::NewFiles;
 use super::violation::{broken, holds};
 use super::{name, SEGMENT_BYTES, UUID};
 use crate::end_marker::EndMarker;
+use crate::error::ReadError;
 use crate::format::segment::SegmentHeader;
 use crate::format::SECTOR;
 use crate::machine::{
@@ -22,6 +23,7 @@ use crate::machine::{
 use crate::recovery::images::rewrite_image_for;
 use crate::rewrite::{RewriteFault, RewritePlan};
 use crate::segment_index::file::Stamp;
+use crate::walk::ReadWalk;
 
 /// A write or flush in flight.
 #[derive(Debug)]
@@ -375,10 +377,35 @@ impl Sim {
         }
         let state = self.machine.log_state(log);
         let interval = state.index.interval(from, durable)?;
-        match read_images(&self.durable, &state.name, interval, from, max_bytes) {
+        let read = read_images(&self.durable, &state.name, interval, from, max_bytes);
+        match read.and_then(|batch| self.check_located(log, max_bytes, &batch).map(|()| batch)) {
             Ok(batch) => Some(batch),
             Err(error) => broken(5, format_args!("shard {shard} at {from}: {error}")),
         }
+    }
+
+    /// Repeats the read that has returned `batch` through the locations of its extents, if those are known. The two may
+    /// end at different records, and the second may meet damage beyond the end of the first.
+    pub(super) fn check_located(
+        &self,
+        log: LogRef,
+        max_bytes: usize,
+        batch: &ReadBatch,
+    ) -> Result<(), ReadError> {
+        let (state, from) = (self.machine.log_state(log), batch.first_offset);
+        let located = self.machine.locate(log, from, max_bytes, |_| u32::MAX);
+        let Some(mut walk) = ReadWalk::of_located(state.id, from, max_bytes, located) else {
+            return Ok(());
+        };
+        let again = walk_images(&self.durable, &state.name, &mut walk)?;
+        let mut pairs = again.records.iter().zip(&batch.records);
+        if again.records.is_empty() || pairs.any(|(one, other)| one != other) {
+            broken(
+                5,
+                format_args!("{} is located wrongly at {from}", state.name),
+            );
+        }
+        Ok(())
     }
 
     fn with_sectors(

@@ -17,4 +17,5 @@ mod regrouping;
 mod repair;
 mod rewriting;
 mod ring;
+mod scattered;
 mod small_disks;
