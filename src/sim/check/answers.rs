@@ -1,6 +1,8 @@
 //! Checks of the answers that clients get: an acknowledged write to a `quorum` shard is committed, publishes on one
 //! QUIC stream keep their order, and a read matches the log at some time while the request was in flight.
 
+use bytes::Bytes;
+use felix_uring_protocol::machines::cache::record::ValueRecord;
 use felix_uring_protocol::machines::cache::CacheReply;
 use felix_uring_protocol::machines::convert::PeerReply;
 use felix_uring_protocol::machines::forward::ForwardOp;
@@ -11,13 +13,23 @@ use super::{CacheEffect, Ended, Judge, Watched};
 use crate::core::Work;
 use crate::disk::{Journal, LogKey, SimLog};
 
-/// The result of a leader's cache lookup, with the log end offset at which that result was true.
+/// The result of a leader's cache lookup. It may be shown once the log is committed up to `end`: for a value, the end
+/// of the put that wrote it; otherwise the log end offset at which the result was true.
 #[derive(Debug)]
 pub(super) struct Lookup {
     key: String,
     found: CacheReply,
     end: u64,
     generation: u64,
+}
+
+/// How many of `records` follow the last put of `key`.
+fn records_after_put(records: &[Bytes], key: &str) -> u64 {
+    let is_put = |record: &Bytes| match ValueRecord::decode(record) {
+        Ok(ValueRecord::Put { key: written, .. }) => written == key,
+        _ => false,
+    };
+    records.iter().rev().take_while(|it| !is_put(it)).count() as u64
 }
 
 impl Judge {
@@ -64,6 +76,10 @@ impl Judge {
             None => CacheReply::Value(None),
         };
         let end = (applied.unwrap_or(durable)..=durable).find(|end| expected(*end) == found);
+        let end = end.map(|end| match found {
+            CacheReply::Value(Some(_)) => end - records_after_put(below(end), key),
+            _ => end,
+        });
         let key = key.to_owned();
         match end {
             Some(end) => self.lookups.push(Lookup {

@@ -12,6 +12,7 @@ scenarios! {
     quorum_waits_for_a_second_replica: Setup { replicas: 1, ..Setup::etcd(3) },
     a_follower_returns_while_locks_are_granted: Setup { replicas: 2, is_on_etcd: true, ..Setup::leader(2) },
     a_lock_is_granted_and_denied_only_once_it_is_replicated: Setup { is_on_etcd: true, ..Setup::leader(3) },
+    a_get_waits_only_for_writes_to_its_own_key: Setup::etcd(3),
     a_batch_is_resent_before_its_commit_and_after_a_failover: Setup::etcd(3),
     an_ack_waits_until_its_position_is_replicated: Setup::etcd(3),
     acks_are_stored_before_a_hand_over: Setup::etcd(3),
@@ -142,6 +143,36 @@ fn a_lock_is_granted_and_denied_only_once_it_is_replicated(world: &mut World) {
     begin(world, 1);
     let lock = json!({"type": "cache_put_if", "key": "k", "value": "", "condition": "absent", "request_id": 0});
     expect_answers_after_replication(world, CACHE, &lock);
+}
+
+fn a_get_waits_only_for_writes_to_its_own_key(world: &mut World) {
+    begin(world, 1);
+    let put = |key| json!({"type": "cache_put", "key": key, "value": "", "request_id": 0});
+    let keyed = |kind, key| json!({"type": kind, "key": key, "request_id": 0});
+    for key in ["old", "replaced", "deleted"] {
+        send(world, CACHE, &put(key));
+    }
+    world.pass(500);
+    assert_eq!(world.take_unclaimed_frames().len(), 3);
+
+    (1..3).for_each(|node| world.hang(node, CACHE));
+    send(world, CACHE, &put("replaced"));
+    send(world, CACHE, &keyed("cache_delete", "deleted"));
+    send(world, CACHE, &keyed("cache_get", "replaced"));
+    send(world, CACHE, &keyed("cache_get", "deleted"));
+    assert!(
+        !world.has_unclaimed_frames(),
+        "I64: an answer rests on one disk"
+    );
+    send(world, CACHE, &keyed("cache_get", "old"));
+    let answers = world.take_unclaimed_frames();
+    assert!(
+        matches!(&answers[..], [(_, ToClient::Answer(Answer::CacheValue(_)))]),
+        "I40: the get of a committed value is answered {answers:?}"
+    );
+    (1..3).for_each(|node| world.thaw(node));
+    world.pass(500);
+    assert_eq!(world.take_unclaimed_frames().len(), 4);
 }
 
 fn a_batch_is_resent_before_its_commit_and_after_a_failover(world: &mut World) {

@@ -152,7 +152,14 @@ impl Caches {
             now_ms,
         });
         match served {
-            Served::Found(found) => self.answer_lookup(cx, done, &request.key, found),
+            Served::Found(Lookup::Miss) => self.answer(cx, done, CacheReply::Value(None)),
+            Served::Found(found) => {
+                // A value is safe to show once its own put is committed, whatever follows in the log. A miss waits
+                // for the whole log, because the index does not keep the offset of a delete.
+                let put_end = cache.index.values().and_then(|it| it.end_of(&request.key));
+                let end = put_end.unwrap_or(done.end);
+                self.answer_lookup(cx, Done { end, ..done }, &request.key, found)
+            }
             Served::Absent => self.answer(cx, done, CacheReply::Value(None)),
             Served::Sum(sum) if cx.is_on_etcd() => self.answer(cx, done, CacheReply::Sum(sum)),
             Served::Sum(sum) => cx.reply(ticket, Ok(Response::Cache(CacheReply::Sum(sum)))),

@@ -218,6 +218,11 @@ impl CacheIndex {
         (!entry.is_expired(self.own_time(now_ms))).then_some(entry.version)
     }
 
+    /// One past the record that holds the key's value.
+    pub fn end_of(&self, key: &str) -> Option<u64> {
+        self.entries.get(key).map(|entry| entry.offset + 1)
+    }
+
     /// The versions and offsets of the unexpired entries that match `filter`, oldest first; `None` if there are more
     /// than `most`. For a prefix it looks at every key.
     pub(super) fn snapshot(
