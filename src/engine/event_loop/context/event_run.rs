@@ -9,7 +9,9 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use felix_uring_protocol::machines::stream::{into_events, Label};
-use felix_uring_protocol::wire::client::{EncodeError, EventBatch};
+use felix_uring_protocol::wire::client::event::EventsView;
+use felix_uring_protocol::wire::client::EncodeError;
+use felix_uring_protocol::wire::internal::RecordRole;
 use storage_uring::ReadBatch;
 
 use super::clip;
@@ -49,6 +51,11 @@ impl EventRun {
     pub fn new(read: ReadBatch, readable_end: u64) -> Self {
         let end = readable_end.min(read.first_offset.saturating_add(MAX_RUN_RECORDS as u64));
         let mut batch = clip(read, end);
+        // Only commits, among them the copies of state, are not events as they are stored.
+        let is_commit = |stamp| Label::of(stamp).mark.role == RecordRole::Commit;
+        if !batch.stamps.iter().any(is_commit) {
+            return Self::of_events(batch);
+        }
         let (is_copy, other) = {
             let mut runs = batch
                 .runs()
@@ -140,32 +147,33 @@ impl EventRun {
     /// The same for a client that is told of offsets without an event; not shared.
     pub fn frame_after_gap(&self, fields: EventFields, mut skipped_before: u64) -> Frame {
         let batch = &self.batch;
-        // A frame has one publisher.
-        let mut pieces: Vec<(usize, Option<&[u8]>)> = vec![(0, None)];
-        for (records, stamp) in batch.runs().filter(|_| fields.publishers) {
-            let publisher = Label::of(stamp).mark.publisher;
-            match pieces.last_mut() {
-                Some(first) if records.start == 0 => first.1 = publisher,
-                Some((_, last)) if *last == publisher => {}
-                _ => pieces.push((records.start, publisher)),
-            }
-        }
-        let (mut parts, mut times) = (Vec::new(), Label::of_each(batch).map(|it| it.time_us));
-        let ends = pieces.iter().skip(1).map(|(start, _)| *start);
-        for (&(start, publisher), end) in pieces.iter().zip(ends.chain([batch.records.len()])) {
-            let events = EventBatch {
+        let named = batch.runs().filter(|_| fields.publishers);
+        let mut publishers = named
+            .map(|(records, stamp)| (records.start, Label::of(stamp).mark.publisher))
+            .peekable();
+        let mut times = Label::of_each(batch).map(|label| label.time_us);
+        let mut parts = Vec::with_capacity(1);
+        let mut start = 0;
+        loop {
+            // A frame has one publisher, so it ends where the records of another begin.
+            let first = publishers.next_if(|(at, _)| *at == start);
+            let publisher = first.and_then(|(_, publisher)| publisher);
+            while publishers.next_if(|(_, next)| *next == publisher).is_some() {}
+            let end = publishers.peek().map_or(batch.records.len(), |(at, _)| *at);
+            let events = EventsView {
                 subscription_id: None,
                 base_offset: fields.offsets.then_some(batch.first_offset + start as u64),
                 skipped_before: std::mem::take(&mut skipped_before),
-                publisher: publisher.map(Bytes::copy_from_slice),
-                times_us: fields
-                    .times
-                    .then(|| times.by_ref().take(end - start).collect()),
-                payloads: batch.records[start..end].to_vec(),
+                publisher,
+                times_us: fields.times.then_some(&mut times),
+                payloads: &batch.records[start..end],
             };
             events.encode_into(SHARE_FROM_BYTES, &mut parts)?;
+            if end == batch.records.len() {
+                return Ok(parts.into());
+            }
+            start = end;
         }
-        Ok(parts.into())
     }
 }
 
@@ -213,6 +221,7 @@ impl<L: PartialEq> EventRuns<L> {
 
 #[cfg(test)]
 mod tests {
+    use felix_uring_protocol::wire::client::EventBatch;
     use felix_uring_protocol::wire::client::{FrameReader, ReadEvent, ReadLimits, ToClient};
 
     use super::*;

@@ -13,6 +13,8 @@ use super::body::{BodyError, Fields};
 use super::flags::EventShape;
 use super::frame::{body_length, EncodeError, FrameHeader, HEADER_BYTES};
 
+const ONE_TIME_EACH: &str = "a batch with times has one for each payload";
+
 /// Events that follow one another in one shard.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct EventBatch {
@@ -55,26 +57,12 @@ impl EventBatch {
 
     /// The flags this batch is sent with; a skip count of zero takes none.
     pub fn shape(&self) -> EventShape {
-        EventShape {
-            subscription: self.subscription_id.is_some(),
-            offsets: self.base_offset.is_some(),
-            skipped: self.skipped_before != 0,
-            publisher: self.publisher.is_some(),
-            times: self.times_us.is_some(),
-        }
+        self.view().shape()
     }
 
     /// The length of the body, for keeping a batch under a bound before it is built.
     pub fn body_bytes(&self) -> usize {
-        let shape = self.shape();
-        let fixed = 8
-            * (usize::from(shape.subscription)
-                + usize::from(shape.offsets)
-                + usize::from(shape.skipped));
-        let publisher = self.publisher.as_ref().map_or(0, |name| 1 + name.len());
-        let entry = if shape.times { 12 } else { 4 };
-        let payloads: usize = self.payloads.iter().map(|p| entry + p.len()).sum();
-        fixed + publisher + 4 + payloads
+        self.view().body_bytes()
     }
 
     /// The frame in one piece.
@@ -91,24 +79,84 @@ impl EventBatch {
         share_from_bytes: usize,
         pieces: &mut Vec<Bytes>,
     ) -> Result<(), EncodeError> {
-        self.check()?;
+        let times = self.times_us.as_ref();
+        if times.is_some_and(|times| times.len() != self.payloads.len()) {
+            return Err(EncodeError::Contradiction(ONE_TIME_EACH));
+        }
+        self.view().encode_into(share_from_bytes, pieces)
+    }
+
+    fn view(&self) -> EventsView<'_, impl Iterator<Item = u64> + '_> {
+        EventsView {
+            subscription_id: self.subscription_id,
+            base_offset: self.base_offset,
+            skipped_before: self.skipped_before,
+            publisher: self.publisher.as_deref(),
+            times_us: self.times_us.as_ref().map(|times| times.iter().copied()),
+            payloads: &self.payloads,
+        }
+    }
+}
+
+/// An [`EventBatch`] whose parts are borrowed, so that a broker encodes events without collecting them first.
+#[doc(hidden)]
+pub struct EventsView<'a, Times> {
+    pub subscription_id: Option<u64>,
+    pub base_offset: Option<u64>,
+    pub skipped_before: u64,
+    pub publisher: Option<&'a [u8]>,
+    /// One time is taken for each payload.
+    pub times_us: Option<Times>,
+    pub payloads: &'a [Bytes],
+}
+
+impl<Times: Iterator<Item = u64>> EventsView<'_, Times> {
+    fn shape(&self) -> EventShape {
+        EventShape {
+            subscription: self.subscription_id.is_some(),
+            offsets: self.base_offset.is_some(),
+            skipped: self.skipped_before != 0,
+            publisher: self.publisher.is_some(),
+            times: self.times_us.is_some(),
+        }
+    }
+
+    fn body_bytes(&self) -> usize {
+        let shape = self.shape();
+        let fixed = 8
+            * (usize::from(shape.subscription)
+                + usize::from(shape.offsets)
+                + usize::from(shape.skipped));
+        let publisher = self.publisher.map_or(0, |name| 1 + name.len());
+        let entry = if shape.times { 12 } else { 4 };
+        let payloads: usize = self.payloads.iter().map(|p| entry + p.len()).sum();
+        fixed + publisher + 4 + payloads
+    }
+
+    /// See [`EventBatch::encode_into`].
+    pub fn encode_into(
+        mut self,
+        share_from_bytes: usize,
+        pieces: &mut Vec<Bytes>,
+    ) -> Result<(), EncodeError> {
+        if self.skipped_before != 0 && self.base_offset.is_none() {
+            let why = "a skip count needs the offset it counts back from";
+            return Err(EncodeError::Contradiction(why));
+        }
         let body_bytes = self.body_bytes();
         let header = FrameHeader {
             flags: self.shape().flags(),
             body_bytes: body_length(body_bytes)?,
         };
-        let shared: usize = self
-            .payloads
-            .iter()
-            .map(Bytes::len)
-            .filter(|&len| len >= share_from_bytes)
-            .sum();
+        let lengths = self.payloads.iter().map(Bytes::len);
+        let shared: usize = lengths.filter(|&len| len >= share_from_bytes).sum();
         let mut copied = BytesMut::with_capacity(HEADER_BYTES + body_bytes - shared);
         copied.put_slice(&header.encode());
         self.encode_front(&mut copied)?;
-        for (i, payload) in self.payloads.iter().enumerate() {
-            if let Some(&time) = self.times_us.as_ref().and_then(|times| times.get(i)) {
-                copied.put_u64(time);
+        for payload in self.payloads {
+            if let Some(times) = &mut self.times_us {
+                let time = times.next();
+                copied.put_u64(time.ok_or(EncodeError::Contradiction(ONE_TIME_EACH))?);
             }
             copied.put_u32(body_length(payload.len())?);
             if payload.len() >= share_from_bytes {
@@ -124,19 +172,6 @@ impl EventBatch {
         Ok(())
     }
 
-    fn check(&self) -> Result<(), EncodeError> {
-        if self.skipped_before != 0 && self.base_offset.is_none() {
-            let why = "a skip count needs the offset it counts back from";
-            return Err(EncodeError::Contradiction(why));
-        }
-        match &self.times_us {
-            Some(times) if times.len() != self.payloads.len() => Err(EncodeError::Contradiction(
-                "a batch with times has one for each payload",
-            )),
-            _ => Ok(()),
-        }
-    }
-
     fn encode_front(&self, copied: &mut BytesMut) -> Result<(), EncodeError> {
         if let Some(id) = self.subscription_id {
             copied.put_u64(id);
@@ -147,7 +182,7 @@ impl EventBatch {
         if self.skipped_before != 0 {
             copied.put_u64(self.skipped_before);
         }
-        if let Some(publisher) = &self.publisher {
+        if let Some(publisher) = self.publisher {
             let len = u8::try_from(publisher.len()).map_err(|_| EncodeError::FieldTooLong {
                 field: "the publisher",
                 len: publisher.len(),
