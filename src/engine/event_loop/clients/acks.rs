@@ -160,14 +160,14 @@ impl Clients {
         batch: ClientBatch,
         result: Result<(Option<Offset>, Option<Target>), Refusal>,
     ) {
-        let m = &cx.metrics;
+        let metrics = &cx.metrics;
         count_settled(cx, &batch);
         match &result {
-            Ok((_, None)) => count_stored(m, &batch, AckOutcome::Local),
-            Ok((_, Some(_))) => count_stored(m, &batch, AckOutcome::Forwarded),
+            Ok((_, None)) => count_stored(metrics, &batch, AckOutcome::Local),
+            Ok((_, Some(_))) => count_stored(metrics, &batch, AckOutcome::Forwarded),
             Err(refusal) => batch
                 .publishes()
-                .for_each(|it| count_failed(m, it.is_acked, refusal)),
+                .for_each(|it| count_failed(metrics, it.is_acked, refusal)),
         }
         self.respond(cx, batch.origin, batch.bytes, |stream| match result {
             Ok((first, owner)) => {
@@ -204,10 +204,11 @@ impl<H: Host> Stream<'_, H> {
     }
 
     fn send_acks(&mut self, count: u64) {
-        let (frames, m) = (&mut self.shared.acks.frames, &self.cx.metrics);
+        let frames = &mut self.shared.acks.frames;
+        let metrics = &self.cx.metrics;
         if count > 0 {
-            m.client_frames_out.add(count);
-            m.client_bytes_out.add(frames.len() as u64);
+            metrics.client_frames_out.add(count);
+            metrics.client_bytes_out.add(frames.len() as u64);
             // A stream or connection that is gone takes its answers with it.
             let _ = self.cx.pump.send_copy(self.id.0, self.id.1, frames);
             frames.clear();
@@ -232,36 +233,38 @@ fn count_stored(metrics: &CoreMetrics, batch: &ClientBatch, path: AckOutcome) {
 
 #[inline]
 fn count_settled(cx: &Context<impl Host>, batch: &ClientBatch) {
-    let (m, publishes) = (&cx.metrics, 1 + batch.rest.len() as u64);
-    m.publishes_in_flight.sub(publishes);
-    m.publish_in_flight_bytes.sub(batch.bytes as u64);
-    m.publish_ack_us
+    let metrics = &cx.metrics;
+    let publishes = 1 + batch.rest.len() as u64;
+    metrics.publishes_in_flight.sub(publishes);
+    metrics.publish_in_flight_bytes.sub(batch.bytes as u64);
+    metrics
+        .publish_ack_us
         .record_many_us(cx.micros_since(batch.taken_at), publishes);
 }
 
-pub(super) fn count_failed(m: &CoreMetrics, is_acked: bool, refusal: &Refusal) {
+pub(super) fn count_failed(metrics: &CoreMetrics, is_acked: bool, refusal: &Refusal) {
     let is_unknown = refusal.class() == Some(RetryClass::OutcomeUnknown);
     match (is_acked, is_unknown, client_code(refusal)) {
-        (false, true, _) => m.publishes_dropped.inc(UnackedDrop::OutcomeUnknown),
-        (false, false, code) => m.publishes_dropped.inc(drop_reason_of(code)),
-        (true, true, _) => m.publishes_unknown.inc(),
-        (true, false, Some(code)) => m.publishes_refused.inc(code),
+        (false, true, _) => metrics.publishes_dropped.inc(UnackedDrop::OutcomeUnknown),
+        (false, false, code) => metrics.publishes_dropped.inc(drop_reason_of(code)),
+        (true, true, _) => metrics.publishes_unknown.inc(),
+        (true, false, Some(code)) => metrics.publishes_refused.inc(code),
         (true, false, None) => {}
     }
 }
 
 /// Counts what a stream's machine refused by itself.
-pub(super) fn count_refused_frame(m: &CoreMetrics, what: RefusedFrame, code: ErrorCode) {
+pub(super) fn count_refused_frame(metrics: &CoreMetrics, what: RefusedFrame, code: ErrorCode) {
     let code = ClientCode::from_number(code.number());
     match (what, code) {
         (RefusedFrame::SilentPublish, code) => {
-            m.publishes_unacked.inc();
-            m.publishes_dropped.inc(drop_reason_of(code));
+            metrics.publishes_unacked.inc();
+            metrics.publishes_dropped.inc(drop_reason_of(code));
         }
-        (RefusedFrame::Publish, Some(code)) => m.publishes_refused.inc(code),
-        (RefusedFrame::Request, Some(code)) => m.requests_refused.inc(code),
+        (RefusedFrame::Publish, Some(code)) => metrics.publishes_refused.inc(code),
+        (RefusedFrame::Request, Some(code)) => metrics.requests_refused.inc(code),
         (RefusedFrame::Publish | RefusedFrame::Request, None) => {
-            m.internal_faults.inc();
+            metrics.internal_faults.inc();
         }
     }
 }

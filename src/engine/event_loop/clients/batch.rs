@@ -41,6 +41,14 @@ fn filter_bit(shard: &ShardRoute) -> u128 {
     1 << (index % u128::BITS as usize)
 }
 
+/// A publish that has passed its checks, with the shard that it goes to.
+pub(super) struct Routed<'r> {
+    pub shard: &'r ShardRoute,
+    pub payloads: Payloads,
+    pub producer: Option<ProducerSequence>,
+}
+
+/// Publishes to one shard that are joined so far.
 struct Batch<'r> {
     shard: &'r ShardRoute,
     /// `None` if this broker serves the shard.
@@ -78,9 +86,14 @@ impl<H: Host> Stream<'_, H> {
         &mut self,
         router: &mut Router<'_>,
         batches: &mut OpenBatches<'r>,
-        (shard, payloads, producer): (&'r ShardRoute, Payloads, Option<ProducerSequence>),
+        routed: Routed<'r>,
         publish: ClientPublish,
     ) -> Option<Result<Written, Refusal>> {
+        let Routed {
+            shard,
+            payloads,
+            producer,
+        } = routed;
         let bytes = payloads.as_wire().len();
         let open = &mut batches.open;
         let bit = filter_bit(shard);
@@ -111,6 +124,7 @@ impl<H: Host> Stream<'_, H> {
             None => {}
         }
         let owner = match self.remote_owner(router, shard) {
+            // A producer's batch is never forwarded: only the leader takes it, and the client was told which that is.
             Ok(_) if producer.is_some() => None,
             // An empty batch is never forwarded: there is nothing to write anywhere.
             Ok(Some(_)) if payloads.is_empty() => return Some(Ok(Written::default())),
@@ -154,10 +168,12 @@ impl<H: Host> Stream<'_, H> {
     }
 
     fn submit_batch(&mut self, router: &mut Router<'_>, batch: Batch<'_>) {
-        let (shard, waiter, m) = (batch.shard, batch.waiter, &self.cx.metrics);
-        m.publishes_in_flight.add(1 + waiter.rest.len() as u64);
-        m.publish_in_flight_bytes.add(waiter.bytes as u64);
-        m.publishes_joined.add(waiter.rest.len() as u64);
+        let Batch { shard, waiter, .. } = batch;
+        let metrics = &self.cx.metrics;
+        let joined = waiter.rest.len() as u64;
+        metrics.publishes_in_flight.add(1 + joined);
+        metrics.publish_in_flight_bytes.add(waiter.bytes as u64);
+        metrics.publishes_joined.add(joined);
         let identity = self.state.identity.clone();
         let identity = identity.expect("only an authenticated stream publishes");
         let grant = || Arc::clone(&identity.grant);

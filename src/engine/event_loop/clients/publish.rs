@@ -15,7 +15,7 @@ use felix_uring_protocol::wire::routing::shard_for_key;
 
 use super::acks::count_failed;
 use super::auth::Identity;
-use super::batch::OpenBatches;
+use super::batch::{OpenBatches, Routed};
 use super::requests::{found, owner_of, shard_at};
 use super::stream::Stream;
 use super::Router;
@@ -125,29 +125,35 @@ impl<H: Host> Stream<'_, H> {
         let checked = publish.and_then(|publish| {
             let shard = check_publish(batches, identity, widths, &publish)?;
             self.check_room(|| true)?;
-            Ok((shard, publish.payloads, publish.producer))
+            Ok(Routed {
+                shard,
+                payloads: publish.payloads,
+                producer: publish.producer,
+            })
         });
         let result = match checked {
-            Ok((shard, _, Some(_))) if !shard.is_local => {
-                let owner = owner_of(batches.routes, shard);
+            Ok(routed) if routed.producer.is_some() && !routed.shard.is_local => {
+                let owner = owner_of(batches.routes, routed.shard);
                 let (node_id, addr) = (owner.node_id, owner.addr);
                 return self.refuse_batch(owed, RefusedReason::NotLeader { node_id, addr });
             }
-            Ok(checked) => {
+            Ok(routed) => {
                 let publish = ClientPublish {
                     owed,
                     is_acked,
-                    records: checked.1.len() as u32,
+                    records: routed.payloads.len() as u32,
                 };
-                self.add_to_batch(router, batches, checked, publish)
+                self.add_to_batch(router, batches, routed, publish)
             }
             Err(refusal) => Some(Err(refusal)),
         };
         if let Some(result) = result {
-            let m = &self.cx.metrics;
-            m.publish_ack_us.record_us(self.cx.elapsed_us(self.cx.now));
+            let metrics = &self.cx.metrics;
+            metrics
+                .publish_ack_us
+                .record_us(self.cx.elapsed_us(self.cx.now));
             if let Err(refusal) = &result {
-                count_failed(m, is_acked, refusal);
+                count_failed(metrics, is_acked, refusal);
             }
             self.state.session.settle(owed, result);
         }

@@ -1,66 +1,51 @@
 //! Requests for shards of other brokers, from start to outcome.
 //!
-//! Once an attempt has failed, a [`Forward`] machine picks the target and decides about retries. [`order`] keeps the
-//! publishes of one client stream to one shard in order.
+//! A forward passes [`admission`], joins the [`order`] of its client stream and shard, and is written to its owner's
+//! link as a [`Pending`] one. Nearly all end in [`stored`], with the owner's first answer. Only after a failed attempt
+//! does a forward get a machine, which picks the next target and decides about retries.
 //!
 //! Invariant INV-4: a forwarded request is answered from the owner's answer and from nothing else.
 
 mod admission;
 mod body;
+mod counts;
 mod order;
+mod pending;
 mod stored;
 
 use std::collections::VecDeque;
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
-use std::sync::Arc;
 
 use bytes::BytesMut;
 use felix_uring_protocol::catalog::{NameSet, RouteTable, ShardRoute};
 use felix_uring_protocol::ids::{NodeId, ShardId};
 use felix_uring_protocol::machines::admission::{Admission, Permit};
 use felix_uring_protocol::machines::cache::CacheReply;
-use felix_uring_protocol::machines::convert::{family_of_op, PeerReply};
-use felix_uring_protocol::machines::forward::{Forward, Step};
+use felix_uring_protocol::machines::convert::PeerReply;
+use felix_uring_protocol::machines::forward::Step;
 use felix_uring_protocol::machines::forward_order::Turn;
 use felix_uring_protocol::machines::outcome::{
-    ForwardKind, IndeterminateCause, NotSentCause, Outcome, PeerCode, PeerError, Refused,
-    SendResult, Target, UnknownCause,
+    ForwardKind, Outcome, PeerCode, PeerError, SendResult, Target, UnknownCause,
 };
-use felix_uring_protocol::machines::peer::{self, Placed, Streams};
-use felix_uring_protocol::machines::MonoTime;
+use felix_uring_protocol::machines::peer::Placed;
 
-use super::context::{
-    peer_code, Alarm, Context, Failure, Reply, Request, Response, Slots, Timer, Waiter, Work,
-};
+use super::context::{Alarm, Context, Failure, Reply, Response, Slots, Timer};
 use super::host::Host;
-use super::links::{ForwardEvent, LinkId, LinkPlace, Links, Publish, Requester};
+use super::links::{ForwardEvent, LinkId, Links, Publish};
 use super::replication::Leader;
-use crate::metrics;
 use crate::transport::{ConnId, StreamId};
 use admission::Unsent;
-use order::{ChainId, ForwardOrders, OrderKey};
+use order::{ForwardOrders, OrderKey};
+use pending::Pending;
 
 pub(super) use body::{ForwardBody, ForwardWork, Sender};
 pub(super) use stored::Stored;
 
-struct Pending {
-    /// `None` until an attempt fails; see [`Self::machine`].
-    machine: Option<Box<Forward>>,
-    body: ForwardBody,
-    /// Of the current attempt.
-    target: Target,
-    sent_at: MonoTime,
-    begun_at: MonoTime,
-    /// When the client's request was read.
-    since: MonoTime,
-    /// Small writes mostly have none.
-    permit: Option<Box<Permit>>,
-    /// The attempt waits for others of its chain.
-    held: Option<ForwardKind>,
-    /// Cache operations have none.
-    chain: Option<ChainId>,
-    /// What the current attempt takes of its link.
-    place: Option<LinkPlace>,
+/// Whether the owner has carried out a forward that has ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Applied {
+    Yes,
+    No,
+    Maybe,
 }
 
 pub(super) struct Forwards {
@@ -373,7 +358,8 @@ impl Forwards {
             links.release_place(place);
         }
         if let SendResult::Error(error) = &mut result {
-            // This code ends the forward: the client's side has to reserve more before it is sent again.
+            // The owner refuses an answer that needs more room as overload, which the machine would retry. The
+            // client's side has to reserve that room first, so the refusal gets a code that ends the forward.
             if Failure::of_room_detail(&error.detail).is_some() {
                 error.code = PeerCode::Malformed;
             }
@@ -388,19 +374,7 @@ impl Forwards {
         if let Some(chain) = pending.chain.filter(|_| !may_be_applied) {
             self.orders.on_refused(chain, id);
         }
-        let (m, n) = (&cx.metrics, pending.body.requests());
-        match &result {
-            SendResult::Ok(_) => m
-                .forward_round_trip_us
-                .record(cx.mono.since(pending.sent_at)),
-            SendResult::NotLeader(_) => m.forwards_redirected.add(n),
-            SendResult::Error(error) if error.code == PeerCode::UnsupportedKind => {
-                m.forwards_fell_back.add(n)
-            }
-            SendResult::NotSent(NotSentCause::InFlightFull) => m.forwards_shed.add(n),
-            SendResult::NotSent(_) => m.forwards_unreachable.add(n),
-            SendResult::Error(_) | SendResult::Unknown(_) => {}
-        }
+        counts::count_attempt(cx, pending, &result);
         let step = match result {
             SendResult::Ok(reply) => Step::Finish(Outcome::Done {
                 reply,
@@ -412,45 +386,29 @@ impl Forwards {
     }
 
     fn finish(&mut self, cx: &Context<impl Host>, id: u64, outcome: Outcome<PeerReply>) {
-        let is_done = matches!(outcome, Outcome::Done { .. });
-        let may_be_applied = !matches!(outcome, Outcome::Refused(_));
-        let Some(pending) = self.remove(cx, id, is_done, may_be_applied) else {
+        let applied = match outcome {
+            Outcome::Done { .. } => Applied::Yes,
+            Outcome::Refused(_) => Applied::No,
+            Outcome::Indeterminate(_) => Applied::Maybe,
+        };
+        let Some(pending) = self.remove(cx, id, applied) else {
             return;
         };
-        let m = &cx.metrics;
-        let n = pending.body.requests();
-        match &outcome {
-            Outcome::Done { .. } => m.forwards_acked.add(n),
-            Outcome::Refused(Refused::Peer(error))
-                if Failure::of_room_detail(&error.detail).is_some() => {}
-            Outcome::Refused(Refused::Peer(error)) => {
-                m.forwards_refused.add(peer_code(error.code), n)
-            }
-            Outcome::Refused(Refused::RedirectLoop(_) | Refused::RedirectsExhausted(_)) => {
-                m.forwards_refused.add(metrics::PeerCode::NotLeader, n)
-            }
-            Outcome::Refused(Refused::NotSent(_)) => {}
-            Outcome::Indeterminate(cause) => m.forwards_unknown.add(unknown_label(*cause), n),
-        }
+        counts::count_outcome(&cx.metrics, &pending.body, &outcome);
         self.finished.push_back((pending.body.work, outcome));
     }
 
     /// Takes a forward that has ended out of its window and its chain.
     #[inline(always)]
-    fn remove(
-        &mut self,
-        cx: &Context<impl Host>,
-        id: u64,
-        is_done: bool,
-        may_be_applied: bool,
-    ) -> Option<Pending> {
+    fn remove(&mut self, cx: &Context<impl Host>, id: u64, applied: Applied) -> Option<Pending> {
         let pending = self.pending.get_mut(id)?;
         if let Some(permit) = pending.permit.take() {
-            self.admission.release(*permit, is_done, cx.mono);
+            self.admission
+                .release(*permit, applied == Applied::Yes, cx.mono);
         }
         cx.metrics.forwards_in_flight.sub(pending.body.requests());
         if let Some(chain) = pending.chain {
-            self.orders.on_finished(chain, id, may_be_applied);
+            self.orders.on_finished(chain, id, applied != Applied::No);
         }
         self.pending.remove(id)
     }
@@ -482,110 +440,10 @@ impl Forwards {
     }
 }
 
-impl Pending {
-    /// The machine, in the state in which it would be had it made the first attempt.
-    fn machine(&mut self, cx: &Context<impl Host>) -> &mut Forward {
-        self.machine.get_or_insert_with(|| {
-            let (target, limits) = (self.target.clone(), cx.settings.forward_limits);
-            let (mut machine, _) =
-                Forward::start::<()>(self.body.op(), target, self.begun_at, limits);
-            machine.retry_only_before(self.since + cx.settings.max_client_wait());
-            if cx.is_on_etcd() {
-                machine.expect_failover();
-            }
-            Box::new(machine)
-        })
-    }
-
-    /// Gives the attempt to its link. If that has placed it already, the caller must write it.
-    #[inline]
-    fn send(
-        &mut self,
-        cx: &mut Context<impl Host>,
-        links: &mut Links,
-        orders: &mut ForwardOrders,
-        id: u64,
-        kind: ForwardKind,
-    ) -> Result<(LinkId, Option<Placed>), NotSentCause> {
-        let link = links.open(cx, &self.target.node);
-        let link = link.ok_or(NotSentCause::UnknownPeer)?;
-        if links.is_silent(link) {
-            return Err(NotSentCause::Unreachable);
-        }
-        // After a redirect, or a wait for those of its chain, the answer might not reach the client in time.
-        if self.since < cx.mono && cx.mono >= self.since + cx.settings.max_client_wait() {
-            return Err(NotSentCause::InFlightFull);
-        }
-        let bytes = self.body.frame_bytes().ok_or(NotSentCause::Unencodable)?;
-        let place = links.take_place(cx, link, cx.tenant(&self.body.shard_id.tenant), bytes);
-        self.place = Some(place.ok_or(NotSentCause::InFlightFull)?);
-        let is_retry = self
-            .machine
-            .as_ref()
-            .is_some_and(|machine| machine.attempts() > 1);
-        if is_retry {
-            cx.metrics.forwards_retried.add(self.body.requests());
-        }
-        self.sent_at = cx.mono;
-        let mut pin = self.chain.and_then(|chain| orders.pin(chain, id));
-        // The next of the chain may come before this one is written, so the stream is chosen now.
-        // A large answer must not hold up the answers on a stream for small requests either.
-        let answer_bytes = self.body.large_answer_bytes();
-        if pin.is_none() && (is_retry || !links.is_up(link) || answer_bytes.is_some()) {
-            let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(self.body.origin);
-            let limits = &cx.settings.link_limits;
-            let streams = Streams::new(limits.streams, limits.large_request_bytes);
-            pin = Some(streams.by_key(answer_bytes.unwrap_or(bytes), hash));
-        }
-        if let (Some(chain), Some(slot)) = (self.chain, pin) {
-            orders.note_slot(chain, slot);
-        }
-        let request = peer::Request {
-            token: Requester::Forward(id),
-            family: family_of_op(self.body.op()),
-            // A refusal of kind 34 must not make the link take its peer for one from before credentials.
-            kind: if self.body.is_versioned() {
-                ForwardKind::Legacy
-            } else {
-                kind
-            },
-            bytes,
-            pin,
-        };
-        Ok((link, links.transmit(cx, link, request)))
-    }
-
-    /// A redirect named this broker: the request goes through its own ownership check.
-    fn send_here(&self, cx: &mut Context<impl Host>, id: u64) {
-        let work = match &self.body.work {
-            ForwardWork::Publish(payloads, _) => {
-                Work::Append(payloads.clone(), Arc::clone(&self.body.sender.grant))
-            }
-            ForwardWork::Cache(request, client) => Work::Cache(request.clone(), client.room.bytes),
-        };
-        let shard = Arc::clone(&self.body.shard_id);
-        let core = cx.routes.shard(&shard).map_or(cx.index, |it| it.core.0);
-        let request = Request::new(shard, self.target.generation, work);
-        cx.request(core, request, Waiter::Forward { token: id });
-    }
-}
-
 fn current_owner(cx: &Context<impl Host>, shard: &ShardId) -> Option<Target> {
     let route = cx.routes.shard(shard)?;
     Some(Target {
         node: cx.routes.node(route.leader).node_id.clone(),
         generation: route.generation,
     })
-}
-
-fn unknown_label(cause: IndeterminateCause) -> metrics::UnknownCause {
-    match cause {
-        IndeterminateCause::Unknown(UnknownCause::Disconnect) => {
-            metrics::UnknownCause::ConnectionLost
-        }
-        IndeterminateCause::Unknown(UnknownCause::Timeout) => metrics::UnknownCause::Timeout,
-        IndeterminateCause::Unknown(UnknownCause::ProtocolViolation)
-        | IndeterminateCause::UnexpectedCode(_)
-        | IndeterminateCause::StorageFailed => metrics::UnknownCause::BadAnswer,
-    }
 }

@@ -8,7 +8,7 @@ use felix_uring_protocol::ids::Offset;
 use felix_uring_protocol::machines::outcome::{Appended, Target};
 use felix_uring_protocol::machines::prefetch;
 
-use super::{ForwardWork, Forwards};
+use super::{Applied, ForwardWork, Forwards};
 use crate::event_loop::context::{ClientBatch, Context};
 use crate::event_loop::host::Host;
 use crate::event_loop::links::Links;
@@ -25,14 +25,24 @@ pub(crate) struct Stored {
 #[derive(Default)]
 pub(super) struct Buffers {
     answers: Vec<(u64, Appended)>,
-    /// For each answer a key to sort by, whose low half is the answer's index.
-    order: Vec<u64>,
+    order: Vec<SortKey>,
     stored: Vec<Stored>,
 }
 
-/// Equal for the forwards of one client stream, and rarely for others.
-fn sort_key((conn, stream): (ConnId, StreamId)) -> u32 {
-    conn.index.rotate_left(12) ^ stream.index() as u32
+/// Sorts answers by client stream, and then by their index. It is one word, which sorts fastest.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct SortKey(u64);
+
+impl SortKey {
+    fn new((conn, stream): (ConnId, StreamId), index: u32) -> Self {
+        // Two streams rarely get the same number, and their answers are then only passed on in more parts.
+        let origin = conn.index.rotate_left(12) ^ stream.index() as u32;
+        Self(u64::from(origin) << 32 | u64::from(index))
+    }
+
+    fn index(self) -> usize {
+        self.0 as u32 as usize
+    }
 }
 
 impl Forwards {
@@ -48,17 +58,18 @@ impl Forwards {
         links.handle_readable(cx, conn, stream, answers);
         for (index, (id, _)) in (0..).zip(answers.iter()) {
             if let Some(pending) = self.pending.get(*id) {
+                // A round trip has passed since these were used, so they have left the CPU's cache.
                 prefetch(pending);
                 prefetch(&*pending.body.shard_id);
                 if let Some(chain) = pending.chain {
                     self.orders.prefetch(chain);
                 }
-                order.push(u64::from(sort_key(pending.body.origin)) << 32 | index);
+                order.push(SortKey::new(pending.body.origin, index));
             }
         }
         order.sort_unstable();
         for at in 0..self.stored.order.len() {
-            let (id, offsets) = self.stored.answers[self.stored.order[at] as u32 as usize];
+            let (id, offsets) = self.stored.answers[self.stored.order[at].index()];
             self.finish_stored(cx, links, id, offsets);
         }
         self.stored.answers.clear();
@@ -74,7 +85,7 @@ impl Forwards {
         id: u64,
         offsets: Appended,
     ) {
-        let Some(pending) = self.remove(cx, id, true, true) else {
+        let Some(pending) = self.remove(cx, id, Applied::Yes) else {
             return;
         };
         if let Some(place) = pending.place {

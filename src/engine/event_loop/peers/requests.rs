@@ -38,8 +38,25 @@ use crate::metrics::{self, FrameFault, InternalKind};
 
 /// What a credential stands for, if it allows the request.
 type Verified = Result<Arc<Grant>, CredentialVerdict>;
-/// The kind it is refused like, its id, and whether it is a conditional cache operation.
-type RequestId = (Kind, CorrelationId, bool);
+/// What an answer has to know of its request.
+#[derive(Clone, Copy)]
+pub(super) struct RequestId {
+    /// The kind that it is refused like.
+    kind: Kind,
+    correlation: CorrelationId,
+    /// It is a conditional cache operation, which is answered with a version.
+    is_conditional: bool,
+}
+
+impl RequestId {
+    pub(super) fn new(kind: Kind, correlation: CorrelationId) -> Self {
+        Self {
+            kind,
+            correlation,
+            is_conditional: false,
+        }
+    }
+}
 
 /// What a forward's credential must allow.
 #[derive(Clone, Copy)]
@@ -62,11 +79,11 @@ impl<H: Host> PeerStream<'_, H> {
         match message {
             Message::ForwardPublish(m) => {
                 let work = |grant| Ok(Work::Append(m.payloads, grant));
-                let id = (kind, m.correlation, false);
+                let id = RequestId::new(kind, m.correlation);
                 self.serve_forward(leader, id, &m.shard, m.credential, Needed::Publish, work)
             }
             Message::CacheOp(m) => {
-                let id = (kind, m.correlation, false);
+                let id = RequestId::new(kind, m.correlation);
                 self.serve_cache_op(leader, id, CacheRequest::of_forward(&m), m)
             }
             Message::Records(m) => self.replicate(RequestFrame::of_records(m, None)),
@@ -84,9 +101,10 @@ impl<H: Host> PeerStream<'_, H> {
         request: Result<CacheRequest, Failure>,
         m: CacheOp,
     ) {
-        let action = match forward_op_of(m.op).is_write() {
-            true => Action::CacheWrite,
-            false => Action::CacheRead,
+        let action = if forward_op_of(m.op).is_write() {
+            Action::CacheWrite
+        } else {
+            Action::CacheRead
         };
         // Of a get or a delete, `ttl_ms` is the room that the sender has reserved for the answer, if any.
         let room = usize::try_from(m.ttl_ms)
@@ -101,7 +119,7 @@ impl<H: Host> PeerStream<'_, H> {
     fn serve_forward(
         &mut self,
         leader: &Leader,
-        request @ (kind, id, _): RequestId,
+        request: RequestId,
         shard: &ShardRef,
         credential: Option<Credential>,
         needed: Needed<'_>,
@@ -114,7 +132,7 @@ impl<H: Host> PeerStream<'_, H> {
         };
         let route = match find_route(&routes, shard_kind, shard) {
             Ok(route) => route,
-            Err(refusal) => return self.refuse(kind, id, refusal),
+            Err(refusal) => return self.refuse(request.kind, request.correlation, refusal),
         };
         let verify = |verifier: &mut Verifier, arrival| {
             verify(verifier, arrival, credential.as_ref(), names(shard), needed)
@@ -124,7 +142,8 @@ impl<H: Host> PeerStream<'_, H> {
 
     /// Serves the publishes of a shared frame as long as the stream may be read.
     pub(super) fn serve_multi_publish(&mut self, leader: &Leader, frame: &mut MultiPublish) {
-        let (kind, routes) = (Kind::AuthorizedForwardPublish, Arc::clone(&self.cx.routes));
+        let kind = Kind::AuthorizedForwardPublish;
+        let routes = Arc::clone(&self.cx.routes);
         let names = frame.names.each_ref().map(Text::as_str);
         let stream = find_stream(&routes, ShardKind::Stream, names);
         if let Ok(Some(stream)) = stream {
@@ -134,16 +153,17 @@ impl<H: Host> PeerStream<'_, H> {
                 }
             }
         }
+        // The publishes of a frame have one credential and one stream, so the first check stands for all.
         let mut verdict = None;
         while !self.is_full() {
-            let Some(it) = frame.publishes.pop_front() else {
+            let Some(publish) = frame.publishes.pop_front() else {
                 return;
             };
             self.count_request(kind);
             let route = match stream {
-                Ok(stream) => stream.and_then(|stream| stream.shards.get(it.shard as usize)),
+                Ok(stream) => stream.and_then(|stream| stream.shards.get(publish.shard as usize)),
                 Err(refusal) => {
-                    self.refuse(kind, it.correlation, refusal);
+                    self.refuse(kind, publish.correlation, refusal);
                     continue;
                 }
             };
@@ -159,9 +179,9 @@ impl<H: Host> PeerStream<'_, H> {
                 };
                 verdict.get_or_insert_with(check).clone()
             };
-            let work = |grant| Ok(Work::Append(it.payloads, grant));
-            let request = (kind, it.correlation, false);
-            self.admit(leader, request, route, it.generation, verify, work);
+            let work = |grant| Ok(Work::Append(publish.payloads, grant));
+            let request = RequestId::new(kind, publish.correlation);
+            self.admit(leader, request, route, publish.generation, verify, work);
         }
     }
 
@@ -169,16 +189,17 @@ impl<H: Host> PeerStream<'_, H> {
     fn admit(
         &mut self,
         leader: &Leader,
-        request @ (kind, id, _): RequestId,
+        request: RequestId,
         route: Option<&ShardRoute>,
         generation: Generation,
         verify: impl FnOnce(&mut Verifier, Arrival) -> Verified,
         work: impl FnOnce(Arc<Grant>) -> Result<Work, Failure>,
     ) {
         let cx = &mut *self.cx;
-        let load = match cx.is_draining {
-            true => Load::Shedding,
-            false => Load::Normal,
+        let load = if cx.is_draining {
+            Load::Shedding
+        } else {
+            Load::Normal
         };
         let node_ids = &cx.node_ids;
         let view = route.map(|route| leader.view(cx, node_ids, route));
@@ -187,16 +208,26 @@ impl<H: Host> PeerStream<'_, H> {
             now: cx.now,
             civil_s: cx.agreed.civil_s(),
         };
-        let (mut allowed, mut lacks_key) = (None, false);
+        let mut grant = None;
+        let mut lacks_key = false;
+        // The credential is checked last, and only if this broker would serve the request.
         let admission = admit_forward(&cx.me, view, generation, load, || {
-            match verify(&mut cx.verifier, arrival).map(|it| allowed = Some(it)) {
-                Ok(()) => CredentialVerdict::Allowed,
+            match verify(&mut cx.verifier, arrival) {
+                Ok(verified) => {
+                    grant = Some(verified);
+                    CredentialVerdict::Allowed
+                }
                 Err(verdict) => {
                     lacks_key = verdict == CredentialVerdict::Invalid && cx.verifier.lacked_key();
                     verdict
                 }
             }
         });
+        let RequestId {
+            kind,
+            correlation: id,
+            ..
+        } = request;
         match admission {
             ForwardAdmission::NotLeader(owner) => self.redirect(id, &owner),
             // The forwarder has the token's key, so this broker is about to have it too.
@@ -209,7 +240,7 @@ impl<H: Host> PeerStream<'_, H> {
                 ),
             ),
             ForwardAdmission::Refuse { code, detail } => self.refuse(kind, id, (code, detail)),
-            ForwardAdmission::Serve => match route.zip(allowed.map(work)) {
+            ForwardAdmission::Serve => match route.zip(grant.map(work)) {
                 Some((route, Ok(work))) => {
                     let mut forward = Request::new(Arc::clone(&route.shard_id), generation, work);
                     forward.is_forwarded = true;
@@ -251,7 +282,11 @@ impl<H: Host> PeerStream<'_, H> {
             Ok(Extension::ConditionalOp(m, condition)) => {
                 self.count_request(kind);
                 let request = CacheRequest::of_conditional(&m, condition);
-                return self.serve_cache_op(leader, (kind, m.correlation, true), request, m);
+                let id = RequestId {
+                    is_conditional: true,
+                    ..RequestId::new(kind, m.correlation)
+                };
+                return self.serve_cache_op(leader, id, request, m);
             }
             Ok(Extension::Survey { correlation, known }) => {
                 let agreed = &self.cx.agreed;
@@ -352,7 +387,7 @@ impl<H: Host> PeerStream<'_, H> {
         match find_route(&routes, shard_kind, &frame.shard) {
             Ok(Some(route)) => {
                 let asked = Request::new(Arc::clone(&route.shard_id), frame.shard.generation, work);
-                self.submit((kind, id, false), route.core.0, asked, bytes)
+                self.submit(RequestId::new(kind, id), route.core.0, asked, bytes)
             }
             Ok(None) => self.refuse(kind, id, self.refusal_of_unknown(&frame.shard, shard_kind)),
             Err(refusal) => self.refuse(kind, id, refusal),
@@ -375,11 +410,16 @@ impl<H: Host> PeerStream<'_, H> {
 
     pub(super) fn submit(
         &mut self,
-        (kind, correlation, is_conditional): RequestId,
+        id: RequestId,
         core: u16,
         request: Request,
         replication_bytes: usize,
     ) {
+        let RequestId {
+            kind,
+            correlation,
+            is_conditional,
+        } = id;
         let tenant = match request.work {
             Work::Replicate { .. } | Work::Fence | Work::Backup(_) | Work::Fetch(_) => Tenant::NONE,
             _ => self.cx.tenant(&request.shard.tenant),

@@ -12,6 +12,7 @@ use felix_uring_protocol::wire::internal::{
     BackupOp, BackupRequest, Extension, FetchForm, FetchRequest, Kind, ReplicaLog, ShardRef,
 };
 
+use super::requests::RequestId;
 use super::stream::PeerStream;
 use crate::event_loop::context::{Request, Work};
 use crate::event_loop::host::{Host, Network};
@@ -116,6 +117,11 @@ impl<H: Host> PeerStream<'_, H> {
             _ => self.cx.core_of(&id),
         };
         let request = Request::new(Arc::new(id), shard.generation, work);
-        self.submit((KIND, correlation, false), core, request, replication_bytes);
+        self.submit(
+            RequestId::new(KIND, correlation),
+            core,
+            request,
+            replication_bytes,
+        );
     }
 }

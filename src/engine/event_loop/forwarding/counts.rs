@@ -1,0 +1,70 @@
+//! The metrics of forwards. They count the requests of clients, of which one forward may carry several.
+
+use felix_uring_protocol::machines::convert::PeerReply;
+use felix_uring_protocol::machines::outcome::{
+    IndeterminateCause, NotSentCause, Outcome, PeerCode, Refused, SendResult, UnknownCause,
+};
+
+use super::{ForwardBody, Pending};
+use crate::event_loop::context::{peer_code, Context, Failure};
+use crate::event_loop::host::Host;
+use crate::metrics::{self, CoreMetrics};
+
+pub(super) fn count_attempt(
+    cx: &Context<impl Host>,
+    pending: &Pending,
+    result: &SendResult<PeerReply>,
+) {
+    let metrics = &cx.metrics;
+    let requests = pending.body.requests();
+    match result {
+        SendResult::Ok(_) => {
+            let took = cx.mono.since(pending.sent_at);
+            metrics.forward_round_trip_us.record(took);
+        }
+        SendResult::NotLeader(_) => metrics.forwards_redirected.add(requests),
+        SendResult::Error(error) if error.code == PeerCode::UnsupportedKind => {
+            metrics.forwards_fell_back.add(requests)
+        }
+        SendResult::NotSent(NotSentCause::InFlightFull) => metrics.forwards_shed.add(requests),
+        SendResult::NotSent(_) => metrics.forwards_unreachable.add(requests),
+        SendResult::Error(_) | SendResult::Unknown(_) => {}
+    }
+}
+
+pub(super) fn count_outcome(
+    metrics: &CoreMetrics,
+    body: &ForwardBody,
+    outcome: &Outcome<PeerReply>,
+) {
+    let requests = body.requests();
+    let refused = &metrics.forwards_refused;
+    match outcome {
+        Outcome::Done { .. } => metrics.forwards_acked.add(requests),
+        // The request is sent again with more room for its answer.
+        Outcome::Refused(Refused::Peer(error))
+            if Failure::of_room_detail(&error.detail).is_some() => {}
+        Outcome::Refused(Refused::Peer(error)) => refused.add(peer_code(error.code), requests),
+        Outcome::Refused(Refused::RedirectLoop(_) | Refused::RedirectsExhausted(_)) => {
+            refused.add(metrics::PeerCode::NotLeader, requests)
+        }
+        // Its attempts were counted as shed or unreachable.
+        Outcome::Refused(Refused::NotSent(_)) => {}
+        Outcome::Indeterminate(cause) => {
+            let label = unknown_label(*cause);
+            metrics.forwards_unknown.add(label, requests);
+        }
+    }
+}
+
+fn unknown_label(cause: IndeterminateCause) -> metrics::UnknownCause {
+    match cause {
+        IndeterminateCause::Unknown(UnknownCause::Disconnect) => {
+            metrics::UnknownCause::ConnectionLost
+        }
+        IndeterminateCause::Unknown(UnknownCause::Timeout) => metrics::UnknownCause::Timeout,
+        IndeterminateCause::Unknown(UnknownCause::ProtocolViolation)
+        | IndeterminateCause::UnexpectedCode(_)
+        | IndeterminateCause::StorageFailed => metrics::UnknownCause::BadAnswer,
+    }
+}
