@@ -10,8 +10,11 @@ use crate::machines::outcome::PeerCode;
 use crate::machines::replication::types::ReplicaStatus;
 use crate::machines::MonoTime;
 
-/// How long the leader waits for a batch to carry a new commit offset, before it sends the offset in a probe.
+/// The longest that the leader waits for a batch to carry a new commit offset, before it sends the offset in a probe.
 const COMMIT_LINGER: Duration = Duration::from_millis(200);
+/// Those probes are due at multiples of this time. The quiet shards of a core then share a turn and a frame to each
+/// follower; otherwise, under a light load, nearly every record would be followed by a round trip of its own.
+const COMMIT_PROBE_PERIOD_US: u64 = 50_000;
 
 /// A follower's answer to a status request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -143,7 +146,9 @@ impl Exchange {
     pub(super) fn on_progress(&mut self, position: u64, now: MonoTime) {
         self.refused_marks &= !self.marks_sent;
         if self.takes_commit && self.commit_told < position {
-            self.commit_due = Some(now + COMMIT_LINGER);
+            let latest_us = (now + COMMIT_LINGER).as_micros();
+            let due_us = latest_us - latest_us % COMMIT_PROBE_PERIOD_US;
+            self.commit_due = Some(MonoTime::from_micros(due_us));
         }
     }
 
