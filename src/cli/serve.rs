@@ -6,6 +6,7 @@ use felix_uring_server::config::{self, Config, ServeArgs};
 use felix_uring_server::lifecycle::{self, ServeError};
 
 use super::exit::{output_error, CommandError, Exit};
+use super::owner::ActingAs;
 
 /// Runs a broker until a signal stops it, unless only a check or a print was asked for.
 pub(super) fn run(
@@ -31,6 +32,8 @@ pub(super) fn run(
         writeln!(out, "the configuration is good").map_err(output_error)?;
         return Ok(Exit::Done);
     }
+    // A start by hand, as root, must leave no files that the service cannot open. The broker's threads inherit this.
+    let _owner = ActingAs::owner_of_data(&loaded.config.data_dirs())?;
     let summary = lifecycle::serve(loaded).map_err(command_error)?;
     tracing::info!(served_s = summary.served_for.as_secs(), "stopped in order");
     Ok(Exit::Done)

@@ -215,7 +215,8 @@ pub struct Config {
 }
 
 impl Config {
-    pub(crate) fn data_dirs(&self) -> Vec<PathBuf> {
+    #[doc(hidden)]
+    pub fn data_dirs(&self) -> Vec<PathBuf> {
         [std::slice::from_ref(&self.data_dir), &self.more_data_dirs].concat()
     }
 }

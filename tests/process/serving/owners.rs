@@ -35,7 +35,7 @@ fn foreign(path: &Path) -> Vec<PathBuf> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn offline_commands_of_root_keep_the_owner() {
+async fn commands_of_root_keep_the_owner() {
     let brokers = Brokers::prepare_with(1, |_| {});
     if !give_away(brokers.cluster.node(0).data_dir()) {
         return eprintln!("SKIPPED: needs root");
@@ -52,6 +52,8 @@ async fn offline_commands_of_root_keep_the_owner() {
         .must_publish(FIRST, "record")
         .await;
     broker.stop_in_order();
+    let data_dir = brokers.cluster.node(0).data_dir();
+    assert_eq!(foreign(data_dir), Vec::<PathBuf>::new(), "serve");
 
     let (home, data, more) = (
         brokers.file(0, ""),
@@ -66,6 +68,7 @@ async fn offline_commands_of_root_keep_the_owner() {
             "{line}: {ran:?}"
         );
     };
+    std::os::unix::fs::chown(data.join("meta"), Some(0), Some(0)).unwrap();
     command("check --data-dir data", "WARN file-owners");
     assert!(give_away(&data));
     // Make the data directory unreachable for the broker's user, as a backup inside root's home directory would be.
