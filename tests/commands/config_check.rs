@@ -340,7 +340,7 @@ fn values_that_are_wrong_together() {
             "raise it to 67108864",
         ),
         (
-            &[("segment-bytes", "536870912")],
+            &[("segment-bytes", "536870912"), ("reserve-bytes", "256MiB")],
             "reserve-bytes",
             "raise it to 536870912",
         ),
@@ -380,6 +380,44 @@ fn values_that_are_wrong_together() {
     }
     site.load()
         .expect("the system chooses three different ports");
+}
+
+#[test]
+fn the_default_reserve_holds_a_segment_for_each_core() {
+    for (cores, segment, reserve_mib) in [
+        ("1", "64MiB", 256),
+        ("0-15", "64MiB", 1024),
+        ("2", "1GiB", 2048),
+    ] {
+        let mut site = Site::new();
+        site.set("cores", cores);
+        site.set("segment-bytes", segment);
+        let loaded = site.load().expect("works");
+        assert_eq!(loaded.config.storage.reserve_bytes, reserve_mib << 20);
+        let warnings = loaded.warnings.join("\n");
+        assert!(!warnings.contains("reserve-bytes"), "{warnings}");
+    }
+}
+
+#[test]
+fn the_default_data_directory_gives_way_only_while_it_has_no_logs() {
+    let mut site = Site::new();
+    let (default, data) = (site.file("default"), site.file("data"));
+    site.set("default-data-dir", &default.display().to_string());
+    assert_eq!(site.load().expect("works").config.data_dir, data);
+
+    let layout = storage_uring::datadir::Layout::new(&default);
+    std::fs::create_dir_all(layout.core(0)).expect("a directory");
+    let refusal = site.load().map(drop).expect_err("it has logs").to_string();
+    assert_has(&refusal, &["data-dir", "default, which has the logs"]);
+
+    std::os::unix::fs::symlink(&default, &data).expect("a link");
+    site.load().expect("both name one directory");
+
+    let mut args = ServeArgs::default();
+    assert!(args.set("default-data-dir", default.display().to_string()));
+    let config = Config::resolve_partial(&args, &[]).expect("works");
+    assert_eq!(config.data_dir, default);
 }
 
 #[test]

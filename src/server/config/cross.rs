@@ -1,11 +1,14 @@
 //! Checks between settings whose values are valid alone but not together.
 
 use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
 use felix_uring_protocol::limits::MAX_INTERNAL_BODY_BYTES;
+use storage_uring::datadir::Layout;
 
+use super::dirs::DEFAULT_DATA_DIR;
 use super::error::ConfigError;
 use super::gather::{about, Values};
 use super::model::Config;
@@ -123,6 +126,29 @@ fn check_storage(config: &Config, rules: &mut Rules) {
             "name a directory, or a path at which one can be made",
         );
     }
+    check_default_dir(rules, config);
+}
+
+/// The units of releases up to 0.4.0 overrode `data-dir`, so a file may name a directory that its broker never used.
+fn check_default_dir(rules: &mut Rules<'_>, config: &Config) {
+    let default = config.text(DEFAULT_DATA_DIR);
+    let Some(default) = default.and_then(|text| super::home::expand(text.as_ref())) else {
+        return;
+    };
+    let identity = |dir: &Path| dir.metadata().ok().map(|it| (it.dev(), it.ino()));
+    let is_default = |dir: &Path| identity(dir) == identity(&default);
+    let is_used = config.data_dirs().iter().any(|dir| is_default(dir));
+    let cores = Layout::new(&default).cores().unwrap_or_default();
+    let default = default.display();
+    rules.require(
+        is_used || cores.is_empty(),
+        "data-dir",
+        format!("leaves out {default}, which has the logs of a broker"),
+        format!(
+            "to go on with those logs, set data-dir = \"{default}\"; to use the other directory, move them there, or \
+             away if they are obsolete"
+        ),
+    );
 }
 
 /// Warns of settings that are valid but may fail on a full disk.

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 pub(super) const DATA_DIR: &str = "data-dir";
+pub(super) const DEFAULT_DATA_DIR: &str = "default-data-dir";
 
 pub(crate) fn join(mut items: Vec<String>) -> String {
     match items.len() {

@@ -8,7 +8,8 @@ use felix_uring_protocol::catalog::{nearest, Faults};
 use toml::de::{DeTable, DeValue};
 
 use super::args::ServeArgs;
-use super::dirs::{join, DATA_DIR};
+use super::cores::CoreSelection;
+use super::dirs::{join, DATA_DIR, DEFAULT_DATA_DIR};
 use super::error::{shown, ConfigError};
 use super::settings::{Absent, Kind, Setting, Unit, SETTINGS};
 use super::variables::misspelling_of;
@@ -90,7 +91,26 @@ pub(super) fn gather(
         let (text, origin) = (text.clone(), Origin::Flag);
         values.insert(name, Found { text, origin });
     }
+    if let Some(default) = values.get(DEFAULT_DATA_DIR).cloned() {
+        values.entry(DATA_DIR).or_insert(default);
+    }
+    fit_default_reserve(&mut values);
     values
+}
+
+/// Raises the default of `reserve-bytes` to a segment for each core. `None` if it was set, or if a value that it depends
+/// on is invalid, which is reported elsewhere.
+fn fit_default_reserve(values: &mut Values) -> Option<()> {
+    const MOST_BYTES: u64 = 1 << 40;
+    let number = |name| Setting::find(name)?.number(&values.get(name)?.text);
+    let cores = match values.get("cores") {
+        Some(found) => found.text.parse::<CoreSelection>().ok()?.count(),
+        None => 1,
+    };
+    let wanted = number("segment-bytes")?.saturating_mul(cores as u64);
+    let bytes = wanted.clamp(number("reserve-bytes")?.min(MOST_BYTES), MOST_BYTES);
+    let reserve = values.get_mut("reserve-bytes")?;
+    (reserve.origin == Origin::Default).then(|| reserve.text = bytes.to_string())
 }
 
 /// Falls back from a missing `broker.toml` to `felix-uring.toml` beside it, the name that older systemd units use.

@@ -261,6 +261,8 @@ pub(super) struct Draft {
 pub(super) fn read_config(reader: &ValueReader, values: &Values) -> Draft {
     let node_id = reader.node_id("node-id");
     let mut data_dirs = reader.paths("data-dir").into_iter();
+    // It has gone into `data-dir` already, and is read here to report its mistakes.
+    reader.path(super::dirs::DEFAULT_DATA_DIR);
     let catalog = reader.path("catalog");
     let (has_node_id, has_catalog) = (
         node_id.is_some(),
