@@ -60,6 +60,13 @@ impl Http {
     /// The error is a message for operators, without the proxy's password.
     pub(super) async fn get(&self, text: &str) -> Result<Value, String> {
         let url = KeyUrl::parse(text).map_err(|why| format!("{text:.200}: {why}"))?;
+        if let Some(variable) = unreadable_proxy(&url, |name| std::env::var(name).ok()) {
+            // Its value may hold a password.
+            return Err(format!(
+                "{text:.200}: {variable} is not the URL of a proxy; write it like http://HOST:PORT, with special \
+                 characters of a password as %XX"
+            ));
+        }
         // A proxy would reach its own loopback, and could alter an answer without TLS.
         let proxy = self
             .proxies
@@ -113,6 +120,28 @@ impl Http {
             .enable_http1()
             .wrap_connector(connector)
     }
+}
+
+/// The variable that names the proxy for `url`, if it cannot be parsed. `Matcher` would ignore it, and connect directly.
+fn unreadable_proxy(
+    url: &KeyUrl,
+    variable: impl Fn(&str) -> Option<String>,
+) -> Option<&'static str> {
+    let first_set = |names: [&'static str; 2]| {
+        let found = names
+            .into_iter()
+            .find_map(|name| Some((name, variable(name)?)));
+        found.filter(|(_, value)| !value.is_empty())
+    };
+    let (name, proxy) = first_set(["HTTPS_PROXY", "https_proxy"])
+        .or_else(|| first_set(["ALL_PROXY", "all_proxy"]))?;
+    let exempt = first_set(["NO_PROXY", "no_proxy"]).map_or(String::new(), |(_, hosts)| hosts);
+    let intercepts = |proxy: &str| {
+        let matcher = Matcher::builder().all(proxy).no(exempt.as_str()).build();
+        matcher.intercept(&url.uri).is_some()
+    };
+    let needs_proxy = !url.is_loopback && intercepts("http://proxy");
+    (needs_proxy && !intercepts(&proxy)).then_some(name)
 }
 
 fn host_of(uri: &Uri) -> &str {
@@ -210,5 +239,24 @@ mod tests {
             first_success(&all_fail, attempt).await,
             Err("403; 503".into())
         );
+    }
+
+    #[test]
+    fn a_proxy_that_cannot_be_parsed_is_not_passed_over() {
+        let check = |url: &str, variables: &[(&str, &str)]| {
+            let value = |name: &str| Some(variables.iter().find(|it| it.0 == name)?.1.to_owned());
+            unreadable_proxy(&KeyUrl::parse(url).unwrap(), value)
+        };
+        let remote = "https://keys.example/jwks";
+        for broken in ["http://proxy host:3128", "htp://proxy:3128", "http://"] {
+            let https = [("HTTPS_PROXY", broken), ("ALL_PROXY", "http://other")];
+            assert_eq!(check(remote, &https), Some("HTTPS_PROXY"), "{broken}");
+            assert_eq!(check(remote, &[("all_proxy", broken)]), Some("all_proxy"));
+            assert_eq!(check(remote, &[https[0], ("NO_PROXY", ".example")]), None);
+            assert_eq!(check("http://127.0.0.1:1/jwks", &https), None);
+        }
+        for usable in ["", "proxy:3128", "http://user:p%40ss@proxy:3128"] {
+            assert_eq!(check(remote, &[("HTTPS_PROXY", usable)]), None, "{usable}");
+        }
     }
 }
