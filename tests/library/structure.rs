@@ -136,6 +136,14 @@ fn every_part_is_documented_and_uses_only_those_below_it() {
 }
 
 #[test]
+fn internal_faults_are_counted_only_where_they_are_logged() {
+    let files = sources(&Path::new(ROOT).join("src/engine"), "crate");
+    let counts = |(_, text): &&(String, String)| text.contains(".internal_faults");
+    let counting = Vec::from_iter(files.iter().filter(counts).map(|(module, _)| module));
+    assert_eq!(counting, ["crate::event_loop::internal_fault"]);
+}
+
+#[test]
 fn an_import_against_the_order_is_found_in_every_spelling() {
     let order = documented_order("## The parts of a core");
     for (text, count) in [

@@ -15,6 +15,7 @@ use super::logs::StreamRequest;
 use super::repair::Input;
 use super::replication::LinkState;
 use super::{backup, logs, EventLoop};
+use crate::event_loop::internal_fault::internal_fault;
 
 impl<H: Host> EventLoop<H> {
     /// Delivers what the parts have queued for each other. It runs after every input, so nothing
@@ -261,7 +262,7 @@ impl<H: Host> EventLoop<H> {
                 reply.and_then(|response| match response {
                     Response::$kind(response) => Ok(response),
                     _ => {
-                        cx.metrics.internal_faults.inc();
+                        internal_fault(&cx.metrics, "a request got a reply of another kind");
                         Err(Failure::StorageFailed)
                     }
                 })

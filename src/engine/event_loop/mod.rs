@@ -19,6 +19,7 @@ mod forwarding;
 mod groups;
 pub mod host;
 mod inspect;
+mod internal_fault;
 mod isolation;
 mod links;
 mod logs;

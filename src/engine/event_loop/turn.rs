@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::context::{Control, CoreMessage, Ticket, Timer};
 use crate::event_loop::host::{Host, Mesh, Network, Storage};
+use crate::event_loop::internal_fault::internal_fault;
 
 use super::EventLoop;
 
@@ -210,7 +211,10 @@ impl<H: Host> EventLoop<H> {
             | CoreMessage::ReadDone { .. }
             | CoreMessage::Replicate(_)
             | CoreMessage::Replicated { .. }
-            | CoreMessage::CancelRead { .. } => self.cx.metrics.internal_faults.inc(),
+            | CoreMessage::CancelRead { .. } => internal_fault(
+                &self.cx.metrics,
+                "another core has sent a message of an earlier release",
+            ),
         }
     }
 

@@ -237,7 +237,7 @@ metrics! {
         counter delivered_records "delivered_records_total" "Records written to subscribers.";
         counter delivered_bytes "delivered_bytes_total" "Payload bytes written to subscribers.";
 
-        counter internal_faults "internal_faults_total" "Broken assumptions of this broker, each logged once.";
+        counter internal_faults "internal_faults_total" "Broken assumptions of this broker. The log names the place of each in the source.";
 
         histogram publish_ack_us "publish_ack_seconds" "From a publish batch read to its answer written.";
         histogram link_loss_release_us "link_loss_release_seconds" "From the loss of a link to the end of its last request.";

@@ -15,6 +15,7 @@ use super::load::Purpose;
 use super::{Cache, Caches};
 use crate::event_loop::context::{Context, ReadResult, Reader, Slots, Timer, Waiter, Writer};
 use crate::event_loop::host::{Decision, Host, Storage};
+use crate::event_loop::internal_fault::internal_fault;
 use crate::event_loop::replication::Leading;
 
 /// Records the followers may lag by when a pass starts.
@@ -223,8 +224,10 @@ impl Caches {
                 }
                 Ok(CompactionStep::Done { raised }) => self.end_pass(cx, id, raised),
                 Err(fault) => {
-                    tracing::error!(%shard, %fault, "a record met in compaction cannot be understood");
-                    cx.metrics.internal_faults.inc();
+                    internal_fault(
+                        &cx.metrics,
+                        format_args!("compaction cannot understand a record of {shard}: {fault}"),
+                    );
                     self.end_pass(cx, id, false);
                 }
             }

@@ -32,6 +32,7 @@ use storage_uring::{Completion, LogRef};
 use super::context::{Context, Failure, Response, Slots, Ticket, Writer};
 use super::host::{Decision, Host, Storage};
 use super::replication::Leading;
+use crate::event_loop::internal_fault::internal_fault;
 use memory::Memory;
 
 /// One log of one shard.
@@ -272,8 +273,10 @@ impl Caches {
     ) -> Result<(u64, Written), Failure> {
         let now_ms = self.now_ms(cx);
         let Some(cache) = self.caches.get_mut(&log) else {
-            cx.metrics.internal_faults.inc();
-            tracing::error!("a cache write came back to a state that is not there");
+            internal_fault(
+                &cx.metrics,
+                "a write has ended for a cache that is not in memory",
+            );
             return Err(Failure::StorageFailed);
         };
         let written = match stored {

@@ -19,6 +19,7 @@ use super::Clients;
 use crate::event_loop::context::{ClientBatch, Context, Failure, StreamReply};
 use crate::event_loop::forwarding::Stored;
 use crate::event_loop::host::{Host, Network};
+use crate::event_loop::internal_fault::internal_fault;
 use crate::metrics::{AckOutcome, ClientCode, CoreMetrics, UnackedDrop};
 
 /// Buffers that all acks of a core are made in.
@@ -264,7 +265,7 @@ pub(super) fn count_refused_frame(metrics: &CoreMetrics, what: RefusedFrame, cod
         (RefusedFrame::Publish, Some(code)) => metrics.publishes_refused.inc(code),
         (RefusedFrame::Request, Some(code)) => metrics.requests_refused.inc(code),
         (RefusedFrame::Publish | RefusedFrame::Request, None) => {
-            metrics.internal_faults.inc();
+            internal_fault(metrics, "a refusal has a code that no metric counts");
         }
     }
 }

@@ -37,6 +37,7 @@ use crate::event_loop::context::{
     StreamOp, StreamReply, Waiter, Work,
 };
 use crate::event_loop::host::Host;
+use crate::event_loop::internal_fault::internal_fault;
 use crate::metrics::AckOutcome;
 
 /// Records and bytes of one `stream_records` at most, and where the request names none.
@@ -365,7 +366,7 @@ fn step(
         }
         (Query::Inspect, response) => super::inspect::step(cx, request, response),
         _ => {
-            cx.metrics.internal_faults.inc();
+            internal_fault(&cx.metrics, "a query got a reply of another kind");
             Err(Failure::StorageFailed)
         }
     }

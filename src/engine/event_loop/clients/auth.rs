@@ -89,7 +89,7 @@ impl<H: Host> Stream<'_, H> {
 
     fn authenticate_until(&mut self, request: &Request, until: MonoTime) {
         let Request::Auth(auth) = request else {
-            return self.cx.metrics.internal_faults.inc();
+            return self.end_for_fault("another request was taken for an authentication");
         };
         if let Err(refusal) = self.check_takes_clients() {
             self.cx.metrics.requests_refused.inc(ClientCode::Draining);

@@ -27,6 +27,7 @@ use super::Router;
 use crate::event_loop::context::{self, Waiter, Work};
 use crate::event_loop::forwarding::{ForwardBody, ForwardWork};
 use crate::event_loop::host::Host;
+use crate::event_loop::internal_fault::internal_fault;
 
 impl<H: Host> Stream<'_, H> {
     pub(super) fn serve_later(
@@ -155,7 +156,10 @@ impl<H: Host> Stream<'_, H> {
     /// Notes the shard count a client routes keys by. There is no answer; a wrong one fails its publishes.
     pub(super) fn declare(&mut self, identity: &Identity, request: Request) {
         let Request::PublishWidth(m) = request else {
-            return self.cx.metrics.internal_faults.inc();
+            return internal_fault(
+                &self.cx.metrics,
+                "another request was taken for a declaration of width",
+            );
         };
         if m.tenant_id != identity.grant.tenant.as_str() {
             return;

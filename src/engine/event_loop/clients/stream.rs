@@ -27,6 +27,7 @@ use super::usage::StreamUsage;
 use super::{Connection, Router, Shared};
 use crate::event_loop::context::Context;
 use crate::event_loop::host::{Host, Network};
+use crate::event_loop::internal_fault::internal_fault;
 use crate::metrics::{ClientCode, FrameFault};
 use crate::transport::{ConnId, ReadEnd, StreamId};
 
@@ -206,7 +207,7 @@ impl<H: Host> Stream<'_, H> {
             }
             (Verdict::Dropped, _) => {}
             (Verdict::Refused(what, code), _) => count_refused_frame(&self.cx.metrics, what, code),
-            _ => self.cx.metrics.internal_faults.inc(),
+            _ => self.end_for_fault("a publish was judged as something else"),
         }
         Some(())
     }
@@ -297,8 +298,16 @@ impl<H: Host> Stream<'_, H> {
             (Verdict::Declare, Some(Inbound::Base(ToBroker::Request(it))), Some(who)) => {
                 self.declare(&who, it)
             }
-            _ => self.cx.metrics.internal_faults.inc(),
+            _ => self.end_for_fault("a frame was judged as one of another kind"),
         }
+    }
+
+    /// For a request that a bug leaves without an answer, for which its client would wait in vain.
+    #[track_caller]
+    pub(super) fn end_for_fault(&mut self, what: &str) {
+        internal_fault(&self.cx.metrics, what);
+        let refusal = Refusal::new(ErrorCode::Internal, "the broker cannot serve this request");
+        self.state.session.give_up(refusal);
     }
 
     /// Ends a stream whose incomplete frame takes its connection or the core past a bound. Waiting
@@ -385,8 +394,12 @@ pub(super) fn send(
     match frame {
         Ok(frame) => send_frames(cx, id, frame, 1),
         Err(error) => {
-            cx.metrics.internal_faults.inc();
-            tracing::error!(%error, "an answer to a client cannot be encoded");
+            internal_fault(
+                &cx.metrics,
+                format_args!("an answer to a client cannot be encoded: {error}"),
+            );
+            // The client would wait for ever. An error means that the stream is gone already.
+            let _ = cx.pump.finish(id.0, id.1);
         }
     }
 }

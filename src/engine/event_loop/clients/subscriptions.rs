@@ -34,6 +34,7 @@ use crate::event_loop::context::{
     Slots, Throttled, Waiter, WatchRead, Work,
 };
 use crate::event_loop::host::{Host, Network};
+use crate::event_loop::internal_fault::internal_fault;
 use crate::metrics::SubscriberEnd;
 use crate::shared::lag::SubscriberCursor;
 use crate::transport::{ConnId, StreamId, StreamMap};
@@ -545,7 +546,10 @@ impl Subscriber {
                         self.cursor.on_no_events(skipped_before + offsets)
                     }
                     Delivery::Send { skipped_before } => self.deliver(cx, &run, skipped_before),
-                    Delivery::Discard => cx.metrics.internal_faults.inc(),
+                    Delivery::Discard => internal_fault(
+                        &cx.metrics,
+                        "a subscription has read records that it did not ask for",
+                    ),
                 }
             }
             Ok(Read::Trimmed { base, .. }) => self.cursor.on_trimmed(Offset(base)),
@@ -580,8 +584,10 @@ impl Subscriber {
             Ok(parts) if parts.is_empty() => return,
             Ok(parts) => parts,
             Err(error) => {
-                cx.metrics.internal_faults.inc();
-                tracing::error!(%error, "an event batch cannot be encoded");
+                internal_fault(
+                    &cx.metrics,
+                    format_args!("an event batch cannot be encoded: {error}"),
+                );
                 return self.cursor.end(EndReason::StorageFailed);
             }
         };

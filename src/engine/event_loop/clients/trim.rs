@@ -19,6 +19,7 @@ use crate::event_loop::context::{
     Failure, Query, Reply, Response, StreamOp, StreamReply, TrimOp, TrimReply, Work,
 };
 use crate::event_loop::host::Host;
+use crate::event_loop::internal_fault::internal_fault;
 
 impl<H: Host> Stream<'_, H> {
     pub(super) fn trim(&mut self, routes: &RouteTable, identity: &Identity, request: &TrimBefore) {
@@ -76,7 +77,7 @@ impl<H: Host> Stream<'_, H> {
                 invalid("the offset lies beyond the end of the shard").with_reason("trim_past_tail")
             }
             Ok(_) => {
-                self.cx.metrics.internal_faults.inc();
+                internal_fault(&self.cx.metrics, "a trim got a reply of another kind");
                 Failure::StorageFailed.to_client(true)
             }
             Err(why @ Failure::OldFollower) => Refusal {

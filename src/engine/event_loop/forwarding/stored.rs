@@ -5,12 +5,15 @@
 use std::vec::Drain;
 
 use felix_uring_protocol::ids::Offset;
-use felix_uring_protocol::machines::outcome::{Appended, Target};
+use felix_uring_protocol::machines::outcome::{
+    Appended, IndeterminateCause, Outcome, Target, UnknownCause,
+};
 use felix_uring_protocol::machines::prefetch;
 
 use super::{Applied, ForwardWork, Forwards};
 use crate::event_loop::context::{ClientBatch, Context};
 use crate::event_loop::host::Host;
+use crate::event_loop::internal_fault::internal_fault;
 use crate::event_loop::links::Links;
 use crate::transport::{ConnId, StreamId};
 
@@ -100,7 +103,12 @@ impl Forwards {
                 first_offset: offsets.first_written(),
                 owner: pending.target,
             }),
-            ForwardWork::Cache(..) => cx.metrics.internal_faults.inc(),
+            work @ ForwardWork::Cache(..) => {
+                internal_fault(&cx.metrics, "a cache operation was answered like a publish");
+                let cause = IndeterminateCause::Unknown(UnknownCause::ProtocolViolation);
+                self.finished
+                    .push_back((work, Outcome::Indeterminate(cause)));
+            }
         }
     }
 }

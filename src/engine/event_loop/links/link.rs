@@ -19,6 +19,7 @@ use super::report::{close_cause, closed_by_us, LinkErrors};
 use super::Requester;
 use crate::event_loop::context::{Alarm, Context, Timer};
 use crate::event_loop::host::{Host, Network};
+use crate::event_loop::internal_fault::internal_fault;
 use crate::metrics::{ConnectionRole, FrameFault};
 use crate::transport::{CloseReason, ConnId, ReadEnd, StreamId};
 
@@ -154,7 +155,7 @@ impl Link {
         };
         match encode(&Message::Hello(hello)) {
             Ok(frame) => self.write(cx, StreamSlot(0), [frame]),
-            Err(_) => cx.metrics.internal_faults.inc(),
+            Err(_) => internal_fault(&cx.metrics, "a greeting cannot be encoded"),
         }
     }
 

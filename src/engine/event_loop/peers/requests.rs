@@ -90,7 +90,7 @@ impl<H: Host> PeerStream<'_, H> {
             Message::Bootstrap(m) => self.replicate(RequestFrame::of_bootstrap(m)),
             Message::Rebuild(m) => self.replicate(RequestFrame::of_rebuild(m)),
             // The handshake delivers neither greetings nor answers.
-            _ => self.cx.metrics.internal_faults.inc(),
+            _ => self.close_for_fault("a greeting or an answer was taken for a request"),
         }
     }
 
@@ -247,7 +247,7 @@ impl<H: Host> PeerStream<'_, H> {
                     self.submit(request, route.core.0, forward, 0)
                 }
                 Some((_, Err(failure))) => self.refuse(kind, id, failure.to_peer()),
-                None => self.cx.metrics.internal_faults.inc(),
+                None => self.close_for_fault("a forward was admitted without a route or a grant"),
             },
         }
     }
@@ -301,7 +301,9 @@ impl<H: Host> PeerStream<'_, H> {
                 };
                 return match answer.parts() {
                     Ok([frame, ..]) => self.send(&frame),
-                    Err(_) => self.cx.metrics.internal_faults.inc(),
+                    Err(error) => self.close_for_fault(format_args!(
+                        "a survey's answer cannot be encoded: {error}"
+                    )),
                 };
             }
             Ok(Extension::MultiPublishProbe(id) | Extension::HandlePublishProbe(id)) => {
@@ -343,7 +345,7 @@ impl<H: Host> PeerStream<'_, H> {
                     return self.replicate(frame);
                 }
                 // The handshake delivers no answers.
-                None => return self.cx.metrics.internal_faults.inc(),
+                None => return self.close_for_fault("an answer was taken for a request"),
             },
             Err(error) => error,
         };
@@ -470,7 +472,9 @@ impl<H: Host> PeerStream<'_, H> {
                 };
                 match Extension::ConditionalOk(ok).parts() {
                     Ok([frame, ..]) => self.send(&frame),
-                    Err(_) => self.cx.metrics.internal_faults.inc(),
+                    Err(error) => {
+                        self.close_for_fault(format_args!("an answer cannot be encoded: {error}"))
+                    }
                 }
             }
             Ok(Response::Cache(reply)) => {
@@ -499,7 +503,7 @@ impl<H: Host> PeerStream<'_, H> {
                 | Response::Groups(..)
                 | Response::Stream(_)
                 | Response::Inspected(_),
-            ) => self.cx.metrics.internal_faults.inc(),
+            ) => self.close_for_fault("a peer's request got a reply of another kind"),
             Err(Failure::NeedsRoom(bytes)) => {
                 let detail = Failure::room_detail(bytes);
                 self.answer(&refusal(

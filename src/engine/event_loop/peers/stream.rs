@@ -16,6 +16,7 @@ use super::batches::SharedFrame;
 use super::{Connection, Load};
 use crate::event_loop::context::{peer_code, Context, Slots, Timer};
 use crate::event_loop::host::{Host, Network};
+use crate::event_loop::internal_fault::internal_fault;
 use crate::event_loop::replication::Leader;
 use crate::metrics::{FrameFault, HandshakeFault, InternalKind};
 use crate::transport::{ConnId, ReadEnd, StreamId};
@@ -213,11 +214,16 @@ impl<H: Host> PeerStream<'_, H> {
         match encode(answer) {
             Ok(frame) => self.send(&frame),
             Err(error) => {
-                self.cx.metrics.internal_faults.inc();
-                tracing::error!(%error, "an answer to a peer cannot be encoded");
-                self.conn.fault = Some("answer cannot be encoded");
+                self.close_for_fault(format_args!("an answer cannot be encoded: {error}"))
             }
         }
+    }
+
+    /// For a request that a bug leaves without an answer. Closing tells the peer at once that its outcome is unknown.
+    #[track_caller]
+    pub(super) fn close_for_fault(&mut self, what: impl std::fmt::Display) {
+        internal_fault(&self.cx.metrics, what);
+        self.conn.fault = Some("a request cannot be answered");
     }
 
     pub(super) fn send(&mut self, frame: &[u8]) {

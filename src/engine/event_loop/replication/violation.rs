@@ -5,10 +5,11 @@ use felix_uring_protocol::machines::replication::violation::Violation;
 
 use crate::event_loop::context::Context;
 use crate::event_loop::host::{Decision, Host};
+use crate::event_loop::internal_fault::internal_fault;
 use crate::shared::ShardFailure;
 
 pub(super) fn report(cx: &mut Context<impl Host>, shard: &ShardId, violation: Violation) {
-    cx.metrics.internal_faults.inc();
+    internal_fault(&cx.metrics, violation.0);
     cx.host.observe(Decision::Violated(violation.0));
     let ShardFailure { error, remedy, .. } = failure(shard, violation);
     tracing::error!(%shard, remedy, "{error}");

@@ -6,6 +6,7 @@ use felix_uring_protocol::wire::internal::BatchAnswer;
 
 use crate::event_loop::context::{Context, Response, Slots, Ticket};
 use crate::event_loop::host::Host;
+use crate::event_loop::internal_fault::internal_fault;
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum ReplyTo {
@@ -78,7 +79,7 @@ impl Replies {
                 offset: expected_offset,
             },
             ReplicateAnswer::Status(_) => {
-                cx.metrics.internal_faults.inc();
+                internal_fault(&cx.metrics, "a batch was answered with a status");
                 UNAVAILABLE
             }
         };

@@ -23,6 +23,7 @@ use super::shard_state::state_of;
 use super::{Leader, LedShard};
 use crate::event_loop::context::{Context, Failure, Response, StreamReply, Ticket, Writer};
 use crate::event_loop::host::{Host, Storage};
+use crate::event_loop::internal_fault::internal_fault;
 use crate::metrics::CoreMetrics;
 
 /// A shard's queues of replies: one for each of its logs, and these two for I64. Plain writes to a `leader`
@@ -348,7 +349,10 @@ pub(crate) fn refusal(metrics: &CoreMetrics, error: &AppendError) -> Failure {
         AppendError::Failed | AppendError::Damaged => Failure::LogFailed,
         AppendError::TooLarge { .. } => Failure::TooLarge,
         AppendError::OutOfRange | AppendError::StaleGeneration { .. } => {
-            metrics.internal_faults.inc();
+            internal_fault(
+                metrics,
+                format_args!("the storage has refused a leader's append: {error}"),
+            );
             Failure::LogFailed
         }
     }

@@ -26,6 +26,7 @@ use super::ship::{Origin, Prepared};
 use super::Leader;
 use crate::event_loop::context::{Context, Slots};
 use crate::event_loop::host::{Decision, Host};
+use crate::event_loop::internal_fault::internal_fault;
 
 /// A larger batch gains too little to be worth a copy, and travels alone.
 pub(super) const MAX_SHARED_BATCH_BYTES: u64 = 8 << 10;
@@ -296,8 +297,10 @@ impl Leader {
             body,
         };
         let parts = request.into_parts_in(scratch).inspect_err(|error| {
-            cx.metrics.internal_faults.inc();
-            tracing::error!(%error, "a request to a follower does not fit a frame");
+            internal_fault(
+                &cx.metrics,
+                format_args!("a request to a follower does not fit a frame: {error}"),
+            );
         });
         parts.ok()
     }

@@ -26,6 +26,7 @@ use super::stream::TurnBatches;
 use super::Leader;
 use crate::event_loop::context::{slot_of, Context, ReadResult, Reader, Slots, Timer};
 use crate::event_loop::host::{Host, Storage};
+use crate::event_loop::internal_fault::internal_fault;
 
 /// The fixed part of a request, and more than its names usually take.
 pub(super) const FRAME_HEAD_BYTES: usize = 256;
@@ -410,8 +411,10 @@ impl Leader {
             Ok(mut read) if read.first_offset == of.from && !read.records.is_empty() => {
                 read.records.truncate(of.max_records);
                 Batch::of(of.origin.log, &read, &mut self.shipping.buffer).map_err(|error| {
-                    cx.metrics.internal_faults.inc();
-                    tracing::error!(%error, "records of a log do not fit a batch");
+                    internal_fault(
+                        &cx.metrics,
+                        format_args!("records of a log do not fit a batch: {error}"),
+                    );
                     Fetched::Failed
                 })
             }
