@@ -4,14 +4,12 @@
 //! releases preserve the field.
 
 use felix_uring_protocol::backup::digest;
+use felix_uring_protocol::catalog::etcd::later_fields::REMOVED_KEYS;
 use felix_uring_protocol::catalog::etcd::values::{Cluster, Id, PublicKey, TenantKeys, Unknown};
 use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::catalog::policy::format_time;
 use felix_uring_protocol::ids::TenantId;
-use serde::Deserialize;
-use serde_json::json;
 
-const FIELD: &str = "removed_keys";
 /// Beyond these numbers the oldest digests are forgotten. The cluster's value is sent with every write to etcd.
 const MAX_PER_TENANT: usize = 1024;
 const MAX_OF_REMOVED_TENANTS: usize = 256;
@@ -66,19 +64,12 @@ fn trusted(id: &TenantId, tenant: &TenantKeys) -> Vec<Id> {
 
 /// Oldest first.
 fn load(fields: &Unknown) -> Vec<Id> {
-    let stored = fields
-        .get(FIELD)
-        .and_then(|list| Vec::deserialize(list).ok());
-    stored.unwrap_or_default()
+    REMOVED_KEYS.get(fields).unwrap_or_default()
 }
 
 fn store(fields: &mut Unknown, digests: &[Id], most: usize) {
-    if digests.is_empty() {
-        fields.remove(FIELD);
-    } else {
-        let newest = &digests[digests.len().saturating_sub(most)..];
-        fields.insert(FIELD.to_owned(), json!(newest));
-    }
+    let newest = digests[digests.len().saturating_sub(most)..].to_vec();
+    REMOVED_KEYS.set(fields, (!newest.is_empty()).then_some(&newest));
 }
 
 fn ever_trusted(id: &TenantId, tenant: &TenantKeys) -> Vec<Id> {

@@ -80,7 +80,7 @@ impl Shards {
 
 /// The number of data cores with which a broker last registered. The earliest releases register none.
 pub(super) fn registered_cores(node: &Node) -> Option<u64> {
-    node.unknown.get("cores")?.as_u64()
+    felix_uring_protocol::catalog::etcd::later_fields::CORES.get(&node.unknown)
 }
 
 /// Says why `name` keeps its number of shards and its routing, and what to do instead.

@@ -9,15 +9,14 @@ use std::path::Path;
 
 use base64::prelude::{Engine, BASE64_URL_SAFE_NO_PAD};
 use serde::{Deserialize, Serialize};
-use serde_json::{json, Map, Value};
+use serde_json::{Map, Value};
 
+use super::etcd::later_fields::ISSUER_OPTIONS;
 use super::etcd::values::TenantKeys;
 use super::jwk::Material;
 use super::trust::{changed_lines, exact, Issuer, KeySource, Trust};
 use super::{Catalog, Faults, Section};
 
-/// The field of a tenant's value in etcd.
-const FIELD: &str = "issuer_options";
 const MAX_LISTED_KEYS: usize = 32;
 /// Nothing else is kept of a key, so a private part never reaches etcd or a backup.
 const PUBLIC_MEMBERS: [&str; 9] = ["kid", "kty", "crv", "alg", "use", "x", "y", "n", "e"];
@@ -136,18 +135,11 @@ impl Catalog {
 
 impl TenantKeys {
     pub fn trust_options(&self) -> TrustOptions {
-        let stored = self.unknown.get(FIELD);
-        stored
-            .and_then(|value| TrustOptions::deserialize(value).ok())
-            .unwrap_or_default()
+        ISSUER_OPTIONS.get(&self.unknown).unwrap_or_default()
     }
 
     pub fn set_trust_options(&mut self, options: &TrustOptions) {
-        if options.is_empty() {
-            self.unknown.remove(FIELD);
-        } else {
-            self.unknown.insert(FIELD.to_owned(), json!(options));
-        }
+        ISSUER_OPTIONS.set(&mut self.unknown, (!options.is_empty()).then_some(options));
     }
 }
 

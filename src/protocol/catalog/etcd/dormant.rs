@@ -8,10 +8,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
 use super::disks::Disks;
 use super::key::{Key, Name};
+use super::later_fields::{KEPT, LOWERED_REPLICAS, REMOVAL_GRACE_S, RESTORED, RESTORING};
 use super::removal::delete_shards;
 use super::shard::ShardState;
 use super::store::{Change, Step};
@@ -26,13 +26,6 @@ pub const RESTORES: &str = "restores";
 pub const REMOVAL_GRACE: &str = "removal-grace";
 
 const DEFAULT_GRACE_S: u64 = 3600;
-
-// JSON fields of etcd values that this module keeps in `unknown`, the map of fields that a struct does not declare.
-const RESTORING: &str = "restoring";
-const RESTORED: &str = "restored";
-const LOWERED: &str = "lowered_replicas";
-const KEPT: &str = "kept";
-const GRACE_S: &str = "removal_grace_s";
 
 /// A restore in progress, stored in the name's `Spec`, its definition in etcd.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,23 +68,23 @@ pub struct Kept {
 #[doc(hidden)]
 impl Spec {
     pub fn restore(&self) -> Option<Restore> {
-        Restore::deserialize(self.unknown.get(RESTORING)?).ok()
+        RESTORING.get(&self.unknown)
     }
 
     /// The id of the finished restore that created this stream or cache.
     pub fn restored_by(&self) -> Option<&str> {
-        self.unknown.get(RESTORED)?.as_str()
+        RESTORED.json(&self.unknown)?.as_str()
     }
 
     pub fn begin_restore(&mut self, restore: &Restore) {
-        self.unknown.remove(RESTORED);
-        self.unknown.insert(RESTORING.into(), json!(restore));
+        RESTORED.set(&mut self.unknown, None);
+        RESTORING.set(&mut self.unknown, Some(restore));
     }
 
     /// The number of replicas before [`Self::fit_replicas`] lowered it, unless an operator has set another since.
     pub fn wanted_replicas(&self) -> u16 {
-        match self.unknown.get(LOWERED).map(<(u16, u16)>::deserialize) {
-            Some(Ok((from, to))) if to == self.replicas => from,
+        match LOWERED_REPLICAS.get(&self.unknown) {
+            Some((from, to)) if to == self.replicas => from,
             _ => self.replicas,
         }
     }
@@ -99,36 +92,29 @@ impl Spec {
     /// Declares as many of the `wanted` replicas as `brokers` can hold. The planner adds the others as brokers join.
     pub fn fit_replicas(&mut self, wanted: u16, brokers: usize) {
         self.replicas = usize::from(wanted).min(brokers).max(1) as u16;
-        match self.replicas < wanted {
-            true => self
-                .unknown
-                .insert(LOWERED.into(), json!([wanted, self.replicas])),
-            false => self.unknown.remove(LOWERED),
-        };
+        let lowered = (self.replicas < wanted).then_some((wanted, self.replicas));
+        LOWERED_REPLICAS.set(&mut self.unknown, lowered.as_ref());
     }
 
     pub fn finish_restore(&mut self, id: &str) {
-        self.unknown.remove(RESTORING);
-        self.unknown.insert(RESTORED.into(), id.into());
+        RESTORING.set(&mut self.unknown, None);
+        RESTORED.set(&mut self.unknown, Some(&id.to_owned()));
     }
 }
 
 #[doc(hidden)]
 impl Gone {
     pub fn is_kept(&self) -> bool {
-        self.unknown.contains_key(KEPT)
+        KEPT.is_set(&self.unknown)
     }
 
     pub fn kept(&self) -> Option<Kept> {
-        Kept::deserialize(self.unknown.get(KEPT)?).ok()
+        KEPT.get(&self.unknown)
     }
 
     pub fn with_kept(&self, kept: Option<&Kept>) -> Self {
         let mut gone = self.clone();
-        match kept {
-            Some(kept) => gone.unknown.insert(KEPT.into(), json!(kept)),
-            None => gone.unknown.remove(KEPT),
-        };
+        KEPT.set(&mut gone.unknown, kept);
         gone
     }
 
@@ -145,12 +131,13 @@ impl Gone {
 impl PlannerLimits {
     /// Seconds for which a removal can be undone.
     pub fn removal_grace_s(&self) -> u64 {
-        let stored = self.unknown.get(GRACE_S).and_then(|it| it.as_u64());
-        stored.unwrap_or(DEFAULT_GRACE_S)
+        REMOVAL_GRACE_S
+            .get(&self.unknown)
+            .unwrap_or(DEFAULT_GRACE_S)
     }
 
     pub fn set_removal_grace_s(&mut self, seconds: u64) {
-        self.unknown.insert(GRACE_S.into(), seconds.into());
+        REMOVAL_GRACE_S.set(&mut self.unknown, Some(&seconds));
     }
 }
 
@@ -159,13 +146,13 @@ impl View {
     /// The id of the restore that is writing this name's logs, and the generation at which it writes them.
     pub fn restoring(&self, name: &Name) -> Option<(&str, Generation)> {
         let spec = self.specs.get(name)?;
-        let id = spec.unknown.get(RESTORING)?["id"].as_str()?;
+        let id = RESTORING.json(&spec.unknown)?["id"].as_str()?;
         Some((id, spec.first_generation))
     }
 
     pub fn restoring_names(&self) -> impl Iterator<Item = &Name> {
         let specs = self.specs.iter();
-        specs.filter_map(|(name, it)| it.unknown.contains_key(RESTORING).then_some(name))
+        specs.filter_map(|(name, it)| RESTORING.is_set(&it.unknown).then_some(name))
     }
 
     /// Whether the name was removed, and its grace period has not ended.

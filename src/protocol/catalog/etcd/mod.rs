@@ -14,6 +14,8 @@ pub mod export;
 pub mod health;
 pub mod import;
 pub mod key;
+#[doc(hidden)]
+pub mod later_fields;
 pub mod member;
 pub mod nesting;
 pub mod notice;

@@ -3,13 +3,11 @@
 use std::collections::BTreeMap;
 
 use super::health::names;
+use super::later_fields::GOAL_IS_BALANCING;
 use super::shard::{min_in_sync, ShardState};
 use super::values::Intent;
 use super::view::View;
 use crate::ids::{NodeId, ShardId};
-
-/// The field of a shard state which says that its goal only evens out the cluster.
-const GOAL_IS_BALANCING: &str = "goal_is_balancing";
 
 /// The planned changes that concern one shard. The default is none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -43,15 +41,11 @@ impl ShardState {
     /// a leader slow its writers until a follower that is far behind has caught up.
     #[doc(hidden)]
     pub fn set_balancing(&mut self, is_balancing: bool) {
-        if is_balancing {
-            self.unknown.insert(GOAL_IS_BALANCING.into(), true.into());
-        } else {
-            self.unknown.remove(GOAL_IS_BALANCING);
-        }
+        GOAL_IS_BALANCING.set(&mut self.unknown, is_balancing.then_some(&true));
     }
 
     pub(super) fn is_balancing(&self) -> bool {
-        self.unknown.contains_key(GOAL_IS_BALANCING)
+        GOAL_IS_BALANCING.get(&self.unknown) == Some(true)
     }
 
     /// Whether the leader's replica is all that a move has left to drop.

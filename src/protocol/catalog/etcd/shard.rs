@@ -76,7 +76,7 @@ pub struct ShardState {
     /// The last generation whose leader an operator chose although it may lack committed records.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub accepted_loss: Option<Generation>,
-    #[serde(flatten)]
+    #[serde(flatten, deserialize_with = "super::later_fields::of_shard")]
     pub unknown: Unknown,
 }
 

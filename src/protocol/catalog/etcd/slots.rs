@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value;
 
 use super::key::{Key, Name};
+use super::later_fields::{self, CORES, CORE_SLOT, MOVED_CORE_SLOTS};
 use super::shard::ShardState;
 use super::store::Step;
 use super::values::{Gone, Node, Spec};
@@ -29,20 +30,14 @@ pub(super) const MOVED_SLOTS: &str = "moved-slots";
 /// Further shards of a name get no slot, which bounds its tombstone. So many are even without one.
 pub(super) const MAX_SLOTS: u32 = 2048;
 
-// JSON fields that are kept in `unknown`, so that older releases preserve them.
-const CORES: &str = "cores";
-const SLOT: &str = "core_slot";
-const SLOTS: &str = "core_slots";
-const MOVED: &str = "moved_core_slots";
-
 impl Node {
     pub fn with_cores(mut self, cores: usize) -> Self {
-        self.unknown.insert(CORES.into(), cores.into());
+        CORES.set(&mut self.unknown, Some(&(cores as u64)));
         self
     }
 
     fn cores(&self) -> Option<u16> {
-        let cores = self.unknown.get(CORES)?.as_u64()?;
+        let cores = CORES.get(&self.unknown)?;
         (1..=256).contains(&cores).then_some(cores as u16)
     }
 }
@@ -50,7 +45,7 @@ impl Node {
 impl ShardState {
     pub(super) fn set_slot(&mut self, id: &ShardId, slot: u32) {
         if id.shard < MAX_SLOTS {
-            self.unknown.insert(SLOT.into(), slot.into());
+            CORE_SLOT.set(&mut self.unknown, Some(&slot));
         }
     }
 }
@@ -60,8 +55,11 @@ fn parse_slot(value: &Value) -> Option<u32> {
 }
 
 fn first_slot(shard: &ShardId, gone: Option<&Gone>, state: Option<&ShardState>) -> Option<u32> {
-    let kept = gone.and_then(|it| it.unknown.get(SLOTS)?.get(shard.shard as usize));
-    parse_slot(kept.or_else(|| state?.unknown.get(SLOT))?)
+    let all = gone.and_then(|gone| later_fields::CORE_SLOTS.json(&gone.unknown));
+    match all.and_then(|all| all.get(shard.shard as usize)) {
+        Some(kept) => parse_slot(kept),
+        None => CORE_SLOT.get(&state?.unknown),
+    }
 }
 
 fn moved_slot(shard: &ShardId, moved: &[Value]) -> Option<u32> {
@@ -120,21 +118,24 @@ impl View {
 
     /// By shard number, with a null for a shard that has its first slot.
     fn moved_slots(&self, name: &Name) -> &[Value] {
-        let of_spec = self.specs.get(name).and_then(|it| it.unknown.get(MOVED));
-        let moved = of_spec.or_else(|| self.gone.get(name)?.unknown.get(MOVED));
+        let of_spec = self
+            .specs
+            .get(name)
+            .and_then(|it| MOVED_CORE_SLOTS.json(&it.unknown));
+        let moved = of_spec.or_else(|| MOVED_CORE_SLOTS.json(&self.gone.get(name)?.unknown));
         moved.and_then(Value::as_array).map_or(&[], Vec::as_slice)
     }
 
     /// The write that gives these shards, named by their numbers, these slots.
     pub(super) fn move_slots(&self, name: &Name, slots: &[(u32, u32)]) -> Option<Step> {
         let old = self.specs.get(name)?;
-        let mut moved = self.moved_slots(name).to_vec();
+        let mut moved = Vec::from_iter(self.moved_slots(name).iter().map(parse_slot));
         for &(shard, slot) in slots {
-            moved.resize(moved.len().max(shard as usize + 1), Value::Null);
-            moved[shard as usize] = slot.into();
+            moved.resize(moved.len().max(shard as usize + 1), None);
+            moved[shard as usize] = Some(slot);
         }
         let mut spec = Spec::clone(old);
-        spec.unknown.insert(MOVED.into(), moved.into());
+        MOVED_CORE_SLOTS.set(&mut spec.unknown, Some(&moved));
         Some(Step::put(&Key::Spec(name.clone()), old.revision, &spec))
     }
 
@@ -155,21 +156,21 @@ impl View {
     /// Adds to a name's next tombstone its moved slots, and the first slots that its last one lacks. A shard without a
     /// slot gets a null.
     pub(super) fn keep_slots(&self, name: &Name, gone: &mut Gone) {
-        let moved = self.moved_slots(name);
+        let moved = Vec::from_iter(self.moved_slots(name).iter().map(parse_slot));
         if !moved.is_empty() {
-            gone.unknown.insert(MOVED.into(), moved.into());
+            MOVED_CORE_SLOTS.set(&mut gone.unknown, Some(&moved));
         }
-        let kept = gone.unknown.get(SLOTS).and_then(Value::as_array);
-        let mut slots = kept.cloned().unwrap_or_default();
+        let kept = later_fields::CORE_SLOTS.get(&gone.unknown);
+        let mut slots = kept.unwrap_or_default();
         for (id, state) in self.shards_of(name) {
             let slot = first_slot(id, Some(gone), Some(state));
             if slot.is_some() && (slots.len() as u32..MAX_SLOTS).contains(&id.shard) {
-                slots.resize(id.shard as usize, Value::Null);
-                slots.push(slot.into());
+                slots.resize(id.shard as usize, None);
+                slots.push(slot);
             }
         }
         if !slots.is_empty() {
-            gone.unknown.insert(SLOTS.into(), slots.into());
+            later_fields::CORE_SLOTS.set(&mut gone.unknown, Some(&slots));
         }
     }
 }

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::disks::Disks;
 use super::dormant::{REMOVAL_GRACE, RESTORES};
+use super::later_fields;
 use super::planner::STAND_INS;
 use super::removal::Fence;
 use super::slots::{CORE_SLOTS, MOVED_SLOTS};
@@ -117,7 +118,7 @@ pub struct Cluster {
     /// Features without which a broker may not join.
     pub needs: Vec<String>,
     pub limits: PlannerLimits,
-    #[serde(flatten)]
+    #[serde(flatten, deserialize_with = "later_fields::of_cluster")]
     pub unknown: Unknown,
 }
 
@@ -173,7 +174,7 @@ pub struct PlannerLimits {
     /// The most concurrent hand-overs from one broker. The planner multiplies it by 1 + the cluster's shards / 1000, at
     /// most by 40.
     pub handovers_at_once: usize,
-    #[serde(flatten)]
+    #[serde(flatten, deserialize_with = "later_fields::of_limits")]
     pub unknown: Unknown,
 }
 
@@ -206,7 +207,7 @@ pub struct Node {
     pub weight: u8,
     pub intent: Intent,
     pub features: Vec<String>,
-    #[serde(flatten)]
+    #[serde(flatten, deserialize_with = "later_fields::of_node")]
     pub unknown: Unknown,
 }
 
@@ -264,7 +265,7 @@ pub struct Spec {
     /// The offset at which the shards' logs start, above every offset of a removed stream or cache of the same name.
     #[serde(default)]
     pub first_offset: u64,
-    #[serde(flatten)]
+    #[serde(flatten, deserialize_with = "later_fields::of_spec")]
     pub unknown: Unknown,
 }
 
@@ -281,7 +282,7 @@ pub struct Gone {
     /// The brokers that may still be serving the name; `None` once there are none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fence: Option<Fence>,
-    #[serde(flatten)]
+    #[serde(flatten, deserialize_with = "later_fields::of_gone")]
     pub unknown: Unknown,
 }
 
@@ -299,7 +300,7 @@ pub struct TenantKeys {
     pub revoked: BTreeMap<String, u64>,
     #[serde(flatten)]
     pub trust: Trust,
-    #[serde(flatten)]
+    #[serde(flatten, deserialize_with = "later_fields::of_tenant")]
     pub unknown: Unknown,
 }
 

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use super::{Facts, Presence};
 use crate::catalog::etcd::balance::{Balancer, Stream};
+use crate::catalog::etcd::later_fields::RETURN_AFTER_IS_CHOSEN;
 use crate::catalog::etcd::shard::ShardState;
 use crate::catalog::etcd::values::PlannerLimits;
 use crate::catalog::etcd::view::View;
@@ -35,15 +36,13 @@ const BATCH_SHARDS: usize = 2048;
 
 /// The default of `return_after_s` that releases up to 0.4.0 stored with every cluster.
 const OLD_RETURN_AFTER_S: u64 = 300;
-/// The field of the planner's limits that tells an operator's choice of that value from the old default.
-const RETURN_AFTER_IS_CHOSEN: &str = "return_after_is_chosen";
 
 #[doc(hidden)]
 impl PlannerLimits {
     /// `None` if the planner moves no leader that could stay.
     pub fn return_after(&self) -> Option<Duration> {
         let is_old_default = self.return_after_s == OLD_RETURN_AFTER_S
-            && !self.unknown.contains_key(RETURN_AFTER_IS_CHOSEN);
+            && RETURN_AFTER_IS_CHOSEN.get(&self.unknown) != Some(true);
         let seconds = if is_old_default {
             Self::default().return_after_s
         } else {
@@ -55,8 +54,7 @@ impl PlannerLimits {
     pub fn set_return_after_s(&mut self, seconds: u64) {
         self.return_after_s = seconds;
         if seconds == OLD_RETURN_AFTER_S {
-            self.unknown
-                .insert(RETURN_AFTER_IS_CHOSEN.into(), true.into());
+            RETURN_AFTER_IS_CHOSEN.set(&mut self.unknown, Some(&true));
         }
     }
 }
