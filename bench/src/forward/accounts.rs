@@ -147,6 +147,8 @@ pub(super) struct Usage {
 struct CoreUsage {
     busy_s: f64,
     disk_busy_s: f64,
+    cpu_wait_s: f64,
+    congested_s: f64,
     clients: u64,
 }
 
@@ -155,6 +157,9 @@ impl CoreUsage {
         Some(Self {
             busy_s: core["busy_s"].as_f64()?,
             disk_busy_s: core["storage"]["busy_s"].as_f64()?,
+            // Releases up to 0.4.0 do not report these two.
+            cpu_wait_s: core["cpu_wait_s"].as_f64().unwrap_or(0.0),
+            congested_s: core["congested_s"].as_f64().unwrap_or(0.0),
             clients: core["client_connections"].as_u64()?,
         })
     }
@@ -213,6 +218,8 @@ impl Usage {
             let from = from.cores.get(core).copied().unwrap_or_default();
             sum.busy_s += (to.busy_s - from.busy_s).max(0.0);
             sum.disk_busy_s += (to.disk_busy_s - from.disk_busy_s).max(0.0);
+            sum.cpu_wait_s += (to.cpu_wait_s - from.cpu_wait_s).max(0.0);
+            sum.congested_s += (to.congested_s - from.congested_s).max(0.0);
             sum.clients = sum.clients.max(from.clients).max(to.clients);
         }
     }
@@ -225,6 +232,8 @@ impl Usage {
             core,
             busy: share(it.busy_s),
             disk_busy: share(it.disk_busy_s),
+            cpu_wait: share(it.cpu_wait_s),
+            congested: share(it.congested_s),
             commit_bytes: self.group_bytes().unwrap_or(0),
             clients: it.clients,
         };

@@ -11,6 +11,11 @@ const SATURATED: f64 = 0.85;
 /// Group commit keeps a write in flight under most loads, and takes a higher load in larger commits. So a busy disk is a
 /// limit only if its commits are so large that their time depends on their size.
 const LARGE_COMMIT_BYTES: u64 = 256 << 10;
+/// A link that was congested for this share of the time is a limit. QUIC backs off after a loss, so even a full link
+/// has spells without one.
+const CONGESTED: f64 = 0.5;
+/// If a core waited for its CPU for this share of the time, the report says so.
+const NOTABLE_CPU_WAIT: f64 = 0.1;
 /// An offered rate was served if this share of it was acknowledged in the measured time.
 const SERVED: f64 = 0.95;
 /// One in so many records may be unsent or have an error without that counting as a limit.
@@ -25,6 +30,12 @@ pub(crate) struct CoreLoad {
     pub busy: f64,
     /// The share of the time in which it had a commit in flight.
     pub disk_busy: f64,
+    /// The share of the time in which it had work and waited for its CPU.
+    #[serde(default)]
+    pub cpu_wait: f64,
+    /// The share of the time in which one of its links to other brokers was congested.
+    #[serde(default)]
+    pub congested: f64,
     /// The mean size of its broker's commits.
     #[serde(default)]
     pub commit_bytes: u64,
@@ -47,6 +58,7 @@ impl CoreLoad {
 enum Limit {
     Core,
     Disk,
+    Network,
     LoadGenerator,
     /// Refusals and unknown outcomes.
     Errors,
@@ -88,6 +100,8 @@ impl Bottleneck {
             Limit::Core
         } else if most(CoreLoad::disk_load) >= SATURATED {
             Limit::Disk
+        } else if most(|core| core.congested) >= CONGESTED {
+            Limit::Network
         } else if has_errors || result.connections_lost > 0 {
             Limit::Errors
         } else if cores.is_empty() {
@@ -133,6 +147,10 @@ impl Bottleneck {
         let words = match self.limit {
             Limit::Core => return self.busiest(|core| core.busy),
             Limit::Disk => return format!("the disk of {}", self.busiest(CoreLoad::disk_load)),
+            Limit::Network => {
+                let core = self.busiest(|core| core.congested);
+                return format!("the network between the brokers: a link of {core} was congested");
+            }
             Limit::LoadGenerator => "the load generator; raise --load-cores, or add a host",
             Limit::Errors => "refused publishes or lost connections",
             Limit::InFlight => "the batches in flight; raise --in-flight or --connections",
@@ -157,6 +175,18 @@ impl fmt::Display for Bottleneck {
         )?;
         if !self.cores.is_empty() {
             write!(f, ", {}", self.busiest(|core| core.busy))?;
+        }
+        if self
+            .cores
+            .iter()
+            .any(|core| core.cpu_wait >= NOTABLE_CPU_WAIT)
+        {
+            write!(
+                f,
+                "\nshared CPUs   {} waited for its CPU, so the latency is partly this host's; give each core a CPU of \
+                 its own",
+                self.busiest(|core| core.cpu_wait)
+            )?;
         }
         for cores in self.cores.chunk_by(|a, b| a.node_id == b.node_id) {
             let (reached, all) = (
@@ -197,6 +227,8 @@ mod tests {
             core,
             busy,
             disk_busy,
+            cpu_wait: 0.0,
+            congested: 0.0,
             commit_bytes: commit_kib << 10,
             clients: core as u64,
         };
@@ -217,6 +249,28 @@ mod tests {
         }
         let blind = Bottleneck::new(&result(None), 0.5, Vec::new());
         assert_eq!(blind.limit, Limit::Unknown);
+    }
+
+    #[test]
+    fn a_congested_link_is_the_limit_unless_a_core_is_full() {
+        let found = |busy| {
+            let mut cores = cores(busy, 8);
+            cores[0].congested = 0.8;
+            Bottleneck::new(&result(None), 0.3, cores)
+        };
+        assert!(found(0.5).verdict().starts_with("the network"));
+        assert_eq!(found(0.95).limit, Limit::Core);
+    }
+
+    #[test]
+    fn waiting_for_a_cpu_is_mentioned_even_if_the_rate_was_served() {
+        let text = |cpu_wait| {
+            let mut cores = cores(0.5, 8);
+            cores[1].cpu_wait = cpu_wait;
+            Bottleneck::new(&result(Some(1000)), 0.3, cores).to_string()
+        };
+        assert!(text(0.4).contains("core 1 of n (40 %) waited for its CPU"));
+        assert!(!text(0.02).contains("waited"));
     }
 
     #[test]

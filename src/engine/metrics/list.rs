@@ -119,7 +119,7 @@ metrics! {
         counter forwards_acked "forwards_acked_total" "Forwarded requests the owner answered as done.";
         family forwards_refused(PeerCode) "forwards_refused_total" "Forwarded requests the owner refused.";
         family forwards_unknown(UnknownCause) "forwards_unknown_total" "Forwarded requests whose outcome is not known.";
-        counter forwards_shed "forwards_shed_total" "Forwards not sent for lack of a connection.";
+        counter forwards_shed "forwards_shed_total" "Forwards refused as overload without being sent, because too much was in flight to the owner or they had waited too long.";
         counter forwards_unreachable "forwards_unreachable_total" "Requests not forwarded because the owner had no connection: nothing was sent.";
         counter forwards_retried "forwards_retried_total" "Forwards tried again after an answer that proves nothing was written.";
         counter forwards_redirected "forwards_redirected_total" "Forwards sent on to the owner another broker named.";
@@ -290,6 +290,12 @@ metrics! {
         counter_per_core storage_busy_us "storage_busy_seconds_total" "Time in which a commit was in flight.";
         counter_per_core core_busy_us "core_busy_seconds_total" "Time in which a core neither slept nor polled in vain.";
         gauge_per_core core_busy_percent "core_busy_percent" "That time's share of the last second or two.";
+        counter_per_core core_cpu_wait_us "core_cpu_wait_seconds_total" "Time in which a core had work and waited for its CPU, which other threads were using.";
+        counter_per_core link_congested_us "peer_congested_seconds_total" "Time in which one of a core's connections to other brokers lost packets, or its packets queued for over 10 ms.";
+        counter link_sent_packets "peer_sent_packets_total" "QUIC packets sent to other brokers.";
+        counter link_lost_packets "peer_lost_packets_total" "Those of them that were lost.";
+        gauge_max link_rtt_us "peer_round_trip_microseconds" "The longest smoothed round-trip time of the connections to other brokers.";
+        counter udp_overflows "udp_receive_overflows_total" "Datagrams that the kernel dropped because a socket's receive buffer was full.";
         gauge_per_core core_shards "core_shards" "Shards that a core leads or follows.";
         counter core_repins "core_repins_total" "Times that a core had lost its pinning and was pinned again.";
         gauge cores_unpinned "unpinned_cores" "Cores whose CPU is offline or no longer in the broker's cpuset.";

@@ -5,6 +5,9 @@ use std::time::{Duration, Instant};
 
 use felix_uring_engine::metrics::MetricsHub;
 
+use super::shared_cpu::SharedCpu;
+use crate::quic::Pump;
+
 /// The least time over which the percentage is taken.
 const PERIOD: Duration = Duration::from_secs(1);
 
@@ -39,6 +42,47 @@ impl CoreBusy {
             let share = busy.saturating_sub(before).div_duration_f64(now - began);
             health.core_busy_percent.set((100.0 * share).round() as u64);
             self.period = (now, busy);
+        }
+    }
+}
+
+/// Measures what a core's host and network have kept it from doing.
+pub(super) struct Hindrances {
+    sampled_at: Instant,
+}
+
+impl Hindrances {
+    /// Short enough for a load tool's round of a second, and long enough to see a loss in most periods of a full link.
+    const PERIOD: Duration = Duration::from_millis(250);
+
+    pub(super) fn new(now: Instant) -> Self {
+        Self { sampled_at: now }
+    }
+
+    pub(super) fn publish(
+        &mut self,
+        of: &CoreBusy,
+        now: Instant,
+        pump: &mut Pump,
+        cpu: &SharedCpu,
+    ) {
+        if now < self.sampled_at + Self::PERIOD {
+            return;
+        }
+        let period = now - std::mem::replace(&mut self.sampled_at, now);
+        let health = of.metrics.health(of.core);
+        if let Some(waited) = cpu.waited() {
+            health.core_cpu_wait_us.set_total(waited.as_micros() as u64);
+        }
+        let network = pump.sample_network();
+        health.link_sent_packets.add(network.sent_packets);
+        health.link_lost_packets.add(network.lost_packets);
+        health
+            .link_rtt_us
+            .set(network.longest_rtt.as_micros() as u64);
+        health.udp_overflows.add(network.overflows);
+        if network.is_congested {
+            health.link_congested_us.add(period.as_micros() as u64);
         }
     }
 }

@@ -154,9 +154,12 @@ impl Core {
             cx.now,
             rt::time_asleep(),
         );
+        let mut hindrances = busy::Hindrances::new(cx.now);
         loop {
             let is_busy = self.inner.turn();
-            busy.publish(self.inner.cx.now, rt::time_asleep());
+            let cx = &mut self.inner.cx;
+            busy.publish(cx.now, rt::time_asleep());
+            hindrances.publish(&busy, cx.now, &mut cx.pump.pump, &cpu);
             if self.inner.is_finished() {
                 break;
             }

@@ -44,6 +44,11 @@ impl SharedCpu {
         self.is_shared
     }
 
+    /// How long the thread has waited for a CPU since it started.
+    pub(super) fn waited(&self) -> Option<Duration> {
+        self.read().map(|[_, waited]| Duration::from_nanos(waited))
+    }
+
     fn read(&self) -> Option<[u64; 2]> {
         let mut line = [0; 64];
         let len = self.schedstat.as_ref()?.read_at(&mut line, 0).ok()?;

@@ -33,6 +33,7 @@ pub(super) struct Conn {
     pub(super) close_unsent: bool,
     pub(super) handshake_deadline: Option<Instant>,
     pub(super) ack: DelayedAck,
+    pub(super) sampled: super::congestion::Sampled,
     /// The deadline under which the connection is in the deadline set.
     armed: Option<Instant>,
     /// The connection is in the pump's list of those with events to collect.
@@ -232,6 +233,7 @@ impl ConnTable {
             close_unsent: false,
             handshake_deadline: Some(handshake_deadline),
             ack: DelayedAck::default(),
+            sampled: Default::default(),
             armed: None,
             touched: false,
             dirty: false,

@@ -9,6 +9,7 @@
 
 mod buffers;
 mod commands;
+mod congestion;
 mod conn;
 mod delayed_ack;
 mod handshakes;

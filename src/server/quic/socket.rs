@@ -45,6 +45,11 @@ pub trait DatagramIo {
     /// Whether the network layer may split our datagrams, which forbids probing for larger ones.
     fn may_fragment(&self) -> bool;
 
+    /// How many datagrams were dropped since the last call, because the receive buffer was full.
+    fn take_overflows(&mut self) -> u64 {
+        0
+    }
+
     /// The bound address.
     fn local_addr(&self) -> io::Result<SocketAddr>;
 }
@@ -53,6 +58,8 @@ pub trait DatagramIo {
 pub struct UdpIo {
     socket: UdpSocket,
     state: UdpSocketState,
+    /// The kernel's count of dropped datagrams at the last `take_overflows`.
+    drops: u32,
     /// The GSO segment limit when the socket was set up. quinn-udp lowers its own copy after any EINVAL, whatever
     /// caused it.
     max_gso_segments: usize,
@@ -71,6 +78,7 @@ impl UdpIo {
             max_gso_segments: state.max_gso_segments(),
             state,
             ready: None,
+            drops: 0,
             is_drained: false,
         })
     }
@@ -142,6 +150,22 @@ impl DatagramIo for UdpIo {
 
     fn may_fragment(&self) -> bool {
         self.state.may_fragment()
+    }
+
+    fn take_overflows(&mut self) -> u64 {
+        const SO_MEMINFO: libc::c_int = 55;
+        const SK_MEMINFO_DROPS: usize = 8;
+        let mut info = [0_u32; SK_MEMINFO_DROPS + 1];
+        let mut len = size_of_val(&info) as libc::socklen_t;
+        let (socket, out) = (self.socket.as_raw_fd(), info.as_mut_ptr().cast());
+        // SAFETY: the kernel writes at most `len` bytes, which `info` has.
+        if unsafe { libc::getsockopt(socket, libc::SOL_SOCKET, SO_MEMINFO, out, &mut len) } != 0 {
+            return 0;
+        }
+        let drops = info[SK_MEMINFO_DROPS];
+        drops
+            .wrapping_sub(std::mem::replace(&mut self.drops, drops))
+            .into()
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {

@@ -94,6 +94,8 @@ impl SharedState {
         core["shard_count"] = json!(health.core_shards.get());
         core["busy_percent"] = json!(health.core_busy_percent.get());
         core["busy_s"] = json!(health.core_busy_us.get() as f64 / 1e6);
+        core["cpu_wait_s"] = json!(health.core_cpu_wait_us.get() as f64 / 1e6);
+        core["congested_s"] = json!(health.link_congested_us.get() as f64 / 1e6);
         core["storage"]["busy_s"] = json!(health.storage_busy_us.get() as f64 / 1e6);
     }
 

@@ -1,0 +1,95 @@
+//! What the network between brokers has done to a pump's packets since it was last asked.
+
+use std::time::Duration;
+
+use super::pump::Pump;
+use super::ConnStats;
+
+/// A round trip that is this much longer than the path's shortest has waited in a queue.
+const QUEUE_DELAY: Duration = Duration::from_millis(10);
+/// A connection that has sent fewer packets was not loaded, and its round-trip time may be old.
+const LOADED_PACKETS: u64 = 20;
+
+/// The packets of one connection up to the last sample.
+#[derive(Debug, Default, Clone, Copy)]
+pub(super) struct Sampled {
+    sent: u64,
+    lost: u64,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct NetworkSample {
+    pub sent_packets: u64,
+    pub lost_packets: u64,
+    pub longest_rtt: Duration,
+    /// A loaded connection has lost packets, or its packets wait in a queue.
+    pub is_congested: bool,
+    /// Datagrams that found a socket's buffer full, those of clients too.
+    pub overflows: u64,
+}
+
+impl NetworkSample {
+    fn add(&mut self, stats: &ConnStats, sampled: &mut Sampled) {
+        // The counts are of the connection's path, and start again when that changes.
+        let sent = stats.sent_packets.saturating_sub(sampled.sent);
+        let lost = stats.lost_packets.saturating_sub(sampled.lost);
+        *sampled = Sampled {
+            sent: stats.sent_packets,
+            lost: stats.lost_packets,
+        };
+        self.sent_packets += sent;
+        self.lost_packets += lost;
+        self.longest_rtt = self.longest_rtt.max(stats.rtt);
+        let is_queued = stats.rtt > stats.min_rtt + QUEUE_DELAY;
+        self.is_congested |= sent >= LOADED_PACKETS && (lost > 0 || is_queued);
+    }
+}
+
+impl Pump {
+    pub(crate) fn sample_network(&mut self) -> NetworkSample {
+        let mut sample = NetworkSample::default();
+        for (index, endpoint) in self.endpoints.iter_mut().enumerate() {
+            sample.overflows += endpoint.outbox.io.take_overflows();
+            if self.client_endpoint.is_some_and(|it| it.index() == index) {
+                continue;
+            }
+            // An entry may be left of a connection that has ended, and name the slot of a later one.
+            for (handle, &slot) in endpoint.by_handle.iter().enumerate() {
+                let conn = self.conns.at(slot);
+                if let Some(conn) =
+                    conn.filter(|it| it.endpoint.index() == index && it.handle.0 == handle)
+                {
+                    sample.add(&conn.proto.stats().into(), &mut conn.sampled);
+                }
+            }
+        }
+        sample
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_link_is_congested_only_while_it_is_loaded_and_loses_or_queues() {
+        let mut sampled = Sampled::default();
+        let mut is_congested = |sent_packets, lost_packets, rtt_ms| {
+            let stats = ConnStats {
+                sent_packets,
+                lost_packets,
+                min_rtt: Duration::from_millis(60),
+                rtt: Duration::from_millis(rtt_ms),
+                ..ConnStats::default()
+            };
+            let mut sample = NetworkSample::default();
+            sample.add(&stats, &mut sampled);
+            sample.is_congested
+        };
+        assert!(!is_congested(1000, 0, 65), "far, and no more");
+        assert!(is_congested(2000, 3, 60));
+        assert!(!is_congested(3000, 3, 60), "the loss was earlier");
+        assert!(is_congested(4000, 3, 90));
+        assert!(!is_congested(4002, 4, 90), "idle");
+    }
+}
