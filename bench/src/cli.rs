@@ -237,6 +237,7 @@ fn parse_and_record(args: Vec<OsString>) -> Result<Cli, clap::Error> {
         if let Some(Err(why)) = access.map(|it| crate::admin::configure(it, matches)) {
             return Err(clap::Error::raw(clap::error::ErrorKind::Io, why + "\n"));
         }
+        shell_names::announce_target(name, matches);
         let token_file = || matches.get_one::<PathBuf>("token_file").cloned();
         if let Command::Sweep(args) = &mut cli.command {
             args.token_file = token_file();

@@ -98,10 +98,8 @@ pub fn draw(report: &RunReport) -> String {
 fn title(runs: &[(String, RunReport)]) -> String {
     let shape = |(_, run): &(String, RunReport)| {
         let w = &run.workload;
-        format!(
-            "{}: {} B x batch {}, {} x {} outstanding",
-            w.mode, w.payload_bytes, w.batch, w.connections, w.in_flight
-        )
+        let load = crate::report::load_shape(w.payload_bytes, w.batch, w.connections, w.in_flight);
+        format!("{}: {load}", w.mode)
     };
     match runs {
         [run] => {

@@ -7,12 +7,15 @@
 
 use std::ffi::OsString;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{value_parser, Arg, ArgMatches, Command};
 use felix_uring_protocol::catalog::etcd::key::Name;
 use felix_uring_protocol::ids::ShardKind;
+
+const TIME_TO_INTERRUPT: Duration = Duration::from_secs(3);
 
 /// The kind of name that a command takes. Its word is also the command's flag for a short name.
 fn kind_of(command: &str) -> ShardKind {
@@ -118,6 +121,34 @@ pub(crate) fn expand(
     flags.extend(token.map(|token| format!("--token={token}")));
     args.splice(2..2, flags.into_iter().map(OsString::from));
     Ok(args)
+}
+
+/// Says which stream or cache of a running cluster `command` is about to load. If the command line names none, that is
+/// the default one, which an application may be using: the warning is then followed by time for Ctrl-C.
+pub(crate) fn announce_target(command: &str, given: &ArgMatches) {
+    let text = |id| given.try_get_one::<String>(id).ok().flatten();
+    let is_set = |id| given.try_contains_id(id).unwrap_or(false);
+    let (true, Some(tenant), Some(namespace), Some(name)) = (
+        is_set("addr"),
+        text("tenant"),
+        text("namespace"),
+        text("stream"),
+    ) else {
+        return;
+    };
+    let kind = kind_of(command).word();
+    let target = format!("{kind}/{tenant}/{namespace}/{name}");
+    if given.value_source("stream") != Some(ValueSource::DefaultValue) {
+        return eprintln!("felix-bench: loading {target}");
+    }
+    eprintln!(
+        "felix-bench: warning: no {kind} is named, so the load's records go to {target}, where its readers get them; \
+         press Ctrl-C now, and name a {kind} of its own"
+    );
+    // Loads that start together on several hosts wait for their time anyway.
+    if !is_set("start_at") {
+        std::thread::sleep(TIME_TO_INTERRUPT);
+    }
 }
 
 /// The name that was given in full, by itself or as the value of `--stream` or `--cache`, and how it was written.

@@ -200,8 +200,6 @@ impl<'a> Rounds<'a> {
                 shards: vec![0],
             }],
             shard_count: 1,
-            // The relay probe measures the host's maximum throughput, even if the brokers are loaded at a fixed rate.
-            pace: Pace::Closed,
             ..spec
         };
         let mut cpu = [[0.0; 2]; 2];

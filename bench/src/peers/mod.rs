@@ -217,10 +217,12 @@ pub(crate) fn run_peers(args: &PeersArgs, out: &mut dyn Write) -> Result<Exit, C
             _ => (1, ""),
         };
         load.shards = shards;
-        let name = format!(
-            "{} B x batch {}, {} x {} in flight{keyed}",
-            load.payload_bytes, load.batch, load.connections, load.in_flight
-        );
+        let name = crate::report::load_shape(
+            load.payload_bytes,
+            load.batch,
+            load.connections,
+            load.in_flight,
+        ) + keyed;
         let shape = in_turns(name, &args.systems, args.rounds, |system| {
             turn(system, &load)
         });

@@ -1,6 +1,6 @@
 //! Formats the report (the results) of a publish benchmark as text.
 
-use std::fmt::Write;
+use std::fmt::{Display, Write};
 
 use super::model::RunReport;
 use super::Row;
@@ -17,20 +17,35 @@ pub fn render(report: &RunReport) -> String {
     out
 }
 
+/// A load in a few words, such as "single records of 100 B, 8 clients with 64 in flight".
+pub(crate) fn load_shape(
+    payload_bytes: impl Display,
+    batch: impl Into<u64>,
+    connections: impl Into<u64>,
+    in_flight: impl Display,
+) -> String {
+    let records = match batch.into() {
+        1 => format!("single records of {payload_bytes} B"),
+        batch => format!("batches of {batch} x {payload_bytes} B"),
+    };
+    let clients = match connections.into() {
+        1 => "1 client".to_owned(),
+        connections => format!("{connections} clients"),
+    };
+    format!("{records}, {clients} with {in_flight} in flight")
+}
+
 fn write_report(out: &mut String, report: &RunReport) -> std::fmt::Result {
     let (w, r) = (&report.workload, &report.result);
     let loop_kind = match w.rate {
-        Some(rate) => format!("open loop, {} records/s", count(rate)),
-        None => "closed loop".into(),
+        Some(rate) => format!("{} records/s are offered (open loop)", count(rate)),
+        None => "each answer frees the next publish (closed loop)".into(),
     };
     writeln!(
         out,
-        "{}: {} B x batch {}, {} connections x {} outstanding, {} shards, {loop_kind}, {} x {} s",
+        "{}: {}, {} shards\n{loop_kind}; {} rounds of {} s",
         w.mode,
-        w.payload_bytes,
-        w.batch,
-        w.connections,
-        w.in_flight,
+        load_shape(w.payload_bytes, w.batch, w.connections, w.in_flight),
         w.shards,
         w.rounds,
         (w.duration_s * 1e3).round() / 1e3
@@ -105,7 +120,7 @@ fn write_brokers(out: &mut String, report: &RunReport) -> std::fmt::Result {
             .number("RSS MiB", 9, 1, b.max_rss_bytes as f64 / f64::from(1 << 20))
             .cell("commits", 10, b.fsyncs)
             .number("MB to log", 10, 1, b.appended_bytes as f64 / 1e6)
-            .number("records/c", 9, 1, b.commit_group_records_mean);
+            .number("records/commit", 14, 1, b.commit_group_records_mean);
         writeln!(out, "{}", row.render(index == 0))?;
     }
     writeln!(
@@ -124,14 +139,16 @@ fn write_limits(out: &mut String, report: &RunReport) -> std::fmt::Result {
     if let Some(relay) = &l.relay_mb_per_s {
         writeln!(
             out,
-            "relay probe   {:.1} MB/s ({:.1} to {:.1})",
+            "relay probe   {:.1} MB/s ({:.1} to {:.1}) for the same load through a bare QUIC relay that writes to the same disk",
             relay.median, relay.min, relay.max
         )?;
     }
     if let Some(latency) = &l.relay_latency_us {
         writeln!(out, "              {}", percentiles(latency))?;
     }
-    if let (Some(ratio), Some(spread)) = (l.ratio, &l.ratio_spread) {
+    // At a fixed rate both serve what is offered, and only their latencies differ.
+    let is_closed_loop = report.workload.rate.is_none();
+    if let (Some(ratio), Some(spread), true) = (l.ratio, &l.ratio_spread, is_closed_loop) {
         writeln!(
             out,
             "ratio         {ratio:.2} of the relay probe ({:.2} to {:.2})",
@@ -151,10 +168,10 @@ fn write_limits(out: &mut String, report: &RunReport) -> std::fmt::Result {
             "QUIC          {cpu:.2} CPU s/GB for both ends of one bare hop"
         )?;
     }
-    if let (Some(bound), Some(ratio)) = (l.bound_mb_per_s, l.bound_ratio) {
+    if let (Some(bound), Some(ratio), true) = (l.bound_mb_per_s, l.bound_ratio, is_closed_loop) {
         writeln!(
             out,
-            "bound         {bound:.0} MB/s; the run reached {ratio:.2} of it"
+            "bound         {bound:.0} MB/s, the most that this disk and the CPU time of QUIC allow; the run reached {ratio:.2} of it"
         )?;
     }
     if let Some(one) = &l.one_outstanding {

@@ -6,8 +6,8 @@ const DEFAULT_DEPTH: u32 = 128;
 
 /// The fastest of `points`, whether or not the load held them back.
 pub(super) fn fastest<'a>(points: impl IntoIterator<Item = &'a Point>) -> Option<&'a Point> {
-    best_by(points.into_iter().collect(), |point| {
-        point.records_per_s.median
+    best_by(points.into_iter().collect(), |_, records_per_s| {
+        records_per_s
     })
 }
 
@@ -26,18 +26,26 @@ pub(super) fn recommend(saturated: &[Point], lagging: &[Point]) -> Option<Config
         point.flaw().is_none() && alone.all(|other| other.flaw().is_none())
     };
     // The geometric mean of both rates serves neither publishers nor readers at the others' expense.
-    let with_readers = best_by(lagging.iter().filter(is_sound).collect(), |point| {
-        (point.records_per_s.median * point.read_mb_per_s.unwrap_or(0.0)).sqrt()
-    });
+    let with_readers = best_by(
+        lagging.iter().filter(is_sound).collect(),
+        |point, records_per_s| (records_per_s * point.read_mb_per_s.unwrap_or(0.0)).sqrt(),
+    );
     Some(with_readers.unwrap_or(fastest).config)
 }
 
 /// Picks, among the points near the highest `rate`, the fewest cores and then the queue depth nearest the default.
-fn best_by(points: Vec<&Point>, rate: fn(&Point) -> f64) -> Option<&Point> {
-    let top = points.iter().copied().map(rate).fold(0.0, f64::max);
+/// `rate` gets a point and the records a second of one of its rounds.
+fn best_by(points: Vec<&Point>, rate: fn(&Point, f64) -> f64) -> Option<&Point> {
+    let median = |point: &Point| rate(point, point.records_per_s.median);
+    let top = *points
+        .iter()
+        .max_by(|a, b| median(a).total_cmp(&median(b)))?;
+    // A lead that lies within the spread of the rounds may be chance.
+    let overlaps =
+        |point: &Point| rate(point, point.records_per_s.max) >= rate(top, top.records_per_s.min);
     points
         .into_iter()
-        .filter(|point| rate(point) >= NEARLY * top)
+        .filter(|point| median(point) >= NEARLY * median(top) || overlaps(point))
         .min_by_key(|point| {
             (
                 point.config.cores,
@@ -96,6 +104,18 @@ mod tests {
         assert_eq!(caveat(&points, recommend(&points, &[])), None);
         let to_the_end = caveat(&points[..3], recommend(&points[..3], &[]));
         assert!(to_the_end.unwrap().contains("the range ended here"));
+    }
+
+    #[test]
+    fn a_lead_within_the_spread_of_the_rounds_is_not_recommended() {
+        let recommended = |slowest_of_deep| {
+            let mut points = [128, 512].map(|depth| Point::saturated(1, depth, 0.0));
+            points[0].records_per_s = crate::meter::Spread::of([70.0, 80.0, 95.0]);
+            points[1].records_per_s = crate::meter::Spread::of([slowest_of_deep, 100.0, 110.0]);
+            recommend(&points, &[]).unwrap().queue_depth
+        };
+        assert_eq!(recommended(90.0), 128);
+        assert_eq!(recommended(99.0), 512);
     }
 
     #[test]

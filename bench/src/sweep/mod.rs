@@ -152,8 +152,15 @@ impl SweepArgs {
 /// The workload in one line.
 fn shape(load: &Workload) -> String {
     let mut shape = format!(
-        "{} B x batch {}, {} x {} in flight, {} shards, {}",
-        load.payload_bytes, load.batch, load.connections, load.in_flight, load.shards, load.mode
+        "{}, {} shards, {}",
+        crate::report::load_shape(
+            load.payload_bytes,
+            load.batch,
+            load.connections,
+            load.in_flight
+        ),
+        load.shards,
+        load.mode
     );
     if load.replicas > 0 {
         shape += &format!(", replicas {}, ack {}", load.replicas, load.ack);
