@@ -222,7 +222,7 @@ fn values_alone_are_judged_by_kind_and_range() {
         ("client-listen", "localhost", "IP address and a port"),
         ("client-listen", "", "must not be empty"),
         ("require-alpn", "yes", "true or false"),
-        ("cores", "0", "1 to 1024 cores"),
+        ("cores", "0", "1 to 256 cores"),
         ("cores", "3-1", "runs backwards"),
         ("node-id", "broker_1", "DNS name"),
         ("node-id", "10.0.0.1", "DNS name"),

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 /// Highest CPU number that is accepted.
 const MAX_CPU: usize = 8_191;
-/// The most cores that a broker may run.
+/// The most cores that are accepted here. The host's checks, which can name a remedy, refuse more than 256.
 const MAX_CORES: usize = 1_024;
 
 /// How many cores the broker runs, or on which CPUs. Has the same text form as `shard_executor`'s `CoreRequest`, but is
@@ -25,7 +25,7 @@ pub enum CoreSelectionError {
     #[error("must be a number of cores or a list of CPUs")]
     Malformed,
     /// No core, or more than a broker can have.
-    #[error("must be 1 to {MAX_CORES} cores")]
+    #[error("must be 1 to 256 cores")]
     Count,
     /// A range that runs backwards.
     #[error("has the range {0}-{1}, which runs backwards")]
