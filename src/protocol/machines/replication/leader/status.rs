@@ -311,3 +311,28 @@ impl Cursor {
         self.exchange.compare_at = last.filter(|_| is_ours && !self.is_started);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn quiet_shards_are_due_their_commit_offsets_together_and_in_time() {
+        let due_after = |acked_us| {
+            let mut exchange = Exchange {
+                takes_commit: true,
+                ..Exchange::default()
+            };
+            let acked = MonoTime::from_micros(acked_us);
+            exchange.on_progress(1, acked);
+            let due = exchange.commit_due.expect("the offset is owed");
+            assert!((150..=200).contains(&due.since(acked).as_millis()));
+            due
+        };
+        // A second at 2,000 records, each of another shard.
+        let times = BTreeSet::from_iter((0..1_000_000).step_by(500).map(due_after));
+        assert_eq!(times.len(), 20);
+    }
+}
