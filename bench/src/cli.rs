@@ -241,6 +241,8 @@ fn parse_and_record(args: Vec<OsString>) -> Result<Cli, clap::Error> {
         let token_file = || matches.get_one::<PathBuf>("token_file").cloned();
         if let Command::Sweep(args) = &mut cli.command {
             args.token_file = token_file();
+            args.may_widen =
+                matches.value_source("in_flight") == Some(clap::parser::ValueSource::DefaultValue);
         }
         if let Command::Forward {
             more_addrs, launch, ..

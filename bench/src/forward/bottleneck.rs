@@ -125,6 +125,11 @@ impl Bottleneck {
         self.limit == Limit::LoadGenerator
     }
 
+    /// Whether something other than the load's own window was found to be the limit.
+    pub(crate) fn is_saturated(&self) -> bool {
+        !matches!(self.limit, Limit::InFlight | Limit::None | Limit::Unknown)
+    }
+
     /// Whether an open loop fell short of its rate.
     pub(crate) fn is_overloaded(&self) -> bool {
         self.rate_served == Some(false)

@@ -66,6 +66,10 @@ impl Running {
         })
     }
 
+    pub(crate) fn set_in_flight(&mut self, batches: u32) {
+        self.args.in_flight = batches;
+    }
+
     /// One run at a fixed `rate`, or in a closed loop.
     pub(crate) fn run(&mut self, rate: Option<f64>) -> Result<Described<RunReport>, CommandError> {
         let args = &ForwardArgs {

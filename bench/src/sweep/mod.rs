@@ -5,6 +5,7 @@ mod advice;
 mod point;
 mod report;
 mod running;
+mod window;
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -80,9 +81,12 @@ pub(crate) struct SweepArgs {
     /// Shards of the stream [default: as many as connections]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=4096))]
     shards: Option<u32>,
-    /// Most batches in flight on each connection
+    /// Most batches in flight on each connection; the default is doubled for as long as it is the limit
     #[arg(long, default_value_t = 64, value_name = "N", value_parser = value_parser!(u32).range(1..=65_536))]
     in_flight: u32,
+    /// `--in-flight` was not given.
+    #[arg(skip)]
+    pub may_widen: bool,
     /// Cores of the load generator [default: as many as the largest broker has, if they are free]
     #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..=256))]
     load_cores: Option<u16>,
@@ -348,7 +352,17 @@ pub(crate) fn run_sweep(args: &SweepArgs, out: &mut dyn Write) -> Result<Exit, C
     if !args.remote.addr.is_empty() {
         return running::run(args, out);
     }
-    let sweep = Sweep::new(args)?;
+    let mut sweep = Sweep::new(args)?;
+    if args.may_widen {
+        // The load is set up for the most cores, which need the widest window.
+        sweep.load.in_flight = window::widen(args.in_flight, |in_flight| {
+            let load = ForwardArgs {
+                in_flight,
+                ..sweep.load.clone()
+            };
+            measure(&load, &sweep.launch).map(Into::into)
+        })?;
+    }
     let plan = Placement::new(&sweep.load, &sweep.launch, &usable_cpus()).plan;
     let host = describe_host(args.output.work_dir(1)?.path(), &plan);
     let saturated = sweep.measure(sweep.cores.iter().flat_map(|&cores| {

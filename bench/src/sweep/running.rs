@@ -6,7 +6,7 @@ use felix_uring_cli::{CommandError, Exit};
 use serde::{Deserialize, Serialize};
 
 use super::point::{Config, Point, HEADINGS};
-use super::{shape, SweepArgs};
+use super::{shape, window, SweepArgs};
 use crate::chart::{self, Line, Lines};
 use crate::forward::{ForwardArgs, Launch, Running, Verify};
 use crate::interrupt;
@@ -171,18 +171,24 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    /// Measures one rate, or a closed loop. The error says why the search cannot go on.
+    /// One run, whose records count towards the verification. The error says why the search cannot go on.
+    fn run_once(&mut self, rate: Option<f64>) -> Result<Described<RunReport>, CommandError> {
+        let run = self.cluster.run(rate)?;
+        self.absorb(&run);
+        if interrupt::signal().is_some() {
+            return Err(CommandError::failed(interrupt::INTERRUPTED));
+        }
+        if !run.report.verify.is_clean() {
+            return Err(CommandError::failed("records were lost or damaged"));
+        }
+        Ok(run)
+    }
+
+    /// Measures one rate, or a closed loop.
     fn measure(&mut self, rate: Option<f64>) -> Result<Point, CommandError> {
         let mut runs = Vec::new();
         for round in 1..=self.args.rounds {
-            let run = self.cluster.run(rate)?;
-            self.absorb(&run);
-            if interrupt::signal().is_some() {
-                return Err(CommandError::failed(interrupt::INTERRUPTED));
-            }
-            if !run.report.verify.is_clean() {
-                return Err(CommandError::failed("records were lost or damaged"));
-            }
+            let run = self.run_once(rate)?;
             eprintln!(
                 "round {round}, {} offered: {} records/s, p99 {}",
                 rate.map_or("all".into(), count),
@@ -217,6 +223,13 @@ impl Search<'_> {
         let args = self.args;
         let mut rates = args.rates.clone();
         if rates.is_empty() {
+            if args.may_widen {
+                let in_flight = window::widen(args.in_flight, |in_flight| {
+                    self.cluster.set_in_flight(in_flight);
+                    self.run_once(None).map(Into::into)
+                })?;
+                self.cluster.set_in_flight(in_flight);
+            }
             let saturated = self.measure(None)?;
             rates = args.loads_of(&saturated);
             self.found.report.saturated = Some(saturated);

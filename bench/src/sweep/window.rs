@@ -1,0 +1,69 @@
+//! Finds how many batches a sweep must keep in flight. With too few it would measure its own window.
+
+use felix_uring_cli::CommandError;
+
+use crate::report::{count, Described, RunReport};
+
+/// A wider window is kept only if it raises the rate by this factor, since it also raises the latency.
+const LEAST_GAIN: f64 = 1.15;
+const MOST_IN_FLIGHT: u32 = 4096;
+
+/// What a closed loop has shown.
+pub(super) struct Trial {
+    records_per_s: f64,
+    has_limit: bool,
+}
+
+impl From<Described<RunReport>> for Trial {
+    fn from(run: Described<RunReport>) -> Self {
+        Self {
+            records_per_s: run.report.result.records_per_s,
+            has_limit: run.bottleneck.is_some_and(|it| it.is_saturated()),
+        }
+    }
+}
+
+/// Doubles `in_flight` until a run reaches a limit, or gains too little.
+pub(super) fn widen(
+    mut in_flight: u32,
+    mut run: impl FnMut(u32) -> Result<Trial, CommandError>,
+) -> Result<u32, CommandError> {
+    let mut best = run(in_flight)?;
+    while !best.has_limit && in_flight < MOST_IN_FLIGHT {
+        let wider = run(2 * in_flight)?;
+        if wider.records_per_s <= LEAST_GAIN * best.records_per_s {
+            break;
+        }
+        in_flight *= 2;
+        best = wider;
+        let rate = count(best.records_per_s);
+        eprintln!("widened to --in-flight {in_flight}: {rate} records/s");
+    }
+    Ok(in_flight)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The window for a cluster whose rate grows with it up to `enough`, and which then does or does not show a limit.
+    fn widened(enough: u32, shows_limit: bool) -> (u32, usize) {
+        let mut runs = 0;
+        let run = |in_flight: u32| {
+            runs += 1;
+            Ok(Trial {
+                records_per_s: f64::from(in_flight.min(enough)),
+                has_limit: shows_limit && in_flight >= enough,
+            })
+        };
+        (widen(64, run).unwrap(), runs)
+    }
+
+    #[test]
+    fn the_window_grows_while_it_is_the_limit() {
+        assert_eq!(widened(64, true), (64, 1));
+        assert_eq!(widened(500, true), (512, 4));
+        assert_eq!(widened(270, false), (256, 4));
+        assert_eq!(widened(u32::MAX, false).0, MOST_IN_FLIGHT);
+    }
+}
