@@ -28,11 +28,15 @@ pub(crate) fn load_shape(
         1 => format!("single records of {payload_bytes} B"),
         batch => format!("batches of {batch} x {payload_bytes} B"),
     };
-    let clients = match connections.into() {
-        1 => "1 client".to_owned(),
-        connections => format!("{connections} clients"),
-    };
+    let clients = several(connections, "client");
     format!("{records}, {clients} with {in_flight} in flight")
+}
+
+fn several(count: impl Into<u64>, noun: &str) -> String {
+    match count.into() {
+        1 => format!("1 {noun}"),
+        count => format!("{count} {noun}s"),
+    }
 }
 
 fn write_report(out: &mut String, report: &RunReport) -> std::fmt::Result {
@@ -43,11 +47,11 @@ fn write_report(out: &mut String, report: &RunReport) -> std::fmt::Result {
     };
     writeln!(
         out,
-        "{}: {}, {} shards\n{loop_kind}; {} rounds of {} s",
+        "{}: {}, {}\n{loop_kind}; {} of {} s",
         w.mode,
         load_shape(w.payload_bytes, w.batch, w.connections, w.in_flight),
-        w.shards,
-        w.rounds,
+        several(w.shards, "shard"),
+        several(w.rounds, "round"),
         (w.duration_s * 1e3).round() / 1e3
     )?;
     if w.replicas > 0 {
