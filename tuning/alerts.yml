@@ -13,7 +13,7 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: The broker takes no work; /ready says why.
+          summary: The broker is not ready to serve requests; /ready says why.
       - alert: FelixNeedsAttention
         expr: felix_problems > 0
         for: 5m
@@ -30,7 +30,7 @@ groups:
         expr: max by (job) (felix_cluster_problems{cause="disk_full"}) > 0
         labels: {severity: critical}
         annotations:
-          summary: A disk refuses publishes; see "Emptying a full cluster" in the runbooks.
+          summary: A disk is full, so publishes are refused; see "Emptying a full cluster" in the runbooks.
       - alert: FelixGroupLagging
         expr: felix_group_lag_records > 100000
         for: 5m
@@ -60,24 +60,24 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: Followers are away or lagging; stop no other broker, and see `felix-uring status --lag`.
+          summary: Followers are unreachable, halted or lagging; stop no other broker, and see `felix-uring status --lag`.
       - alert: FelixShardsNotOpen
         expr: felix_replicated_shards_led > felix_replicated_shards_open
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: Shards led here take no writes; see `felix-uring status`.
+          summary: Shards that this broker leads are not open for writes; see `felix-uring status`.
       - alert: FelixShardsFailed
         expr: felix_shard_failures > 0 or felix_storage_failed_logs > 0 or felix_storage_damaged_segments > 0
         labels: {severity: critical}
         annotations:
-          summary: A flush failed, a log is damaged or a shard may not be led; `felix-uring status` gives the remedy.
+          summary: A flush failed, a log is damaged or the broker refuses to lead a shard; `felix-uring status` gives the remedy.
       - alert: FelixReplicasHalted
         expr: felix_replicas_halted > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Nothing is shipped to a replica; /replication/halted gives the remedy.
+          summary: Replication to a follower has halted; /replication/halted gives the remedy.
       - alert: FelixDataDirectoryLost
         expr: felix_data_dir_lost > 0
         labels: {severity: critical}
@@ -93,7 +93,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: Disk space is freed more slowly than it expires; lower the write rate or add disks.
+          summary: Disk space is freed more slowly than records expire; lower the write rate or add disks.
       - alert: FelixDiskNearlyFull
         expr: min without (core) (felix_storage_headroom_bytes) < 2^30
         for: 5m
@@ -105,7 +105,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: etcd is away, full or restored, so nothing fails over; /status says which.
+          summary: etcd is unreachable, is full or was restored from a snapshot, so nothing fails over; /status says which.
       - alert: FelixCertificateExpires
         expr: felix_tls_certificate_expiry_seconds < 14 * 86400
         labels: {severity: warning}
@@ -116,13 +116,13 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: The broker has no key of an issuer and refuses its tokens; `felix-uring status` names it, and the log says why.
+          summary: The broker has no keys for an issuer and refuses its tokens; `felix-uring status` names the issuer, and the log says why.
       - alert: FelixTokenKeysAgeing
         expr: felix_key_sources_ageing > 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: An issuer's keys have not been renewed for an hour, and expire after 24; `felix-uring status` names it.
+          summary: An issuer's keys have not been renewed for an hour, and expire after 24 hours; `felix-uring status` names the issuer.
       - alert: FelixUnknownOutcomes
         expr: increase(felix_publishes_unknown_total[10m]) > 0 or increase(felix_forwards_unknown_total[10m]) > 0
         labels: {severity: warning}
@@ -132,7 +132,7 @@ groups:
         expr: increase(felix_publishes_refused_total{code="overloaded"}[10m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: Publishes are refused because the disk or the leader cannot keep up.
+          summary: Publishes are refused because a disk, link or leader cannot keep up, a disk is full, or a tenant has reached its storage quota.
       - alert: FelixReplicaClosed
         expr: increase(felix_follower_conflicts_total[10m]) > 0 or increase(felix_follower_poisoned_total[10m]) > 0
         labels: {severity: warning}
@@ -142,12 +142,12 @@ groups:
         expr: increase(felix_storage_read_failures_total[10m]) > 0
         labels: {severity: critical}
         annotations:
-          summary: The device cannot read part of a log; retries may hide that from readers, so replace it now.
+          summary: The device cannot read part of a log; retries may hide that from readers, so replace the device now.
       - alert: FelixSpaceNotReclaimed
         expr: increase(felix_storage_segment_free_failures_total[10m]) > 0 or increase(felix_storage_segment_rewrite_failures_total[10m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: The disk is full, failing or not writable.
+          summary: Segments could not be freed or rewritten; the disk is full, failing or not writable.
       - alert: FelixCoreStalled
         expr: increase(felix_stalls_total[10m]) > 0
         labels: {severity: warning}
@@ -164,13 +164,13 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: Brokers have different retention defaults; those that keep most apply.
+          summary: Brokers have different retention defaults; the limits that keep the most data apply.
       - alert: FelixTenantNearStorageQuota
         expr: sum by (job, tenant) (felix_tenant_stored_bytes) > 0.9 * max by (job, tenant) (felix_tenant_quota{quota="stored_bytes"})
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: A tenant has used nine tenths of its stored bytes; at the quota its writes are refused.
+          summary: A tenant has used 90 % of its stored_bytes quota; at the quota its writes are refused.
       - alert: FelixReloadRefused
         expr: increase(felix_catalog_reload_errors_total[10m]) > 0 or increase(felix_tls_reload_errors_total[10m]) > 0
         labels: {severity: warning}
@@ -180,9 +180,9 @@ groups:
         expr: increase(felix_log_lines_dropped_total[10m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: Standard error is not taking the log.
+          summary: Log lines were dropped because standard error is blocked or failing; check the journal or log collector.
       - alert: FelixInternalFault
         expr: increase(felix_internal_faults_total[10m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: The broker met a bug; report it with the log.
+          summary: An internal check of the broker failed, which is a bug; report it with the broker's log.
