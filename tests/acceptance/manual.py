@@ -17,11 +17,13 @@ import sys
 import tempfile
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 PATIENCE_S = 120
 CONFIG = "/etc/felix-uring/broker.toml"
+SHARD = "stream/t1/default/events/0"
 FIRST_PUBLISH = "published 1 record to stream/t1/default/events\nhello\n"
 STAND_INS = {
     "cargo": """
@@ -32,6 +34,7 @@ STAND_INS = {
             *) echo "manual.py does not know: cargo $*" >&2; exit 1 ;;
         esac""",
     "systemctl": """
+        unset "${!FELIX_@}" # a service does not inherit the caller's variables
         case "$*" in
             "enable --now felix-uring") ;;
             "kill --signal="*" felix-uring") kill -s "${2#*=}" $(cat pid); exit ;;
@@ -82,9 +85,9 @@ class Terminal:
 
     PROMPT = "the block has ended\n"
 
-    def __init__(self):
+    def __init__(self, host=()):
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-        self.bash = subprocess.Popen(["bash", "-ex"], text=True, start_new_session=True, **pipes)
+        self.bash = subprocess.Popen([*host, "bash", "-ex"], text=True, start_new_session=True, **pipes)
 
     def run(self, block):
         """Returns what the block has printed."""
@@ -119,33 +122,29 @@ def make_host(number):
     return host
 
 
-def on_each(hosts, script):
-    """Runs a block on all hosts at once, with `n` set to the host's number."""
-    for running in [start(script.replace("n=1\n", f"n={n}\n"), host) for n, host in enumerate(hosts, 1)]:
-        finish(running)
-
-
-def install_hosts(install):
+def make_hosts():
     shell("ip link add switch up type bridge; ip address add 10.0.0.100/24 dev switch")
-    hosts = [make_host(number) for number in (1, 2, 3)]
-    shell("for n in 1 2 3; do cp -r pki/broker-$n host-$n; mkdir host-$n/etc/default; done")
-    on_each(hosts, install)
-    return hosts
+    return [make_host(number) for number in (1, 2, 3)]
 
 
-def in_own_shell(script):
-    """Runs a block on the reader's machine, where `FELIX_CATALOG` lasts from block to block."""
-    shell(f'{script}\necho "$FELIX_CATALOG" >catalog-url')
-    os.environ["FELIX_CATALOG"] = Path("catalog-url").read_text().strip()
+def on_each(terminals, block):
+    """Runs a block on all hosts at once, with `n` set to the host's number."""
+    numbered = [block.replace("n=1\n", f"n={n}\n") for n in (1, 2, 3)]
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(Terminal.run, terminals, numbered))
+
+
+def copy_to_hosts(pki):
+    shell(f"for n in 1 2 3; do cp -r {pki}/broker-$n host-$n; mkdir host-$n/etc/default; done")
 
 
 def setup_blocks():
     return [block for section in blocks("docs/setup.md").values() for block in section]
 
 
-def leader():
+def leader(terminal):
     """The number of the host that leads the shard to which the manual publishes."""
-    status = shell("felix-uring cluster status --shard stream/t1/default/events/0")
+    status = terminal.run(f"felix-uring cluster status --shard {SHARD}")
     return int(re.search(r"leader broker-(\d)", status)[1])
 
 
@@ -156,34 +155,36 @@ def stop_broker(host):
 
 
 def run_setup():
-    """From three empty hosts to a failover."""
+    """From three empty hosts to a failover. The reader works on the first host, so that one shell runs every block."""
     certificates, settings, install, etcd, init, enable, create, token, publish, freeze, thaw = setup_blocks()
-    in_own_shell(certificates + settings)
-    hosts = install_hosts(install)
-    on_each(hosts, etcd)
-    in_own_shell(init)
-    on_each(hosts, enable)
-    in_own_shell(create + token)
-    assert shell(publish) == FIRST_PUBLISH
+    terminals = [Terminal(host) for host in make_hosts()]
+    reader = terminals[0]
+    reader.run(certificates + settings)
+    copy_to_hosts("host-1/pki")
+    on_each(terminals, install)
+    on_each(terminals, etcd)
+    reader.run(init)
+    on_each(terminals, enable)
+    reader.run(create + token)
+    assert reader.run(publish) == FIRST_PUBLISH
 
-    frozen = leader()
-    shell(freeze, hosts[frozen - 1])
+    if leader(reader) != 1:
+        reader.run(f"felix-uring cluster move {SHARD} --leader broker-1 --yes --wait")
+    reader.run(freeze)
     deadline = time.monotonic() + PATIENCE_S
-    while leader() == frozen:
+    while leader(reader) == 1:
         assert time.monotonic() < deadline, "no failover"
         time.sleep(0.5)
-    assert shell(publish) == FIRST_PUBLISH + "hello\n"
-    shell(thaw, hosts[frozen - 1])
-    in_own_shell("felix-uring cluster status --wait")
-    measure(publish)
+    assert reader.run(publish) == FIRST_PUBLISH + "hello\n"
+    reader.run(thaw + "felix-uring cluster status --wait")
+    measure(reader)
 
 
-def measure(publish):
-    """The README's load, with the variables of the set-up. It is short and slow, so that a busy host can serve it."""
-    exports = "".join(line for line in publish.splitlines(keepends=True) if line.startswith("export"))
+def measure(terminal):
+    """The README's load, in the shell of the set-up. It is short and slow, so that a busy host can serve it."""
     (load,) = blocks("README.md")["Measure your cluster"]
-    assert " 0 missing" in shell(exports + load.replace("--duration 10s", "--duration 1s --warmup 0s --rate 2k"))
-    assert Path("run.svg").stat().st_size > 0
+    assert " 0 missing" in terminal.run(load.replace("--duration 10s", "--duration 1s --warmup 0s --rate 2k"))
+    terminal.run("test -s run.svg")
 
 
 def run_with_file():
@@ -191,12 +192,15 @@ def run_with_file():
     certificates, _, install, etcd, init, enable, _, token, publish, _, _ = setup_blocks()
     settings, enable_and_wait = blocks("docs/catalog.md")["Setting up without etcd"]
     begin_import, finish_import = blocks("docs/cluster.md")["From a file to etcd, and back"]
-    in_own_shell(certificates + settings + token + "sed -i s/127.0.0.1:5002/0.0.0.0:5002/ pki/*/broker.toml")
-    hosts = install_hosts(install)
-    on_each(hosts, enable_and_wait)
-    assert shell(publish) == FIRST_PUBLISH
+    hosts = make_hosts()
+    reader, terminals = Terminal(), [Terminal(host) for host in hosts]
+    reader.run(certificates + settings + token + "sed -i s/127.0.0.1:5002/0.0.0.0:5002/ pki/*/broker.toml")
+    copy_to_hosts("pki")
+    on_each(terminals, install)
+    on_each(terminals, enable_and_wait)
+    assert reader.run(publish) == FIRST_PUBLISH
 
-    on_each(hosts, etcd)
+    on_each(terminals, etcd)
     used = "etcd://10.0.0.1:2379/felix-uring/prod"
     shell(f"export FELIX_CATALOG={used}; " + init.replace("prod", "production"))
     stop_broker(hosts[0])
@@ -207,13 +211,14 @@ def run_with_file():
     shell(enable, hosts[0])
     shell("felix-uring status --wait 10.0.0.1:5002 10.0.0.2:5002 10.0.0.3:5002")
 
-    in_own_shell(begin_import)
+    reader.run(begin_import)
+    imported = reader.run('echo "$FELIX_CATALOG"').strip()
     for number, host in enumerate(hosts, 1):
         stop_broker(host)
-        shell(f"sed -i 's|^catalog =.*|catalog = \"{os.environ['FELIX_CATALOG']}\"|' {CONFIG}; {enable}", host)
+        shell(f"sed -i 's|^catalog =.*|catalog = \"{imported}\"|' {CONFIG}; {enable}", host)
         shell(f"felix-uring status --ready --wait 10.0.0.{number}:5002")
-    in_own_shell(finish_import + "felix-uring cluster status --wait")
-    assert shell(publish) == FIRST_PUBLISH + "hello\n"
+    reader.run(finish_import + "felix-uring cluster status --wait")
+    assert reader.run(publish) == FIRST_PUBLISH + "hello\n"
 
 
 def first_publish(terminal, commands, program):
@@ -252,7 +257,7 @@ def run_readme():
     assert " 0 missing" in terminal.run(*readme["Two commands"])
     first_publish(terminal, *readme["First publish"])
     failover(terminal, *readme["A failover"])
-    # The other parts run the remaining blocks on their hosts, in shells without such variables.
+    # The other parts run the remaining blocks, which need installed hosts. No variable may be left for those.
     left = terminal.run('echo "${!FELIX_*}"').split()
     assert not left, f"these variables would override the next broker's configuration: {left}"
 
