@@ -32,18 +32,18 @@ pub(super) fn answer(path: &str, state: &SharedState) -> Response<String> {
     match path {
         "/live" => live(state),
         "/ready" => ready(state),
-        "/status" => ok( &health::status(state)),
+        "/status" => ok(&health::status(state)),
         "/sizes" => sizes(state),
         "/digests" => digests(state),
         "/shards" => shards(state),
         "/usage" => usage(state),
-        "/replication/halted" => ok( &state.halted_replicas()),
+        "/replication/halted" => ok(&state.halted_replicas()),
         "/lag" => match state.lag().ask(state.info().cores, Instant::now()) {
-Some(parts) => ok( &super::lag::merge(&state.info().node_id, &parts)),
-None => pending(CORES_ASKED),
-},
+            Some(parts) => ok(&super::lag::merge(&state.info().node_id, &parts)),
+            None => pending(CORES_ASKED),
+        },
         "/catalog" => match state.catalog_copy() {
-            Some(copy) => ok( &copy),
+            Some(copy) => ok(&copy),
             None => text(
                 StatusCode::NOT_FOUND,
                 "this broker has no catalog from etcd\n",
@@ -52,7 +52,8 @@ None => pending(CORES_ASKED),
         "/metrics" => response(StatusCode::OK, PROMETHEUS_TEXT, metrics_text(state)),
         _ => text(
             StatusCode::NOT_FOUND,
-            "not found; there is /live, /ready, /status, /lag, /sizes, /usage, /replication/halted and /metrics\n",
+            "not found; there is /live, /ready, /status, /lag, /shards, /sizes, /usage, \
+             /digests, /catalog, /replication/halted and /metrics\n",
         ),
     }
 }

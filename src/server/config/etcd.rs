@@ -107,9 +107,15 @@ pub(super) fn check(etcd: &Settings, values: &Values, now_s: u64) -> Vec<ConfigE
         )
     });
     let peers = (!values.contains_key("internal-tls-cert")).then(|| {
-let remedy = "set internal-tls-cert, internal-tls-key and internal-tls-ca: without them whoever reaches the internal port can rewrite the logs";
-about(values, "internal-tls-cert", "must be set for a cluster on etcd", remedy)
-});
+        let remedy = "set internal-tls-cert, internal-tls-key and internal-tls-ca: without them \
+                      whoever reaches the internal port can rewrite the logs";
+        about(
+            values,
+            "internal-tls-cert",
+            "must be set for a cluster on etcd",
+            remedy,
+        )
+    });
     tls.into_iter().chain(password).chain(peers).collect()
 }
 
