@@ -46,6 +46,7 @@ pub use model::{
     ClientSettings, Config, ExecutorSettings, ForwardSettings, PeerSettings, StorageSettings,
     SyncMethod,
 };
+pub(crate) use open::first_replicated;
 pub use open::{load, Loaded};
 #[doc(hidden)]
 pub use peer_command::{CatalogSource, PeerArgs};

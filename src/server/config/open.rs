@@ -207,11 +207,16 @@ fn check_against_catalog(
                     Some(node.internal_addr.clone()),
                 ),
             ];
-            warnings.extend(listeners.into_iter().filter_map(|(side, who, listen, declared)| {
-let declared = declared?;
-let part = contradiction(listen, &declared)?;
-Some(format!("{side}-listen = {listen} has another {part} than the catalog's {side} address {declared} of {}; {who} dial the catalog's", config.node_id))
-}));
+            for (side, who, listen, declared) in listeners {
+                let Some(declared) = declared else { continue };
+                if let Some(part) = contradiction(listen, &declared) {
+                    warnings.push(format!(
+                        "{side}-listen = {listen} has another {part} than the catalog's {side} address {declared} \
+                         of {}; {who} dial the catalog's",
+                        config.node_id
+                    ));
+                }
+            }
         }
     }
     warnings.extend(catalog.name_warnings());
@@ -220,12 +225,7 @@ Some(format!("{side}-listen = {listen} has another {part} than the catalog's {si
         // Peer TLS is configured; `load_peer_tls` reports any faults in its files.
         return;
     }
-    if catalog.max_replicas() > 1 {
-        let many = catalog
-            .sharded()
-            .iter()
-            .find(|spec| spec.assignments.iter().any(|a| a.replicas.len() > 1));
-        let title = many.map_or_else(String::new, |spec| spec.title());
+    if let Some(title) = first_replicated(catalog) {
         errors.push(about(
             &config.values,
             "internal-tls-cert",
@@ -238,6 +238,19 @@ Some(format!("{side}-listen = {listen} has another {part} than the catalog's {si
             config.internal_listen
         ));
     }
+}
+
+/// The title of the first stream or cache that has several replicas, and so needs peer certificates.
+pub(crate) fn first_replicated(catalog: &Catalog) -> Option<String> {
+    catalog
+        .sharded()
+        .iter()
+        .find(|spec| {
+            spec.assignments
+                .iter()
+                .any(|shard| shard.replicas.len() > 1)
+        })
+        .map(|spec| spec.title())
 }
 
 /// Compares a listener's address with `declared`, its address in the catalog. Returns "port" or "host" if that part

@@ -400,3 +400,23 @@ fn a_tilde_is_the_home_directory_unless_data_lies_under_that_name() {
     std::fs::rename(home.join("data"), literal.join("data")).expect("moved");
     assert!(check("~/data").contains("had 1 shards"));
 }
+
+#[test]
+fn a_reload_gives_no_replicas_to_a_broker_without_peer_certificates() {
+    let mut brokers = Brokers::prepare_with(2, |_| {});
+    let variables = &mut brokers.cluster.node_mut(0).command_mut().env;
+    variables.retain(|(name, _)| !name.starts_with("FELIX_INTERNAL_TLS"));
+    brokers.start_node(0);
+    brokers.edit_catalog(|catalog| {
+        let streams = catalog["stream"].as_array_mut().expect("streams");
+        let mut added = streams[0].as_table().expect("a table").clone();
+        added.insert("name".into(), "added".into());
+        added.insert("replicas".into(), 2.into());
+        streams.push(added.into());
+    });
+    brokers.wait_log(
+        0,
+        "added has replicas, and this broker has no peer certificate",
+    );
+    assert_eq!(brokers.metric(0, RELOADS), 0.0);
+}

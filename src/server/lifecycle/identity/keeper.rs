@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use felix_uring_protocol::catalog::guard::{Guard, Identity};
-use felix_uring_protocol::catalog::{Catalog, CatalogFile, CatalogWatch};
+use felix_uring_protocol::catalog::{Catalog, CatalogErrors, CatalogFile, CatalogWatch};
 use felix_uring_protocol::ids::NodeId;
 use felix_uring_protocol::machines::MonoTime;
 use storage_uring::RecoveredSet;
@@ -19,7 +19,7 @@ use super::{
     files, is_overridden, judge, open_guard, refused, tick_retention, warn_lowered, warnings,
 };
 use crate::admin::SharedState;
-use crate::config::Config;
+use crate::config::{first_replicated, Config};
 use crate::lifecycle::dir_writer::DirWriter;
 use crate::lifecycle::serve::{catalog_snapshot, start_error};
 use crate::lifecycle::ServeError;
@@ -38,6 +38,7 @@ pub(in crate::lifecycle) struct CatalogKeeper {
     grace: Duration,
     state: Arc<SharedState>,
     tls: Arc<rustls::ClientConfig>,
+    has_peer_certificates: bool,
     dial_from: IpAddr,
     started: Instant,
     watch: CatalogWatch,
@@ -80,6 +81,7 @@ impl CatalogKeeper {
             grace: config.retention_grace,
             state: Arc::clone(state),
             tls: Arc::clone(tls.client_config()),
+            has_peer_certificates: tls.is_authenticated(),
             dial_from: config.internal_listen.ip(),
             started,
             watch: file.watch(started),
@@ -152,6 +154,9 @@ impl CatalogKeeper {
         }
         self.seen_override = found;
         let verdict = self.watch.poll_with(now, &|_, next| {
+            if !self.has_peer_certificates {
+                refuse_replicas(next)?;
+            }
             let accepted = |shard: &_| self.state.accepted(shard);
             judge(&self.guard, &self.dir, self.node.as_str(), next, &accepted)
         });
@@ -293,4 +298,18 @@ impl CatalogKeeper {
     fn mono(&self, now: Instant) -> MonoTime {
         MonoTime::ZERO + now.saturating_duration_since(self.started)
     }
+}
+
+/// Without peer certificates anybody could pose as a replica, and the broker's next start would refuse the catalog.
+fn refuse_replicas(catalog: &Catalog) -> Result<(), CatalogErrors> {
+    let Some(title) = first_replicated(catalog) else {
+        return Ok(());
+    };
+    let cause = format!("{title} has replicas, and this broker has no peer certificate");
+    let remedy = "restart the brokers with internal-tls-cert, internal-tls-key and internal-tls-ca, or use replicas = 1";
+    Err(CatalogErrors(vec![catalog.error(
+        None,
+        cause,
+        remedy.into(),
+    )]))
 }
