@@ -66,3 +66,17 @@ tests:
       - {series: felix_shards_without_quorum, values: 0 1 0x25}
     promql_expr_test:
       - {expr: 'count_over_time(ALERTS{alertstate="firing"}[5m])', eval_time: 5m, exp_samples: []}
+  - name: failed commits and puts fire like failed publishes, and so do writes that wait for a second replica
+    interval: 1m
+    input_series:
+      - {series: 'felix_client_requests_refused_total{code="overloaded"}', values: 0+1x5}
+      - {series: 'felix_client_requests_refused_total{code="quorum_timeout"}', values: 0+1x5}
+      - {series: 'felix_client_requests_refused_total{code="not_found"}', values: 0+1x5}
+      - {series: 'felix_cluster_problems{cause="quorum_pending"}', values: 1x5}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{alertname="FelixOverloaded"}', value: 1}
+          - {labels: '{alertname="FelixUnknownOutcomes"}', value: 1}
+          - {labels: '{alertname="FelixShardsUnavailable"}', value: 1}

@@ -21,7 +21,7 @@ groups:
         annotations:
           summary: The broker fails `felix-uring status --check`, which lists each problem.
       - alert: FelixShardsUnavailable
-        expr: max by (job, cause) (felix_cluster_problems{cause=~"no_.*|failing_over|opening"}) > 0
+        expr: max by (job, cause) (felix_cluster_problems{cause=~"no_.*|failing_over|opening|quorum_pending"}) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -124,15 +124,19 @@ groups:
         annotations:
           summary: An issuer's keys have not been renewed for an hour, and expire after 24 hours; `felix-uring status` names the issuer.
       - alert: FelixUnknownOutcomes
-        expr: increase(felix_publishes_unknown_total[10m]) > 0 or increase(felix_forwards_unknown_total[10m]) > 0
+        expr: >-
+          increase(felix_publishes_unknown_total[10m]) > 0 or increase(felix_forwards_unknown_total[10m]) > 0
+          or increase(felix_client_requests_refused_total{code=~"quorum_timeout|leadership_lost|unacknowledged"}[10m]) > 0
         labels: {severity: warning}
         annotations:
           summary: Clients cannot tell whether records were written.
       - alert: FelixOverloaded
-        expr: increase(felix_publishes_refused_total{code="overloaded"}[10m]) > 0
+        expr: >-
+          increase(felix_publishes_refused_total{code="overloaded"}[10m]) > 0
+          or increase(felix_client_requests_refused_total{code="overloaded"}[10m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: Publishes are refused because a disk, link or leader cannot keep up, a disk is full, or a tenant has reached its storage quota.
+          summary: Requests are refused because a disk, link or leader cannot keep up, a disk is full, or a tenant has reached its storage quota.
       - alert: FelixReplicaClosed
         expr: increase(felix_follower_conflicts_total[10m]) > 0 or increase(felix_follower_poisoned_total[10m]) > 0
         labels: {severity: warning}
