@@ -199,7 +199,7 @@ impl Part {
         if more.brokers.len() > all.brokers.len() {
             (all.brokers, self.bottleneck.cores) = (more.brokers, other.bottleneck.cores);
         }
-        let load_busy = self.bottleneck.load_busy.max(other.bottleneck.load_busy);
+        let generator = self.bottleneck.generator.max(other.bottleneck.generator);
         if all.workload.mode != more.workload.mode {
             all.workload.mode = "mixed".into();
         }
@@ -218,7 +218,7 @@ impl Part {
         }
         self.summarise();
         let cores = std::mem::take(&mut self.bottleneck.cores);
-        self.bottleneck = Bottleneck::new(&self.report.result, load_busy, cores);
+        self.bottleneck = Bottleneck::new(&self.report.result, generator, cores);
         Ok(())
     }
 
@@ -285,7 +285,7 @@ mod tests {
             histogram: vec![(latency_ns, records)],
         }];
         Part {
-            bottleneck: Bottleneck::new(&report.result, 0.0, Vec::new()),
+            bottleneck: Bottleneck::new(&report.result, Default::default(), Vec::new()),
             report,
             mergeable: Mergeable {
                 runs: vec![records.to_string()],

@@ -189,6 +189,8 @@ pub struct Meter {
     pub(crate) packet_bytes: Option<u16>,
     /// How much of the measured time the load's thread waited; of several threads, the least.
     waited_ns: u64,
+    /// How much of the measured time the network to the brokers was congested; of several threads, the most.
+    congested_ns: u64,
 }
 
 impl Meter {
@@ -206,6 +208,7 @@ impl Meter {
             point_index: 0,
             packet_bytes: None,
             waited_ns: 0,
+            congested_ns: 0,
         }
     }
 
@@ -239,9 +242,24 @@ impl Meter {
 
     /// Records that the load's thread had nothing to do between two times.
     pub(crate) fn on_waited(&mut self, from_ns: u64, to_ns: u64) {
-        self.waited_ns += to_ns
+        self.waited_ns += self.measured_ns(from_ns, to_ns);
+    }
+
+    /// Records that the network to the brokers was congested between two times.
+    pub(crate) fn on_congested(&mut self, from_ns: u64, to_ns: u64) {
+        self.congested_ns += self.measured_ns(from_ns, to_ns);
+    }
+
+    /// The part of an interval that lies in the measured time.
+    fn measured_ns(&self, from_ns: u64, to_ns: u64) -> u64 {
+        to_ns
             .min(self.end_ns)
-            .saturating_sub(from_ns.max(self.measure_from_ns));
+            .saturating_sub(from_ns.max(self.measure_from_ns))
+    }
+
+    /// The share of the measured time in which the network to the brokers was congested.
+    pub(crate) fn congested(&self) -> f64 {
+        self.congested_ns as f64 / 1e9 / self.seconds()
     }
 
     /// The share of the measured time in which the busiest thread did not wait.
@@ -257,6 +275,7 @@ impl Meter {
         self.bytes += other.bytes;
         self.packet_bytes = self.packet_bytes.max(other.packet_bytes);
         self.waited_ns = self.waited_ns.min(other.waited_ns);
+        self.congested_ns = self.congested_ns.max(other.congested_ns);
         self.close_point();
         merge_series(&mut self.series, other.series());
     }

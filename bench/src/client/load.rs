@@ -112,6 +112,7 @@ pub(super) struct Load {
     is_connected: bool,
     published: [u64; 3],
     checkpoint_at: Instant,
+    network_sampled_ns: u64,
     pub(super) schedule: Schedule,
     pub(super) meter: Meter,
     pub(super) ledger: Ledger,
@@ -166,6 +167,7 @@ impl Load {
             is_connected: false,
             published: [0; 3],
             checkpoint_at: Instant::now() + CHECKPOINT_PERIOD,
+            network_sampled_ns: 0,
             schedule: Schedule::new(spec.pace, measure_from_ns, end_ns),
             meter: Meter::new(measure_from_ns, end_ns),
             ledger: Ledger::new(spec.run, spec.batch, spec.shard_count),
@@ -331,6 +333,7 @@ impl Load {
             self.end_early(now);
         }
         if self.started.is_some() {
+            self.sample_network(now);
             return Ok(());
         }
         let has_waited = self.progress.is_continuation && now > self.born + CONTINUE_TIMEOUT;
@@ -400,6 +403,17 @@ impl Load {
             self.by_id.insert(id, index);
         }
         Ok(())
+    }
+
+    fn sample_network(&mut self, now: Instant) {
+        let now_ns = self.at_ns(now);
+        if now_ns < self.network_sampled_ns + Pump::NETWORK_SAMPLE_PERIOD.as_nanos() as u64 {
+            return;
+        }
+        if self.pump.sample_congestion() {
+            self.meter.on_congested(self.network_sampled_ns, now_ns);
+        }
+        self.network_sampled_ns = now_ns;
     }
 
     fn sample_cpu(&mut self, now: Instant) {

@@ -21,6 +21,27 @@ const SERVED: f64 = 0.95;
 /// One in so many records may be unsent or have an error without that counting as a limit.
 const TOLERATED_ONE_IN: u64 = 100;
 
+/// The load generator during the measured time.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(crate) struct GeneratorLoad {
+    /// The share of the time in which its busiest thread did not wait.
+    #[serde(rename = "load_busy")]
+    pub busy: f64,
+    /// The share of the time in which its connections to the brokers were congested.
+    #[serde(rename = "load_congested", default)]
+    pub congested: f64,
+}
+
+impl GeneratorLoad {
+    /// The higher of each share, for loads that ran together.
+    pub(crate) fn max(self, other: Self) -> Self {
+        Self {
+            busy: self.busy.max(other.busy),
+            congested: self.congested.max(other.congested),
+        }
+    }
+}
+
 /// One core of a broker during the measured time.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct CoreLoad {
@@ -62,7 +83,7 @@ enum Limit {
     LoadGenerator,
     /// Refusals and unknown outcomes.
     Errors,
-    /// The batches in flight held an open loop back.
+    /// The batches in flight held the load back.
     InFlight,
     None,
     Unknown,
@@ -74,15 +95,20 @@ pub(crate) struct Bottleneck {
     /// Whether an open loop's rate was served; null for a closed loop.
     #[serde(default)]
     rate_served: Option<bool>,
-    /// The share of the time in which the load generator's busiest thread did not wait.
-    pub load_busy: f64,
+    #[serde(flatten)]
+    pub generator: GeneratorLoad,
     pub cores: Vec<CoreLoad>,
 }
 
+/// The highest share among `cores`; 0 without any.
+fn highest(cores: &[CoreLoad], share: fn(&CoreLoad) -> f64) -> f64 {
+    cores.iter().map(share).fold(0.0, f64::max)
+}
+
 impl Bottleneck {
-    pub(crate) fn new(result: &RunResult, load_busy: f64, cores: Vec<CoreLoad>) -> Self {
-        let most = |of: fn(&CoreLoad) -> f64| cores.iter().map(of).fold(0.0, f64::max);
-        let core = most(|core| core.busy);
+    pub(crate) fn new(result: &RunResult, generator: GeneratorLoad, cores: Vec<CoreLoad>) -> Self {
+        let core = highest(&cores, |core| core.busy);
+        let congested = highest(&cores, |core| core.congested).max(generator.congested);
         let is_many = |records: u64| records * TOLERATED_ONE_IN > result.records;
         let has_errors = is_many(result.failed + result.unknown + result.retried);
         let rate_served = result.offered_per_s.map(|offered| {
@@ -94,13 +120,14 @@ impl Bottleneck {
         } else if has_errors && result.connections_lost > 0 {
             // An overloaded broker refuses publishes too, but keeps its connections.
             Limit::Errors
-        } else if load_busy >= core.max(SATURATED) {
+        } else if generator.busy >= core.max(SATURATED) {
             Limit::LoadGenerator
         } else if core >= SATURATED {
             Limit::Core
-        } else if most(CoreLoad::disk_load) >= SATURATED {
+        } else if highest(&cores, CoreLoad::disk_load) >= SATURATED {
             Limit::Disk
-        } else if most(|core| core.congested) >= CONGESTED {
+        } else if congested >= CONGESTED && !cores.is_empty() {
+            // A full core delays and drops packets too, so the brokers must have said that none was full.
             Limit::Network
         } else if has_errors || result.connections_lost > 0 {
             Limit::Errors
@@ -110,13 +137,16 @@ impl Bottleneck {
             Limit::InFlight
         } else if rate_served.is_some() {
             Limit::Unknown
-        } else {
+        } else if highest(&cores, |core| core.cpu_wait) >= NOTABLE_CPU_WAIT {
+            // Parts that share a CPU can fill it while none of them is saturated.
             Limit::None
+        } else {
+            Limit::InFlight
         };
         Self {
             limit,
             rate_served,
-            load_busy,
+            generator,
             cores,
         }
     }
@@ -152,15 +182,24 @@ impl Bottleneck {
         let words = match self.limit {
             Limit::Core => return self.busiest(|core| core.busy),
             Limit::Disk => return format!("the disk of {}", self.busiest(CoreLoad::disk_load)),
+            Limit::Network if self.generator.congested > highest(&self.cores, |core| core.congested) => {
+                "the network between this host and the brokers; run the load nearer to them, or add a host"
+            }
             Limit::Network => {
                 let core = self.busiest(|core| core.congested);
                 return format!("the network between the brokers: a link of {core} was congested");
             }
             Limit::LoadGenerator => "the load generator; raise --load-cores, or add a host",
             Limit::Errors => "refused publishes or lost connections",
+            Limit::InFlight if highest(&self.cores, |core| core.disk_busy) >= SATURATED => {
+                "the batches in flight, which waited for small commits; raise --in-flight or --connections"
+            }
             Limit::InFlight => "the batches in flight; raise --in-flight or --connections",
             Limit::None if self.rate_served.is_some() => "none reached: the rate was served",
-            Limit::None => "none reached; raise --in-flight or --connections to find one",
+            Limit::None => "the shared CPUs, or the batches in flight; raise --in-flight to tell which",
+            Limit::Unknown if self.generator.congested >= CONGESTED => {
+                "the network to the brokers, or a core that is too busy to take its packets; --admin tells which"
+            }
             Limit::Unknown if self.cores.is_empty() => {
                 "unknown, but not the load generator; with --admin the brokers say how busy they are"
             }
@@ -176,16 +215,12 @@ impl fmt::Display for Bottleneck {
         write!(
             f,
             "busiest       load generator ({:.0} %)",
-            100.0 * self.load_busy
+            100.0 * self.generator.busy
         )?;
         if !self.cores.is_empty() {
             write!(f, ", {}", self.busiest(|core| core.busy))?;
         }
-        if self
-            .cores
-            .iter()
-            .any(|core| core.cpu_wait >= NOTABLE_CPU_WAIT)
-        {
+        if highest(&self.cores, |core| core.cpu_wait) >= NOTABLE_CPU_WAIT {
             write!(
                 f,
                 "\nshared CPUs   {} waited for its CPU, so the latency is partly this host's; give each core a CPU of \
@@ -225,6 +260,13 @@ mod tests {
         }
     }
 
+    fn generator(busy: f64) -> GeneratorLoad {
+        GeneratorLoad {
+            busy,
+            congested: 0.0,
+        }
+    }
+
     /// Core 0 has the busy disk, and core 1 the busy CPU.
     fn cores(busy: f64, commit_kib: u64) -> Vec<CoreLoad> {
         let core = |core, busy, disk_busy| CoreLoad {
@@ -246,13 +288,13 @@ mod tests {
             (0.9, 0.95, 512, "core 1 of n (95 %)"),
             (0.99, 0.95, 512, "the load generator"),
             (0.3, 0.5, 512, "the disk of core 0 of n (97 %)"),
-            (0.3, 0.5, 8, "none reached"),
+            (0.3, 0.5, 8, "the batches in flight"),
         ] {
-            let found = Bottleneck::new(&result(None), load, cores(busy, commit_kib));
+            let found = Bottleneck::new(&result(None), generator(load), cores(busy, commit_kib));
             assert!(found.verdict().starts_with(verdict), "{found}");
             assert!(found.to_string().contains("reached 1 of the 2 cores"));
         }
-        let blind = Bottleneck::new(&result(None), 0.5, Vec::new());
+        let blind = Bottleneck::new(&result(None), generator(0.5), Vec::new());
         assert_eq!(blind.limit, Limit::Unknown);
     }
 
@@ -261,10 +303,26 @@ mod tests {
         let found = |busy| {
             let mut cores = cores(busy, 8);
             cores[0].congested = 0.8;
-            Bottleneck::new(&result(None), 0.3, cores)
+            Bottleneck::new(&result(None), generator(0.3), cores)
         };
         assert!(found(0.5).verdict().starts_with("the network"));
         assert_eq!(found(0.95).limit, Limit::Core);
+    }
+
+    #[test]
+    fn the_link_from_the_load_is_the_limit_only_if_no_core_can_be_the_cause() {
+        let congested = GeneratorLoad {
+            busy: 0.1,
+            congested: 0.9,
+        };
+        let found = |cores| Bottleneck::new(&result(None), congested, cores);
+        assert!(found(cores(0.5, 8))
+            .verdict()
+            .starts_with("the network between this host"));
+        assert_eq!(found(cores(0.95, 8)).limit, Limit::Core);
+        let without_admin = found(Vec::new());
+        assert_eq!(without_admin.limit, Limit::Unknown);
+        assert!(without_admin.verdict().contains("network"));
     }
 
     #[test]
@@ -272,7 +330,7 @@ mod tests {
         let text = |cpu_wait| {
             let mut cores = cores(0.5, 8);
             cores[1].cpu_wait = cpu_wait;
-            Bottleneck::new(&result(Some(1000)), 0.3, cores).to_string()
+            Bottleneck::new(&result(Some(1000)), generator(0.3), cores).to_string()
         };
         assert!(text(0.4).contains("core 1 of n (40 %) waited for its CPU"));
         assert!(!text(0.02).contains("waited"));
@@ -280,15 +338,17 @@ mod tests {
 
     #[test]
     fn a_rate_that_was_served_reached_no_limit_and_one_that_was_not_has_one() {
-        let served = Bottleneck::new(&result(Some(1002)), 0.9, cores(0.95, 512));
+        let served = Bottleneck::new(&result(Some(1002)), generator(0.9), cores(0.95, 512));
         assert_eq!(served.limit, Limit::None);
         assert!(!served.to_string().contains("disk"), "{served}");
         let mut behind = result(Some(2000));
-        let limit = |result: &RunResult| Bottleneck::new(result, 0.3, cores(0.5, 8)).limit;
+        let limit =
+            |result: &RunResult| Bottleneck::new(result, generator(0.3), cores(0.5, 8)).limit;
         assert_eq!(limit(&behind), Limit::InFlight);
         behind.retried = 500;
         assert_eq!(limit(&behind), Limit::Errors);
-        let when_busy = |result: &RunResult| Bottleneck::new(result, 0.3, cores(0.9, 8)).limit;
+        let when_busy =
+            |result: &RunResult| Bottleneck::new(result, generator(0.3), cores(0.9, 8)).limit;
         assert_eq!(when_busy(&behind), Limit::Core);
         behind.connections_lost = 1;
         assert_eq!(when_busy(&behind), Limit::Errors);

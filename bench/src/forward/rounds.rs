@@ -10,7 +10,7 @@ use anyhow::Result;
 
 use super::accounts::{Account, Accounts, Usage};
 use super::args::{Ack, ForwardArgs};
-use super::bottleneck::Bottleneck;
+use super::bottleneck::{Bottleneck, GeneratorLoad};
 use super::cluster::Destination;
 use super::drive::{drive_on, Edge};
 use super::path::{one_outstanding, PathProbe, PathSample};
@@ -345,11 +345,17 @@ impl<'a> Rounds<'a> {
             .map(|_| meters().map(|it| it.seconds()).sum());
         let brokers = self.accounts.brokers.iter();
         let cores = brokers.flat_map(|broker| broker.usage.cores(&broker.node_id, loaded_s));
-        Bottleneck::new(
-            result,
-            Spread::of(meters().map(|it| it.busy())).median,
-            cores.collect(),
-        )
+        let mut cores: Vec<_> = cores.collect();
+        let mut generator = GeneratorLoad {
+            busy: Spread::of(meters().map(|meter| meter.busy())).median,
+            congested: Spread::of(meters().map(|meter| meter.congested())).median,
+        };
+        // The tool's own clusters are on loopback, where packets wait only for a CPU.
+        if self.args.addr.is_none() {
+            generator.congested = 0.0;
+            cores.iter_mut().for_each(|core| core.congested = 0.0);
+        }
+        Bottleneck::new(result, generator, cores)
     }
 
     /// Says which brokers' usage is incomplete.

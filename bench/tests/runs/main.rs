@@ -7,11 +7,14 @@ mod group;
 mod replication;
 mod running_cluster;
 mod subscribe;
+#[path = "../../../tests/support/udp_relay.rs"]
+pub mod udp_relay;
 mod usage;
 
 use std::path::Path;
 use std::process::{Command, Output};
 use std::sync::{Condvar, Mutex};
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
@@ -41,6 +44,15 @@ fn bench(args: &[&str]) -> Output {
     *RUNS.lock().unwrap() -= 1;
     ENDED.notify_one();
     output.expect("the binary starts")
+}
+
+/// Waits until a condition holds.
+fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(120);
+    while !holds() {
+        assert!(Instant::now() < deadline, "timed out: {what}");
+        std::thread::sleep(Duration::from_millis(50));
+    }
 }
 
 fn text(output: &Output) -> String {

@@ -1,12 +1,13 @@
 //! Runs with `--addr`, against a cluster that the tool did not start.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use felix_uring::cluster::{BrokerProgram, Cluster, ClusterSpec, ShardedSpec};
 use serde_json::{json, Value};
 
-use crate::{bench, command_to_json, outcome, text, SERVE_FLAGS};
+use crate::udp_relay::{self, UdpRelay};
+use crate::{bench, command_to_json, eventually, outcome, text, SERVE_FLAGS};
 
 pub(crate) fn cluster_spec(dir: &Path, brokers: usize) -> ClusterSpec {
     let program = BrokerProgram {
@@ -52,6 +53,34 @@ fn a_protected_admin_port_is_asked_with_its_token_and_ca() {
         line += &format!(" {flag} {value}");
     }
     assert_eq!(command_to_json(&line)["workload"]["replicas"], 1);
+}
+
+#[test]
+fn a_narrow_link_to_the_brokers_is_seen_and_an_unnamed_stream_is_warned_of() {
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let cluster = Cluster::start(&cluster_spec(dir.path(), 1)).unwrap();
+    let relay = UdpRelay::start(cluster.node(0).client_addr(), 7);
+    relay.set(udp_relay::Path {
+        bytes_per_s: Some(400_000),
+        ..Default::default()
+    });
+    let json = dir.path().join("run.json");
+    let (status, said) = outcome(&format!(
+        "forward --mixed --addr {} --ca {} --token {} --connections 1 --batch 8 --verify none --rounds 1 \
+         --warmup 0 --duration 4s --json {}",
+        relay.addr(),
+        cluster.ca().display(),
+        cluster.token(Duration::from_secs(3600)).unwrap(),
+        json.display()
+    ));
+    assert_eq!(status, Some(0), "{said}");
+    let report: Value = serde_json::from_slice(&std::fs::read(json).unwrap()).unwrap();
+    let congested = report["bottleneck"]["load_congested"].as_f64();
+    assert!(congested > Some(0.0), "{said}");
+    assert!(
+        said.contains("no stream is named, so the load's records go to stream/t1/default/events"),
+        "{said}"
+    );
 }
 
 /// The replicated shards that the first broker leads and has opened.
@@ -115,16 +144,13 @@ fn a_running_cluster_is_reported_as_it_is() {
             ["mode", "brokers", "replicas", "ack"].map(|key| report["workload"][key].clone()),
         )
     };
-    let deadline = Instant::now() + Duration::from_secs(120);
-    while open_shards(&cluster) < 2.0 {
-        assert!(Instant::now() < deadline, "the shards do not open");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    eventually("open shards", || open_shards(&cluster) >= 2.0);
     let (_, said) = outcome(&format!(
         "forward {publish} --addr {other} --queue-depth 64"
     ));
     for part in [
         "forward: ",
+        "loading stream/t1/default/q",
         "--queue-depth has no effect with --addr",
         "workload.replicas, workload.ack",
     ] {

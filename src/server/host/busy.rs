@@ -52,9 +52,6 @@ pub(super) struct Hindrances {
 }
 
 impl Hindrances {
-    /// Short enough for a load tool's round of a second, and long enough to see a loss in most periods of a full link.
-    const PERIOD: Duration = Duration::from_millis(250);
-
     pub(super) fn new(now: Instant) -> Self {
         Self { sampled_at: now }
     }
@@ -66,7 +63,7 @@ impl Hindrances {
         pump: &mut Pump,
         cpu: &SharedCpu,
     ) {
-        if now < self.sampled_at + Self::PERIOD {
+        if now < self.sampled_at + Pump::NETWORK_SAMPLE_PERIOD {
             return;
         }
         let period = now - std::mem::replace(&mut self.sampled_at, now);
@@ -81,7 +78,7 @@ impl Hindrances {
             .link_rtt_us
             .set(network.longest_rtt.as_micros() as u64);
         health.udp_overflows.add(network.overflows);
-        if network.is_congested {
+        if network.is_congested() {
             health.link_congested_us.add(period.as_micros() as u64);
         }
     }

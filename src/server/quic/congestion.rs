@@ -1,4 +1,4 @@
-//! What the network between brokers has done to a pump's packets since it was last asked.
+//! Samples the packet loss and queueing on a pump's connections, other than those that clients have made to it.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use super::ConnStats;
 
 /// A round trip that is this much longer than the path's shortest has waited in a queue.
 const QUEUE_DELAY: Duration = Duration::from_millis(10);
-/// A connection that has sent fewer packets was not loaded, and its round-trip time may be old.
+/// Connections that have together sent fewer packets were not loaded, and their round-trip times may be old.
 const LOADED_PACKETS: u64 = 20;
 
 /// The packets of one connection up to the last sample.
@@ -22,8 +22,8 @@ pub(crate) struct NetworkSample {
     pub sent_packets: u64,
     pub lost_packets: u64,
     pub longest_rtt: Duration,
-    /// A loaded connection has lost packets, or its packets wait in a queue.
-    pub is_congested: bool,
+    /// Sent on connections that have lost packets, or whose packets wait in a queue.
+    congested_packets: u64,
     /// Datagrams that found a socket's buffer full, those of clients too.
     pub overflows: u64,
 }
@@ -41,11 +41,28 @@ impl NetworkSample {
         self.lost_packets += lost;
         self.longest_rtt = self.longest_rtt.max(stats.rtt);
         let is_queued = stats.rtt > stats.min_rtt + QUEUE_DELAY;
-        self.is_congested |= sent >= LOADED_PACKETS && (lost > 0 || is_queued);
+        if lost > 0 || is_queued {
+            self.congested_packets += sent;
+        }
+    }
+
+    pub(crate) fn is_congested(&self) -> bool {
+        self.congested_packets >= LOADED_PACKETS
     }
 }
 
 impl Pump {
+    /// The time between two samples. Short enough for a load tool's round of a second, and long enough to see a loss
+    /// in most periods of a full link.
+    #[doc(hidden)]
+    pub const NETWORK_SAMPLE_PERIOD: Duration = Duration::from_millis(250);
+
+    /// Whether the network has been congested since the last sample.
+    #[doc(hidden)]
+    pub fn sample_congestion(&mut self) -> bool {
+        self.sample_network().is_congested()
+    }
+
     pub(crate) fn sample_network(&mut self) -> NetworkSample {
         let mut sample = NetworkSample::default();
         for (index, endpoint) in self.endpoints.iter_mut().enumerate() {
@@ -84,12 +101,26 @@ mod tests {
             };
             let mut sample = NetworkSample::default();
             sample.add(&stats, &mut sampled);
-            sample.is_congested
+            sample.is_congested()
         };
         assert!(!is_congested(1000, 0, 65), "far, and no more");
         assert!(is_congested(2000, 3, 60));
         assert!(!is_congested(3000, 3, 60), "the loss was earlier");
         assert!(is_congested(4000, 3, 90));
         assert!(!is_congested(4002, 4, 90), "idle");
+    }
+
+    #[test]
+    fn many_connections_that_send_little_each_can_fill_a_link() {
+        let stats = ConnStats {
+            sent_packets: 5,
+            rtt: Duration::from_millis(50),
+            ..ConnStats::default()
+        };
+        let mut sample = NetworkSample::default();
+        for _ in 0..64 {
+            sample.add(&stats, &mut Sampled::default());
+        }
+        assert!(sample.is_congested());
     }
 }

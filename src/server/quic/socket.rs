@@ -313,6 +313,24 @@ mod tests {
     }
 
     #[test]
+    fn datagrams_that_find_the_buffer_full_are_counted_once() {
+        const SENT: u64 = 100;
+        let socket = bind_udp(LOOPBACK).expect("bind");
+        let addr = socket.local_addr().expect("addr");
+        // The kernel raises this to its minimum, which holds a datagram or two.
+        socket2::SockRef::from(&socket)
+            .set_recv_buffer_size(0)
+            .expect("a buffer");
+        let mut io = UdpIo::new(socket).expect("options");
+        let sender = UdpSocket::bind(LOOPBACK).expect("bind");
+        for _ in 0..SENT {
+            sender.send_to(&[0; 1200], addr).expect("send");
+        }
+        let counted = io.take_overflows() + io.take_overflows();
+        assert!((1..SENT).contains(&counted), "{counted}");
+    }
+
+    #[test]
     fn datagrams_reach_the_core_they_name_whoever_sends_them() {
         let sockets = bind_reuseport(LOOPBACK, 4).expect("bind");
         if attach_steering(&sockets[0], 4).is_err() {

@@ -128,6 +128,9 @@ async fn forwards_survive_loss_delay_reordering_and_doubles() {
     }
     let (_, dropped) = relay.counts();
     assert!(dropped > 0, "the relay lost nothing");
+    brokers.wait_metric(0, "felix_peer_lost_packets_total", 1.0);
+    brokers.wait_metric(0, "felix_peer_congested_seconds_total", 0.1);
+    brokers.wait_metric(0, "felix_peer_round_trip_microseconds", 2000.0);
     // Ordinary packet loss neither lowered the MTU nor closed the link.
     let path = path_of(&brokers, 0);
     assert!(
