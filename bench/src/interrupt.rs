@@ -1,5 +1,7 @@
-//! SIGINT and SIGTERM in a run on a running cluster: the first ends the load, and the run is still reported.
+//! SIGINT and SIGTERM: the first ends the load. A run on a running cluster is then still reported, and one on the tool's
+//! own brokers deletes its data.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::OnceLock;
 
 use felix_uring_cli::{signals, CommandError};
@@ -11,9 +13,21 @@ static SIGNAL: OnceLock<i32> = OnceLock::new();
 
 /// Catches the first signal from here on. The second one ends the process.
 pub(crate) fn watch() -> Result<(), CommandError> {
+    static IS_WATCHING: AtomicBool = AtomicBool::new(false);
+    if IS_WATCHING.swap(true, Ordering::Relaxed) {
+        return Ok(());
+    }
     signals::on_first(|signal| {
         SIGNAL.get_or_init(|| signal);
     })
+}
+
+/// Fails once a signal has been caught.
+pub(crate) fn check() -> Result<(), CommandError> {
+    match signal() {
+        Some(_) => Err(CommandError::failed(INTERRUPTED)),
+        None => Ok(()),
+    }
 }
 
 /// The signal that was caught.

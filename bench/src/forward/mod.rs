@@ -42,6 +42,7 @@ use felix_uring_cli::{CommandError, Exit};
 
 use crate::client::LoadError;
 use crate::cpu::{usable_cpus, CpuPlan};
+use crate::interrupt;
 use crate::limits;
 use crate::place::WorkDir;
 use crate::remote::connected;
@@ -116,6 +117,7 @@ pub(crate) fn run_launched(
         if let Some(baseline) = &launch.baseline_program {
             return turns::run(args, launch, baseline, out);
         }
+        eprintln!("felix-bench: starting brokers and measuring; the report follows the last round");
         on_own_cluster(args, &Placement::new(args, launch, &usable_cpus()))?
     };
     // Neither a closed standard output nor a file that cannot be written loses the other form of the report.
@@ -154,6 +156,9 @@ fn on_own_cluster(
     args: &ForwardArgs,
     placed: &Placement,
 ) -> Result<Described<RunReport>, CommandError> {
+    // A run may write many GB, which the default action of a signal would leave behind.
+    interrupt::watch()?;
+    interrupt::check()?;
     let mut dir = WorkDir::for_logs(
         args.output.data_dir.as_deref(),
         usize::from(args.cores_per_broker),
@@ -168,7 +173,9 @@ fn on_own_cluster(
     let mut destination = Destination::start_placed(args, dir.path(), placed).map_err(failed)?;
     connected(&destination.targets, args.connections.into());
     let mut rounds = Rounds::new(args, placed, Some(&dir)).map_err(failed)?;
-    rounds.run(&mut destination).map_err(load_failed)?;
+    let ran = rounds.run(&mut destination);
+    interrupt::check()?;
+    ran.map_err(load_failed)?;
     let ledger = rounds.ledger(destination.shards);
     let watched = rounds.monitor.take().map(|it| it.finish(&ledger));
     let (verified, sustained) = watched.transpose().map_err(failed)?.unzip();

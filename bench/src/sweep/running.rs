@@ -175,9 +175,7 @@ impl Search<'_> {
     fn run_once(&mut self, rate: Option<f64>) -> Result<Described<RunReport>, CommandError> {
         let run = self.cluster.run(rate)?;
         self.absorb(&run);
-        if interrupt::signal().is_some() {
-            return Err(CommandError::failed(interrupt::INTERRUPTED));
-        }
+        interrupt::check()?;
         if !run.report.verify.is_clean() {
             return Err(CommandError::failed("records were lost or damaged"));
         }

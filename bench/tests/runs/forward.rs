@@ -1,10 +1,11 @@
 //! Runs of `forward` on its own clusters, and of the probes and sweeps around it.
 
+use std::os::unix::process::ExitStatusExt;
 use std::process::Command;
 
 use serde_json::{json, Value};
 
-use crate::{bench, check_form, command_to_json, run_to_json, text};
+use crate::{bench, check_form, command_to_json, eventually, run_to_json, text, SERVE_FLAGS};
 
 #[test]
 fn a_forwarded_run_is_verified_and_reported() {
@@ -299,4 +300,37 @@ fn tail_latency_at_a_fixed_rate_is_compared_with_raw_writes() {
         let p99_us = report["tail"][format!("{stage}_p99_us")].as_f64();
         assert!(p99_us > Some(0.0), "{stage}: {report}");
     }
+    // The relay gets the same schedule: 100 records in the round before the brokers', and as many after it.
+    let relayed = report["limits"]["relay_latency_us"]["count"]
+        .as_u64()
+        .unwrap();
+    assert!(relayed <= 200, "{relayed}");
+}
+
+#[test]
+fn an_interrupted_run_deletes_its_data() {
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let mut tool = Command::new(env!("CARGO_BIN_EXE_felix-bench"))
+        .args(
+            "forward --direct --rate 100 --rounds 1 --duration 2m --no-probe --data-dir".split(' '),
+        )
+        .arg(dir.path())
+        .arg("--")
+        .args(SERVE_FLAGS)
+        .spawn()
+        .unwrap();
+    let has_data = || {
+        let mut entries = dir.path().read_dir().unwrap().flatten();
+        entries.any(|entry| {
+            entry
+                .file_name()
+                .to_string_lossy()
+                .starts_with("felix-bench-")
+        })
+    };
+    eventually("the run's directory", has_data);
+    // SAFETY: the call takes no pointers.
+    unsafe { libc::kill(tool.id() as i32, libc::SIGTERM) };
+    assert_eq!(tool.wait().unwrap().signal(), Some(libc::SIGTERM));
+    assert!(!has_data());
 }
