@@ -177,6 +177,16 @@ const MAX_CORES: u16 = 64;
 /// More than the reads that a core may have in flight at the default queue depth, so that a deeper queue can show.
 const READERS_PER_CORE: u32 = 48;
 
+/// Powers of two, until the brokers have two thirds of the CPUs. More cores would look slower if the load had no CPU of
+/// its own.
+fn default_cores(cpus: u16, brokers: u16) -> Vec<u16> {
+    let broker_cpus = (2 * cpus).div_ceil(3).min(cpus - 1);
+    (0..=MAX_CORES.ilog2())
+        .map(|exponent| 1 << exponent)
+        .filter(|&cores| cores == 1 || cores * brokers <= broker_cpus)
+        .collect()
+}
+
 #[derive(Clone)]
 struct Sweep {
     /// The core counts to measure, ascending.
@@ -194,11 +204,7 @@ impl Sweep {
         let brokers = args.brokers();
         let mut cores = args.cores.clone();
         if cores.is_empty() {
-            cores.extend(
-                (0..=MAX_CORES.ilog2())
-                    .map(|n| 1 << n)
-                    .filter(|n| *n == 1 || *n * brokers <= (2 * cpus).div_ceil(3)),
-            );
+            cores = default_cores(cpus, brokers);
         }
         cores.sort_unstable();
         cores.dedup();
@@ -410,4 +416,17 @@ pub(crate) fn run_sweep(args: &SweepArgs, out: &mut dyn Write) -> Result<Exit, C
         chart::save(path, report.draw())?;
     }
     Ok(exit)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn more_cores_are_tried_only_if_the_load_keeps_a_cpu() {
+        assert_eq!(default_cores(1, 1), [1]);
+        assert_eq!(default_cores(2, 1), [1]);
+        assert_eq!(default_cores(3, 1), [1, 2]);
+        assert_eq!(default_cores(24, 3), [1, 2, 4]);
+    }
 }

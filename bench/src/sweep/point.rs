@@ -39,7 +39,7 @@ pub(crate) struct Point {
     pub cpu_us_per_record: Spread,
     /// How busy the load generator's cores were, from 0 to 1.
     load_busy: f64,
-    load_shares_cpu: bool,
+    pub load_shares_cpu: bool,
     /// Whether the load generator was the limit of most runs.
     #[serde(default)]
     pub load_is_limit: bool,

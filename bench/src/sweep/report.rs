@@ -43,9 +43,14 @@ impl Curve {
 
     fn line(&self, latency: fn(&Point) -> f64) -> Line {
         let place = |point: &Point| (point.records_per_s.median, latency(point));
+        let caveat = if self.points.iter().any(|point| point.load_shares_cpu) {
+            " (shares a CPU with the load)"
+        } else {
+            ""
+        };
         Line {
             name: format!(
-                "cores {}, queue depth {}",
+                "cores {}, queue depth {}{caveat}",
                 self.config.cores, self.config.queue_depth
             ),
             points: self
