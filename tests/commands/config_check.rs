@@ -418,6 +418,7 @@ fn the_default_data_directory_gives_way_only_while_it_has_no_logs() {
     assert!(args.set("default-data-dir", default.display().to_string()));
     let config = Config::resolve_partial(&args, &[]).expect("works");
     assert_eq!(config.data_dir, default);
+    assert_has(&config.print(), &["# from default-data-dir"]);
 }
 
 #[test]

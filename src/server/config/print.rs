@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use super::dirs::{join, split, DATA_DIR};
+use super::dirs::{join, split, DATA_DIR, DEFAULT_DATA_DIR};
 use super::error::shown;
 use super::model::Config;
 
@@ -37,8 +37,13 @@ impl Config {
                     toml::Value::String(shown(&found.text)).to_string()
                 }
             };
-            let origin = found.origin.to_string();
-            let origin = origin.replace(char::is_control, " ");
+            let is_fallback =
+                setting.name == DATA_DIR && self.values.get(DEFAULT_DATA_DIR) == Some(found);
+            let origin = if is_fallback {
+                format!("from {DEFAULT_DATA_DIR}")
+            } else {
+                found.origin.to_string().replace(char::is_control, " ")
+            };
             let _ = writeln!(text, "{} = {value} # {origin}", setting.name);
         }
         text
