@@ -293,7 +293,8 @@ fn stop(cluster: &mut Cluster, stops: &AtomicUsize) -> Result<(), CommandError> 
 fn cluster_error(error: ClusterError) -> CommandError {
     match error {
         ClusterError::Pki(PkiError::Unusable { .. }) => CommandError::usage(error),
-        other => CommandError::failed(other),
+        // The error may quote a broker's last lines, and every line is printed with this prefix again.
+        other => CommandError::failed(other.to_string().replace("\nfelix-uring: ", "\n")),
     }
 }
 

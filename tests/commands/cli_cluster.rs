@@ -200,5 +200,6 @@ fn a_wrong_flag_for_the_broker_is_shown_with_its_words() {
         "{stderr}"
     );
     assert!(stderr.contains("queue-depth"), "{stderr}");
+    assert!(!stderr.contains("felix-uring: felix-uring:"), "{stderr}");
     assert!(out.stdout.is_empty());
 }
