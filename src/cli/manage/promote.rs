@@ -37,7 +37,7 @@ pub(crate) struct Promote {
     /// All shards of the cluster that have no leader
     #[arg(long, conflicts_with = "shard")]
     all: bool,
-    /// The new leader [default: a running in-sync replica, or else the longest running replica]
+    /// The new leader [default: a running in-sync replica, or else the running replica with the longest log]
     #[arg(long, value_name = "NODE", value_parser = NodeId::new)]
     to: Option<NodeId>,
     /// Give up for good the acknowledged records that it lacks

@@ -260,7 +260,7 @@ pub const SETTINGS: &[Setting] = &[
     setting(STORAGE, "delete-unassigned-after-s", Whole(0, 365 * 86_400), Default("0"),
         "With a catalog file: how long a replica is kept after the catalog has assigned its shard to other brokers only, in s; 0: for ever"),
     setting(PEERS, "peer-in-flight", Whole(1, 65_536), Default("1024"),
-        "Unanswered requests per peer and core; beyond it requests are shed at once"),
+        "Unanswered requests per peer and core; further ones are not sent, but retried or refused"),
     setting(PEERS, "peer-in-flight-bytes", Whole(MIB, 16 * GIB), Default("67108864"),
         "Bytes of unanswered requests per peer and core"),
     setting(PEERS, "peer-streams", Whole(1, 8), Default("4"),
