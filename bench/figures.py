@@ -9,6 +9,7 @@ machine, and needs what `felix-bench peers`, `failover` and `--mtu` need.
 """
 
 import argparse
+import itertools
 import json
 import math
 import re
@@ -33,6 +34,8 @@ SHARDS = 256
 FILLS = 4
 SUSTAINED_SECONDS = 15
 PART_LOAD = 0.6
+# Publishes a second at which the CPUs are mostly idle, so that the latency is not a wait for them.
+LIGHT_PUBLISHES = 200
 
 
 @dataclass(frozen=True)
@@ -48,8 +51,6 @@ SHAPES = [
     Shape("batches, `quorum`", QUORUM, 1 << 20),
     Shape("batches, one replica", "", 2 << 20),
 ]
-# Only for the CPU time: on a small host these cores share CPUs, so their rate says nothing.
-FOUR_CORES = Shape("singles, `quorum`, 4 cores a broker", f"{SINGLES} {QUORUM} --cores-per-broker 4 --no-probe", 0)
 
 
 class Runs:
@@ -128,26 +129,36 @@ def sustained_run(runs: Runs, shape: Shape, rate: float | None) -> Any:
     return phase
 
 
+def light_run(runs: Runs, shape: Shape) -> Any:
+    rate = LIGHT_PUBLISHES * short_run(runs, shape, SHARDS)["workload"]["batch"]
+    flags = f"{shape.flags} --shards {SHARDS} --rate {rate} --rounds 1 --warmup 5s --duration 10s --no-probe"
+    return runs.report(f"light {shape.name}", f"forward {flags}")["result"]
+
+
+def latencies(result: Any) -> str:
+    return " / ".join(millis(result["latency_us"][quantile]) for quantile in ("p50", "p99"))
+
+
 def sustained(runs: Runs) -> str:
     rows = []
     for shape in SHAPES:
         full = sustained_run(runs, shape, None)
         part = sustained_run(runs, shape, PART_LOAD * full["records_per_s"])
-        latencies = [millis(part["latency_us"][quantile]) for quantile in ("p50", "p99")]
+        payload_bytes = short_run(runs, shape, SHARDS)["workload"]["payload_bytes"]
+        rates = [count(full["records_per_s"]), count(full["records_per_s"] * payload_bytes / 1e6)]
         written = f"{part['device_bytes_per_payload_byte']:.2f}"
-        rows.append([shape.name, count(full["records_per_s"]), *latencies, written])
-    head = ["Records", "Full rate, records/s", f"p50 at {PART_LOAD} of it", f"p99 at {PART_LOAD} of it"]
-    return table([*head, "Device bytes a payload byte"], rows)
+        rows.append([shape.name, *rates, latencies(light_run(runs, shape)), latencies(part), written])
+    loads = [f"p50 / p99 at {LIGHT_PUBLISHES} publishes/s", f"at {PART_LOAD} of the full rate"]
+    return table(["Records", "Full rate, records/s", "MB/s", *loads, "Device bytes a payload byte"], rows)
 
 
 def cost(runs: Runs) -> str:
     rows = []
-    cases = [(shape, shards) for shape in SHAPES for shards in (1, SHARDS)]
-    for shape, shards in [*cases, (FOUR_CORES, SHARDS)]:
+    for shape, shards in itertools.product(SHAPES, (1, SHARDS)):
         report = short_run(runs, shape, shards)
         cpu_us = sum(broker["cpu_s_per_million_records"] for broker in report["brokers"])
         ratio = report["limits"]["ratio_spread"]
-        rows.append([shape.name, str(shards), f"{cpu_us:.1f} us", spread(ratio) if ratio else ""])
+        rows.append([shape.name, str(shards), f"{cpu_us:.1f} us", spread(ratio)])
     return table(["Records", "Shards", "CPU time a record, all brokers", "Rate to the relay"], rows)
 
 
@@ -172,6 +183,16 @@ def groups(runs: Runs) -> str:
             rates = [f"{round(system['records_per_s']['median'], -3):,.0f}" for system in (ours, redis)]
             rows.append([f"{phase}, with {title}", *rates, spread(ours["ratio_to_redis"])])
     return table(["Workers", "Records a second", "Redis", "Rate to that of Redis"], rows)
+
+
+def replay(runs: Runs) -> str:
+    rows = []
+    for (name, flags), shards in itertools.product([("singles", SINGLES), ("batches", "")], (1, SHARDS)):
+        rounds = "--rounds 7 --duration 1s --warmup 200ms --no-probe"
+        command = f"forward {flags} --shards {shards} --replay {rounds} -- --recent-bytes 4MiB"
+        report = runs.report(f"replay {name} {shards}", command)["replay"]
+        rows.append([name, str(shards), f"{report['replay_mb_per_s']['median']:.1f}", spread(report["publish_ratio"])])
+    return table(["Records", "Shards", "Replayed, MB/s", "Publish rate to that without readers"], rows)
 
 
 def sweep(runs: Runs) -> str:
@@ -241,7 +262,7 @@ def machine(runs: Runs) -> str:
 
 SECTIONS: dict[str, Callable[[Runs], str]] = {
     section.__name__: section
-    for section in (machine, cost, sustained, peers, groups, sweep, failover, tenants, other_work)
+    for section in (machine, cost, sustained, peers, groups, replay, sweep, failover, tenants, other_work)
 }
 
 
