@@ -116,7 +116,7 @@ def main() -> int:
     if not shutil.which("valgrind"):
         parser.error("valgrind is not installed")
     if not (options.sim.is_file() and os.access(options.sim, os.X_OK)):
-        parser.error(f"'{options.sim}' is not a program; name the simulator, which `cargo broker --bin sim` builds")
+        parser.error(f"'{options.sim}' is not a program; name the simulator, which `cargo programs` builds")
     if options.keep:
         try:
             options.keep.mkdir(parents=True, exist_ok=True)
