@@ -144,7 +144,8 @@ has_news = true; why });
 
     fn tell_all(&self, message: impl Fn() -> Control) {
         for sender in &self.senders {
-            if sender.try_send(message()).is_err() {
+            // During a stop, some cores have ended already.
+            if sender.try_send(message()).is_err_and(|full| !full.closed) {
                 tracing::error!("a core does not take control messages");
             }
         }
@@ -180,8 +181,13 @@ has_news = true; why });
             }
             let now = Instant::now();
             match cut_at {
-                None if now >= deadline || signals.received() > 1 => {
-                    tracing::error!("the wait for unfinished work is over; it is cut");
+                None if !running.is_empty() && (now >= deadline || signals.received() > 1) => {
+                    let cause = if now >= deadline {
+                        "shutdown-deadline-ms has passed"
+                    } else {
+                        "a second stop signal has arrived"
+                    };
+                    tracing::error!("{cause}, so unfinished work is aborted");
                     self.tell_all(|| Control::Cut);
                     cut_at = Some(now);
                 }

@@ -1,4 +1,4 @@
-//! A leader stops while its followers, behind narrow links, lack an acknowledged record.
+//! Stops of a broker: while its followers, behind narrow links, lack an acknowledged record, and after a second signal.
 
 use std::time::Duration;
 
@@ -65,4 +65,21 @@ async fn a_stop_that_leaves_a_record_behind_names_it_and_fails() {
     assert_eq!(status, Some(1), "{log}");
     assert!(log.contains("acknowledged records 0 to 0"), "{log}");
     assert!(!log.contains("stopped in order"), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_second_signal_blames_no_core_that_has_ended() {
+    let Some(mut brokers) = prepare(2, |_| {}) else {
+        return;
+    };
+    brokers.start_node(1);
+    brokers.start_node(0);
+    // The broker lingers for this client, so that the second signal arrives before its core ends.
+    let _client = client(&brokers, 0).await;
+    let node = brokers.cluster.node_mut(0);
+    node.signal(libc::SIGTERM).expect("it runs");
+    brokers.wait_log(0, "stop signal");
+    brokers.stop(0);
+    let log = brokers.log(0);
+    assert!(!log.contains("does not take control messages"), "{log}");
 }

@@ -260,6 +260,7 @@ async fn a_second_signal_forces_the_stop_and_logs_what_was_abandoned() {
         log.contains("1 forwarded requests without an answer"),
         "{log}"
     );
+    assert!(log.contains("a second stop signal"), "{log}");
     assert!(!log.contains("panicked"), "{log}");
     // The client learned of the stop, from an answer or from the end of its connection.
     match within(PATIENCE, "an answer or the end", stream.answers.next()).await {
