@@ -179,6 +179,8 @@ pub struct Meter {
     measure_from_ns: u64,
     end_ns: u64,
     latency: Latency,
+    /// Of the batches that were due in the warm-up, and answered after it.
+    backlog_latency: Latency,
     records: u64,
     bytes: u64,
     series: Vec<SeriesPoint>,
@@ -200,6 +202,7 @@ impl Meter {
             measure_from_ns,
             end_ns,
             latency: Latency::new(),
+            backlog_latency: Latency::new(),
             records: 0,
             bytes: 0,
             series: Vec::new(),
@@ -220,6 +223,9 @@ impl Meter {
         }
         if now_ns < self.measure_from_ns {
             return;
+        }
+        if due_ns < self.measure_from_ns {
+            self.backlog_latency.record(latency_ns);
         }
         let in_time = now_ns < self.end_ns;
         if in_time {
@@ -270,6 +276,7 @@ impl Meter {
     /// Merges in another load thread's meter of the same period.
     pub(crate) fn absorb(&mut self, other: &Self) {
         self.latency.absorb(&other.latency);
+        self.backlog_latency.absorb(&other.backlog_latency);
         self.end_ns = self.end_ns.max(other.end_ns);
         self.records += other.records;
         self.bytes += other.bytes;
@@ -303,9 +310,14 @@ impl Meter {
         }
     }
 
-    /// Latencies of the batches due in the measured time.
+    /// Latencies of the batches due in the measured time. If an overloaded run got to none of them, those of the
+    /// batches that it answered instead, which were due in the warm-up.
     pub fn latency(&self) -> &Latency {
-        &self.latency
+        if self.latency.count() == 0 {
+            &self.backlog_latency
+        } else {
+            &self.latency
+        }
     }
 
     /// Records acknowledged in the measured time.
@@ -392,6 +404,15 @@ mod tests {
         // The third and fourth batches were due in the measured time, although the fourth was answered after it.
         assert_eq!(meter.latency().count(), 2);
         assert_eq!(meter.latency().at(1.0), 0.6);
+    }
+
+    #[test]
+    fn a_run_that_never_gets_past_the_backlog_of_its_warm_up_has_a_latency() {
+        let mut meter = Meter::new(1_000, 2_000);
+        meter.on_acked(900, 100, 1, 10);
+        meter.on_acked(1_800, 200, 1, 10);
+        assert_eq!(meter.latency().count(), 1);
+        assert_eq!(meter.latency().at(1.0), 1.6);
     }
 
     #[test]
