@@ -169,7 +169,7 @@ impl Bottleneck {
         let most = self.cores.iter().max_by(|a, b| of(a).total_cmp(&of(b)));
         most.map_or(String::new(), |it| {
             format!(
-                "core {} of {} ({:.0} %)",
+                "core {} of {} ({:.0} % of the time)",
                 it.core,
                 it.node_id,
                 100.0 * of(it)
@@ -214,7 +214,7 @@ impl fmt::Display for Bottleneck {
         writeln!(f, "limit         {}", self.verdict())?;
         write!(
             f,
-            "busiest       load generator ({:.0} %)",
+            "busiest       load generator ({:.0} % of the time)",
             100.0 * self.generator.busy
         )?;
         if !self.cores.is_empty() {
@@ -285,9 +285,9 @@ mod tests {
     #[test]
     fn the_busiest_cpu_is_the_limit_and_otherwise_a_disk_with_large_commits() {
         for (load, busy, commit_kib, verdict) in [
-            (0.9, 0.95, 512, "core 1 of n (95 %)"),
+            (0.9, 0.95, 512, "core 1 of n (95 % of the time)"),
             (0.99, 0.95, 512, "the load generator"),
-            (0.3, 0.5, 512, "the disk of core 0 of n (97 %)"),
+            (0.3, 0.5, 512, "the disk of core 0 of n (97 % of the time)"),
             (0.3, 0.5, 8, "the batches in flight"),
         ] {
             let found = Bottleneck::new(&result(None), generator(load), cores(busy, commit_kib));
@@ -332,7 +332,7 @@ mod tests {
             cores[1].cpu_wait = cpu_wait;
             Bottleneck::new(&result(Some(1000)), generator(0.3), cores).to_string()
         };
-        assert!(text(0.4).contains("core 1 of n (40 %) waited for its CPU"));
+        assert!(text(0.4).contains("core 1 of n (40 % of the time) waited for its CPU"));
         assert!(!text(0.02).contains("waited"));
     }
 

@@ -137,7 +137,7 @@ impl<R> Described<R> {
             out += &format!("p99           {tail}\n");
         }
         if let Some(bytes) = self.packet_bytes {
-            out += &format!("load          packets of {bytes} bytes\n");
+            out += &format!("client        packets of {bytes} bytes to the brokers\n");
         }
         for broker in &self.cluster {
             let packets = broker.packet_bytes.map_or(String::new(), |bytes| {

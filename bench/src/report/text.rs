@@ -119,7 +119,7 @@ fn write_brokers(out: &mut String, report: &RunReport) -> std::fmt::Result {
             .name("broker", 10, &b.node_id)
             .name("role", 8, &b.role)
             .number("CPU s", 8, 2, b.cpu_s)
-            .number("s/M records", 11, 3, b.cpu_s_per_million_records)
+            .number("us/record", 11, 3, b.cpu_s_per_million_records)
             .number("s/GB", 9, 3, b.cpu_s_per_gb)
             .number("RSS MiB", 9, 1, b.max_rss_bytes as f64 / f64::from(1 << 20))
             .cell("commits", 10, b.fsyncs)
@@ -196,6 +196,12 @@ fn write_verify(out: &mut String, report: &RunReport) -> std::fmt::Result {
     let v = &report.verify;
     writeln!(out)?;
     writeln!(out, "verification  {}", v.summary())?;
+    if v.checked > report.result.records {
+        writeln!(
+            out,
+            "              these include records outside the measured time, such as the warm-up's"
+        )?;
+    }
     if let Some(copies) = &report.copies {
         writeln!(
             out,
