@@ -23,21 +23,27 @@ impl From<Described<RunReport>> for Trial {
     }
 }
 
-/// Doubles `in_flight` until a run reaches a limit, or gains too little.
+/// Doubles `in_flight` until a run reaches a limit, or two doublings in a row gain too little. Returns the last window
+/// that gained enough.
 pub(super) fn widen(
     mut in_flight: u32,
     mut run: impl FnMut(u32) -> Result<Trial, CommandError>,
 ) -> Result<u32, CommandError> {
-    let mut best = run(in_flight)?;
-    while !best.has_limit && in_flight < MOST_IN_FLIGHT {
-        let wider = run(2 * in_flight)?;
-        if wider.records_per_s <= LEAST_GAIN * best.records_per_s {
-            break;
+    let mut trial = run(in_flight)?;
+    let mut best_per_s = trial.records_per_s;
+    let mut tried = in_flight;
+    // One slow commit can hide the gain of a doubling, so the search looks one doubling further.
+    while !trial.has_limit && tried < MOST_IN_FLIGHT.min(4 * in_flight) {
+        tried *= 2;
+        trial = run(tried)?;
+        let rate = count(trial.records_per_s);
+        if trial.records_per_s > LEAST_GAIN * best_per_s {
+            in_flight = tried;
+            best_per_s = trial.records_per_s;
+            eprintln!("widened to --in-flight {tried}: {rate} records/s");
+        } else {
+            eprintln!("--in-flight {tried} gains too little over {in_flight}: {rate} records/s");
         }
-        in_flight *= 2;
-        best = wider;
-        let rate = count(best.records_per_s);
-        eprintln!("widened to --in-flight {in_flight}: {rate} records/s");
     }
     Ok(in_flight)
 }
@@ -63,7 +69,23 @@ mod tests {
     fn the_window_grows_while_it_is_the_limit() {
         assert_eq!(widened(64, true), (64, 1));
         assert_eq!(widened(500, true), (512, 4));
-        assert_eq!(widened(270, false), (256, 4));
+        assert_eq!(widened(270, false), (256, 5));
         assert_eq!(widened(u32::MAX, false).0, MOST_IN_FLIGHT);
+    }
+
+    #[test]
+    fn one_doubling_without_gain_does_not_end_the_search() {
+        let run = |in_flight: u32| {
+            Ok(Trial {
+                records_per_s: match in_flight {
+                    64 => 100.0,
+                    128 => 105.0,
+                    256 => 130.0,
+                    _ => 170.0,
+                },
+                has_limit: in_flight >= 512,
+            })
+        };
+        assert_eq!(widen(64, run).unwrap(), 512);
     }
 }
