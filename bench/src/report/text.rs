@@ -78,7 +78,7 @@ fn write_report(out: &mut String, report: &RunReport) -> std::fmt::Result {
         if !r.schedule_kept {
             writeln!(
                 out,
-                "SCHEDULE      this tool sent {} batches over 1 ms late by itself (at most {}); \
+                "SCHEDULE      this tool sent {} of its batches over 1 ms late by itself (at most {}); \
                  latencies include that",
                 r.self_late,
                 micros(r.self_late_max_us)

@@ -271,8 +271,9 @@ impl Sweep {
                 load.output.work_dir(1)?.sync().map_err(failed)?;
                 let run = measure(&load, &self.launch)?;
                 eprintln!(
-                    "round {round}, {}: {} records/s",
+                    "round {round}, {}, {} offered: {} records/s",
                     config.flags(),
+                    config.offered_per_s.map_or("all".into(), count),
                     count(run.report.result.records_per_s)
                 );
                 runs.push(run);
