@@ -92,24 +92,26 @@ impl Broker {
     /// A directory that is gone ends its cores' logs, as a failed flush does: nothing is acknowledged that no
     /// start would find.
     fn watch_data_dir(&mut self, now: Instant) {
-        let mut has_news = false;
+        let mut has_new_loss = false;
         for dir in &mut self.data_dirs {
             let Some(cause) = dir.watch.poll(now) else {
                 continue;
             };
             let why = dir.lost.get_or_insert_with(|| {
-let why = format!("the data directory is gone: {cause}");
+                let why = format!("the data directory is gone: {cause}");
                 tracing::error!(
-                    "{why}; writes to it are refused until a restart. Put the directory back under its name, or \
-                     restore a backup there, and restart the broker"
+                    "{why}; writes to it are refused until a restart. Put the directory back under its name, \
+                     or restore a backup there, and restart the broker"
                 );
-has_news = true; why });
+                has_new_loss = true;
+                why
+            });
             for core in &dir.cores {
                 // A core whose inbox is full is told at the next look.
                 let _ = self.senders[*core].try_send(Control::EndLog(why.clone()));
             }
         }
-        if has_news {
+        if has_new_loss {
             let lost: Vec<_> = self
                 .data_dirs
                 .iter()

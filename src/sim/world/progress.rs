@@ -59,13 +59,16 @@ impl World {
             .iter()
             .filter(|node| !self.held[**node] && !self.env.plan.legacy_nodes[**node]);
         asked.find_map(|node| {
-let answer = offsets_on(*node);
-let is_compared = answer.as_ref().is_some_and(|replica| {
-let known_end = replica.settled().max(replica.base).max(leader.base);
-replica.generation == leader.generation && !replica.is_damaged && known_end >= leader.tail
-});
-(!is_compared).then(|| format!("{key:?} of n{node} cannot be verified: {answer:?}, and its leader has {leader:?}"))
-})
+            let answer = offsets_on(*node);
+            let is_compared = answer.as_ref().is_some_and(|replica| {
+                let known_end = replica.settled().max(replica.base).max(leader.base);
+                replica.generation == leader.generation
+                    && !replica.is_damaged
+                    && known_end >= leader.tail
+            });
+            let both = || format!("{answer:?}, and its leader has {leader:?}");
+            (!is_compared).then(|| format!("{key:?} of n{node} cannot be verified: {}", both()))
+        })
     }
 
     /// With a catalog file the leader must be among the majority, since only an operator replaces it.
