@@ -4,7 +4,7 @@
     bench/figures.py target/release/felix-bench DIR [SECTION...]
 
 DIR lies on the disk that is to be measured, and needs 10 GB. The report of each run stays there and is used again, so
-an interrupted call goes on where it stopped; empty DIR to measure again. A call takes about 25 minutes of an idle
+an interrupted call goes on where it stopped; empty DIR to measure again. A call takes about 30 minutes of an idle
 machine, and needs what `felix-bench peers`, `failover` and `--mtu` need.
 """
 
@@ -145,7 +145,7 @@ def sustained(runs: Runs) -> str:
         full = sustained_run(runs, shape, None)
         part = sustained_run(runs, shape, PART_LOAD * full["records_per_s"])
         payload_bytes = short_run(runs, shape, SHARDS)["workload"]["payload_bytes"]
-        rates = [count(full["records_per_s"]), count(full["records_per_s"] * payload_bytes / 1e6)]
+        rates = [count(full["records_per_s"]), f"{full['records_per_s'] * payload_bytes / 1e6:,.1f}"]
         written = f"{part['device_bytes_per_payload_byte']:.2f}"
         rows.append([shape.name, *rates, latencies(light_run(runs, shape)), latencies(part), written])
     loads = [f"p50 / p99 at {LIGHT_PUBLISHES} publishes/s", f"at {PART_LOAD} of the full rate"]
