@@ -155,9 +155,17 @@ impl Bottleneck {
         self.limit == Limit::LoadGenerator
     }
 
-    /// Whether something other than the load's own window was found to be the limit.
-    pub(crate) fn is_saturated(&self) -> bool {
-        !matches!(self.limit, Limit::InFlight | Limit::None | Limit::Unknown)
+    /// Whether more batches in flight may raise the rate. That includes a busy core, which does more in larger batches.
+    pub(crate) fn may_yield_to_more_in_flight(&self) -> bool {
+        match self.limit {
+            Limit::Core | Limit::InFlight | Limit::None | Limit::Unknown => true,
+            Limit::Disk | Limit::Network | Limit::LoadGenerator | Limit::Errors => false,
+        }
+    }
+
+    /// Whether the verdict tells the user to raise `--in-flight`.
+    pub(crate) fn advises_more_in_flight(&self) -> bool {
+        self.limit == Limit::InFlight || (self.limit == Limit::None && self.rate_served.is_none())
     }
 
     /// Whether an open loop fell short of its rate.
@@ -296,6 +304,17 @@ mod tests {
         }
         let blind = Bottleneck::new(&result(None), generator(0.5), Vec::new());
         assert_eq!(blind.limit, Limit::Unknown);
+    }
+
+    #[test]
+    fn a_busy_core_may_do_more_with_more_in_flight_but_not_a_busy_disk_or_load() {
+        let may_yield = |load, busy, commit_kib| {
+            Bottleneck::new(&result(None), generator(load), cores(busy, commit_kib))
+                .may_yield_to_more_in_flight()
+        };
+        assert!(may_yield(0.3, 0.86, 8));
+        assert!(!may_yield(0.3, 0.5, 512));
+        assert!(!may_yield(0.9, 0.5, 8));
     }
 
     #[test]

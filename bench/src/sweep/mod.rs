@@ -372,13 +372,16 @@ pub(crate) fn run_sweep(args: &SweepArgs, out: &mut dyn Write) -> Result<Exit, C
     }
     let plan = Placement::new(&sweep.load, &sweep.launch, &usable_cpus()).plan;
     let host = describe_host(args.output.work_dir(1)?.path(), &plan);
-    let saturated = sweep.measure(sweep.cores.iter().flat_map(|&cores| {
+    let mut saturated = sweep.measure(sweep.cores.iter().flat_map(|&cores| {
         args.queue_depths.iter().map(move |&queue_depth| Config {
             cores,
             queue_depth,
             offered_per_s: None,
         })
     }))?;
+    if args.may_widen {
+        saturated.iter_mut().for_each(Point::note_widened);
+    }
     let peaks: Vec<&Point> = saturated
         .chunks(args.queue_depths.len())
         .filter_map(advice::fastest)

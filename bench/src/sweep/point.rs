@@ -49,6 +49,9 @@ pub(crate) struct Point {
     /// What limited the last of the runs that agree with most on those two.
     #[serde(default)]
     pub limit: String,
+    /// Whether `limit` tells the user to raise `--in-flight`.
+    #[serde(skip)]
+    advises_more_in_flight: bool,
     /// What the lagging readers received, if there were any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub read_mb_per_s: Option<f64>,
@@ -86,8 +89,16 @@ impl Point {
             load_is_limit,
             overloaded,
             limit: bottleneck.map(|it| it.verdict()).unwrap_or_default(),
+            advises_more_in_flight: bottleneck.is_some_and(Bottleneck::advises_more_in_flight),
             read_mb_per_s: runs[0].replay.map(|_| Spread::of(replays).median),
             load_shares_cpu: load.iter().any(|cpu| brokers.contains(cpu)),
+        }
+    }
+
+    /// Withdraws the advice to raise `--in-flight`, which the sweep has already tried.
+    pub(super) fn note_widened(&mut self) {
+        if self.advises_more_in_flight {
+            self.limit = "none was saturated, and more batches in flight gained little".into();
         }
     }
 

@@ -228,7 +228,10 @@ impl Search<'_> {
                 })?;
                 self.cluster.set_in_flight(in_flight);
             }
-            let saturated = self.measure(None)?;
+            let mut saturated = self.measure(None)?;
+            if args.may_widen {
+                saturated.note_widened();
+            }
             rates = args.loads_of(&saturated);
             self.found.report.saturated = Some(saturated);
             if rates.contains(&0.0) {

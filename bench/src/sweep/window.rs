@@ -11,6 +11,7 @@ const MOST_IN_FLIGHT: u32 = 4096;
 /// What a closed loop has shown.
 pub(super) struct Trial {
     records_per_s: f64,
+    /// The run reached a limit that no wider window lifts.
     has_limit: bool,
 }
 
@@ -18,13 +19,15 @@ impl From<Described<RunReport>> for Trial {
     fn from(run: Described<RunReport>) -> Self {
         Self {
             records_per_s: run.report.result.records_per_s,
-            has_limit: run.bottleneck.is_some_and(|it| it.is_saturated()),
+            has_limit: run
+                .bottleneck
+                .is_some_and(|found| !found.may_yield_to_more_in_flight()),
         }
     }
 }
 
-/// Doubles `in_flight` until a run reaches a limit, or two doublings in a row gain too little. Returns the last window
-/// that gained enough.
+/// Doubles `in_flight` until a run reaches a limit that no window lifts, or two doublings in a row gain too little.
+/// Returns the last window that gained enough.
 pub(super) fn widen(
     mut in_flight: u32,
     mut run: impl FnMut(u32) -> Result<Trial, CommandError>,

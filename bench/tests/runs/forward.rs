@@ -261,6 +261,8 @@ fn a_sweep_recommends_what_it_measured_unless_the_load_held_that_back() {
         "{report}"
     );
     let row = &report["saturated"][0];
+    let limit = row["limit"].as_str().unwrap();
+    assert!(!limit.contains("raise --in-flight"), "{limit}");
     let is_understated = row["load_shares_cpu"] == true || row["load_is_limit"] == true;
     let (recommended, caveat) = if is_understated {
         ("", "understated")
