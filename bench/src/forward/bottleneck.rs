@@ -318,6 +318,22 @@ mod tests {
     }
 
     #[test]
+    fn advice_to_raise_the_batches_in_flight_is_known_as_such() {
+        for (offered, busy, cpu_wait, advises) in [
+            (None, 0.5, 0.0, true),
+            (None, 0.5, 0.4, true),
+            (None, 0.95, 0.0, false),
+            (Some(1000), 0.5, 0.4, false),
+        ] {
+            let mut cores = cores(busy, 8);
+            cores[1].cpu_wait = cpu_wait;
+            let found = Bottleneck::new(&result(offered), generator(0.3), cores);
+            assert_eq!(found.advises_more_in_flight(), advises, "{found}");
+            assert_eq!(found.verdict().contains("raise --in-flight"), advises);
+        }
+    }
+
+    #[test]
     fn a_congested_link_is_the_limit_unless_a_core_is_full() {
         let found = |busy| {
             let mut cores = cores(busy, 8);

@@ -182,3 +182,23 @@ impl Point {
         point
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_widened_row_loses_the_advice_to_widen_and_keeps_any_other_limit() {
+        let widened = |limit: &str, advises_more_in_flight| {
+            let mut point = Point {
+                limit: limit.into(),
+                advises_more_in_flight,
+                ..Point::default()
+            };
+            point.note_widened();
+            point.limit
+        };
+        assert!(!widened("raise --in-flight", true).contains("raise"));
+        assert_eq!(widened("core 0", false), "core 0");
+    }
+}
