@@ -26,6 +26,8 @@ CACHE = "cache/t1/default/primary"
 SHARDS, STREAMS = 256, 128
 CLAIM_S = 5
 LEEWAY_S = 60
+# How long an idle worker waits for a shard before it checks again.
+IDLE_WAIT_S = 10
 
 
 def numbers(first, last):
@@ -199,15 +201,24 @@ def idle_workers(c):
         counts = re.findall(rb"^felix_group_requests_total\S* (\d+)", admin(c.facts["nodes"][0], "/metrics"), re.MULTILINE)
         return sum(map(int, counts))
 
+    # Soon after the second trim, the shards append a copy of the first publisher's state, which wakes the worker.
+    fill(c, 2000, WIDE)
     fill(c, 1, WIDE)
+    end = total(c, "end", WIDE)
     before = requests()
+    began = time.monotonic()
     worker = c.start(f"exec felix-uring consume {WIDE} --group g --follow", bufsize=0)
     assert worker.stdout.readline() == b"1\n"
     time.sleep(4)
     c.run(f"echo 2 | felix-uring publish {WIDE}")
     assert worker.stdout.readline() == b"2\n"
-    # Each shard is described, perhaps polled, and then waited for.
-    assert requests() - before < 5 * SHARDS
+    made = requests() - before
+    expired_waits = SHARDS * int((time.monotonic() - began) / IDLE_WAIT_S)
+    appended = total(c, "end", WIDE) - end
+    # The worker checks each shard at its start, and again only after an append or an expired wait. A check is a describe,
+    # perhaps a poll, and a wait. The two records take a few more requests.
+    checks = SHARDS + appended + expired_waits
+    assert made <= 3 * checks + 20, (made, appended, expired_waits)
     stop(worker)
 
 
