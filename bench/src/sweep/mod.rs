@@ -360,15 +360,18 @@ pub(crate) fn run_sweep(args: &SweepArgs, out: &mut dyn Write) -> Result<Exit, C
         return running::run(args, out);
     }
     let mut sweep = Sweep::new(args)?;
+    let mut is_wide_enough = false;
     if args.may_widen {
         // The load is set up for the most cores, which need the widest window.
-        sweep.load.in_flight = window::widen(args.in_flight, |in_flight| {
+        let window = window::widen(args.in_flight, |in_flight| {
             let load = ForwardArgs {
                 in_flight,
                 ..sweep.load.clone()
             };
             measure(&load, &sweep.launch).map(Into::into)
         })?;
+        sweep.load.in_flight = window.in_flight;
+        is_wide_enough = window.is_wide_enough;
     }
     let plan = Placement::new(&sweep.load, &sweep.launch, &usable_cpus()).plan;
     let host = describe_host(args.output.work_dir(1)?.path(), &plan);
@@ -379,7 +382,7 @@ pub(crate) fn run_sweep(args: &SweepArgs, out: &mut dyn Write) -> Result<Exit, C
             offered_per_s: None,
         })
     }))?;
-    if args.may_widen {
+    if is_wide_enough {
         saturated.iter_mut().for_each(Point::note_widened);
     }
     let peaks: Vec<&Point> = saturated

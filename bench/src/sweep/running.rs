@@ -221,15 +221,17 @@ impl Search<'_> {
         let args = self.args;
         let mut rates = args.rates.clone();
         if rates.is_empty() {
+            let mut is_wide_enough = false;
             if args.may_widen {
-                let in_flight = window::widen(args.in_flight, |in_flight| {
+                let window = window::widen(args.in_flight, |in_flight| {
                     self.cluster.set_in_flight(in_flight);
                     self.run_once(None).map(Into::into)
                 })?;
-                self.cluster.set_in_flight(in_flight);
+                self.cluster.set_in_flight(window.in_flight);
+                is_wide_enough = window.is_wide_enough;
             }
             let mut saturated = self.measure(None)?;
-            if args.may_widen {
+            if is_wide_enough {
                 saturated.note_widened();
             }
             rates = args.loads_of(&saturated);

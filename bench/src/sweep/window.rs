@@ -26,12 +26,19 @@ impl From<Described<RunReport>> for Trial {
     }
 }
 
+/// The result of [`widen`].
+pub(super) struct Window {
+    /// The last number of batches in flight that gained enough.
+    pub in_flight: u32,
+    /// A wider window was tried, and gained too little. False if the search ended at `in_flight` for another reason.
+    pub is_wide_enough: bool,
+}
+
 /// Doubles `in_flight` until a run reaches a limit that no window lifts, or two doublings in a row gain too little.
-/// Returns the last window that gained enough.
 pub(super) fn widen(
     mut in_flight: u32,
     mut run: impl FnMut(u32) -> Result<Trial, CommandError>,
-) -> Result<u32, CommandError> {
+) -> Result<Window, CommandError> {
     let mut trial = run(in_flight)?;
     let mut best_per_s = trial.records_per_s;
     let mut tried = in_flight;
@@ -48,7 +55,10 @@ pub(super) fn widen(
             eprintln!("--in-flight {tried} gains too little over {in_flight}: {rate} records/s");
         }
     }
-    Ok(in_flight)
+    Ok(Window {
+        in_flight,
+        is_wide_enough: tried > in_flight,
+    })
 }
 
 #[cfg(test)]
@@ -56,7 +66,7 @@ mod tests {
     use super::*;
 
     /// The window for a cluster whose rate grows with it up to `enough`, and which then does or does not show a limit.
-    fn widened(enough: u32, shows_limit: bool) -> (u32, usize) {
+    fn widened(enough: u32, shows_limit: bool) -> (Window, usize) {
         let mut runs = 0;
         let run = |in_flight: u32| {
             runs += 1;
@@ -70,10 +80,23 @@ mod tests {
 
     #[test]
     fn the_window_grows_while_it_is_the_limit() {
-        assert_eq!(widened(64, true), (64, 1));
-        assert_eq!(widened(500, true), (512, 4));
-        assert_eq!(widened(270, false), (256, 5));
-        assert_eq!(widened(u32::MAX, false).0, MOST_IN_FLIGHT);
+        let found = |enough, shows_limit| {
+            let (window, runs) = widened(enough, shows_limit);
+            (window.in_flight, runs)
+        };
+        assert_eq!(found(64, true), (64, 1));
+        assert_eq!(found(500, true), (512, 4));
+        assert_eq!(found(270, false), (256, 5));
+        assert_eq!(found(u32::MAX, false).0, MOST_IN_FLIGHT);
+    }
+
+    #[test]
+    fn a_window_is_wide_enough_only_if_a_wider_one_was_tried() {
+        let is_wide_enough = |enough, shows_limit| widened(enough, shows_limit).0.is_wide_enough;
+        assert!(is_wide_enough(270, false));
+        assert!(!is_wide_enough(64, true), "a limit in the first run");
+        assert!(!is_wide_enough(500, true), "a limit after a gain");
+        assert!(!is_wide_enough(u32::MAX, false), "the widest still gained");
     }
 
     #[test]
@@ -89,6 +112,6 @@ mod tests {
                 has_limit: in_flight >= 512,
             })
         };
-        assert_eq!(widen(64, run).unwrap(), 512);
+        assert_eq!(widen(64, run).unwrap().in_flight, 512);
     }
 }

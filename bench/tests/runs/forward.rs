@@ -5,7 +5,10 @@ use std::process::Command;
 
 use serde_json::{json, Value};
 
-use crate::{bench, check_form, command_to_json, eventually, run_to_json, text, SERVE_FLAGS};
+use crate::{
+    bench, check_form, command_to_json, command_to_json_and_text, eventually, run_to_json, text,
+    SERVE_FLAGS,
+};
 
 #[test]
 fn a_forwarded_run_is_verified_and_reported() {
@@ -250,8 +253,8 @@ fn a_scene_with_retention_is_verified_as_it_goes_and_drawn() {
 
 #[test]
 fn a_sweep_recommends_what_it_measured_unless_the_load_held_that_back() {
-    let report =
-        command_to_json("sweep --cores 1 --queue-depths 64 --rates 200 --rounds 1 --warmup 0 --forwarded --replicas 2 --readers 9");
+    let (report, printed) =
+        command_to_json_and_text("sweep --cores 1 --queue-depths 64 --rates 200 --rounds 1 --warmup 0 --forwarded --replicas 2 --readers 9");
     assert!(report["shape"]
         .as_str()
         .unwrap()
@@ -262,7 +265,13 @@ fn a_sweep_recommends_what_it_measured_unless_the_load_held_that_back() {
     );
     let row = &report["saturated"][0];
     let limit = row["limit"].as_str().unwrap();
-    assert!(!limit.contains("raise --in-flight"), "{limit}");
+    let has_tried_wider = printed.rfind("gains too little") > printed.rfind("widened to");
+    let untrue = if has_tried_wider {
+        "raise --in-flight"
+    } else {
+        "gained little"
+    };
+    assert!(!limit.contains(untrue), "{printed}");
     let is_understated = row["load_shares_cpu"] == true || row["load_is_limit"] == true;
     let (recommended, caveat) = if is_understated {
         ("", "understated")

@@ -76,6 +76,11 @@ fn run_to_json(dir: &Path, more: &str) -> Value {
 
 /// The report of a run that must succeed. Flags after "--" are for the brokers.
 fn command_to_json(line: &str) -> Value {
+    command_to_json_and_text(line).0
+}
+
+/// [`command_to_json`], with all that the run has printed.
+fn command_to_json_and_text(line: &str) -> (Value, String) {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let json = dir.path().join("run.json");
     let (line, serve) = line.split_once(" -- ").unwrap_or((line, ""));
@@ -90,7 +95,8 @@ fn command_to_json(line: &str) -> Value {
     }
     let output = bench(&args);
     assert!(output.status.success(), "{args:?}: {}", text(&output));
-    serde_json::from_str(&std::fs::read_to_string(&json).unwrap()).unwrap()
+    let report = serde_json::from_str(&std::fs::read_to_string(&json).unwrap()).unwrap();
+    (report, text(&output))
 }
 
 /// Checks that every field that scripts rely on exists and has the right type.
