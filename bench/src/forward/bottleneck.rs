@@ -64,6 +64,11 @@ pub(crate) struct CoreLoad {
 }
 
 impl CoreLoad {
+    /// Whether other threads left the core so little of its CPU that it was hardly ever idle.
+    fn is_starved(&self) -> bool {
+        self.cpu_wait >= NOTABLE_CPU_WAIT && self.busy + self.cpu_wait >= SATURATED
+    }
+
     /// `disk_busy`, or 0 if the disk could take more in larger commits.
     fn disk_load(&self) -> f64 {
         if self.commit_bytes >= LARGE_COMMIT_BYTES {
@@ -105,10 +110,17 @@ fn highest(cores: &[CoreLoad], share: fn(&CoreLoad) -> f64) -> f64 {
     cores.iter().map(share).fold(0.0, f64::max)
 }
 
+/// Whether a link between brokers, or from the load to them, was congested.
+fn is_congested(generator: GeneratorLoad, cores: &[CoreLoad]) -> bool {
+    highest(cores, |core| core.congested).max(generator.congested) >= CONGESTED
+}
+
 impl Bottleneck {
     pub(crate) fn new(result: &RunResult, generator: GeneratorLoad, cores: Vec<CoreLoad>) -> Self {
         let core = highest(&cores, |core| core.busy);
-        let congested = highest(&cores, |core| core.congested).max(generator.congested);
+        let is_congested = is_congested(generator, &cores);
+        // A full or starved core delays and drops packets too, so the brokers must have said that they had none.
+        let may_blame_network = !cores.is_empty() && !cores.iter().any(CoreLoad::is_starved);
         let is_many = |records: u64| records * TOLERATED_ONE_IN > result.records;
         let has_errors = is_many(result.failed + result.unknown + result.retried);
         let rate_served = result.offered_per_s.map(|offered| {
@@ -126,12 +138,11 @@ impl Bottleneck {
             Limit::Core
         } else if highest(&cores, CoreLoad::disk_load) >= SATURATED {
             Limit::Disk
-        } else if congested >= CONGESTED && !cores.is_empty() {
-            // A full core delays and drops packets too, so the brokers must have said that none was full.
+        } else if is_congested && may_blame_network {
             Limit::Network
         } else if has_errors || result.connections_lost > 0 {
             Limit::Errors
-        } else if cores.is_empty() {
+        } else if cores.is_empty() || is_congested {
             Limit::Unknown
         } else if result.unsent > 0 {
             Limit::InFlight
@@ -205,6 +216,9 @@ impl Bottleneck {
             Limit::InFlight => "the batches in flight; raise --in-flight or --connections",
             Limit::None if self.rate_served.is_some() => "none reached: the rate was served",
             Limit::None => "the shared CPUs, or the batches in flight; raise --in-flight to tell which",
+            Limit::Unknown if !self.cores.is_empty() && is_congested(self.generator, &self.cores) => {
+                "probably the shared CPUs, which delay packets as a full network does; give each core a CPU of its own"
+            }
             Limit::Unknown if self.generator.congested >= CONGESTED => {
                 "the network to the brokers, or a core that is too busy to take its packets; --admin tells which"
             }
@@ -342,6 +356,28 @@ mod tests {
         };
         assert!(found(0.5).verdict().starts_with("the network"));
         assert_eq!(found(0.95).limit, Limit::Core);
+    }
+
+    #[test]
+    fn no_link_is_blamed_for_packets_that_waited_for_a_starved_core() {
+        for (between_brokers, from_load) in [(0.8, 0.0), (0.0, 0.8)] {
+            let found = |busy, cpu_wait| {
+                let mut cores = cores(busy, 8);
+                cores[0].congested = between_brokers;
+                cores[1].cpu_wait = cpu_wait;
+                let generator = GeneratorLoad {
+                    busy: 0.3,
+                    congested: from_load,
+                };
+                Bottleneck::new(&result(None), generator, cores)
+            };
+            let starved = found(0.74, 0.67);
+            assert_eq!(starved.limit, Limit::Unknown);
+            assert!(starved.verdict().contains("shared CPUs"), "{starved}");
+            assert!(starved.may_yield_to_more_in_flight());
+            assert_eq!(found(0.2, 0.2).limit, Limit::Network);
+            assert_eq!(found(0.82, 0.05).limit, Limit::Network);
+        }
     }
 
     #[test]
