@@ -179,6 +179,11 @@ impl Bottleneck {
         self.limit == Limit::InFlight || (self.limit == Limit::None && self.rate_served.is_none())
     }
 
+    /// Whether an open loop kept up with its rate.
+    pub(crate) fn is_served(&self) -> bool {
+        self.rate_served == Some(true)
+    }
+
     /// Whether an open loop fell short of its rate.
     pub(crate) fn is_overloaded(&self) -> bool {
         self.rate_served == Some(false)

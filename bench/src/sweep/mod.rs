@@ -196,6 +196,8 @@ struct Sweep {
     load: ForwardArgs,
     launch: Launch,
     rounds: u32,
+    /// More batches in flight were tried, and gained too little.
+    is_wide_enough: bool,
 }
 
 impl Sweep {
@@ -236,6 +238,7 @@ impl Sweep {
                 ..Launch::default()
             },
             rounds: args.rounds,
+            is_wide_enough: false,
         })
     }
 
@@ -279,10 +282,14 @@ impl Sweep {
                 runs.push(run);
             }
         }
-        Ok(runs
+        let mut points: Vec<_> = runs
             .iter()
             .map(|(config, runs)| Point::new(*config, runs))
-            .collect())
+            .collect();
+        if self.is_wide_enough {
+            points.iter_mut().for_each(Point::note_widened);
+        }
+        Ok(points)
     }
 
     /// The curve of each number of cores: at the recommended depth for the recommended cores, else at the fastest.
@@ -360,7 +367,6 @@ pub(crate) fn run_sweep(args: &SweepArgs, out: &mut dyn Write) -> Result<Exit, C
         return running::run(args, out);
     }
     let mut sweep = Sweep::new(args)?;
-    let mut is_wide_enough = false;
     if args.may_widen {
         // The load is set up for the most cores, which need the widest window.
         let window = window::widen(args.in_flight, |in_flight| {
@@ -371,20 +377,17 @@ pub(crate) fn run_sweep(args: &SweepArgs, out: &mut dyn Write) -> Result<Exit, C
             measure(&load, &sweep.launch).map(Into::into)
         })?;
         sweep.load.in_flight = window.in_flight;
-        is_wide_enough = window.is_wide_enough;
+        sweep.is_wide_enough = window.is_wide_enough;
     }
     let plan = Placement::new(&sweep.load, &sweep.launch, &usable_cpus()).plan;
     let host = describe_host(args.output.work_dir(1)?.path(), &plan);
-    let mut saturated = sweep.measure(sweep.cores.iter().flat_map(|&cores| {
+    let saturated = sweep.measure(sweep.cores.iter().flat_map(|&cores| {
         args.queue_depths.iter().map(move |&queue_depth| Config {
             cores,
             queue_depth,
             offered_per_s: None,
         })
     }))?;
-    if is_wide_enough {
-        saturated.iter_mut().for_each(Point::note_widened);
-    }
     let peaks: Vec<&Point> = saturated
         .chunks(args.queue_depths.len())
         .filter_map(advice::fastest)

@@ -98,7 +98,8 @@ impl Point {
     /// Withdraws the advice to raise `--in-flight`, which the sweep has already tried.
     pub(super) fn note_widened(&mut self) {
         if self.advises_more_in_flight {
-            self.limit = "none was saturated, and more batches in flight gained little".into();
+            self.limit =
+                "no single core, disk or link, and more batches in flight gained little".into();
         }
     }
 

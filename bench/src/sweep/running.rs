@@ -167,6 +167,8 @@ impl RateReport {
 struct Search<'a> {
     args: &'a SweepArgs,
     cluster: Running,
+    /// More batches in flight were tried, and gained too little.
+    is_wide_enough: bool,
     found: Described<RateReport>,
 }
 
@@ -203,7 +205,11 @@ impl Search<'_> {
             queue_depth: depth.unwrap_or(0) as u32,
             offered_per_s: rate,
         };
-        Ok(Point::new(config, &runs))
+        let mut point = Point::new(config, &runs);
+        if self.is_wide_enough {
+            point.note_widened();
+        }
+        Ok(point)
     }
 
     fn absorb(&mut self, run: &Described<RunReport>) {
@@ -220,20 +226,18 @@ impl Search<'_> {
     fn run(&mut self) -> Result<(), CommandError> {
         let args = self.args;
         let mut rates = args.rates.clone();
+        if args.may_widen {
+            // Whoever names the rates does not want the cluster saturated.
+            let highest = rates.iter().copied().reduce(f64::max);
+            let window = window::widen(args.in_flight, |in_flight| {
+                self.cluster.set_in_flight(in_flight);
+                self.run_once(highest).map(Into::into)
+            })?;
+            self.cluster.set_in_flight(window.in_flight);
+            self.is_wide_enough = window.is_wide_enough;
+        }
         if rates.is_empty() {
-            let mut is_wide_enough = false;
-            if args.may_widen {
-                let window = window::widen(args.in_flight, |in_flight| {
-                    self.cluster.set_in_flight(in_flight);
-                    self.run_once(None).map(Into::into)
-                })?;
-                self.cluster.set_in_flight(window.in_flight);
-                is_wide_enough = window.is_wide_enough;
-            }
-            let mut saturated = self.measure(None)?;
-            if is_wide_enough {
-                saturated.note_widened();
-            }
+            let saturated = self.measure(None)?;
             rates = args.loads_of(&saturated);
             self.found.report.saturated = Some(saturated);
             if rates.contains(&0.0) {
@@ -292,6 +296,7 @@ pub(super) fn run(args: &SweepArgs, out: &mut dyn Write) -> Result<Exit, Command
     let mut search = Search {
         args,
         cluster: connect(args)?,
+        is_wide_enough: false,
         found: Described::new(report, Vec::new()),
     };
     let ended = search.run();

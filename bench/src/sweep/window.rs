@@ -2,26 +2,47 @@
 
 use felix_uring_cli::CommandError;
 
+use crate::forward::Bottleneck;
 use crate::report::{count, Described, RunReport};
 
 /// A wider window is kept only if it raises the rate by this factor, since it also raises the latency.
 const LEAST_GAIN: f64 = 1.15;
 const MOST_IN_FLIGHT: u32 = 4096;
 
-/// What a closed loop has shown.
+/// What a run with one window has shown.
+#[derive(Default)]
 pub(super) struct Trial {
     records_per_s: f64,
-    /// The run reached a limit that no wider window lifts.
-    has_limit: bool,
+    /// The limit that the run reached, if no wider window lifts it.
+    limit: Option<String>,
+    /// The run offered a fixed rate, and that rate was served.
+    is_served: bool,
 }
 
 impl From<Described<RunReport>> for Trial {
     fn from(run: Described<RunReport>) -> Self {
+        let bottleneck = run.bottleneck.as_ref();
         Self {
             records_per_s: run.report.result.records_per_s,
-            has_limit: run
-                .bottleneck
-                .is_some_and(|found| !found.may_yield_to_more_in_flight()),
+            limit: bottleneck
+                .filter(|found| !found.may_yield_to_more_in_flight())
+                .map(Bottleneck::verdict),
+            is_served: bottleneck.is_some_and(Bottleneck::is_served),
+        }
+    }
+}
+
+impl Trial {
+    /// Why no window wider than this trial's `in_flight` is tried.
+    fn reason_to_stop(&self, in_flight: u32) -> Option<String> {
+        if self.is_served {
+            Some("the highest rate is served".into())
+        } else if let Some(limit) = &self.limit {
+            Some(format!("the limit is {limit}"))
+        } else if in_flight >= MOST_IN_FLIGHT {
+            Some("a sweep tries no more by itself".into())
+        } else {
+            None
         }
     }
 }
@@ -34,7 +55,8 @@ pub(super) struct Window {
     pub is_wide_enough: bool,
 }
 
-/// Doubles `in_flight` until a run reaches a limit that no window lifts, or two doublings in a row gain too little.
+/// Doubles `in_flight` until a run serves its rate or reaches a limit that no window lifts, or until two doublings in
+/// a row gain too little.
 pub(super) fn widen(
     mut in_flight: u32,
     mut run: impl FnMut(u32) -> Result<Trial, CommandError>,
@@ -42,12 +64,17 @@ pub(super) fn widen(
     let mut trial = run(in_flight)?;
     let mut best_per_s = trial.records_per_s;
     let mut tried = in_flight;
+    eprintln!("--in-flight {tried}: {} records/s", count(best_per_s));
     // One slow commit can hide the gain of a doubling, so the search looks one doubling further.
-    while !trial.has_limit && tried < MOST_IN_FLIGHT.min(4 * in_flight) {
+    while tried < 4 * in_flight {
+        if let Some(reason) = trial.reason_to_stop(tried) {
+            eprintln!("not widening beyond --in-flight {tried}: {reason}");
+            break;
+        }
         tried *= 2;
         trial = run(tried)?;
         let rate = count(trial.records_per_s);
-        if trial.records_per_s > LEAST_GAIN * best_per_s {
+        if trial.is_served || trial.records_per_s > LEAST_GAIN * best_per_s {
             in_flight = tried;
             best_per_s = trial.records_per_s;
             eprintln!("widened to --in-flight {tried}: {rate} records/s");
@@ -72,7 +99,8 @@ mod tests {
             runs += 1;
             Ok(Trial {
                 records_per_s: f64::from(in_flight.min(enough)),
-                has_limit: shows_limit && in_flight >= enough,
+                limit: (shows_limit && in_flight >= enough).then(|| "the disk".into()),
+                ..Trial::default()
             })
         };
         (widen(64, run).unwrap(), runs)
@@ -100,6 +128,20 @@ mod tests {
     }
 
     #[test]
+    fn the_first_window_that_serves_a_rate_is_kept_however_little_it_gains() {
+        let run = |in_flight: u32| {
+            assert!(in_flight <= 128, "the rate was served already");
+            let is_served = in_flight == 128;
+            Ok(Trial {
+                records_per_s: if is_served { 100.0 } else { 90.0 },
+                limit: None,
+                is_served,
+            })
+        };
+        assert_eq!(widen(64, run).unwrap().in_flight, 128);
+    }
+
+    #[test]
     fn one_doubling_without_gain_does_not_end_the_search() {
         let run = |in_flight: u32| {
             Ok(Trial {
@@ -109,7 +151,8 @@ mod tests {
                     256 => 130.0,
                     _ => 170.0,
                 },
-                has_limit: in_flight >= 512,
+                limit: (in_flight >= 512).then(|| "the disk".into()),
+                ..Trial::default()
             })
         };
         assert_eq!(widen(64, run).unwrap().in_flight, 512);

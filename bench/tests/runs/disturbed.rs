@@ -141,6 +141,11 @@ fn a_token_that_cannot_read_and_a_p99_that_is_not_held_are_reported_as_such() {
     let mut sweep = in_shell(&cluster, "sweep --rates 100 --rounds 1 --p99 1us", &json);
     let output = sweep.arg("--plot").arg(&svg).output().unwrap();
     assert_eq!(output.status.code(), Some(1), "{}", text(&output));
+    let printed = text(&output);
+    assert!(
+        printed.contains("--in-flight 64: "),
+        "the window is tried with --rates too: {printed}"
+    );
     let report = read(&json);
     assert!(report["answer"]
         .as_str()
