@@ -50,7 +50,7 @@ impl Running {
         if !args.direct && !launch.mixed {
             destination.targets = remote.forwarding_targets(args.connections.into());
             if matches!(remote.layout.mode(&destination.targets), "mixed" | "direct") {
-                eprintln!("felix-bench: warning: to forward every publish, name a second broker in --addr and allow two --connections");
+                eprintln!("felix-bench: warning: forwarding every publish takes at least two brokers in --addr and two --connections");
             }
         }
         destination.targets = connected(&destination.targets, args.connections.into()).to_vec();

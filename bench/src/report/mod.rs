@@ -17,8 +17,8 @@ pub(crate) use record::read_json;
 pub use record::{record_dir, write_json};
 pub(crate) use row::Row;
 pub(crate) use text::checked;
-pub(crate) use text::load_shape;
 pub use text::{count, micros, percentiles, render};
+pub(crate) use text::{load_shape, several};
 
 #[doc(hidden)]
 #[deprecated(since = "0.2.0", note = "renamed to `ReplicaCounts`")]

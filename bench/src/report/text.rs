@@ -32,7 +32,7 @@ pub(crate) fn load_shape(
     format!("{records}, {clients} with {in_flight} in flight")
 }
 
-fn several(count: impl Into<u64>, noun: &str) -> String {
+pub(crate) fn several(count: impl Into<u64>, noun: &str) -> String {
     match count.into() {
         1 => format!("1 {noun}"),
         count => format!("{count} {noun}s"),

@@ -18,7 +18,7 @@ use crate::chart;
 use crate::cpu::usable_cpus;
 use crate::forward::{measure, Ack, ForwardArgs, Launch, Placement};
 use crate::remote::RemoteArgs;
-use crate::report::{count, describe_host, Workload};
+use crate::report::{count, describe_host, several, Workload};
 use crate::run_args::{failed, OutputArgs, ServeArgs};
 use crate::units::{parse_bytes, parse_duration, parse_rate};
 use point::{Config, Point};
@@ -156,14 +156,14 @@ impl SweepArgs {
 /// The workload in one line.
 fn shape(load: &Workload) -> String {
     let mut shape = format!(
-        "{}, {} shards, {}",
+        "{}, {}, {}",
         crate::report::load_shape(
             load.payload_bytes,
             load.batch,
             load.connections,
             load.in_flight
         ),
-        load.shards,
+        several(load.shards, "shard"),
         load.mode
     );
     if load.replicas > 0 {
@@ -263,6 +263,11 @@ impl Sweep {
     /// Interleaves the runs of the configurations, so that a change in the host's speed affects all alike.
     fn measure(&self, configs: impl Iterator<Item = Config>) -> Result<Vec<Point>, CommandError> {
         let mut runs: Vec<_> = configs.map(|config| (config, Vec::new())).collect();
+        let beside = if self.launch.replay {
+            ", beside lagging readers"
+        } else {
+            ""
+        };
         for round in 1..=self.rounds {
             for (config, runs) in &mut runs {
                 let load = ForwardArgs {
@@ -274,10 +279,10 @@ impl Sweep {
                 load.output.work_dir(1)?.sync().map_err(failed)?;
                 let run = measure(&load, &self.launch)?;
                 eprintln!(
-                    "round {round}, {}, {} offered: {} records/s",
+                    "round {round}, {}, {} offered{beside}: {} records/s",
                     config.flags(),
                     config.offered_per_s.map_or("all".into(), count),
-                    count(run.report.result.records_per_s)
+                    count(point::middle(&run.report).records_per_s)
                 );
                 runs.push(run);
             }

@@ -46,6 +46,9 @@ pub(crate) struct Point {
     /// Whether most runs fell short of the offered rate.
     #[serde(default)]
     overloaded: bool,
+    /// The share of the offered records that were unsent, failed or unknown.
+    #[serde(skip)]
+    unacknowledged: f64,
     /// What limited the last of the runs that agree with most on those two.
     #[serde(default)]
     pub limit: String,
@@ -88,6 +91,7 @@ impl Point {
                 / load.len() as f64,
             load_is_limit,
             overloaded,
+            unacknowledged: spread(unacknowledged).median,
             limit: bottleneck.map(|it| it.verdict()).unwrap_or_default(),
             advises_more_in_flight: bottleneck.is_some_and(Bottleneck::advises_more_in_flight),
             read_mb_per_s: runs[0].replay.map(|_| Spread::of(replays).median),
@@ -127,7 +131,9 @@ impl Point {
         } else if self.load_shares_cpu {
             Some("understated: the load shares a CPU with the broker")
         } else if self.load_is_limit {
-            Some("understated: the load generator is the limit; raise --load-cores")
+            Some(
+                "understated: the load generator is the limit; raise --load-cores if CPUs are free",
+            )
         } else {
             None
         }
@@ -141,7 +147,7 @@ impl Point {
                 "-".into()
             }
         };
-        let row = format!(
+        let mut row = format!(
             "{:>5} {:>6} {:>11} {:>11} {:>10} {:>10} {:>14}  {note}",
             known(self.config.cores.into(), count),
             known(self.config.queue_depth.into(), |depth| depth.to_string()),
@@ -151,12 +157,24 @@ impl Point {
             known(self.p99_us, micros),
             known(self.cpu_us_per_record.median, |us| format!("{us:.2}")),
         );
+        // The columns of such a row look as if its rate had been served.
+        if self.overloaded && self.records_per_s.median >= NEARLY * self.offered() {
+            let percent = 100.0 * self.unacknowledged;
+            row += &format!(" ({percent:.1} % unsent, failed or unknown)");
+        }
         row.trim_end().into()
     }
 }
 
+/// The share of a run's records that were unsent, failed or unknown.
+fn unacknowledged(run: &RunReport) -> f64 {
+    let result = &run.result;
+    let missed = result.unsent + result.failed + result.unknown;
+    missed as f64 / (missed + result.records).max(1) as f64
+}
+
 /// A run's only round, or the one with readers.
-fn middle(run: &RunReport) -> &Round {
+pub(super) fn middle(run: &RunReport) -> &Round {
     &run.rounds[run.rounds.len() / 2]
 }
 
@@ -187,6 +205,20 @@ impl Point {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_overloaded_row_says_why_unless_its_rate_shows_it() {
+        let row = |rate| {
+            let point = Point {
+                overloaded: true,
+                unacknowledged: 0.025,
+                ..Point::at_rate(1000.0, rate, 1.0)
+            };
+            point.row("overloaded")
+        };
+        assert!(row(1001.0).ends_with("overloaded (2.5 % unsent, failed or unknown)"));
+        assert!(row(500.0).ends_with("overloaded"));
+    }
 
     #[test]
     fn a_widened_row_loses_the_advice_to_widen_and_keeps_any_other_limit() {
