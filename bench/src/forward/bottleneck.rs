@@ -124,7 +124,7 @@ impl Bottleneck {
         let is_many = |records: u64| records * TOLERATED_ONE_IN > result.records;
         let has_errors = is_many(result.failed + result.unknown + result.retried);
         let rate_served = result.offered_per_s.map(|offered| {
-            let is_behind = is_many(result.unsent + result.failed + result.unknown);
+            let is_behind = is_many(result.unacknowledged());
             !is_behind && result.records > 0 && result.records_per_s >= SERVED * offered
         });
         let limit = if rate_served == Some(true) {

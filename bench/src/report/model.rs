@@ -152,6 +152,13 @@ pub struct RunResult {
     pub client_cpu_s: f64,
 }
 
+impl RunResult {
+    /// The records that were unsent, failed or unknown.
+    pub(crate) fn unacknowledged(&self) -> u64 {
+        self.unsent + self.failed + self.unknown
+    }
+}
+
 /// One measured round.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Round {

@@ -91,7 +91,7 @@ impl Point {
                 / load.len() as f64,
             load_is_limit,
             overloaded,
-            unacknowledged: spread(unacknowledged).median,
+            unacknowledged: spread(unacknowledged_share).median,
             limit: bottleneck.map(|it| it.verdict()).unwrap_or_default(),
             advises_more_in_flight: bottleneck.is_some_and(Bottleneck::advises_more_in_flight),
             read_mb_per_s: runs[0].replay.map(|_| Spread::of(replays).median),
@@ -167,9 +167,9 @@ impl Point {
 }
 
 /// The share of a run's records that were unsent, failed or unknown.
-fn unacknowledged(run: &RunReport) -> f64 {
+fn unacknowledged_share(run: &RunReport) -> f64 {
     let result = &run.result;
-    let missed = result.unsent + result.failed + result.unknown;
+    let missed = result.unacknowledged();
     missed as f64 / (missed + result.records).max(1) as f64
 }
 

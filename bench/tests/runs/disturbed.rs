@@ -142,10 +142,11 @@ fn a_token_that_cannot_read_and_a_p99_that_is_not_held_are_reported_as_such() {
     let output = sweep.arg("--plot").arg(&svg).output().unwrap();
     assert_eq!(output.status.code(), Some(1), "{}", text(&output));
     let printed = text(&output);
-    assert!(
-        printed.contains("--in-flight 64: "),
-        "the window is tried with --rates too: {printed}"
-    );
+    // The window is tried with --rates too, but at that rate and not in a closed loop.
+    let (_, trial) = printed.split_once("--in-flight 64: ").expect(&printed);
+    let (rate, _) = trial.split_once(" records/s").unwrap();
+    let rate: u64 = rate.replace(',', "").parse().unwrap();
+    assert!(rate <= 200, "{printed}");
     let report = read(&json);
     assert!(report["answer"]
         .as_str()
